@@ -31,9 +31,9 @@ from cluster.history import hourly_and_daily_totals
 from cluster.history.chunks import chunk_codec
 from cluster.history.hourly_and_daily_totals import CHUNKS_PER_WRITE, DAY_MS
 from cluster.history.schema import transaction
-from cluster.history.sqlite_store import Store
+from cluster.history.sqlite_store import HistoryDatabase
 from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workers.attempt_cost import micros, rate_of
+from cluster.machine.workers.attempt_cost import price_of, to_micros
 
 TENANTS = ("red", "blue", "green")
 FAILED = 0.07
@@ -51,7 +51,7 @@ SPECS = [
 ]
 DAYS = 6  # Not counting today, on which no job has finished yet.
 FIRST_ID = past.ROWS
-WEEK = past.Kind(DAY_MS, SPECS, FAILED, rate_of({"price": "0.37/h"}, 7))
+WEEK = past.Kind(DAY_MS, SPECS, FAILED, price_of({"price": "0.37/h"}, 7))
 
 
 class Bill(NamedTuple):
@@ -68,7 +68,7 @@ def write(path: Path, jobs: int) -> int:
     begin_ms = now_ms - now_ms % DAY_MS - DAYS * DAY_MS
     chunks = -(-jobs // (DAYS * past.ROWS * CHUNKS_PER_WRITE)) * CHUNKS_PER_WRITE  # per day
     every_ms, chance = DAY_MS // (chunks * past.ROWS), random.Random(1)
-    store, day = Store(path), list[bytes]()
+    store, day = HistoryDatabase(path), list[bytes]()
     for number in range(chunks):
         first = number * past.ROWS
         ended_ms = [begin_ms + each * every_ms for each in range(first, first + past.ROWS)]
@@ -83,7 +83,7 @@ def write(path: Path, jobs: int) -> int:
 
 def sum_up(path: Path) -> None:
     """Aggregate the first day's totals as an idle node does, and copy them to the other days."""
-    store = Store(path, 0)
+    store = HistoryDatabase(path, 0)
     chunks, first_ms = store.db.execute("SELECT count(*), min(finished_ms) FROM chunk").fetchone()
     for found in hourly_and_daily_totals.TotalsAggregator(store.db, store.chunk).steps():
         if found is not None:
@@ -100,7 +100,7 @@ Bills = dict[tuple[str, str, str], Bill]  # by queue, task and status
 
 def bills_of(path: Path) -> Bills:
     """Add up the first day's jobs one by one, without using the totals in the file."""
-    store, found = Store(path, 0), Bills()
+    store, found = HistoryDatabase(path, 0), Bills()
     (chunks,) = store.db.execute("SELECT count(*) FROM chunk").fetchone()
     for chunk_id in range(1, chunks // DAYS + 1):
         rows = store.chunk(chunk_id)
@@ -118,7 +118,7 @@ def expected(bills: Bills, by: str) -> dict[str, tuple[int, ...]]:
     for (queue, name, _), bill in bills.items():
         tenant, dot, _ = queue.partition(".")
         row = name if by == "task" else tenant if dot else "default"
-        own = DAYS * bill.jobs, micros(DAYS * bill.paid), micros(DAYS * bill.wasted)
+        own = DAYS * bill.jobs, to_micros(DAYS * bill.paid), to_micros(DAYS * bill.wasted)
         found[row] = tuple(map(add, found.get(row, (0, 0, 0)), own))
     return found
 

@@ -19,12 +19,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, cast
 
-from cluster.actors.dispatch.assignment_wire_format import Assigned
+from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.history.recorder import HistoryRecorder
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.proposals.result_waiters import Waiters
+from cluster.actors.proposals.result_waiters import ResultWaiters
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.workers.failure_detector import FailureDetector
@@ -131,7 +131,7 @@ class Worker:
         self.is_silent = False
         self._inbox = inbox
 
-    def send_jobs(self, jobs: Assigned) -> None:
+    def send_jobs(self, jobs: AssignedJobs) -> None:
         rows = jobs.rows()
         self.sent_bytes += len(encode(from_node.Jobs(rows)))
         self._inbox.append((self, rows))
@@ -203,7 +203,7 @@ class Fleet:
         self.raft.on_effects(lambda effects, _: self.metrics.feed(effects))
         HistoryRecorder(self.raft, cast(Any, Forgetful()))
         self.proposer = Proposer(self.raft)
-        self.waiters = Waiters(self.raft)
+        self.waiters = ResultWaiters(self.raft)
         self.registry = WorkerRegistry(
             self.raft, self.proposer, self.clock, LiveJobOutput(self.raft), GRACE_MS
         )  # fmt: skip

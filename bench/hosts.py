@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
-from cluster.actors.dispatch.assignment_wire_format import Assigned
+from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.machine.shared_value_types import WorkerSpec
 from quorate.node import Node
 
@@ -31,7 +31,7 @@ class Host:
         self.id = 0
         self.held: list[tuple[int, int]] = []
 
-    def send_jobs(self, jobs: Assigned) -> None:
+    def send_jobs(self, jobs: AssignedJobs) -> None:
         self.held += [(job.job_id, job.attempt) for job in jobs.rows()]
 
     def __getattr__(self, name: str) -> Callable[..., None]:

@@ -19,13 +19,13 @@ from msgspec import msgpack
 
 from cluster.history import hourly_and_daily_totals
 from cluster.history.chunks import chunk_codec, chunk_signatures_for_search, inverted_index
-from cluster.history.chunks.chunk_codec import Chunk, Values
+from cluster.history.chunks.chunk_codec import Chunk, ColumnValues
 from cluster.history.chunks.inserts import ChunkInserter
 from cluster.history.job_rows_to_records import spec_bytes
 from cluster.history.schema import transaction
-from cluster.history.sqlite_store import Store
+from cluster.history.sqlite_store import HistoryDatabase
 from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workers.attempt_cost import Rate, Spent
+from cluster.machine.workers.attempt_cost import Spent, WorkerPrice
 
 ROWS = 1_024  # Jobs per chunk, as after the history's maintenance.
 SPAN_MS = 30 * hourly_and_daily_totals.DAY_MS
@@ -47,7 +47,7 @@ class Kind(NamedTuple):
     span_ms: int = SPAN_MS
     specs: Sequence[JobSpec] = SPECS
     failed: float = 0.02
-    rate: Rate | None = None
+    rate: WorkerPrice | None = None
 
 
 USUAL = Kind()
@@ -55,18 +55,18 @@ USUAL = Kind()
 
 def write(path: Path, jobs: int, now_ms: int, kind: Kind = USUAL) -> None:
     """Write `jobs` jobs with ids from 1. The last one ends at `now_ms`."""
-    store = Store(path)
+    store = HistoryDatabase(path)
     append(store, _chunks(jobs, now_ms, kind))
     store.close()
 
 
-def append(store: Store, chunks: Iterator[bytes]) -> None:
+def append(store: HistoryDatabase, chunks: Iterator[bytes]) -> None:
     """Insert encoded chunks, each of which must hold the ids of a single band."""
     while some := [*islice(chunks, 64)]:
         with transaction(store.db):
             inserts = ChunkInserter(store.db)
             for encoded in some:
-                form, blob = chunk_codec.compressed(encoded)
+                form, blob = chunk_codec.compress_chunk(encoded)
                 inserts.insert_encoded(Chunk.decode(form, blob), form, blob)
             inserts.done(1, 1)
 
@@ -110,7 +110,7 @@ def _post(db: sqlite3.Connection) -> None:
 def sum_up(path: Path) -> None:
     """Build the totals and search indexes that a node builds when it is idle. One full day's totals
     are copied to all later days, which are similar and equally expensive to read."""
-    store = Store(path, 0)
+    store = HistoryDatabase(path, 0)
     for found in hourly_and_daily_totals.TotalsAggregator(store.db, store.chunk).steps():
         if found is not None:
             with transaction(store.db):
@@ -157,7 +157,9 @@ def repeat_day(db: sqlite3.Connection, day_ms: int) -> None:
     db.execute("UPDATE progress SET counted_to = (SELECT max(id) FROM chunk)")
 
 
-def values(ids: range, finished_ms: Sequence[int], kind: Kind, chance: random.Random) -> Values:
+def values(
+    ids: range, finished_ms: Sequence[int], kind: Kind, chance: random.Random
+) -> ColumnValues:
     specs = chance.choices(kind.specs, k=len(ids))
     for at, job_id in enumerate(ids):
         if job_id % RARE_EVERY == 0:
@@ -166,7 +168,7 @@ def values(ids: range, finished_ms: Sequence[int], kind: Kind, chance: random.Ra
     took_ms = [int(chance.lognormvariate(6, 1.5)) for _ in ids]
     started_ms = [at - took for at, took in zip(finished_ms, took_ms, strict=True)]
     due_ms = [at - int(took % 50) for at, took in zip(started_ms, took_ms, strict=True)]
-    found: Values = {
+    found: ColumnValues = {
         "job_id": [*ids],
         "index": [1] * len(ids),  # One log entry, so that maintenance merges nothing.
         "status": ["failed" if each else "completed" for each in has_failed],

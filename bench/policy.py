@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from bench.micro import replay
 from bench.micro.leader import CountingSink, Leader
-from cluster.actors.dispatch.assignment_wire_format import Assigned
+from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.actors.services_for_api import AttemptError
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.timekeeper import Timekeeper
@@ -41,7 +41,7 @@ class TimedWorker(CountingSink):
         self._job_s, self._rng = job_s, random.Random(1)
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def send_jobs(self, jobs: Assigned) -> None:
+    def send_jobs(self, jobs: AssignedJobs) -> None:
         super().send_jobs(jobs)
         like, rest = jobs.columns()
         ids = [job_id for each in like for job_id in each.job_ids] + [job.job_id for job in rest]

@@ -20,9 +20,9 @@ from pathlib import Path
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.clock import SystemClock
 from cluster.consensus import ConsensusConfig
-from cluster.consensus.log.file_system_interface import FILES, BufferedWriter
+from cluster.consensus.log.file_system_interface import OS_FILES, BufferedWriter
 from cluster.consensus.members.member_list import initial_members
-from cluster.consensus.snapshots.file import write_content
+from cluster.consensus.snapshots.file import write_snapshot_file
 from cluster.consensus.snapshots.forked_child import ForkedChild
 from cluster.consensus.snapshots.store import SnapshotStore
 from cluster.machine.commands import Batch, JobGroup, SubmitJobs, encode_batch
@@ -90,8 +90,8 @@ async def take(raft: RaftState, store: SnapshotStore) -> Gap:
     path = store.folder / "taking.tmp"
 
     def write(is_wanted: Callable[[], bool]) -> None:
-        with contextlib.closing(BufferedWriter(FILES, path)) as file:
-            write_content(
+        with contextlib.closing(BufferedWriter(OS_FILES, path)) as file:
+            write_snapshot_file(
                 file,
                 cluster=CLUSTER,
                 index=7,
@@ -132,7 +132,7 @@ async def main() -> None:
     jobs = parser.parse_args().jobs
     gc.set_threshold(*GC_THRESHOLDS)
     with tempfile.TemporaryDirectory() as folder:
-        store = SnapshotStore(FILES, Path(folder), CLUSTER)
+        store = SnapshotStore(OS_FILES, Path(folder), CLUSTER)
         raft = node()
         fill(raft, jobs)
         digest = raft.state.digest

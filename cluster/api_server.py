@@ -11,7 +11,7 @@ from pathlib import Path
 from aiohttp import web
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.auth_middleware import GUARD
+from cluster.api.access.auth_middleware import AUTH_MIDDLEWARE
 from cluster.api.access.bootstrap_admin_key import (
     FIRST_KEY_SETTING,
     RECOVERY_KEY_SETTING,
@@ -19,7 +19,7 @@ from cluster.api.access.bootstrap_admin_key import (
     enable_access_control,
     read_first_key,
 )
-from cluster.api.access.no_auth_warning import log_notice
+from cluster.api.access.no_auth_warning import log_no_auth_notice
 from cluster.api.access.quota_enforcement import SUBMISSIONS
 from cluster.api.app import build_app
 from cluster.api.http.abort_requests_on_cell_split import INTERRUPTION
@@ -54,8 +54,8 @@ class ApiServers:
         first_key = _key_in(settings.access_key_file, FIRST_KEY_SETTING)
         recovery_key = _key_in(settings.access_recovery_key_file, RECOVERY_KEY_SETTING)
         app = build_app(self._services)
-        app[GUARD].unapplied.first_key = first_key
-        app[GUARD].unapplied.recovery_key = recovery_key
+        app[AUTH_MIDDLEWARE].unapplied.first_key = first_key
+        app[AUTH_MIDDLEWARE].unapplied.recovery_key = recovery_key
         self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=settings.drain_seconds)
         await self._runner.setup()
         assert self._runner.server is not None
@@ -77,8 +77,10 @@ class ApiServers:
         if recovery_key is not None:
             await add_recovery_key(self._services, recovery_key)
             assert self._runner is not None
-            self._runner.app[GUARD].unapplied.recovery_key = None  # It can be revoked from now on.
-        await log_notice(self._services)
+            self._runner.app[
+                AUTH_MIDDLEWARE
+            ].unapplied.recovery_key = None  # It can be revoked from now on.
+        await log_no_auth_notice(self._services)
 
     async def stop(self, *, at_once: bool = False) -> None:
         """Finish requests in flight and close the port. The aiohttp server stops last, because the

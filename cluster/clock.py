@@ -2,7 +2,8 @@
 
 Code that needs the time takes a `Clock` as an argument. `SystemClock` reads the host's clocks and
 `ManualClock` is for tests. A node wraps its clock in a `GuardedClock`, which follows a jump only if
-other members or an operator confirm it, or the clock stays steady afterwards (see `Guard`).
+other members or an operator confirm it, or the clock stays steady afterwards (see
+`ClockJumpGuard`).
 
 Clocks cannot sleep. Use the event loop to wait, and the replicated timer wheel for timers that
 matter to the cluster.
@@ -112,7 +113,7 @@ def host_id() -> str:
 # 2. If a majority of the voters' clocks agree, they are right. A wall clock in that majority is
 #    adopted however far it jumped, provided that the others were read after the jump. A wall clock
 #    outside it is rejected, and the node uses the majority's time. One time source may have moved
-#    all clocks together, so at least one other clock must have run steadily (see `Trust`).
+#    all clocks together, so at least one other clock must have run steadily (see `ClockTrust`).
 # 3. Otherwise the wall clock is used while it moves by no more than the bound between two readings.
 #    After a larger jump it is rejected, and time advances with elapsed time until the wall clock
 #    returns. A single-node cluster follows the wall clock once it has run steadily.
@@ -122,10 +123,10 @@ CHANGES_MAX = 64
 STEADY_AFTER_MS = 300_000  # After a jump, a clock counts as steady once it has run this long.
 EARLIER_BASES_MAX = 16  # How many earlier bases of the wall clock are remembered.
 
-Kind = Literal["refused", "outvoted", "returned", "majority", "steady", "operator"]
+ClockEventKind = Literal["refused", "outvoted", "returned", "majority", "steady", "operator"]
 
 
-class Trust(IntEnum):
+class ClockTrust(IntEnum):
     """How far a wall clock can be trusted, judged by its agreement with elapsed time."""
 
     JUMPED = 0  # The clock jumped recently.
@@ -134,7 +135,7 @@ class Trust(IntEnum):
 
 
 @dataclass(frozen=True)
-class Change:
+class ClockEvent:
     """An event in which the guard began or stopped rejecting the wall clock.
 
     The kinds `refused` and `outvoted` begin a rejection; the others end it and give the reason.
@@ -142,13 +143,13 @@ class Change:
     time moved.
     """
 
-    kind: Kind
+    kind: ClockEventKind
     off_ms: int
     moved_ms: int
 
 
 @dataclass(frozen=True)
-class Votes:
+class ClockVotes:
     """The latest readings of the other voters' clocks.
 
     `peer_bases_ms` holds their bases (wall time minus elapsed time), `voters` is the total number
@@ -161,20 +162,20 @@ class Votes:
     voters: int = 1
     is_voter: bool = True
     since_ms: int = 0
-    trust: tuple[Trust, ...] = ()
+    trust: tuple[ClockTrust, ...] = ()
 
-    def trust_near(self, base_ms: int, bound_ms: int) -> Trust:
+    def trust_near(self, base_ms: int, bound_ms: int) -> ClockTrust:
         """Return the highest trust among the other clocks that agree with `base_ms`."""
-        trust = self.trust or (Trust.STEADY,) * len(self.peer_bases_ms)
+        trust = self.trust or (ClockTrust.STEADY,) * len(self.peer_bases_ms)
         near = [
             each
             for other_ms, each in zip(self.peer_bases_ms, trust, strict=True)
             if abs(other_ms - base_ms) <= bound_ms
         ]
-        return max(near, default=Trust.JUMPED)
+        return max(near, default=ClockTrust.JUMPED)
 
 
-class WallTime:
+class WallClockTracker:
     """Tracks how long the wall clock has run without a jump, to decide how far to trust it.
 
     A jump changes the clock's base (wall time minus elapsed time). A clock that jumps back to an
@@ -210,13 +211,13 @@ class WallTime:
         )
         return max(durations_ms, default=0)
 
-    def trust(self, elapsed_ms: int) -> Trust:
+    def trust(self, elapsed_ms: int) -> ClockTrust:
         if elapsed_ms - self._since_ms >= self._wait_ms:
-            return Trust.STEADY
-        return Trust.JUMPED if self._has_jumped else Trust.NEW
+            return ClockTrust.STEADY
+        return ClockTrust.JUMPED if self._has_jumped else ClockTrust.NEW
 
 
-def agreement(own_base_ms: int, votes: Votes, bound_ms: int) -> int | None:
+def agreement(own_base_ms: int, votes: ClockVotes, bound_ms: int) -> int | None:
     """Return the clock base (wall time minus elapsed time) that more than half of the voters agree
     on, or None.
 
@@ -236,19 +237,19 @@ def agreement(own_base_ms: int, votes: Votes, bound_ms: int) -> int | None:
     return largest_group[(len(largest_group) - 1) // 2]
 
 
-class Guard:
+class ClockJumpGuard:
     """Decides whether a node follows its wall clock or rejects a jump of it. Call `read` for every
     clock reading, and `compare_with_peers` when readings from other members arrive.
     """
 
     def __init__(self, bound_ms: int, wait_ms: int = STEADY_AFTER_MS) -> None:
         self.bound_ms = bound_ms
-        self.wall = WallTime(bound_ms, wait_ms)
+        self.wall = WallClockTracker(bound_ms, wait_ms)
         self.is_refusing = False
         self.refused_at_ms = 0  # The elapsed time at which the current rejection began.
         self.has_majority_agreed = False  # Whether a majority has agreed at least once.
         self.is_accepted = False  # Whether an operator has overruled the majority.
-        self.changes: deque[Change] = deque(maxlen=CHANGES_MAX)
+        self.changes: deque[ClockEvent] = deque(maxlen=CHANGES_MAX)
         self._base_ms: int | None = None
 
     def read(self, wall_ms: int, elapsed_ms: int) -> int:
@@ -264,21 +265,21 @@ class Guard:
             return wall_ms
         if not self.is_refusing:
             self.is_refusing, self.refused_at_ms = True, elapsed_ms
-            self.changes.append(Change("refused", offset_ms, 0))
+            self.changes.append(ClockEvent("refused", offset_ms, 0))
         return base_ms + elapsed_ms
 
-    def compare_with_peers(self, wall_ms: int, elapsed_ms: int, votes: Votes) -> None:
+    def compare_with_peers(self, wall_ms: int, elapsed_ms: int, votes: ClockVotes) -> None:
         """Compare with the other voters' clocks, and adopt or reject the wall clock."""
         now_ms = self.read(wall_ms, elapsed_ms)
         agreed_base_ms = agreement(wall_ms - elapsed_ms, votes, self.bound_ms)
         own_trust = self.wall.trust(elapsed_ms)
         if agreed_base_ms is None:
-            if self.is_refusing and votes.voters == 1 and own_trust is Trust.STEADY:
+            if self.is_refusing and votes.voters == 1 and own_trust is ClockTrust.STEADY:
                 self._adopt_wall_clock("steady", wall_ms, elapsed_ms, now_ms)
             return
         self.has_majority_agreed = True
         trust = votes.trust_near(agreed_base_ms, self.bound_ms)
-        may_move = trust is Trust.STEADY or trust is own_trust is Trust.NEW
+        may_move = trust is ClockTrust.STEADY or trust is own_trust is ClockTrust.NEW
         majority_now_ms = agreed_base_ms + elapsed_ms
         if abs(wall_ms - majority_now_ms) <= self.bound_ms:
             self.is_accepted = False
@@ -288,7 +289,7 @@ class Guard:
             self._base_ms = agreed_base_ms
             self.is_refusing, self.refused_at_ms = True, elapsed_ms
             moved_ms = majority_now_ms - now_ms
-            self.changes.append(Change("outvoted", wall_ms - majority_now_ms, moved_ms))
+            self.changes.append(ClockEvent("outvoted", wall_ms - majority_now_ms, moved_ms))
 
     def accept(self, wall_ms: int, elapsed_ms: int) -> bool:
         """Adopt the wall clock on an operator's order. Return False if it was not being
@@ -300,24 +301,27 @@ class Guard:
         self._adopt_wall_clock("operator", wall_ms, elapsed_ms, now_ms)
         return True
 
-    def _adopt_wall_clock(self, kind: Kind, wall_ms: int, elapsed_ms: int, now_ms: int) -> None:
+    def _adopt_wall_clock(
+        self, kind: ClockEventKind, wall_ms: int, elapsed_ms: int, now_ms: int
+    ) -> None:
         self._base_ms = wall_ms - elapsed_ms
         self._end_rejection(kind, wall_ms - now_ms, wall_ms - now_ms)
 
-    def _end_rejection(self, kind: Kind, off_ms: int, moved_ms: int) -> None:
+    def _end_rejection(self, kind: ClockEventKind, off_ms: int, moved_ms: int) -> None:
         self.is_refusing = False
-        self.changes.append(Change(kind, off_ms, moved_ms))
+        self.changes.append(ClockEvent(kind, off_ms, moved_ms))
 
 
 # -- guarded clock ---------------------------------------------------------------------------------
-# The clock that all parts of a node use: the host's clock, protected against jumps by `Guard`.
+# The clock that all parts of a node use: the host's clock, protected against jumps by
+# `ClockJumpGuard`.
 
 READ_MS_MAX = 20  # A reading is repeated if it takes longer than this.
 READS_MAX = 3
 
 
 @dataclass(frozen=True)
-class Reading:
+class ClockReading:
     """One reading of all clocks. `wall_ms` is the host's time; `now_ms` is the time the node
     uses."""
 
@@ -349,7 +353,7 @@ class GuardedClock:
         self._clock = clock
         self._elapsed_ms = elapsed_ms or clock.monotonic_ms
         self._lock = threading.Lock()
-        self.guard = Guard(bound_ms, wait_ms)
+        self.guard = ClockJumpGuard(bound_ms, wait_ms)
         self.read()
 
     def now_ms(self) -> int:
@@ -362,12 +366,12 @@ class GuardedClock:
     def elapsed_ms(self) -> int:
         return self._elapsed_ms()
 
-    def read(self) -> Reading:
+    def read(self) -> ClockReading:
         with self._lock:
             wall_ms, elapsed_ms = self._sample()
-            return Reading(wall_ms, elapsed_ms, self.guard.read(wall_ms, elapsed_ms))
+            return ClockReading(wall_ms, elapsed_ms, self.guard.read(wall_ms, elapsed_ms))
 
-    def compare_with_peers(self, votes: Votes) -> None:
+    def compare_with_peers(self, votes: ClockVotes) -> None:
         """Compare with the clocks of the other members."""
         with self._lock:
             self.guard.compare_with_peers(*self._sample(), votes)
@@ -378,14 +382,14 @@ class GuardedClock:
         with self._lock:
             return self.guard.accept(*self._sample())
 
-    def trust(self) -> Trust:
+    def trust(self) -> ClockTrust:
         """Return how far the wall clock can be trusted."""
         with self._lock:
             wall_ms, elapsed_ms = self._sample()
             self.guard.read(wall_ms, elapsed_ms)
             return self.guard.wall.trust(elapsed_ms)
 
-    def changes(self) -> list[Change]:
+    def changes(self) -> list[ClockEvent]:
         """Return and clear the guard's events since the last call."""
         with self._lock:
             found = list(self.guard.changes)

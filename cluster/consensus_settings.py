@@ -14,7 +14,7 @@ from cluster.consensus.regions.switchover_decisions import PREFERRED, REGION
 from cluster.machine.feature_level_support import LevelSupport
 from cluster.settings import Settings
 from cluster.vitals import memory
-from quorate.wire.installed_package_version import release_of
+from quorate.wire.installed_package_version import package_version
 
 LOG_MEMORY_DIVISOR = (
     8  # The log since the last snapshot stays in memory, and may use 1/8 of the limit.
@@ -24,7 +24,7 @@ LOG_MEMORY_DIVISOR = (
 @cache
 def release() -> str:
     """Return the installed version, or `dev` in a checkout that is not installed."""
-    return release_of("quorate", "dev")
+    return package_version("quorate", "dev")
 
 
 def api_url(meta: Mapping[str, str]) -> str:
@@ -60,7 +60,7 @@ def members_of(
     return [own, *others]
 
 
-def backup_name(consensus: Consensus) -> str:
+def backup_folder_name(consensus: Consensus) -> str:
     """Return the name of this cluster's folder of backups. Each generation has its own, because the
     previous one may have archived other entries under the same log indexes."""
     generation = generation_of(consensus.term)
@@ -77,7 +77,9 @@ def _region_meta(settings: Settings) -> dict[str, str]:
 def consensus_config(
     settings: Settings, support: LevelSupport, on_fatal: Callable[[str], None]
 ) -> ConsensusConfig:
-    log_max = memory.bound_of(settings.memory_limit_mb).limit // LOG_MEMORY_DIVISOR or sys.maxsize
+    log_max = (
+        memory.effective_limit(settings.memory_limit_mb).limit // LOG_MEMORY_DIVISOR or sys.maxsize
+    )
     return ConsensusConfig(
         node_id=settings.advertise,
         listen=settings.listen,

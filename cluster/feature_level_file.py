@@ -13,8 +13,8 @@ from zlib import crc32
 import msgspec
 
 from cluster.consensus.log.data_folder_lock_and_checks import JOURNAL_FOLDER
-from cluster.consensus.log.file_system_interface import FILES, write_file
-from cluster.machine.feature_level_support import LevelSupport, refusal
+from cluster.consensus.log.file_system_interface import OS_FILES, write_atomically
+from cluster.machine.feature_level_support import LevelSupport, unsupported_level_reason
 
 FILE = "feature-level.json"
 ADVICE = "move it away and start the node again, because the log also records the feature level"
@@ -22,7 +22,7 @@ ADVICE = "move it away and start the node again, because the log also records th
 log = logging.getLogger("quorate.levels")
 
 
-class LevelError(Exception):
+class FeatureLevelError(Exception):
     """This release must not use the data folder. The message names the folder and the fix."""
 
 
@@ -38,7 +38,7 @@ class _Note(msgspec.Struct):
         return crc32(f"{self.level} {self.born}".encode())
 
 
-class LevelFile:
+class FeatureLevelFile:
     """Reads and writes one folder's level file, for a release that supports levels up to
     `highest`."""
 
@@ -57,20 +57,22 @@ class LevelFile:
             is_new = not joins and not (self._folder / JOURNAL_FOLDER).exists()
             self._contents.born = self._highest if is_new else 0
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise LevelError(
+            raise FeatureLevelError(
                 f"The feature-level file {self._path} cannot be read ({error}): {ADVICE}"
             ) from error
         check = self._contents.check
         if check is not None and check != self._contents.sum():
-            raise LevelError(f"The feature-level file {self._path} has a wrong checksum: {ADVICE}")
-        if too_new := refusal(self._contents.level, self._highest):
+            raise FeatureLevelError(
+                f"The feature-level file {self._path} has a wrong checksum: {ADVICE}"
+            )
+        if too_new := unsupported_level_reason(self._contents.level, self._highest):
             hint = ""
             if check is None:
                 hint = (
                     f". This level comes from {self._path}; if no such release ever ran here, "
                     f"{ADVICE}"
                 )
-            raise LevelError(f"cannot start on {self._folder}: {too_new}{hint}")
+            raise FeatureLevelError(f"cannot start on {self._folder}: {too_new}{hint}")
 
     def support(self, held: int) -> LevelSupport:
         return LevelSupport(self._highest, held=held, born=self._contents.born)
@@ -85,7 +87,7 @@ class LevelFile:
         level."""
         try:
             self._contents.check = self._contents.sum()
-            write_file(FILES, self._path, msgspec.json.encode(self._contents) + b"\n")
+            write_atomically(OS_FILES, self._path, msgspec.json.encode(self._contents) + b"\n")
         except OSError as error:
             log.warning(
                 "The feature-level file %s cannot be written: %s", self._path, error.strerror

@@ -27,23 +27,23 @@ from typing import Any, NamedTuple, cast
 
 import msgspec
 
-from cluster.actors.payloads.tenant_key_cache import DataKeys, KeyMissing
-from cluster.api.job_rendering import job_answer, time_text
-from cluster.api.jobs.write_route_helpers import ids_of
-from cluster.api.workflows.rebuild_submit_request import request_of
+from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
+from cluster.api.job_rendering import render_job, time_text
+from cluster.api.jobs.write_route_helpers import submitted_ids
+from cluster.api.workflows.rebuild_submit_request import rebuild_request
 from cluster.backup import BackupError
 from cluster.consensus import ConsensusStartError
 from cluster.consensus.log.data_folder_lock_and_checks import FENCED_FILE, FenceMark
-from cluster.consensus.log.file_system_interface import FILES
-from cluster.consensus.log.offline_reader import read_folder
+from cluster.consensus.log.file_system_interface import OS_FILES
+from cluster.consensus.log.offline_reader import read_data_folder
 from cluster.consensus.members.member_list import config_of
 from cluster.consensus.members.regions_and_generations import (
     NO_LAYOUT,
-    Founding,
+    FailoverRecord,
     competing_failovers,
     generation_of,
 )
-from cluster.consensus.replication.applier import COMMAND
+from cluster.consensus.replication.applier import COMMAND_PREFIX
 from cluster.consensus.snapshots.file import read_members
 from cluster.encryption_at_rest import TenantKeys
 from cluster.insight.replay.recorded_log import open_recorded_log
@@ -121,7 +121,7 @@ class LostWorkflow(msgspec.Struct):
     job_ids: list[str] = []
 
 
-class Losses:
+class LossCollector:
     """Collects the jobs and workflows that a failover lost, by applying the discarded log entries
     to `state`.
     """
@@ -157,13 +157,13 @@ class Losses:
             command = decode_command(msgspec.Raw(command.command))
         if isinstance(result, Submitted) and hasattr(command, "groups"):
             groups = ((group, payload) for group in command.groups for payload in group.payloads)
-            for job_id, (group, payload) in zip(ids_of(result), groups, strict=False):
+            for job_id, (group, payload) in zip(submitted_ids(result), groups, strict=False):
                 if job_id >= first_id and job_id not in self.jobs:
                     self._note_submitted(job_id, group, payload)
                 elif job_id and not result.replayed and ON_CONFLICT[group.on_conflict] != "return":
                     self.other_changes["ReplaceJob"] += 1
         elif isinstance(result, Submitted) and isinstance(command, SubmitWorkflow):
-            for workflow_id in ids_of(result):
+            for workflow_id in submitted_ids(result):
                 workflow = self._state.tables.workflows.by_id.get(workflow_id)
                 if workflow is not None and workflow_id >= first_id:
                     self._note_workflow(workflow, command)
@@ -174,7 +174,7 @@ class Losses:
 
     def _note_workflow(self, workflow: Workflow, command: SubmitWorkflow) -> None:
         action = "manual"
-        if (request := request_of(command, self._data_keys.decrypt)) is not None:
+        if (request := rebuild_request(command, self._data_keys.decrypt)) is not None:
             action = "exported"
             request.setdefault("key", f"lost-{self._generation}-{workflow.id}")
             self.workflow_requests[workflow.id] = request
@@ -212,7 +212,7 @@ class Losses:
         )
         view.payload = self._data_keys.decrypt(view.payload)
         fields = msgspec.json.decode(
-            self._data_keys.decrypt(msgspec.json.encode(job_answer(view))),
+            self._data_keys.decrypt(msgspec.json.encode(render_job(view))),
             type=dict[str, msgspec.Raw],
         )
         parent = PARENT_JOB_KEY.match(msgspec.json.decode(fields["unique_key"]) or "")
@@ -326,7 +326,7 @@ class FolderSummary(NamedTuple):
     term: int
     last_index: int
     path: Path
-    foundings: tuple[Founding, ...]
+    foundings: tuple[FailoverRecord, ...]
     incarnation: str
 
     @property
@@ -335,16 +335,16 @@ class FolderSummary(NamedTuple):
 
 
 def _summarise_folder(path: Path) -> FolderSummary:
-    data_folder = read_folder(path)
+    data_folder = read_data_folder(path)
     journal, entries = data_folder.journal, data_folder.journal.entries
     # A founding that no write follows may have failed. Such a log is of the previous generation.
-    write_terms = (term for command, _, term in reversed(entries) if command[:1] == COMMAND)
+    write_terms = (term for command, _, term in reversed(entries) if command[:1] == COMMAND_PREFIX)
     generation = generation_of(next(write_terms, journal.base_term))
     entries = [entry for entry in entries if generation_of(entry[2]) <= generation]
     _, index, term = entries[-1] if entries else (b"", journal.base_index, journal.base_term)
     members = next(filter(None, (config_of(entry[0]) for entry in reversed(entries))), None)
     if members is None and data_folder.snapshots:
-        members = read_members(FILES, data_folder.snapshots[-1], data_folder.cluster)
+        members = read_members(OS_FILES, data_folder.snapshots[-1], data_folder.cluster)
     layout = (members and members.layout) or NO_LAYOUT
     return FolderSummary(
         term, index, path, layout.foundings, members.incarnation if members else ""
@@ -352,8 +352,10 @@ def _summarise_folder(path: Path) -> FolderSummary:
 
 
 def _founding_after(
-    most_advanced: FolderSummary, folders: Sequence[Path], cluster_foundings: Sequence[Founding]
-) -> Founding:
+    most_advanced: FolderSummary,
+    folders: Sequence[Path],
+    cluster_foundings: Sequence[FailoverRecord],
+) -> FailoverRecord:
     """Return the first failover that left the log in `most_advanced` behind. The failovers that the
     cluster reports take precedence over the folders' `fenced` files, which may name a competing
     failover that was defeated.
@@ -379,10 +381,10 @@ def _founding_after(
 
 def find_losses(
     folders: Sequence[Path],
-    cluster_foundings: Sequence[Founding],
+    cluster_foundings: Sequence[FailoverRecord],
     keys: TenantKeys,
     incarnation: str = "",
-) -> tuple[Losses, dict[str, Any]]:
+) -> tuple[LossCollector, dict[str, Any]]:
     """Replay the most advanced folder. Return its losses, and a summary of the log. The
     `cluster_foundings` foundings are those of the cluster with this `incarnation`, and say nothing
     about another."""
@@ -410,7 +412,7 @@ def find_losses(
     ]
     start = earlier[-1] if earlier else recorded_log.starts[0]
     state = start.load()
-    losses = Losses(state, keys, founding.generation)
+    losses = LossCollector(state, keys, founding.generation)
     for index, _, entry in recorded_log.entries(start.index):
         batch = decode_batch(entry)
         if founding.inherits(index, batch.epoch):
@@ -469,12 +471,12 @@ def main(argv: Sequence[str] | None = None) -> int:
         if args.encryption_key_file is not None:
             args.encryption_key_file.read_bytes()  # `TenantKeys` would ignore an unreadable file.
         keys = TenantKeys(os.environ.get("QUORATE_ENCRYPTION_KEY"), args.encryption_key_file)
-        cluster_foundings = msgspec.json.decode(args.foundings, type=list[Founding])
+        cluster_foundings = msgspec.json.decode(args.foundings, type=list[FailoverRecord])
         losses, summary = find_losses(args.folders, cluster_foundings, keys, args.incarnation)
         losses.refresh(with_finished=args.with_finished, now_ms=int(time.time() * 1000))
         _export(args.export, losses.requests)
         _export(args.export_workflows, losses.workflow_requests)
-    except KeyMissing as error:
+    except DataKeyMissing as error:
         reason = str(error).removeprefix("this node ").partition(":")[0]
         print(f"quorate: this command {reason}: give --encryption-key-file", file=sys.stderr)
         return 1

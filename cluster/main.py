@@ -19,7 +19,7 @@ from cluster.consensus.public_types import exit_process
 from cluster.history import HistoryError
 from cluster.node import Node
 from cluster.preflight import NodeStartError
-from cluster.settings import Settings, SettingsError, without_credentials
+from cluster.settings import Settings, SettingsError, mask_url_credentials
 from cluster.vitals.file_descriptors import raise_limit, shortage_warning
 from cluster.vitals.malloc_tuning import share_one_heap
 
@@ -38,7 +38,7 @@ class CredentialMaskingFormatter(logging.Formatter):
     """A log formatter that masks credentials in URLs, which libraries log unchanged."""
 
     def format(self, record: logging.LogRecord) -> str:
-        return without_credentials(super().format(record))
+        return mask_url_credentials(super().format(record))
 
 
 def main(argv: Sequence[str] | None = None) -> int:

@@ -15,43 +15,43 @@ from pathlib import Path
 from typing import Self
 
 from cluster.actors.actor import Actor
-from cluster.actors.alerts.actor_setup import alert_duties
+from cluster.actors.alerts.actor_setup import build_alert_actors
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
-from cluster.actors.dispatch.missing_release_timeout import ReleaseWatch
+from cluster.actors.dispatch.missing_release_timeout import MissingReleaseMonitor
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.durable_step_backpressure import StepCapacity
-from cluster.actors.history.gap_fetcher import Fetcher
+from cluster.actors.history.gap_fetcher import HistoryGapFetcher
 from cluster.actors.history.member_removal_check import RemovalCheck
 from cluster.actors.history.recorder import HistoryRecorder
 from cluster.actors.leader_metrics import LeaderMetrics
 from cluster.actors.maintenance import backup_scheduler_of
 from cluster.actors.maintenance.backup_destination_check import require_destinations
 from cluster.actors.maintenance.dead_letter_pruner import DeadLetterPruner, DeadStepPruner
-from cluster.actors.maintenance.feature_level_upgrader import Upgrader
-from cluster.actors.maintenance.missing_leader_logging import LeaderWatch
-from cluster.actors.maintenance.standby_region_monitor import RegionWatch
-from cluster.actors.payloads.command_encryption import Sealer
+from cluster.actors.maintenance.feature_level_upgrader import FeatureLevelUpgrader
+from cluster.actors.maintenance.missing_leader_logging import LeaderMonitor
+from cluster.actors.maintenance.standby_region_monitor import RegionMonitor
+from cluster.actors.payloads.command_encryption import PayloadSealer
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.proposals.result_waiters import Waiters
+from cluster.actors.proposals.result_waiters import ResultWaiters
 from cluster.actors.proposals.submission_merging import SubmissionBatcher
-from cluster.actors.schedules.fire_time_calculator import Planner
+from cluster.actors.schedules.fire_time_calculator import FireTimeCalculator
 from cluster.actors.schedules.launch_fast_path import FastPathLauncher
 from cluster.actors.schedules.replanner import Replanner
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.services_for_api import CellHooks, Services
 from cluster.actors.supervisor import Supervisor
-from cluster.actors.time.clock_skew_monitor import ClockWatch
+from cluster.actors.time.clock_skew_monitor import ClockSkewMonitor
 from cluster.actors.time.time_corrector import TimeCorrector
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.workers.failure_detector import FailureDetector
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.long_polls import PollingWorkers
 from cluster.actors.workers.registry import WorkerRegistry, send_wakeups_to_workers
-from cluster.api.http.tls import peer_context
+from cluster.api.http.tls import peer_ssl_context
 from cluster.api.nodes.peer_clock_client import PeerClockClient
 from cluster.api.nodes.peer_history_client import PeerHistoryClient
-from cluster.api.schedules.task_defaults_sync import DeclarationFollower
+from cluster.api.schedules.task_defaults_sync import TaskDefaultsSyncer
 from cluster.api_server import ApiServers, port_hint
 from cluster.backup import BackupError
 from cluster.backup.known_destinations_file import Destinations, record_destinations
@@ -61,11 +61,11 @@ from cluster.consensus import ConsensusConfig, ConsensusStartError, TransferErro
 from cluster.consensus.read_only_views import observe_timer
 from cluster.consensus.snapshots.new_cluster_from_member import adopt_successor
 from cluster.consensus_settings import consensus_config, release
-from cluster.feature_level_file import LevelError, LevelFile
+from cluster.feature_level_file import FeatureLevelError, FeatureLevelFile
 from cluster.history import History
 from cluster.machine.cells import identity
 from cluster.machine.feature_level_support import OWN_SUPPORT, LevelSupport
-from cluster.policy.timing import RELEASES
+from cluster.policy.timing import TIMING_VERSIONS
 from cluster.preflight import NodeStartError, prepare_folder, require_free_address, require_store
 from cluster.projections.metrics import Metrics
 from cluster.projections.pause_intervals import PauseIntervals
@@ -128,7 +128,7 @@ class Node:
         self._closing: asyncio.Task[None] | None = None
         self._new_cell_restart: asyncio.Task[None] | None = None
         self._ended = asyncio.Event()
-        self._level_file = LevelFile(settings.data, self.highest_level)
+        self._level_file = FeatureLevelFile(settings.data, self.highest_level)
 
     @classmethod
     def from_toml(cls, path: str | Path) -> Self:
@@ -160,14 +160,14 @@ class Node:
         )
         self.vitals.queues = self._queue_sizes
         stall_seconds = self.vitals.loop.stall_seconds
-        self.leader_watch = LeaderWatch(self.raft, stall_seconds, settings.election_min_ms)
+        self.leader_watch = LeaderMonitor(self.raft, stall_seconds, settings.election_min_ms)
         self.metrics.add_gauges(self.vitals.gauges)
         self.metrics.add_gauges(self.raft.step_store.gauges)
         self._measure()
         self.raft.before_restored(self.ready_queues.prepare)
-        self.peer_clocks = PeerClockClient(peer_context(settings))
-        self.clocks = ClockWatch(
-            self.raft, clock, self.peer_clocks.ask, RELEASES, release(), host_id()
+        self.peer_clocks = PeerClockClient(peer_ssl_context(settings))
+        self.clocks = ClockSkewMonitor(
+            self.raft, clock, self.peer_clocks.ask, TIMING_VERSIONS, release(), host_id()
         )
         source = BackupSource(
             self.raft.consensus, self.history, settings.advertise, release(), settings.data
@@ -177,7 +177,7 @@ class Node:
             settings.cluster_secret,
         )
         history_client = PeerHistoryClient.of(self.raft, clock, settings)
-        self.fetcher = Fetcher(
+        self.fetcher = HistoryGapFetcher(
             self.raft, self.history, history_client, secret, fetch_bytes_per_second
         )
         self.metrics.add_gauges(self.fetcher.gauges)
@@ -190,7 +190,7 @@ class Node:
         if backup_scheduler is not None:
             background_actors.append(backup_scheduler)
             self.metrics.add_gauges(backup_scheduler.gauges)
-        sealer = Sealer(self.raft, settings)
+        sealer = PayloadSealer(self.raft, settings)
         self.proposer = Proposer(self.raft, settings.overload_wait_seconds, sealer)
         region_watch = self._watch_regions(background_actors)
         self.watches = Supervisor(
@@ -210,7 +210,7 @@ class Node:
         )
         self.history_recorder = HistoryRecorder(self.raft, self.history)
         self.live = LiveJobOutput(self.raft)
-        self.waiters = Waiters(self.raft)
+        self.waiters = ResultWaiters(self.raft)
         grace_ms = round(settings.worker_reconnect_grace_seconds * 1000)
         self.registry = send_wakeups_to_workers(
             self.raft, WorkerRegistry(self.raft, self.proposer, clock, self.live, grace_ms)
@@ -218,13 +218,16 @@ class Node:
         self.metrics.add_gauges(self.registry.gauges)
         ttl_ms = round(settings.worker_ttl_seconds * 1000)
         self.polls = PollingWorkers(self.raft, self.registry, clock, ttl_ms)
-        self.upgrades = Upgrader(self.raft, self.proposer, settings.feature_level_delay_seconds)
+        self.upgrades = FeatureLevelUpgrader(
+            self.raft, self.proposer, settings.feature_level_delay_seconds
+        )
         self.corrector = TimeCorrector(self.raft, self.proposer, self.clocks, clock)
         self.leader_duties = self._leader_duties(ttl_ms)
         self.raft.on_leadership(self._on_leadership)
         self.services = Services(
             settings, clock, self.raft, self.proposer, self.registry, self.polls, self.waiters,
-            self.live, self.history, self.metrics, self.clocks, Planner(self.raft, clock),
+            self.live, self.history, self.metrics, self.clocks,
+            FireTimeCalculator(self.raft, clock),
             SubmissionBatcher(self.proposer, self.immediate), source, self.upgrades, self.vitals,
             self.fetcher, RemovalCheck(self.raft, self.history, self.fetcher), self.corrector,
             self.ready_queues, self.series, self.pause_intervals, backup_scheduler=backup_scheduler,
@@ -233,8 +236,8 @@ class Node:
         self.serving = ApiServers(self.services)
         self._watch_directory()
 
-    def _watch_regions(self, background_actors: list[Actor]) -> RegionWatch:
-        watch = RegionWatch(self.raft, self.proposer, self.settings)
+    def _watch_regions(self, background_actors: list[Actor]) -> RegionMonitor:
+        watch = RegionMonitor(self.raft, self.proposer, self.settings)
         if self.settings.region:
             background_actors.append(watch)
         self.metrics.add_gauges(watch.gauges)
@@ -278,13 +281,13 @@ class Node:
                 Timekeeper(raft, proposer, clock, prompt_launcher.launch),
                 self.dispatcher,
                 *(duty(raft, proposer, clock) for duty in (Scheduler, Replanner)),
-                DeclarationFollower(lambda: self.services),
+                TaskDefaultsSyncer(lambda: self.services),
                 FailureDetector(raft, proposer, registry, clock, ttl_ms),
                 self.pruner,
                 self.step_pruner,
-                ReleaseWatch(raft, proposer, clock, ready, settings.release_wait_seconds),
+                MissingReleaseMonitor(raft, proposer, clock, ready, settings.release_wait_seconds),
                 self.upgrades,
-                *alert_duties(
+                *build_alert_actors(
                     settings, raft, proposer, clock, registry, self.polls, ready, self.history
                 ),
             ],
@@ -415,7 +418,7 @@ class Node:
             self.raft.on_split(self._restart_if_split_off)
             self.vitals.start()
             await self.raft.consensus.start()
-        except (ConsensusStartError, LevelError, OSError) as error:
+        except (ConsensusStartError, FeatureLevelError, OSError) as error:
             await self._abort_start()
             raise NodeStartError(str(error)) from error
         except asyncio.CancelledError:

@@ -10,7 +10,7 @@ from pathlib import Path
 from cluster.backup import BackupError
 from cluster.consensus import ConsensusConfig, ConsensusStartError, check_tls
 from cluster.consensus.log.data_folder_lock_and_checks import IDENTITY_FILE, DataFolder
-from cluster.consensus.log.file_system_interface import FILES
+from cluster.consensus.log.file_system_interface import OS_FILES
 from cluster.consensus.members.data_folder_identity import decode_identity
 from cluster.settings import parse_address
 
@@ -81,7 +81,7 @@ def require_own_folder(data: Path, node_id: str) -> None:
     This runs before the history database is opened, because opening it checkpoints the write-ahead
     log that a killed node left. Consensus repeats the check later and keeps the lock.
     """
-    folder = DataFolder(FILES, data, node_id)
+    folder = DataFolder(OS_FILES, data, node_id)
     try:
         folder.open()
     except ConsensusStartError as error:

@@ -17,28 +17,28 @@ import msgspec
 
 from cluster.clock import Clock
 from cluster.consensus import Consensus, ConsensusConfig, ProposalOutcome, Role
-from cluster.consensus.members.member_list import Standing
+from cluster.consensus.members.member_list import VoterStatus
 from cluster.consensus.members.regions_and_generations import (
     NO_LAYOUT,
-    Founding,
-    Layout,
+    FailoverRecord,
+    RegionLayout,
     generation_of,
 )
 from cluster.consensus.public_types import ReadError, ReadFailure
-from cluster.consensus.read_only_views import Health, applied_members, health_of, regions_of
+from cluster.consensus.read_only_views import RaftHealth, applied_members, health_of, regions_of
 from cluster.consensus_settings import api_url, members_of
 from cluster.machine import cell_split_table
 from cluster.machine import snapshot as machine_snapshot
 from cluster.machine.apply import Strictness, apply_batch_in_steps
 from cluster.machine.audit.trail import NoteAct
 from cluster.machine.base.incremental_entry_decoding import LARGE_BYTES, decode_in_steps
-from cluster.machine.base.yielding_generators import Steps, run_to_end
+from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.command_results import DONE, Rejected
 from cluster.machine.commands import decode_batch, encode_entry
 from cluster.machine.effects import (
     Effects,
     EffectsListener,
-    Listeners,
+    EffectSubscribers,
     SubscribedEffects,
     Subscription,
 )
@@ -48,11 +48,11 @@ from cluster.machine.feature_level_support import (
     OWN_SUPPORT,
     LevelSupport,
     MemberLevels,
-    refusal,
+    unsupported_level_reason,
 )
 from cluster.machine.ids_after_restore import failover_command, initial_commands
 from cluster.machine.state import State
-from cluster.step_result_spilling import StepStore
+from cluster.step_result_spilling import StepResultSpiller
 
 log = logging.getLogger("quorate.raft")
 
@@ -83,7 +83,7 @@ def _dispose(state: State) -> None:
         functions.popitem()  # Its scratch files are closed with the last reference.
 
 
-def _describe_failover(founding: Founding, layout: Layout) -> str:
+def _describe_failover(founding: FailoverRecord, layout: RegionLayout) -> str:
     """Return the target of a failover's entry in the audit trail."""
     region = layout.region_of(founding.founders[0])
     forced = ", not the designated successor" * bool(founding.rank)
@@ -117,7 +117,7 @@ class RaftState:
         if not self._fast_paths:
             self.state.switch_off_fast_paths()
         self._on_fatal = config.on_fatal
-        self.step_store = StepStore(config.data_dir, self._on_disk_broken)
+        self.step_store = StepResultSpiller(config.data_dir, self._on_disk_broken)
         self._has_stopped_applying = self._is_broken = False
         self.node_id = config.node_id
         self._applied_index = 0
@@ -132,7 +132,7 @@ class RaftState:
         self.listener_errors_total = 0
         self._clock = clock
         self.own_url = api_url({**config.meta, "http": own_http})
-        self._listeners = Listeners()
+        self._listeners = EffectSubscribers()
         self._entry_listeners: list[EntryListener] = []
         self._restore_listeners: list[Callable[[State], None]] = []
         self._projection_builders: list[Callable[[State], Callable[[], None]]] = []
@@ -213,7 +213,7 @@ class RaftState:
         same way."""
         return run_to_end(self.apply_in_steps(entry, index))
 
-    def apply_in_steps(self, entry: bytes, index: int) -> Steps[object]:
+    def apply_in_steps(self, entry: bytes, index: int) -> Yielding[object]:
         """Apply one committed entry, yielding to the event loop if it is large. At a yield, jobs
         that the entry finished may be neither in the state nor in the history."""
         steps = self._apply_and_notify(entry, index)
@@ -223,7 +223,7 @@ class RaftState:
             return done.value
         return (yield from self._continue_large_entry(steps))
 
-    def _apply_and_notify(self, entry: bytes, index: int) -> Steps[object]:
+    def _apply_and_notify(self, entry: bytes, index: int) -> Yielding[object]:
         """Decode an entry, apply its commands, and pass the effects to the listeners."""
         try:
             is_large = len(entry) > LARGE_BYTES
@@ -254,7 +254,7 @@ class RaftState:
 
     def _notify(self, subscriptions: Iterable[Subscription], effects: Effects, index: int) -> None:
         """Call listeners that have registered with `on_effects`. For example, `HistoryRecorder`
-        stores finished jobs, and `Waiters` wakes the requests that wait for them."""
+        stores finished jobs, and `ResultWaiters` wakes the requests that wait for them."""
         is_strict = Strictness.raise_bugs
         for listener, kinds, _ in subscriptions:
             reported: Any = SubscribedEffects(effects, kinds) if is_strict and kinds else effects
@@ -274,7 +274,7 @@ class RaftState:
         self._applied_index = index
         return [Rejected.UNDECODABLE]
 
-    def _continue_large_entry(self, steps: Steps[object]) -> Steps[object]:
+    def _continue_large_entry(self, steps: Yielding[object]) -> Yielding[object]:
         self._entry_boundary.clear()
         try:
             while True:
@@ -346,7 +346,7 @@ class RaftState:
         log.info("the cluster is at feature level %d", level)
         for listener in self._level_listeners:
             listener(level)
-        if too_new := refusal(level, self.support.highest):
+        if too_new := unsupported_level_reason(level, self.support.highest):
             self._has_stopped_applying = True
             self._on_fatal(too_new)
 
@@ -400,7 +400,7 @@ class RaftState:
     async def before_truncate(self, index: int) -> None:
         # A snapshot from after a split lacks the moved tenants, so a member of the new cell that
         # received it could not found that cell. It must be able to replay the log instead.
-        while cell_split_table.is_founding(self.state):  # noqa: ASYNC110  (for a few seconds after a split)
+        while cell_split_table.is_founding_cell(self.state):  # noqa: ASYNC110  (for a few seconds after a split)
             await asyncio.sleep(FOUNDING_POLL_S)
         for gate in self._truncate_gates:
             await gate(index)
@@ -557,7 +557,7 @@ class RaftState:
         return self.leader_id is not None and self.consensus.applied_index >= self.commit_index
 
     @property
-    def health(self) -> Health:
+    def health(self) -> RaftHealth:
         """The conditions, if any, that keep this member from taking part in Raft."""
         return health_of(self.consensus)
 
@@ -601,7 +601,7 @@ class RaftState:
 
     async def add_member(self, node_id: str, timeout_ms: int, *, is_learner: bool) -> None:
         """Add a node to the cluster. Only the leader can do this. Raises MembershipError."""
-        standing: Standing = "learner" if is_learner else "joining"
+        standing: VoterStatus = "learner" if is_learner else "joining"
         await self.consensus.add_member(node_id, timeout_ms, standing)
 
     async def remove_member(self, node_id: str, timeout_ms: int) -> None:

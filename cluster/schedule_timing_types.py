@@ -1,7 +1,7 @@
 """The data types that describe when a schedule fires.
 
-The API builds a `Plan`, the log carries it, and `policy/timing` computes fire times from it. This
-module is in the lowest layer because the state machine stores plans without interpreting them.
+The API builds a `TimingPlan`, the log carries it, and `policy/timing` computes fire times from it.
+This module is in the lowest layer because the state machine stores plans without interpreting them.
 `policy.timing.check` validates a plan once, before it is committed. All types are frozen. Append
 new fields with defaults and never reorder fields, because old logs must replay.
 """
@@ -60,14 +60,14 @@ class Window(Struct, array_like=True, frozen=True, gc=False):
     weekdays: tuple[Count, ...] = ()
 
 
-class Span(Struct, array_like=True, frozen=True, gc=False):
+class TimeSpan(Struct, array_like=True, frozen=True, gc=False):
     """An interval of absolute time, [from, until)."""
 
     from_ms: Ms
     until_ms: Ms
 
 
-class Plan(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
+class TimingPlan(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
     """Everything that determines when a schedule fires, except the dates in the calendars that it
     names.
 
@@ -87,7 +87,7 @@ class Plan(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
     on_holiday: str = "run"  # or "skip", "previous", "next"
     windows: tuple[Window, ...] = ()
     outside: str = "defer"  # or "skip": what happens outside all windows
-    blackouts: tuple[Span, ...] = ()
+    blackouts: tuple[TimeSpan, ...] = ()
     blackout_windows: tuple[Window, ...] = ()
     start_ms: Ms = 0
     end_ms: Ms = 0  # 0 means no end.
@@ -97,7 +97,7 @@ class Plan(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
     catchup_max: Count = CATCHUP_MAX_DEFAULT
 
 
-class Missed(Struct, array_like=True, frozen=True, gc=False):
+class MissedRange(Struct, array_like=True, frozen=True, gc=False):
     """A run of `count` consecutive occurrences that were not launched, all for the same reason. The
     times are the nominal fire times."""
 

@@ -5,8 +5,9 @@ or in the journal, and a restart rebuilds it from those. So it needs no fsync an
 files have no names, and the kernel removes them when the process ends, however it ends.
 
 Invariant: bytes in a scratch file are never overwritten, and the file stays open for as long as a
-`Spilled` refers to it. A `Spilled` is therefore as immutable as `bytes`. Any thread and any forked
-child can read it without a lock. Disk space returns when the last `Spilled` of a file is gone.
+`SpilledBytes` refers to it. A `SpilledBytes` is therefore as immutable as `bytes`. Any thread and
+any forked child can read it without a lock. Disk space returns when the last `SpilledBytes` of a
+file is gone.
 """
 
 from __future__ import annotations
@@ -40,12 +41,12 @@ class ScratchError(OSError):
 
 
 class _File:
-    """One open scratch file. `live_bytes` is the part of `size` that a `Spilled` still refers
+    """One open scratch file. `live_bytes` is the part of `size` that a `SpilledBytes` still refers
     to."""
 
     __slots__ = ("__weakref__", "descriptor", "live_bytes", "scratch", "size")
 
-    def __init__(self, scratch: Scratch, descriptor: int) -> None:
+    def __init__(self, scratch: ScratchFiles, descriptor: int) -> None:
         self.scratch = scratch
         self.descriptor = descriptor
         self.size = self.live_bytes = 0
@@ -59,7 +60,7 @@ class _File:
             _thread.start_new_thread(os.close, (self.descriptor,))
 
 
-class Spilled:
+class SpilledBytes:
     """Bytes that are in a scratch file. `len()` needs no disk; `bytes()` reads them."""
 
     __slots__ = ("_file", "_offset_and_length")
@@ -93,7 +94,7 @@ class Spilled:
         return value
 
     def __eq__(self, other: object) -> bool:
-        if not isinstance(other, bytes | Spilled):
+        if not isinstance(other, bytes | SpilledBytes):
             return NotImplemented
         return self is other or (len(self) == len(other) and bytes(self) == bytes(other))
 
@@ -113,7 +114,7 @@ class Spilled:
         return self._file.live_bytes * 2 < self._file.size
 
 
-class Scratch:
+class ScratchFiles:
     """Writes values to a set of scratch files, in `folder` or else in the system's temporary
     folder. Nothing is created before the first write. `on_broken(why)` is called when a read fails,
     in the thread that reads.
@@ -128,10 +129,10 @@ class Scratch:
         self._write_lock = threading.Lock()
         self._files: list[weakref.ref[_File]] = []  # The last one is being filled.
 
-    def write(self, values: Sequence[SupportsBytes]) -> list[Spilled]:
+    def write(self, values: Sequence[SupportsBytes]) -> list[SpilledBytes]:
         """Write the values; any thread may call this. On OSError, nothing changes for the
         caller."""
-        written: list[Spilled] = []
+        written: list[SpilledBytes] = []
         with self._write_lock:
             batch, size = list[bytes](), 0
             for value in values:
@@ -144,7 +145,7 @@ class Scratch:
                 written += self._append(batch)
         return written
 
-    def _append(self, values: list[bytes]) -> list[Spilled]:
+    def _append(self, values: list[bytes]) -> list[SpilledBytes]:
         file = self._files[-1]() if self._files else None
         if file is None or file.size >= FILE_BYTES:
             file = self._new_file()
@@ -158,7 +159,7 @@ class Scratch:
         lengths = [*map(len, values)]
         offsets = accumulate(map(_CHECKSUM.size.__add__, lengths), initial=file.size)
         file.size += len(data)
-        return [*map(Spilled, repeat(file), offsets, lengths)]
+        return [*map(SpilledBytes, repeat(file), offsets, lengths)]
 
     def _new_file(self) -> _File:
         with tempfile.TemporaryFile(dir=self.folder, buffering=0) as opened:

@@ -1,7 +1,7 @@
 """Keeps large step results of durable functions on disk instead of in memory.
 
 The state machine stores each step record with its value, as it appears in the log. This store later
-writes the value to a scratch file and replaces it in the record with a `Spilled` of the same
+writes the value to a scratch file and replaces it in the record with a `SpilledBytes` of the same
 content. The state machine and snapshots see the same length and bytes either way. Replicas
 therefore stay equal whichever values each has spilled, and snapshot and journal remain the only
 durable copies.
@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from cluster.machine.durable.step_journal import LARGE_VALUE_BYTES, Function, Record, Value
 from cluster.machine.durable.table import Functions
-from cluster.scratch_files import Scratch, Spilled
+from cluster.scratch_files import ScratchFiles, SpilledBytes
 
 log = logging.getLogger("quorate.steps")
 
@@ -43,7 +43,7 @@ def _is_resident(value: Value) -> bool:
 
 
 def _is_in_sparse_file(value: Value) -> bool:
-    return isinstance(value, Spilled) and value.is_in_sparse_file
+    return isinstance(value, SpilledBytes) and value.is_in_sparse_file
 
 
 def _spills_of(
@@ -55,7 +55,7 @@ def _spills_of(
     return [(row, index, record) for index, record in indexed if should_spill(record.value)]
 
 
-def _swap_in_spilled(spills: Sequence[_Spill], written: Sequence[Spilled]) -> None:
+def _swap_in_spilled(spills: Sequence[_Spill], written: Sequence[SpilledBytes]) -> None:
     """Replace step results in memory with their spilled copies. The machine may have changed a row
     while its values were written. A record is replaced only if it is still the same object in the
     same place."""
@@ -71,23 +71,23 @@ def _swap_in_spilled(spills: Sequence[_Spill], written: Sequence[Spilled]) -> No
         current.records = tuple(records)
 
 
-async def with_values(records: Sequence[Record]) -> list[Record]:
+async def load_spilled(records: Sequence[Record]) -> list[Record]:
     """Return the records with spilled values read back, in a thread. Raises ScratchError."""
-    if not any(isinstance(record.value, Spilled) for record in records):
+    if not any(isinstance(record.value, SpilledBytes) for record in records):
         return [*records]
     return await asyncio.to_thread(
         lambda: [replace(record, value=bytes(record.value)) for record in records]
     )
 
 
-class StepStore:
+class StepResultSpiller:
     """Spills large step results to scratch files and compacts those files. `on_broken(why)` is
     called, from any thread, when a value cannot be read back."""
 
     def __init__(
         self, folder: Path | None = None, on_broken: Callable[[str], object] = lambda why: None
     ) -> None:
-        self._scratch = Scratch(folder, on_broken)
+        self._scratch = ScratchFiles(folder, on_broken)
         self._task: asyncio.Task[None] | None = None
         self._is_failing = False
         self._garbage_left = 0  # Garbage bytes that the last compaction left.

@@ -10,8 +10,8 @@ from collections.abc import Mapping, Sequence
 from math import isnan
 from typing import Any
 
-from .clients.durations import Duration, pause_seconds
-from .clients.texts.secret_masking import masked
+from .clients.durations import Duration, retry_delay_seconds
+from .clients.texts.secret_masking import mask_urls
 
 RETRY_LATER_SECONDS_MAX = 86_400
 
@@ -31,7 +31,7 @@ class QuorateError(Exception):
     is_repeated = False
 
     def __init__(self, message: str, *, code: str | None = None, status: int = 0) -> None:
-        self.message = masked(message)
+        self.message = mask_urls(message)
         super().__init__(self.message)
         self.status = status
         if code is not None:
@@ -303,7 +303,7 @@ class RetryLater(QuorateError):
     code = "retry_later"
 
     def __init__(self, seconds: Duration | None = None, reason: str = "") -> None:
-        delay = 60.0 if seconds is None else pause_seconds(seconds)
+        delay = 60.0 if seconds is None else retry_delay_seconds(seconds)
         if isnan(delay):
             raise ValueError("the delay of RetryLater must be a number of seconds, not nan")
         delay = min(max(delay, 0.0), RETRY_LATER_SECONDS_MAX)

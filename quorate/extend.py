@@ -56,54 +56,45 @@ __all__ = [  # noqa: RUF022 (grouped by purpose)
 HELPERS = {
     "quorate.application.attempts.exception_reports": "short_traceback",
     "quorate.application.attempts.log_and_print_capture": "log_event",
-    "quorate.application.computed_limit_keys": "compute_keys=computed",
+    "quorate.application.computed_limit_keys": "compute_keys",
     "quorate.application.durable.interruptible_thread_call": "ThreadCall",
     "quorate.application.durable.step_store_interface": "StepRecords",
     "quorate.application.find_scheduler_in_app": "FrameworkScheduler",
     "quorate.application.lifecycle_hooks": "Hooks",
-    "quorate.application.option_validation": (
-        "check_schedule_request=check_definition check_task checked_requests"
-    ),
+    "quorate.application.option_validation": ("check_schedule_request check_task checked_requests"),
     "quorate.application.telemetry_observers": "Outcome Watcher watch",
     "quorate.application.worker_defaults": "WorkerDefaults WorkerFlags",
     "quorate.cli.options": "Subcommands UsageError command option seconds with_client",
     "quorate.cli.output": "complain print_done print_rows wants_json",
     "quorate.cli.processes.worker": "add_worker_options load_module run_worker",
     "quorate.clients.durations": "Duration",
-    "quorate.clients.payloads": "encode_payload=encode",
-    "quorate.clients.texts.logging_setup": (
-        "LOG_FORMAT=TEXT configure_logging=configure is_default_log_handler=is_default_handler"
-    ),
-    "quorate.clients.texts.log_masking": "mask_secrets=hide_in",
-    "quorate.clients.texts.secret_masking": "mask_urls=masked",
+    "quorate.clients.payloads": "encode_payload",
+    "quorate.clients.texts.logging_setup": ("LOG_FORMAT configure_logging is_default_log_handler"),
+    "quorate.clients.texts.log_masking": "mask_secrets",
+    "quorate.clients.texts.secret_masking": "mask_urls",
     "quorate.clients.transport": "Transport",
     "quorate.application.tasks": "must_be_awaited",
-    "quorate.clients.upload_file_to_url": "strip_credentials=without_credentials",
+    "quorate.clients.upload_file_to_url": "strip_credentials",
     "quorate.executors": "Executor GetContext Tools read_payload",
     "quorate.utils.atomic_files": "sync_folder",
-    "quorate.utils.child_processes": (
-        "ChildProcess=Child stop_children=stop_all stop_processes=end_all"
-    ),
-    "quorate.utils.django_connections": (
-        "is_django_in_use=are_used refresh_django_connections=refresh"
-    ),
-    "quorate.utils.django_setup": "set_up_django=set_up",
+    "quorate.utils.child_processes": ("ChildProcess stop_children stop_processes"),
+    "quorate.utils.django_connections": ("is_django_in_use refresh_django_connections"),
+    "quorate.utils.django_setup": "set_up_django",
     "quorate.utils.lazy_annotations": "signature_of=header_of",
-    "quorate.utils.minimal_thread_pool": "ThreadPool=JobThreads run_in_thread=run_in_daemon_thread",
-    "quorate.utils.source_change_detection": "SourceWatcher=Sources",
+    "quorate.utils.minimal_thread_pool": "ThreadPool run_in_thread",
+    "quorate.utils.source_change_detection": "SourceWatcher",
     "quorate.utils.stop_signals": "on_stop_signal=listen",
 }
 
 if TYPE_CHECKING:
     from .application.attempts.exception_reports import short_traceback
     from .application.attempts.log_and_print_capture import log_event
-    from .application.computed_limit_keys import computed as compute_keys
+    from .application.computed_limit_keys import compute_keys
     from .application.durable.interruptible_thread_call import ThreadCall
     from .application.durable.step_store_interface import StepRecords
     from .application.find_scheduler_in_app import FrameworkScheduler
     from .application.lifecycle_hooks import Hooks
-    from .application.option_validation import check_definition as check_schedule_request
-    from .application.option_validation import check_task, checked_requests
+    from .application.option_validation import check_schedule_request, check_task, checked_requests
     from .application.static_task_types import TaskOptions as TaskOptions  # noqa: PLC0414
     from .application.tasks import must_be_awaited
     from .application.telemetry_observers import Outcome, Watcher, watch
@@ -112,26 +103,20 @@ if TYPE_CHECKING:
     from .cli.output import complain, print_done, print_rows, wants_json
     from .cli.processes.worker import add_worker_options, load_module, run_worker
     from .clients.durations import Duration
-    from .clients.payloads import encode as encode_payload
-    from .clients.texts.log_masking import hide_in as mask_secrets
-    from .clients.texts.logging_setup import TEXT as LOG_FORMAT
-    from .clients.texts.logging_setup import configure as configure_logging
-    from .clients.texts.logging_setup import is_default_handler as is_default_log_handler
-    from .clients.texts.secret_masking import masked as mask_urls
+    from .clients.payloads import encode_payload
+    from .clients.texts.log_masking import mask_secrets
+    from .clients.texts.logging_setup import LOG_FORMAT, configure_logging, is_default_log_handler
+    from .clients.texts.secret_masking import mask_urls
     from .clients.transport import Transport
-    from .clients.upload_file_to_url import without_credentials as strip_credentials
+    from .clients.upload_file_to_url import strip_credentials
     from .executors import Executor, GetContext, Tools, read_payload
     from .utils.atomic_files import sync_folder
-    from .utils.child_processes import Child as ChildProcess
-    from .utils.child_processes import end_all as stop_processes
-    from .utils.child_processes import stop_all as stop_children
-    from .utils.django_connections import are_used as is_django_in_use
-    from .utils.django_connections import refresh as refresh_django_connections
-    from .utils.django_setup import set_up as set_up_django
+    from .utils.child_processes import ChildProcess, stop_children, stop_processes
+    from .utils.django_connections import is_django_in_use, refresh_django_connections
+    from .utils.django_setup import set_up_django
     from .utils.lazy_annotations import header_of as signature_of
-    from .utils.minimal_thread_pool import JobThreads as ThreadPool
-    from .utils.minimal_thread_pool import run_in_daemon_thread as run_in_thread
-    from .utils.source_change_detection import Sources as SourceWatcher
+    from .utils.minimal_thread_pool import ThreadPool, run_in_thread
+    from .utils.source_change_detection import SourceWatcher
     from .utils.stop_signals import listen as on_stop_signal
 else:
 

@@ -66,7 +66,7 @@ def quorate_node(
 def quorate_worker(quorate_node: str, _quorate_thread: LoopThread) -> Iterator[str]:
     """Runs a worker for all tasks imported so far, and directs the program's submissions to
     `quorate_node`, so that jobs really run. Provides the node's URL."""
-    from .testing.pytest_fixture_support import working
+    from .testing.pytest_fixture_support import running_workers
 
-    with working(quorate_node, _quorate_thread):
+    with running_workers(quorate_node, _quorate_thread):
         yield quorate_node

@@ -11,7 +11,7 @@ import sys
 from pathlib import Path
 
 
-def command_of(module: str, *arguments: str) -> list[str]:
+def module_command_line(module: str, *arguments: str) -> list[str]:
     """Returns the command line that safely replaces `python -m module arguments`."""
     return [sys.executable, "-P", __file__, module, *arguments]
 

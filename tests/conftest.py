@@ -141,7 +141,7 @@ def without_django(request: pytest.FixtureRequest) -> Iterator[None]:
     if "django.conf" not in sys.modules or _mentions(request.path, "django"):
         yield
         return
-    with patch("quorate.utils.django_connections.are_used", lambda: False):
+    with patch("quorate.utils.django_connections.is_django_in_use", lambda: False):
         yield
 
 

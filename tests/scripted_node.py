@@ -28,7 +28,7 @@ from cluster.consensus import (
     Role,
     TransferError,
 )
-from cluster.consensus.members.member_list import Member, MemberList, Standing
+from cluster.consensus.members.member_list import Member, MemberList, VoterStatus
 from cluster.consensus.public_types import RoleCallback
 from cluster.machine.commands import Command, decode_batch
 from cluster.raft_state import RaftState
@@ -159,10 +159,10 @@ class ScriptedLog:
 
     def members(self) -> MemberList:
         standings = sorted({self.machine.node_id: "voter", **self.standings}.items())
-        members = tuple(Member(name, cast(Standing, standing)) for name, standing in standings)
+        members = tuple(Member(name, cast(VoterStatus, standing)) for name, standing in standings)
         return MemberList(self._members_epoch, members, incarnation=self.incarnation)
 
-    async def add_member(self, node_id: str, timeout_ms: int, standing: Standing) -> None:
+    async def add_member(self, node_id: str, timeout_ms: int, standing: VoterStatus) -> None:
         self._change("add", node_id, standing)
         self.add_peer(node_id, standing=standing)
 

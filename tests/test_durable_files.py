@@ -13,15 +13,15 @@ import pytest
 
 from cluster.backup.layout_and_retention import BackupFolder
 from cluster.backup.log_archive import LogArchiveWriter, read_entries
-from cluster.backup.object_store import Store
+from cluster.backup.object_store import ObjectStoreFolder
 from cluster.history import corruption_recovery as damage
-from cluster.history.sqlite_store import Store as HistoryStore
+from cluster.history.sqlite_store import HistoryDatabase as HistoryStore
 from quorate.cli import main
 from quorate.clients.resources.backups import Backups
 from quorate.clients.resources.debug import DebugBundles
 from quorate.clients.transport import Transport
 from quorate.clients.upload_file_to_url import upload
-from quorate.utils.atomic_files import NewFile, sync_folder
+from quorate.utils.atomic_files import AtomicFile, sync_folder
 
 
 class Disk:
@@ -128,7 +128,7 @@ def test_a_folder_that_a_killed_process_created_becomes_durable(disk: Disk, tmp_
 
 def test_a_file_put_into_a_local_backup_store_is_durable(disk: Disk, tmp_path: Path) -> None:
     (tmp_path / "full").write_bytes(b"abc")
-    Store(f"file://{tmp_path}/second/c1").put(tmp_path / "full", "full")
+    ObjectStoreFolder(f"file://{tmp_path}/second/c1").put(tmp_path / "full", "full")
     assert disk.left_of(tmp_path / "second" / "c1" / "full", tmp_path) == b"abc"
 
 
@@ -149,7 +149,7 @@ def test_a_damaged_chunk_is_on_disk_before_the_history_lets_go_of_it(
 def test_a_file_that_is_given_up_leaves_nothing_and_keeps_the_one_before(tmp_path: Path) -> None:
     target = tmp_path / "x"
     target.write_bytes(b"before")
-    with pytest.raises(ValueError, match="no more"), NewFile(target) as new:
+    with pytest.raises(ValueError, match="no more"), AtomicFile(target) as new:
         new.file.write(b"half")
         raise ValueError("no more")
     assert [path.name for path in tmp_path.iterdir()] == ["x"]

@@ -15,7 +15,7 @@ from msgspec import Raw
 from bench.tasks import app
 from chaos.sim.fast_paths import PROBES, counting
 from cluster import Node, Settings
-from cluster.actors.dispatch.assignment_delivery import Delivery
+from cluster.actors.dispatch.assignment_delivery import AssignmentSender
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from quorate import Client
 from quorate.clients.job_request_builder import JobRequest
@@ -80,7 +80,7 @@ async def test_jobs_end_alike_and_the_setting_decides_the_path(
 ) -> None:
     taken = Counter[str]()
     expected = EXPECTED if fast_paths else set()
-    with counting(taken, PROBES | {"send slices": (Delivery, "try_deliver_ranges", bool)}):
+    with counting(taken, PROBES | {"send slices": (AssignmentSender, "try_deliver_ranges", bool)}):
         await work(tmp_path, fast_paths, lambda: expected <= {*taken})
     assert expected - {*taken} == set()
     assert fast_paths or not taken

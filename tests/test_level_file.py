@@ -6,52 +6,54 @@ from pathlib import Path
 
 import pytest
 
-from cluster.feature_level_file import FILE, LevelError, LevelFile
+from cluster.feature_level_file import FILE, FeatureLevelError, FeatureLevelFile
 from cluster.machine.feature_level_support import LevelSupport
 
 
 def test_a_folder_remembers_its_level(tmp_path: Path) -> None:
-    mark = LevelFile(tmp_path, 4)
+    mark = FeatureLevelFile(tmp_path, 4)
     mark.read(joins=False)
     mark.record_level(3)
     mark.record_level(2)
-    again = LevelFile(tmp_path, 5)
+    again = FeatureLevelFile(tmp_path, 5)
     again.read(joins=False)
     assert again.support(0) == LevelSupport(5, born=4)
-    with pytest.raises(LevelError, match=r"cannot start on .*: the data is at feature level 3, "):
-        LevelFile(tmp_path, 2).read(joins=False)
+    with pytest.raises(
+        FeatureLevelError, match=r"cannot start on .*: the data is at feature level 3, "
+    ):
+        FeatureLevelFile(tmp_path, 2).read(joins=False)
 
 
 @pytest.mark.parametrize("was", ["used by a release without levels", "joining"])
 def test_only_a_new_folder_of_a_new_cluster_has_a_birth_level(tmp_path: Path, was: str) -> None:
     if was != "joining":
         (tmp_path / "journal").mkdir()
-    mark = LevelFile(tmp_path, 4)
+    mark = FeatureLevelFile(tmp_path, 4)
     mark.read(joins=was == "joining")
     assert mark.support(3) == LevelSupport(4, held=3, born=0)
     mark.write()
-    again = LevelFile(tmp_path, 4)
+    again = FeatureLevelFile(tmp_path, 4)
     again.read(joins=False)
     assert again.support(0).born == 0
 
 
 def test_an_unreadable_level_file_says_what_to_do(tmp_path: Path) -> None:
     (tmp_path / FILE).write_text("{")
-    with pytest.raises(LevelError, match="move it away"):
-        LevelFile(tmp_path, 4).read(joins=False)
+    with pytest.raises(FeatureLevelError, match="move it away"):
+        FeatureLevelFile(tmp_path, 4).read(joins=False)
 
 
 def test_an_unwritable_level_file_does_not_stop_the_node(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    mark = LevelFile(tmp_path / "nowhere", 4)
+    mark = FeatureLevelFile(tmp_path / "nowhere", 4)
     mark.record_level(3)
     assert "cannot be written" in caplog.text
 
 
 def test_a_flipped_bit_is_not_mistaken_for_a_later_level(tmp_path: Path) -> None:
     """Whichever bit flips, the file is read correctly or the error names it and the fix."""
-    mark = LevelFile(tmp_path, 5)
+    mark = FeatureLevelFile(tmp_path, 5)
     mark.read(joins=False)
     mark.record_level(5)
     path = tmp_path / FILE
@@ -60,10 +62,10 @@ def test_a_flipped_bit_is_not_mistaken_for_a_later_level(tmp_path: Path) -> None
         flipped = bytearray(written)
         flipped[bit // 8] ^= 1 << bit % 8
         path.write_bytes(flipped)
-        again = LevelFile(tmp_path, 5)
+        again = FeatureLevelFile(tmp_path, 5)
         try:
             again.read(joins=False)
-        except LevelError as error:
+        except FeatureLevelError as error:
             assert str(path) in str(error) and "move it away" in str(error)
         else:
             assert (again._contents.level, again.support(0).born) == (5, 5)
@@ -71,10 +73,10 @@ def test_a_flipped_bit_is_not_mistaken_for_a_later_level(tmp_path: Path) -> None
 
 def test_a_file_without_a_checksum_is_read_but_named_in_errors(tmp_path: Path) -> None:
     (tmp_path / FILE).write_text('{"level":3,"born":3}')
-    mark = LevelFile(tmp_path, 5)
+    mark = FeatureLevelFile(tmp_path, 5)
     mark.read(joins=False)
     assert mark.support(0).born == 3
     with pytest.raises(
-        LevelError, match=r"at feature level 3.*comes from .*feature-level.json.*move it"
+        FeatureLevelError, match=r"at feature level 3.*comes from .*feature-level.json.*move it"
     ):
-        LevelFile(tmp_path, 2).read(joins=False)
+        FeatureLevelFile(tmp_path, 2).read(joins=False)

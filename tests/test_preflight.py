@@ -14,7 +14,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from cluster import Node, Settings
 from cluster.consensus.log.data_folder_lock_and_checks import IDENTITY_FILE, LOCK_FILE, DataFolder
-from cluster.consensus.log.file_system_interface import FILES
+from cluster.consensus.log.file_system_interface import OS_FILES
 from cluster.consensus.members.data_folder_identity import encode_identity, new_identity
 from cluster.preflight import NodeStartError, require_free_address
 from quorate.testing import free_port
@@ -44,7 +44,7 @@ async def test_a_folder_of_another_node_is_left_alone(tmp_path: Path) -> None:
 
 
 async def test_a_folder_in_use_is_left_alone(tmp_path: Path) -> None:
-    owner = DataFolder(FILES, tmp_path, "127.0.0.1:1")
+    owner = DataFolder(OS_FILES, tmp_path, "127.0.0.1:1")
     owner.open()
     assert "is in use" in await refusal(tmp_path)
     assert {path.name for path in tmp_path.iterdir()} == {LOCK_FILE}

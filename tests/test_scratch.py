@@ -12,7 +12,7 @@ import pytest
 
 from cluster import scratch_files
 from cluster.consensus.snapshots.forked_child import ForkedChild
-from cluster.scratch_files import Scratch, ScratchError
+from cluster.scratch_files import ScratchError, ScratchFiles
 
 
 def test_values_come_back_and_a_file_goes_with_its_last_value(
@@ -20,7 +20,7 @@ def test_values_come_back_and_a_file_goes_with_its_last_value(
 ) -> None:
     monkeypatch.setattr(scratch_files, "FILE_BYTES", 5_000)
     monkeypatch.setattr(scratch_files, "WRITE_BYTES", 2_000)
-    rng, files, before = random.Random(1), Scratch(tmp_path), {*scratch_files.DESCRIPTORS}
+    rng, files, before = random.Random(1), ScratchFiles(tmp_path), {*scratch_files.DESCRIPTORS}
     values = [rng.randbytes(rng.randrange(900)) for _ in range(100)]
     written = files.write(values)
     assert [*map(bytes, written)] == values
@@ -40,7 +40,7 @@ def test_values_come_back_and_a_file_goes_with_its_last_value(
 @pytest.mark.parametrize("damage", ["changed", "cut"])
 def test_damage_is_reported_and_never_returned(tmp_path: Path, damage: str) -> None:
     told: list[str] = []
-    (value,) = Scratch(tmp_path, told.append).write([b"x" * 100])
+    (value,) = ScratchFiles(tmp_path, told.append).write([b"x" * 100])
     descriptor = value._file.descriptor
     if damage == "cut":
         os.ftruncate(descriptor, 2)
@@ -52,7 +52,7 @@ def test_damage_is_reported_and_never_returned(tmp_path: Path, damage: str) -> N
 
 
 async def test_a_forked_child_reads_values_that_the_parent_has_dropped(tmp_path: Path) -> None:
-    held = Scratch(tmp_path).write([b"x" * 100])
+    held = ScratchFiles(tmp_path).write([b"x" * 100])
 
     def work(_: object) -> None:
         (tmp_path / "out").write_bytes(bytes(held[0]))

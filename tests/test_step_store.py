@@ -17,7 +17,7 @@ from cluster.actors.durable_step_backpressure import StepCapacity
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
-from cluster.machine.command_results import PerJob, Rejected
+from cluster.machine.command_results import PerJobCodes, Rejected
 from cluster.machine.durable import table
 from cluster.machine.durable.cleanup_on_cancel import begin_clean_up
 from cluster.machine.durable.step_journal import CLEAN_UP, AdvanceFunctions, Record, Save
@@ -28,9 +28,9 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo import log as undo_log
 from cluster.machine.undo.log import BeginUndo, Undo
-from cluster.scratch_files import Spilled
+from cluster.scratch_files import SpilledBytes
 from cluster.settings import Settings
-from cluster.step_result_spilling import StepStore
+from cluster.step_result_spilling import StepResultSpiller
 
 JOBS = range(1, 41)
 
@@ -47,7 +47,7 @@ class Replicas:
     """`state` has a store, and `plain` has none."""
 
     def __init__(self, folder: Path, level: int = HIGHEST_LEVEL) -> None:
-        self.state, self.plain, self.store = State(), State(), StepStore(folder)
+        self.state, self.plain, self.store = State(), State(), StepResultSpiller(folder)
         self.rng, self.number = random.Random(1), 0
         self.tell(c.RaiseLevel(level))
         self.tell(c.RegisterWorker(WorkerSpec("w", 100, ("*",), ())))
@@ -69,7 +69,7 @@ class Replicas:
 
     async def settle(self) -> None:
         await self.store.idle()
-        invariants.check(self.state)
+        invariants.check_invariants(self.state)
         assert self.state.digest == self.plain.digest
         assert [*snapshot.dump(self.state)] == [*snapshot.dump(self.plain)]
 
@@ -93,9 +93,11 @@ async def test_large_values_leave_memory_and_a_snapshot_has_them(tmp_path: Path)
     await asyncio.sleep(0)  # The next records arrive while these are written.
     replicas.save()
     await replicas.settle()
-    assert kinds(replicas.state) == {Spilled}
-    loaded = snapshot.load(snapshot.dump(replicas.state), spill=StepStore(tmp_path).spill_now)
-    assert kinds(loaded) == {Spilled}
+    assert kinds(replicas.state) == {SpilledBytes}
+    loaded = snapshot.load(
+        snapshot.dump(replicas.state), spill=StepResultSpiller(tmp_path).spill_now
+    )
+    assert kinds(loaded) == {SpilledBytes}
     assert [*snapshot.dump(loaded)] == [*snapshot.dump(replicas.plain)]
 
 
@@ -114,7 +116,7 @@ async def test_a_row_that_is_rewritten_during_a_write_keeps_its_new_records(tmp_
         functions = state.tables.functions
         functions.put_records(functions.by_job[1], (Record(b"0", 0, b"n" * 500),))
     await replicas.settle()
-    assert kinds(replicas.state) == {Spilled}
+    assert kinds(replicas.state) == {SpilledBytes}
 
 
 class RetainingExecutor(ThreadPoolExecutor):
@@ -186,12 +188,14 @@ async def test_a_full_disk_is_reported_once_and_loses_nothing(
             await replicas.settle()
         patch.setattr(step_result_spilling, "UNWRITTEN_BYTES_MAX", 1_000)
         with pytest.raises(OSError, match="Free space"):
-            snapshot.load(snapshot.dump(replicas.state), spill=StepStore(tmp_path).spill_now)
+            snapshot.load(
+                snapshot.dump(replicas.state), spill=StepResultSpiller(tmp_path).spill_now
+            )
     assert kinds(replicas.state) == {bytes}
     assert caplog.text.count("No space left") == 1
     replicas.save()
     await replicas.settle()
-    assert kinds(replicas.state) == {Spilled}
+    assert kinds(replicas.state) == {SpilledBytes}
 
 
 async def test_a_replay_that_outruns_the_disk_waits_for_it(
@@ -201,7 +205,7 @@ async def test_a_replay_that_outruns_the_disk_waits_for_it(
     replicas = Replicas(tmp_path)
     replicas.save()
     replicas.save()
-    assert kinds(replicas.state) == {Spilled}
+    assert kinds(replicas.state) == {SpilledBytes}
     await replicas.settle()
 
 
@@ -213,8 +217,8 @@ async def test_large_values_have_their_own_limit_from_level_12_on(
     monkeypatch.setattr(table, "LARGE_BYTES_MAX", 80_000)
     replicas = Replicas(tmp_path, level)
     first, second = replicas.save(), replicas.save()
-    assert isinstance(first, PerJob)
-    assert isinstance(second, PerJob)
+    assert isinstance(first, PerJobCodes)
+    assert isinstance(second, PerJobCodes)
     assert (Rejected.FULL in first.codes) == (level < LEVEL_12)
     assert Rejected.FULL in second.codes
     await replicas.settle()
@@ -227,7 +231,7 @@ async def test_the_machine_reads_a_long_reason_for_a_cancellation_back(tmp_path:
         assert begin_clean_up(state, state.tables.jobs.rows_of([1])[0], reason, effects_of(state))
     replicas.save()
     await replicas.settle()
-    assert isinstance(replicas.state.tables.functions.by_job[1].records[1].value, Spilled)
+    assert isinstance(replicas.state.tables.functions.by_job[1].records[1].value, SpilledBytes)
     assert cancellation_reason(replicas.state, replicas.state.tables.jobs.rows_of([1])[0]) == reason
 
 

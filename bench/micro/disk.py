@@ -9,13 +9,13 @@ from pathlib import Path
 
 from bench.micro import replay
 from bench.micro.timing import Step, Work
-from cluster.consensus.log.binary_format import BASE, ENTRY, record
-from cluster.consensus.log.file_system_interface import FILES
-from cluster.consensus.log.recovery import Recovered
-from cluster.consensus.log.segments import Batch, SegmentFiles
-from cluster.history.chunks.merging import SPAN_MS_MAX, Merger
+from cluster.consensus.log.binary_format import BASE, ENTRY, encode_record
+from cluster.consensus.log.file_system_interface import OS_FILES
+from cluster.consensus.log.recovery import RecoveredLog
+from cluster.consensus.log.segments import JournalBatch, SegmentFiles
+from cluster.history.chunks.merging import SPAN_MS_MAX, ChunkMerger
 from cluster.history.job_rows_to_records import FinishedBatch
-from cluster.history.sqlite_store import Store
+from cluster.history.sqlite_store import HistoryDatabase
 from cluster.machine.commands import encode_batch
 
 ENTRIES = 100
@@ -48,12 +48,12 @@ def _appending(
     def prepare() -> Work:
         home = folder / f"journal{next(_numbers)}"
         home.mkdir()
-        files = SegmentFiles(FILES, home, b"m" * 16, Recovered(), SEGMENT_BYTES, fsync=fsync)
-        files.begin([*record(BASE, 1, 1)])
+        files = SegmentFiles(OS_FILES, home, b"m" * 16, RecoveredLog(), SEGMENT_BYTES, fsync=fsync)
+        files.begin([*encode_record(BASE, 1, 1)])
 
         def append() -> None:
             for index in range(2, ENTRIES + 2):
-                files.append(Batch(index, index, record(ENTRY, index, 1, payload)))
+                files.append(JournalBatch(index, index, encode_record(ENTRY, index, 1, payload)))
                 if index % group == 1 or group == 1:
                     files.sync()
             files.sync()
@@ -63,9 +63,9 @@ def _appending(
     return prepare
 
 
-def _writing(folder: Path, jobs: int, store: Store | None = None) -> Work:
+def _writing(folder: Path, jobs: int, store: HistoryDatabase | None = None) -> Work:
     """Prepare the work of writing finished jobs from effects into the history file."""
-    store = store or Store(folder / f"history{next(_numbers)}.sqlite")
+    store = store or HistoryDatabase(folder / f"history{next(_numbers)}.sqlite")
     state = replay.state_after(replay.submissions(jobs), replay.assignments(jobs))
     completed = replay.book(state, replay.completions(jobs))
 
@@ -80,7 +80,7 @@ def _writing(folder: Path, jobs: int, store: Store | None = None) -> Work:
 def _summing(folder: Path, jobs: int) -> Work:
     """Prepare the maintenance work that follows the writing of jobs."""
     path = folder / f"history{next(_numbers)}.sqlite"
-    store = Store(path)
+    store = HistoryDatabase(path)
     _writing(folder, jobs, store)()
-    merger = Merger(Store(path, cache_bytes=0), store, SPAN_MS_MAX)
+    merger = ChunkMerger(HistoryDatabase(path, cache_bytes=0), store, SPAN_MS_MAX)
     return lambda: deque(merger.steps(), maxlen=0)

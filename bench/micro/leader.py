@@ -12,11 +12,11 @@ from typing import Any, cast
 
 from bench.micro import replay
 from bench.micro.timing import Step, Work
-from cluster.actors.dispatch.assignment_wire_format import Assigned
+from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services_for_api import Sink
+from cluster.actors.services_for_api import WorkerSink
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
@@ -27,7 +27,7 @@ from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns
 from cluster.machine.limits.table import SetLimit, rate_of
 from cluster.raft_state import RaftState
-from quorate.testing.node_without_raft import SoleConsensus
+from quorate.testing.node_without_raft import SingleNodeConsensus
 from quorate.wire.frames import encode
 from quorate.wire.frames.from_node import Jobs
 
@@ -64,7 +64,7 @@ class CountingSink:
         self._wanted = 0
         self._enough = asyncio.Event()
 
-    def send_jobs(self, jobs: Assigned) -> None:
+    def send_jobs(self, jobs: AssignedJobs) -> None:
         like, rest = jobs.columns()
         for each in like:
             encode(each)
@@ -88,7 +88,9 @@ class Leader:
     def __init__(self, clock: Clock | None = None) -> None:
         config = ConsensusConfig("me", "me", (), Path("/nowhere"))
         self.clock = clock = clock or SystemClock()
-        self.raft = RaftState(config, clock, "me", cast(Any, SoleConsensus), level=HIGHEST_LEVEL)
+        self.raft = RaftState(
+            config, clock, "me", cast(Any, SingleNodeConsensus), level=HIGHEST_LEVEL
+        )
         self.ready = ReadyQueues()
         self.raft.on_effects(lambda effects, _: self.ready.feed(effects))
         self.proposer = Proposer(self.raft)
@@ -105,7 +107,7 @@ class Leader:
         await self.raft.consensus.start()
         await opened.wait()
         self.duties.start()
-        sink = cast(Sink, self.sink)
+        sink = cast(WorkerSink, self.sink)
         self.worker_id, _ = await self.registry.register(replay.WORKER, 0, [], sink)
 
     async def submit(self, count: int) -> None:

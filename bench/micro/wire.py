@@ -100,7 +100,7 @@ def _jobs_out(jobs: int) -> Work:
 
 def _jobs_in(jobs: int) -> Work:
     encoded = [encode(batch) for batch in _columns(jobs)]
-    return lambda: [worker_frames.decode(frame) for frame in encoded]
+    return lambda: [worker_frames.decode_frame(frame) for frame in encoded]
 
 
 def _results_out(jobs: int) -> Work:

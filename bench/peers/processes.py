@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from quorate.children import Child
+from quorate.children import ChildProcess
 
 STOP_S = 15.0
 ORDER_S = 60.0  # The timeout of one command to a client.
@@ -35,7 +35,7 @@ async def launch_group(
         )  # fmt: skip
 
 
-class Process(Child):
+class Process(ChildProcess):
     """One program with its log; ending it ends the whole group that it leads."""
 
     launch = staticmethod(launch_group)

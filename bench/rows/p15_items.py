@@ -18,7 +18,7 @@ from cluster.machine.apply import apply
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import ITEM, Edge, StepPlan, SubmitWorkflow
+from cluster.machine.workflows.commands import MAP_ITEM_REF, Edge, StepPlan, SubmitWorkflow
 
 ITEMS = 100_000  # The maximum for one step.
 PAYLOAD_BYTES = 40  # The largest size at which all items fit into one step's output.
@@ -26,7 +26,7 @@ BATCH = 1_000
 JOB = JobSpec("resize")
 STEPS = (
     StepPlan("find", JobSpec("find"), (b"1",)),
-    StepPlan("resize", JOB, (b"", b""), (ITEM,), (Edge(0),), each=0),
+    StepPlan("resize", JOB, (b"", b""), (MAP_ITEM_REF,), (Edge(0),), each=0),
 )
 
 

@@ -22,7 +22,7 @@ from cluster.actors.alerts import evaluator
 from cluster.actors.time import time_corrector
 from cluster.actors.workers import failure_detector
 from cluster.api.schedules import task_defaults_sync
-from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, forecast
+from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, compute_forecast
 from cluster.insight.forecast.run_simulation import ForecastResult
 from cluster.insight.forecast.worker_pools import RequestedSize
 from cluster.machine.jobs import lifecycle
@@ -89,7 +89,7 @@ async def compare(cluster: Cluster[SnapshotStorage], kind: type[Day], seed: int)
         await asyncio.sleep(TODAY_S + hour * HOUR_S - day.loop.time())
         wanted = (RequestedSize("", workers),) if workers < there else ()
         begun_s, raft = time.process_time(), day.node.raft
-        told = forecast(
+        told = compute_forecast(
             raft.state, day.past(), raft.now_ms, ForecastParameters(12 * HOUR_S * 1_000, wanted)
         )
         took_s = time.process_time() - begun_s

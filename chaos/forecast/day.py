@@ -12,11 +12,11 @@ from typing import Any, ClassVar, cast
 import msgspec
 
 from chaos.sim.snapshot_storage import SETTINGS, SnapshotStorage
-from cluster.actors.dispatch.assignment_wire_format import Assigned
+from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.actors.services_for_api import AttemptError
 from cluster.history.job_rows_to_records import FinishedBatch
-from cluster.history.pruning_and_merging import Maintenance
-from cluster.history.sqlite_store import Store
+from cluster.history.pruning_and_merging import HistoryMaintenance
+from cluster.history.sqlite_store import HistoryDatabase
 from cluster.insight.forecast.child_job_discovery import live_runs
 from cluster.insight.forecast.forked_forecast_runner import HistoryInput, read_history_input
 from cluster.machine.commands import Command, JobGroup, PutSchedule, SubmitJobs
@@ -25,7 +25,7 @@ from cluster.machine.limits.table import SetLimit
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
 from quorate.testing.simulation.cluster import Cluster
-from quorate.testing.simulation.ledger import Ledger
+from quorate.testing.simulation.ledger import SimRaftGroup
 
 MINUTE_S, HOUR_S, DAY_S = 60, 3_600, 86_400
 MIDNIGHT_MS = 20_255 * DAY_S * 1_000
@@ -62,7 +62,7 @@ class Worker:
         """Drain the worker, so that it finishes its running jobs and takes no new ones."""
         await self._day.node.registry.drain(self.id)
 
-    def send_jobs(self, jobs: Assigned) -> None:
+    def send_jobs(self, jobs: AssignedJobs) -> None:
         for job in jobs.rows():
             median_s, spread = self._day.tasks[job.name]
             run_s = median_s * self._day.rng.lognormvariate(0, spread)
@@ -95,7 +95,7 @@ class Day:
 
     def __init__(self, cluster: Cluster[SnapshotStorage], seed: int) -> None:
         self.loop, self.rng, folder = cluster.loop, Random(seed), cluster.folder
-        self.ledger = Ledger(self.loop, Random(seed), 1)
+        self.ledger = SimRaftGroup(self.loop, Random(seed), 1)
         storage = partial(SnapshotStorage, self.ledger, self.fail)
         settings = SETTINGS | {"worker_ttl_seconds": WORKER_TTL_MS / 1000}
         (self.node,) = cluster.add_nodes("n", 1, storage, **settings)
@@ -103,8 +103,8 @@ class Day:
         cluster.on_built = lambda node: node.raft.on_effects(self.observe)
         self._finished: list[tuple[int, list[Finished]]] = []
         self._rows = 0
-        self._store = Store(folder / "history.sqlite")
-        self._upkeep = Maintenance(folder / "history.sqlite", self._store, 0, self.node.wall)
+        self._store = HistoryDatabase(folder / "history.sqlite")
+        self._upkeep = HistoryMaintenance(folder / "history.sqlite", self._store, 0, self.node.wall)
         self.workers: list[Worker] = []
         self.crew: list[Worker] = []  # Workers that run for only a part of the day.
 

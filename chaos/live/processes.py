@@ -23,7 +23,7 @@ from typing import Any, Self
 import aiohttp
 
 from quorate import children
-from quorate.children import Launch, Process, stop_all
+from quorate.children import Launch, Process, stop_children
 
 ROOT = Path(__file__).resolve().parents[2]
 START_S = 180.0  # many processes may share a slow machine
@@ -109,7 +109,7 @@ async def execute(argv: Sequence[str], log_path: Path, env: Mapping[str, str]) -
         )
 
 
-class Child(children.Child):
+class Child(children.ChildProcess):
     """A process that runs this checkout, in the caller's process session. Linux divides CPU time
     between sessions first, so new sessions would distort measurements on a busy machine."""
 
@@ -224,8 +224,8 @@ class LocalCluster:
 
     async def stop(self) -> None:
         """Stops all processes cleanly: workers first, so that they can deregister."""
-        await stop_all(self.workers)
-        await stop_all(self.nodes)
+        await stop_children(self.workers)
+        await stop_children(self.nodes)
         await self._hang_up()
 
     async def kill(self) -> None:

@@ -93,14 +93,14 @@ def plant(mutant: str) -> None:
     """Plants a bug: the cursor is committed before its rows, as if it were stored separately."""
     if mutant != "cursor-apart":
         return
-    hold = writing.Target._check_holder
+    hold = writing.TargetWriter._check_holder
 
     def apart(target: Any, progress: Any) -> None:
         hold(target, progress)
         target.store.commit()
         target.store.begin()
 
-    writing.Target._check_holder = apart  # type: ignore[method-assign]
+    writing.TargetWriter._check_holder = apart  # type: ignore[method-assign]
 
 
 def attempt(source: str, target: str, rows: int, batch: int, mutant: str) -> None:

@@ -206,7 +206,7 @@ class Invariants(Checker):
 
     def _check(self, node: SimNode) -> None:
         try:
-            invariants.check(node.raft.state)
+            invariants.check_invariants(node.raft.state)
         except AssertionError as error:
             self._world.fail(f"invariant on {node.name}: {error}")
 

@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
-from cluster.machine.command_results import PerJob, Result, Submitted
+from cluster.machine.command_results import PerJobCodes, Result, Submitted
 from cluster.machine.commands import (
     CancelJobs,
     Command,
@@ -143,7 +143,7 @@ class SimClient:
     async def _cancel(self) -> None:
         ids = self.world.rng.sample(self._jobs, min(len(self._jobs), 3))
         result = await self.insist(CancelJobs(ids, self.name))
-        assert isinstance(result, PerJob), result
+        assert isinstance(result, PerJobCodes), result
         for job_id, code in zip(ids, result.codes, strict=True):
             if code == 0:
                 self.world.cancelled(job_id)

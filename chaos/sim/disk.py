@@ -17,7 +17,7 @@ from pathlib import Path
 from random import Random
 from typing import Protocol
 
-from cluster.consensus.log.file_system_interface import Open
+from cluster.consensus.log.file_system_interface import OpenMode
 
 SECTOR_BYTES = 512
 NO_LIMIT = 1 << 62
@@ -256,20 +256,20 @@ class MemoryStorage:
         self._asked("read", path)
         return bytes(self._file(path).content)
 
-    def open(self, path: Path, how: Open) -> int:
-        (self._asked if how in (Open.READ, Open.UPDATE) else self._changes)("open", path)
+    def open(self, path: Path, how: OpenMode) -> int:
+        (self._asked if how in (OpenMode.READ, OpenMode.UPDATE) else self._changes)("open", path)
         folder, name = self._parent(path)
         node = folder.names.get(name)
         if isinstance(node, MemoryFolder):
             raise _error(errno.EISDIR, path)
-        if node is not None and how is Open.CREATE:
+        if node is not None and how is OpenMode.CREATE:
             raise _error(errno.EEXIST, path)
         if node is None:
-            if how in (Open.READ, Open.UPDATE):
+            if how in (OpenMode.READ, OpenMode.UPDATE):
                 raise _error(errno.ENOENT, path)
             node = MemoryFile()
             folder.change("", name, node)
-        elif how is Open.REPLACE:
+        elif how is OpenMode.REPLACE:
             node.change("truncate", 0)
         self._next_descriptor += 1
         self._open[self._next_descriptor] = (node, path)
@@ -319,7 +319,7 @@ class MemoryStorage:
         self._sync("sync_data", descriptor)
 
     def lock(self, path: Path) -> int:
-        descriptor = self.open(path, Open.LOCK)
+        descriptor = self.open(path, OpenMode.LOCK)
         file, _ = self._opened(descriptor)
         if any(held is file for held in self._locks.values()):
             del self._open[descriptor]

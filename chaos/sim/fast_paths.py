@@ -23,8 +23,8 @@ from cluster.api.http.fast_connection_acceptor import Acceptor
 from cluster.api.http.fast_result_waits import JobLongPolls
 from cluster.api.jobs.validated_options_cache import ValidatedOptionsCache
 from cluster.api.workers import durable_step_frames
-from cluster.consensus.raft_protocol import Core
-from cluster.history.job_rows_to_records import record_of
+from cluster.consensus.raft_protocol import RaftCore
+from cluster.history.job_rows_to_records import to_history_record
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
 from cluster.machine.commands import decode_batch
@@ -76,9 +76,9 @@ PATHS: dict[str, dict[str, Probe]] = {
     "cached plans": {"read with a plan": (ValidatedOptionsCache, "decode_single_job", bool)},
     "step frames": {"save steps": (durable_step_frames, "_numbers", any)},
     "short runs of Raft": {
-        "one message": (Core, "try_fast_path", bool),
-        "acknowledge without a run": (Core, "note", bool),
-        "defer entries": (Core, "_may_defer", bool),
+        "one message": (RaftCore, "try_fast_path", bool),
+        "acknowledge without a run": (RaftCore, "note", bool),
+        "defer entries": (RaftCore, "_may_defer", bool),
     },
 }
 PROBES = {name: probe for cases in PATHS.values() for name, probe in cases.items()}
@@ -134,7 +134,7 @@ def contents(state: State) -> list[object]:
 
 def outcome(effects: Effects) -> tuple[object, ...]:
     """Return what workers and the history learn from an entry."""
-    ended = [record_of(each, 0) for each in effects.jobs_finished]
+    ended = [to_history_record(each, 0) for each in effects.jobs_finished]
     return (
         [(job.id, job.attempt, job.worker_id, job.payload) for job in effects.jobs_assigned],
         sorted(ended, key=lambda record: record.job_id),
@@ -159,7 +159,7 @@ class Twin:
             self._fail(f"entry {index} has another outcome on the fast paths than on the plain")
 
     def compare(self, state: State) -> None:
-        invariants.check(self._state)
+        invariants.check_invariants(self._state)
         for own, other in zip_longest(contents(self._state), contents(state)):
             if own != other:
                 self._fail(f"fast paths change the state: {other!r} != {own!r}")

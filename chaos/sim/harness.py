@@ -19,7 +19,7 @@ from cluster.machine.apply import Strictness
 from quorate.testing.simulation import Stuck, patch_running_loop
 from quorate.testing.simulation.cluster import Cluster
 from quorate.testing.simulation.node_clock import EPOCH_MS, WorldClock
-from quorate.testing.simulation.process_task_tracking import Process
+from quorate.testing.simulation.process_task_tracking import SimulatedProcess
 
 R = TypeVar("R")
 
@@ -125,7 +125,7 @@ def simulated_cluster(start_ms: int = EPOCH_MS, loop_s: float = 0.0) -> Iterator
     parent = MEMORY_FOLDER if MEMORY_FOLDER.is_dir() else None
     with (
         tempfile.TemporaryDirectory(prefix="quorate-sim-", dir=parent) as folder,
-        closing(patch_running_loop.begin(asyncio.SelectorEventLoop())) as loop,
+        closing(patch_running_loop.enter_virtual_time(asyncio.SelectorEventLoop())) as loop,
     ):
         loop.clock.awake_s, loop.clock.on_stuck = loop_s, stuck
         cluster = Cluster[Any](loop, WorldClock(loop, start_ms), Path(folder))
@@ -133,18 +133,18 @@ def simulated_cluster(start_ms: int = EPOCH_MS, loop_s: float = 0.0) -> Iterator
             yield cluster
         finally:
             shut_down(cluster)
-            patch_running_loop.end(loop)
+            patch_running_loop.leave_virtual_time(loop)
     web_app._cached_build_middleware.cache_clear()  # It would keep the nodes in memory.
     gc.collect()
 
 
-def shut_down(cluster: Cluster[Any], *processes: Process) -> None:
+def shut_down(cluster: Cluster[Any], *processes: SimulatedProcess) -> None:
     """Kills these processes, the nodes and all remaining tasks. The loop must not be running."""
     loop = cluster.loop
 
     def kill_all() -> None:
         loop.stop()
-        rest = Process("rest")
+        rest = SimulatedProcess("rest")
         for process in processes:
             process.kill()
         cluster.close()

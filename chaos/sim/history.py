@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from cluster.history import FinishedJob, PastEvent
-from cluster.history.hourly_and_daily_totals import Key, Total
-from cluster.history.job_rows_to_records import record_of
+from cluster.history import FinishedJob, ScheduleEventRecord
+from cluster.history.hourly_and_daily_totals import JobTotals, TotalsKey
+from cluster.history.job_rows_to_records import to_history_record
 from cluster.history.worker_counts import WorkerCountHistory
 from cluster.machine.effects import Finished
 
@@ -25,7 +25,7 @@ class SimHistory:
         self,
         loop: asyncio.AbstractEventLoop,
         durable: dict[int, dict[int, FinishedJob]],
-        totals: dict[Key, Total],
+        totals: dict[TotalsKey, JobTotals],
     ) -> None:
         self.worker_counts = WorkerCountHistory()
         self._loop = loop
@@ -40,7 +40,7 @@ class SimHistory:
         if self._timer is None:
             self._timer = self._loop.call_later(SYNC_S, self._sync)
 
-    def add_schedule_events(self, index: int, events: Sequence[PastEvent]) -> None:
+    def add_schedule_events(self, index: int, events: Sequence[ScheduleEventRecord]) -> None:
         """Discard schedule events, because no job depends on them."""
 
     def skip_to(self, index: int, until_ms: int) -> None:
@@ -49,7 +49,7 @@ class SimHistory:
     def on_gap(self, listener: Callable[[], None]) -> None:
         """Does nothing, because gaps are not fetched from other nodes."""
 
-    async def totals(self, *query: object) -> dict[Key, Total]:
+    async def totals(self, *query: object) -> dict[TotalsKey, JobTotals]:
         return self._totals
 
     def _sync(self) -> None:
@@ -57,7 +57,9 @@ class SimHistory:
         buffer, self._buffer = self._buffer, []
         for index, lot in buffer:
             for finished in lot:
-                self._durable.setdefault(finished.job.id, {})[index] = record_of(finished, index)
+                self._durable.setdefault(finished.job.id, {})[index] = to_history_record(
+                    finished, index
+                )
         waiting, self._waiting = self._waiting, []
         for _, future in waiting:
             if not future.done():

@@ -21,7 +21,7 @@ from cluster.machine.commands import SubmitJobs
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.limits.circuit_breakers import SetBreaker
-from cluster.machine.limits.table import Limit, SetLimit, Subject, rate_of
+from cluster.machine.limits.table import Limit, LimitSubject, SetLimit, rate_of
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workers.job_requirements import (
@@ -99,11 +99,11 @@ class LimitsKept(Checker):
 
     def __init__(self, world: World) -> None:
         super().__init__(world)
-        self._running: Counter[Subject] = Counter()
-        self._limits: dict[Subject, Limit] = {}
-        self._starts: dict[Subject, list[int]] = {}
+        self._running: Counter[LimitSubject] = Counter()
+        self._limits: dict[LimitSubject, Limit] = {}
+        self._starts: dict[LimitSubject, list[int]] = {}
         self._setbacks = 0
-        self._open: set[Subject] = set()  # The open circuit breakers.
+        self._open: set[LimitSubject] = set()  # The open circuit breakers.
 
     def on_entry(self, node: SimNode, effects: Effects, index: int) -> None:
         state = node.raft.state
@@ -140,13 +140,13 @@ class LimitsKept(Checker):
             began = [
                 job.id
                 for job in effects.jobs_assigned
-                if Subject("key", *breaker[1:]) in _subjects(state, job)
+                if LimitSubject("key", *breaker[1:]) in _subjects(state, job)
             ]
             if len(began) > 1:
                 self._world.fail(f"{began} try at once at {index}, and {breaker} is open")
 
     def _count_starts(
-        self, state: State, effects: Effects, subject: Subject, limit: Limit, is_new: bool
+        self, state: State, effects: Effects, subject: LimitSubject, limit: Limit, is_new: bool
     ) -> None:
         """Check rate limits. Limit keys, whose jobs have costs, are left to the machine's tests."""
         if subject.kind == "key" or not limit.rate.count:
@@ -174,13 +174,13 @@ class LimitsKept(Checker):
                 )
 
 
-def _subjects(state: State, job: Job) -> list[Subject]:
+def _subjects(state: State, job: Job) -> list[LimitSubject]:
     spec = job.spec_row.spec
-    named = [Subject("queue", spec.queue), Subject("task", spec.name)]
+    named = [LimitSubject("queue", spec.queue), LimitSubject("task", spec.name)]
     return named + [key.subject for key in state.tables.job_keys.of(job.id)]
 
 
-def _limit_of(state: State, subject: Subject) -> Limit | None:
+def _limit_of(state: State, subject: LimitSubject) -> Limit | None:
     limits = state.tables.limits
     if subject.kind == "key":
         return limits.of_key(subject)

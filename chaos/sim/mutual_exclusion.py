@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from chaos.sim.checkers import Checker
 from chaos.sim.worker import Key, SimWorker
 from cluster.machine.effects import Effects
-from cluster.machine.limits.table import Limit, Subject
+from cluster.machine.limits.table import Limit, LimitSubject
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workers.job_requirements import offered_amount
@@ -87,8 +87,8 @@ class Held(NamedTuple):
     """What an attempt acquired when it was assigned (`places`), and the limits (`most`)."""
 
     worker_id: int
-    places: Counter[Subject]
-    most: dict[Subject, int]
+    places: Counter[LimitSubject]
+    most: dict[LimitSubject, int]
     workflow_id: int
     undoes: bool
     due_ms: int  # When the attempt times out.
@@ -142,21 +142,21 @@ class MutualExclusion(Checker):
 
 def _held(state: State, job: Job) -> Held:
     tables, spec = state.tables, job.spec_row.spec
-    places: Counter[Subject] = Counter()
-    most: dict[Subject, int] = {}
+    places: Counter[LimitSubject] = Counter()
+    most: dict[LimitSubject, int] = {}
     turn, wants = tables.lock_queues.get(job.id), tables.job_keys.wants(job.id)
     for name, count in (turn.wants if turn is not None else Counter[str]()).items():
         row = tables.locks.by_name[name]
-        subject = Subject("key", f"lock {name}")
+        subject = LimitSubject("key", f"lock {name}")
         places[subject], most[subject] = min(count, row.size), row.size
     for name, amount in wants.resources if wants is not None else ():
-        subject = Subject("key", f"{name} of w{job.worker_id}")
+        subject = LimitSubject("key", f"{name} of w{job.worker_id}")
         places[subject] = amount
         most[subject] = offered_amount(tables.workers[job.worker_id].spec.labels, name)
     limits = tables.limits
     for subject, limit in (
-        (Subject("queue", spec.queue), limits.queues.get(spec.queue)),
-        (Subject("task", spec.name), limits.tasks.get(spec.name)),
+        (LimitSubject("queue", spec.queue), limits.queues.get(spec.queue)),
+        (LimitSubject("task", spec.name), limits.tasks.get(spec.name)),
         *((key.subject, limits.of_key(key.subject)) for key in tables.job_keys.of(job.id)),
     ):
         places[subject], most[subject] = 1, _most(limit)

@@ -16,7 +16,7 @@ from cluster.machine.effects import Effects
 from cluster.machine.schedules.fire_and_replan import RAN_AHEAD
 from cluster.machine.schedules.recent_history import OUTCOMES_MAX
 from cluster.machine.shared_value_types import ScheduleEvent
-from cluster.policy.timing import Occurrence, Omitted, walk
+from cluster.policy.timing import Occurrence, OmittedInstant, iter_instants
 from cluster.policy.timing.catchup import UNCOUNTED
 
 if TYPE_CHECKING:
@@ -227,7 +227,7 @@ class Occurrences(Checker):
         name, seen, missing = book.entry.id, 0, Counter[str]()
         open_stretches: list[Stretch] = []
         coming = sorted(book.stretches, key=lambda stretch: stretch.first_ms, reverse=True)
-        for what in walk(book.entry.plan, name, book.start_ms, self._world.days):
+        for what in iter_instants(book.entry.plan, name, book.start_ms, self._world.days):
             nominal_ms = what.nominal_ms
             if nominal_ms > book.cursor_ms:
                 break
@@ -262,6 +262,6 @@ class Occurrences(Checker):
             self._world.fail(f"{name}: {dict(told)} written down, {dict(missing)} did not run")
 
 
-def _kind(what: Occurrence | Omitted) -> str:
+def _kind(what: Occurrence | OmittedInstant) -> str:
     """Return the reason why the plan omits an occurrence, or "" if the occurrence may run."""
-    return what.reason if isinstance(what, Omitted) else ""
+    return what.reason if isinstance(what, OmittedInstant) else ""

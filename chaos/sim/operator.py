@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from chaos.sim.client import RETRY, TIMEOUT_MS, SimClient, Unanswered
 from chaos.sim.schedules import CALENDAR, DAY_MS, Entry
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
-from cluster.machine.command_results import BackfillStarted, Done, Rejected, Result, Scheduled
+from cluster.machine.command_results import BackfillStarted, Done, Rejected, Result, ScheduleSaved
 from cluster.machine.commands import (
     CancelJobs,
     Command,
@@ -81,7 +81,7 @@ class Operator(SimClient):
                 await self.insist(DeleteSchedule(entry.id))
                 del self.world.schedules[entry.id]
                 continue
-            if not isinstance(result, Scheduled) and result is not Rejected.CONFLICT:
+            if not isinstance(result, ScheduleSaved) and result is not Rejected.CONFLICT:
                 self.world.fail(f"schedule {entry.id} was answered {result!r}")
 
     async def delete_all(self) -> None:

@@ -22,14 +22,14 @@ from chaos.sim.schedules import DAY_MS, few
 from chaos.sim.snapshot_storage import TARGET_S, SimNode, SnapshotStorage
 from chaos.sim.worker import Key, SimWorker
 from chaos.sim.world import World
-from cluster.api.workers.scaling import pools_of, scale_in, view_of
-from cluster.history.hourly_and_daily_totals import Key as TotalKey
-from cluster.history.hourly_and_daily_totals import Total
-from cluster.insight.scaling.recommendation_service import Scaling
+from cluster.api.workers.scaling import pools_of, render_pool, scale_in
+from cluster.history.hourly_and_daily_totals import JobTotals
+from cluster.history.hourly_and_daily_totals import TotalsKey as TotalKey
+from cluster.insight.scaling.recommendation_service import ScalingService
 from cluster.machine.commands import JobGroup, PutSchedule, SubmitJobs
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-from quorate.cli.cluster.actuator import Actuator, Bounds, Command
+from quorate.cli.cluster.actuator import PoolResizer, ResizeCommand, ScalingLimits
 from quorate.errors import NotFound, QuorateError, Unavailable
 from quorate.testing.simulation.clock import EPOCH_MS
 from quorate.testing.simulation.cluster import Cluster
@@ -80,7 +80,7 @@ class Site(World):
         self.released: dict[str, float] = {}  # When each idle worker was released.
         self._left_s: dict[str, float] = {}
         self._coming = self._started = 0
-        ran = Total(1, 1, round(usual_s * 1000))
+        ran = JobTotals(1, 1, round(usual_s * 1000))
         for node in self.nodes.values():
             node.storage.totals[TotalKey("task", QUEUE, TASK, "completed")] = ran
             cluster.soon(node.boot)
@@ -139,7 +139,7 @@ class Site(World):
 
     # -- the client API that the autoscaler calls ------------------------------------------------
 
-    def _leading(self) -> tuple[SimNode, Scaling]:
+    def _leading(self) -> tuple[SimNode, ScalingService]:
         node = self.leader()
         if node is None:
             raise Unavailable("nobody leads")
@@ -154,7 +154,7 @@ class Site(World):
     ) -> Sequence[PoolView]:
         node, scaling = self._leading()
         found = await node.process.spawn(pools_of(scaling, target_seconds or 0))
-        self.seen = [view_of(name, need, worker_slots or 0) for name, need in found.items()]
+        self.seen = [render_pool(name, need, worker_slots or 0) for name, need in found.items()]
         self.views += [(self.loop.time(), view) for view in self.seen]
         if pool not in found:
             raise NotFound(f"nobody has seen workers of a pool {pool} yet")
@@ -172,11 +172,11 @@ class Site(World):
                 self.released.setdefault(row.spec.name, asked_s)
         return [ReleasedView(f"w{row.id}", row.spec.name, len(row.running)) for row in left]
 
-    def actuator(self, bounds: Bounds) -> Actuator:
+    def actuator(self, bounds: ScalingLimits) -> PoolResizer:
         client = SimpleNamespace(scaling=self, workers=self, locks=AsyncMock())
         command = SimpleNamespace(run=self.run_command)
-        return Actuator(
-            cast(Any, client), cast(Command, command), bounds, (QUEUE,), every_seconds=EVERY_S
+        return PoolResizer(
+            cast(Any, client), cast(ResizeCommand, command), bounds, (QUEUE,), every_seconds=EVERY_S
         )
 
     # -- work ------------------------------------------------------------------------------------
@@ -193,7 +193,7 @@ class Site(World):
         return sum(len(worker.running) for worker in self.workers)
 
 
-async def _for(site: Site, bounds: Bounds, seconds: float) -> None:
+async def _for(site: Site, bounds: ScalingLimits, seconds: float) -> None:
     """Run the autoscaler for `seconds`."""
     with_it = asyncio.create_task(site.actuator(bounds).run())
     await asyncio.sleep(seconds)
@@ -203,14 +203,14 @@ async def _for(site: Site, bounds: Bounds, seconds: float) -> None:
 async def nine(site: Site) -> list[tuple[str, bool]]:
     """A schedule releases 200,000 jobs of 2 s at 9:00, which should all start within five minutes.
     Its run submits them three minutes early, because scaling cannot know what a job will submit."""
-    await _for(site, Bounds(1, 1), 90)  # Let the cluster learn about the pool.
-    await _for(site, Bounds(0, 0, calm_seconds=0), 30)
+    await _for(site, ScalingLimits(1, 1), 90)  # Let the cluster learn about the pool.
+    await _for(site, ScalingLimits(0, 0, calm_seconds=0), 30)
     nine_s = site.loop.time() + 300
     site.on_release = lambda: site.submit([2.0] * 200_000, nine_s - site.loop.time() - 1)
     node, spec = site._leading()[0], JobSpec(RELEASE, QUEUE, 5, 0, timeout_ms=TIMEOUT_MS)
     daily = PutSchedule("nine", spec, b"2", "", DAY_MS, site.cluster.clock.now_ms() + 120_000)
     await node.process.spawn(propose(node, daily))
-    await _for(site, Bounds(maximum=1_000), 300 + TARGET_S + 60)
+    await _for(site, ScalingLimits(maximum=1_000), 300 + TARGET_S + 60)
     asked_s, workers = next(((s, n) for s, n in site.asked if n > 1), (0.0, 0))
     most = max(workers for _, workers in site.asked)
     early_s, late_s = nine_s - asked_s, site.last_start_s - nine_s
@@ -227,8 +227,8 @@ async def nine(site: Site) -> list[tuple[str, bool]]:
 
 async def keda(site: Site) -> list[tuple[str, bool]]:
     """The 9:00 burst again, scaled by KEDA and Kubernetes from zero pods and back to zero."""
-    await _for(site, Bounds(1, 1), 90)
-    await _for(site, Bounds(0, 0, calm_seconds=0), 30)
+    await _for(site, ScalingLimits(1, 1), 90)
+    await _for(site, ScalingLimits(0, 0, calm_seconds=0), 30)
     nine_s = site.loop.time() + 180
     await site.submit([2.0] * KEDA_JOBS, 180)
 
@@ -260,13 +260,13 @@ async def home(site: Site) -> list[tuple[str, bool]]:
     alternately fill all slots and leave some workers idle. The leader is killed now and then."""
     rng, sizes, jobs = random.Random(1), list[int](), 0
     for turn in range(20):
-        await _for(site, Bounds(50, 50, calm_seconds=0), 80)
+        await _for(site, ScalingLimits(50, 50, calm_seconds=0), 80)
         count = 15 if turn % 2 else 50 * SLOTS
         await site.submit([rng.uniform(60, 7_200) for _ in range(count)])
-        await _for(site, Bounds(50, 50), 20)
+        await _for(site, ScalingLimits(50, 50), 20)
         jobs += count
         sizes.append(site.alive())
-        await _for(site, Bounds(10, 10, calm_seconds=0), 20)
+        await _for(site, ScalingLimits(10, 10, calm_seconds=0), 20)
         if turn % 5 == 2 and (node := site.leader()) is not None:
             node.crash()
             site.loop.call_later(5, node.boot)
@@ -284,9 +284,9 @@ async def home(site: Site) -> list[tuple[str, bool]]:
 
 async def idle(site: Site) -> list[tuple[str, bool]]:
     """Idle workers exit soon after they are released."""
-    await _for(site, Bounds(50, 50), 90)
+    await _for(site, ScalingLimits(50, 50), 90)
     await site.submit([3_600.0] * 8)
-    await _for(site, Bounds(10, 10, calm_seconds=0), 120)
+    await _for(site, ScalingLimits(10, 10, calm_seconds=0), 120)
     return [
         site.idle_ones_left(),
         (f"{site.busy()} of 8 jobs go on", site.busy() == 8),
@@ -299,7 +299,7 @@ async def limit(site: Site) -> list[tuple[str, bool]]:
     node = site._leading()[0]
     await node.process.spawn(propose(node, SetLimit("task", TASK, concurrency=5)))
     await site.submit([2.0] * 100_000)
-    await _for(site, Bounds(), 600)
+    await _for(site, ScalingLimits(), 600)
     wanted = {view.wanted_slots for _, view in site.views}
     queued = min(view.waiting_jobs for _, view in site.views)
     return [

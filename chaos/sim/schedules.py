@@ -12,7 +12,7 @@ from random import Random
 from typing import Any
 
 from cluster.machine.shared_value_types import OVERLAPS
-from cluster.schedule_timing_types import Plan, Span, Trigger, Window
+from cluster.schedule_timing_types import TimeSpan, TimingPlan, Trigger, Window
 from quorate.testing.simulation.clock import EPOCH_MS
 
 MINUTE_MS, HOUR_MS, DAY_MS = 60_000, 3_600_000, 86_400_000
@@ -45,26 +45,27 @@ class Entry:
     """One schedule, as a user writes it."""
 
     id: str
-    plan: Plan
+    plan: TimingPlan
     overlap: str = "allow_all"
     max_executions: int = 0
 
 
-def every(seconds: int, moment_ms: int, **fields: Any) -> Plan:
+def every(seconds: int, moment_ms: int, **fields: Any) -> TimingPlan:
     """Return an interval plan that started a day earlier, so that it can be backfilled."""
     anchor_ms = (moment_ms - DAY_MS) // 1000 * 1000
-    return Plan((Trigger(every_ms=seconds * 1000, anchor_ms=anchor_ms),), **fields)
+    return TimingPlan((Trigger(every_ms=seconds * 1000, anchor_ms=anchor_ms),), **fields)
 
 
-def cron(text: str, **fields: Any) -> Plan:
-    return Plan((Trigger(cron=text),), **fields)
+def cron(text: str, **fields: Any) -> TimingPlan:
+    return TimingPlan((Trigger(cron=text),), **fields)
 
 
 def pool(rng: Random, zone: str, moment_ms: int) -> list[Entry]:
     """Return all schedules that a run may use. Their times of day are close to `moment_ms`."""
     gap, repeat = rng.choice(("run", "skip", "shift")), rng.choice(("first", "second", "both"))
     dark = tuple(
-        Span(at_ms, at_ms + 9_000) for at_ms in range(moment_ms, moment_ms + 3 * MINUTE_MS, 30_000)
+        TimeSpan(at_ms, at_ms + 9_000)
+        for at_ms in range(moment_ms, moment_ms + 3 * MINUTE_MS, 30_000)
     )
     times = sorted(rng.sample(range(moment_ms, moment_ms + 2 * MINUTE_MS, 500), 12))
     seconds = moment_ms // 1000 % 86_400
@@ -93,7 +94,7 @@ def pool(rng: Random, zone: str, moment_ms: int) -> list[Entry]:
         Entry("real-time", cron("*/9 * * * * *", timezone=zone, catchup="all")),
         Entry(
             "dark",
-            Plan(
+            TimingPlan(
                 every(4, moment_ms).triggers,
                 unless=cron("*/20 * * * * *").triggers,
                 blackouts=dark,
@@ -105,7 +106,7 @@ def pool(rng: Random, zone: str, moment_ms: int) -> list[Entry]:
             cron("*/5 * * * * *", timezone=zone, calendars=(CALENDAR,), on_holiday="skip"),
             "skip",
         ),
-        Entry("times", Plan((Trigger(at_ms=tuple(times)),), catchup="all")),
+        Entry("times", TimingPlan((Trigger(at_ms=tuple(times)),), catchup="all")),
         Entry(
             "window",
             every(
@@ -133,7 +134,7 @@ def _one_of_many(rng: Random, name: str, zone: str, moment_ms: int) -> Entry:
     }
     if rng.random() < 0.1:
         at_ms = moment_ms + rng.randrange(10) * 10 * MINUTE_MS
-        fields["blackouts"] = (Span(at_ms, at_ms + 15 * MINUTE_MS),)
+        fields["blackouts"] = (TimeSpan(at_ms, at_ms + 15 * MINUTE_MS),)
     minute, offset = rng.randrange(60), rng.randrange(5)
     kind = rng.random()
     if kind < 0.4:

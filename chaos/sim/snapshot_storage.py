@@ -16,13 +16,13 @@ from chaos.sim.rollout import DELAY_S, JudgedState, Rollout
 from cluster.clock import Clock, GuardedClock
 from cluster.consensus import ConsensusConfig
 from cluster.history import FinishedJob, History
-from cluster.history.hourly_and_daily_totals import Key, Total
+from cluster.history.hourly_and_daily_totals import JobTotals, TotalsKey
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LevelSupport
 from cluster.raft_state import RaftState
 from quorate.testing.simulation.consensus import SimConsensus
-from quorate.testing.simulation.node import LedgerStorage, RightClock, SimulatedNode
-from quorate.testing.simulation.replicated_log import Ledger
+from quorate.testing.simulation.node import RaftGroupStorage, RightClock, SimulatedNode
+from quorate.testing.simulation.replicated_log import SimRaftGroup
 
 WORKER_TTL_MS = 3_000
 TARGET_S = 300.0  # Scaling asks for enough workers that no job waits longer.
@@ -37,13 +37,13 @@ SETTINGS: dict[str, Any] = {
 }
 
 
-class SnapshotStorage(LedgerStorage):
+class SnapshotStorage(RaftGroupStorage):
     """One node's snapshot and history. If `guard_ms` is 0, the node follows every jump of its
     clock. With a `rollout`, the node runs the release that the rollout has given it."""
 
     def __init__(
         self,
-        ledger: Ledger,
+        ledger: SimRaftGroup,
         fail: Callable[[str], None],
         guard_ms: int = 0,
         rollout: Rollout | None = None,
@@ -51,7 +51,7 @@ class SnapshotStorage(LedgerStorage):
         super().__init__(ledger)
         self._fail, self._guard_ms, self._rollout = fail, guard_ms, rollout
         self.history: dict[int, dict[int, FinishedJob]] = {}
-        self.totals: dict[Key, Total] = {}  # The run times of earlier days.
+        self.totals: dict[TotalsKey, JobTotals] = {}  # The run times of earlier days.
         self.gaps: list[tuple[int, int]] = []  # The entries that installed snapshots have skipped.
 
     def make_raft(

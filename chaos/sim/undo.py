@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from chaos.sim.checkers import Checker
 from chaos.sim.client import RETRY, SimClient
-from cluster.machine.command_results import Numbered, PerJob, Rejected, Undone
+from cluster.machine.command_results import CreatedId, PerJobCodes, Rejected, UndoResult
 from cluster.machine.commands import CancelJobs, JobGroup
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_10
@@ -55,7 +55,7 @@ class UndoClient(SimClient):
 
     async def _cancel_all(self) -> int:
         opened = await self.insist(BeginUndo("cancel jobs", self.name))
-        assert isinstance(opened, Numbered), opened
+        assert isinstance(opened, CreatedId), opened
         self.world.undone.update(dict.fromkeys(self._jobs, True))
         dies_at = self.world.rng.randrange(0, len(self._jobs) + 1, PART_JOBS)
         for start in range(0, len(self._jobs), PART_JOBS):
@@ -63,7 +63,7 @@ class UndoClient(SimClient):
                 self.world.nemesis.kill_leader_soon("a part was cancelled")
             part = self._jobs[start : start + PART_JOBS]
             result = await self.insist(CancelJobs(part, self.name, opened.number, True))
-            assert isinstance(result, PerJob), result
+            assert isinstance(result, PerJobCodes), result
         return opened.number
 
     async def _take_back(self, undo_id: int) -> None:
@@ -78,7 +78,7 @@ class UndoClient(SimClient):
             result = await self.insist(Undo(undo_id, page))
             if result is Rejected.UNKNOWN:  # A retry, after the first response was lost.
                 continue
-            if not isinstance(result, Undone) or any(result.codes):
+            if not isinstance(result, UndoResult) or any(result.codes):
                 self.world.fail(f"page {page} of undo {undo_id} was answered {result!r}")
         await self._is_too_late(undo_id)
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from chaos.sim.checkers import Checker
 from chaos.sim.client import RETRY, SimClient
-from cluster.machine.command_results import Locked, Rejected, Submitted
+from cluster.machine.command_results import LockResult, Rejected, Submitted
 from cluster.machine.commands import CancelJobs, Command, SubmitLinked
 from cluster.machine.effects import Effects, ready_rows
 from cluster.machine.jobs import lifecycle
@@ -17,7 +17,7 @@ from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
 from cluster.machine.published_event_table import SendEvent
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.commands import (
-    ITEM,
+    MAP_ITEM_REF,
     CancelWorkflow,
     Edge,
     PauseWorkflow,
@@ -26,7 +26,7 @@ from cluster.machine.workflows.commands import (
     SubmitWorkflow,
     Wait,
 )
-from cluster.machine.workflows.step_readiness import Verdict, judge_with_nesting
+from cluster.machine.workflows.step_readiness import StepVerdict, judge_with_nesting
 from cluster.machine.workflows.which_failures_are_handled import NOT_NEEDED, unhandled_failures
 
 if TYPE_CHECKING:
@@ -99,7 +99,7 @@ class FlowClient(SimClient):
             plans.append(
                 StepPlan(
                     f"s{place}", self._spec(), (b"", b"") if is_group else (b"1",),
-                    (ITEM,) if is_group else (), edges, join,
+                    (MAP_ITEM_REF,) if is_group else (), edges, join,
                     items=b"[1,2,3,4]" if is_group else b"", max_parallel=rng.randint(0, 2),
                     undo=None if rng.random() < 0.7 else Callback(self._spec()),
                 )
@@ -133,7 +133,7 @@ class FlowClient(SimClient):
             await self.insist(SizeLock(name, SIZES[name]))
         until_ms = self.world.latest_now_ms() + rng.choice((0, 3_000))
         taken = await self.insist(AcquireLock(name, self.name, TTL_MS, until_ms))
-        if isinstance(taken, Locked) and taken.fence and rng.random() < 0.5:
+        if isinstance(taken, LockResult) and taken.fence and rng.random() < 0.5:
             await self.insist(RenewLock(name, self.name, TTL_MS))
         if rng.random() < 0.7:
             await self.insist(ReleaseLock(name, self.name))
@@ -256,7 +256,7 @@ class Flows(Checker):
             verdict, _ = judge_with_nesting(level, flow, graph, place)
             has_lost_race = step.started_ms > 0 and step.reason == NOT_NEEDED
             is_skipped = step.state == lifecycle.SKIPPED and not has_lost_race
-            if (verdict is Verdict.SKIP) != is_skipped:
+            if (verdict is StepVerdict.SKIP) != is_skipped:
                 self._world.fail(f"{name}: {lifecycle.STATUS[step.state]} against {verdict.name}")
             jobs = len(self._created.get(f"workflow:{workflow_id}/{plan.id}", ()))
             runs_one = step.state != lifecycle.SKIPPED and plan.has_job

@@ -47,16 +47,16 @@ from chaos.sim.undo import UndoChecker, UndoClient
 from chaos.sim.worker import SimWorker
 from chaos.sim.workflows import FlowClient, Flows
 from cluster.actors.alerts import evaluator
-from cluster.actors.dispatch.assignment_wire_format import Assigned
+from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.api.workers import stream_websocket
 from cluster.machine.effects import Effects
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.workflows import advancing as items
 from quorate.testing.simulation.cluster import Cluster, Quorum
-from quorate.testing.simulation.ledger import Ledger
+from quorate.testing.simulation.ledger import SimRaftGroup
 from quorate.testing.simulation.patch_running_loop import SimulatedLoop
-from quorate.testing.simulation.process_task_tracking import Process
+from quorate.testing.simulation.process_task_tracking import SimulatedProcess
 from quorate.wire.frames.from_node import Assignment
 
 SETTLE_S = 600.0  # Everything must finish within this time after the faults.
@@ -123,14 +123,16 @@ class World(Simulation):
         self.schedules = {entry.id: entry for entry in self.scene.entries}
         self.days: dict[str, frozenset[int]] = {CALENDAR: frozenset()}
         self.guard_ms = self.rng.choice((0, CLOCK_JUMP_MS))  # 0 disables the guard.
-        self.ledger = Ledger(cast(Any, Quorum(self.loop)), self.rng, nodes)
+        self.ledger = SimRaftGroup(cast(Any, Quorum(self.loop)), self.rng, nodes)
         self.rollout = Rollout(self) if rolls else None  # Only with two releases.
         storage = partial(SnapshotStorage, self.ledger, self.fail, self.guard_ms, self.rollout)
         members = cluster.add_nodes("n", nodes, storage, fast_paths=fast_paths, **SETTINGS)
         self.nodes = {node.id: node for node in members}
         self.workers: list[SimWorker] = []
         self.reaper: Reaper | None = None  # Only in scenes without workers.
-        self.users = Process("users")  # The place of all workers and clients on the network.
+        self.users = SimulatedProcess(
+            "users"
+        )  # The place of all workers and clients on the network.
         self.requests: dict[str, int] = {}
         self.acked: dict[str, list[int]] = {}
         self.acked_cancels: dict[int, None] = {}
@@ -175,7 +177,7 @@ class World(Simulation):
         """Fails the run if a node sends a worker an attempt that is not assigned to it."""
         send_jobs = stream_websocket.WorkerConnection.send_jobs
 
-        def send_checked(sink: stream_websocket.WorkerConnection, jobs: Assigned) -> None:
+        def send_checked(sink: stream_websocket.WorkerConnection, jobs: AssignedJobs) -> None:
             for job in jobs.rows():
                 row = sink.services.raft.state.tables.jobs.get(job.job_id)
                 if row is None or (row.attempt, row.worker_id) != (job.attempt, sink.worker_id):

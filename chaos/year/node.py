@@ -13,10 +13,10 @@ from typing import cast
 
 from chaos.sim.history import SimHistory
 from cluster.clock import ManualClock
-from cluster.history import PastEvent
+from cluster.history import ScheduleEventRecord
 from cluster.history.job_rows_to_records import FinishedBatch
-from cluster.history.pruning_and_merging import Maintenance
-from cluster.history.sqlite_store import Store
+from cluster.history.pruning_and_merging import HistoryMaintenance
+from cluster.history.sqlite_store import HistoryDatabase
 from cluster.machine.command_results import Rejected, Result
 from cluster.machine.commands import Batch, Command, RaiseLevel, encode_batch
 from cluster.machine.effects import Effects, Finished
@@ -37,12 +37,12 @@ class _Buffer(SimHistory):
     def __init__(self) -> None:
         super().__init__(asyncio.get_running_loop(), {}, {})
         self.batches: list[tuple[int, Sequence[Finished]]] = []
-        self.events: list[PastEvent] = []
+        self.events: list[ScheduleEventRecord] = []
 
     def add(self, index: int, finished: Sequence[Finished]) -> None:
         self.batches.append((index, finished))
 
-    def add_schedule_events(self, index: int, events: Sequence[PastEvent]) -> None:
+    def add_schedule_events(self, index: int, events: Sequence[ScheduleEventRecord]) -> None:
         self.events += events
 
     def stats(self) -> dict[str, int]:
@@ -60,8 +60,8 @@ class FastNode(SingleNode):
         self.metrics.is_catching_up = False  # Otherwise `/metrics` would leave out the queues.
         self.raft.on_effects(self._write)
         path = folder / "history.sqlite"
-        self.writer, self.reader = Store(path), Store(path, READER_CACHE_BYTES)
-        self.upkeep = Maintenance(path, self.writer, retention_ms, clock)
+        self.writer, self.reader = HistoryDatabase(path), HistoryDatabase(path, READER_CACHE_BYTES)
+        self.upkeep = HistoryMaintenance(path, self.writer, retention_ms, clock)
         self.book(RaiseLevel(HIGHEST_LEVEL))
 
     def open_history(self, *unused: object) -> _Buffer:  # type: ignore[override]

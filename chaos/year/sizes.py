@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from chaos.year.node import FastNode
 from cluster.actors.dispatch.queues.ready_queues import LANES_KEPT_MIN
-from cluster.history.record_types import Query
+from cluster.history.record_types import HistoryQuery
 from cluster.machine import snapshot, views
 from cluster.vitals.memory import rss_bytes
 
@@ -79,6 +79,6 @@ def kept_jobs(node: FastNode) -> int:
     count, before_id = 0, node.state.next_job_id
     next_id: int | None = before_id
     while next_id is not None:
-        rows, next_id = node.reader.page(Query(), next_id, 1_000)
+        rows, next_id = node.reader.page(HistoryQuery(), next_id, 1_000)
         count += len(rows)
     return count

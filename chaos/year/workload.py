@@ -7,7 +7,7 @@ from collections import Counter
 from itertools import islice
 
 from chaos.year.node import FastNode
-from cluster.history.record_types import Query
+from cluster.history.record_types import HistoryQuery
 from cluster.machine.commands import (
     AssignJobs,
     Command,
@@ -146,6 +146,6 @@ class Workload:
     def _look_around(self) -> None:
         """Query the newest jobs, the failed jobs with a tag, and one random job."""
         reader, next_id = self._node.reader, self._node.state.next_job_id
-        reader.page(Query(), next_id, 50)
-        reader.page(Query(tag="tag-3", status="failed"), next_id, 5)
+        reader.page(HistoryQuery(), next_id, 50)
+        reader.page(HistoryQuery(tag="tag-3", status="failed"), next_id, 5)
         reader.find(self._rng.randrange(1, next_id))

@@ -39,7 +39,7 @@ WAITING_PERMIT_IDLE_MS = 5_000  # Replaces PERMIT_IDLE_MS for a function with an
 ADVICE = "Room returns when functions finish or are cancelled, or when dead letters are purged"
 
 
-class Permit(NamedTuple):
+class StepSavePermit(NamedTuple):
     """A durable function's permission to keep saving steps while space for step results is short.
     It holds the function's record count and when that last changed, so that an idle permit expires.
     """
@@ -57,7 +57,7 @@ class StepCapacity:
         self._limit_bytes = settings.step_results_max_mb << 20
         self._folder = settings.data
         self._free_bytes, self._free_at_ms = 0, -DISK_CHECK_MS
-        self._permits: dict[str, dict[int, Permit]] = {}  # by tenant and job
+        self._permits: dict[str, dict[int, StepSavePermit]] = {}  # by tenant and job
 
     def fraction_used(self, size: int, large: int) -> float:
         """Return the fraction of the cluster's limit that `size` bytes of records use, if `large`
@@ -161,13 +161,13 @@ class StepCapacity:
             if holder is None:
                 del permits[job_id]
             elif len(holder.records) != permit.records:
-                permits[job_id] = Permit(len(holder.records), state.now_ms)
+                permits[job_id] = StepSavePermit(len(holder.records), state.now_ms)
             elif abs(state.now_ms - permit.since_ms) >= (
                 WAITING_PERMIT_IDLE_MS if holder.waits else PERMIT_IDLE_MS
             ):
                 del permits[job_id]
         if takes_permit and len(permits) < PERMITS_MAX:
-            permits.setdefault(row.job_id, Permit(len(row.records), state.now_ms))
+            permits.setdefault(row.job_id, StepSavePermit(len(row.records), state.now_ms))
         return row.job_id in permits
 
     def warnings(self) -> list[str]:

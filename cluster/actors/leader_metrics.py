@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 TASKS_MAX = 1_000  # Distinct (queue, task) pairs. Further pairs are counted with empty labels.
 LABELS_MAX = 1_000  # Queues and schedules exported. Those that have waited longest come first.
 
-Writer = Callable[[], Iterable["Metric"]]
+MetricsBuilder = Callable[[], Iterable["Metric"]]
 
 
 class LeaderMetrics:
@@ -64,7 +64,7 @@ class LeaderMetrics:
             self._tasks.add(task)
         return task
 
-    def take(self) -> Writer:
+    def take(self) -> MetricsBuilder:
         ended, now_ms = dict(self._ended_counts), self._now_ms()
         if not self._leads():
             return lambda: [_ended_metric(ended), self._disk_free_metric()]

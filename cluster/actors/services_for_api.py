@@ -1,8 +1,8 @@
 """The interface between the HTTP API (`cluster.api`) and the rest of a node.
 
 This module also defines the errors that the proposer and the worker registry raise, so that the API
-maps each error to an HTTP status in one place. `Backlogs` tells the API which queues to throttle
-when memory runs short.
+maps each error to an HTTP status in one place. `QueueMemoryEstimate` tells the API which queues to
+throttle when memory runs short.
 """
 
 from __future__ import annotations
@@ -16,26 +16,26 @@ from msgspec import Struct
 
 from cluster.actors.durable_step_backpressure import StepCapacity
 from cluster.actors.proposals.quota_reservations import QuotaReservations
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
-from cluster.insight.scaling.recommendation_service import Scaling
-from cluster.machine.jobs.storage.memory_per_queue import ROW_BYTES, backlogs
+from cluster.insight.scaling.recommendation_service import ScalingService
+from cluster.machine.jobs.storage.memory_per_queue import ROW_BYTES, bytes_per_queue
 from cluster.machine.state import State
 
 if TYPE_CHECKING:
-    from cluster.actors.dispatch.assignment_wire_format import Assigned
+    from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
     from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-    from cluster.actors.history.gap_fetcher import Fetcher
+    from cluster.actors.history.gap_fetcher import HistoryGapFetcher
     from cluster.actors.history.member_removal_check import RemovalCheck
     from cluster.actors.maintenance.backup_scheduler import BackupScheduler
-    from cluster.actors.maintenance.feature_level_upgrader import Upgrader
-    from cluster.actors.maintenance.standby_region_monitor import RegionWatch
+    from cluster.actors.maintenance.feature_level_upgrader import FeatureLevelUpgrader
+    from cluster.actors.maintenance.standby_region_monitor import RegionMonitor
     from cluster.actors.payloads.tenant_key_cache import DataKeys
     from cluster.actors.proposals.proposer import Proposer
-    from cluster.actors.proposals.result_waiters import Waiters
+    from cluster.actors.proposals.result_waiters import ResultWaiters
     from cluster.actors.proposals.submission_merging import SubmissionBatcher
-    from cluster.actors.schedules.fire_time_calculator import Planner
-    from cluster.actors.time.clock_skew_monitor import ClockWatch
+    from cluster.actors.schedules.fire_time_calculator import FireTimeCalculator
+    from cluster.actors.time.clock_skew_monitor import ClockSkewMonitor
     from cluster.actors.time.time_corrector import TimeCorrector
     from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
     from cluster.actors.workers.long_polls import PollingWorkers
@@ -54,7 +54,7 @@ BACKLOG_SCAN_PAUSE_MS = 2_000
 BACKLOG_SCAN_IDLE_FACTOR = 20  # Scanning takes at most a twentieth of the time.
 
 
-class Backlogs:
+class QueueMemoryEstimate:
     """A cached estimate of which queues use most of the leader's memory.
 
     When memory runs short, submissions to those queues are rejected first. The estimate is
@@ -73,9 +73,9 @@ class Backlogs:
             self._scan_task = asyncio.create_task(self._scan(state, clock))
 
     async def _scan(self, state: State, clock: Clock) -> None:
-        slices = Slices(clock)
+        slices = TimeSlicer(clock)
         try:
-            self._sizes = await slices.run(backlogs(state))
+            self._sizes = await slices.run(bytes_per_queue(state))
             self._total = self._sizes.total()
         finally:
             pause_ms = max(BACKLOG_SCAN_PAUSE_MS, BACKLOG_SCAN_IDLE_FACTOR * slices.worked_ms)
@@ -137,10 +137,10 @@ class AttemptError(Struct, array_like=True, frozen=True, gc=False):
     postpones: bool = False  # The task asks to run later. This does not count as a failure.
 
 
-class Sink(Protocol):
+class WorkerSink(Protocol):
     """Receives the leader's messages for one worker connection. Methods never block or raise."""
 
-    def send_jobs(self, jobs: Assigned) -> None: ...
+    def send_jobs(self, jobs: AssignedJobs) -> None: ...
     def send_cancel(self, attempts: list[tuple[int, int]]) -> None: ...
     def send_stop(self, attempts: list[tuple[int, int]]) -> None:
         """Ask the worker to stop these attempts and, unlike `send_cancel`, to report each
@@ -184,24 +184,24 @@ class Services:
     proposer: Proposer
     registry: WorkerRegistry
     polls: PollingWorkers
-    waiters: Waiters
+    waiters: ResultWaiters
     live: LiveJobOutput
     history: History
     metrics: Metrics
-    clocks: ClockWatch
-    planner: Planner
+    clocks: ClockSkewMonitor
+    planner: FireTimeCalculator
     submissions: SubmissionBatcher
     backups: BackupSource
-    upgrades: Upgrader
+    upgrades: FeatureLevelUpgrader
     vitals: Vitals
-    fetcher: Fetcher
+    fetcher: HistoryGapFetcher
     holders: RemovalCheck
     corrector: TimeCorrector
     ready: ReadyQueues
     series: TimeSeries
     pause_intervals: PauseIntervals
     quota_reservations: QuotaReservations = field(default_factory=QuotaReservations)
-    backlogs: Backlogs = field(default_factory=Backlogs)
+    backlogs: QueueMemoryEstimate = field(default_factory=QueueMemoryEstimate)
     # Held during a full scan of the state.
     full_scan_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     # Held while a pool is scaled in, so that concurrent requests do not choose the same workers.
@@ -212,12 +212,12 @@ class Services:
     keyless_logged_ms: dict[str, int] = field(default_factory=dict)
     backup_scheduler: BackupScheduler | None = None  # None if no backup destination is configured.
     cells: CellHooks | None = None  # None unless this cluster is one of several cells.
-    region_watch: RegionWatch | None = None
+    region_watch: RegionMonitor | None = None
 
     def __post_init__(self) -> None:
         self.step_capacity = StepCapacity(lambda: self.raft.state, self.settings)
         self.metrics.add_gauges(self.step_capacity.gauges)
-        self.scaling = Scaling(
+        self.scaling = ScalingService(
             self.raft, self.ready, self.clock, self.history.totals,
             self.settings.scaling_target_seconds,
             self.history if self.settings.scaling_patterns else None,

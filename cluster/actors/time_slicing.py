@@ -14,7 +14,7 @@ SLICE_MS = 4
 SLICE_STEPS = 64  # Also ends a slice when the clock stands still, as in simulations.
 
 
-class Slices:
+class TimeSlicer:
     """Lets one long computation share the event loop. The computation calls `step` often, which
     yields to other tasks when the time slice is used up.
     """

@@ -26,7 +26,14 @@ from cluster.raft_state import RaftState
 from cluster.settings import Settings
 from quorate.wire.outgoing import Answer, NotAllowed, NotAnswered, Outgoing
 from quorate.wire.parsing.retry_after import retry_after_seconds
-from quorate.wire.parsing.trace_ids import ALL, JOB, is_recorded, seed_of, span_id, trace_id
+from quorate.wire.parsing.trace_ids import (
+    ALL,
+    JOB_SPAN,
+    is_sampled,
+    span_id,
+    trace_id,
+    trace_seed_of,
+)
 
 SEND_S = 1.0
 REQUEST_TIMEOUT_S = 10.0  # The request timeout.
@@ -86,7 +93,7 @@ class TraceExporter(Actor):
         self._buffer += [
             each
             for each in effects.jobs_finished
-            if is_recorded(each.job.id, sample_threshold) or each.job.state == lifecycle.FAILED
+            if is_sampled(each.job.id, sample_threshold) or each.job.state == lifecycle.FAILED
         ]
 
     async def receive(self, message: Any) -> None:
@@ -111,8 +118,8 @@ class TraceExporter(Actor):
         now_s = asyncio.get_running_loop().time()
         if not batch or not self._raft.is_leader or now_s < self._not_before_s:
             return False
-        seed = seed_of(self._raft.consensus.cluster_id)
-        body = request_of(batch, seed, self._node, release())
+        seed = trace_seed_of(self._raft.consensus.cluster_id)
+        body = encode_otlp_request(batch, seed, self._node, release())
         try:
             response = await self._outgoing.send(
                 "POST", self._url, data=body, headers={"Content-Type": "application/json"},
@@ -221,8 +228,8 @@ def spans_of(finished: Finished, seed: str) -> Iterator[Span]:
     if extra is not None:
         attributes["schedule"] = extra.schedule_id
     yield _span(
-        seed, job.id, JOB, spec.name, INTERNAL, job.created_ms, finished.finished_ms, attributes,
-        finished.error_message,
+        seed, job.id, JOB_SPAN, spec.name, INTERNAL, job.created_ms, finished.finished_ms,
+        attributes, finished.error_message,
     )  # fmt: skip
     wait_start_ms = job.created_ms
     for each in _attempts(finished):
@@ -276,8 +283,8 @@ def _span(
             if value
         ],
     }
-    if part != JOB:
-        span["parentSpanId"] = span_id(seed, job_id, JOB)
+    if part != JOB_SPAN:
+        span["parentSpanId"] = span_id(seed, job_id, JOB_SPAN)
     if attributes_by_key.get("error"):
         span["status"] = {"code": ERROR, "message": message[:TEXT_CHARACTERS_MAX]}
     return span
@@ -288,7 +295,7 @@ def _attribute(name: str, value: str | int) -> dict[str, Any]:
     return {"key": name, "value": {kind: str(value)}}
 
 
-def request_of(finished: Iterable[Finished], seed: str, node: str, release: str) -> bytes:
+def encode_otlp_request(finished: Iterable[Finished], seed: str, node: str, release: str) -> bytes:
     """Encode the jobs as an OTLP ExportTraceServiceRequest."""
     spans: Sequence[Span] = [span for each in finished for span in spans_of(each, seed)]
     resource = [_attribute("service.name", "quorate"), _attribute("service.instance.id", node)]

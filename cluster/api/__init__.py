@@ -2,7 +2,8 @@
 
 `build_app` assembles the aiohttp application. Each resource module registers its `Endpoint`s in a
 `Routes` table (see `endpoint_framework`), from which routing, request decoding and the OpenAPI
-document are derived. A handler receives a decoded `Call` and raises `ProblemError` to reject it.
+document are derived. A handler receives a decoded `ApiRequest` and raises `ProblemError` to reject
+it.
 
 Invariants: handlers reach the node only through `Services`. They change the replicated state only
 by proposing commands.

@@ -11,20 +11,20 @@ from cluster.actors.alerts.conditions_and_transitions import (
     SCOPES,
     WATCHES,
     WILDCARD,
-    Watch,
+    AlertMetric,
     describe_scope,
 )
-from cluster.actors.alerts.incident_commands import acknowledgement, deletion_commands
+from cluster.actors.alerts.incident_commands import acknowledge_command, deletion_commands
 from cluster.actors.alerts.watched_values import RUN_FAILED
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.quota_enforcement import require_below_count_limit
 from cluster.api.access.role_permissions import OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.endpoint_framework import Call, Empty, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Empty, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import seconds_or_none, time_field
-from cluster.api.jobs.lookup_and_listing import cursor_of, job_id_of, parse_cursor
+from cluster.api.jobs.lookup_and_listing import job_id_of, make_cursor, parse_cursor
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.jobs.write_route_helpers import propose
@@ -39,8 +39,8 @@ from cluster.machine.alerts.table import (
     SetEscalatingAlert,
     alerts,
     escalations,
+    incident_responses,
     incidents,
-    responses,
 )
 from cluster.machine.checkins import RESOURCE_TYPE as CHECKIN
 from cluster.machine.checkins import checkins
@@ -49,7 +49,7 @@ from cluster.projections.outcome_counts_for_alerts import TENANT_TASK
 from quorate.wire import alerts as wire
 from quorate.wire.alerts import AlertView, EscalationView, IncidentView
 from quorate.wire.base import Items, Page
-from quorate.wire.cross_field_rules import GIVEN, NULL, Rule, Rules, Schema, with_fields
+from quorate.wire.cross_field_rules import GIVEN, NULL, FieldRule, FieldRules, Schema, object_schema
 from quorate.wire.parsing.job_fields import Label
 
 OPEN_SHOWN = 20
@@ -57,7 +57,7 @@ OPEN_SHOWN = 20
 routes = Routes("alerts")
 
 
-def _alert_schemas(name: str, watch: Watch) -> Iterator[Schema]:
+def _alert_schemas(name: str, watch: AlertMetric) -> Iterator[Schema]:
     """Yields the JSON schemas of valid alerts on this metric, one per scope. `_build_alert` applies
     the further rules for tenants."""
     fields: dict[str, Schema] = {
@@ -69,9 +69,9 @@ def _alert_schemas(name: str, watch: Watch) -> Iterator[Schema]:
         fields["window_seconds"] = NULL
     subject_schema = GIVEN if watch.each else {"allOf": [GIVEN, {"not": {"const": WILDCARD}}]}
     for scope in watch.scopes:
-        yield with_fields({**fields, scope: subject_schema}, "watch", scope)
+        yield object_schema({**fields, scope: subject_schema}, "watch", scope)
     if watch.is_subject_optional:
-        yield with_fields(fields, "watch")
+        yield object_schema(fields, "watch")
 
 
 WATCHED = [{"anyOf": list(_alert_schemas(name, watch))} for name, watch in WATCHES.items()]
@@ -80,11 +80,11 @@ WATCHED = [{"anyOf": list(_alert_schemas(name, watch))} for name, watch in WATCH
 class AlertRequest(wire.AlertRequest, forbid_unknown_fields=True):
     __doc__ = wire.AlertRequest.__doc__
 
-    RULES = Rules(Rule(lambda _: None, lambda _: {"anyOf": WATCHED}))
+    RULES = FieldRules(FieldRule(lambda _: None, lambda _: {"anyOf": WATCHED}))
 
 
 def _incident_view(services: Services, row: Incident) -> IncidentView:
-    response = responses(services.raft.state).of(row.id)
+    response = incident_responses(services.raft.state).of(row.id)
     # The notification jobs belong to the cluster.
     job_ids = () if PRINCIPAL.get().tenant else row.job_ids
     quotes_output = row.text.startswith(f"{RUN_FAILED}: ")  # the message of a check-in
@@ -127,7 +127,7 @@ def _answer(services: Services, row: Alert, open_incidents: Sequence[Incident]) 
     )  # fmt: skip
 
 
-def _find(call: Call[Any, Any]) -> Alert:
+def _find(call: ApiRequest[Any, Any]) -> Alert:
     name = call.path("name")
     row: Alert | None = alerts(call.services.raft.state).by_name.get(with_tenant(name))
     if row is None:
@@ -136,7 +136,7 @@ def _find(call: Call[Any, Any]) -> Alert:
 
 
 @routes.add("GET", "/v1/alerts", "List the alerts by name", need=READ_TENANT)
-async def list_alerts(call: Call[None, Query]) -> Items[AlertView]:
+async def list_alerts(call: ApiRequest[None, Query]) -> Items[AlertView]:
     rows, prefix = list(alerts(call.services.raft.state).rows()), PRINCIPAL.get().prefix
     open_incidents = _open_incidents(call.services)
     own_rows = (row for row in rows if row.name.startswith(prefix))
@@ -147,7 +147,7 @@ async def list_alerts(call: Call[None, Query]) -> Items[AlertView]:
 @routes.add(
     "GET", "/v1/alerts/{name}", "Show an alert", need=READ_TENANT, problems=("unknown_alert",)
 )
-async def get_alert(call: Call[None, Query]) -> AlertView:
+async def get_alert(call: ApiRequest[None, Query]) -> AlertView:
     row = _find(call)
     return _answer(call.services, row, _open_incidents(call.services).get(row.name, ()))
 
@@ -160,7 +160,7 @@ async def get_alert(call: Call[None, Query]) -> AlertView:
     path_parameters={"name": Label},
     problems=("feature_level", "quota_exceeded"),
 )
-async def put_alert(call: Call[AlertRequest, Query]) -> AlertView:
+async def put_alert(call: ApiRequest[AlertRequest, Query]) -> AlertView:
     """An alert notifies its channels when it fires, once a day while it lasts, and when it ends.
     With `escalation`, it notifies further channels if nobody acknowledges an incident in time."""
     state, name = call.services.raft.state, with_tenant(call.path("name"))
@@ -181,7 +181,7 @@ async def put_alert(call: Call[AlertRequest, Query]) -> AlertView:
     need=OPERATE_TENANT,
     problems=("unknown_alert", "feature_level"),
 )
-async def delete_alert(call: Call[None, Query]) -> None:
+async def delete_alert(call: ApiRequest[None, Query]) -> None:
     """Only paging channels such as PagerDuty are notified, so that they stop paging."""
     row = _find(call)
     if resolutions := deletion_commands(call.services.raft.state, row):
@@ -190,7 +190,7 @@ async def delete_alert(call: Call[None, Query]) -> None:
 
 
 @routes.add("GET", "/v1/incidents", "List incidents, newest first", need=READ_TENANT)
-async def list_incidents(call: Call[None, PageQuery]) -> Page[IncidentView]:
+async def list_incidents(call: ApiRequest[None, PageQuery]) -> Page[IncidentView]:
     limit, cursor, prefix = call.query.limit, call.query.cursor, PRINCIPAL.get().prefix
     before = parse_cursor(cursor, b"i", int) if cursor else None
     rows = [
@@ -198,7 +198,7 @@ async def list_incidents(call: Call[None, PageQuery]) -> Page[IncidentView]:
         for row in reversed(list(incidents(call.services.raft.state).rows()))
         if (before is None or row.id < before) and row.alert.startswith(prefix)
     ]
-    next_cursor = cursor_of(b"i%d" % rows[limit - 1].id) if len(rows) > limit else None
+    next_cursor = make_cursor(b"i%d" % rows[limit - 1].id) if len(rows) > limit else None
     return Page[IncidentView](
         [_incident_view(call.services, row) for row in rows[:limit]], next_cursor
     )
@@ -211,7 +211,7 @@ async def list_incidents(call: Call[None, PageQuery]) -> Page[IncidentView]:
     need=OPERATE_TENANT,
     problems=("unknown_incident", "conflict", "feature_level"),
 )
-async def acknowledge_incident(call: Call[Empty, Query]) -> IncidentView:
+async def acknowledge_incident(call: ApiRequest[Empty, Query]) -> IncidentView:
     """Incidents that were announced in the same message are acknowledged together. Repeating the
     request changes nothing, and the response names who acknowledged first."""
     services = call.services
@@ -219,7 +219,7 @@ async def acknowledge_incident(call: Call[Empty, Query]) -> IncidentView:
     row = _find_incident(call)
     if row.fired_ms and not row.over_ms and not _is_acknowledged(services, row):
         by = PRINCIPAL.get().label or "somebody without a key"
-        await services.proposer.propose(acknowledgement(services.raft.state, row, by))
+        await services.proposer.propose(acknowledge_command(services.raft.state, row, by))
         row = _find_incident(call)
     if not _is_acknowledged(services, row):
         why = "is already resolved" if row.over_ms else "has not fired yet"
@@ -230,10 +230,10 @@ async def acknowledge_incident(call: Call[Empty, Query]) -> IncidentView:
 
 
 def _is_acknowledged(services: Services, row: Incident) -> bool:
-    return bool(responses(services.raft.state).of(row.id).acknowledged_ms)
+    return bool(incident_responses(services.raft.state).of(row.id).acknowledged_ms)
 
 
-def _find_incident(call: Call[Any, Any]) -> Incident:
+def _find_incident(call: ApiRequest[Any, Any]) -> Incident:
     text = call.path("incident_id")
     row = incidents(call.services.raft.state).by_id.get(job_id_of(text) or 0)
     if row is None or not row.alert.startswith(PRINCIPAL.get().prefix):
@@ -296,7 +296,7 @@ def _channels(services: Services, names: Sequence[str], pointer: str) -> tuple[s
     return tuple(dict.fromkeys(map(with_tenant, names)))
 
 
-def _subject(services: Services, watch: Watch, request: AlertRequest) -> tuple[str, str]:
+def _subject(services: Services, watch: AlertMetric, request: AlertRequest) -> tuple[str, str]:
     given = [
         (scope, getattr(request, scope)) for scope in SCOPES if getattr(request, scope) is not None
     ]

@@ -15,10 +15,10 @@ from aiohttp.typedefs import Handler
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access import secrets_for_jobs
-from cluster.api.access.auth_middleware import GUARD, Guard
+from cluster.api.access.auth_middleware import AUTH_MIDDLEWARE, AuthMiddleware
 from cluster.api.access.principals import Keyring
 from cluster.api.access.quota_enforcement import SUBMISSIONS, SubmissionQuotas
-from cluster.api.access.response_decryption import Decryption
+from cluster.api.access.response_decryption import DecryptionMiddleware
 from cluster.api.dashboard import job_count_event_stream as counts_stream
 from cluster.api.endpoint_framework import (
     HANDLER_STATE,
@@ -29,15 +29,15 @@ from cluster.api.endpoint_framework import (
     HandlerState,
     route_locations,
 )
-from cluster.api.errors import ProblemError, method_not_allowed, problem_of
+from cluster.api.errors import ProblemError, method_not_allowed, problem_from_exception
 from cluster.api.http.abort_requests_on_cell_split import INTERRUPTION, RequestInterrupter
 from cluster.api.http.connection_timeouts import HANDLER_ARGS
-from cluster.api.http.cross_site_protection import Origins
-from cluster.api.http.forwarding import Forwarding, session_context
+from cluster.api.http.cross_site_protection import OriginChecker
+from cluster.api.http.forwarding import ForwardingMiddleware, session_context
 from cluster.api.http.minimal_http import INDEX_HEADER, LEADER_HEADER
 from cluster.api.http.request_body_decoding import explain_read_only_fields
 from cluster.api.http.response_cache import ResponseCache
-from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES, MemberChanges
+from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES, MemberChangeWatcher
 from cluster.api.workers import stream_websocket
 from cluster.encryption_at_rest import Encryption
 from cluster.policy.load_shedding import QUERY_DELAY_S, QUERY_DELAY_STAGE
@@ -49,31 +49,31 @@ def build_app(services: Services) -> web.Application:
     """Builds the node's HTTP application. The caller runs it with an aiohttp runner."""
     edge, keyring, submissions = _Edge(services), Keyring.of(services), SubmissionQuotas()
     interruption = RequestInterrupter(services.raft, keyring)
-    guard = Guard(services, keyring, submissions)
+    guard = AuthMiddleware(services, keyring, submissions)
     app = web.Application(
         client_max_size=services.settings.request_max_bytes,
         middlewares=(
             interruption.middleware,
             edge.problems,
             edge.same_origin,
-            Decryption(services.data_keys).middleware,
+            DecryptionMiddleware(services.data_keys).middleware,
             guard.middleware,
             ResponseCache().middleware,
-            Forwarding(services, guard.check_again).middleware,
+            ForwardingMiddleware(services, guard.check_again).middleware,
         ),
         handler_args=HANDLER_ARGS,
     )
     app[SERVICES] = services
-    app[GUARD] = guard
+    app[AUTH_MIDDLEWARE] = guard
     app[INTERRUPTION] = interruption
     app[stream_websocket.CONNECTIONS] = set()
     app[stream_websocket.KEYRING] = keyring
     app[SUBMISSIONS] = submissions
     app[secrets_for_jobs.ENCRYPTION] = Encryption.of(services.settings)
     app.on_response_prepare.append(edge.add_common_headers)
-    app[MEMBER_CHANGES] = MemberChanges(services.raft)
+    app[MEMBER_CHANGES] = MemberChangeWatcher(services.raft)
     app.on_shutdown.append(app[MEMBER_CHANGES].close)
-    app.on_shutdown.append(stream_websocket.close_all)
+    app.on_shutdown.append(stream_websocket.close_worker_streams)
     app[HANDLER_STATE] = HandlerState()
     app.on_cleanup.append(app[HANDLER_STATE].close)
     app.cleanup_ctx.append(session_context)
@@ -81,7 +81,7 @@ def build_app(services: Services) -> web.Application:
         handler = EndpointHandler(location, services).serve
         for method in location.methods:
             app.router.add_route(method, location.path, handler)
-    counts_stream.prepare(app, services)
+    counts_stream.install_counts_stream(app, services)
     return app
 
 
@@ -92,7 +92,7 @@ class _Edge:
         self._raft = services.raft
         self._history = services.history
         self._overload = services.proposer.overload
-        self._origins = Origins(services.settings)
+        self._origins = OriginChecker(services.settings)
         self._methods: dict[str, set[str]] = {}
         for location in route_locations():
             self._methods.setdefault(location.path, set()).update(location.methods)
@@ -123,7 +123,7 @@ class _Edge:
         except asyncio.CancelledError:
             raise
         except Exception as error:
-            problem = self._routing_error(request, error) or problem_of(error)
+            problem = self._routing_error(request, error) or problem_from_exception(error)
             if (
                 problem is None
                 and isinstance(error, ConnectionError)

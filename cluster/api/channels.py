@@ -9,15 +9,19 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from cluster.actors.alerts.actor_setup import build_sender
-from cluster.actors.alerts.notification_formats import SECRET_NOT_BASE64, Message, library_key
-from cluster.actors.alerts.notification_sender import NotSent, decrypted_channel
-from cluster.actors.alerts.notification_worker import delivery_note
+from cluster.actors.alerts.notification_formats import (
+    SECRET_NOT_BASE64,
+    IncidentMessage,
+    decode_webhook_secret,
+)
+from cluster.actors.alerts.notification_sender import NotDeliveredError, decrypted_channel
+from cluster.actors.alerts.notification_worker import delivery_command
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.quota_enforcement import require_below_count_limit
 from cluster.api.access.role_permissions import OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.endpoint_framework import Call, Empty, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Empty, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.name_validation import validation_error
@@ -26,12 +30,12 @@ from cluster.machine import views
 from cluster.machine.alerts.channels import TEXT_CHARACTERS_MAX, Channel, SetChannel, channels
 from cluster.machine.alerts.table import Alert, Escalation, Incident, alerts, escalations
 from cluster.machine.feature_level_support import LEVEL_9
-from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE, Kind
+from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE, ControlKind
 from cluster.machine.state import State
 from quorate.wire.base import Items
 from quorate.wire.channels import HTTP, SMTP, ChannelRequest, ChannelView, DeliveryView
 from quorate.wire.parsing.job_fields import Label
-from quorate.wire.parsing.substitute_secrets_in_urls import MailAddress, filled_url
+from quorate.wire.parsing.substitute_secrets_in_urls import SmtpServer, fill_secrets_in_url
 
 REFERENCE = re.compile(r"secret://([A-Za-z0-9_-]{1,100})")
 WARNINGS_MAX = 5
@@ -57,8 +61,8 @@ def _host_of(row: Channel) -> str | None:
         return None
     try:
         if row.kind == "email":
-            return MailAddress.parse(row.url, lambda name: name).host
-        return urlsplit(filled_url(row.url, lambda name: name)).hostname
+            return SmtpServer.parse(row.url, lambda name: name).host
+        return urlsplit(fill_secrets_in_url(row.url, lambda name: name)).hostname
     except ValueError:
         return None
 
@@ -70,7 +74,7 @@ def channel_warnings(services: Services) -> list[str]:
         return []
     warnings = []
     if len(channels(state)) and not principal.tenant:
-        kinds: tuple[Kind, ...] = ("queue", "task")
+        kinds: tuple[ControlKind, ...] = ("queue", "task")
         for kind, name in zip(kinds, NOTIFICATION_LANE, strict=True):
             if (control := views.control(state, kind, name)).paused_ms:
                 why = f", as {control.note}" if control.note else ""
@@ -103,7 +107,7 @@ def channel_warnings(services: Services) -> list[str]:
     return warnings
 
 
-def _find(call: Call[Any, Any]) -> Channel:
+def _find(call: ApiRequest[Any, Any]) -> Channel:
     name = call.path("name")
     row: Channel | None = channels(call.services.raft.state).by_name.get(with_tenant(name))
     if row is None:
@@ -112,7 +116,7 @@ def _find(call: Call[Any, Any]) -> Channel:
 
 
 @routes.add("GET", "/v1/channels", "List the channels by name", need=READ_TENANT)
-async def list_channels(call: Call[None, Query]) -> Items[ChannelView]:
+async def list_channels(call: ApiRequest[None, Query]) -> Items[ChannelView]:
     rows, prefix = channels(call.services.raft.state).rows(), PRINCIPAL.get().prefix
     return Items[ChannelView](
         [_answer(call.services, row) for row in rows if row.name.startswith(prefix)]
@@ -127,7 +131,7 @@ async def list_channels(call: Call[None, Query]) -> Items[ChannelView]:
     path_parameters={"name": Label},
     problems=("feature_level", "quota_exceeded"),
 )
-async def put_channel(call: Call[ChannelRequest, Query]) -> ChannelView:
+async def put_channel(call: ApiRequest[ChannelRequest, Query]) -> ChannelView:
     request, name = call.body, with_tenant(call.path("name"))
     _check_url(request)
     _check_secret(request)
@@ -164,7 +168,7 @@ def _check_url(request: ChannelRequest) -> None:
         )
     if is_mail and not request.url.startswith("secret:"):
         try:
-            MailAddress.parse(request.url, lambda name: name)
+            SmtpServer.parse(request.url, lambda name: name)
         except ValueError as error:
             raise validation_error("/url", str(error)) from None
 
@@ -176,7 +180,7 @@ def _check_secret(request: ChannelRequest) -> None:
         request.kind == "webhook"
         and secret
         and "secret://" not in secret
-        and not library_key(secret)
+        and not decode_webhook_secret(secret)
     ):
         raise validation_error(
             "/secret", f"{SECRET_NOT_BASE64}: generate one with `openssl rand -base64 24`"
@@ -190,7 +194,7 @@ def _check_secret(request: ChannelRequest) -> None:
     need=OPERATE_TENANT,
     problems=("unknown_channel", "in_use", "feature_level"),
 )
-async def delete_channel(call: Call[None, Query]) -> None:
+async def delete_channel(call: ApiRequest[None, Query]) -> None:
     name = _find(call).name
     users = [row.name for row in _channel_users(call.services.raft.state) if name in row.notify]
     if users:
@@ -209,7 +213,7 @@ async def delete_channel(call: Call[None, Query]) -> None:
     needs_idempotency=True,
     problems=("unknown_channel",),
 )
-async def test_channel(call: Call[Empty, Query]) -> DeliveryView:
+async def test_channel(call: ApiRequest[Empty, Query]) -> DeliveryView:
     """The response says whether the message was delivered and, if not, why."""
     services, row = call.services, _find(call)
     now_ms = services.clock.now_ms()
@@ -217,18 +221,18 @@ async def test_channel(call: Call[Empty, Query]) -> DeliveryView:
     incident = Incident(0, "test", "", "this channel works", now_ms, now_ms, key=key)
     alert = Alert("test", "waiting", 1)
     base_url = services.settings.dashboard_url or services.raft.leader_http or ""
-    message = Message(f"msg_{key}", "test", alert, incident, base_url)
+    message = IncidentMessage(f"msg_{key}", "test", alert, incident, base_url)
     sender = build_sender(
         services.settings, services.raft, services.clock, services.data_keys, TEST_SECONDS
     )
     try:
         answer = DeliveryView(True, await sender.test(row, message))
-    except NotSent as error:
+    except NotDeliveredError as error:
         answer = DeliveryView(False, str(error))
     finally:
         await sender.close()
     if services.raft.feature_level >= LEVEL_9:
-        await propose(services, delivery_note(row, "" if answer.delivered else answer.detail))
+        await propose(services, delivery_command(row, "" if answer.delivered else answer.detail))
     return answer
 
 

@@ -17,25 +17,25 @@ from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.quota_enforcement import TRIGGER_RESOURCES_MAX, require_below_count_limit
 from cluster.api.access.role_permissions import OPEN, OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
+from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import seconds_or_none, time_field
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.jobs.write_route_helpers import propose
-from cluster.api.pagination import NamesQuery, named_row, page_of_rows
+from cluster.api.pagination import NamesQuery, page_of_rows, row_named_in_url
 from cluster.machine.checkins import (
     MESSAGE_CHARACTERS_MAX,
     Checkin,
+    CheckinSignal,
     DeleteCheckin,
     HearCheckin,
     PutCheckin,
-    Signal,
     checkins,
 )
 from cluster.policy.next_expected_checkin import expected_ms
 from cluster.policy.timing import TimingError
-from cluster.schedule_timing_types import Plan, Trigger
+from cluster.schedule_timing_types import TimingPlan, Trigger
 from quorate.wire.base import Page
 from quorate.wire.checkins import CheckinRequest, CheckinView
 from quorate.wire.parsing.job_fields import AddressName, Label
@@ -62,7 +62,7 @@ class PingQuery(Query, forbid_unknown_fields=True, frozen=True):
     """The query of a GET that writes. It is not a `ReadQuery`, so the leader answers it."""
 
 
-def _answer(call: Call[Any, Any], row: Checkin) -> CheckinView:
+def _answer(call: ApiRequest[Any, Any], row: Checkin) -> CheckinView:
     trigger, planner = row.plan.triggers[0], call.services.planner
     return CheckinView(
         without_tenant(row.name), row.condition(planner.now_ms), time_field(row.due_ms),
@@ -79,24 +79,24 @@ def _path(row: Checkin) -> str:
 
 
 @routes.add("GET", "/v1/checkins", "List the check-ins by name", need=READ_TENANT)
-async def list_checkins(call: Call[None, NamesQuery]) -> Page[CheckinView]:
+async def list_checkins(call: ApiRequest[None, NamesQuery]) -> Page[CheckinView]:
     table = checkins(call.services.raft.state)
     return await page_of_rows(call, table, lambda row: _answer(call, row))
 
 
 @routes.add("GET", summary="Show a check-in", need=READ_TENANT, **ITEM_ROUTE)
-async def get_checkin(call: Call[None, ReadQuery]) -> CheckinView:
-    return _answer(call, named_row(call, checkins(call.services.raft.state)))
+async def get_checkin(call: ApiRequest[None, ReadQuery]) -> CheckinView:
+    return _answer(call, row_named_in_url(call, checkins(call.services.raft.state)))
 
 
 @routes.add("PUT", summary="Create or replace a check-in", need=OPERATE_TENANT, **ITEM_ROUTE)
-async def put_checkin(call: Call[CheckinRequest, Query]) -> CheckinView:
+async def put_checkin(call: ApiRequest[CheckinRequest, Query]) -> CheckinView:
     """A replaced check-in keeps its URL. To get a new URL, delete the check-in first."""
     request, name, planner = call.body, with_tenant(call.path("name")), call.services.planner
     table = checkins(call.services.raft.state)
     require_below_count_limit("checkins", name, table.by_name, TRIGGER_RESOURCES_MAX)
     every_ms = to_ms(request.every_seconds) if request.every_seconds is not None else 0
-    plan = Plan((Trigger(request.schedule or "", every_ms),), timezone=request.timezone)
+    plan = TimingPlan((Trigger(request.schedule or "", every_ms),), timezone=request.timezone)
     try:
         plan, _ = await planner.plan_put(plan, name, planner.now_ms)
     except TimingError as error:
@@ -107,15 +107,15 @@ async def put_checkin(call: Call[CheckinRequest, Query]) -> CheckinView:
         _next_ms(call, plan, name, planner.now_ms),
     )  # fmt: skip
     await propose(call.services, PutCheckin(row))
-    return _answer(call, named_row(call, table))
+    return _answer(call, row_named_in_url(call, table))
 
 
 @routes.add("DELETE", summary="Delete a check-in", need=OPERATE_TENANT, **ITEM_ROUTE)
-async def delete_checkin(call: Call[None, Query]) -> None:
+async def delete_checkin(call: ApiRequest[None, Query]) -> None:
     await propose(call.services, DeleteCheckin(with_tenant(call.path("name"))))
 
 
-def _next_ms(call: Call[Any, Any], plan: Plan, name: str, after_ms: int) -> int:
+def _next_ms(call: ApiRequest[Any, Any], plan: TimingPlan, name: str, after_ms: int) -> int:
     return expected_ms(plan, name, after_ms, call.services.planner.calendars)
 
 
@@ -133,7 +133,7 @@ PATH_PARAMETERS = {"name": AddressName, "secret": Label}
     path_parameters=PATH_PARAMETERS,
     **SIGNAL_ROUTE_OPTIONS,
 )
-async def hear_success(call: Call[None, PingQuery]) -> None:
+async def hear_success(call: ApiRequest[None, PingQuery]) -> None:
     """The URL is the check-in's `path`. HEAD has the same effect."""
     await _record_ping(call, "success")
 
@@ -146,7 +146,7 @@ async def hear_success(call: Call[None, PingQuery]) -> None:
     decodes=False,
     **SIGNAL_ROUTE_OPTIONS,
 )
-async def hear_text(call: Call[None, Query]) -> None:
+async def hear_text(call: ApiRequest[None, Query]) -> None:
     """The end of the body is stored as the check-in's message."""
     await _record_ping(call, "success")
 
@@ -155,7 +155,7 @@ async def hear_text(call: Call[None, Query]) -> None:
     "GET", f"{PING_PATH}/{{ending}}", "Report the start or end of a run",
     path_parameters={**PATH_PARAMETERS, "ending": Ending}, **SIGNAL_ROUTE_OPTIONS,
 )  # fmt: skip
-async def hear_ending(call: Call[None, PingQuery]) -> None:
+async def hear_ending(call: ApiRequest[None, PingQuery]) -> None:
     """Records the start or the end of a run. For example, `backup.sh; curl -fsS .../$?` reports the
     exit code."""
     await _record_ping(call, _signal(call.path("ending")))
@@ -165,18 +165,18 @@ async def hear_ending(call: Call[None, PingQuery]) -> None:
     "POST", f"{PING_PATH}/{{ending}}", "Report the start or end of a run, with a message",
     path_parameters={**PATH_PARAMETERS, "ending": Ending}, decodes=False, **SIGNAL_ROUTE_OPTIONS,
 )  # fmt: skip
-async def hear_ending_text(call: Call[None, Query]) -> None:
+async def hear_ending_text(call: ApiRequest[None, Query]) -> None:
     """The end of the body is stored as the check-in's message."""
     await _record_ping(call, _signal(call.path("ending")))
 
 
-def _signal(ending: str) -> Signal:
+def _signal(ending: str) -> CheckinSignal:
     if ending == "start":
         return "start"
     return "success" if ending.isdecimal() and not int(ending) else "failure"
 
 
-async def _record_ping(call: Call[None, Any], signal: Signal) -> None:
+async def _record_ping(call: ApiRequest[None, Any], signal: CheckinSignal) -> None:
     """Records a ping. The name and the secret in the URL authorise it, for any tenant."""
     row = checkins(call.services.raft.state).find(call.path("name"))
     sent_secret = call.path("secret").encode(errors="replace")
@@ -199,7 +199,7 @@ async def _record_ping(call: Call[None, Any], signal: Signal) -> None:
     await propose(call.services, HearCheckin(row.name, signal, due_ms, text))
 
 
-def _due_ms(call: Call[Any, Any], row: Checkin, signal: Signal, now_ms: int) -> int:
+def _due_ms(call: ApiRequest[Any, Any], row: Checkin, signal: CheckinSignal, now_ms: int) -> int:
     """Returns when the next ping is due. A slightly early ping counts for the upcoming run, because
     clocks differ."""
     if row.began_ms and signal == "start":

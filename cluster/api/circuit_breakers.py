@@ -6,15 +6,15 @@ from typing import Literal
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import OPERATE, OPERATE_TENANT
-from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import require_level
 from cluster.api.jobs.write_route_helpers import propose
-from cluster.api.limits import limit_answer, subject_of
-from cluster.api.tasks import task_answer, task_of
+from cluster.api.limits import render_limit, subject_from_url
+from cluster.api.tasks import render_task, stored_task_name
 from cluster.machine import views
 from cluster.machine.feature_level_support import LEVEL_6
 from cluster.machine.limits.circuit_breakers import SetBreaker
-from cluster.machine.limits.table import Subject
+from cluster.machine.limits.table import LimitSubject
 from quorate.wire.limits import BreakerRequest, LimitView
 from quorate.wire.parsing.job_fields import Label
 from quorate.wire.tasks import TaskNameView
@@ -29,10 +29,10 @@ routes = Routes("queues", {"name": Label, "key": Label, "value": Label})
     need=OPERATE_TENANT,
     problems=("feature_level",),
 )
-async def break_task(call: Call[BreakerRequest, Query]) -> TaskNameView:
-    name = task_of(call)
+async def break_task(call: ApiRequest[BreakerRequest, Query]) -> TaskNameView:
+    name = stored_task_name(call)
     await _set_breaker(call.services, "task", name, "", call.body)
-    return task_answer(call.services, name)
+    return render_task(call.services, name)
 
 
 @routes.add(
@@ -42,10 +42,12 @@ async def break_task(call: Call[BreakerRequest, Query]) -> TaskNameView:
     need=OPERATE,
     problems=("feature_level",),
 )
-async def break_key(call: Call[BreakerRequest, Query]) -> LimitView:
-    subject = subject_of(call)
+async def break_key(call: ApiRequest[BreakerRequest, Query]) -> LimitView:
+    subject = subject_from_url(call)
     await _set_breaker(call.services, "key", subject.name, subject.value, call.body)
-    return limit_answer(call.services, views.limit(call.services.raft.state, Subject(*subject)))
+    return render_limit(
+        call.services, views.limit(call.services.raft.state, LimitSubject(*subject))
+    )
 
 
 async def _set_breaker(

@@ -1,8 +1,8 @@
 """The framework with which handlers declare their routes as `Endpoint`s. Routing, request decoding
 and the OpenAPI document are derived from those declarations.
 
-A handler gets a decoded `Call`. It returns a struct, raw JSON bytes or its own response, and raises
-`ProblemError` instead of choosing an error status.
+A handler gets a decoded `ApiRequest`. It returns a struct, raw JSON bytes or its own response, and
+raises `ProblemError` instead of choosing an error status.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from cluster.actors.services_for_api import (
     Overloaded,
     Services,
 )
-from cluster.api.access.role_permissions import Need
+from cluster.api.access.role_permissions import RequiredPermission
 from cluster.api.access.tenant_name_prefixes import with_tenant
-from cluster.api.errors import ProblemError, UnconfirmedChangeError, refusal
+from cluster.api.errors import ProblemError, UnconfirmedChangeError, problem_from_rejection
 from cluster.api.http.consistency import run_with_leader_proof
 from cluster.api.http.idempotency import IdempotentResponses
 from cluster.api.http.query_decoding import check_path_parameters, decode_query
@@ -108,7 +108,7 @@ class HandlerState(dict[type, Any]):
 HANDLER_STATE = web.AppKey("kept", HandlerState)
 
 
-class Call(Generic[B, Q]):
+class ApiRequest(Generic[B, Q]):
     """A decoded request, as passed to a handler. `raw` is the undecoded body.
 
     A request that only the leader may answer has a `proof`. The response is withheld until the
@@ -176,7 +176,7 @@ class Endpoint:
     handler: Callable[[Any], Awaitable[Any]]
     summary: str
     tag: str
-    need: Need  # the required permission
+    need: RequiredPermission  # the required permission
     status: int = 200
     body: type | None = None
     body_optional: bool = False
@@ -268,7 +268,13 @@ class Routes:
         return iter(self._endpoints)
 
     def add(
-        self, method: str, path: str, summary: str, *, need: Need, **extra_options: Any
+        self,
+        method: str,
+        path: str,
+        summary: str,
+        *,
+        need: RequiredPermission,
+        **extra_options: Any,
     ) -> Callable[[F], F]:
         """Registers the decorated function as an endpoint's handler. A GET accepts `consistency`
         unless it is `local` or a WebSocket. A POST to a path with a parameter may omit its body if
@@ -404,12 +410,12 @@ class EndpointHandler:
             if request.query_string or self._needs_query
             else endpoint.query()
         )
-        call = Call(self._services, request, raw, body, query)
+        call = ApiRequest(self._services, request, raw, body, query)
         if endpoint.need.audit_action and SIGNER.get():
             return await _audited(call, endpoint.need, self._answer)
         return await self._answer(call)
 
-    async def _answer(self, call: Call[Any, Any]) -> web.StreamResponse:
+    async def _answer(self, call: ApiRequest[Any, Any]) -> web.StreamResponse:
         endpoint = self.endpoint
         if endpoint.is_leader_only:
             call.proof = LeadershipProof(self._services.raft, self._services.proposer)
@@ -423,7 +429,7 @@ class EndpointHandler:
             return answer  # type: ignore[no-any-return]
         return respond(answer, endpoint.status)
 
-    async def _handle_idempotently(self, call: Call[Any, Any]) -> web.Response:
+    async def _handle_idempotently(self, call: ApiRequest[Any, Any]) -> web.Response:
         endpoint = self.endpoint
 
         async def handle() -> web.Response:
@@ -456,7 +462,9 @@ class EndpointHandler:
 
 
 async def _audited(
-    call: Call[Any, Any], need: Need, run: Callable[[Call[Any, Any]], Awaitable[T]]
+    call: ApiRequest[Any, Any],
+    need: RequiredPermission,
+    run: Callable[[ApiRequest[Any, Any]], Awaitable[T]],
 ) -> T:
     """Runs an operation that is not a command of the state machine, and records it in the audit
     log. The operation and its entry cannot be committed together. One entry therefore records the
@@ -469,7 +477,7 @@ async def _audited(
     if was_leader:
         first = entry(action if need.ends_leadership else f"{action} (requested)")
         if isinstance(result := await services.proposer.propose(first), Rejected):
-            raise refusal(result, about=first)
+            raise problem_from_rejection(result, about=first)
     try:
         answer = await run(call)
     except UnconfirmedChangeError:

@@ -52,7 +52,7 @@ class Problem(Struct, kw_only=True):
     entries_at_risk: int | UnsetType = UNSET
 
 
-class Kind(NamedTuple):
+class ErrorCodeInfo(NamedTuple):
     """The HTTP status and title of an error code. With `retry_after_s` 0, no Retry-After is
     sent."""
 
@@ -61,84 +61,84 @@ class Kind(NamedTuple):
     retry_after_s: int = 0
 
 
-KINDS: dict[str, Kind] = {
-    "invalid_json": Kind(400, "The body cannot be read"),
-    "bad_request": Kind(400, "The request cannot be understood"),
-    "validation": Kind(422, "The request is not valid"),
-    "idempotency_mismatch": Kind(422, "The idempotency key was used for another request"),
-    "unauthorized": Kind(401, "A valid API key is required"),
-    "forbidden": Kind(403, "This key may not do that"),
-    "cross_origin": Kind(403, "Pages of other origins may not call this API"),
-    "https_required": Kind(403, "Secrets travel over https only"),
-    "not_found": Kind(404, "The resource does not exist"),
-    "unknown_lock": Kind(404, "Nobody holds this lock"),
-    "locked": Kind(409, "Another owner holds the lock", 1),
-    "lock_lost": Kind(409, "The caller does not hold the lock"),
-    "lock_circle": Kind(409, "Waiting would cause a deadlock"),
-    "too_many_waiting": Kind(409, "Jobs that wait for others hold all slots"),
-    "unknown_workflow": Kind(404, "No such workflow"),
-    "unknown_backfill": Kind(404, "No such backfill"),
-    "unknown_name": Kind(404, "Nothing has this name"),
-    "unknown_pool": Kind(404, "No such pool of workers"),
-    "ambiguous_pool": Kind(409, "Several pools of workers have this name"),
-    "unknown_member": Kind(404, "No such member"),
-    "unknown_sign_on": Kind(404, "No such sign-on provider"),
-    "unknown_alert": Kind(404, "No such alert"),
-    "unknown_incident": Kind(404, "No such incident"),
-    "unknown_channel": Kind(404, "No such channel"),
-    "unknown_rule": Kind(404, "No such rule"),
-    "unknown_hook": Kind(404, "No such hook"),
-    "unknown_template": Kind(404, "No such template"),
-    "unknown_checkin": Kind(404, "No such check-in"),
-    "method_not_allowed": Kind(405, "The resource does not support this HTTP method"),
-    "stale_attempt": Kind(409, "The attempt is no longer the current one"),
-    "not_cancellable": Kind(409, "The job has ended already"),
-    "not_retryable": Kind(409, "The job cannot be retried"),
-    "conflict": Kind(409, "The request conflicts with the current state"),
-    "already_applied": Kind(409, "A request with this idempotency key has been processed"),
-    "spans_cells": Kind(409, "The request concerns more than one cell"),
-    "in_use": Kind(409, "The resource is still in use"),
-    "ended": Kind(409, "The schedule has ended"),
-    "answered": Kind(409, "Somebody has answered already"),
-    "question_over": Kind(409, "The question is closed"),
-    "unknown_message": Kind(404, "No such message"),
-    "job_ended": Kind(409, "The job has ended and takes no messages"),
-    "mailbox_closed": Kind(409, "The function takes no more messages"),
-    "mailbox_full": Kind(409, "There is no room for the message"),
-    "already_member": Kind(409, "The node is a member already"),
-    "change_pending": Kind(409, "Another change of members is under way", 1),
-    "membership_refused": Kind(409, "The membership change was refused"),
-    "region_refused": Kind(409, "The change of regions would be unsafe"),
-    "failover_unfinished": Kind(409, "The failover was started and must be repeated"),
-    "history_at_risk": Kind(409, "This member has the only copy of some finished jobs"),
-    "feature_level": Kind(409, "The cluster's feature level is too low"),
-    "upgrade_refused": Kind(409, "The feature level was not raised"),
-    "transfer_failed": Kind(409, "The leadership transfer failed"),
-    "history_lacking": Kind(409, "This node's history lacks the requested entries too"),
-    "log_gone": Kind(409, "This node no longer has the requested log entries"),
-    "version_mismatch": Kind(412, "The resource has changed since it was read"),
-    "payload_too_large": Kind(413, "The request is too large"),
-    "unsupported_encoding": Kind(415, "The body must come uncompressed"),
-    "upgrade_required": Kind(426, "This address requires a WebSocket"),
-    "queue_full": Kind(429, "The queue is full", 1),
-    "too_busy": Kind(429, "The cluster is overloaded", 5),
-    "quota_exceeded": Kind(429, "The tenant has reached its quota", 5),
-    "internal": Kind(500, "Internal error"),
-    "import_unavailable": Kind(501, "The leader cannot import holidays"),
-    "encryption_unavailable": Kind(501, "The leader cannot encrypt"),
-    "issuer_unavailable": Kind(502, "The token issuer cannot be reached", 5),
-    "no_quorum": Kind(503, "The cluster has no leader at the moment", 1),
-    "not_leader": Kind(503, "This node is not the leader"),
-    "handed_over": Kind(503, "Leadership was handed over, nothing else was done", 1),
-    "not_ready": Kind(503, "This node is not ready", 1),
-    "history_unavailable": Kind(503, "Finished jobs cannot be read at the moment", 1),
-    "overloaded": Kind(503, "The node is overloaded", 1),
-    "memory_full": Kind(503, "The leader is short of memory", 5),
-    "connections_full": Kind(503, "This node has too many connections", 1),
-    "backup_failed": Kind(503, "The backup could not be made"),
-    "disk_full": Kind(503, "The disks of the cluster are full", 5),
+KINDS: dict[str, ErrorCodeInfo] = {
+    "invalid_json": ErrorCodeInfo(400, "The body cannot be read"),
+    "bad_request": ErrorCodeInfo(400, "The request cannot be understood"),
+    "validation": ErrorCodeInfo(422, "The request is not valid"),
+    "idempotency_mismatch": ErrorCodeInfo(422, "The idempotency key was used for another request"),
+    "unauthorized": ErrorCodeInfo(401, "A valid API key is required"),
+    "forbidden": ErrorCodeInfo(403, "This key may not do that"),
+    "cross_origin": ErrorCodeInfo(403, "Pages of other origins may not call this API"),
+    "https_required": ErrorCodeInfo(403, "Secrets travel over https only"),
+    "not_found": ErrorCodeInfo(404, "The resource does not exist"),
+    "unknown_lock": ErrorCodeInfo(404, "Nobody holds this lock"),
+    "locked": ErrorCodeInfo(409, "Another owner holds the lock", 1),
+    "lock_lost": ErrorCodeInfo(409, "The caller does not hold the lock"),
+    "lock_circle": ErrorCodeInfo(409, "Waiting would cause a deadlock"),
+    "too_many_waiting": ErrorCodeInfo(409, "Jobs that wait for others hold all slots"),
+    "unknown_workflow": ErrorCodeInfo(404, "No such workflow"),
+    "unknown_backfill": ErrorCodeInfo(404, "No such backfill"),
+    "unknown_name": ErrorCodeInfo(404, "Nothing has this name"),
+    "unknown_pool": ErrorCodeInfo(404, "No such pool of workers"),
+    "ambiguous_pool": ErrorCodeInfo(409, "Several pools of workers have this name"),
+    "unknown_member": ErrorCodeInfo(404, "No such member"),
+    "unknown_sign_on": ErrorCodeInfo(404, "No such sign-on provider"),
+    "unknown_alert": ErrorCodeInfo(404, "No such alert"),
+    "unknown_incident": ErrorCodeInfo(404, "No such incident"),
+    "unknown_channel": ErrorCodeInfo(404, "No such channel"),
+    "unknown_rule": ErrorCodeInfo(404, "No such rule"),
+    "unknown_hook": ErrorCodeInfo(404, "No such hook"),
+    "unknown_template": ErrorCodeInfo(404, "No such template"),
+    "unknown_checkin": ErrorCodeInfo(404, "No such check-in"),
+    "method_not_allowed": ErrorCodeInfo(405, "The resource does not support this HTTP method"),
+    "stale_attempt": ErrorCodeInfo(409, "The attempt is no longer the current one"),
+    "not_cancellable": ErrorCodeInfo(409, "The job has ended already"),
+    "not_retryable": ErrorCodeInfo(409, "The job cannot be retried"),
+    "conflict": ErrorCodeInfo(409, "The request conflicts with the current state"),
+    "already_applied": ErrorCodeInfo(409, "A request with this idempotency key has been processed"),
+    "spans_cells": ErrorCodeInfo(409, "The request concerns more than one cell"),
+    "in_use": ErrorCodeInfo(409, "The resource is still in use"),
+    "ended": ErrorCodeInfo(409, "The schedule has ended"),
+    "answered": ErrorCodeInfo(409, "Somebody has answered already"),
+    "question_over": ErrorCodeInfo(409, "The question is closed"),
+    "unknown_message": ErrorCodeInfo(404, "No such message"),
+    "job_ended": ErrorCodeInfo(409, "The job has ended and takes no messages"),
+    "mailbox_closed": ErrorCodeInfo(409, "The function takes no more messages"),
+    "mailbox_full": ErrorCodeInfo(409, "There is no room for the message"),
+    "already_member": ErrorCodeInfo(409, "The node is a member already"),
+    "change_pending": ErrorCodeInfo(409, "Another change of members is under way", 1),
+    "membership_refused": ErrorCodeInfo(409, "The membership change was refused"),
+    "region_refused": ErrorCodeInfo(409, "The change of regions would be unsafe"),
+    "failover_unfinished": ErrorCodeInfo(409, "The failover was started and must be repeated"),
+    "history_at_risk": ErrorCodeInfo(409, "This member has the only copy of some finished jobs"),
+    "feature_level": ErrorCodeInfo(409, "The cluster's feature level is too low"),
+    "upgrade_refused": ErrorCodeInfo(409, "The feature level was not raised"),
+    "transfer_failed": ErrorCodeInfo(409, "The leadership transfer failed"),
+    "history_lacking": ErrorCodeInfo(409, "This node's history lacks the requested entries too"),
+    "log_gone": ErrorCodeInfo(409, "This node no longer has the requested log entries"),
+    "version_mismatch": ErrorCodeInfo(412, "The resource has changed since it was read"),
+    "payload_too_large": ErrorCodeInfo(413, "The request is too large"),
+    "unsupported_encoding": ErrorCodeInfo(415, "The body must come uncompressed"),
+    "upgrade_required": ErrorCodeInfo(426, "This address requires a WebSocket"),
+    "queue_full": ErrorCodeInfo(429, "The queue is full", 1),
+    "too_busy": ErrorCodeInfo(429, "The cluster is overloaded", 5),
+    "quota_exceeded": ErrorCodeInfo(429, "The tenant has reached its quota", 5),
+    "internal": ErrorCodeInfo(500, "Internal error"),
+    "import_unavailable": ErrorCodeInfo(501, "The leader cannot import holidays"),
+    "encryption_unavailable": ErrorCodeInfo(501, "The leader cannot encrypt"),
+    "issuer_unavailable": ErrorCodeInfo(502, "The token issuer cannot be reached", 5),
+    "no_quorum": ErrorCodeInfo(503, "The cluster has no leader at the moment", 1),
+    "not_leader": ErrorCodeInfo(503, "This node is not the leader"),
+    "handed_over": ErrorCodeInfo(503, "Leadership was handed over, nothing else was done", 1),
+    "not_ready": ErrorCodeInfo(503, "This node is not ready", 1),
+    "history_unavailable": ErrorCodeInfo(503, "Finished jobs cannot be read at the moment", 1),
+    "overloaded": ErrorCodeInfo(503, "The node is overloaded", 1),
+    "memory_full": ErrorCodeInfo(503, "The leader is short of memory", 5),
+    "connections_full": ErrorCodeInfo(503, "This node has too many connections", 1),
+    "backup_failed": ErrorCodeInfo(503, "The backup could not be made"),
+    "disk_full": ErrorCodeInfo(503, "The disks of the cluster are full", 5),
     # Not 503, which promises that nothing was applied: proxies repeat such requests by themselves.
-    "outcome_unknown": Kind(504, "The request may or may not have been applied", 1),
+    "outcome_unknown": ErrorCodeInfo(504, "The request may or may not have been applied", 1),
 }
 
 # The default error for each rejection. A resource type may override it in its `refusals`.
@@ -184,7 +184,7 @@ _REFUSALS: dict[type, Mapping[Rejected, tuple[str, str]]] = {
 }
 for _resource_type in RESOURCE_TYPES:
     for _code, _ in _resource_type.refusals.values():
-        KINDS.setdefault(_code, Kind(404, f"No such {_resource_type.name}"))
+        KINDS.setdefault(_code, ErrorCodeInfo(404, f"No such {_resource_type.name}"))
 
 _encode = msgspec.json.Encoder().encode
 
@@ -255,14 +255,16 @@ class UnconfirmedChangeError(ProblemError):
     """The leader has made the change, but other members that need it have not confirmed it."""
 
 
-def refusal(rejected: Rejected, pointer: str | None = None, about: object = None) -> ProblemError:
+def problem_from_rejection(
+    rejected: Rejected, pointer: str | None = None, about: object = None
+) -> ProblemError:
     """Converts a state machine rejection to a ProblemError. If `about` is a command or a table, the
     wording of its resource type is used."""
     code, detail = _REFUSALS.get(type(about), REJECTED).get(rejected) or REJECTED[rejected]
     return ProblemError(code, detail, pointer=pointer)
 
 
-def problem_of(error: BaseException) -> ProblemError | None:
+def problem_from_exception(error: BaseException) -> ProblemError | None:
     """Converts an exception from a lower layer to a ProblemError. Returns None if unexpected."""
     if isinstance(error, ScratchError):  # The node has logged it, and stops.
         return ProblemError("not_ready", "This node cannot read its disk. Ask another node.")
@@ -321,7 +323,7 @@ def require_pattern(text: str, pattern: str, rule: str, pointer: str) -> None:
         )
 
 
-def require_rules(request: Any, pointer_prefix: str = "") -> None:
+def enforce_rules(request: Any, pointer_prefix: str = "") -> None:
     """Raises ProblemError for the first validation rule that `request` breaks. `pointer_prefix` is
     its JSON pointer if it is part of a larger body."""
     if broken := request.RULES.broken(request):

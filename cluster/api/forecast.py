@@ -14,7 +14,7 @@ from msgspec import Meta
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.endpoint_framework import Call, Routes
+from cluster.api.endpoint_framework import ApiRequest, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
 from cluster.api.nodes.cluster_status_and_leadership import ClusterQuery
@@ -22,7 +22,7 @@ from cluster.insight.forecast.excluded_queues_and_tasks import UnknownNameError
 from cluster.insight.forecast.forked_forecast_runner import (
     ForecastError,
     ForecastParameters,
-    Forecasts,
+    ForecastService,
 )
 from cluster.insight.forecast.run_simulation import (
     UNKNOWN_ARRIVALS_NOTE,
@@ -30,8 +30,8 @@ from cluster.insight.forecast.run_simulation import (
     QueueResult,
     RunResult,
 )
-from cluster.insight.forecast.worker_pools import RequestedSize, UnknownPoolError, Viewer
-from cluster.machine.access.tenant_task_names import qualified_name
+from cluster.insight.forecast.worker_pools import CallerVisibility, RequestedSize, UnknownPoolError
+from cluster.machine.access.tenant_task_names import qualified_task_name
 from quorate.wire import forecast as wire
 from quorate.wire.base import Time
 
@@ -71,7 +71,7 @@ class ForecastQuery(ClusterQuery, forbid_unknown_fields=True, frozen=True):
     reads_history=True,
     problems=("unknown_name", "unknown_pool", "overloaded", "history_unavailable"),
 )
-async def get_forecast(call: Call[None, ForecastQuery]) -> wire.ForecastAnswer:
+async def get_forecast(call: ApiRequest[None, ForecastQuery]) -> wire.ForecastAnswer:
     """The forecast assumes the job arrivals and workers of the last two days, and past run times
     and failure rates. A response may be up to 30 seconds old."""
     result = await _compute(call, _parameters_of(call.query))
@@ -79,12 +79,12 @@ async def get_forecast(call: Call[None, ForecastQuery]) -> wire.ForecastAnswer:
 
 
 async def _compute(
-    call: Call[None, ForecastQuery], parameters: ForecastParameters
+    call: ApiRequest[None, ForecastQuery], parameters: ForecastParameters
 ) -> ForecastResult:
     services = call.services
     if services.vitals.memory.is_warned:
         raise ProblemError("overloaded", services.vitals.memory.describe(), retry_after_s=RETRY_S)
-    computation = call.singleton(Forecasts).ask(parameters, services.raft, services.history)
+    computation = call.singleton(ForecastService).ask(parameters, services.raft, services.history)
     task = asyncio.ensure_future(computation)
     try:
         while not (await asyncio.wait([task], timeout=CHECK_INTERVAL_S))[0]:
@@ -111,7 +111,7 @@ def _parameters_of(query: ForecastQuery) -> ForecastParameters:
     if query.workers is not None:
         pool_sizes.append(RequestedSize("", query.workers))
     principal, without = PRINCIPAL.get(), frozenset(map(_parse_exclusion, query.without))
-    viewer = Viewer(principal.visible_queues, principal.prefix)
+    viewer = CallerVisibility(principal.visible_queues, principal.prefix)
     return ForecastParameters(round(query.hours * HOUR_MS), tuple(pool_sizes), without, viewer)
 
 
@@ -137,7 +137,7 @@ def _parse_exclusion(text: str) -> tuple[str, str]:
         )
     if kind == "task":
         tenant = PRINCIPAL.get().tenant
-        return kind, qualified_name(tenant, name) if tenant else name
+        return kind, qualified_task_name(tenant, name) if tenant else name
     return kind, with_tenant(name)
 
 

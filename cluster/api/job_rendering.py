@@ -19,14 +19,14 @@ from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.jobs.unique_key_format import key_without_task
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.created_by_tag import split_tags
-from cluster.machine.jobs.description_and_metadata import read_notes
-from cluster.machine.jobs.ending.outcome_json_for_dependents import as_json
+from cluster.machine.jobs.description_and_metadata import decode_notes
+from cluster.machine.jobs.ending.outcome_json_for_dependents import output_as_json
 from cluster.machine.shared_value_types import RetrySpec
 from cluster.machine.views import JobView
-from cluster.machine.workers.attempt_cost import Spent, micros
+from cluster.machine.workers.attempt_cost import Spent, to_micros
 from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants
 from cluster.policy.dispatch import blocking_gates
-from cluster.projections.gate_facts_from_job_view import facts_of
+from cluster.projections.gate_facts_from_job_view import gate_inputs_of
 from quorate.wire import jobs as wire
 from quorate.wire.jobs import TimelineEvent
 
@@ -64,17 +64,17 @@ def seconds_or_none(duration_ms: int) -> float | None:
     return duration_ms / 1000 if duration_ms else None
 
 
-def worker_text(worker_id: int) -> str | None:
+def format_worker_id(worker_id: int) -> str | None:
     return f"w{worker_id}" if worker_id else None
 
 
 def output_json(output: bytes | None) -> msgspec.Raw:
     """Returns a worker's output as JSON. Output that is not JSON text becomes a string."""
-    return NULL if output is None else msgspec.Raw(as_json(output))
+    return NULL if output is None else msgspec.Raw(output_as_json(output))
 
 
 @lru_cache(maxsize=1024)
-def retry_answer(retry: RetrySpec) -> Any:
+def render_retry_policy(retry: RetrySpec) -> Any:
     """Returns the API form of a retry policy, which clients read as a `dict`."""
     return wire.RetryAnswer(
         retry.strategy, retry.base_ms / 1000, retry.max_ms / 1000, bool(retry.jitter)
@@ -90,16 +90,16 @@ def _total_seconds(view: JobView) -> float | None:
     return round(total_ms / 1000, 1) if total_ms > 1000 else total_ms / 1000
 
 
-def reason_of(view: JobView) -> str | None:
+def pending_reason(view: JobView) -> str | None:
     """Returns the `reason` why a job is pending, or None if it is not pending."""
     if view.state == lifecycle.READY:
-        return next(blocking_gates(facts_of(view)), lifecycle.REASON[view.state])
+        return next(blocking_gates(gate_inputs_of(view)), lifecycle.REASON[view.state])
     if view.run_at_ms == lifecycle.BLOCKED_DUE_MS:
         return "locks" if view.needs_lock else "dependencies"
     return "waiting" if view.is_away else lifecycle.REASON.get(view.state)
 
 
-def job_answer(
+def render_job(
     view: JobView, progress: tuple[float | None, str | None] | None = None, ends_ms: int = 0
 ) -> wire.JobView:
     """Returns a live job, dead letter or finished job as clients see it."""
@@ -115,11 +115,11 @@ def job_answer(
         without_tenant(spec.queue),
         spec.priority,
         lifecycle.STATUS[state],
-        reason_of(view),
+        pending_reason(view),
         view.attempt,
         view.failures,
         spec.max_retries,
-        retry_answer(spec.retry),
+        render_retry_policy(spec.retry),
         msgspec.Raw(view.payload.rstrip()) if view.payload else NULL,
         tags,  # type: ignore[arg-type]  # a tuple is written like a list
         time_field(view.created_ms),
@@ -127,7 +127,7 @@ def job_answer(
         due if is_delayed else None,
         time_field(view.started_ms),
         time_field(view.finished_ms),
-        worker_text(view.worker_id),
+        format_worker_id(view.worker_id),
         visible_error(view.error_message) or None,
         view.error_type or None,
         output_json(view.output),
@@ -150,13 +150,13 @@ def _cost(view: JobView) -> Any:
     spent = view.spent or Spent()
     measured = [use for use in view.uses if use.cpu_us or use.memory_bytes]
     uses = [wire.UseAnswer(e.attempt, e.cpu_us / 1e6, e.memory_bytes or None) for e in measured]
-    return wire.CostAnswer(micros(spent.paid), micros(spent.wasted), uses)
+    return wire.CostAnswer(to_micros(spent.paid), to_micros(spent.wasted), uses)
 
 
 def _description_and_metadata(text: bytes) -> tuple[str | None, dict[str, str] | None]:
     if not text:
         return None, None
-    notes = read_notes(text)
+    notes = decode_notes(text)
     return notes.description or None, notes.metadata or None
 
 
@@ -171,7 +171,7 @@ def timeline(view: JobView) -> list[TimelineEvent]:
     events = [TimelineEvent(time_field(view.created_ms), "created", None, None, None)]
     attempts = view.attempts or []
     for a in attempts:
-        worker = worker_text(a.worker_id)
+        worker = format_worker_id(a.worker_id)
         events.append(TimelineEvent(time_field(a.started_ms), "started", a.number, worker, None))
         detail = _error_text(a.error_type, a.error_message)
         events.append(TimelineEvent(time_field(a.ended_ms), a.outcome, a.number, worker, detail))
@@ -180,7 +180,7 @@ def timeline(view: JobView) -> list[TimelineEvent]:
         events.append(
             TimelineEvent(
                 time_field(view.started_ms), "started", view.attempt,
-                worker_text(view.worker_id), None,
+                format_worker_id(view.worker_id), None,
             )
         )  # fmt: skip
     events.append(
@@ -205,7 +205,7 @@ def _last_event(view: JobView, is_attempt_listed: bool) -> TimelineEvent:
             name, attempt, detail = "dead_letter", None, None
         return TimelineEvent(time_field(view.finished_ms), name, attempt, None, detail)
     if view.state == lifecycle.RUNNING:
-        worker = worker_text(view.worker_id)
+        worker = format_worker_id(view.worker_id)
         return TimelineEvent(None, "running", attempt, worker, None)
     name = "waiting" if view.is_away else lifecycle.REASON[view.state]
     return TimelineEvent(time_field(view.run_at_ms), name, attempt, None, None)

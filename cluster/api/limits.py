@@ -14,15 +14,15 @@ import msgspec
 from msgspec import UNSET
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import OPERATE, READ_TENANT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.endpoint_framework import Call, Empty, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Empty, Query, Routes
 from cluster.api.errors import require_level
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.lookup_and_listing import cursor_of, parse_cursor
+from cluster.api.jobs.lookup_and_listing import make_cursor, parse_cursor
 from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.shared_query_types import PageQuery
@@ -34,9 +34,9 @@ from cluster.machine.limits.table import (
     NO_RATE,
     UNITS_MS,
     Limit,
+    LimitSubject,
     Rate,
     SetLimit,
-    Subject,
     rate_of,
     rate_text,
 )
@@ -113,7 +113,7 @@ class ExtraLimitSettings(TypedDict, total=False):
 
 def limit_command(
     services: Services,
-    subject: Subject,
+    subject: LimitSubject,
     change: LimitChange,
     **extra_settings: Unpack[ExtraLimitSettings],
 ) -> SetLimit | None:
@@ -139,7 +139,7 @@ def limit_command(
 
 async def set_limit(
     services: Services,
-    subject: Subject,
+    subject: LimitSubject,
     change: LimitChange,
     **extra_settings: Unpack[ExtraLimitSettings],
 ) -> Limit:
@@ -153,7 +153,7 @@ async def set_limit(
 # -- keys ----------------------------------------------------------------------------------------
 
 
-def limit_answer(services: Services, limit: Limit) -> LimitView:
+def render_limit(services: Services, limit: Limit) -> LimitView:
     running = views.running_count(services.raft.state, limit.subject) if limit.value else None
     return LimitView(
         without_tenant(limit.name), limit.value or None, limit.concurrency or None,
@@ -173,8 +173,8 @@ def breaker_fields(
     return limit.breaker or None, probe_ms / 1000 or None, time_field(opened_ms)
 
 
-def subject_of(call: Call[Any, Any]) -> Subject:
-    """Returns the key and value in the URL as a `Subject`. Raises ProblemError if invalid."""
+def subject_from_url(call: ApiRequest[Any, Any]) -> LimitSubject:
+    """Returns the key and value in the URL as a `LimitSubject`. Raises ProblemError if invalid."""
     match = call.request.match_info
     key, value = match["key"], match.get("value", "")
     for text in (key, value):
@@ -185,41 +185,43 @@ def subject_of(call: Call[Any, Any]) -> Subject:
                 "the name or value of a limit key is too long: each may have at most "
                 f"{LABEL_CHARACTERS_MAX} characters",
             )
-    return Subject("key", with_tenant(key), value)
+    return LimitSubject("key", with_tenant(key), value)
 
 
 @routes.add("GET", "/v1/limits", "List the limits of keys", need=READ_TENANT)
-async def list_limits(call: Call[None, PageQuery]) -> Page[LimitView]:
+async def list_limits(call: ApiRequest[None, PageQuery]) -> Page[LimitView]:
     services, limit, cursor = call.services, call.query.limit, call.query.cursor
     after = parse_cursor(cursor, b"l", _decode_cursor_position) if cursor else ("", "")
     search = pages.key_limits(services.raft.state, PRINCIPAL.get().prefix, after, limit + 1)
-    found = await Slices(services.clock).run(search)
+    found = await TimeSlicer(services.clock).run(search)
     last = found[limit - 1] if len(found) > limit else None
     return Page[LimitView](
-        [limit_answer(services, each) for each in found[:limit]],
-        cursor_of(b"l" + encode_json([last.name, last.value])) if last is not None else None,
+        [render_limit(services, each) for each in found[:limit]],
+        make_cursor(b"l" + encode_json([last.name, last.value])) if last is not None else None,
     )
 
 
-def _limit_response(call: Call[None, Query]) -> LimitView:
-    return limit_answer(call.services, views.limit(call.services.raft.state, subject_of(call)))
+def _limit_response(call: ApiRequest[None, Query]) -> LimitView:
+    return render_limit(
+        call.services, views.limit(call.services.raft.state, subject_from_url(call))
+    )
 
 
-async def _put(call: Call[LimitRequest, Query]) -> LimitView:
-    body, subject = call.body, subject_of(call)
+async def _put(call: ApiRequest[LimitRequest, Query]) -> LimitView:
+    body, subject = call.body, subject_from_url(call)
     change = LimitChange(body.concurrency, body.rate, body.burst)
     extra_settings = ExtraLimitSettings(weight=body.weight or 0, breaker=body.breaker or 0)
     extra_settings["probe_ms"] = int((body.probe_seconds or 0) * 1000)
-    return limit_answer(
+    return render_limit(
         call.services, await set_limit(call.services, subject, change, **extra_settings)
     )
 
 
-async def _set_paused(call: Call[Any, Any], paused: bool, note: str = "") -> LimitView:
-    services, subject = call.services, subject_of(call)
+async def _set_paused(call: ApiRequest[Any, Any], paused: bool, note: str = "") -> LimitView:
+    services, subject = call.services, subject_from_url(call)
     require_level(services.raft.feature_level, LEVEL_6, "pausing keys needs")
     await propose(services, SetLimit(*subject, paused=paused, note=note))
-    return limit_answer(services, views.limit(services.raft.state, subject))
+    return render_limit(services, views.limit(services.raft.state, subject))
 
 
 @routes.add(
@@ -229,7 +231,7 @@ async def _set_paused(call: Call[Any, Any], paused: bool, note: str = "") -> Lim
     need=OPERATE,
     problems=("feature_level",),
 )
-async def pause_key(call: Call[KeyPauseRequest, Query]) -> LimitView:
+async def pause_key(call: ApiRequest[KeyPauseRequest, Query]) -> LimitView:
     return await _set_paused(call, True, call.body.note)
 
 
@@ -240,7 +242,7 @@ async def pause_key(call: Call[KeyPauseRequest, Query]) -> LimitView:
     need=OPERATE,
     problems=("feature_level",),
 )
-async def resume_key(call: Call[Empty, Query]) -> LimitView:
+async def resume_key(call: ApiRequest[Empty, Query]) -> LimitView:
     return await _set_paused(call, False)
 
 
@@ -251,7 +253,7 @@ async def resume_key(call: Call[Empty, Query]) -> LimitView:
     need=READ_TENANT,
     problems=("feature_level",),
 )
-async def show_limit(call: Call[None, Query]) -> LimitView:
+async def show_limit(call: ApiRequest[None, Query]) -> LimitView:
     return _limit_response(call)
 
 
@@ -262,7 +264,7 @@ async def show_limit(call: Call[None, Query]) -> LimitView:
     need=OPERATE,
     problems=("feature_level",),
 )
-async def put_limit(call: Call[LimitRequest, Query]) -> LimitView:
+async def put_limit(call: ApiRequest[LimitRequest, Query]) -> LimitView:
     return await _put(call)
 
 
@@ -273,7 +275,7 @@ async def put_limit(call: Call[LimitRequest, Query]) -> LimitView:
     need=OPERATE,
     problems=("validation", "feature_level"),
 )
-async def delete_limit(call: Call[None, Query]) -> None:
+async def delete_limit(call: ApiRequest[None, Query]) -> None:
     await _remove_limit(call)
 
 
@@ -284,7 +286,7 @@ async def delete_limit(call: Call[None, Query]) -> None:
     need=READ_TENANT,
     problems=("feature_level",),
 )
-async def show_value_limit(call: Call[None, Query]) -> LimitView:
+async def show_value_limit(call: ApiRequest[None, Query]) -> LimitView:
     return _limit_response(call)
 
 
@@ -295,7 +297,7 @@ async def show_value_limit(call: Call[None, Query]) -> LimitView:
     need=OPERATE,
     problems=("feature_level",),
 )
-async def put_value_limit(call: Call[LimitRequest, Query]) -> LimitView:
+async def put_value_limit(call: ApiRequest[LimitRequest, Query]) -> LimitView:
     return await _put(call)
 
 
@@ -306,12 +308,12 @@ async def put_value_limit(call: Call[LimitRequest, Query]) -> LimitView:
     need=OPERATE,
     problems=("validation", "feature_level"),
 )
-async def delete_value_limit(call: Call[None, Query]) -> None:
+async def delete_value_limit(call: ApiRequest[None, Query]) -> None:
     await _remove_limit(call)
 
 
-async def _remove_limit(call: Call[None, Query]) -> None:
+async def _remove_limit(call: ApiRequest[None, Query]) -> None:
     cleared_settings = ExtraLimitSettings(weight=0, breaker=0, probe_ms=0)
     await set_limit(
-        call.services, subject_of(call), LimitChange(None, None, None), **cleared_settings
+        call.services, subject_from_url(call), LimitChange(None, None, None), **cleared_settings
     )

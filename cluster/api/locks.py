@@ -8,22 +8,22 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import OPERATE_QUEUE, READ_QUEUE, SUBMIT_QUEUE
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.http.client_disconnect import while_connected
 from cluster.api.job_rendering import time_field, time_text
-from cluster.api.jobs.job_dependencies import require_links
-from cluster.api.jobs.lookup_and_listing import cursor_of, parse_cursor
+from cluster.api.jobs.job_dependencies import require_links_level
+from cluster.api.jobs.lookup_and_listing import make_cursor, parse_cursor
 from cluster.api.jobs.name_validation import check_label
 from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.shared_query_types import PageQuery
 from cluster.machine import locks as views
-from cluster.machine.command_results import Locked, Rejected
+from cluster.machine.command_results import LockResult, Rejected
 from cluster.machine.locks import AcquireLock, Holder, Lock, ReleaseLock, RenewLock, SizeLock
 from quorate.wire import locks as wire
 from quorate.wire.base import Page
@@ -64,26 +64,26 @@ def _lock_view(row: Lock, owner: str = "") -> wire.LockView:
     )  # fmt: skip
 
 
-def _name(call: Call[Any, Any]) -> str:
+def _name(call: ApiRequest[Any, Any]) -> str:
     return with_tenant(check_label(call.path("name"), "/name"))
 
 
 @routes.add(
     "GET", "/v1/locks", "List the locks that are taken or have several places", need=READ_QUEUE
 )
-async def list_locks(call: Call[None, LocksQuery]) -> Page[wire.LockView]:
+async def list_locks(call: ApiRequest[None, LocksQuery]) -> Page[wire.LockView]:
     limit, cursor = call.query.limit, call.query.cursor
     after = parse_cursor(cursor, b"n", bytes.decode) if cursor else ""
     search = views.locks(call.services.raft.state, PRINCIPAL.get().prefix, after, limit + 1)
-    rows = await Slices(call.services.clock).run(search)
-    next_cursor = cursor_of(b"n" + rows[limit - 1].name.encode()) if len(rows) > limit else None
+    rows = await TimeSlicer(call.services.clock).run(search)
+    next_cursor = make_cursor(b"n" + rows[limit - 1].name.encode()) if len(rows) > limit else None
     return Page([_lock_view(row) for row in rows[:limit]], next_cursor)
 
 
 @routes.add(
     "GET", "/v1/locks/{name}", "Show who has a lock", need=READ_QUEUE, problems=("unknown_lock",)
 )
-async def get_lock(call: Call[None, Query]) -> wire.LockView:
+async def get_lock(call: ApiRequest[None, Query]) -> wire.LockView:
     row = views.lock(call.services.raft.state, _name(call))
     if row is None:
         raise ProblemError("unknown_lock", "nobody has this lock")
@@ -99,9 +99,9 @@ async def get_lock(call: Call[None, Query]) -> wire.LockView:
     forward_timeout_s=330.0,
     problems=("locked", "lock_circle", "feature_level"),
 )
-async def take_lock(call: Call[wire.LockRequest, Query]) -> wire.LockView:
+async def take_lock(call: ApiRequest[wire.LockRequest, Query]) -> wire.LockView:
     services, body, name = call.services, call.body, _name(call)
-    require_links(services)
+    require_links_level(services)
     until_ms = services.clock.now_ms() + to_ms(body.wait_seconds) if body.wait_seconds else 0
     command = AcquireLock(name, body.owner, to_ms(body.ttl_seconds), until_ms)
     result = await services.proposer.propose(command)
@@ -114,9 +114,9 @@ async def take_lock(call: Call[wire.LockRequest, Query]) -> wire.LockView:
             f"the lock owner {body.owner!r} would wait for itself (a deadlock) through the locks "
             f"{cycle}",
         )
-    if isinstance(result, Locked) and result.ticket:
+    if isinstance(result, LockResult) and result.ticket:
         await _wait_for_grant(call, name, result.ticket)
-    elif not isinstance(result, Locked):
+    elif not isinstance(result, LockResult):
         await propose(services, command)  # raises the error for the rejection
     row = views.lock(services.raft.state, name)
     if row is None or row.find(body.owner) is None:
@@ -124,7 +124,9 @@ async def take_lock(call: Call[wire.LockRequest, Query]) -> wire.LockView:
     return _lock_view(row, body.owner)
 
 
-async def _wait_for_grant(call: Call[wire.LockRequest, Query], name: str, ticket: int) -> None:
+async def _wait_for_grant(
+    call: ApiRequest[wire.LockRequest, Query], name: str, ticket: int
+) -> None:
     """Waits until the lock is granted. On timeout or disconnect, leaves the lock's wait queue."""
     services, body = call.services, call.body
     is_granted = False
@@ -169,7 +171,7 @@ def _locked_error(row: Lock | None) -> ProblemError:
     path_parameters={"name": Label},
     problems=("lock_lost",),
 )
-async def renew_lock(call: Call[wire.LockRenewal, Query]) -> wire.LockView:
+async def renew_lock(call: ApiRequest[wire.LockRenewal, Query]) -> wire.LockView:
     name, body = _name(call), call.body
     await _propose_as_holder(call.services, RenewLock(name, body.owner, to_ms(body.ttl_seconds)))
     row = views.lock(call.services.raft.state, name)
@@ -186,10 +188,10 @@ async def renew_lock(call: Call[wire.LockRenewal, Query]) -> wire.LockView:
     path_parameters={"name": Label},
     problems=("feature_level",),
 )
-async def resize_lock(call: Call[wire.LockSize, Query]) -> wire.LockView:
+async def resize_lock(call: ApiRequest[wire.LockSize, Query]) -> wire.LockView:
     """Current holders keep the lock, even if there are more of them than the new size."""
     services, name = call.services, _name(call)
-    require_links(services)
+    require_links_level(services)
     await propose(services, SizeLock(name, call.body.size))
     return _lock_view(views.lock(services.raft.state, name) or Lock(name))
 
@@ -202,7 +204,7 @@ async def resize_lock(call: Call[wire.LockSize, Query]) -> wire.LockView:
     path_parameters={"name": Label},
     problems=("lock_lost",),
 )
-async def give_back(call: Call[None, OwnerQuery]) -> None:
+async def give_back(call: ApiRequest[None, OwnerQuery]) -> None:
     await _propose_as_holder(call.services, ReleaseLock(_name(call), call.query.owner))
 
 

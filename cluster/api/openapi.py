@@ -13,7 +13,7 @@ from cluster.api.endpoint_framework import HISTORY_HEADER, HISTORY_TEXT, Endpoin
 from cluster.api.errors import KINDS, PROBLEM_TYPE, Problem
 from cluster.api.http.minimal_http import INDEX_HEADER, LEADER_HEADER
 from quorate.wire.base import Answer, Items, Page, ReadAsDict
-from quorate.wire.cross_field_rules import Rules
+from quorate.wire.cross_field_rules import FieldRules
 
 # The order of the sections in /docs, most important first. Tags in neither list go in between.
 TAGS_FIRST = (
@@ -318,7 +318,7 @@ def schemas_of(types: list[Any]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
     structs = _structs(all_types)
     classes = {key: _class_of(key, schema["title"], structs) for key, schema in components.items()}
     for key, kind in classes.items():
-        rules: Rules | None = getattr(kind, "RULES", None)
+        rules: FieldRules | None = getattr(kind, "RULES", None)
         if kind is not None and rules and (found := rules.schemas(kind)):
             components[key]["allOf"] = found
     names = {key: _finish_schema(schema, classes[key]) for key, schema in components.items()}

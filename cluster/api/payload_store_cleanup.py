@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from cluster.actors.payloads.referenced_file_scan import StateScanError, used_files
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import SUBMIT_QUEUE, WORK
-from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.http.forwarding import SESSION
 from cluster.api.job_rendering import time_field
@@ -35,7 +35,7 @@ DAY_SECONDS = 86_400
     "Show the size from which payloads go to the external store, and how its files are named",
     need=SUBMIT_QUEUE,
 )
-async def get_store(call: Call[None, Query]) -> StoreView:
+async def get_store(call: ApiRequest[None, Query]) -> StoreView:
     services = call.services
     settings, marks = services.settings, file_prefixes_of(services)
     return StoreView(
@@ -55,7 +55,7 @@ async def get_store(call: Call[None, Query]) -> StoreView:
     reads_history=True,
     problems=("history_unavailable",),
 )
-async def forgotten_jobs(call: Call[StoredJobsRequest, Query]) -> StoredJobsAnswer:
+async def forgotten_jobs(call: ApiRequest[StoredJobsRequest, Query]) -> StoredJobsAnswer:
     """The check covers all tenants. A job that still exists and an id that was never issued are
     both left out, so the response reveals nothing about other tenants' jobs."""
     services = call.services
@@ -92,7 +92,7 @@ def _without_live(services: Services, job_ids: Sequence[int]) -> list[int]:
     forward_timeout_s=300.0,
     problems=("overloaded",),
 )
-async def used(call: Call[StoredFilesRequest, Query]) -> StoredFilesAnswer:
+async def used(call: ApiRequest[StoredFilesRequest, Query]) -> StoredFilesAnswer:
     """Files that the caller may not clean up are always reported as in use."""
     services, files = call.services, call.body.files
     cleanup_prefix = file_prefixes_of(services).cleanup_prefix

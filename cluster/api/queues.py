@@ -12,15 +12,15 @@ from typing import Annotated, Any
 from msgspec import UNSET, Meta, UnsetType
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.queue_scope import require_queue
+from cluster.api.access.queue_scope import require_queue_access
 from cluster.api.access.role_permissions import OPERATE_QUEUE, READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.endpoint_framework import Call, Empty, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Empty, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.lookup_and_listing import cursor_of, parse_cursor
+from cluster.api.jobs.lookup_and_listing import make_cursor, parse_cursor
 from cluster.api.jobs.many.bulk_cancel_retry_status import cancel_in_parts, live_by_filter
 from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, propose
 from cluster.api.limits import ExtraLimitSettings, limit_command, set_limit
@@ -32,8 +32,8 @@ from cluster.machine.access.tenant_task_names import TENANT_SEPARATOR
 from cluster.machine.base import pagination as pages
 from cluster.machine.commands import CancelJobs
 from cluster.machine.feature_level_support import LEVEL_5, LEVEL_6, LEVEL_9
-from cluster.machine.limits.table import Limit, Subject, rate_text
-from cluster.machine.queue_and_task_controls import ALL_QUEUES, Kind, SetControl
+from cluster.machine.limits.table import Limit, LimitSubject, rate_text
+from cluster.machine.queue_and_task_controls import ALL_QUEUES, ControlKind, SetControl
 from cluster.machine.views import JobFilter, QueueView
 from quorate.wire import queues as wire
 from quorate.wire.base import Page
@@ -55,7 +55,7 @@ class QueuesQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
 
 def _queue_view(services: Services, view: QueueView, due_ms: int | None) -> wire.QueueView:
     setting = views.control(services.raft.state, "queue", view.name)
-    limit = views.limit(services.raft.state, Subject("queue", view.name))
+    limit = views.limit(services.raft.state, LimitSubject("queue", view.name))
     oldest_wait_ms = max(services.clock.now_ms() - due_ms, 0) if due_ms is not None else None
     return wire.QueueView(
         without_tenant(view.name), view.scheduled, view.ready, view.retrying, view.running,
@@ -78,7 +78,7 @@ async def _queue_views(services: Services, found: list[QueueView]) -> list[wire.
     return [_queue_view(services, view, due_ms.get(view.name)) for view in found]
 
 
-def name_of(call: Call[Any, Any]) -> str:
+def name_of(call: ApiRequest[Any, Any]) -> str:
     name = call.path("name")
     if name == ALL_QUEUES and PRINCIPAL.get().prefix:
         raise ProblemError(
@@ -87,7 +87,7 @@ def name_of(call: Call[Any, Any]) -> str:
             "one, by their names",
         )
     name = with_tenant(name)
-    require_queue(name)
+    require_queue_access(name)
     return name
 
 
@@ -95,20 +95,20 @@ def name_of(call: Call[Any, Any]) -> str:
 
 
 @routes.add("GET", "/v1/queues", "List the queues by name", need=READ_QUEUE)
-async def list_queues(call: Call[None, QueuesQuery]) -> Page[wire.QueueView]:
+async def list_queues(call: ApiRequest[None, QueuesQuery]) -> Page[wire.QueueView]:
     services, limit, cursor = call.services, call.query.limit, call.query.cursor
     after = parse_cursor(cursor, b"n", bytes.decode) if cursor else ""
     search = pages.known_queues(
         services.raft.state, after, limit + 1, *PRINCIPAL.get().visible_names()
     )
-    names = await Slices(services.clock).run(search)
-    next_cursor = cursor_of(b"n" + names[limit - 1].encode()) if len(names) > limit else None
+    names = await TimeSlicer(services.clock).run(search)
+    next_cursor = make_cursor(b"n" + names[limit - 1].encode()) if len(names) > limit else None
     found = [views.queue(services.raft.state, name) for name in names[:limit]]
     return Page(await _queue_views(services, found), next_cursor)
 
 
 @routes.add("GET", "/v1/queues/{name}", "Show a queue", need=READ_QUEUE)
-async def get_queue(call: Call[None, Query]) -> wire.QueueView:
+async def get_queue(call: ApiRequest[None, Query]) -> wire.QueueView:
     return await _queue_response(call.services, name_of(call))
 
 
@@ -125,7 +125,7 @@ async def _queue_response(services: Services, name: str) -> wire.QueueView:
     need=OPERATE_QUEUE,
     problems=("feature_level",),
 )
-async def change_queue(call: Call[wire.QueueChange, Query]) -> wire.QueueView:
+async def change_queue(call: ApiRequest[wire.QueueChange, Query]) -> wire.QueueView:
     name, jobs_max = name_of(call), call.body.jobs_max
     extra_settings = _extra_settings(call.body)
     limits = jobs_max, call.body.concurrency, call.body.rate, call.body.burst
@@ -135,7 +135,7 @@ async def change_queue(call: Call[wire.QueueChange, Query]) -> wire.QueueView:
             "all queues together can only be paused: set limits on one queue at a time",
         )
     new_jobs_max = None if jobs_max is UNSET else jobs_max or 0
-    subject = Subject("queue", name)
+    subject = LimitSubject("queue", name)
     limit_command(
         call.services, subject, call.body, **extra_settings
     )  # validates before any change
@@ -151,10 +151,10 @@ async def change_queue(call: Call[wire.QueueChange, Query]) -> wire.QueueView:
     need=OPERATE_QUEUE,
     problems=("feature_level",),
 )
-async def pause_queue(call: Call[wire.QueuePauseRequest, Query]) -> wire.QueueView:
+async def pause_queue(call: ApiRequest[wire.QueuePauseRequest, Query]) -> wire.QueueView:
     name = name_of(call)
     await set_control(
-        call.services, "queue", name, wire.TaskChange(paused=True, note=note_of(call.body))
+        call.services, "queue", name, wire.TaskChange(paused=True, note=pause_note(call.body))
     )
     return await _queue_response(call.services, name)
 
@@ -166,7 +166,7 @@ async def pause_queue(call: Call[wire.QueuePauseRequest, Query]) -> wire.QueueVi
     need=OPERATE_QUEUE,
     problems=("feature_level",),
 )
-async def resume_queue(call: Call[Empty, Query]) -> wire.QueueView:
+async def resume_queue(call: ApiRequest[Empty, Query]) -> wire.QueueView:
     name = name_of(call)
     await set_control(call.services, "queue", name, wire.TaskChange(paused=False))
     return await _queue_response(call.services, name)
@@ -180,7 +180,7 @@ async def resume_queue(call: Call[Empty, Query]) -> wire.QueueView:
     needs_idempotency=True,
     forward_timeout_s=BULK_TIMEOUT_S,
 )
-async def purge_queue(call: Call[wire.PurgeQueueRequest, Query]) -> wire.PurgedQueue:
+async def purge_queue(call: ApiRequest[wire.PurgeQueueRequest, Query]) -> wire.PurgedQueue:
     services, job_filter = call.services, JobFilter("pending", name_of(call))
     if job_filter.queue == ALL_QUEUES:
         raise ProblemError(
@@ -214,12 +214,16 @@ def _extra_settings(change: wire.QueueChange) -> ExtraLimitSettings:
     return settings
 
 
-def note_of(request: wire.QueuePauseRequest) -> str | UnsetType:
+def pause_note(request: wire.QueuePauseRequest) -> str | UnsetType:
     return UNSET if request.note is None else request.note
 
 
 async def set_control(
-    services: Services, kind: Kind, name: str, change: wire.TaskChange, jobs_max: int | None = None
+    services: Services,
+    kind: ControlKind,
+    name: str,
+    change: wire.TaskChange,
+    jobs_max: int | None = None,
 ) -> None:
     if change.paused is UNSET and change.note is UNSET and jobs_max is None:
         return

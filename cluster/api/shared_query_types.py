@@ -23,13 +23,13 @@ class WaitQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
     wait: Annotated[float, Meta(ge=0, le=WAIT_SECONDS_MAX)] = 0.0
 
 
-Limit = Annotated[int, Meta(ge=1, le=500)]
+PageSize = Annotated[int, Meta(ge=1, le=500)]
 
 
 class PageQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
     """`cursor` is the `next_cursor` of the previous page."""
 
-    limit: Limit = 50
+    limit: PageSize = 50
     cursor: Cursor = ""
 
 
@@ -40,7 +40,7 @@ class WorkersQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
     cursor: Cursor = ""
 
 
-Preview = Annotated[
+PreviewBytes = Annotated[
     int,
     Meta(
         ge=0,
@@ -61,7 +61,7 @@ MetadataTexts = Annotated[
     ),
 ]
 
-Words = Annotated[
+SearchWords = Annotated[
     str,
     Meta(
         max_length=NOTE_CHARACTERS_MAX,
@@ -72,12 +72,12 @@ Words = Annotated[
 
 
 class JobsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
-    preview: Preview = 0
+    preview: PreviewBytes = 0
     queue: str = ""
     name: str = ""
     tag: str = ""
     metadata: MetadataTexts = ()
-    description: Words = ""
+    description: SearchWords = ""
     unique_key: Annotated[
         str, Meta(description="Finds the job of task `name` that currently holds this unique key.")
     ] = ""

@@ -14,7 +14,7 @@ from pathlib import Path
 from aiohttp import web
 
 from cluster.api.access.role_permissions import OPEN
-from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.http.static_files import load_compressed
@@ -59,7 +59,7 @@ PAGE = b"""<!doctype html>
 """
 
 
-class Document:
+class OpenApiDocument:
     """The OpenAPI document, built when it is first asked for."""
 
     def __init__(self) -> None:
@@ -88,8 +88,8 @@ class Document:
     response_media_type="application/json",
     local=True,
 )
-async def get_openapi(call: Call[None, Query]) -> web.Response:
-    body, etag = await call.singleton(Document).get()
+async def get_openapi(call: ApiRequest[None, Query]) -> web.Response:
+    body, etag = await call.singleton(OpenApiDocument).get()
     headers = {"Content-Type": "application/json", "ETag": etag, "Cache-Control": "no-cache"}
     if call.request.headers.get("If-None-Match") == etag:
         return web.Response(status=304, headers=headers)
@@ -104,7 +104,7 @@ async def get_openapi(call: Call[None, Query]) -> web.Response:
     response_media_type="text/html",
     local=True,
 )
-async def get_docs(call: Call[None, Query]) -> web.Response:
+async def get_docs(call: ApiRequest[None, Query]) -> web.Response:
     headers = {"Content-Type": "text/html; charset=utf-8", **SECURITY_HEADERS}
     return web.Response(body=PAGE, headers=headers)
 
@@ -117,7 +117,7 @@ async def get_docs(call: Call[None, Query]) -> web.Response:
     response_media_type="text/*",
     local=True,
 )
-async def get_docs_file(call: Call[None, Query]) -> web.Response:
+async def get_docs_file(call: ApiRequest[None, Query]) -> web.Response:
     name = call.path("file")
     if name not in FILES:
         raise ProblemError("not_found", "the /docs page has no file with this name")

@@ -15,23 +15,23 @@ from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import PRINCIPAL, prefix_of
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.api.access.queue_scope import ANY, served_queues
 from cluster.api.access.role_permissions import WORK
 from cluster.api.access.tenant_name_prefixes import with_tenant
-from cluster.api.endpoint_framework import Call, Query, Routes
-from cluster.api.errors import ProblemError, refusal, require_level
-from cluster.api.http.request_body_decoding import escape
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
+from cluster.api.errors import ProblemError, problem_from_rejection, require_level
+from cluster.api.http.request_body_decoding import escape_pointer_segment
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.declared_task_defaults import (
     DEFAULT_QUEUE,
     FOLLOW_UPS,
-    Variant,
-    Variants,
+    DeclaredVariant,
+    DeclaredVariants,
+    declared_variants,
     default_queue,
     tenant_and_queue,
-    variants_of,
 )
 from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.request_to_job_groups import callback_of
@@ -68,13 +68,13 @@ class DeclarationLock(asyncio.Lock):
     need=WORK,
     problems=("feature_level",),
 )
-async def declare_tasks(call: Call[wire.DeclareRequest, Query]) -> wire.DeclareAnswer:
+async def declare_tasks(call: ApiRequest[wire.DeclareRequest, Query]) -> wire.DeclareAnswer:
     """The options apply to later jobs of these tasks in the worker's queues. Repeating the request
     changes nothing."""
     services, request = call.services, call.body
     require_level(services.raft.feature_level, LEVEL_12, "declared options of tasks need")
     queues = _by_tenant(services, request.queues)
-    slices, refused = Slices(services.clock), list[wire.NotDeclared]()
+    slices, refused = TimeSlicer(services.clock), list[wire.NotDeclared]()
     tasks: dict[str, TaskOptions] = {}
     for task, options in request.tasks.items():
         tasks[task] = _validated_options(services, request, task, options, refused)
@@ -86,7 +86,7 @@ async def declare_tasks(call: Call[wire.DeclareRequest, Query]) -> wire.DeclareA
             for task in names:
                 await slices.step()
                 new = _variant(services, request, tenant, queues[tenant], tasks[task])
-                old = variants_of(services, tenant, task)
+                old = declared_variants(services, tenant, task)
                 merged = _merge_variants(old, new, replaces=request.replace)
                 if merged is None:
                     continue
@@ -104,7 +104,7 @@ async def declare_tasks(call: Call[wire.DeclareRequest, Query]) -> wire.DeclareA
             results = await asyncio.gather(*map(services.proposer.propose, commands.values()))
         for (task, command), result in zip(commands.items(), results, strict=True):
             if isinstance(result, Rejected):
-                problem = refusal(result, about=command)
+                problem = problem_from_rejection(result, about=command)
                 detail = f"The options of task {task} were not stored. {problem.detail}"
                 refused.append(wire.NotDeclared(task, problem.code, detail))
             else:
@@ -179,7 +179,7 @@ def _validated_options(
         explicit_options = {name: value for name, value in fields.items() if value is not None}
         callback_of(CallbackRequest(name=task, **explicit_options), "", services.settings)
     except ProblemError as problem:
-        raise problem.with_pointer_prefix(f"/tasks/{escape(task)}") from None
+        raise problem.with_pointer_prefix(f"/tasks/{escape_pointer_segment(task)}") from None
     return options
 
 
@@ -227,8 +227,8 @@ def _variant(
     tenant: str,
     queues: tuple[str, ...],
     options: TaskOptions,
-) -> Variant:
-    principal, prefix = PRINCIPAL.get(), prefix_of(tenant)
+) -> DeclaredVariant:
+    principal, prefix = PRINCIPAL.get(), prefix_for_tenant(tenant)
     if tenant and not principal.tenant:
         options = _without_prefix(options, prefix)
     queue = options.queue
@@ -239,7 +239,7 @@ def _variant(
     )
     confined = _is_confined() and any(getattr(options, name) for name in FOLLOW_UPS)
     release, now_ms = request.release or "", services.clock.now_ms()
-    return Variant(queues, options, routes, confined, release, now_ms)
+    return DeclaredVariant(queues, options, routes, confined, release, now_ms)
 
 
 def _without_prefix(job: Any, prefix: str) -> Any:
@@ -257,11 +257,13 @@ def _without_prefix(job: Any, prefix: str) -> Any:
     return replace(job, **changes)
 
 
-def _variant_identity(variant: Variant) -> tuple[bytes, bool, bool]:
+def _variant_identity(variant: DeclaredVariant) -> tuple[bytes, bool, bool]:
     return _encode(variant.options), variant.routes, variant.confined
 
 
-def _merge_variants(old: Variants, new: Variant, *, replaces: bool) -> Variants | None:
+def _merge_variants(
+    old: DeclaredVariants, new: DeclaredVariant, *, replaces: bool
+) -> DeclaredVariants | None:
     """Merges a worker's declaration into a task's stored options, which are kept per set of queues.
     Returns all variants with the new one last, or None if nothing changes.
     """
@@ -290,11 +292,13 @@ def _merge_variants(old: Variants, new: Variant, *, replaces: bool) -> Variants 
     return (*others, replace(new, queues=(*equal_queues, *sorted(queues))))
 
 
-def _encode_within_limit(variants: Variants, tenant: str, worker_queues: Sequence[str]) -> bytes:
+def _encode_within_limit(
+    variants: DeclaredVariants, tenant: str, worker_queues: Sequence[str]
+) -> bytes:
     """Returns the definition to store. If it is too large, the queues that were declared longest
     ago are dropped, as far as the key may use them: some programs name a queue after each
     machine."""
-    text, principal, prefix = _encode(variants), PRINCIPAL.get(), prefix_of(tenant)
+    text, principal, prefix = _encode(variants), PRINCIPAL.get(), prefix_for_tenant(tenant)
     trimmed, current = list(variants), {DEFAULT_QUEUE, *worker_queues}
     for position, variant in enumerate(variants):
         excess = len(text) - DEFINITION_BYTES_MAX
@@ -321,10 +325,10 @@ def declared_views(services: Services, tenant: str, task: str) -> list[wire.Decl
             release=variant.release or None,
             declared_at=time_field(variant.declared_ms),
         )
-        for variant in reversed(variants_of(services, tenant, task))
+        for variant in reversed(declared_variants(services, tenant, task))
     ]
 
 
-def queue_view(services: Services, tenant: str, task: str) -> str:
+def effective_queue(services: Services, tenant: str, task: str) -> str:
     """Returns the queue that a job of this task gets if it names none."""
-    return default_queue(services, tenant, task, variants_of(services, tenant, task))
+    return default_queue(services, tenant, task, declared_variants(services, tenant, task))

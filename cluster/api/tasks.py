@@ -15,22 +15,22 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenant_name_prefixes import task_name_for_caller
-from cluster.api.endpoint_framework import Call, Empty, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Empty, Query, Routes
 from cluster.api.errors import require_level
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.limits import ExtraLimitSettings, breaker_fields, limit_command, set_limit
 from cluster.api.pagination import NamesQuery, page_by_name
-from cluster.api.queues import limit_fields, note_of, set_control
+from cluster.api.queues import limit_fields, pause_note, set_control
 from cluster.api.schedules.task_defaults_sync import sync_schedules_now
-from cluster.api.task_declarations import declared_views, queue_view
+from cluster.api.task_declarations import declared_views, effective_queue
 from cluster.machine import views
 from cluster.machine.access import views as access_views
-from cluster.machine.access.tenant_task_names import TENANT_SEPARATOR, qualified_name
+from cluster.machine.access.tenant_task_names import TENANT_SEPARATOR, qualified_task_name
 from cluster.machine.base import pagination as pages
 from cluster.machine.feature_level_support import LEVEL_9, LEVEL_12
-from cluster.machine.limits.table import Subject
+from cluster.machine.limits.table import LimitSubject
 from cluster.machine.task_declarations import DeleteDeclaration, row_name
 from quorate.wire import tasks as wire
 from quorate.wire.base import Page
@@ -55,7 +55,7 @@ def _extra_settings(change: wire.NameChange) -> ExtraLimitSettings:
     return settings
 
 
-def task_of(call: Call[Any, Any]) -> str:
+def stored_task_name(call: ApiRequest[Any, Any]) -> str:
     """Returns the name under which the pauses and limits of the task in the URL are stored. The
     name includes the tenant, if there is one.
     """
@@ -69,21 +69,24 @@ def task_of(call: Call[Any, Any]) -> str:
             return url_name
     else:
         return url_name
-    if len(name := qualified_name(tenant, task)) > LABEL_CHARACTERS_MAX:
+    if len(name := qualified_task_name(tenant, task)) > LABEL_CHARACTERS_MAX:
         message = f"with its tenant this name has more than {LABEL_CHARACTERS_MAX} characters"
         raise validation_error("/name", message)
     return name
 
 
-def task_answer(services: Services, name: str) -> wire.TaskNameView:
+def render_task(services: Services, name: str) -> wire.TaskNameView:
     state = services.raft.state
-    setting, limit = views.control(state, "task", name), views.limit(state, Subject("task", name))
+    setting, limit = (
+        views.control(state, "task", name),
+        views.limit(state, LimitSubject("task", name)),
+    )
     tenant, _, task = name.rpartition(TENANT_SEPARATOR)
     since = time_field(setting.paused_ms)
     limits = *limit_fields(limit), *breaker_fields(services, limit)
     return wire.TaskNameView(
         task_name_for_caller(name), bool(setting.paused_ms), since, setting.note or None, *limits,
-        default_queue=queue_view(services, tenant, task),
+        default_queue=effective_queue(services, tenant, task),
         declared=declared_views(services, tenant, task),
     )  # fmt: skip
 
@@ -91,17 +94,17 @@ def task_answer(services: Services, name: str) -> wire.TaskNameView:
 @routes.add(
     "GET", "/v1/tasks", "List the tasks that are paused, limited or declared", need=READ_TENANT
 )
-async def list_tasks(call: Call[None, TasksQuery]) -> Page[wire.TaskNameView]:
+async def list_tasks(call: ApiRequest[None, TasksQuery]) -> Page[wire.TaskNameView]:
     services = call.services
     tenant = PRINCIPAL.get().tenant
-    prefixes = (qualified_name(tenant, ""),) if tenant else ("",)
+    prefixes = (qualified_task_name(tenant, ""),) if tenant else ("",)
     find = partial(
         pages.known_tasks,
         services.raft.state,
         beginnings=prefixes,
         only_limited=call.query.limited,
     )
-    answer = partial(task_answer, services)
+    answer = partial(render_task, services)
     return Page(*await page_by_name(services, call.query, find, str, answer))
 
 
@@ -111,8 +114,8 @@ async def list_tasks(call: Call[None, TasksQuery]) -> Page[wire.TaskNameView]:
     "Show the pause state, limits and declared options of a task",
     need=READ_TENANT,
 )
-async def get_task(call: Call[None, Query]) -> wire.TaskNameView:
-    return task_answer(call.services, task_of(call))
+async def get_task(call: ApiRequest[None, Query]) -> wire.TaskNameView:
+    return render_task(call.services, stored_task_name(call))
 
 
 @routes.add(
@@ -122,10 +125,10 @@ async def get_task(call: Call[None, Query]) -> wire.TaskNameView:
     need=OPERATE_TENANT,
     problems=("unknown_declaration", "feature_level"),
 )
-async def forget_task_options(call: Call[None, Query]) -> None:
+async def forget_task_options(call: ApiRequest[None, Query]) -> None:
     """The next worker that starts with the task declares them again."""
     require_level(call.services.raft.feature_level, LEVEL_12, "declared options of tasks need")
-    tenant, _, task = task_of(call).rpartition(TENANT_SEPARATOR)
+    tenant, _, task = stored_task_name(call).rpartition(TENANT_SEPARATOR)
     await propose(call.services, DeleteDeclaration(row_name(tenant, task)))
     await sync_schedules_now(call.services, (task,))
 
@@ -137,15 +140,15 @@ async def forget_task_options(call: Call[None, Query]) -> None:
     need=OPERATE_TENANT,
     problems=("feature_level",),
 )
-async def change_task(call: Call[wire.NameChange, Query]) -> wire.TaskNameView:
-    name = task_of(call)
-    subject = Subject("task", name)
+async def change_task(call: ApiRequest[wire.NameChange, Query]) -> wire.TaskNameView:
+    name = stored_task_name(call)
+    subject = LimitSubject("task", name)
     limit_command(
         call.services, subject, call.body, **_extra_settings(call.body)
     )  # validates before any change
     await set_control(call.services, "task", name, call.body)
     await set_limit(call.services, subject, call.body, **_extra_settings(call.body))
-    return task_answer(call.services, name)
+    return render_task(call.services, name)
 
 
 @routes.add(
@@ -155,10 +158,12 @@ async def change_task(call: Call[wire.NameChange, Query]) -> wire.TaskNameView:
     need=OPERATE_TENANT,
     problems=("feature_level",),
 )
-async def pause_task(call: Call[QueuePauseRequest, Query]) -> wire.TaskNameView:
-    name = task_of(call)
-    await set_control(call.services, "task", name, TaskChange(paused=True, note=note_of(call.body)))
-    return task_answer(call.services, name)
+async def pause_task(call: ApiRequest[QueuePauseRequest, Query]) -> wire.TaskNameView:
+    name = stored_task_name(call)
+    await set_control(
+        call.services, "task", name, TaskChange(paused=True, note=pause_note(call.body))
+    )
+    return render_task(call.services, name)
 
 
 @routes.add(
@@ -168,7 +173,7 @@ async def pause_task(call: Call[QueuePauseRequest, Query]) -> wire.TaskNameView:
     need=OPERATE_TENANT,
     problems=("feature_level",),
 )
-async def resume_task(call: Call[Empty, Query]) -> wire.TaskNameView:
-    name = task_of(call)
+async def resume_task(call: ApiRequest[Empty, Query]) -> wire.TaskNameView:
+    name = stored_task_name(call)
     await set_control(call.services, "task", name, TaskChange(paused=False))
-    return task_answer(call.services, name)
+    return render_task(call.services, name)

@@ -16,21 +16,21 @@ from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 from cluster.actors.services_for_api import Services
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import READ, READ_PAYLOADS, SUBMIT
-from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes, respond
+from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes, respond
 from cluster.api.errors import ProblemError
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.http.request_body_decoding import encode_json
-from cluster.api.job_rendering import NULL, time_field, worker_text
+from cluster.api.job_rendering import NULL, format_worker_id, time_field
 from cluster.api.jobs.finished_job_peer_lookup import (
     AppliedButNotLocalError,
     NotInLocalHistoryError,
 )
-from cluster.api.jobs.lookup_and_listing import find_job, page, parse_job_id
-from cluster.api.jobs.request_to_job_groups import definition_payload, group_of
-from cluster.api.jobs.write_route_helpers import IDEMPOTENCY_KEY, ids_of, request_key, submit
-from cluster.api.nodes.counts_and_metrics import stats_of
+from cluster.api.jobs.lookup_and_listing import find_job, list_jobs_page, parse_job_id
+from cluster.api.jobs.request_to_job_groups import definition_payload, empty_group_for
+from cluster.api.jobs.write_route_helpers import IDEMPOTENCY_KEY, request_key, submit, submitted_ids
+from cluster.api.nodes.counts_and_metrics import encode_stats
 from cluster.api.schedules import schedule_routes
-from cluster.api.workers.list_and_drain_routes import worker_answer
+from cluster.api.workers.list_and_drain_routes import render_worker
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
 from cluster.machine.views import JobFilter, JobView, ScheduleView
@@ -38,14 +38,14 @@ from quorate.wire.base import JsonValue, Time
 from quorate.wire.cross_field_rules import (
     ABSENT,
     GIVEN,
-    Broken,
-    Rule,
-    Rules,
+    FieldRule,
+    FieldRules,
+    RuleViolation,
     Schema,
-    any_given,
+    at_least_one,
     not_both,
-    unless,
-    with_fields,
+    object_schema,
+    optional_schema,
 )
 from quorate.wire.cross_field_rules import NULL as LEFT_OUT
 from quorate.wire.jobs import Delay, JobRequest
@@ -65,7 +65,7 @@ RETRY = RetryRequest(base_seconds=2, jitter=False)  # 2 to the power of the atte
 MISSING_TYPE_MESSAGE = "this field is required: immediate, delayed or recurring"
 
 
-def _job_type_error(request: Any) -> Broken | None:
+def _job_type_error(request: Any) -> RuleViolation | None:
     """Returns the error if `job_type` contradicts the timing fields or lacks one, or else None."""
     job_type, has_name = request.job_type, request.name is not UNSET
     is_delayed = request.delay_seconds is not None
@@ -95,17 +95,17 @@ def _job_type_schema(name: str, **times: Schema) -> Schema:
     """Returns the JSON schema of one job type with its timing fields."""
     fields = dict.fromkeys(("delay_seconds", "cron_expression"), LEFT_OUT) | times
     fields["job_type"] = {"const": name}
-    return with_fields(fields, *times, "job_type")
+    return object_schema(fields, *times, "job_type")
 
 
 JOB_TYPE_SCHEMA: Schema = {
     "anyOf": [
-        unless({"job_type": ABSENT}),
+        optional_schema({"job_type": ABSENT}),
         _job_type_schema("immediate"),
         _job_type_schema("delayed", delay_seconds=GIVEN),
         _job_type_schema("recurring", cron_expression=GIVEN),
         # Without a name, `job_type` serves as the name and may be any text.
-        unless({"name": ABSENT, "job_type": {"not": {"enum": ["delayed", "recurring"]}}}),
+        optional_schema({"name": ABSENT, "job_type": {"not": {"enum": ["delayed", "recurring"]}}}),
     ]
 }
 
@@ -115,10 +115,10 @@ class LabJobRequest(Struct, forbid_unknown_fields=True):
     `cron_expression`). Without a `name`, `job_type` may be any text, and what else is given says
     when the job runs. A failed attempt is repeated after 2, 4, 8 ... seconds."""
 
-    RULES = Rules(
-        any_given("name", "job_type", message=MISSING_TYPE_MESSAGE, at="/job_type"),
+    RULES = FieldRules(
+        at_least_one("name", "job_type", message=MISSING_TYPE_MESSAGE, at="/job_type"),
         not_both("delay_seconds", "cron_expression"),
-        Rule(_job_type_error, lambda kind: JOB_TYPE_SCHEMA),
+        FieldRule(_job_type_error, lambda kind: JOB_TYPE_SCHEMA),
     )
 
     name: Label | UnsetType = UNSET
@@ -210,7 +210,7 @@ def _lab_job(services: Services, view: JobView) -> LabJob:
         priority=view.spec.priority,
         attempt=view.attempt,
         max_retries=view.spec.max_retries,
-        worker_id=worker_text(view.worker_id),
+        worker_id=format_worker_id(view.worker_id),
         created_at=time_field(view.created_ms),
         scheduled_at=due,
         next_run=due if is_delayed else None,
@@ -278,7 +278,7 @@ def _payload(request: LabJobRequest) -> Raw:
     headers=(IDEMPOTENCY_KEY,),
     problems=("queue_full",),
 )
-async def submit_lab_job(call: Call[LabJobRequest, Query]) -> web.Response:
+async def submit_lab_job(call: ApiRequest[LabJobRequest, Query]) -> web.Response:
     request, services = call.body, call.services
     key = request_key(call.request, call.raw, services)
     if request.cron_expression is not None:
@@ -291,10 +291,10 @@ async def submit_lab_job(call: Call[LabJobRequest, Query]) -> web.Response:
         max_retries=request.max_retries,
         retry=RETRY,
     )
-    group = group_of(job, services.clock.now_ms(), services.settings)
+    group = empty_group_for(job, services.clock.now_ms(), services.settings)
     group.payloads.append(definition_payload(job, services.settings))
     result = await submit(services, [group], key)
-    job_id = ids_of(result)[0]
+    job_id = submitted_ids(result)[0]
     headers = {"Location": f"/jobs/{job_id}", **(REPLAYED if result.replayed else {})}
     try:
         lab_job = _lab_job(services, await find_job(services, job_id))
@@ -308,7 +308,7 @@ async def submit_lab_job(call: Call[LabJobRequest, Query]) -> web.Response:
 
 
 async def _submit_recurring(
-    call: Call[LabJobRequest, Query], request: LabJobRequest
+    call: ApiRequest[LabJobRequest, Query], request: LabJobRequest
 ) -> web.Response:
     schedule = ScheduleRequest(
         name=TASK,
@@ -320,7 +320,7 @@ async def _submit_recurring(
     )
     key = request_key(call.request, call.raw, call.services)
     try:
-        view, replayed = await schedule_routes.put(call.services, schedule, key)
+        view, replayed = await schedule_routes.create_idempotently(call.services, schedule, key)
     except ProblemError as problem:
         if problem.pointer == "/schedule":
             problem.pointer = "/cron_expression"
@@ -330,14 +330,14 @@ async def _submit_recurring(
 
 
 @routes.add("GET", "/jobs", "List jobs, newest first", need=READ_PAYLOADS, reads_history=True)
-async def list_lab_jobs(call: Call[None, LabQuery]) -> list[LabJob]:
+async def list_lab_jobs(call: ApiRequest[None, LabQuery]) -> list[LabJob]:
     job_filter = JobFilter(call.query.status)
-    found, _ = await page(call.services, job_filter, 0, call.query.limit)
+    found, _ = await list_jobs_page(call.services, job_filter, 0, call.query.limit)
     return [_lab_job(call.services, view) for view in found]
 
 
 @routes.add("GET", "/jobs/{job_id}", "Show a job or schedule", need=READ_PAYLOADS)
-async def get_lab_job(call: Call[None, Query]) -> LabJob:
+async def get_lab_job(call: ApiRequest[None, Query]) -> LabJob:
     job_id = call.path("job_id")
     view = views.schedule(call.services.raft.state, job_id)
     if view is not None:
@@ -346,12 +346,12 @@ async def get_lab_job(call: Call[None, Query]) -> LabJob:
 
 
 @routes.add("GET", "/stats", "Count jobs, queues and workers", need=READ, answer=StatsAnswer)
-async def get_lab_stats(call: Call[None, Query]) -> bytes:
-    return await stats_of(call.services)
+async def get_lab_stats(call: ApiRequest[None, Query]) -> bytes:
+    return await encode_stats(call.services)
 
 
 @routes.add("GET", "/workers", "List workers", need=READ)
-async def list_lab_workers(call: Call[None, Query]) -> list[WorkerView]:
+async def list_lab_workers(call: ApiRequest[None, Query]) -> list[WorkerView]:
     services: Services = call.services
     found = views.workers(services.raft.state, 0, LIST_MAX)
-    return [worker_answer(services, view) for view in found]
+    return [render_worker(services, view) for view in found]

@@ -20,10 +20,10 @@ from .errors import BackupError
 
 if TYPE_CHECKING:
     from .manifest import Manifest
-    from .open_compressed_backup import open_bundle
+    from .open_compressed_backup import open_backup_file
     from .tar_format import BackupReader
 
-__all__ = ["BackupError", "BackupReader", "Manifest", "open_bundle"]
+__all__ = ["BackupError", "BackupReader", "Manifest", "open_backup_file"]
 
 
 def __getattr__(name: str) -> Any:

@@ -19,11 +19,11 @@ import msgspec
 from cluster.clock import SystemClock
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.ids_after_restore import TOKEN_MAX
-from cluster.settings import Settings, SettingsError, without_credentials
-from quorate.wire.parsing.timestamps import parse_moment
-from quorate.wire.self_cleaning_temp_folders import OwnFolder
+from cluster.settings import Settings, SettingsError, mask_url_credentials
+from quorate.wire.parsing.timestamps import parse_timestamp
+from quorate.wire.self_cleaning_temp_folders import LockedTempFolder
 
-from .archived_log_coverage import log_extent
+from .archived_log_coverage import log_coverage
 from .errors import BackupError
 from .listing import (
     choose_backup,
@@ -32,11 +32,18 @@ from .listing import (
     has_log,
     list_backups,
 )
-from .log_archive import ReplayTarget, utc
+from .log_archive import ReplayTarget, format_utc
 from .manifest import Manifest
-from .object_store import fetched_log, is_url, local_copy
-from .open_compressed_backup import open_bundle
-from .restore import IDS_SKIPPED, RESUME_MESSAGES_COMMAND, Restored, allows_fencing, restore, verify
+from .object_store import fetch_archived_log, is_url, local_copy
+from .open_compressed_backup import open_backup_file
+from .restore import (
+    IDS_SKIPPED,
+    RESUME_MESSAGES_COMMAND,
+    RestoreSummary,
+    allows_fencing,
+    restore,
+    verify,
+)
 from .tar_format import BackupReader
 
 CLOCK_TOLERANCE_MS = 60_000
@@ -48,7 +55,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     command_arguments, node_flags = _split(arguments)
     args = _parser().parse_args(command_arguments)
     try:
-        with OwnFolder("quorate-backup-") as folder:
+        with LockedTempFolder("quorate-backup-") as folder:
             output = _run_command(args, node_flags, folder)
     except (SettingsError, _ArgumentError) as error:
         print(f"quorate: {error}", file=sys.stderr)
@@ -77,9 +84,9 @@ def _run_command(args: argparse.Namespace, node_flags: list[str], folder: Path) 
         raise _ArgumentError(
             "--to-index and --to-time need --log FOLDER, the folder of the archived log to replay"
         )
-    with open_bundle(local_copy(file, folder)) as bundle:
+    with open_backup_file(local_copy(file, folder)) as bundle:
         manifest = bundle.manifest
-        output: dict[str, Any] = {"at": file, "created_at": utc(manifest.created_ms)}
+        output: dict[str, Any] = {"at": file, "created_at": format_utc(manifest.created_ms)}
         output["manifest"] = msgspec.to_builtins(manifest)
         if manifest.history_lacks:
             more_complete = (
@@ -93,7 +100,7 @@ def _run_command(args: argparse.Namespace, node_flags: list[str], folder: Path) 
             )
         target = None
         if log is not None:
-            log_folder = fetched_log(log, folder, manifest.index)
+            log_folder = fetch_archived_log(log, folder, manifest.index)
             target = ReplayTarget(log_folder, index, at_ms, log if is_url(log) else "")
         if settings is None:
             is_log_requested = args.log is not None or chosen_backup is not None
@@ -119,7 +126,7 @@ def _verify_with_log(
     summary = _summary_json(result)
     if target is None:
         return summary | {"log": None}
-    extent = log_extent(state, result.index, bundle.manifest.cluster_id, target)
+    extent = log_coverage(state, result.index, bundle.manifest.cluster_id, target)
     if extent.trouble and is_asked:
         raise BackupError(extent.trouble)
     if extent.trouble:
@@ -128,7 +135,7 @@ def _verify_with_log(
 
 
 def _warn(text: str) -> None:
-    print(f"quorate: {without_credentials(text)}", file=sys.stderr)
+    print(f"quorate: {mask_url_credentials(text)}", file=sys.stderr)
 
 
 def _describe_gaps(manifest: Manifest) -> str:
@@ -216,12 +223,12 @@ def _check_fence(token: int, settings: Settings) -> None:
 
 def _timestamp_ms(text: str) -> int:
     try:
-        return round(parse_moment(text).timestamp() * 1000)
+        return round(parse_timestamp(text).timestamp() * 1000)
     except ValueError as error:
         raise _ArgumentError(f"the value of --to-time is invalid: {error}") from None
 
 
-def _summary_json(result: Restored) -> dict[str, Any]:
+def _summary_json(result: RestoreSummary) -> dict[str, Any]:
     resume_command = RESUME_MESSAGES_COMMAND if result.quiet else None
     return {**asdict(result), "digest": f"{result.digest:08x}", "speak": resume_command}
 

@@ -11,21 +11,28 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from cluster.consensus import SnapshotFileError, read_copy
+from cluster.consensus import SnapshotFileError, read_snapshot_copy
 from cluster.machine import snapshot
 from cluster.machine.commands import decode_batch
 from cluster.machine.state import State
 
 from .errors import BackupError
 from .listing import ListedBackup, list_backups
-from .log_archive import ReplayedEntry, ReplayTarget, read_entries, readable_files, replay, utc
+from .log_archive import (
+    ReplayedEntry,
+    ReplayTarget,
+    format_utc,
+    read_entries,
+    readable_files,
+    replay,
+)
 from .manifest import STATE
 from .object_store import local_copy
-from .open_compressed_backup import open_bundle
+from .open_compressed_backup import open_backup_file
 
 
 @dataclass(frozen=True)
-class LogExtent:
+class LogCoverage:
     """How far a backup can be restored: the number of replayed entries, and the last index and
     time. `trouble` describes missing or damaged log, or is "" if the log ended normally."""
 
@@ -35,7 +42,7 @@ class LogExtent:
     trouble: str
 
 
-def log_extent(state: State, index: int, cluster_id: str, target: ReplayTarget) -> LogExtent:
+def log_coverage(state: State, index: int, cluster_id: str, target: ReplayTarget) -> LogCoverage:
     """Replay the archived log onto `state`, which is at `index`, and report how far it got."""
     entries, problem = 0, ""
     try:
@@ -45,7 +52,7 @@ def log_extent(state: State, index: int, cluster_id: str, target: ReplayTarget) 
         problem = str(error)
     if not entries and not problem:
         problem = _missing_tail_error(state, index, target)
-    return LogExtent(entries, index, utc(state.now_ms), problem)
+    return LogCoverage(entries, index, format_utc(state.now_ms), problem)
 
 
 def _missing_tail_error(state: State, index: int, target: ReplayTarget) -> str:
@@ -58,7 +65,7 @@ def _missing_tail_error(state: State, index: int, target: ReplayTarget) -> str:
             newest = max(newest or entry, entry)
     if newest is None or newest[0] >= index or newest[1] == state.digest:
         return ""
-    at = utc(decode_batch(newest[2]).now_ms)
+    at = format_utc(decode_batch(newest[2]).now_ms)
     return (
         f"the archived log in {target.location} ends at index {newest[0]}, {at}, before "
         "this backup: "
@@ -86,14 +93,14 @@ def replay_to_the_end(
     if newer is not None:
         raise BackupError(
             f"the archived log in {target.location} ends at index {index}, "
-            f"{utc(state.now_ms)}: what "
+            f"{format_utc(state.now_ms)}: what "
             f"came after it is missing. Begin with a newer backup, {_label(newer)}, or give "
             f"--to-index {index} if you want the older state"
         )
 
 
 def _label(backup: ListedBackup) -> str:
-    return f"{backup.at} (index {backup.index}, {utc(backup.created_ms)})"
+    return f"{backup.at} (index {backup.index}, {format_utc(backup.created_ms)})"
 
 
 def _newer_backup(
@@ -117,20 +124,20 @@ def _newer_backup(
 
 
 def _digest_or_none(backup: ListedBackup, scratch: Path) -> tuple[str, int] | None:
-    """Return `digest_of(backup)`, or None if it is unreadable. A damaged backup still shows that
-    later data existed."""
+    """Return `backup_digest(backup)`, or None if it is unreadable. A damaged backup still shows
+    that later data existed."""
     try:
-        return digest_of(backup, scratch)
+        return backup_digest(backup, scratch)
     except BackupError:
         return None
 
 
-def digest_of(backup: ListedBackup, scratch: Path) -> tuple[str, int]:
+def backup_digest(backup: ListedBackup, scratch: Path) -> tuple[str, int]:
     """Return a backup's cluster id and state digest. Not every log entry changes the digest, so an
     earlier backup may have the same one. Raises BackupError."""
     try:
-        with open_bundle(local_copy(backup.at, scratch)) as bundle, bundle.open(STATE) as file:
-            _, _, _, chunks = read_copy(file)
-            return bundle.manifest.cluster_id, snapshot.digest_in(chunks)
+        with open_backup_file(local_copy(backup.at, scratch)) as bundle, bundle.open(STATE) as file:
+            _, _, _, chunks = read_snapshot_copy(file)
+            return bundle.manifest.cluster_id, snapshot.read_digest(chunks)
     except (SnapshotFileError, ValueError, OSError) as error:
         raise BackupError(f"the backup {backup.at} cannot be read: {error}") from error

@@ -8,7 +8,7 @@ import secrets
 from collections.abc import Iterable
 from pathlib import Path
 
-from cluster.consensus.log.file_system_interface import FILES
+from cluster.consensus.log.file_system_interface import OS_FILES
 
 TEMPORARY_SUFFIX = ".part"  # The suffix of a file that is still being written.
 
@@ -40,7 +40,7 @@ def replace_file(path: Path, chunks: Iterable[bytes]) -> None:
         with contextlib.suppress(OSError):  # Raise the original error instead.
             temporary.unlink()
         raise
-    FILES.sync_folder(path.parent)
+    OS_FILES.sync_folder(path.parent)
 
 
 def make_folder(path: Path) -> None:
@@ -50,4 +50,4 @@ def make_folder(path: Path) -> None:
     path.mkdir(parents=True, exist_ok=True)
     for folder in (*reversed(missing), path):
         with contextlib.suppress(PermissionError):  # The parent may be writable but not readable.
-            FILES.sync_folder(folder.parent)
+            OS_FILES.sync_folder(folder.parent)

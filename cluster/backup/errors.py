@@ -1,10 +1,10 @@
 """The exception of the backup package."""
 
-from cluster.settings import without_credentials
+from cluster.settings import mask_url_credentials
 
 
 class BackupError(Exception):
     """A backup cannot be taken, read or restored. The message names the file and the fix."""
 
     def __init__(self, message: str) -> None:
-        super().__init__(without_credentials(message))
+        super().__init__(mask_url_credentials(message))

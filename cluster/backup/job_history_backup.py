@@ -21,12 +21,16 @@ from typing import BinaryIO
 import msgspec
 
 from cluster.history import History, step_journals
-from cluster.history.job_rows_to_records import FinishedBatch, finished_of, rows_of_entry
+from cluster.history.job_rows_to_records import FinishedBatch, from_history_record, rows_of_entry
 from cluster.history.record_types import FinishedJob, HistoryError
-from cluster.history.sqlite_store import Store
+from cluster.history.sqlite_store import HistoryDatabase
 from cluster.history.step_journals import StoredSteps
-from cluster.history.transfer.file_to_file_copy import decode_copy, read_copies, store_copy
-from cluster.history.transfer.gaps import Gap
+from cluster.history.transfer.file_to_file_copy import (
+    decode_chunk_copy,
+    read_chunk_copies,
+    store_chunk_copy,
+)
+from cluster.history.transfer.gaps import HistoryGap
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.state import State
 
@@ -66,7 +70,7 @@ async def write_steps(history: History, file: BinaryIO) -> bool:
     none. Call this after `write_history`, which flushes the history; it raises the same errors."""
     last_id = 0
     try:
-        while rows := await history.search(partial(Store.steps_after, job_id=last_id)):
+        while rows := await history.search(partial(HistoryDatabase.steps_after, job_id=last_id)):
             await asyncio.to_thread(_write, [_encode(rows)], file)
             last_id = rows[-1].job_id
     except HistoryError as error:
@@ -101,7 +105,7 @@ async def _write_stored_chunks(history: History, index: int, file: BinaryIO) -> 
     file.write(LENGTH.pack(0))
     last: int | None = 0
     while last is not None:
-        last, chunks = await history.search(partial(read_copies, after=last, index=index))
+        last, chunks = await history.search(partial(read_chunk_copies, after=last, index=index))
         await asyncio.to_thread(_write, chunks, file)
 
 
@@ -131,10 +135,10 @@ def _write(chunks: Sequence[bytes], file: BinaryIO) -> None:
 
 
 class DecodedChunk:
-    """The decoded jobs of one stored history chunk. Errors from `Copy.rows` propagate."""
+    """The decoded jobs of one stored history chunk. Errors from `ChunkCopy.rows` propagate."""
 
     def __init__(self, data: bytes) -> None:
-        self.copy = decode_copy(data)
+        self.copy = decode_chunk_copy(data)
         self.rows = self.copy.rows()
 
     def __len__(self) -> int:
@@ -170,7 +174,7 @@ class HistoryRestorer:
     """
 
     def __init__(self, path: Path) -> None:
-        self._store = Store(path)
+        self._store = HistoryDatabase(path)
         self._batches: list[tuple[int, Sequence[Finished]]] = []
         self._steps: list[StoredSteps] = []
         self._buffered_rows = self._step_bytes = self.rows = 0
@@ -185,11 +189,13 @@ class HistoryRestorer:
                 finished_positions = [
                     at for at, job_id in ids if job_id not in live and job_id < next_id
                 ]
-                self.rows += store_copy(self._store, chunk.copy, chunk.rows, finished_positions)
+                self.rows += store_chunk_copy(
+                    self._store, chunk.copy, chunk.rows, finished_positions
+                )
                 continue
             for row in sorted(chunk, key=lambda row: row.index):
                 if row.job_id not in live and row.job_id < next_id:
-                    self.add(row.index, [finished_of(row)])
+                    self.add(row.index, [from_history_record(row)])
 
     def read_steps(self, file: BinaryIO, state: State) -> None:
         """Load the backup's steps. They may be newer than `state`, so steps of jobs that have not
@@ -221,11 +227,11 @@ class HistoryRestorer:
         if self._buffered_rows >= BUFFER_ROWS:
             self._write(0)
 
-    def finish(self, index: int, gaps: Sequence[Gap]) -> None:
+    def finish(self, index: int, gaps: Sequence[HistoryGap]) -> None:
         """Flush, and mark the history as complete up to `index` except for the gaps in `gaps`."""
         self._write(index, gaps)
 
-    def _write(self, index: int, gaps: Sequence[Gap] = ()) -> None:
+    def _write(self, index: int, gaps: Sequence[HistoryGap] = ()) -> None:
         batch = FinishedBatch.of(self._batches)
         self._store.write(
             batch, index, durable=bool(index), complete_to=index, new_gaps=gaps,
@@ -237,9 +243,9 @@ class HistoryRestorer:
         self._store.close()
 
 
-def missing_ranges(manifest: Manifest) -> list[Gap]:
+def missing_ranges(manifest: Manifest) -> list[HistoryGap]:
     """Return the log ranges whose finished jobs are missing from the backup."""
     ranges = manifest.history_lacks or ()
     if not manifest.has_history:
         ranges = ((1, manifest.index),)
-    return [Gap(first, 0, last, manifest.created_ms) for first, last in ranges]
+    return [HistoryGap(first, 0, last, manifest.created_ms) for first, last in ranges]

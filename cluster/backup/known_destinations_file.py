@@ -13,7 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from cluster.consensus.log.file_system_interface import FILES, write_file
+from cluster.consensus.log.file_system_interface import OS_FILES, write_atomically
 
 from .errors import BackupError
 
@@ -47,7 +47,7 @@ def record_destinations(data: Path, destinations: Destinations) -> None:
     if read_destinations(data) == destinations:
         return
     try:
-        write_file(FILES, data / FILE, msgspec.json.encode(destinations) + b"\n")
+        write_atomically(OS_FILES, data / FILE, msgspec.json.encode(destinations) + b"\n")
     except OSError as error:
         log.warning(
             "Cannot record the backup destinations in %s: %s. The previous record is kept. "
@@ -61,10 +61,10 @@ def record_destinations(data: Path, destinations: Destinations) -> None:
 def require_store_access(address: str) -> None:
     """Raise BackupError if the store reports a missing bucket or denies access. If the store is
     unreachable, its library's exception propagates."""
-    from .object_store import Store
+    from .object_store import ObjectStoreFolder
 
     try:
-        Store(address).require_bucket()
+        ObjectStoreFolder(address).require_bucket()
     except PermissionError as error:
         raise BackupError(
             f"the backup store {address} refuses these credentials: {error}"

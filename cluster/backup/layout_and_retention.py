@@ -25,7 +25,7 @@ from .atomic_files import TEMPORARY_SUFFIX, make_folder, replace_file
 from .errors import BackupError
 from .log_archive import archived_log_files, files_after, last_index
 from .manifest import Manifest
-from .open_compressed_backup import manifest_of
+from .open_compressed_backup import read_manifest
 
 # A file that was not modified for this long may have been abandoned by its writer.
 ABANDONED_AFTER_S = 3_600.0
@@ -142,11 +142,11 @@ class HistoryRangeCache:
 
     def of(self, name: str) -> IndexRanges | None:
         """Return the (first, last) log index ranges whose finished jobs a backup contains, or None
-        if it has no history. Errors from `open_it` propagate."""
+        if it has no history. Errors from `open_file` propagate."""
         if name not in self._ranges_by_name:
             with self._open(name) as file:
                 try:
-                    self._ranges_by_name[name] = covered_ranges(manifest_of(file))
+                    self._ranges_by_name[name] = covered_ranges(read_manifest(file))
                 except ValueError:  # A damaged backup is not worth keeping.
                     self._ranges_by_name[name] = []
         return self._ranges_by_name[name]
@@ -226,7 +226,7 @@ def decode_owner(data: bytes, location: str) -> FolderOwner:
         ) from error
 
 
-def ownership_refusal(
+def ownership_conflict(
     recorded_owner: FolderOwner | None,
     highest_index: int,
     this_cluster: FolderOwner,

@@ -19,10 +19,10 @@ from .atomic_files import TEMPORARY_SUFFIX
 from .errors import BackupError
 from .layout_and_retention import FULL_BACKUP_NAME, OWNER_FILE, covered_ranges
 from .log_archive import COPY_NAME as LOG
-from .log_archive import utc
+from .log_archive import format_utc
 from .manifest import MANIFEST, Manifest, decode_manifest
-from .object_store import Store, describe_error, is_url
-from .open_compressed_backup import manifest_of, open_plain
+from .object_store import ObjectStoreFolder, describe_error, is_url
+from .open_compressed_backup import open_plain, read_manifest
 
 # In a store, only objects with these suffixes are opened.
 BACKUP_SUFFIXES = (".tar", ".tgz", ".gz", ".bz2", ".xz", ".zip")
@@ -47,7 +47,7 @@ class ListedBackup:
         return {
             "at": self.at,
             "index": self.index,
-            "created_at": utc(self.created_ms),
+            "created_at": format_utc(self.created_ms),
             "created_ms": self.created_ms,
             "bytes": self.bytes,
         }
@@ -89,10 +89,10 @@ def _in_folder(root: Path, text: str) -> Iterator[ListedBackup]:
 
 def _in_store(text: str) -> Iterator[ListedBackup]:
     root = text.rstrip("/")
-    store = Store(root)
+    store = ObjectStoreFolder(root)
     sizes = store.listed()
     for name in [name for name in sizes if name and "." not in name]:  # files have a "."
-        subfolder = Store(f"{root}/{name}")
+        subfolder = ObjectStoreFolder(f"{root}/{name}")
         for file, size in subfolder.sizes().items():
             yield from _backup_in(f"{root}/{name}", file, size, partial(subfolder.open, file))
     for name, size in sizes.items():
@@ -112,7 +112,7 @@ def _backup_in(
         return
     try:
         with open_file() as file:
-            manifest = decode_manifest(file.read()) if name == MANIFEST else manifest_of(file)
+            manifest = decode_manifest(file.read()) if name == MANIFEST else read_manifest(file)
     except (OSError, ValueError) as error:
         if name.lower().endswith(BACKUP_SUFFIXES):  # The name suggests a backup, so warn.
             print(f"quorate: {location}/{name} is not a backup: {error}", file=sys.stderr)
@@ -156,7 +156,7 @@ def choose_backup(text: str, index: int = 0, at_ms: int = 0) -> ListedBackup | N
         first = found[0]
         raise BackupError(
             f"the oldest backup in {text} is of log index {first.index}, "
-            f"{utc(first.created_ms)}: an earlier state cannot be restored from it"
+            f"{format_utc(first.created_ms)}: an earlier state cannot be restored from it"
         )
     return eligible[-1]
 
@@ -167,13 +167,13 @@ def earlier_backup_with_more_history(
     """Return the newest earlier backup in the same folder that has finished jobs that `choice`
     lacks, or None."""
     covered = covered_ranges(manifest) or []
-    store = Store(choice.folder) if is_url(choice.folder) else None
+    store = ObjectStoreFolder(choice.folder) if is_url(choice.folder) else None
     for backup in reversed(list_backups(choice.folder)):
         if backup.folder != choice.folder or backup.index >= choice.index:
             continue
         try:
             with open_plain(Path(backup.at)) if store is None else store.open(backup.name) as file:
-                if subtract_ranges(covered_ranges(manifest_of(file)) or [], covered):
+                if subtract_ranges(covered_ranges(read_manifest(file)) or [], covered):
                     return backup
         except Exception:  # Skip backups that are damaged or unreachable.
             continue
@@ -184,7 +184,9 @@ def has_log(text: str) -> bool:
     """Return whether a folder or URL contains archived log files."""
     try:
         names = (
-            Store(text).sizes() if is_url(text) else [path.name for path in Path(text).iterdir()]
+            ObjectStoreFolder(text).sizes()
+            if is_url(text)
+            else [path.name for path in Path(text).iterdir()]
         )
     except Exception:  # A later read reports the error.
         return False

@@ -21,13 +21,20 @@ from typing import NamedTuple
 
 import msgspec
 
-from cluster.consensus.log.file_system_interface import FILES
+from cluster.consensus.log.file_system_interface import OS_FILES
 from cluster.consensus.snapshots.forked_child import ERROR_BYTES, run_child
 from cluster.machine.apply import apply
 from cluster.machine.commands import decode_batch
 from cluster.machine.effects import Effects
 from cluster.machine.state import State
-from quorate.wire.archived_log_format import ENTRY_BYTES_MAX, HEAD, MAGIC, SYNCED, record, synced
+from quorate.wire.archived_log_format import (
+    ENTRY_BYTES_MAX,
+    MAGIC,
+    RECORD_HEADER,
+    SYNC_MARKER,
+    encode_record,
+    encode_sync_marker,
+)
 
 from .atomic_files import make_folder
 from .errors import BackupError
@@ -72,7 +79,7 @@ class _Stamp(msgspec.Struct, array_like=True, frozen=True):
 _decode_stamp = msgspec.msgpack.Decoder(_Stamp).decode
 
 
-def stamp_ms(entry: bytes) -> int:
+def entry_time_ms(entry: bytes) -> int:
     """Return the time at which an entry was proposed, without decoding its commands."""
     return _decode_stamp(entry).now_ms
 
@@ -112,10 +119,10 @@ class LogArchiveWriter:
         """Write and sync the entries. Return True if the file has been deleted or moved."""
         if self._file < 0:
             self._open(entries[0][0])
-        data = b"".join(record(*entry) for entry in entries)
+        data = b"".join(encode_record(*entry) for entry in entries)
         _write_all(self._file, data)
         os.fdatasync(self._file)
-        _write_all(self._file, synced(entries[-1][0]))
+        _write_all(self._file, encode_sync_marker(entries[-1][0]))
         self._size += len(data)
         return not self._path.exists()
 
@@ -124,9 +131,9 @@ class LogArchiveWriter:
         path = self._folder / f"log-{index:020d}-{self._writer}.kept"
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         self._file, self._path, self._size = os.open(path, flags, 0o600), path, 0
-        _write_all(self._file, MAGIC + synced(0))
+        _write_all(self._file, MAGIC + encode_sync_marker(0))
         os.fdatasync(self._file)
-        FILES.sync_folder(self._folder)
+        OS_FILES.sync_folder(self._folder)
 
     def close(self) -> None:
         """Close the current file; the next entries start a new one. Raises OSError."""
@@ -183,12 +190,12 @@ def _records(path: Path) -> Iterator[tuple[int, int, bytes]]:
         if file.read(len(MAGIC)) != MAGIC:
             return
         while True:
-            head = file.read(HEAD.size)
-            if len(head) < HEAD.size:
+            head = file.read(RECORD_HEADER.size)
+            if len(head) < RECORD_HEADER.size:
                 return
-            index, digest, length, _ = HEAD.unpack(head)
+            index, digest, length, _ = RECORD_HEADER.unpack(head)
             entry = file.read(min(length, ENTRY_BYTES_MAX))
-            if head + entry != record(index, digest, entry):
+            if head + entry != encode_record(index, digest, entry):
                 return
             yield index, digest, entry
 
@@ -221,7 +228,7 @@ def check_target(target: ReplayTarget, index: int, now_ms: int) -> None:
     if 0 < target.index < index:
         target_text, backup_text = f"log index {target.index}", f"log index {index}"
     elif 0 < target.at_ms < now_ms:
-        target_text, backup_text = utc(target.at_ms), utc(now_ms)
+        target_text, backup_text = format_utc(target.at_ms), format_utc(now_ms)
     else:
         return
     raise BackupError(
@@ -230,7 +237,7 @@ def check_target(target: ReplayTarget, index: int, now_ms: int) -> None:
     )
 
 
-def utc(at_ms: int) -> str:
+def format_utc(at_ms: int) -> str:
     """Format a timestamp as RFC 3339 in UTC, which `--to-time` accepts."""
     timestamp = datetime.fromtimestamp(at_ms / 1000, UTC)
     return timestamp.isoformat(timespec="milliseconds").replace("+00:00", "Z")
@@ -322,7 +329,7 @@ def _hides_entries(file: ArchivedLogFile, last_replayed: int) -> bool:
     """
     end, last, has_sync_markers = len(MAGIC), file.first - 1, False
     for index, _, entry in _records(file.path):
-        end, last = end + HEAD.size + len(entry), index or last
+        end, last = end + RECORD_HEADER.size + len(entry), index or last
         has_sync_markers |= index == 0
     try:
         with open_decompressed(file.path) as content:
@@ -332,26 +339,26 @@ def _hides_entries(file: ArchivedLogFile, last_replayed: int) -> bool:
         return True
     if has_sync_markers:
         return _last_synced_index(rest) > last_replayed
-    for at in range(len(rest) - HEAD.size + 1):
-        index, digest, length, _ = HEAD.unpack_from(rest, at)
-        stop = at + HEAD.size + length
+    for at in range(len(rest) - RECORD_HEADER.size + 1):
+        index, digest, length, _ = RECORD_HEADER.unpack_from(rest, at)
+        stop = at + RECORD_HEADER.size + length
         if at == 0 and stop == len(rest) and last >= last_replayed:
             return True  # The last entry has its full length but is corrupt.
         if last_replayed < index < INDEX_MAX and stop <= len(rest):
             candidate = rest[at:stop]
-            if candidate == record(index, digest, candidate[HEAD.size :]):
+            if candidate == encode_record(index, digest, candidate[RECORD_HEADER.size :]):
                 return True
     return False
 
 
 def _last_synced_index(rest: bytes) -> int:
     """Return the highest index among the sync markers in `rest`, or 0 if it has none."""
-    head, highest_index, at = synced(0)[: HEAD.size - 4], 0, -1
+    head, highest_index, at = encode_sync_marker(0)[: RECORD_HEADER.size - 4], 0, -1
     while (at := rest.find(head, at + 1)) >= 0:
-        mark = rest[at : at + HEAD.size + SYNCED.size]
-        if len(mark) == HEAD.size + SYNCED.size:
-            (index,) = SYNCED.unpack(mark[HEAD.size :])
-            if mark == synced(index):
+        mark = rest[at : at + RECORD_HEADER.size + SYNC_MARKER.size]
+        if len(mark) == RECORD_HEADER.size + SYNC_MARKER.size:
+            (index,) = SYNC_MARKER.unpack(mark[RECORD_HEADER.size :])
+            if mark == encode_sync_marker(index):
                 highest_index = max(highest_index, index)
     return highest_index
 

@@ -16,7 +16,7 @@ CHECK = re.compile(rb'"check": "[0-9a-f]{64}"')
 NO_CHECK = b'"check": ""'
 
 
-class Part(msgspec.Struct, frozen=True):
+class ManifestPart(msgspec.Struct, frozen=True):
     """The size and hexadecimal SHA-256 of one file in a backup."""
 
     bytes: int
@@ -45,7 +45,7 @@ class Manifest(msgspec.Struct, frozen=True, kw_only=True):
     schedules: int
     has_history: bool
     history_lacks: tuple[tuple[int, int], ...] | None = None
-    parts: dict[str, Part]
+    parts: dict[str, ManifestPart]
     check: str = ""
 
 

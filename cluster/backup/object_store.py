@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from cluster.settings import without_credentials
+from cluster.settings import mask_url_credentials
 from quorate.wire.outgoing.fsspec_transfer import get_file, put_file
 
 from .atomic_files import TEMPORARY_SUFFIX, final_name, make_folder, replace_file, temporary_name
@@ -46,7 +46,7 @@ def describe_error(error: Exception) -> str:
     credentials."""
     if isinstance(error, BackupError):
         return str(error)
-    return f"{type(error).__name__}: {without_credentials(str(error))}"
+    return f"{type(error).__name__}: {mask_url_credentials(str(error))}"
 
 
 def require_supported_url(address: str) -> None:
@@ -66,7 +66,7 @@ def require_supported_url(address: str) -> None:
         ) from error
 
 
-class Store:
+class ObjectStoreFolder:
     """One folder in an fsspec store. All methods block, and the store library's errors
     propagate."""
 
@@ -103,7 +103,7 @@ class Store:
 
     @property
     def location(self) -> str:
-        return without_credentials(self.address)
+        return mask_url_credentials(self.address)
 
     def mark(self) -> bytes | None:
         """Return the contents of the owner file, or None if there is none."""
@@ -208,7 +208,7 @@ class Store:
 class BackupUploader:
     """Uploads a backup folder's files to a store, and applies retention to both."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: ObjectStoreFolder) -> None:
         self.store = store
         self.history_ranges = HistoryRangeCache(self._open)
         self._names: dict[tuple[Path, int], str] = {}  # Object names of log files, by (path, size).
@@ -316,14 +316,14 @@ def local_copy(text: str, folder: Path) -> Path:
         return Path(text)
     root, _, name = text.rpartition("/")
     try:
-        return Store(root).get(name, folder)
+        return ObjectStoreFolder(root).get(name, folder)
     except BackupError:
         raise
     except Exception as error:  # Store libraries raise their own exception types.
         raise BackupError(f"the backup {text} cannot be read: {describe_error(error)}") from error
 
 
-def fetched_log(text: str, folder: Path, after: int) -> Path:
+def fetch_archived_log(text: str, folder: Path, after: int) -> Path:
     """Return a local folder with the archived log after index `after`, downloading it if needed.
     Raises BackupError, also if there is no log.
     """
@@ -331,7 +331,7 @@ def fetched_log(text: str, folder: Path, after: int) -> Path:
         if not is_url(text):
             _require_log(text, [path.name for path in Path(text).iterdir()])
             return Path(text)
-        store = Store(text)
+        store = ObjectStoreFolder(text)
         names = list(store.sizes())
         _require_log(text, names)
         logs = [name for name in names if COPY_NAME.search(name)]

@@ -19,11 +19,11 @@ from functools import partial
 from pathlib import Path, PurePosixPath
 from typing import IO, Any, BinaryIO, NamedTuple
 
-from quorate.wire.self_cleaning_temp_folders import OwnFolder
+from quorate.wire.self_cleaning_temp_folders import LockedTempFolder
 
 from .errors import BackupError
 from .manifest import MANIFEST, Manifest, decode_manifest
-from .tar_format import BackupReader, stream
+from .tar_format import BackupReader, stream_tar
 
 LAYERS_MAX = 5  # Allows, for example, a tar in a tar in a zip.
 CHUNK_BYTES = 1 << 20
@@ -58,11 +58,11 @@ ENCRYPTED_ZIP_ERRORS = (
 )  # zipfile raises these for an encrypted archive.
 
 
-def open_bundle(path: Path) -> BackupReader:
+def open_backup_file(path: Path) -> BackupReader:
     """Open a backup and read its manifest, without verifying its parts. Raises BackupError."""
     with ExitStack() as stack:
         try:
-            scratch = stack.enter_context(OwnFolder("quorate-backup-"))
+            scratch = stack.enter_context(LockedTempFolder("quorate-backup-"))
         except OSError as error:
             raise BackupError(
                 f"the backup {path} cannot be opened, because no temporary folder can be created: "
@@ -82,7 +82,7 @@ def open_bundle(path: Path) -> BackupReader:
         return BackupReader(path, tar, manifest, file, stack.pop_all())
 
 
-def manifest_of(file: BinaryIO) -> Manifest:
+def read_manifest(file: BinaryIO) -> Manifest:
     """Read a backup's manifest, however it is packed, reading little beyond the file's start.
     Raises OSError or ValueError."""
     with ExitStack() as stack:
@@ -262,7 +262,7 @@ def _repacked(origin: Path, members: Iterable[_Member], into: Path) -> Path:
                 file = opened_files.enter_context(files[folder / name].open())
                 parts[name] = file  # type: ignore[assignment]
             with into.open("xb") as tar_file:
-                tar_file.writelines(stream(manifest, parts))
+                tar_file.writelines(stream_tar(manifest, parts))
         return into
     if len(files) == 1:
         with next(iter(files.values())).open() as file:

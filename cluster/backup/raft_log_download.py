@@ -15,8 +15,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from cluster.consensus import SnapshotFile, SnapshotFileError
-from cluster.consensus.log.compacted_log_archive import FOLDER, list_archive
-from cluster.consensus.log.offline_reader import chunks_of
+from cluster.consensus.log.compacted_log_archive import ARCHIVE_FOLDER, list_archive
+from cluster.consensus.log.offline_reader import read_snapshot_chunks
 from cluster.machine import snapshot
 
 from .errors import BackupError
@@ -25,7 +25,7 @@ from .log_archive import archived_log_files, files_after
 from .tar_format import (
     CHUNK_BYTES,
     END_OF_ARCHIVE,
-    Extent,
+    FileExtent,
     byte_chunks,
     padding_of,
     size_of_tar,
@@ -81,11 +81,11 @@ class LogExport:
         """Yield the tar as chunks of bytes."""
         return byte_chunks(self.parts())
 
-    def parts(self) -> Iterator[bytes | Extent]:
+    def parts(self) -> Iterator[bytes | FileExtent]:
         """Yield the tar as non-empty headers, padding and file extents."""
         for name, file, size in self._files:
             yield tar_header(name, size, 0)
-            extent = Extent(file, size)
+            extent = FileExtent(file, size)
             if size:
                 yield extent
             # A journal segment shrinks when it is closed. The removed bytes were zeros.
@@ -108,7 +108,7 @@ def _files_to_export(
     ]
     from_ms, paths = _from_ms(data, [path for _, path in current_files]), current_files
     if since_ms < from_ms:
-        from_ms, archived = _archived_files_since(data / FOLDER, since_ms, from_ms)
+        from_ms, archived = _archived_files_since(data / ARCHIVE_FOLDER, since_ms, from_ms)
         paths = [*current_files[:1], *archived, *current_files[1:]]
     if since_ms < from_ms and backups is not None:
         folder = BackupFolder(backups.parent, backups.name)
@@ -129,11 +129,11 @@ def _from_ms(data: Path, paths: list[Path]) -> int:
     snapshots = [path for path in paths if path.suffix == ".snap"]
     if snapshots:
         return _snapshot_time_ms(snapshots[0])
-    return 0 if not (data / FOLDER).is_dir() else sys.maxsize
+    return 0 if not (data / ARCHIVE_FOLDER).is_dir() else sys.maxsize
 
 
 def _snapshot_time_ms(path: Path) -> int:
-    return snapshot.read_header(chunks_of(SnapshotFile(path, 0, 0))).now_ms
+    return snapshot.read_header(read_snapshot_chunks(SnapshotFile(path, 0, 0))).now_ms
 
 
 def _archived_files_since(
@@ -151,7 +151,7 @@ def _archived_files_since(
     chosen = [each.path for _, each in starts[position:] if each.path.name]
     before = [n for n, each in enumerate(archive.segments) if each.base_index <= first.index]
     chosen += [each.path for each in archive.segments[max(before, default=0) :]]
-    return from_ms, [(f"{FOLDER}/{path.name}", path) for path in chosen]
+    return from_ms, [(f"{ARCHIVE_FOLDER}/{path.name}", path) for path in chosen]
 
 
 def is_log_export(path: Path) -> bool:

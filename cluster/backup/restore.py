@@ -13,8 +13,8 @@ from cluster.consensus import (
     ConsensusStartError,
     SnapshotFileError,
     bootstrap,
-    new_folder,
-    read_copy,
+    create_data_folder,
+    read_snapshot_copy,
 )
 from cluster.history import HistoryError
 from cluster.machine import snapshot
@@ -22,16 +22,16 @@ from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, RaiseLevel, RemoveWorker
 from cluster.machine.effects import Finished
 from cluster.machine.feature_level_support import LEVEL_4, LEVEL_5, LEVEL_12
-from cluster.machine.ids_after_restore import await_incarnation
+from cluster.machine.ids_after_restore import mark_restored
 from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE, SetControl
 from cluster.machine.state import State
 from cluster.settings import Settings
-from cluster.step_result_spilling import StepStore
+from cluster.step_result_spilling import StepResultSpiller
 
 from .archived_log_coverage import replay_to_the_end
 from .errors import BackupError
 from .job_history_backup import HistoryRestorer, missing_ranges, read_history, read_steps
-from .log_archive import ReplayTarget, check_target, utc
+from .log_archive import ReplayTarget, check_target, format_utc
 from .manifest import HISTORY, STATE, STEPS
 from .tar_format import BackupReader
 
@@ -39,7 +39,7 @@ HISTORY_FILE = "history.sqlite"
 
 
 @dataclass(frozen=True)
-class Restored:
+class RestoreSummary:
     """The summary of a verified or restored backup.
 
     `running_jobs` were running and are retried, or become dead letters if that was their last
@@ -62,13 +62,15 @@ class Restored:
     quiet: bool
 
 
-def load_state(bundle: BackupReader, steps: StepStore | None = None) -> tuple[State, int, int]:
+def load_state(
+    bundle: BackupReader, steps: StepResultSpiller | None = None
+) -> tuple[State, int, int]:
     """Load a backup's snapshot and return (state, index, term). Large step results spill to
     `steps`, or else to the system's temporary folder. Raises BackupError."""
-    spill = (steps or StepStore()).spill_now
+    spill = (steps or StepResultSpiller()).spill_now
     with bundle.open(STATE) as file:
         try:
-            _, index, term, chunks = read_copy(file)
+            _, index, term, chunks = read_snapshot_copy(file)
             return snapshot.load(chunks, spill=spill), index, term
         except (SnapshotFileError, ValueError, OSError) as error:
             raise BackupError(
@@ -76,7 +78,7 @@ def load_state(bundle: BackupReader, steps: StepStore | None = None) -> tuple[St
             ) from error
 
 
-def verify(bundle: BackupReader) -> tuple[Restored, State]:
+def verify(bundle: BackupReader) -> tuple[RestoreSummary, State]:
     """Read the whole backup as a restore would, and return its summary and state. Raises
     BackupError."""
     bundle.check()
@@ -99,19 +101,19 @@ def restore(
     target: ReplayTarget | None,
     ids_skipped: int,
     fence_above: int = 0,
-) -> Restored:
+) -> RestoreSummary:
     """Restore a backup into `settings.data`, for one of the initial members of a new cluster.
 
     If `target` is given, the archived log is replayed up to it. New fencing tokens will be larger
     than `fence_above`. Raises BackupError and then leaves the folder as it was.
     """
     bundle.check()
-    steps = StepStore(_scratch_folder(settings.data))
+    steps = StepResultSpiller(_scratch_folder(settings.data))
     state, index, term = load_state(bundle, steps)
     if target is not None:
         check_target(target, index, state.now_ms)
     try:
-        with new_folder(settings.data, settings.advertise) as folder:
+        with create_data_folder(settings.data, settings.advertise) as folder:
             history = HistoryRestorer(settings.data / HISTORY_FILE)
             rolled = _roll_forward(
                 state, index, term, history, bundle, target, ids_skipped,
@@ -159,7 +161,7 @@ def _roll_forward(
     target: ReplayTarget | None,
     ids_skipped: int,
     level_max: int,
-    step_store: StepStore,
+    step_store: StepResultSpiller,
 ) -> _RolledForward:
     """Restore the history, replay the archived log, and detach the state from its old cluster."""
     entries = 0
@@ -176,7 +178,7 @@ def _roll_forward(
             history.add_effects(step.position, step.effects, state.now_ms)
             step_store.spill_now(state.tables.functions)
             position, term, entries = step.position, max(term, step.epoch), entries + 1
-        running, dead = detach(state, ids_skipped, level_max)
+        running, dead = prepare_restored_state(state, ids_skipped, level_max)
         history.add(position, dead)
         history.finish(position, missing_ranges(bundle.manifest))
     finally:
@@ -200,10 +202,10 @@ def _origin_hash(bundle: BackupReader, index: int, ids_skipped: int, state: Stat
 
 def _summary(
     bundle: BackupReader, state: State, index: int, term: int, entries: int, running: int, rows: int
-) -> Restored:
+) -> RestoreSummary:
     tables, gaps = state.tables, bundle.manifest.history_lacks
-    return Restored(
-        index, utc(state.now_ms), term, state.digest, len(tables.jobs), len(tables.dead),
+    return RestoreSummary(
+        index, format_utc(state.now_ms), term, state.digest, len(tables.jobs), len(tables.dead),
         len(tables.schedules), running, rows, None if gaps is None else not gaps, entries,
         pauses_alerts(state),
     )  # fmt: skip
@@ -237,7 +239,7 @@ def allows_fencing(level_max: int) -> bool:
     return not level_max or level_max >= LEVEL_12
 
 
-def detach(
+def prepare_restored_state(
     state: State, ids_skipped: int = IDS_SKIPPED, level_max: int = 0
 ) -> tuple[int, Sequence[Finished]]:
     """Prepare a restored state for a new cluster, in place: remove its workers, skip ids that the
@@ -262,5 +264,5 @@ def detach(
     if allows_fencing(level_max) and state.level < LEVEL_12:
         apply(state, Batch(state.epoch, state.now_ms, [RaiseLevel(LEVEL_12)], state.setbacks))
     if not level_max or level_max >= LEVEL_5:
-        await_incarnation(state)
+        mark_restored(state)
     return running, effects.jobs_finished

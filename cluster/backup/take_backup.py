@@ -11,16 +11,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 
-from cluster.consensus import SnapshotError, SnapshotFileError, read_copy
+from cluster.consensus import SnapshotError, SnapshotFileError, read_snapshot_copy
 from cluster.machine.base.feature_levels import LEVEL_10
 from cluster.machine.state import State
 
 from .atomic_files import replace_file
 from .errors import BackupError
 from .job_history_backup import write_history, write_steps
-from .manifest import HISTORY, STATE, STEPS, Manifest, Part
+from .manifest import HISTORY, STATE, STEPS, Manifest, ManifestPart
 from .node_interface import BackupSource
-from .tar_format import Extent, parts_of, size_and_checksum, stream
+from .tar_format import FileExtent, size_and_checksum, stream_tar, tar_parts
 
 
 @dataclass
@@ -31,15 +31,15 @@ class OpenBackup:
     files: dict[str, BinaryIO]
     _exit_stack: ExitStack
 
-    def parts(self) -> Iterator[bytes | Extent]:
+    def parts(self) -> Iterator[bytes | FileExtent]:
         """Yield the backup as tar headers, padding and file extents."""
-        return parts_of(self.manifest, self.files)
+        return tar_parts(self.manifest, self.files)
 
     def close(self) -> None:
         self._exit_stack.close()
 
 
-async def take(
+async def create_backup(
     source: BackupSource, state: State, now_ms: int, *, with_history: bool
 ) -> OpenBackup:
     """Take a backup of everything that this node has applied. Raises BackupError."""
@@ -109,11 +109,11 @@ class _HashingReader:
         self._size += len(data)
         return data
 
-    def part(self) -> Part:
-        return Part(self._size, self._digest.hexdigest())
+    def part(self) -> ManifestPart:
+        return ManifestPart(self._size, self._digest.hexdigest())
 
 
-def _verify_snapshot(snapshot_file: BinaryIO) -> tuple[bytes, int, int, Part]:
+def _verify_snapshot(snapshot_file: BinaryIO) -> tuple[bytes, int, int, ManifestPart]:
     """Verify a snapshot, rewind it, and return (cluster id, index, term, size and checksum).
 
     Raises BackupError on damage. An old file may have decayed, and a fresh checksum would hide
@@ -121,7 +121,7 @@ def _verify_snapshot(snapshot_file: BinaryIO) -> tuple[bytes, int, int, Part]:
     """
     reader = _HashingReader(snapshot_file)
     try:
-        cluster, index, term, chunks = read_copy(reader)
+        cluster, index, term, chunks = read_snapshot_copy(reader)
         for _ in chunks:
             pass
     except SnapshotFileError as error:
@@ -136,4 +136,4 @@ def _verify_snapshot(snapshot_file: BinaryIO) -> tuple[bytes, int, int, Part]:
 def write_file(backup: OpenBackup, path: Path) -> None:
     """Write the backup to `path`, atomically and durably. Raises OSError."""
     with closing(backup):
-        replace_file(path, stream(backup.manifest, backup.files))
+        replace_file(path, stream_tar(backup.manifest, backup.files))

@@ -14,23 +14,23 @@ from pathlib import Path
 from typing import BinaryIO
 
 from .errors import BackupError
-from .manifest import MANIFEST, Manifest, Part, encode_manifest
+from .manifest import MANIFEST, Manifest, ManifestPart, encode_manifest
 
 CHUNK_BYTES = 1 << 20
 END_OF_ARCHIVE = bytes(2 * tarfile.BLOCKSIZE)  # The end-of-archive marker of a tar.
 
 
-def size_and_checksum(file: BinaryIO) -> Part:
+def size_and_checksum(file: BinaryIO) -> ManifestPart:
     """Return the size and checksum of the rest of a file, and rewind it."""
     digest, size = hashlib.sha256(), 0
     while chunk := file.read(CHUNK_BYTES):
         digest.update(chunk)
         size += len(chunk)
     file.seek(0)
-    return Part(size, digest.hexdigest())
+    return ManifestPart(size, digest.hexdigest())
 
 
-class Extent:
+class FileExtent:
     """The first `size` bytes of an open file, which can be sent without copying. The consumer
     counts the bytes in `sent`, which may end up below `size` if the file shrinks."""
 
@@ -47,7 +47,7 @@ class Extent:
             yield chunk
 
 
-def byte_chunks(parts: Iterable[bytes | Extent]) -> Iterator[bytes]:
+def byte_chunks(parts: Iterable[bytes | FileExtent]) -> Iterator[bytes]:
     """Convert a mix of bytes and extents to non-empty chunks of bytes."""
     for part in parts:
         if isinstance(part, bytes):
@@ -56,7 +56,7 @@ def byte_chunks(parts: Iterable[bytes | Extent]) -> Iterator[bytes]:
             yield from part.chunks()
 
 
-def size_of(manifest: Manifest) -> int:
+def tar_size(manifest: Manifest) -> int:
     """Return the size in bytes of the backup that `manifest` describes."""
     sizes = {MANIFEST: len(encode_manifest(manifest))}
     return size_of_tar(sizes | {name: part.bytes for name, part in manifest.parts.items()})
@@ -70,19 +70,19 @@ def size_of_tar(sizes: dict[str, int]) -> int:
     )
 
 
-def stream(manifest: Manifest, files: dict[str, BinaryIO]) -> Iterator[bytes]:
+def stream_tar(manifest: Manifest, files: dict[str, BinaryIO]) -> Iterator[bytes]:
     """Yield the backup as chunks of bytes. This consumes `files`."""
-    return byte_chunks(parts_of(manifest, files))
+    return byte_chunks(tar_parts(manifest, files))
 
 
-def parts_of(manifest: Manifest, files: dict[str, BinaryIO]) -> Iterator[bytes | Extent]:
+def tar_parts(manifest: Manifest, files: dict[str, BinaryIO]) -> Iterator[bytes | FileExtent]:
     """Yield the backup as non-empty tar headers, padding and file extents."""
     text = encode_manifest(manifest)
     yield tar_header(MANIFEST, len(text), manifest.created_ms)
     yield text + padding_of(len(text))
     for name, part in manifest.parts.items():
         yield tar_header(name, part.bytes, manifest.created_ms)
-        extent = Extent(files[name], part.bytes)
+        extent = FileExtent(files[name], part.bytes)
         yield extent
         if extent.sent < part.bytes:
             raise BackupError(

@@ -1,8 +1,9 @@
 """Copies the directory from `home` to the other cells.
 
-Each cell's leader runs a `Subscriber`, which long-polls the `Publisher` on the leader of `home`.
-Only a leader that a majority has confirmed answers, and a cell has one request open at a time. A
-cell therefore never goes back to an older directory, in which a revoked key would still be valid.
+Each cell's leader runs a `DirectorySubscriber`, which long-polls the `DirectoryPublisher` on the
+leader of `home`. Only a leader that a majority has confirmed answers, and a cell has one request
+open at a time. A cell therefore never goes back to an older directory, in which a revoked key would
+still be valid.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta, Struct
 
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.errors import ProblemError
 from cluster.clock import Clock
 from cluster.machine import cells as tables
@@ -28,7 +29,7 @@ from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.access.api_keys import Key
 from cluster.machine.access.trusted_sso_issuers import SignOn
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.cells import HOME, Cell, CopyDirectory, Placement, PutCell, Urls
 from cluster.machine.commands import Command
 from cluster.machine.state import State
@@ -44,7 +45,7 @@ def _now_s() -> float:
     return asyncio.get_running_loop().time()
 
 
-class Publisher:
+class DirectoryPublisher:
     """Answers the polls of the other cells, and knows how current their copies are. An instance
     serves one term of one leader."""
 
@@ -82,7 +83,7 @@ class Publisher:
             name: now_s - self._polled_s.get(name, self._started_s) for name in self.other_cells()
         }
 
-    async def answer(self, request: SyncRequest) -> SyncAnswer:
+    async def answer(self, request: SyncRequest) -> SyncResponse:
         """Answer a poll, after a wait if the cell is up to date. Raises ProblemError."""
         name = request.cell.name
         self._require_registered(request)
@@ -125,10 +126,10 @@ class Publisher:
                 f"this cluster, run `quorate cells add {row.name} {','.join(request.urls)}`.",
             )
 
-    async def _build_answer(self, request: SyncRequest) -> SyncAnswer:
+    async def _build_answer(self, request: SyncRequest) -> SyncResponse:
         async with self._lock:
             is_confirmed = tables.is_confirmed(self._state())
-            await Slices(self._clock).run(self._directory.refresh(self._state()))
+            await TimeSlicer(self._clock).run(self._directory.refresh(self._state()))
             receipt = f"{self._publisher_id}:{self._directory.generation}"
             answer = self._directory.answer(request.checksums, receipt)
         answer.is_confirmed = is_confirmed
@@ -138,7 +139,7 @@ class Publisher:
         """Wait until the cells that are in contact have copied the present directory, at most for
         COPY_SECONDS. Return all cells that have not copied it."""
         async with self._lock:
-            await Slices(self._clock).run(self._directory.refresh(self._state()))
+            await TimeSlicer(self._clock).run(self._directory.refresh(self._state()))
             generation = self._directory.generation
         self.wake()
 
@@ -157,7 +158,7 @@ class Publisher:
         return list(behind())
 
 
-class Subscriber:
+class DirectorySubscriber:
     """Keeps one cell's copy of the directory current. An instance serves one term of one leader."""
 
     def __init__(
@@ -165,7 +166,7 @@ class Subscriber:
         state: Callable[[], State],
         propose: Propose,
         clock: Clock,
-        send_request: Callable[[SyncRequest], Awaitable[SyncAnswer]],
+        send_request: Callable[[SyncRequest], Awaitable[SyncResponse]],
     ) -> None:
         self._state = state
         self._propose = propose
@@ -184,7 +185,7 @@ class Subscriber:
         directory is confirmed, which it may not be after a restore.
         """
         state = self._state()
-        await Slices(self._clock).run(self._directory.refresh(state))
+        await TimeSlicer(self._clock).run(self._directory.refresh(state))
         own_cell = tables.cells(state).find(tables.own_cell(state))
         assert own_cell is not None, "a cell has no row of its own"
         # `home` takes a receipt as proof that it has all rows in which this cell is ahead.
@@ -224,7 +225,7 @@ ROWS_PER_YIELD = 200
 _CHECKSUMS = struct.Struct(f"<{BUCKETS}Q")
 _encode = msgspec.msgpack.Encoder().encode
 
-Row = Cell | Placement | Key | SignOn
+DirectoryRow = Cell | Placement | Key | SignOn
 
 
 class SyncRequest(Struct):
@@ -240,7 +241,7 @@ class SyncRequest(Struct):
     placements: Annotated[list[Placement], Meta(max_length=COMMAND_ROWS)] = []
 
 
-class SyncAnswer(Struct):
+class SyncResponse(Struct):
     """All of `home`'s rows in `buckets`. `receipt` names the version of the directory, and is empty
     if further buckets differ. `admin` is a permanent admin key, without which the table of keys
     would be invalid in the middle of a copy."""
@@ -255,7 +256,7 @@ class SyncAnswer(Struct):
     is_confirmed: bool = True
 
 
-class Difference(Struct):
+class DirectoryDiff(Struct):
     """The result of comparing a cell's directory with `home`'s: the commands that bring the cell up
     to date, and the rows that are newer in the cell.
     """
@@ -265,13 +266,13 @@ class Difference(Struct):
     placements: list[Placement]
 
 
-def name_of(row: Row) -> str:
+def name_of(row: DirectoryRow) -> str:
     if isinstance(row, Key):
         return row.id
     return row.tenant if isinstance(row, Placement) else row.name
 
 
-def bucket_of(row: Row) -> int:
+def bucket_of(row: DirectoryRow) -> int:
     """Return the hash bucket of a directory row. Cells compare directories bucket by bucket. A
     tenant's keys share the bucket of its placement, so a cell never gets a key before it knows
     where the tenant lives.
@@ -297,14 +298,14 @@ class Directory:
             Key: {},
             SignOn: {},
         }
-        self._buckets: list[dict[tuple[type, str], Row]] = [{} for _ in range(BUCKETS)]
+        self._buckets: list[dict[tuple[type, str], DirectoryRow]] = [{} for _ in range(BUCKETS)]
         self._checksums = [0] * BUCKETS
 
     @property
     def checksums(self) -> bytes:
         return _CHECKSUMS.pack(*self._checksums)
 
-    def refresh(self, state: State) -> Steps[None]:
+    def refresh(self, state: State) -> Yielding[None]:
         """Update the buckets from the replicated state. Only the rows that changed are hashed
         again. The caller must not use this object from another task until the generator has ended.
         """
@@ -330,7 +331,7 @@ class Directory:
         self._version_token = version_token
         self.generation += 1
 
-    def _replace(self, kind: type, name: str, new: Row | None) -> None:
+    def _replace(self, kind: type, name: str, new: DirectoryRow | None) -> None:
         if (old := self._rows_by_type[kind].pop(name, None)) is not None:
             del self._buckets[self._toggle_checksum(old)][kind, name]
         if new is not None:
@@ -338,16 +339,16 @@ class Directory:
                 name
             ] = new
 
-    def _toggle_checksum(self, row: Row) -> int:
+    def _toggle_checksum(self, row: DirectoryRow) -> int:
         """Add a row to the checksum of its bucket, or take it out again. Return the bucket."""
         bucket = bucket_of(row)
         digest = hashlib.blake2b(_encode((type(row).__name__, row)), digest_size=8).digest()
         self._checksums[bucket] ^= int.from_bytes(digest)
         return bucket
 
-    def answer(self, checksums: bytes, receipt: str) -> SyncAnswer:
+    def answer(self, checksums: bytes, receipt: str) -> SyncResponse:
         """Return the rows that a cell with these checksums lacks. This runs in `home`."""
-        answer, row_count = SyncAnswer(receipt=receipt), 0
+        answer, row_count = SyncResponse(receipt=receipt), 0
         lists: dict[type, list[Any]] = {
             Cell: answer.cells,
             Placement: answer.placements,
@@ -369,9 +370,11 @@ class Directory:
             answer.admin = next(admins, None)
         return answer
 
-    def difference(self, answer: SyncAnswer) -> Difference:
+    def difference(self, answer: SyncResponse) -> DirectoryDiff:
         """Compare `home`'s answer with this copy. This runs in the other cells."""
-        rows: Iterable[Row] = chain(answer.cells, answer.placements, answer.keys, answer.sign_ons)
+        rows: Iterable[DirectoryRow] = chain(
+            answer.cells, answer.placements, answer.keys, answer.sign_ons
+        )
         home_rows = {(type(row), name_of(row)): row for row in rows}
         local_rows = {
             row_key: row
@@ -403,7 +406,7 @@ class Directory:
                 row for row in merged_sign_ons.values() if row not in local_only[SignOn]
             )
             commands.append(CopyDirectory(sign_ons=sign_ons))
-        return Difference(commands, local_only[Cell], local_only[Placement])
+        return DirectoryDiff(commands, local_only[Cell], local_only[Placement])
 
 
 def _supersedes(row: Any, old: Any) -> bool:

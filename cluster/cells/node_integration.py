@@ -18,30 +18,30 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import Keyring, Principal, credential_in
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.principals import Keyring, Principal, request_api_key
 from cluster.api.endpoint_framework import Endpoint, EndpointHandler
-from cluster.api.errors import PROBLEM_TYPE, ProblemError, problem_of
+from cluster.api.errors import PROBLEM_TYPE, ProblemError, problem_from_exception
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.cells.directory_replication import (
     ABSENT_SECONDS,
-    Publisher,
-    Subscriber,
-    SyncAnswer,
+    DirectoryPublisher,
+    DirectorySubscriber,
     SyncRequest,
+    SyncResponse,
 )
-from cluster.cells.peer_cell_client import Peers, own_urls
+from cluster.cells.peer_cell_client import PeerCellClient, own_urls
 from cluster.cells.router import (
     ROUTED_TO,
     TENANT_ROUTE,
-    Router,
+    CellRouter,
     changes_directory,
     is_about_cluster,
 )
-from cluster.cells.split_coordinator import Splitter
+from cluster.cells.split_coordinator import SplitCoordinator
 from cluster.machine import cells as tables
-from cluster.machine.base.named_resources import NamedRows
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.named_resources import NamedTable
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.cell_split_table import DropMoved, splits
 from cluster.machine.cells import HOME, ConfirmDirectory, CopyDirectory, PlaceTenant, PutCell
 from cluster.machine.commands import Command
@@ -58,7 +58,7 @@ DELETION_SECONDS = 25.0
 NAMES_PER_YIELD = 500
 
 
-def departed_tenants(state: State) -> Steps[list[str]]:
+def departed_tenants(state: State) -> Yielding[list[str]]:
     """Find the tenants that have work or definitions in this cell, but live in another."""
     state_tables = state.tables
     names = [
@@ -69,7 +69,7 @@ def departed_tenants(state: State) -> Steps[list[str]]:
     ]
     names += [f"{row.owner}." for row in state_tables.workflows.by_id.values()]
     for table in state_tables.standalone.values():
-        names += table.by_name if isinstance(table, NamedRows) else ()
+        names += table.by_name if isinstance(table, NamedTable) else ()
     local_owners, departed = (None, tables.own_cell(state)), set()
     for count, name in enumerate(names, 1):
         if tables.owner_of(state, name) not in local_owners:
@@ -90,11 +90,11 @@ class CellRuntime:
         self._raft = services.raft
         self._check_workers = check_workers
         self._keyring = Keyring.of(services)
-        self.peers = Peers(services.settings)
-        self._router = Router(services, self.peers)
-        self.splitter = Splitter(services, self.peers)
-        self.publisher: Publisher | None = None  # Set on the leader of `home`.
-        self._subscriber: Subscriber | None = None  # Set on the leader of any other cell.
+        self.peers = PeerCellClient(services.settings)
+        self._router = CellRouter(services, self.peers)
+        self.splitter = SplitCoordinator(services, self.peers)
+        self.publisher: DirectoryPublisher | None = None  # Set on the leader of `home`.
+        self._subscriber: DirectorySubscriber | None = None  # Set on the leader of any other cell.
         self._task: asyncio.Task[None] | None = None
         self._last_error = ""  # Why the last round failed.
         self._is_closed = False
@@ -208,7 +208,8 @@ class CellRuntime:
     async def _delete_in(self, cell: str, request: web.Request) -> web.Response | None:
         reply = await self.peers.call(
             cell, self.urls_of(cell), ("DELETE", request.rel_url.raw_path),
-            key=credential_in(request.headers), headers={ROUTED_TO: cell}, seconds=DELETION_SECONDS,
+            key=request_api_key(request.headers), headers={ROUTED_TO: cell},
+            seconds=DELETION_SECONDS,
         )  # fmt: skip
         if reply.status < 300:
             return None
@@ -233,9 +234,9 @@ class CellRuntime:
             arguments = (lambda: self._raft.state), self._propose, self._services.clock
             self._last_error = ""
             if is_home:
-                self.publisher = Publisher(*arguments)
+                self.publisher = DirectoryPublisher(*arguments)
             else:
-                self._subscriber = Subscriber(*arguments, self._ask_home)
+                self._subscriber = DirectorySubscriber(*arguments, self._ask_home)
             self._task = asyncio.create_task(self._run(), context=contextvars.Context())
 
     async def close(self) -> None:
@@ -251,7 +252,7 @@ class CellRuntime:
                 pause_s = await self._round()
                 self._last_error = ""
             except Exception as error:
-                problem, pause_s = problem_of(error), RETRY_SECONDS
+                problem, pause_s = problem_from_exception(error), RETRY_SECONDS
                 message = repr(error) if problem is None else problem.detail
                 if not self._last_error:
                     log.warning(
@@ -286,7 +287,7 @@ class CellRuntime:
         is_expected = self._services.settings.restore_awaits_cells or splits(state).current
         return bool(is_expected) and len(tables.cells(state).active()) < 2
 
-    async def _ask_home(self, request: SyncRequest) -> SyncAnswer:
+    async def _ask_home(self, request: SyncRequest) -> SyncResponse:
         reply = await self.peers.call(
             HOME, self.urls_of(HOME), ("POST", "/v1/cells/sync"),
             key=self._keyring.node_token() or "", body=msgspec.msgpack.encode(request),
@@ -299,7 +300,7 @@ class CellRuntime:
             )
         if reply.status != 200:
             raise ProblemError("conflict", reply.problem[1])
-        return msgspec.msgpack.decode(reply.body, type=SyncAnswer)
+        return msgspec.msgpack.decode(reply.body, type=SyncResponse)
 
     async def _propose(self, command: Command) -> None:
         await propose(self._services, command)
@@ -311,7 +312,7 @@ class CellRuntime:
         start jobs. First delete its data of tenants that now live in other cells. Raises
         ProblemError.
         """
-        departed = await Slices(self._services.clock).run(departed_tenants(self._raft.state))
+        departed = await TimeSlicer(self._services.clock).run(departed_tenants(self._raft.state))
         if departed:
             log.warning(
                 "Deleting this cell's leftover copy of tenants that now live in other cells: %s",

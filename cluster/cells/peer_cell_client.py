@@ -11,7 +11,7 @@ import msgspec
 
 from cluster.api.errors import ProblemError
 from cluster.api.http.minimal_http import LEADER_HEADER
-from cluster.api.http.tls import peer_context
+from cluster.api.http.tls import peer_ssl_context
 from cluster.machine.cell_split_table import splits
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
@@ -23,7 +23,7 @@ RETRY_SECONDS = 30.0  # ... until this much time has passed.
 RESPONSE_BYTES_MAX = 64 << 20
 
 
-class Reply(NamedTuple):
+class CellResponse(NamedTuple):
     status: int
     body: bytes
 
@@ -42,7 +42,7 @@ class _Problem(msgspec.Struct):
     detail: str
 
 
-def unreachable(cell: str, reason: object) -> ProblemError:
+def unreachable_problem(cell: str, reason: object) -> ProblemError:
     return ProblemError(
         "no_quorum",
         f"No node of the cell {cell} gave a usable response ({reason}). "
@@ -59,7 +59,7 @@ def own_urls(raft: RaftState, recorded: Iterable[str] = ()) -> tuple[str, ...]:
     return tuple(sorted(known_urls.union(recorded) if None in urls else known_urls))[:64]
 
 
-class Peers:
+class PeerCellClient:
     """Remembers the leaders of the other cells, and which of their nodes do not answer."""
 
     def __init__(self, settings: Settings) -> None:
@@ -105,7 +105,7 @@ class Peers:
         body: bytes | None = None,
         headers: Mapping[str, str] | None = None,
         seconds: float = RESPONSE_TIMEOUT_S,
-    ) -> Reply:
+    ) -> CellResponse:
         """Send an idempotent request, given as method and path, to one node after another until a
         node handles it. Raises ProblemError if none does."""
         method, path = request
@@ -123,7 +123,7 @@ class Peers:
                             "the response to an internal request between cells is over the limit "
                             f"of {RESPONSE_BYTES_MAX >> 20} MiB"
                         )
-                    reply = Reply(response.status, await response.read())
+                    reply = CellResponse(response.status, await response.read())
             except (aiohttp.ClientError, TimeoutError, OSError, ValueError) as error:
                 self.failed(url)
                 reason = f"{url}: {str(error) or 'no answer in time'}"
@@ -132,11 +132,11 @@ class Peers:
             if reply.status < 500:
                 return reply
             reason = f"{url}: {reply.problem[1]}"
-        raise unreachable(cell, reason)
+        raise unreachable_problem(cell, reason)
 
     def _get_session(self) -> aiohttp.ClientSession:
         if self._session is None:
-            connector = aiohttp.TCPConnector(limit=0, ssl=peer_context(self._settings))
+            connector = aiohttp.TCPConnector(limit=0, ssl=peer_ssl_context(self._settings))
             self._session = aiohttp.ClientSession(
                 connector=connector, cookie_jar=aiohttp.DummyCookieJar()
             )

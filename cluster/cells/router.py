@@ -30,7 +30,7 @@ from cluster.api.http.forwarding import (
     NEVER_SENT,
     RELAY_HEADER,
     SESSION,
-    HandedOverError,
+    LeaderTransferredError,
     end_to_end,
     forward_to,
     relay_websocket,
@@ -38,7 +38,7 @@ from cluster.api.http.forwarding import (
 from cluster.api.http.minimal_http import INDEX_HEADER
 from cluster.api.http.request_body_decoding import MSGPACK_TYPES, NDJSON_TYPES, media_type
 from cluster.api.jobs.finished_job_peer_lookup import SAFE_METHODS
-from cluster.cells.peer_cell_client import Peers, unreachable
+from cluster.cells.peer_cell_client import PeerCellClient, unreachable_problem
 from cluster.machine import cells as tables
 from cluster.machine.cells import HOME, ID_RANGE_BITS
 from cluster.machine.state import State
@@ -48,10 +48,10 @@ ROUTED_TO = "X-Quorate-Routed-To"  # Each node that forwards a request adds the 
 HOPS_MAX = 2
 
 
-class Router:
+class CellRouter:
     """Forwards the requests of one node. `forwarded` counts them by cell."""
 
-    def __init__(self, services: Services, peers: Peers) -> None:
+    def __init__(self, services: Services, peers: PeerCellClient) -> None:
         self._services = services
         self._peers = peers
         self._in_flight: Counter[str] = Counter()
@@ -149,9 +149,16 @@ class Router:
                     response = await forward_to(request, endpoint, url, headers, {})
                 except ClientDisconnectedError:
                     raise
-                except (aiohttp.ClientError, TimeoutError, OSError, HandedOverError) as error:
+                except (
+                    aiohttp.ClientError,
+                    TimeoutError,
+                    OSError,
+                    LeaderTransferredError,
+                ) as error:
                     self._peers.failed(url)
-                    if not (is_safe_method or isinstance(error, (*NEVER_SENT, HandedOverError))):
+                    if not (
+                        is_safe_method or isinstance(error, (*NEVER_SENT, LeaderTransferredError))
+                    ):
                         raise outcome_unknown() from None
                     reason = "no node of that cell accepts the request"
                 else:
@@ -159,7 +166,7 @@ class Router:
                     return response
         finally:
             self._in_flight[cell] -= 1
-        raise unreachable(cell, reason)
+        raise unreachable_problem(cell, reason)
 
     async def _relay(
         self, request: web.Request, cell: str, principal: Principal
@@ -182,7 +189,7 @@ class Router:
                 if problem.code != "not_leader":
                     raise
                 self._peers.failed(url)
-        raise unreachable(cell, "no node of that cell accepts the worker's connection")
+        raise unreachable_problem(cell, "no node of that cell accepts the worker's connection")
 
     def _urls(self, cell: str) -> list[str]:
         raft = self._services.raft
@@ -239,7 +246,7 @@ _ID = re.compile(r"[a-z]?([0-9]{1,19})(?:-|\Z)")
 Scalar = str | int | float | bool | None
 
 
-class Names(Struct, gc=False):
+class RoutingFields(Struct, gc=False):
     """The fields of any request body that tie it to a cell. The decoder skips payloads. A value of
     the wrong type is accepted here, because the route's handler reports it."""
 
@@ -254,21 +261,23 @@ class Names(Struct, gc=False):
     job_id: Any = None
     job_ids: Any = None
     depends_on: Any = None
-    job: Part = None
-    jobs: Part = None
-    like: Part = None
-    steps: Part = None
-    workflow: Part = None
-    filter: Part = None
-    changes: Part = None
-    on_success: Part = None
-    on_failure: Part = None
-    undo: Part = None
+    job: RoutingValue = None
+    jobs: RoutingValue = None
+    like: RoutingValue = None
+    steps: RoutingValue = None
+    workflow: RoutingValue = None
+    filter: RoutingValue = None
+    changes: RoutingValue = None
+    on_success: RoutingValue = None
+    on_failure: RoutingValue = None
+    undo: RoutingValue = None
 
 
-Part = Names | Annotated[list[Names | Scalar], Meta(max_length=ITEMS_MAX)] | Scalar
-_json: msgspec.json.Decoder[Any] = msgspec.json.Decoder(Part)
-_msgpack: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(Part)
+RoutingValue = (
+    RoutingFields | Annotated[list[RoutingFields | Scalar], Meta(max_length=ITEMS_MAX)] | Scalar
+)
+_json: msgspec.json.Decoder[Any] = msgspec.json.Decoder(RoutingValue)
+_msgpack: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(RoutingValue)
 
 
 class CellChoice:
@@ -330,17 +339,17 @@ class CellChoice:
                 family[row.name] = bool(row.urls)
         return [name for name, is_active in family.items() if is_active]
 
-    def narrow_by_body(self, part: Part, *, defines_jobs: bool) -> None:
+    def narrow_by_body(self, part: RoutingValue, *, defines_jobs: bool) -> None:
         """Narrow the choice of cells by the names and ids in a decoded request body."""
         previous = None
         for item in part if isinstance(part, list) else (part,):
             if (
-                isinstance(item, Names) and item != previous
+                isinstance(item, RoutingFields) and item != previous
             ):  # The jobs of a batch are mostly alike.
                 self._narrow_by_fields(item, defines_jobs=defines_jobs)
                 previous = item
 
-    def _narrow_by_fields(self, names: Names, *, defines_jobs: bool) -> None:
+    def _narrow_by_fields(self, names: RoutingFields, *, defines_jobs: bool) -> None:
         is_job = (names.name or names.command) and not (names.steps or names.workflow)
         self.name("queue", names.queue or ("default" if defines_jobs and is_job else None))
         for kind, values in (("queue", names.queues), ("lock", names.locks), ("key", names.keys)):
@@ -419,7 +428,7 @@ async def targets_of(
     if endpoint.method != "GET" and request.body_exists and path.startswith(NAMES_IN_BODY):
         endpoint_handler.require_body_size(request.content_length or 0)
         part = _decode(await request.read(), request.headers.get("Content-Type"))
-        if path == "/v1/schedules" and isinstance(part, Names):
+        if path == "/v1/schedules" and isinstance(part, RoutingFields):
             choice.name("schedule", part.id)
         choice.narrow_by_body(
             part, defines_jobs=path in DEFINES_JOBS and not endpoint.is_partial_update

@@ -14,32 +14,32 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.api_keys import require_access_control
-from cluster.api.access.principals import Keyring, credential_in, prefix_of
-from cluster.api.access.role_permissions import ADMIN, NODE, READ, Need
-from cluster.api.access.tenant_name_prefixes import require_tenant
-from cluster.api.endpoint_framework import Call, Empty, Query, Routes
-from cluster.api.errors import ProblemError, refusal, require_level
+from cluster.api.access.principals import Keyring, prefix_for_tenant, request_api_key
+from cluster.api.access.role_permissions import ADMIN, NODE, READ, RequiredPermission
+from cluster.api.access.tenant_name_prefixes import reject_reserved_tenant
+from cluster.api.endpoint_framework import ApiRequest, Empty, Query, Routes
+from cluster.api.errors import ProblemError, problem_from_rejection, require_level
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.nodes.cluster_status_and_leadership import ClusterQuery
-from cluster.api.nodes.health import warnings_of
+from cluster.api.nodes.health import node_warnings
 from cluster.api.pagination import collect_in_slices
 from cluster.cells.directory_replication import SyncRequest
 from cluster.cells.node_integration import MSGPACK, CellRuntime
-from cluster.cells.peer_cell_client import Peers, own_urls
+from cluster.cells.peer_cell_client import PeerCellClient, own_urls
 from cluster.machine import cells as tables
 from cluster.machine import views
 from cluster.machine.access import views as access_views
-from cluster.machine.base.named_resources import NamedRows
+from cluster.machine.base.named_resources import NamedTable
 from cluster.machine.cells import (
     HOME,
     Cell,
     CellName,
+    CellNumber,
     CopyDirectory,
     JoinCells,
-    Number,
     PlaceTenant,
     PutCell,
     Urls,
@@ -72,11 +72,11 @@ class JoinRequest(Struct):
     home: Cell | None = None
 
 
-class JoinAnswer(Struct):
+class JoinResponse(Struct):
     """`number` is 0 if the cluster is not a cell yet."""
 
     urls: Urls
-    number: Number
+    number: CellNumber
 
 
 def _runtime(services: Services) -> CellRuntime | None:
@@ -104,8 +104,8 @@ def _own_view(services: Services) -> CellView:
     return CellView(
         name, "ready" if runtime is None or runtime.is_ready else "unconfirmed", own_urls(raft),
         raft.leader_http, len(_tenants_by_cell(services).get(name, ())), jobs["pending"],
-        jobs["running"], views.dead_count(state), views.active_workers(state),
-        tuple(warnings_of(services)),
+        jobs["running"], views.dead_count(state), views.active_worker_count(state),
+        tuple(node_warnings(services)),
     )  # fmt: skip
 
 
@@ -128,7 +128,7 @@ async def _view_of(services: Services, cell: Cell) -> CellView:
 
 
 @routes.add("GET", "/v1/cells", "List the cells with their load", need=READ)
-async def list_cells(call: Call[None, ClusterQuery]) -> Items[CellView]:
+async def list_cells(call: ApiRequest[None, ClusterQuery]) -> Items[CellView]:
     """A cluster that was never given further cells is the only cell, `home`."""
     view_requests = (_view_of(call.services, cell) for cell in _active_cells(call.services))
     return Items[CellView](await asyncio.gather(*view_requests))
@@ -138,17 +138,17 @@ async def list_cells(call: Call[None, ClusterQuery]) -> Items[CellView]:
     "GET",
     "/v1/cells/{name}",
     "Show a cell",
-    need=Need(("read", "node")),
+    need=RequiredPermission(("read", "node")),
     problems=("unknown_cell",),
 )
-async def get_cell(call: Call[None, Query]) -> CellView:
+async def get_cell(call: ApiRequest[None, Query]) -> CellView:
     services, name = call.services, call.path("name")
     if name == tables.own_cell(services.raft.state):
         return _own_view(services)
     cell = next((row for row in _active_cells(services) if row.name == name), None)
     # A node asks a cell only about that cell. If it got here, the address is outdated.
-    if cell is None or credential_in(call.request.headers) == Keyring.of(services).node_token():
-        raise refusal(Rejected.UNKNOWN, about=PutCell(name, ()))
+    if cell is None or request_api_key(call.request.headers) == Keyring.of(services).node_token():
+        raise problem_from_rejection(Rejected.UNKNOWN, about=PutCell(name, ()))
     return await _view_of(services, cell)
 
 
@@ -159,7 +159,7 @@ async def get_cell(call: Call[None, Query]) -> CellView:
     need=ADMIN,
     problems=("conflict", "feature_level"),
 )
-async def put_cell(call: Call[CellRequest, Query]) -> CellView:
+async def put_cell(call: ApiRequest[CellRequest, Query]) -> CellView:
     """The cluster must have the same `cluster_secret`, and must never have had a job. Its API keys
     are replaced with those of `home`. If the request fails midway, repeat it."""
     services, name, raft = call.services, call.path("name"), call.services.raft
@@ -199,10 +199,10 @@ def _proof(services: Services, node_secret: bytes) -> bytes:
     return hmac.new(key, b"quorate cells", hashlib.sha256).digest()
 
 
-async def _invite(call: Call[CellRequest, Query], invitation: JoinRequest) -> JoinAnswer:
+async def _invite(call: ApiRequest[CellRequest, Query], invitation: JoinRequest) -> JoinResponse:
     urls = [url.rstrip("/") for url in call.body.nodes]
-    key = call.body.key or credential_in(call.request.headers).partition("@")[0]
-    peers = Peers(call.services.settings)
+    key = call.body.key or request_api_key(call.request.headers).partition("@")[0]
+    peers = PeerCellClient(call.services.settings)
     try:
         reply = await peers.call(
             invitation.cell.name, urls, ("POST", "/v1/cells/join"), key=key,
@@ -220,7 +220,7 @@ async def _invite(call: Call[CellRequest, Query], invitation: JoinRequest) -> Jo
         raise ProblemError("conflict", reply.problem[1])
     with contextlib.suppress(msgspec.DecodeError):
         if reply.status == 200:
-            return msgspec.msgpack.decode(reply.body, type=JoinAnswer)
+            return msgspec.msgpack.decode(reply.body, type=JoinResponse)
     raise validation_error(
         "/nodes",
         f"The server at that address did not accept the request to become a cell (status "
@@ -228,7 +228,7 @@ async def _invite(call: Call[CellRequest, Query], invitation: JoinRequest) -> Jo
     )
 
 
-def _require_no_conflict(services: Services, name: str, join_answer: JoinAnswer) -> None:
+def _require_no_conflict(services: Services, name: str, join_answer: JoinResponse) -> None:
     """Raise ProblemError if the cluster that was found would take the place of another cell."""
     for row in tables.cells(services.raft.state).rows():
         shares_urls = not set(row.urls).isdisjoint(join_answer.urls)
@@ -251,7 +251,7 @@ def _require_no_conflict(services: Services, name: str, join_answer: JoinAnswer)
     need=ADMIN,
     problems=("unknown_cell", "in_use", "conflict"),
 )
-async def delete_cell(call: Call[None, Query]) -> None:
+async def delete_cell(call: ApiRequest[None, Query]) -> None:
     """The cell's nodes keep running, and hold a copy of the directory, until you stop them."""
     require_access_control(call.services)
     await propose(call.services, PutCell(call.path("name"), ()))
@@ -265,7 +265,7 @@ async def delete_cell(call: Call[None, Query]) -> None:
     body_optional=True,
     problems=("conflict",),
 )
-async def confirm_cell(call: Call[Empty, Query]) -> CellView:
+async def confirm_cell(call: ApiRequest[Empty, Query]) -> CellView:
     """The cell then trusts the directory in its backup. It accepts keys that were revoked since,
     and runs the jobs of tenants that have moved away."""
     runtime = _runtime(call.services)
@@ -274,7 +274,7 @@ async def confirm_cell(call: Call[Empty, Query]) -> CellView:
     return _own_view(call.services)
 
 
-def _decode_body(call: Call[None, Query], kind: Any) -> Any:
+def _decode_body(call: ApiRequest[None, Query], kind: Any) -> Any:
     try:
         return msgspec.msgpack.decode(call.raw, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
@@ -289,7 +289,7 @@ def _msgpack_response(answer: Struct) -> web.Response:
 
 
 @routes.add("POST", "/v1/cells/join", "Become a cell (called by home)", need=ADMIN, **BETWEEN_CELLS)
-async def join_cells(call: Call[None, Query]) -> web.Response:
+async def join_cells(call: ApiRequest[None, Query]) -> web.Response:
     services, raft = call.services, call.services.raft
     request: JoinRequest = _decode_body(call, JoinRequest)
     require_level(raft.feature_level, LEVEL_12, "a new cell needs")
@@ -315,14 +315,16 @@ async def join_cells(call: Call[None, Query]) -> web.Response:
         if stored_home is not None and stored_home.urls != home.urls:
             home = replace(home, version=max(home.version, stored_home.version + 1))
         await propose(services, CopyDirectory((home, request.cell)))
-    return _msgpack_response(JoinAnswer(own_urls(raft), 0 if identity is None else identity.number))
+    return _msgpack_response(
+        JoinResponse(own_urls(raft), 0 if identity is None else identity.number)
+    )
 
 
 @routes.add(
     "POST", "/v1/cells/sync", "Get the changes of the directory (called by cells)", need=NODE,
     **BETWEEN_CELLS,
 )  # fmt: skip
-async def sync_cell(call: Call[None, Query]) -> web.Response:
+async def sync_cell(call: ApiRequest[None, Query]) -> web.Response:
     services = call.services
     request: SyncRequest = _decode_body(call, SyncRequest)
     if tables.own_cell(services.raft.state) != HOME or request.cell.name == HOME:
@@ -339,7 +341,7 @@ async def sync_cell(call: Call[None, Query]) -> web.Response:
 
 
 @routes.add("GET", "/v1/placements", "List the tenants with their cells", need=READ)
-async def list_placements(call: Call[None, Query]) -> Items[TenantCellView]:
+async def list_placements(call: ApiRequest[None, Query]) -> Items[TenantCellView]:
     by_cell = _tenants_by_cell(call.services).items()
     placement_views = (
         TenantCellView(tenant, cell) for cell, tenants in by_cell for tenant in tenants
@@ -354,10 +356,10 @@ async def list_placements(call: Call[None, Query]) -> Items[TenantCellView]:
     need=ADMIN,
     problems=("unknown_cell", "conflict"),
 )
-async def place_tenant(call: Call[TenantCellRequest, Query]) -> TenantCellView:
+async def place_tenant(call: ApiRequest[TenantCellRequest, Query]) -> TenantCellView:
     """The tenant must have no keys and no data yet. A tenant that is not placed lives in `home`."""
     services, tenant, cell = call.services, call.path("name"), call.body.cell
-    require_tenant(tenant, "/name")
+    reject_reserved_tenant(tenant, "/name")
     current_cell = tables.cell_of(services.raft.state, tenant)
     if current_cell != cell:
         if current_cell != HOME or await _has_data(services, tenant):
@@ -372,20 +374,21 @@ async def place_tenant(call: Call[TenantCellRequest, Query]) -> TenantCellView:
 
 async def _has_data(services: Services, tenant: str) -> bool:
     """Return whether this cell has something under the tenant's prefix that a move would strand."""
-    state, prefix = services.raft.state, prefix_of(tenant)
+    state, prefix = services.raft.state, prefix_for_tenant(tenant)
     named_tables = (
-        each for each in state.tables.standalone.values() if isinstance(each, NamedRows)
+        each for each in state.tables.standalone.values() if isinstance(each, NamedTable)
     )
     if (
         tenant in access_views.tenants(state)
-        or access_views.pending(state, tenant) + access_views.running(state, tenant)
-        or views.schedules_named(state, prefix)
+        or access_views.tenant_pending_count(state, tenant)
+        + access_views.tenant_running_count(state, tenant)
+        or views.schedule_count_under(state, prefix)
         or any(table.page(prefix, "", 1) for table in named_tables)
         or any(row.name.startswith(prefix) for row in access_views.secrets(state).rows())
     ):
         return True
-    slices = Slices(services.clock)
-    for dead in views.failures(state, JobFilter(queues=QueueSet(beginnings=(prefix,)))):
+    slices = TimeSlicer(services.clock)
+    for dead in views.scan_dead_letters(state, JobFilter(queues=QueueSet(beginnings=(prefix,)))):
         if dead:
             return True
         await slices.step()

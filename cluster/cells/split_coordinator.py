@@ -26,9 +26,9 @@ from msgspec import Struct
 from cluster.actors.payloads.command_encryption import queues_in
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import Keyring
-from cluster.api.errors import ProblemError, problem_of
+from cluster.api.errors import ProblemError, problem_from_exception
 from cluster.api.jobs.write_route_helpers import propose
-from cluster.cells.peer_cell_client import Peers
+from cluster.cells.peer_cell_client import PeerCellClient
 from cluster.consensus import MembershipError
 from cluster.consensus.read_only_views import regions_of
 from cluster.consensus.snapshots.new_cluster_from_member import write_successor
@@ -43,8 +43,8 @@ from cluster.machine.cells import HOME, CellName, PutCell, Urls
 from cluster.machine.command_results import DONE
 from cluster.machine.event_rules import Rule, Rules
 from cluster.machine.incoming_webhooks import Hook, Hooks
-from cluster.machine.splitting.cross_tenant_references import find_crossings
-from cluster.machine.splitting.reducers import found_cell, ineligible_tenants
+from cluster.machine.splitting.cross_tenant_references import find_split_blockers
+from cluster.machine.splitting.reducers import ineligible_tenants, initialize_new_cell
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
 
@@ -75,7 +75,7 @@ class Reservation(Struct):
     urls: Urls
 
 
-class WaitError(Exception):
+class SplitBlockedError(Exception):
     """The split cannot take its next step yet. The message is for the operator."""
 
     def __init__(self, reason: str, seconds: float = ROUND_SECONDS) -> None:
@@ -83,7 +83,7 @@ class WaitError(Exception):
         self.seconds = seconds
 
 
-def own_report(services: Services) -> MemberReport:
+def own_member_report(services: Services) -> MemberReport:
     raft, watch = services.raft, services.region_watch
     return MemberReport(
         raft.node_id, tables.own_cell(raft.state), raft.leader_id is not None, raft.applied_index,
@@ -91,7 +91,7 @@ def own_report(services: Services) -> MemberReport:
     )  # fmt: skip
 
 
-async def reserve(services: Services, name: str, reservation: Reservation) -> None:
+async def apply_reservation(services: Services, name: str, reservation: Reservation) -> None:
     """Apply a reservation in `home`. A repeat changes nothing. Raises ProblemError."""
     state = services.raft.state
     row = tables.cells(state).find(name)
@@ -110,12 +110,12 @@ async def reserve(services: Services, name: str, reservation: Reservation) -> No
         )
 
 
-async def describe_crossings(services: Services, tenants: tuple[str, ...]) -> str:
+async def describe_split_blockers(services: Services, tenants: tuple[str, ...]) -> str:
     """Return a message that lists what still connects the moving tenants to the rest of the cell,
     and so blocks the split. Return "" if nothing does.
     """
     await services.raft.between_entries()
-    blockers = run_to_end(find_crossings(services.raft.state, tenants))
+    blockers = run_to_end(find_split_blockers(services.raft.state, tenants))
     blockers += [
         each for each in _crossing_triggers(services, frozenset(tenants)) if each not in blockers
     ]
@@ -159,12 +159,12 @@ def _stranded_workers(services: Services, moving_tenants: frozenset[str]) -> lis
     return stranded
 
 
-class Splitter:
+class SplitCoordinator:
     """Runs on a cell's leader and carries out a split, which moves tenants into a new cell.
     `waits_for` says why the split in progress has not taken its next step.
     """
 
-    def __init__(self, services: Services, peers: Peers) -> None:
+    def __init__(self, services: Services, peers: PeerCellClient) -> None:
         self._services = services
         self._raft = services.raft
         self._peers = peers
@@ -186,12 +186,12 @@ class Splitter:
             reason, pause_s = "", 0.0
             try:
                 await self._round()
-            except WaitError as error:
+            except SplitBlockedError as error:
                 reason, pause_s = str(error), error.seconds
             except MembershipError as error:
                 reason, pause_s = f"The members cannot be changed: {error}.", ROUND_SECONDS
             except Exception as error:
-                problem, pause_s = problem_of(error), ROUND_SECONDS
+                problem, pause_s = problem_from_exception(error), ROUND_SECONDS
                 reason = repr(error) if problem is None else problem.detail
                 if problem is None and reason != self.waits_for:
                     log.exception("A step of the cell split failed, and is repeated.")
@@ -231,7 +231,7 @@ class Splitter:
     async def _advance_copy_stage(self, row: Split) -> None:
         raft, regions = self._raft, regions_of(self._raft.consensus)
         if regions is not None and not regions.placement.has_recorded_guests:
-            raise WaitError("The leader is recording that the new nodes are not a standby.")
+            raise SplitBlockedError("The leader is recording that the new nodes are not a standby.")
         for member_id in row.members:
             if raft.consensus.members().find(member_id) is None:
                 await raft.add_member(member_id, MEMBER_CHANGE_TIMEOUT_MS, is_learner=True)
@@ -239,10 +239,10 @@ class Splitter:
         urls, cell = tuple(sorted(members.values())), tables.cells(raft.state).find(row.cell)
         if cell is None or (cell.parent, cell.urls) != (tables.own_cell(raft.state), urls):
             await self._reserve(row, urls)
-            raise WaitError(f"The home cell is registering the cell {row.cell}.")
+            raise SplitBlockedError(f"The home cell is registering the cell {row.cell}.")
         self._require_standby_knows(cell)
-        if blockers := await describe_crossings(self._services, row.tenants):
-            raise WaitError(blockers, CROSSING_SECONDS)
+        if blockers := await describe_split_blockers(self._services, row.tenants):
+            raise SplitBlockedError(blockers, CROSSING_SECONDS)
         await self._propose_split_off(SplitOff(row.number, tuple(members)))
 
     def _require_standby_knows(self, cell: tables.Cell) -> None:
@@ -255,7 +255,7 @@ class Splitter:
             self._registered = cell, self._raft.commit_index
         voters = self._raft.consensus.members().voters
         if behind := [m for m in regions.members_lacking(self._registered[1]) if m not in voters]:
-            raise WaitError(
+            raise SplitBlockedError(
                 f"The standby must learn of the cell {cell.name} before the tenants move. Waiting "
                 f"for {', '.join(behind)}. If a member is down, start it or remove it."
             )
@@ -263,37 +263,43 @@ class Splitter:
     async def _ready_members(self, row: Split) -> dict[str, str]:
         """Return the API URL of each new node by the id of its data folder. Raises WaitError unless
         all are ready."""
-        raft, leader_report = self._raft, own_report(self._services)
+        raft, leader_report = self._raft, own_member_report(self._services)
         if self._services.fetcher.activity not in ("complete", "unavailable"):
-            raise WaitError("The leader is still fetching its own job history from other nodes.")
+            raise SplitBlockedError(
+                "The leader is still fetching its own job history from other nodes."
+            )
         peers, urls = {peer.id: peer for peer in raft.consensus.peers()}, {}
         for member_id in row.members:
             peer, member = peers.get(member_id), raft.consensus.members().find(member_id)
             if peer is None or member is None or not peer.connected or not member.folder:
                 refusal = peer.refusal if peer is not None and not peer.connected else ""
                 problem = f"cannot join: {refusal}" if refusal else "is not connected"
-                raise WaitError(
+                raise SplitBlockedError(
                     f"The node {member_id} {problem}. Start it with an empty data folder, with "
                     "--join, and with the nodes of this cell as --peers."
                 )
             if member.standing != "learner":
-                raise WaitError(
+                raise SplitBlockedError(
                     f"The node {member_id} has become a voter of this cell, so it cannot move to "
                     "the new cell. Cancel the split."
                 )
             urls[member.folder], commit_index = api_url(peer.meta), raft.commit_index
             report = await self._fetch_report(row, urls[member.folder])
             if report is None or report.id != member_id:
-                raise WaitError(f"The node {member_id} does not answer at {urls[member.folder]}.")
+                raise SplitBlockedError(
+                    f"The node {member_id} does not answer at {urls[member.folder]}."
+                )
             if report.applied_index < commit_index - BEHIND_ENTRIES_MAX or peer.disk_full:
-                raise WaitError(
+                raise SplitBlockedError(
                     f"The node {member_id} of the new cell is copying the state, or has a full "
                     "disk."
                 )
             if report.history_lacks > leader_report.history_lacks:
-                raise WaitError(f"The node {member_id} of the new cell is copying the history.")
+                raise SplitBlockedError(
+                    f"The node {member_id} of the new cell is copying the history."
+                )
             if report.missing_keys not in ("", leader_report.missing_keys):
-                raise WaitError(
+                raise SplitBlockedError(
                     f"The node {member_id} {report.missing_keys}. Add it to the node's "
                     "encryption_key_file, and restart the node."
                 )
@@ -304,7 +310,7 @@ class Splitter:
         state = self._raft.state
         reservation = Reservation(tables.own_cell(state), urls)
         if reservation.parent == HOME:
-            await reserve(self._services, row.cell, reservation)
+            await apply_reservation(self._services, row.cell, reservation)
             return
         home = tables.cells(state).find(HOME)
         reply = await self._peers.call(
@@ -313,7 +319,7 @@ class Splitter:
             headers={"Content-Type": "application/json"},
         )  # fmt: skip
         if reply.status >= 300:
-            raise WaitError(reply.problem[1])
+            raise SplitBlockedError(reply.problem[1])
 
     async def _propose_split_off(self, command: SplitOff) -> None:
         """Hand the tenants over to the new cell, by proposing `SplitOff` in a log entry of its own.
@@ -323,7 +329,7 @@ class Splitter:
         raw = msgspec.Raw(msgspec.msgpack.encode(command))
         self._raft.propose_raw([raw], lambda _, result: results.put_nowait(result))
         if await results.get() != [DONE]:
-            raise WaitError(
+            raise SplitBlockedError(
                 "The handover of the tenants to the new cell was not committed, and is tried again."
             )
 
@@ -338,7 +344,7 @@ class Splitter:
         missing = sorted(learners - {each.id for each in founded})
         is_overdue = self._raft.now_ms > row.cut_ms + STRAGGLER_MS
         if missing and not (is_overdue and any(each.has_leader for each in founded)):
-            raise WaitError(
+            raise SplitBlockedError(
                 f"The tenants belong to {row.cell}, but {', '.join(missing)} did not start as a "
                 "node of that cell yet. If a node is down, start it with its data folder."
             )
@@ -369,7 +375,7 @@ async def write_new_cell(raft: RaftState, history: History, settings: Settings) 
     origin = f"split {raft.consensus.cluster_id} {index} {state.digest}".encode()
 
     def write() -> None:
-        found_cell(state)
+        initialize_new_cell(state)
         write_successor(
             settings.data, raft.node_id, row.members, settings.cluster_secret, index=index,
             term=state.epoch, origin=origin, chunks=snapshot.dump(state),

@@ -5,8 +5,8 @@ from __future__ import annotations
 from cluster.actors.services_for_api import Services
 from cluster.api.access.api_keys import require_access_control
 from cluster.api.access.role_permissions import ADMIN, NODE, READ
-from cluster.api.endpoint_framework import Call, Query, Routes
-from cluster.api.errors import ProblemError, refusal, require_level
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
+from cluster.api.errors import ProblemError, problem_from_rejection, require_level
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.cells.node_integration import CellRuntime
@@ -14,9 +14,9 @@ from cluster.cells.peer_cell_client import own_urls
 from cluster.cells.split_coordinator import (
     MemberReport,
     Reservation,
-    describe_crossings,
-    own_report,
-    reserve,
+    apply_reservation,
+    describe_split_blockers,
+    own_member_report,
 )
 from cluster.consensus import ConsensusStartError
 from cluster.consensus.network.listener import split_address
@@ -37,7 +37,7 @@ def _require_own_cell(services: Services, name: str) -> None:
     """Refuse the request unless `name` is this cell. The router has sent the request to the cell
     `name`, if there is one."""
     if name != tables.own_cell(services.raft.state):
-        raise refusal(Rejected.UNKNOWN, about=PutCell(name, ()))
+        raise problem_from_rejection(Rejected.UNKNOWN, about=PutCell(name, ()))
 
 
 def _last_split(services: Services) -> Split | None:
@@ -63,7 +63,7 @@ def _view(services: Services) -> SplitView:
     status=202,
     problems=("unknown_cell", "conflict", "spans_cells", "feature_level"),
 )
-async def put_split(call: Call[SplitRequest, Query]) -> SplitView:
+async def put_split(call: ApiRequest[SplitRequest, Query]) -> SplitView:
     """The cell's leader carries the split out, and `GET` shows how far it is. Before or after this
     request, start the new nodes with `--join`. A repeat of the request changes nothing."""
     services, request, raft = call.services, call.body, call.services.raft
@@ -82,9 +82,9 @@ async def put_split(call: Call[SplitRequest, Query]) -> SplitView:
             return _view(services)
     command = BeginSplit(*requested_split)
     if splits(raft.state).current is not None:
-        raise refusal(Rejected.CONFLICT, about=command)
+        raise problem_from_rejection(Rejected.CONFLICT, about=command)
     _require_possible(services, command)
-    if blockers := await describe_crossings(services, tenants):
+    if blockers := await describe_split_blockers(services, tenants):
         raise ProblemError("spans_cells", f"The cell was not split. {blockers}")
     if tables.cells(raft.state).find(HOME) is None:
         await propose(services, PutCell(HOME, own_urls(raft)))
@@ -105,7 +105,7 @@ def _require_possible(services: Services, command: BeginSplit) -> None:
             "unused name.",
         )
     if len(tables.cells(raft.state).active()) >= CELLS_MAX:
-        raise refusal(Rejected.FULL, about=PutCell(command.cell, ()))
+        raise problem_from_rejection(Rejected.FULL, about=PutCell(command.cell, ()))
     if ineligible := ineligible_tenants(raft.state, command.tenants):
         raise validation_error(
             "/tenants",
@@ -131,7 +131,7 @@ def _require_possible(services: Services, command: BeginSplit) -> None:
     need=READ,
     problems=("unknown_cell", "unknown_name"),
 )
-async def get_split(call: Call[None, Query]) -> SplitView:
+async def get_split(call: ApiRequest[None, Query]) -> SplitView:
     _require_own_cell(call.services, call.path("name"))
     return _view(call.services)
 
@@ -143,7 +143,7 @@ async def get_split(call: Call[None, Query]) -> SplitView:
     need=ADMIN,
     problems=("unknown_cell", "unknown_name", "conflict"),
 )
-async def cancel_split(call: Call[None, Query]) -> None:
+async def cancel_split(call: ApiRequest[None, Query]) -> None:
     """The new nodes are removed from the cell. Their data folders hold a copy of its data."""
     services = call.services
     _require_own_cell(services, call.path("name"))
@@ -159,8 +159,8 @@ async def cancel_split(call: Call[None, Query]) -> None:
     need=NODE,
     local=True,
 )
-async def get_member(call: Call[None, Query]) -> MemberReport:
-    return own_report(call.services)
+async def get_member(call: ApiRequest[None, Query]) -> MemberReport:
+    return own_member_report(call.services)
 
 
 @routes.add(
@@ -170,7 +170,7 @@ async def get_member(call: Call[None, Query]) -> MemberReport:
     need=NODE,
     problems=("conflict",),
 )
-async def put_reservation(call: Call[Reservation, Query]) -> None:
+async def put_reservation(call: ApiRequest[Reservation, Query]) -> None:
     if tables.own_cell(call.services.raft.state) != HOME:
         raise ProblemError("not_ready", "Only the home cell registers new cells.")
-    await reserve(call.services, call.path("name"), call.body)
+    await apply_reservation(call.services, call.path("name"), call.body)

@@ -1,8 +1,8 @@
 """Raft consensus: replicates a log of opaque entries and applies them to a state machine.
 
 `Consensus` is one Raft node. It takes a `ConsensusConfig` and a `ReplicatedMachine`, and knows
-nothing about jobs. Inside it, `Core` holds the protocol logic without I/O, and a `Host` supplies
-sockets, disk and threads, so the same code runs in a deterministic simulation.
+nothing about jobs. Inside it, `RaftCore` holds the protocol logic without I/O, and a `RaftHost`
+supplies sockets, disk and threads, so the same code runs in a deterministic simulation.
 
 The Raft implementation builds on pysyncobj, called "the engine" here. No other package imports it;
 docs/understand/decisions.md explains why it is wrapped so tightly. A code such as A9 in a comment
@@ -41,5 +41,5 @@ from .public_types import (
     TransferError,
 )
 from .raft_node import Consensus
-from .snapshots.file import SnapshotFile, SnapshotFileError, read_copy, write_copy
-from .snapshots.restored_data_folder import bootstrap, new_folder
+from .snapshots.file import SnapshotFile, SnapshotFileError, read_snapshot_copy, write_snapshot_copy
+from .snapshots.restored_data_folder import bootstrap, create_data_folder

@@ -4,25 +4,25 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from .counters import Counters
+from .counters import RaftCounters
 from .log.journal import Journal
 from .members.current_configuration import MemberTracker
-from .network.mesh import Network
+from .network.mesh import RaftNetwork
 from .public_types import ConsensusConfig
-from .pysyncobj_adapter import Engine
-from .pysyncobj_safety_guards import Guards
+from .pysyncobj_adapter import RaftEngine
+from .pysyncobj_safety_guards import SafetyGuards
 from .replication.replies_awaiting_fsync import SendQueue
 
 
 @dataclass(frozen=True)
 class RaftDependencies:
     config: ConsensusConfig
-    engine: Engine
+    engine: RaftEngine
     journal: Journal
-    network: Network
+    network: RaftNetwork
     send_queue: SendQueue
-    guards: Guards
-    counters: Counters
+    guards: SafetyGuards
+    counters: RaftCounters
     member_tracker: MemberTracker
 
 

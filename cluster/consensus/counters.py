@@ -31,7 +31,7 @@ class Latencies:
 
 
 @dataclass
-class Counters:
+class RaftCounters:
     """The statistics of one node, shared by all its components."""
 
     elections_started: int = 0

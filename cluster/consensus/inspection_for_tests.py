@@ -8,28 +8,28 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from .log.journal import Journal
-from .log.recovery import Entry
+from .log.recovery import RaftEntry
 from .public_types import Role
 from .raft_node import Consensus
-from .raft_protocol import Core
+from .raft_protocol import RaftCore
 
 # (term, vote, role, commit, applied, last index, log generation, durable generation)
 StateKey = tuple[int, str | None, Role, int, int, int, int, int]
 
 
 @dataclass(frozen=True)
-class Probe:
+class RaftProbe:
     """A read-only view of one node's Raft state. It is valid once `Consensus.start()` has
     returned."""
 
-    core: Core
+    core: RaftCore
     journal: Journal
 
     @staticmethod
-    def of_node(consensus: Consensus) -> Probe | None:
+    def of_node(consensus: Consensus) -> RaftProbe | None:
         """Return a probe for the node, or None before it has recovered from disk."""
         core = consensus._core
-        return None if core is None else Probe(core, core.journal)
+        return None if core is None else RaftProbe(core, core.journal)
 
     def state_key(self) -> StateKey:
         """Return a tuple that changes whenever any other value of this probe may have changed."""
@@ -75,7 +75,7 @@ class Probe:
     def term_at(self, index: int) -> int | None:
         return self.journal.term_at(index)
 
-    def entry_at(self, index: int) -> Entry:
+    def entry_at(self, index: int) -> RaftEntry:
         """Return the entry as (bytes, index, term). The bytes begin with the kind of the entry."""
         return self.journal.entry_at(index)
 

@@ -12,25 +12,25 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Protocol, TypeVar
 
-from .counters import Counters
+from .counters import RaftCounters
 from .log.disk_writer_thread import Disk, DiskThread
-from .log.file_system_interface import FILES, Storage
-from .log.segments import Batch, SegmentFiles
-from .network.mesh import Mesh, Network, Received
+from .log.file_system_interface import OS_FILES, FileSystem
+from .log.segments import JournalBatch, SegmentFiles
+from .network.mesh import Mesh, MessageReceived, RaftNetwork
 from .public_types import ConsensusConfig
 from .snapshots.forked_child import BackgroundWork, ForkedChild
 
 T = TypeVar("T")
-OnDurable = Callable[[Batch, float, int, int], None]
+OnDurable = Callable[[JournalBatch, float, int, int], None]
 
 
-class HostNetwork(Network, Protocol):
-    """The network as `Consensus` uses it: `Network` plus start, stop and peer status."""
+class HostNetwork(RaftNetwork, Protocol):
+    """The network as `Consensus` uses it: `RaftNetwork` plus start, stop and peer status."""
 
     # Given a peer's id, data folder id and incarnation, returns the reason to reject it, or "".
     reason_to_refuse: Callable[[str, str, str | None], str]
     # Handles a message that needs no run of the core; returns False for any other message.
-    note: Callable[[Received], bool]
+    note: Callable[[MessageReceived], bool]
     # Called once all messages from one socket read are in the inbox.
     arrived: Callable[[], None]
 
@@ -60,15 +60,15 @@ class BackgroundRunner(Protocol):
     def kill(self) -> None: ...
 
 
-class Host(Protocol):
+class RaftHost(Protocol):
     timer_s: float  # The timer interval while the node has work in progress.
-    storage: Storage
+    storage: FileSystem
 
     def open_network(
         self,
         config: ConsensusConfig,
         key: bytes,
-        counters: Counters,
+        counters: RaftCounters,
         wake: Callable[[], None],
     ) -> HostNetwork: ...
 
@@ -84,13 +84,13 @@ class Host(Protocol):
 
 class RealHost:
     timer_s = 0.02
-    storage: Storage = FILES
+    storage: FileSystem = OS_FILES
 
     def open_network(
         self,
         config: ConsensusConfig,
         key: bytes,
-        counters: Counters,
+        counters: RaftCounters,
         wake: Callable[[], None],
     ) -> HostNetwork:
         return Mesh(config, key, counters, wake)

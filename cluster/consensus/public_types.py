@@ -39,7 +39,7 @@ class ReplicatedMachine(Protocol):
 
 
 @runtime_checkable
-class AppliesInSteps(Protocol):
+class AppliesIncrementally(Protocol):
     """A state machine that can yield to the event loop while it applies a large entry."""
 
     def apply_in_steps(self, entry: bytes, index: int) -> Generator[None, None, object]:
@@ -47,14 +47,14 @@ class AppliesInSteps(Protocol):
 
 
 # Installs a loaded state, and returns a function that frees the old state in a thread.
-Adopt = Callable[[], Callable[[], None]]
+InstallState = Callable[[], Callable[[], None]]
 
 
 @runtime_checkable
 class LoadsInBackground(Protocol):
     """A state machine that can load a snapshot in a thread, without blocking the event loop."""
 
-    def load(self, chunks: Iterator[bytes]) -> Adopt:
+    def load(self, chunks: Iterator[bytes]) -> InstallState:
         """Load a snapshot, in any thread, and return a function that installs it on the event loop.
         Raises ValueError on malformed content."""
 
@@ -74,7 +74,7 @@ class KnowsRegions(Protocol):
     """
 
     def allows_regions(self) -> bool:
-        """Return whether configurations may have a `Layout`."""
+        """Return whether configurations may have a `RegionLayout`."""
 
     def guests(self) -> tuple[str, ...]:
         """Return the nodes that join as learners only in order to start another cluster."""

@@ -3,7 +3,7 @@
 The library still handles roles, votes and the appends that truncate a follower's log. Its private
 methods can be overridden because `self.__x()` inside `SyncObj` means `self._SyncObj__x()`;
 `pysyncobj_patches.py` checks that the library's source is unchanged. The overrides forward to
-`Hooks`.
+`EngineHooks`.
 """
 
 from __future__ import annotations
@@ -16,29 +16,29 @@ from pysyncobj.syncobj import SyncObj
 from pysyncobj.transport import Transport
 
 from .log.journal import Journal
-from .log.recovery import Entry
+from .log.recovery import RaftEntry
 from .members.current_configuration import MemberTracker
 from .public_types import ConsensusConfig, FatalError, Role
 from .pysyncobj_patches import now, uniform
-from .pysyncobj_safety_guards import ALL_ON, Guards
+from .pysyncobj_safety_guards import ALL_ON, SafetyGuards
 
 _ROLES = {0: Role.FOLLOWER, 1: Role.CANDIDATE, 2: Role.LEADER}
 NEVER_S = 10**9
 # These private fields are read many times per entry. Each is a slot with a public alias, which
 # avoids the cost of a property.
-FIELDS = {
+PRIVATE_FIELDS = {
     "term": "_SyncObj__raftCurrentTerm",
     "commit_index": "_SyncObj__raftCommitIndex",
     "applied_index": "_SyncObj__raftLastApplied",
     "deadline": "_SyncObj__raftElectionDeadline",
 }
-Standing = tuple[int, int, Node | None]  # The library's role, term and leader.
+RoleTermLeader = tuple[int, int, Node | None]  # The library's role, term and leader.
 SEND_BYTES = (
     20 << 20
 )  # above entry_bytes_max, so the library's own splitting is never reached (B12)
 
 
-class Member(int, Node):  # type: ignore[misc]
+class EngineMember(int, Node):  # type: ignore[misc]
     """A cluster member as the library sees it. It is also the integer made from its id's bytes, so
     its hash is the same in every process (for replayable simulations) and is computed in C."""
 
@@ -50,16 +50,16 @@ class Member(int, Node):  # type: ignore[misc]
         self.name = id  # Equal to the property `id`, but faster to read.
 
 
-class MembersById(dict[str, Member]):
-    """Maps node ids to `Member` objects, creating each on first use."""
+class MembersById(dict[str, EngineMember]):
+    """Maps node ids to `EngineMember` objects, creating each on first use."""
 
-    def __missing__(self, peer: str) -> Member:
-        self[peer] = member = Member(peer)
+    def __missing__(self, peer: str) -> EngineMember:
+        self[peer] = member = EngineMember(peer)
         return member
 
 
-class Hooks(Protocol):
-    """The callbacks that the engine makes into `Core`. They may raise only FatalError."""
+class EngineHooks(Protocol):
+    """The callbacks that the engine makes into `RaftCore`. They may raise only FatalError."""
 
     def engine_sends(self, peer: str, message: dict[str, Any]) -> None: ...
     def role_changes(self, old: Role, new: Role) -> None: ...
@@ -69,18 +69,18 @@ class Hooks(Protocol):
 
 
 class EngineTransport(Transport):  # type: ignore[misc]
-    """A pysyncobj transport that passes outgoing messages to `Hooks` instead of a socket."""
+    """A pysyncobj transport that passes outgoing messages to `EngineHooks` instead of a socket."""
 
-    def __init__(self, hooks: Hooks) -> None:
+    def __init__(self, hooks: EngineHooks) -> None:
         super().__init__(None, None, [])
         self._hooks = hooks
 
-    def send(self, node: Member, message: dict[str, Any]) -> bool:
+    def send(self, node: EngineMember, message: dict[str, Any]) -> bool:
         self._hooks.engine_sends(node.id, message)
         return True
 
 
-def engine_settings(config: ConsensusConfig, journal: Journal, guards: Guards) -> SyncObjConf:
+def engine_settings(config: ConsensusConfig, journal: Journal, guards: SafetyGuards) -> SyncObjConf:
     fallback_ms = max(config.leader_fallback_ms, config.election_max_ms)
     if not guards.on("c2_check_quorum"):
         fallback_ms = NEVER_S * 1000
@@ -105,14 +105,14 @@ def engine_settings(config: ConsensusConfig, journal: Journal, guards: Guards) -
     )
 
 
-class Engine(SyncObj):  # type: ignore[misc]
+class RaftEngine(SyncObj):  # type: ignore[misc]
     """pysyncobj's Raft node, with typed access to its private state and with our overrides.
 
     It must not define properties, because `SyncObj.__init__` evaluates them all before the state
     exists.
     """
 
-    __slots__ = tuple(FIELDS.values())
+    __slots__ = tuple(PRIVATE_FIELDS.values())
     term: int
     commit_index: int
     applied_index: int
@@ -122,10 +122,10 @@ class Engine(SyncObj):  # type: ignore[misc]
         self,
         config: ConsensusConfig,
         journal: Journal,
-        hooks: Hooks,
+        hooks: EngineHooks,
         applied: int,
         member_tracker: MemberTracker,
-        guards: Guards = ALL_ON,
+        guards: SafetyGuards = ALL_ON,
     ) -> None:
         self._hooks = hooks
         self._rearms = guards.on("c2_rearm")
@@ -137,10 +137,10 @@ class Engine(SyncObj):  # type: ignore[misc]
         self.deadline = 0.0
         self.is_leader = False
         super().__init__(
-            Member(config.node_id),
+            EngineMember(config.node_id),
             [self._nodes[peer] for peer in member_tracker.voters],
             conf=engine_settings(config, journal, guards),
-            nodeClass=Member,
+            nodeClass=EngineMember,
             transport=self._engine_transport,
         )
         self._SyncObj__needLoadDumpFile = False
@@ -150,7 +150,7 @@ class Engine(SyncObj):  # type: ignore[misc]
 
     # Typed state ---------------------------------------------------------------------------
 
-    def role_term_and_leader(self) -> Standing:
+    def role_term_and_leader(self) -> RoleTermLeader:
         """Return an opaque (role, term, leader) tuple, for detecting changes."""
         return self._SyncObj__raftState, self._SyncObj__raftCurrentTerm, self._SyncObj__raftLeader
 
@@ -158,7 +158,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         return _ROLES[self._SyncObj__raftState]
 
     def leader(self) -> str | None:
-        node: Member | None = self._SyncObj__raftLeader
+        node: EngineMember | None = self._SyncObj__raftLeader
         return None if node is None else node.name
 
     def forget_leader(self) -> None:
@@ -214,7 +214,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         """Hands a message that passed the guards to the engine."""
         self._SyncObj__onMessageReceived(self._nodes[peer], message)
 
-    def append_directly(self, peer: str, term: int, commit: int, entries: list[Entry]) -> bool:
+    def append_directly(self, peer: str, term: int, commit: int, entries: list[RaftEntry]) -> bool:
         """Append entries at the end of the log and advance the commit index, bypassing the library.
 
         Return False without changes if the leader or term is new, or a transfer is in progress.
@@ -305,7 +305,8 @@ class Engine(SyncObj):  # type: ignore[misc]
         return False
 
     def _checkCommandsToApply(self) -> None:
-        """Do nothing. `Core` appends proposals before the tick, so that they are sent earlier."""
+        """Do nothing. `RaftCore` appends proposals before the tick, so that they are sent
+        earlier."""
 
     def _SyncObj__sendNextNodeIdx(self, *arguments: object, **named: object) -> None:
         """Do nothing. `AppendHandler` replies to appends after the disk write, with term and
@@ -334,5 +335,5 @@ class Engine(SyncObj):  # type: ignore[misc]
         )
 
 
-for _name, _field in FIELDS.items():
-    setattr(Engine, _name, getattr(Engine, _field))
+for _name, _field in PRIVATE_FIELDS.items():
+    setattr(RaftEngine, _name, getattr(RaftEngine, _field))

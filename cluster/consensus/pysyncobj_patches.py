@@ -1,6 +1,6 @@
 """Verifies pysyncobj's source files, and patches its module-level globals.
 
-`Engine` overrides private methods in four of the library's files. A change in those files could
+`RaftEngine` overrides private methods in four of the library's files. A change in those files could
 silently disable a guard, so importing this package fails if their hashes differ. This module also
 replaces what the library has no argument for: its journal factory, poller, clock and random
 numbers.
@@ -112,6 +112,6 @@ def uniform(low: float, high: float) -> float:
     return low + (high - low) * float(library.random.random())
 
 
-def token(count: int) -> bytes:
+def random_bytes(count: int) -> bytes:
     """Return random bytes for a unique id, such as a boot id or file nonce. Not for secrets."""
     return _surroundings.token(count)

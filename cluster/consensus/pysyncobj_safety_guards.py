@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
-from .members.member_list import CONFIG, config_of
+from .members.member_list import CONFIG_PREFIX, config_of
 
 if TYPE_CHECKING:
-    from .log.recovery import Entry
+    from .log.recovery import RaftEntry
     from .network.message_format import Append
 
 GUARDS = {
@@ -134,7 +134,7 @@ GUARDS = {
 }
 
 
-class Guards:
+class SafetyGuards:
     """The set of enabled guards. Outside of tests, all guards are enabled."""
 
     def __init__(self, disabled: Collection[str] = ()) -> None:
@@ -150,7 +150,7 @@ class Guards:
         return name not in self._disabled
 
 
-ALL_ON = Guards()
+ALL_ON = SafetyGuards()
 
 
 class LogView(Protocol):
@@ -163,7 +163,7 @@ class LogView(Protocol):
     @property
     def last_term(self) -> int: ...
     def term_at(self, index: int) -> int | None: ...
-    def holds(self, entry: Entry) -> bool: ...
+    def holds(self, entry: RaftEntry) -> bool: ...
 
 
 class AppendPlan(msgspec.Struct, frozen=True):
@@ -176,7 +176,7 @@ class AppendPlan(msgspec.Struct, frozen=True):
 
     prev_index: int
     prev_term: int
-    entries: list[Entry]
+    entries: list[RaftEntry]
     matched: int = 0
     reset_to: int | None = None
     fatal: str | None = None
@@ -186,7 +186,7 @@ def plan_append(
     log: LogView,
     commit: int,
     message: Append,
-    entries: list[Entry],
+    entries: list[RaftEntry],
     *,
     agreed: int = 0,
     whole_terms: bool = True,
@@ -233,14 +233,14 @@ def first_of_term(log: LogView, index: int, commit: int) -> int:
     return index
 
 
-def entries_are_valid(message: Append, entries: list[Entry]) -> bool:
+def entries_are_valid(message: Append, entries: list[RaftEntry]) -> bool:
     """Check that terms never decrease or exceed the sender's, and that configurations decode."""
     previous_term = message.prev_term
     for command, _, term in entries:
         if term < previous_term or term > message.term:
             return False
         previous_term = term
-        if command[:1] != CONFIG:
+        if command[:1] != CONFIG_PREFIX:
             continue
         try:
             config_of(command)

@@ -13,19 +13,24 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
-from cluster.scratch_files import Scratch, ScratchError
+from cluster.scratch_files import ScratchError, ScratchFiles
 
-from .counters import Counters
-from .io_interfaces import Host, HostDisk, HostNetwork, RealHost
+from .counters import RaftCounters
+from .io_interfaces import HostDisk, HostNetwork, RaftHost, RealHost
 from .log.compacted_log_archive import open_archive
 from .log.data_folder_lock_and_checks import DataFolder
 from .log.journal import Journal, LogSpiller, ReadAhead
-from .log.recovery import Recovered, read_journal, truncate_and_sync
-from .log.segments import Batch, SegmentFiles
+from .log.recovery import RecoveredLog, read_journal, truncate_and_sync
+from .log.segments import JournalBatch, SegmentFiles
 from .members.current_configuration import MemberTracker
-from .members.data_folder_identity import Identity, cluster_id_of, cluster_key, new_identity
-from .members.member_list import NO_MEMBERS, MemberList, Standing
-from .members.refused_connection_messages import explanation
+from .members.data_folder_identity import (
+    FolderIdentity,
+    cluster_id_of,
+    derive_handshake_key,
+    new_identity,
+)
+from .members.member_list import NO_MEMBERS, MemberList, VoterStatus
+from .members.refused_connection_messages import explain_refusal
 from .members.run_membership_change import RETRY_S, change_members
 from .network.listener import split_address
 from .public_types import (
@@ -45,13 +50,13 @@ from .public_types import (
     TransferError,
 )
 from .pysyncobj_patches import now
-from .pysyncobj_safety_guards import Guards
-from .raft_protocol import Core
+from .pysyncobj_safety_guards import SafetyGuards
+from .raft_protocol import RaftCore
 from .replication.leadership_transfer import transfer_leadership, transfer_or_step_down
 from .replication.replicator import call_after_delay
 from .snapshots.file import SnapshotFile
 from .snapshots.receive_and_install import (
-    Installer,
+    SnapshotInstaller,
     SnapshotReceiver,
     VerifiedSnapshot,
     align_journal,
@@ -64,7 +69,7 @@ from .snapshots.store import SnapshotStore
 if TYPE_CHECKING:
     from .regions.failover import FailoverResult
 
-# The longest idle sleep. A longer one could look like a stall (see `Core._note_stall`), and one
+# The longest idle sleep. A longer one could look like a stall (see `RaftCore._note_stall`), and one
 # shorter than the heartbeat interval would wake an idle node needlessly.
 IDLE_SLEEP_FRACTION = 1 / 4  # of the shortest election timeout
 # The event loop's watchdog observes this timer, and would take a longer sleep for a stall.
@@ -84,7 +89,7 @@ class Ticker:
     `tick`, and the run that `tick` triggers must call `plan` again.
     """
 
-    def __init__(self, host: Host, tick: Callable[[], None]) -> None:
+    def __init__(self, host: RaftHost, tick: Callable[[], None]) -> None:
         self._host = host
         self._tick = tick
         self._timer: asyncio.TimerHandle | None = None
@@ -92,7 +97,7 @@ class Ticker:
         # A hook for measuring event loop lag.
         self.on_due: Callable[[float], None] = lambda due_at: None
 
-    def plan(self, core: Core) -> None:
+    def plan(self, core: RaftCore) -> None:
         """Schedule the next tick. Call this after every run, because deadlines may have changed."""
         now_s, min_interval_s = now(), self._host.timer_s
         if self._timer is not None and self._due_at - now_s <= min_interval_s:
@@ -115,7 +120,7 @@ class Ticker:
             self._timer.cancel()
 
 
-def idle_sleep_s(core: Core, now_s: float) -> float:
+def idle_sleep_s(core: RaftCore, now_s: float) -> float:
     """Return how long the node may sleep if no message arrives, or 0 while work is in progress."""
     engine = core.engine
     if engine.leader() is None or _has_work(core):
@@ -125,7 +130,7 @@ def idle_sleep_s(core: Core, now_s: float) -> float:
     return min(due - now_s, longest_s, IDLE_SLEEP_S_MAX)
 
 
-def _has_work(core: Core) -> bool:
+def _has_work(core: RaftCore) -> bool:
     """Return whether any operation in progress needs timeouts or further steps."""
     return (
         not core.journal.is_durable
@@ -136,8 +141,8 @@ def _has_work(core: Core) -> bool:
     )
 
 
-# Collects the status of a running `Core` as plain values, for the status API and metrics.
-def core_status(core: Core) -> dict[str, object]:
+# Collects the status of a running `RaftCore` as plain values, for the status API and metrics.
+def core_status(core: RaftCore) -> dict[str, object]:
     engine, journal, members = core.engine, core.journal, core.member_tracker.current
     own_member = members.find(core.config.node_id)
     return {
@@ -182,17 +187,17 @@ class Consensus:
         config: ConsensusConfig,
         machine: ReplicatedMachine,
         on_role: RoleCallback,
-        host: Host | None = None,
+        host: RaftHost | None = None,
     ) -> None:
         """Create the node. `host` provides I/O; the default uses real sockets, files and
         threads."""
         self._config = config
-        self._host: Host = host or RealHost()
+        self._host: RaftHost = host or RealHost()
         self._machine = machine
         self._on_role = on_role
-        self._counters = Counters()
+        self._counters = RaftCounters()
         self.cluster_id = self.folder_id = ""  # Hexadecimal; set by `start()`.
-        self._core: Core | None = None
+        self._core: RaftCore | None = None
         self._journal: Journal | None = None
         self._disk: HostDisk | None = None
         self._mesh: HostNetwork | None = None
@@ -201,7 +206,7 @@ class Consensus:
         self._receiver: SnapshotReceiver | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._ticker = Ticker(self._host, self._tick)
-        scratch = Scratch(config.data_dir, self.fail_soon)
+        scratch = ScratchFiles(config.data_dir, self.fail_soon)
         self._spiller = LogSpiller(scratch, machine)
         self._is_scheduled = False
         self._stopped = False
@@ -221,7 +226,7 @@ class Consensus:
         for address in (config.listen, *members):
             split_address(address)
         check_settings(config)
-        key = await self._host.offload(lambda: cluster_key(config.cluster_secret))
+        key = await self._host.offload(lambda: derive_handshake_key(config.cluster_secret))
         self._mesh = self._host.open_network(config, key, self._counters, self.wake)
         storage = self._host.storage
         self._folder = DataFolder(storage, config.data_dir, config.node_id)
@@ -242,13 +247,13 @@ class Consensus:
         await self._mesh.start()
         self._tick()
 
-    async def _recover(self, identity: Identity) -> None:
+    async def _recover(self, identity: FolderIdentity) -> None:
         config, folder, cluster_id = self._config, self._folder, identity.cluster
         assert folder is not None and self._mesh is not None
-        storage, guards = self._host.storage, Guards(config.disabled_guards)
+        storage, guards = self._host.storage, SafetyGuards(config.disabled_guards)
         store = SnapshotStore(storage, folder.snapshots, cluster_id)
 
-        def read() -> tuple[Recovered, SnapshotFile | None]:
+        def read() -> tuple[RecoveredLog, SnapshotFile | None]:
             # The state is not loaded yet, but a large snapshot implies a long journal.
             is_long = any(store.size(e) > config.snapshot_journal_bytes for e in store.all())
             spill = self._spiller.spill_recovered if is_long else None
@@ -292,7 +297,7 @@ class Consensus:
             applied_index, config.trailing_entries, config.trailing_bytes
         )
         journal.trim(keep_from)
-        core = self._core = Core(
+        core = self._core = RaftCore(
             config=config,
             machine=self._machine,
             journal=journal,
@@ -316,7 +321,7 @@ class Consensus:
         )
         self._warn_if_peers_differ(core.member_tracker)
         self._receiver = SnapshotReceiver(store, self._verify, core.snapshot_arrived, guards)
-        installer = Installer(
+        installer = SnapshotInstaller(
             core.append_handler, self._machine, self._receiver, store, core.member_tracker
         )
         core.enable_snapshots(store, installer)
@@ -422,7 +427,7 @@ class Consensus:
                 mesh.last_contact_ms(peer),
                 standing.get(peer, "voter"),
                 core.space.is_peer_full(peer),
-                explanation(self._counters, peer),
+                explain_refusal(self._counters, peer),
             )
             for peer in core.member_tracker.others
         ]
@@ -497,7 +502,7 @@ class Consensus:
         return await transfer_leadership(core, self.wake, target, timeout_ms)
 
     async def add_member(
-        self, node_id: str, timeout_ms: int, standing: Standing = "joining"
+        self, node_id: str, timeout_ms: int, standing: VoterStatus = "joining"
     ) -> MemberList:
         """Add a node and wait until the change is committed. Only the leader can do this.
 
@@ -573,7 +578,7 @@ class Consensus:
             core, region, ignore_obstacles=ignore_obstacles, at_ms=at_ms, by=by, approve=approve
         )
 
-    def _require_running(self) -> Core:
+    def _require_running(self) -> RaftCore:
         if self._running_core is None:
             raise MembershipError("not_leader", "this node is not running")
         return self._running_core
@@ -609,7 +614,7 @@ class Consensus:
     # Plumbing ------------------------------------------------------------------------------
 
     @property
-    def _running_core(self) -> Core | None:
+    def _running_core(self) -> RaftCore | None:
         return None if self._stopped else self._core
 
     def wake(self) -> None:
@@ -644,7 +649,7 @@ class Consensus:
         if target := core.space.transfer_target() or core.doubts.transfer_target() or region_target:
             self._track_task(asyncio.ensure_future(transfer_or_step_down(core, self.wake, target)))
 
-    def _on_durable(self, batch: Batch, seconds: float, fsyncs: int, written: int) -> None:
+    def _on_durable(self, batch: JournalBatch, seconds: float, fsyncs: int, written: int) -> None:
         self._counters.fsync.add(seconds)
         self._counters.fsyncs, self._counters.journal_bytes_written = fsyncs, written
         if self._core is not None and not self._stopped:

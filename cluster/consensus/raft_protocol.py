@@ -1,7 +1,7 @@
 """The protocol logic of one Raft node, without I/O.
 
 The network, disk, clock and scheduling are injected, so the same code runs on asyncio and in a
-deterministic simulation. Each call of `Core.run()` (a "run") handles received messages, appends
+deterministic simulation. Each call of `RaftCore.run()` (a "run") handles received messages, appends
 proposals, sends entries, starts the disk write, commits, applies and then calls callbacks. Errors
 never propagate from a run; they go to `on_fatal`.
 """
@@ -14,28 +14,35 @@ from functools import partial
 from typing import Any
 
 from .component_dependencies import RaftComponent, RaftDependencies
-from .counters import Counters
+from .counters import RaftCounters
 from .log.full_disk_handling import DiskSpace
-from .log.hung_disk_detector import DiskWatch
+from .log.hung_disk_detector import HungDiskDetector
 from .log.journal import Journal
-from .log.segments import Batch
+from .log.segments import JournalBatch
 from .members.change_safety_rules import MembershipChanger
 from .members.current_configuration import MemberTracker
 from .members.member_list import MemberList, initial_members
 from .members.refused_connection_messages import IN_DOUBT
 from .members.rejected_by_peers import PeerRejections
-from .network.mesh import Connected, Disconnected, Event, Network, Received, Refused
+from .network.mesh import (
+    Connected,
+    Disconnected,
+    MessageReceived,
+    NetworkEvent,
+    RaftNetwork,
+    RefusedByPeer,
+)
 from .network.message_format import (
     Append,
     AppendReply,
     FrameError,
     HigherTerm,
-    Message,
     NoSpace,
     PreVote,
     PreVoteReply,
-    ReadAnswer,
-    ReadAsk,
+    RaftMessage,
+    ReadIndexReply,
+    ReadIndexRequest,
     ReadPing,
     ReadPong,
     RequestVote,
@@ -55,19 +62,19 @@ from .public_types import (
     Role,
     RoleCallback,
 )
-from .pysyncobj_adapter import Engine, Standing
+from .pysyncobj_adapter import RaftEngine, RoleTermLeader
 from .pysyncobj_patches import now, uniform
-from .pysyncobj_safety_guards import Guards
+from .pysyncobj_safety_guards import SafetyGuards
 from .regions.lease import NO_LEASE
-from .regions.region_coordinator import Regions
-from .replication.applier import COMMAND, Applier
+from .regions.region_coordinator import RegionCoordinator
+from .replication.applier import COMMAND_PREFIX, Applier
 from .replication.election import Election
 from .replication.follower_appends import AppendHandler
-from .replication.linearizable_reads import Reads
+from .replication.linearizable_reads import LinearizableReads
 from .replication.proposals import Proposals
-from .replication.replicator import CommitAnnouncer, Replicator, Work
+from .replication.replicator import CommitAnnouncer, DeferredCall, Replicator
 from .replication.replies_awaiting_fsync import SendQueue
-from .snapshots.receive_and_install import Installer, VerifiedSnapshot
+from .snapshots.receive_and_install import SnapshotInstaller, VerifiedSnapshot
 from .snapshots.store import SnapshotStore
 
 logger = logging.getLogger("quorate.consensus.core")
@@ -79,7 +86,7 @@ DEFERRED_BYTES_MAX = 16 << 10  # of one message; larger entries gain nothing by 
 FAST_PATH_MESSAGES = (Append, AppendReply)
 
 
-class Core:
+class RaftCore:
     """Connects the components of one Raft node and drives them.
 
     `wake()` schedules a single `run()`. `later(work)` delays commit announcements; it is
@@ -92,13 +99,13 @@ class Core:
         config: ConsensusConfig,
         machine: ReplicatedMachine,
         journal: Journal,
-        network: Network,
-        counters: Counters,
+        network: RaftNetwork,
+        counters: RaftCounters,
         wake: Callable[[], None],
         on_role: RoleCallback,
         applied: int,
         members: MemberList | None = None,
-        later: Callable[[Work], object] = lambda work: work(),
+        later: Callable[[DeferredCall], object] = lambda work: work(),
     ) -> None:
         """Build the components. `members` is the membership as of index `applied`, and defaults to
         the initial membership."""
@@ -106,14 +113,14 @@ class Core:
         self.journal = journal
         self.network = network
         self.counters = counters
-        self.guards = Guards(config.disabled_guards)
+        self.guards = SafetyGuards(config.disabled_guards)
         self.halted = False
         self.intake_open = True
         self.is_transferring = False
         self.on_diverged: Callable[[str], None] = lambda why: None
         self._wake = wake
         self._on_role = on_role
-        self._reported_role: Standing | None = None
+        self._reported_role: RoleTermLeader | None = None
         self._last_run = now()
         self._will_tick = False  # True while the current run has yet to tick the engine.
         # True if only plain replication is in progress, which allows the fast path.
@@ -123,7 +130,7 @@ class Core:
         members = members or initial_members((config.node_id, *config.peers))
         self.member_tracker = MemberTracker(config.node_id, members, applied)
         journal.watch(self.member_tracker)
-        self.engine = Engine(config, journal, self, applied, self.member_tracker, self.guards)
+        self.engine = RaftEngine(config, journal, self, applied, self.member_tracker, self.guards)
         self.send_queue = SendQueue(network, journal, self.guards)
         self.proposals = Proposals(config, self.guards, counters)
         self.applier = Applier(machine, self.engine, journal, self.proposals, counters, self.guards)
@@ -148,8 +155,8 @@ class Core:
             self.replicator,
             lambda work: later(partial(self._run_guarded, work)),
         )
-        self.disk_watch = DiskWatch(dependencies, self.replicator)
-        self.reads = Reads(dependencies, self.replicator)
+        self.disk_watch = HungDiskDetector(dependencies, self.replicator)
+        self.reads = LinearizableReads(dependencies, self.replicator)
         self.append_handler = AppendHandler(
             self.engine,
             journal,
@@ -163,7 +170,7 @@ class Core:
         self.membership = MembershipChanger(
             dependencies, self.proposals, self.replicator, self._may_change
         )
-        self.regions = Regions(
+        self.regions = RegionCoordinator(
             dependencies, self.election, self.replicator, self.membership, self.fail
         )
         self.lease = self.regions.lease
@@ -182,7 +189,7 @@ class Core:
     def run(self) -> None:
         self._run_guarded(self._run)
 
-    def note(self, event: Received) -> bool:
+    def note(self, event: MessageReceived) -> bool:
         """Handle a follower's acknowledgement without a full `run()`, if it allows no progress.
         Return False for any other message.
         """
@@ -200,13 +207,13 @@ class Core:
         if not self._allows_fast_path or len(inbox) != 1:
             return False
         event = inbox[0]
-        if type(event) is not Received or type(event.message) not in FAST_PATH_MESSAGES:
+        if type(event) is not MessageReceived or type(event.message) not in FAST_PATH_MESSAGES:
             return False
         inbox.clear()
         self._run_guarded(self._run_fast_path, event)
         return True
 
-    def _run_fast_path(self, event: Received) -> None:
+    def _run_fast_path(self, event: MessageReceived) -> None:
         self._note_stall()
         self.events.on_message(event)
         engine = self.engine
@@ -228,7 +235,7 @@ class Core:
         if engine.applied_index < engine.commit_index:
             self.run_soon()
 
-    def _may_defer(self, event: Received) -> bool:
+    def _may_defer(self, event: MessageReceived) -> bool:
         """Return whether this follower leaves the committed entries for later.
 
         While small entries keep arriving, a follower only stores and acknowledges them. It applies
@@ -315,7 +322,7 @@ class Core:
         self.replicator.send(heartbeat=False)
         self.journal.start_flush()
 
-    def on_durable(self, batch: Batch) -> None:
+    def on_durable(self, batch: JournalBatch) -> None:
         """Record that a batch is on disk, and send the messages that waited for it."""
         if self.halted:
             return
@@ -490,7 +497,7 @@ class Core:
             return
         for _ in range(min(queued, INTAKE_MAX)):
             proposal = self.proposals.next_queued()
-            index = engine.append(COMMAND + proposal.entry)
+            index = engine.append(COMMAND_PREFIX + proposal.entry)
             self.proposals.entered(proposal, index, engine.term)
 
     def apply_committed(self) -> None:
@@ -507,7 +514,7 @@ class Core:
             self.fail(f"a received snapshot cannot be installed: {error!r}")
         self.run_soon()
 
-    def enable_snapshots(self, store: SnapshotStore, installer: Installer) -> None:
+    def enable_snapshots(self, store: SnapshotStore, installer: SnapshotInstaller) -> None:
         self.replicator.snapshots = store
         self.events.installer = installer
 
@@ -529,11 +536,11 @@ class EventRouter(RaftComponent):
         dependencies: RaftDependencies,
         election: Election,
         replicator: Replicator,
-        reads: Reads,
+        reads: LinearizableReads,
         append_handler: AppendHandler,
         rejections: PeerRejections,
         space: DiskSpace,
-        regions: Regions,
+        regions: RegionCoordinator,
         fail: Callable[[str], None],
     ) -> None:
         super().__init__(dependencies)
@@ -544,8 +551,8 @@ class EventRouter(RaftComponent):
         self._fencing = regions.fencing
         self._fail = fail
         self._accepts_old_connections = not dependencies.guards.on("old_connection")
-        self.installer: Installer | None = None
-        self._handlers: dict[type[Message], Callable[[str, Any], None]] = {
+        self.installer: SnapshotInstaller | None = None
+        self._handlers: dict[type[RaftMessage], Callable[[str, Any], None]] = {
             AppendReply: replicator.on_reply,
             SnapshotReply: replicator.on_snapshot_reply,
             PreVote: election.on_pre_vote,
@@ -557,27 +564,27 @@ class EventRouter(RaftComponent):
             NoSpace: space.on_follower_full,
             ReadPing: reads.on_ping,
             ReadPong: reads.on_pong,
-            ReadAsk: reads.on_ask,
-            ReadAnswer: reads.on_answer,
+            ReadIndexRequest: reads.on_ask,
+            ReadIndexReply: reads.on_answer,
             **regions.handlers,
         }
 
-    def handle(self, event: Event) -> None:
-        if isinstance(event, Received):
+    def handle(self, event: NetworkEvent) -> None:
+        if isinstance(event, MessageReceived):
             self.on_message(event)
         elif isinstance(event, Connected):
             self._rejections.on_connected(event.peer)
             self._fencing.peer_connected(event.peer)
             self._engine.peer_connected(event.peer)
             self._replicator.peer_connected(event.peer)
-        elif isinstance(event, Refused):
+        elif isinstance(event, RefusedByPeer):
             if (reason := self._rejections.on_refused(event)) is not None:
                 self._fail(reason)
         elif isinstance(event, Disconnected) and not self._network.epoch(event.peer):
             self._engine.peer_disconnected(event.peer)
             self._election.peer_lost(event.peer)
 
-    def on_message(self, event: Received) -> None:
+    def on_message(self, event: MessageReceived) -> None:
         peer, message, blob = event.peer, event.message, event.blob
         if event.epoch != self._network.epoch(peer) and not self._accepts_old_connections:
             self._counters.dropped["old_connection"] += 1
@@ -603,7 +610,7 @@ class EventRouter(RaftComponent):
             self._counters.dropped[error.reason] += 1
 
 
-def implausibility_of(message: Message, blob_bytes: int, own_term: int) -> str:
+def implausibility_of(message: RaftMessage, blob_bytes: int, own_term: int) -> str:
     """Return the counter name for an impossible message, or "" if the message is plausible.
 
     The decoder checks types and ranges, and Raft assumes that members do not lie. These checks only
@@ -628,7 +635,7 @@ def _is_implausible_chunk(message: SnapshotChunk, blob_bytes: int) -> bool:
     return message.index_term > message.term or message.offset + blob_bytes > message.size
 
 
-IMPLAUSIBILITY_CHECKS: dict[type[Message], Callable[[Any, int], bool]] = {
+IMPLAUSIBILITY_CHECKS: dict[type[RaftMessage], Callable[[Any, int], bool]] = {
     Append: _is_implausible_append,
     RequestVote: _is_implausible_campaign,
     PreVote: _is_implausible_campaign,

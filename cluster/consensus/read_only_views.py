@@ -10,17 +10,17 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple, SupportsBytes
 
-from cluster.scratch_files import Spilled
+from cluster.scratch_files import SpilledBytes
 
-from .log.recovery import Entry
+from .log.recovery import RaftEntry
 from .members.member_list import NO_MEMBERS, MemberList
 from .raft_node import Consensus
-from .regions.region_coordinator import Regions
-from .replication.applier import COMMAND
+from .regions.region_coordinator import RegionCoordinator
+from .replication.applier import COMMAND_PREFIX
 
 
 @dataclass(frozen=True)
-class Health:
+class RaftHealth:
     """Conditions that keep a member from taking part in Raft.
 
     `disk_silent_ms` is how long the journal's current write has been pending.
@@ -34,11 +34,11 @@ class Health:
     snapshot_is_arriving: bool = False
 
 
-def health_of(consensus: Consensus) -> Health:
+def health_of(consensus: Consensus) -> RaftHealth:
     core, receiver = consensus._core, consensus._receiver
     if core is None:
-        return Health()
-    return Health(
+        return RaftHealth()
+    return RaftHealth(
         core.counters.disk_full,
         round(core.disk_watch.pending_write_s() * 1000),
         core.config.disk_stall_ms,
@@ -46,7 +46,7 @@ def health_of(consensus: Consensus) -> Health:
     )
 
 
-def regions_of(consensus: Consensus) -> Regions | None:
+def regions_of(consensus: Consensus) -> RegionCoordinator | None:
     """Return the node's view of regions and learners, or None if the cluster has neither."""
     core = consensus._core
     return core.regions if core is not None and core.regions.is_in_use else None
@@ -70,11 +70,11 @@ def applied_entries(consensus: Consensus, after: int) -> list[tuple[int, Support
     return _commands(entries)
 
 
-def _commands(entries: list[Entry]) -> list[tuple[int, SupportsBytes]]:
+def _commands(entries: list[RaftEntry]) -> list[tuple[int, SupportsBytes]]:
     return [
         (index, _LazyCommand(command))
         for command, index, _ in entries
-        if isinstance(command, Spilled) or command[:1] == COMMAND
+        if isinstance(command, SpilledBytes) or command[:1] == COMMAND_PREFIX
     ]
 
 
@@ -117,7 +117,7 @@ def has_leader_contact(consensus: Consensus) -> bool:
     return core.lease.silent_s() * 1000 < core.config.election_max_ms
 
 
-def is_current(consensus: Consensus) -> bool:
+def is_replica_current(consensus: Consensus) -> bool:
     """Return whether this node has applied all that a live leader has reported as committed. A new
     leader's commit index counts only once an entry of its own term is committed."""
     core = consensus._core
@@ -165,7 +165,7 @@ def connected_peers(consensus: Consensus) -> dict[str, dict[str, str]]:
 
 
 class _LazyCommand(NamedTuple):
-    command: bytes | Spilled
+    command: bytes | SpilledBytes
 
     def __bytes__(self) -> bytes:
         return bytes(self.command)[1:]

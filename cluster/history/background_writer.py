@@ -27,15 +27,20 @@ from typing import Protocol, Self, TypeVar
 from cluster.clock import Clock, SystemClock
 from cluster.history import hourly_and_daily_totals
 from cluster.history.chunks.inserts import BAND_BITS
-from cluster.history.job_rows_to_records import FinishedBatch, record_of, size_bytes
-from cluster.history.pruning_and_merging import Maintenance
-from cluster.history.record_types import FinishedJob, HistoryError, PastEvent, Query
+from cluster.history.job_rows_to_records import FinishedBatch, size_bytes, to_history_record
+from cluster.history.pruning_and_merging import HistoryMaintenance
+from cluster.history.record_types import (
+    FinishedJob,
+    HistoryError,
+    HistoryQuery,
+    ScheduleEventRecord,
+)
 from cluster.history.schedule_runs import index_of
-from cluster.history.sqlite_store import Store
+from cluster.history.sqlite_store import HistoryDatabase
 from cluster.history.step_journals import StepJournalHistory
-from cluster.history.transfer.gap_tracker import MissingHistory
-from cluster.history.transfer.gaps import Gap, total_entries
-from cluster.history.transfer.send_and_receive_thread import Exchange
+from cluster.history.transfer.gap_tracker import GapTracker
+from cluster.history.transfer.gaps import HistoryGap, total_entries
+from cluster.history.transfer.send_and_receive_thread import HistoryTransfer
 from cluster.history.worker_counts import WorkerCountHistory
 from cluster.machine.effects import Finished
 from cluster.machine.jobs.description_and_metadata import Search
@@ -65,22 +70,22 @@ class History:
         self._path = path
         self._retention_ms = retention_ms
         self._clock = clock
-        self._writer_store = Store.open_or_replace(path, clock.now_ms())
+        self._writer_store = HistoryDatabase.open_or_replace(path, clock.now_ms())
         progress = self._writer_store.write_progress()
         self._index_at_open = progress.index_last
         self.was_used = progress.index_last > 0  # The file has data from before this start.
         self._index_written = self._index_at_open
         self._index_added = 0
-        self._missing = MissingHistory(progress)
-        self.exchange = Exchange(path, self._writer_store, self._missing, self._notify_gap)
-        self._readers = Readers(path, self.exchange.retry_after_repair)
+        self._missing = GapTracker(progress)
+        self.exchange = HistoryTransfer(path, self._writer_store, self._missing, self._notify_gap)
+        self._readers = HistoryReaders(path, self.exchange.retry_after_repair)
         self.search = self._readers.search  # runs other modules' queries in the search thread
         self.step_journals, self.worker_counts = (
             StepJournalHistory(self._readers),
             WorkerCountHistory(),
         )
         self.ids = StoredIds(self._readers)
-        self._maintenance = Maintenance(path, self._writer_store, retention_ms, clock)
+        self._maintenance = HistoryMaintenance(path, self._writer_store, retention_ms, clock)
         self.speed_up_maintenance = self._maintenance.speed_up
         self.exchange.readers = (*self._readers.stores, self._maintenance.reader)
         self._first_dropped_index: int | None = None  # first log index whose rows were dropped
@@ -92,8 +97,8 @@ class History:
         self._changed = threading.Condition()  # guards the attributes below
         self._buffer = WriteBuffer()
         self._writing = WriteBuffer()
-        self._events: list[PastEvent] = []  # buffered schedule events
-        self._events_writing: list[PastEvent] = []
+        self._events: list[ScheduleEventRecord] = []  # buffered schedule events
+        self._events_writing: list[ScheduleEventRecord] = []
         self._waiters: list[_Waiter] = []
         self._gap_listeners: list[Callable[[], None]] = []
         self._replaying = False  # the buffer has rows that the file may hold already
@@ -125,7 +130,7 @@ class History:
             if is_first or buffer.rows >= BATCH_ROWS:
                 self._changed.notify()
 
-    def add_schedule_events(self, index: int, events: Sequence[PastEvent]) -> None:
+    def add_schedule_events(self, index: int, events: Sequence[ScheduleEventRecord]) -> None:
         """Buffers the schedule events of log entry `index`. Never blocks and never raises."""
         is_under_pressure = self._failing or len(self._events) >= BUFFER_ROWS_MAX
         if is_under_pressure and not self._has_room(index, (), len(events)):
@@ -164,7 +169,7 @@ class History:
         self._gap_listeners.append(listener)
 
     @property
-    def gaps(self) -> Sequence[Gap]:
+    def gaps(self) -> Sequence[HistoryGap]:
         """The known gaps: ranges of log entries whose finished jobs this node is missing, in log
         order."""
         return self._missing.gaps
@@ -239,7 +244,7 @@ class History:
         A shorter list means that there are no more. Raises HistoryError when the file cannot be
         read.
         """
-        query = Query(status, queue, name, tag, queues, notes)
+        query = HistoryQuery(status, queue, name, tag, queues, notes)
         end_id = ID_MAX if before_id is None else before_id
         # Read the buffer before the file, so that a row written in between is seen twice instead of
         # missed.
@@ -248,7 +253,9 @@ class History:
         stored: dict[int, FinishedJob] = {}
         next_id: int | None = end_id
         while next_id is not None and len(stored) < limit:
-            page = functools.partial(Store.page, query=query, before_id=next_id, limit=limit)
+            page = functools.partial(
+                HistoryDatabase.page, query=query, before_id=next_id, limit=limit
+            )
             rows, next_id = await self._readers.search(page)
             for row in rows:
                 newer = buffered.find(row.job_id)
@@ -298,7 +305,7 @@ class History:
 
     async def schedule_events(
         self, schedule_id: str, before_seq: int | None = None, limit: int = 100
-    ) -> Sequence[PastEvent]:
+    ) -> Sequence[ScheduleEventRecord]:
         """Returns a schedule's events, such as pauses and missed runs, newest first. Raises
         HistoryError when the file cannot be read."""
         end_seq = ID_MAX if before_seq is None else before_seq
@@ -318,7 +325,7 @@ class History:
 
     async def totals(
         self, span_ms: int, since_ms: int, kind: str, throttle: ThreadThrottle = UNTHROTTLED
-    ) -> dict[hourly_and_daily_totals.Key, hourly_and_daily_totals.Total]:
+    ) -> dict[hourly_and_daily_totals.TotalsKey, hourly_and_daily_totals.JobTotals]:
         """Returns aggregates of the jobs that finished since `since_ms`, from hourly or daily
         buckets. They lag by about half a minute. Raises HistoryError when the file cannot be
         read."""
@@ -538,7 +545,7 @@ def _resolve_waiter(
 class StoredIds:
     """Checks in bulk which job ids the history file still holds. Use it from the event loop."""
 
-    def __init__(self, readers: Readers) -> None:
+    def __init__(self, readers: HistoryReaders) -> None:
         self._readers = readers
 
     async def existing(self, job_ids: Sequence[int]) -> set[int]:
@@ -550,7 +557,7 @@ class StoredIds:
         return found
 
 
-def _existing_ids(store: Store, job_ids: Sequence[int]) -> set[int]:
+def _existing_ids(store: HistoryDatabase, job_ids: Sequence[int]) -> set[int]:
     found = set[int]()
     sql = "SELECT id FROM chunk WHERE band = ? AND first_id <= ? AND last_id >= ?"
     with store.read_transaction():
@@ -584,16 +591,16 @@ class WriteBuffer:
 
     def find(self, job_id: int) -> FinishedJob | None:
         found = self._index_by_id().get(job_id)
-        return None if found is None else record_of(found[1], found[0])
+        return None if found is None else to_history_record(found[1], found[0])
 
-    def newest(self, query: Query, before_id: int) -> Iterator[FinishedJob]:
+    def newest(self, query: HistoryQuery, before_id: int) -> Iterator[FinishedJob]:
         """Yields matching rows with ids below `before_id`, newest first."""
         by_id = self._index_by_id()
         for job_id in sorted((job_id for job_id in by_id if job_id < before_id), reverse=True):
             index, finished = by_id[job_id]
             state, spec = finished.job.state, finished.job.spec_row.spec
             if query.accepts(STATUS[state], spec.queue, spec.name, spec.tags, finished.notes):
-                yield record_of(finished, index)
+                yield to_history_record(finished, index)
 
     def runs(
         self, schedule_id: str, nominal_ms: int | None, before_id: int
@@ -607,7 +614,7 @@ class WriteBuffer:
                 and job_id < before_id
                 and nominal_ms in (None, extra.nominal_ms)
             ):
-                yield record_of(finished, index)
+                yield to_history_record(finished, index)
 
     def _index_by_id(self) -> dict[int, tuple[int, Finished]]:
         by_id = self._by_id
@@ -639,29 +646,32 @@ class RetryAfterRepair(Protocol):
     async def __call__(self, attempt: Callable[[], Awaitable[T]]) -> T: ...
 
 
-class Readers:
+class HistoryReaders:
     """The lookup and search threads. Call all methods from one event loop. They raise HistoryError
     when the file cannot be read."""
 
     def __init__(self, path: Path, retry_after_repair: RetryAfterRepair) -> None:
         self._path = path
         self._with_repair = retry_after_repair
-        self.stores = (Store(path, LOOKUP_CACHE_BYTES), Store(path, SEARCH_CACHE_BYTES))
+        self.stores = (
+            HistoryDatabase(path, LOOKUP_CACHE_BYTES),
+            HistoryDatabase(path, SEARCH_CACHE_BYTES),
+        )
         self._threads = (
             ThreadPoolExecutor(1, thread_name_prefix="history-reader"),
             ThreadPoolExecutor(1, thread_name_prefix="history-search"),
         )
         self._closed = False
 
-    async def look_up(self, work: Callable[[Store], T]) -> T:
+    async def look_up(self, work: Callable[[HistoryDatabase], T]) -> T:
         """Runs a short read, of a chunk or two, in the lookup thread."""
         return await self._run(0, work)
 
-    async def search(self, work: Callable[[Store], T]) -> T:
+    async def search(self, work: Callable[[HistoryDatabase], T]) -> T:
         """Runs one slice of a longer read in the search thread."""
         return await self._run(1, work)
 
-    async def _run(self, reader_index: int, work: Callable[[Store], T]) -> T:
+    async def _run(self, reader_index: int, work: Callable[[HistoryDatabase], T]) -> T:
         loop, store = asyncio.get_running_loop(), self.stores[reader_index]
 
         def attempt() -> Awaitable[T]:
@@ -684,6 +694,6 @@ class Readers:
             store.close()
 
 
-def _locked(work: Callable[[Store], T], store: Store) -> T:
+def _locked(work: Callable[[HistoryDatabase], T], store: HistoryDatabase) -> T:
     with store.lock:
         return work(store)

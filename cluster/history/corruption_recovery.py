@@ -12,12 +12,12 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from cluster.consensus.log.file_system_interface import FILES, write_file
+from cluster.consensus.log.file_system_interface import OS_FILES, write_atomically
 from cluster.history.record_types import HistoryDamagedError, HistoryError
-from cluster.history.schema import check, failure, quarantine_file, transaction
-from cluster.history.sqlite_store import Store, WriteProgress
+from cluster.history.schema import check_integrity, quarantine_file, to_history_error, transaction
+from cluster.history.sqlite_store import HistoryDatabase, WriteProgress
 from cluster.history.transfer import gaps
-from cluster.history.transfer.gaps import Gap
+from cluster.history.transfer.gaps import HistoryGap
 
 BROKEN_FILE_ERRORS = (
     "disk I/O error",
@@ -27,7 +27,7 @@ BROKEN_FILE_ERRORS = (
 log = logging.getLogger("quorate.history")
 
 
-def is_broken(error: HistoryError) -> bool:
+def is_file_corrupt(error: HistoryError) -> bool:
     """Returns whether the error concerns the whole file, as opposed to one chunk, a full disk or
     permissions."""
     if isinstance(error, HistoryDamagedError):
@@ -36,7 +36,11 @@ def is_broken(error: HistoryError) -> bool:
 
 
 def reopen_or_replace(
-    path: Path, readers: Sequence[Store], writer: Store, last_index: Callable[[], int], now_ms: int
+    path: Path,
+    readers: Sequence[HistoryDatabase],
+    writer: HistoryDatabase,
+    last_index: Callable[[], int],
+    now_ms: int,
 ) -> WriteProgress:
     """Reopens all connections on a readable file and returns that file's progress. `last_index`
     returns the last log entry whose rows may have been written. Raises HistoryError."""
@@ -48,7 +52,7 @@ def reopen_or_replace(
             store.close()
         try:
             writer.reopen()
-            check(writer.db, path)
+            check_integrity(writer.db, path)
         except HistoryError as error:
             writer.close()
             quarantine_path = quarantine_file(path, now_ms)
@@ -64,7 +68,7 @@ def reopen_or_replace(
         return writer.write_progress()
 
 
-def _record_lost_range(writer: Store, last: int, now_ms: int) -> None:
+def _record_lost_range(writer: HistoryDatabase, last: int, now_ms: int) -> None:
     progress = writer.write_progress()
     first = progress.complete_to + 1
     if last >= first:
@@ -75,7 +79,7 @@ def _record_lost_range(writer: Store, last: int, now_ms: int) -> None:
             last,
         )
         with transaction(writer.db):
-            gaps.add(writer.db, [Gap(first, 0, last, now_ms)])
+            gaps.add(writer.db, [HistoryGap(first, 0, last, now_ms)])
 
 
 # -- corrupt chunk quarantine ----------------------------------------------------------------------
@@ -92,7 +96,7 @@ def quarantine_chunk(db: sqlite3.Connection, path: Path, chunk_id: int) -> None:
         with transaction(db):
             _quarantine_chunk(db, path, chunk_id)
     except (OSError, sqlite3.Error) as error:
-        raise failure(path, "repaired", error) from error
+        raise to_history_error(path, "repaired", error) from error
 
 
 def _quarantine_chunk(db: sqlite3.Connection, path: Path, chunk_id: int) -> None:
@@ -103,8 +107,8 @@ def _quarantine_chunk(db: sqlite3.Connection, path: Path, chunk_id: int) -> None
         return  # the chunk is already gone
     first, last, finished_ms, blob = row
     quarantine_path = path.with_name(f"{path.name}.damaged-chunk-{chunk_id}")
-    write_file(FILES, quarantine_path, blob)  # sync the copy before deleting the chunk
-    gaps.add(db, [Gap(first, 0, last, finished_ms)])
+    write_atomically(OS_FILES, quarantine_path, blob)  # sync the copy before deleting the chunk
+    gaps.add(db, [HistoryGap(first, 0, last, finished_ms)])
     db.execute("DELETE FROM chunk WHERE id = ?", (chunk_id,))
     log.error(
         "the job history %s: chunk %d is damaged and set aside as %s; the jobs that finished in "

@@ -22,7 +22,11 @@ import msgspec
 from cluster.history.chunks import chunk_signatures_for_search
 from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.chunks.inserts import BAND_BITS
-from cluster.history.chunks.weighted_rows_for_aggregation import GROUPING_FIELDS, Ends, WeightedRows
+from cluster.history.chunks.weighted_rows_for_aggregation import (
+    GROUPING_FIELDS,
+    OutcomeKeys,
+    WeightedRows,
+)
 from cluster.history.record_types import HistoryDamagedError
 from cluster.machine.workers.attempt_cost import PAID_MAX, Spent
 
@@ -136,7 +140,7 @@ CREATE TABLE IF NOT EXISTS counted (id INTEGER PRIMARY KEY);
 MIGRATION = "ALTER TABLE progress ADD COLUMN counted_to INTEGER NOT NULL DEFAULT 0"
 
 
-class Total(msgspec.Struct, array_like=True, gc=False):
+class JobTotals(msgspec.Struct, array_like=True, gc=False):
     """Aggregates for a group of finished jobs.
 
     `ran` of the `jobs` started. In total they ran for `busy_ms` and waited for `waited_ms`.
@@ -159,7 +163,7 @@ class Total(msgspec.Struct, array_like=True, gc=False):
     # jobs by the 10-minute bucket in which they first became due; hourly task totals only
     due: dict[int, int] | None = None
 
-    def add(self, other: Total) -> None:
+    def add(self, other: JobTotals) -> None:
         self.jobs += other.jobs
         self.ran += other.ran
         self.busy_ms += other.busy_ms
@@ -215,7 +219,7 @@ def histogram_of(durations_ms: Sequence[int]) -> bytes:
     return _bytes_of(sum(n * stride << bucket * COUNT_BITS for bucket, n in bucket_counts.items()))
 
 
-class Key(NamedTuple):
+class TotalsKey(NamedTuple):
     """The key of an aggregate. `kind` is "task" or "tag". For a tag, `queue` is only the tenant
     prefix, such as `red.`. An empty `name` marks the overflow key for names beyond the limit."""
 
@@ -225,14 +229,14 @@ class Key(NamedTuple):
     status: str
 
 
-Sums = dict[tuple[int, Key], Total]  # by the hour in which they ended
+Sums = dict[tuple[int, TotalsKey], JobTotals]  # by the hour in which they ended
 Signatures = list[tuple[int, bytes]]  # chunks with their signatures
 # row positions by (hour, queue, name, status)
 Groups = dict[tuple[int, str, str, str], Sequence[int]]
 
 _encode = msgspec.msgpack.encode
-_decode = msgspec.msgpack.Decoder(Total).decode
-_decode_all = msgspec.msgpack.Decoder(list[Total]).decode
+_decode = msgspec.msgpack.Decoder(JobTotals).decode
+_decode_all = msgspec.msgpack.Decoder(list[JobTotals]).decode
 _decode_names = msgspec.json.Decoder(list[tuple[str, str, str]]).decode
 
 
@@ -264,7 +268,7 @@ def aggregate(rows: WeightedRows, sums: Sums) -> None:
     tags = rows.column("tags") if rows.has("tags") else ()
     for (hour, queue, name, status), positions in groups.items():
         total = _total(rows, ended_ms, positions)
-        _add(sums, hour, Key("task", queue, name, status), total)
+        _add(sums, hour, TotalsKey("task", queue, name, status), total)
         if not tags:
             continue
         tenant = queue[: queue.find(".") + 1]
@@ -279,7 +283,7 @@ def aggregate(rows: WeightedRows, sums: Sums) -> None:
                 if len(tag_positions) == len(positions)
                 else _total(rows, ended_ms, tag_positions)
             )
-            _add(sums, hour, Key("tag", tenant, tag, status), tag_total)
+            _add(sums, hour, TotalsKey("tag", tenant, tag, status), tag_total)
 
 
 def _grouped(ended_ms: Sequence[int], columns: Sequence[Sequence[str]]) -> Groups:
@@ -290,14 +294,14 @@ def _grouped(ended_ms: Sequence[int], columns: Sequence[Sequence[str]]) -> Group
     return {**groups}
 
 
-def _add(sums: Sums, hour: int, key: Key, total: Total) -> None:
+def _add(sums: Sums, hour: int, key: TotalsKey, total: JobTotals) -> None:
     hour_and_key = hour * HOUR_MS, key
     if hour_and_key not in sums:
-        sums[hour_and_key] = Total()
+        sums[hour_and_key] = JobTotals()
     sums[hour_and_key].add(total)
 
 
-def _total(rows: WeightedRows, ended_ms: Sequence[int], positions: Sequence[int]) -> Total:
+def _total(rows: WeightedRows, ended_ms: Sequence[int], positions: Sequence[int]) -> JobTotals:
     started_ms, due_ms, weights = rows.column("started_ms"), rows.column("run_at_ms"), rows.weights
     if len(positions) < len(ended_ms) or not min(started_ms):
         started_positions = [each for each in positions if started_ms[each]]
@@ -310,7 +314,7 @@ def _total(rows: WeightedRows, ended_ms: Sequence[int], positions: Sequence[int]
     retries = retry_totals_of(rows, positions) if rows.has("attempts") else None
     if retries is not None:
         busy_ms += retries.busy_ms
-    total = Total(
+    total = JobTotals(
         sum([rows.weights[each] for each in positions]), sum(weights), busy_ms,
         sum(map(mul, waited_ms, weights)), max(durations_ms, default=0),
         histogram_of([*chain.from_iterable(map(repeat, durations_ms, weights))]),
@@ -387,7 +391,7 @@ class TotalsAggregator:
         if last_id > start:
             yield start, last_id, sums, signatures
 
-    def _find_previous_finishes(self, outcome_keys: Ends) -> dict[tuple[int, int], int]:
+    def _find_previous_finishes(self, outcome_keys: OutcomeKeys) -> dict[tuple[int, int], int]:
         """Returns the previous finish time for each (job id, log index) of a job that finished
         again."""
         finish_times: dict[tuple[int, int], int] = {}
@@ -421,7 +425,7 @@ class TotalsAggregator:
 def signature_of(chunk: Chunk) -> bytes | None:
     ends = chunk.run_ends(GROUPING_FIELDS)
     status, queue, name, tags = (chunk.value_per_run(ends, each) for each in GROUPING_FIELDS)
-    return chunk_signatures_for_search.of(status, queue, name, tags)
+    return chunk_signatures_for_search.compute(status, queue, name, tags)
 
 
 def prune(db: sqlite3.Connection, before_ms: int) -> None:
@@ -482,7 +486,7 @@ class EncodedTotals(NamedTuple):
     names: str
     numbers: bytes
 
-    def sums(self) -> Iterator[tuple[tuple[str, str, str], Total]]:
+    def sums(self) -> Iterator[tuple[tuple[str, str, str], JobTotals]]:
         """Decodes the totals with their (queue, name, status). They are stored back to back, so
         adding a header makes them a MessagePack array."""
         head = b"\xdd" + self.sums_count.to_bytes(4, "big")
@@ -504,14 +508,18 @@ def read_encoded(
     return [EncodedTotals(*bucket) for bucket in buckets]
 
 
-def read(db: sqlite3.Connection, span_ms: int, since_ms: int, kind: str) -> dict[Key, Total]:
+def read(
+    db: sqlite3.Connection, span_ms: int, since_ms: int, kind: str
+) -> dict[TotalsKey, JobTotals]:
     """Returns the totals since `since_ms`, added up over all buckets."""
     return sum_by_key(
         chain.from_iterable(s.sums() for s in read_encoded(db, span_ms, since_ms, kind)), kind
     )
 
 
-def sum_by_key(parts: Iterable[tuple[tuple[str, str, str], Total]], kind: str) -> dict[Key, Total]:
+def sum_by_key(
+    parts: Iterable[tuple[tuple[str, str, str], JobTotals]], kind: str
+) -> dict[TotalsKey, JobTotals]:
     """Adds up the output of `EncodedTotals.sums` by key."""
     sums: dict[tuple[str, str, str], list[int]] = {}
     usage_by_key: dict[tuple[str, str, str], list[int]] = {}
@@ -541,9 +549,9 @@ def sum_by_key(parts: Iterable[tuple[tuple[str, str, str], Total]], kind: str) -
         running[3] += part.waited_ms
         running[4] = max(running[4], part.longest_ms)
         running[5] += spread
-    totals = {Key(kind, *key): _total_of(*running) for key, running in sums.items()}
+    totals = {TotalsKey(kind, *key): _total_of(*running) for key, running in sums.items()}
     for names, (cpu_us, memory_bytes, priced, *amounts) in usage_by_key.items():
-        total = totals[Key(kind, *names)]
+        total = totals[TotalsKey(kind, *names)]
         total.cpu_us, total.memory_bytes, total.priced = cpu_us, memory_bytes, priced
         total.spent = Spent(*(min(part, PAID_MAX) for part in amounts)) if priced else None
     return totals
@@ -551,10 +559,10 @@ def sum_by_key(parts: Iterable[tuple[tuple[str, str, str], Total]], kind: str) -
 
 def _total_of(
     jobs: int, ran: int, busy_ms: int, waited_ms: int, longest_ms: int, spread: int
-) -> Total:
+) -> JobTotals:
     # The count can be negative if this node has an undo but has not yet fetched the outcome that it
     # reverses.
-    return Total(max(jobs, 0), ran, busy_ms, waited_ms, longest_ms, _bytes_of(spread))
+    return JobTotals(max(jobs, 0), ran, busy_ms, waited_ms, longest_ms, _bytes_of(spread))
 
 
 # -- totals writer ---------------------------------------------------------------------------------
@@ -580,12 +588,12 @@ def write_totals(
         return
     db.execute("DELETE FROM counted WHERE id <= ?", (last_id,))
     chunk_signatures_for_search.write(db, signatures)
-    buckets: dict[tuple[int, int], dict[Key, Total]] = defaultdict(dict)
+    buckets: dict[tuple[int, int], dict[TotalsKey, JobTotals]] = defaultdict(dict)
     for (hour_ms, key), total in sums.items():
         without_due = msgspec.structs.replace(total, due=None)
         buckets[HOUR_MS, hour_ms][key] = total if key.kind == "task" else without_due
         day = buckets[DAY_MS, hour_ms - hour_ms % DAY_MS]
-        day.setdefault(key, Total()).add(without_due)
+        day.setdefault(key, JobTotals()).add(without_due)
     for (span_ms, start_ms), bucket_totals in buckets.items():
         _update_bucket(db, span_ms, start_ms, bucket_totals)
     if buckets:
@@ -611,7 +619,7 @@ def _expire_hours(db: sqlite3.Connection) -> None:
 
 
 def _update_bucket(
-    db: sqlite3.Connection, span_ms: int, start_ms: int, additions: dict[Key, Total]
+    db: sqlite3.Connection, span_ms: int, start_ms: int, additions: dict[TotalsKey, JobTotals]
 ) -> None:
     """Adds `additions` to the totals of one time bucket, with one read and one write statement."""
     texts, numbers = db.execute(
@@ -619,17 +627,17 @@ def _update_bucket(
         " CAST(group_concat(numbers, '') AS BLOB) FROM total WHERE span_ms = ? AND start_ms = ?",
         (span_ms, start_ms),
     ).fetchone()
-    existing: dict[Key, bytes] = {}
+    existing: dict[TotalsKey, bytes] = {}
     offset = 0
     for *parts, size in _decode_keys(texts):
-        existing[Key(*parts)] = numbers[offset : offset + size]
+        existing[TotalsKey(*parts)] = numbers[offset : offset + size]
         offset += size
     limiter = _KeyLimiter({key[:3] for key in existing})
-    changed: dict[Key, Total] = {}
+    changed: dict[TotalsKey, JobTotals] = {}
     for original_key, total in additions.items():
         key = limiter.of(original_key)
         if key not in changed:
-            changed[key] = _decode(existing[key]) if key in existing else Total()
+            changed[key] = _decode(existing[key]) if key in existing else JobTotals()
         changed[key].add(total)
     encoded = [_encode(total) for total in changed.values()]
     ends = accumulate(map(len, encoded), initial=1)  # SQLite counts from 1
@@ -651,9 +659,9 @@ class _KeyLimiter:
         self._known = known
         self._counts = Counter((kind, bool(name)) for kind, _, name in known)
 
-    def of(self, key: Key) -> Key:
+    def of(self, key: TotalsKey) -> TotalsKey:
         tenant = key.queue[: key.queue.find(".") + 1]
-        for candidate in (key, Key(key.kind, tenant, "", key.status)):
+        for candidate in (key, TotalsKey(key.kind, tenant, "", key.status)):
             count_key = candidate.kind, bool(candidate.name)
             if candidate[:3] in self._known:
                 return candidate
@@ -661,4 +669,4 @@ class _KeyLimiter:
                 self._known.add(candidate[:3])
                 self._counts[count_key] += 1
                 return candidate
-        return Key(key.kind, "", "", key.status)
+        return TotalsKey(key.kind, "", "", key.status)

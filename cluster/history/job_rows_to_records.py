@@ -15,10 +15,10 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from cluster.history.chunks.chunk_codec import Values
-from cluster.history.chunks.column_encodings import Blobs, Repeated
+from cluster.history.chunks.chunk_codec import ColumnValues
+from cluster.history.chunks.column_encodings import ConcatenatedBytes, RepeatedValues
 from cluster.history.record_types import FinishedJob, PastAttempt
-from cluster.machine.effects import Effects, Ended, EndedRun, Finished
+from cluster.machine.effects import Effects, EndedJobs, EndedRun, Finished
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, SetRow
 from cluster.machine.jobs.lifecycle import STATUS
 from cluster.machine.jobs.links.commands import Needs
@@ -115,11 +115,11 @@ class FinishedBatch:
             if extra is not None and extra.schedule_id
         ]
 
-    def values(self, start: int, stop: int) -> Values:
+    def values(self, start: int, stop: int) -> ColumnValues:
         """Returns the rows from `start` to `stop` as one column per `FinishedJob` field."""
         finished, jobs = self.finished[start:stop], self.jobs[start:stop]
         specs = _collapse([job.spec_row.spec for job in jobs])
-        values: Values = {
+        values: ColumnValues = {
             "job_id": self.ids[start:stop],
             "index": self._indexes[start:stop],
             "status": [STATUS[state] for state in _collapse([job.state for job in jobs])],
@@ -206,7 +206,7 @@ class PartitionedBatch(FinishedBatch):
     def runs(self) -> list[tuple[int, str, int, int]]:
         return FinishedBatch([each for part in self._parts for each in part.rows], []).runs()
 
-    def values(self, start: int, stop: int) -> Values:
+    def values(self, start: int, stop: int) -> ColumnValues:
         parts = [*self._between(start, stop)]
         representatives, indexes, counts = list[Finished](), list[int](), list[int]()
         # the slices may all be outside this range
@@ -221,9 +221,9 @@ class PartitionedBatch(FinishedBatch):
             return values
         for name, column in values.items():
             if len(column) > 1:
-                values[name] = Repeated(column, counts)
+                values[name] = RepeatedValues(column, counts)
         blobs, lengths = zip(*[part.payloads() for part in parts], strict=True)
-        values["payload"] = Blobs(b"".join(blobs), [*chain.from_iterable(lengths)])
+        values["payload"] = ConcatenatedBytes(b"".join(blobs), [*chain.from_iterable(lengths)])
         if any(part.together and part.together.outputs for part in parts):
             values["output"] = [*chain.from_iterable(part.outputs() for part in parts)]
         if any(part.together and part.together.needs for part in parts):
@@ -242,7 +242,9 @@ class PartitionedBatch(FinishedBatch):
 def _parts_of(entries: Collection[tuple[int, Sequence[Finished]]]) -> list[BatchPart] | None:
     """Splits the jobs into parts in id order. Returns None if every job has a row, or if the ids
     are out of order or interleaved."""
-    if not any(isinstance(entry_jobs, Ended) and entry_jobs.lazy_runs for _, entry_jobs in entries):
+    if not any(
+        isinstance(entry_jobs, EndedJobs) and entry_jobs.lazy_runs for _, entry_jobs in entries
+    ):
         return None
     parts = [part for index, entry_jobs in entries for part in _parts_of_entry(index, entry_jobs)]
     parts.sort(key=lambda part: part.ids[0])
@@ -259,7 +261,7 @@ def _parts_of(entries: Collection[tuple[int, Sequence[Finished]]]) -> list[Batch
 
 def _parts_of_entry(index: int, entry_jobs: Sequence[Finished]) -> Iterator[BatchPart]:
     for rows, lazy_run in (
-        entry_jobs.segments() if isinstance(entry_jobs, Ended) else [(entry_jobs, None)]
+        entry_jobs.segments() if isinstance(entry_jobs, EndedJobs) else [(entry_jobs, None)]
     ):
         if isinstance(lazy_run, EndedRun):
             yield BatchPart(index, lazy_run.ids, (), lazy_run)
@@ -269,7 +271,7 @@ def _parts_of_entry(index: int, entry_jobs: Sequence[Finished]) -> Iterator[Batc
             yield BatchPart(index, [each.job.id for each in rows], rows, None)
 
 
-def record_of(finished: Finished, index: int) -> FinishedJob:
+def to_history_record(finished: Finished, index: int) -> FinishedJob:
     """Converts one finished job of the state machine into a history record."""
     job = finished.job
     spec, extra = job.spec_row.spec, job.extra or NO_EXTRA
@@ -307,8 +309,9 @@ def record_of(finished: Finished, index: int) -> FinishedJob:
     )
 
 
-def finished_of(row: FinishedJob) -> Finished:
-    """Converts a history record back into the state machine's form; the inverse of `record_of`."""
+def from_history_record(row: FinishedJob) -> Finished:
+    """Converts a history record back into the state machine's form; the inverse of
+    `to_history_record`."""
     spec = (
         _spec_decoder.decode(row.spec) if row.spec else JobSpec(row.name, row.queue, tags=row.tags)
     )
@@ -328,11 +331,11 @@ def finished_of(row: FinishedJob) -> Finished:
     )  # fmt: skip
     return Finished(
         job, row.finished_ms, row.output, row.error_type, row.error_message, row.log,
-        read_needs(row.needs), row.notes, spent_of(row), row.uses, bool(row.repeats),
+        decode_needs(row.needs), row.notes, job_cost(row), row.uses, bool(row.repeats),
     )  # fmt: skip
 
 
-def spent_of(row: FinishedJob) -> Spent | None:
+def job_cost(row: FinishedJob) -> Spent | None:
     """Returns the job's cost, or None if no price was reported."""
     if row.paid < 0:
         return None
@@ -357,7 +360,7 @@ def _needs_prefix_and_suffix(key: str) -> tuple[bytes, bytes]:
     return encoded[:offset], encoded[offset + len(value) :]
 
 
-def read_needs(needs: bytes) -> Needs | None:
+def decode_needs(needs: bytes) -> Needs | None:
     return _needs_decoder.decode(needs) if needs else None
 
 
@@ -401,8 +404,8 @@ def _have_rare_fields(finished: list[Finished]) -> bool:
     return bool(with_rare_fields)
 
 
-def _rare_columns(finished: list[Finished]) -> Values:
-    values: Values = {
+def _rare_columns(finished: list[Finished]) -> ColumnValues:
+    values: ColumnValues = {
         "error_type": [each.error_type for each in finished],
         "error_message": [each.error_message for each in finished],
         "log": [each.log for each in finished],
@@ -418,7 +421,7 @@ def _rare_columns(finished: list[Finished]) -> Values:
     return values
 
 
-def _values_of_extras(extras: list[JobExtra]) -> Values:
+def _values_of_extras(extras: list[JobExtra]) -> ColumnValues:
     return {
         "schedule_id": [extra.schedule_id for extra in extras],
         "nominal_ms": [extra.nominal_ms for extra in extras],
@@ -454,7 +457,7 @@ def rows_of_entry(effects: Effects, index: int) -> list[EntryRows]:
     """Returns the rows that entry `index` adds, as non-empty lists with earlier outcomes first."""
     if not (effects.has_replays or effects.jobs_undone or effects.jobs_dead_again):
         return [(index, effects.jobs_finished)] if effects.jobs_finished else []
-    rows = Ended()
+    rows = EndedJobs()
     rows.add_all(effects.jobs_undone)
     rows.add_all(effects.jobs_finished)
     rows.add_all([failure for _, failure in effects.jobs_dead_again])

@@ -21,10 +21,10 @@ from cluster.history import hourly_and_daily_totals, schedule_runs, step_journal
 from cluster.history.chunks import chunk_codec
 from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.chunks.inserts import ChunkInserter
-from cluster.history.chunks.merging import SPAN_MS_MAX, Merger
+from cluster.history.chunks.merging import SPAN_MS_MAX, ChunkMerger
 from cluster.history.record_types import HistoryDamagedError, HistoryError
-from cluster.history.schema import failure, transaction
-from cluster.history.sqlite_store import Store
+from cluster.history.schema import to_history_error, transaction
+from cluster.history.sqlite_store import HistoryDatabase
 from cluster.history.step_journals import RETENTION_MS
 
 IDLE_SECONDS = 20.0  # between checks for work
@@ -40,18 +40,20 @@ SPANS_PER_RETENTION = 32  # a merged chunk spans at most 1/32 of the retention p
 log = logging.getLogger("quorate.history")
 
 
-class Maintenance:
+class HistoryMaintenance:
     """The maintenance thread. `step` does one unit of work; `start` repeats it until `close`."""
 
-    def __init__(self, path: Path, writer: Store, retention_ms: int, clock: Clock) -> None:
+    def __init__(
+        self, path: Path, writer: HistoryDatabase, retention_ms: int, clock: Clock
+    ) -> None:
         self._path = path
         self._writer = writer
-        self.reader = Store(path, cache_bytes=0)
+        self.reader = HistoryDatabase(path, cache_bytes=0)
         self._retention_ms = retention_ms
         self._clock = clock
         span_ms = min(SPAN_MS_MAX, retention_ms // SPANS_PER_RETENTION or SPAN_MS_MAX)
         self.eraser = TenantEraser(self.reader, writer)
-        self._merger = Merger(self.reader, writer, span_ms)
+        self._merger = ChunkMerger(self.reader, writer, span_ms)
         self._merging: Iterator[None] | None = None
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="history-upkeep", daemon=True)
@@ -100,7 +102,7 @@ class Maintenance:
             return 0
         except sqlite3.Error as error:
             self._merging = None
-            raise failure(self._path, "merged", error) from error
+            raise to_history_error(self._path, "merged", error) from error
         return FAST_PAUSE_FACTOR if self._is_sped_up else MERGE_PAUSE_FACTOR
 
     def _prune(self) -> None:
@@ -157,7 +159,7 @@ AFTER_ALL_NAMES = "\U0010ffff"
 class TenantEraser:
     """Erases tenants incrementally. It holds no lock between steps, so the file may change."""
 
-    def __init__(self, reader: Store, writer: Store) -> None:
+    def __init__(self, reader: HistoryDatabase, writer: HistoryDatabase) -> None:
         self._reader = reader
         self._writer = writer
         self._requests: dict[str, int] = {}  # by tenant: erase what finished up to this time
@@ -221,7 +223,7 @@ class TenantEraser:
             return
         values = chunk_codec.select_rows(chunk, kept_positions)
         packed = (
-            chunk_codec.compressed(chunk_codec.encode(values, len(kept_positions)))
+            chunk_codec.compress_chunk(chunk_codec.encode(values, len(kept_positions)))
             if kept_positions
             else None
         )

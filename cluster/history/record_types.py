@@ -76,7 +76,7 @@ class FinishedJob(msgspec.Struct, array_like=True, frozen=True, gc=False, kw_onl
     repeats: int = 0  # 1: an earlier row reported this end, so totals skip this row
 
 
-class PastEvent(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class ScheduleEventRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """An event of a schedule that occurred `count` times in a row. `seq` encodes its position in
     the Raft log."""
 
@@ -91,7 +91,7 @@ class PastEvent(msgspec.Struct, array_like=True, frozen=True, gc=False):
     job_id: int = 0
 
 
-class Query(msgspec.Struct, frozen=True):
+class HistoryQuery(msgspec.Struct, frozen=True):
     """The filters of a job listing. A filter that is None matches everything."""
 
     status: str | None = None

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from cluster.history.record_types import PastEvent
+from cluster.history.record_types import ScheduleEventRecord
 
 SEQ_BITS = 20  # bits that number the events of one entry, which has a few thousand commands at most
 ERASE_BATCH_ROWS = 1_000
@@ -36,11 +36,13 @@ CREATE INDEX IF NOT EXISTS schedule_event_schedule ON schedule_event (schedule_i
 """
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(PastEvent).decode
+_decode = msgspec.msgpack.Decoder(ScheduleEventRecord).decode
 
 
 def write(
-    db: sqlite3.Connection, runs: Sequence[tuple[int, str, int, int]], events: Iterable[PastEvent]
+    db: sqlite3.Connection,
+    runs: Sequence[tuple[int, str, int, int]],
+    events: Iterable[ScheduleEventRecord],
 ) -> None:
     """Writes runs (in the table's column order) and events in the open transaction. If a job
     finished more than once, its latest outcome wins, because a peer may send earlier ones later."""
@@ -95,7 +97,7 @@ def next_schedule(db: sqlite3.Connection, after: str) -> str:
 
 def events(
     db: sqlite3.Connection, schedule_id: str, before_seq: int, limit: int
-) -> list[PastEvent]:
+) -> list[ScheduleEventRecord]:
     """Returns a schedule's events before `before_seq`, newest first."""
     rows = db.execute(
         "SELECT event FROM schedule_event WHERE schedule_id = ? AND seq < ?"
@@ -105,14 +107,14 @@ def events(
     return [_decode(event) for (event,) in rows]
 
 
-def index_of(event: PastEvent) -> int:
+def index_of(event: ScheduleEventRecord) -> int:
     """Returns the index of the log entry that produced the event."""
     return event.seq >> SEQ_BITS
 
 
 def events_between(
     db: sqlite3.Connection, first_index: int, last_index: int, since_ms: int
-) -> tuple[int, list[PastEvent]]:
+) -> tuple[int, list[ScheduleEventRecord]]:
     """Returns the last entry covered and the events from `first_index` up to it. That entry is
     `last_index` unless there are too many events."""
     sql = "SELECT event FROM schedule_event WHERE seq >= ? AND seq < ? AND at_ms >= ? ORDER BY seq"

@@ -128,7 +128,7 @@ def connect(path: Path) -> sqlite3.Connection:
         _keep_private(path)
     except sqlite3.Error as error:
         db.close()
-        raise failure(path, "opened", error) from error
+        raise to_history_error(path, "opened", error) from error
     except HistoryError:
         db.close()
         raise
@@ -178,7 +178,7 @@ def _commit_will_sync(db: sqlite3.Connection) -> None:
     db.execute("UPDATE progress SET syncs = syncs + 1")
 
 
-def check(db: sqlite3.Connection, path: Path) -> None:
+def check_integrity(db: sqlite3.Connection, path: Path) -> None:
     """Raises HistoryDamagedError if the file is broken; reads all of it unless it is large."""
     try:
         db.execute(
@@ -188,7 +188,7 @@ def check(db: sqlite3.Connection, path: Path) -> None:
             return
         (verdict,) = db.execute("PRAGMA quick_check(1)").fetchone()
     except sqlite3.Error as error:
-        raise failure(path, "read", error) from error
+        raise to_history_error(path, "read", error) from error
     except OSError as error:
         raise HistoryError(
             f"the job history {path} cannot be read ({error}): check its disk"
@@ -212,7 +212,7 @@ def quarantine_file(path: Path, now_ms: int) -> Path:
     return quarantine_path
 
 
-def failure(path: Path, verb: str, error: Exception) -> HistoryError:
+def to_history_error(path: Path, verb: str, error: Exception) -> HistoryError:
     """Wraps a SQLite or decoding error in a HistoryError that says how to fix it."""
     kind = HistoryDamagedError if is_damage(error) else HistoryError
     return kind(f"history {path} cannot be {verb} ({error}): {_suggested_fix(error)}")

@@ -1,4 +1,5 @@
-"""`Store`, a SQLite connection that reads and writes finished jobs in chunks (many jobs per row).
+"""`HistoryDatabase`, a SQLite connection that reads and writes finished jobs in chunks (many jobs
+per row).
 
 sqlite3 releases the GIL at every step, so next to a busy event loop one row per job is slow
 (measured: 2,500 jobs/s, against 100,000 in chunks). The package `chunks` defines the encoding.
@@ -8,9 +9,10 @@ few under high load, many tiny ones under low load. Each chunk has a summary of 
 queues, names and tags, so a filtered listing skips most chunks. A job that finished twice, such as
 a retried dead letter, has two rows; readers take the one with the higher Raft index.
 
-Each reading `Store` belongs to one thread. Threads share a single writing `Store`, because SQLite
-before 3.51.3 can corrupt a file when two connections write or checkpoint at once. Callers must hold
-a store's `lock`. Buffering and retention are handled elsewhere.
+Each reading `HistoryDatabase` belongs to one thread. Threads share a single writing
+`HistoryDatabase`, because SQLite before 3.51.3 can corrupt a file when two connections write or
+checkpoint at once. Callers must hold a store's `lock`. Buffering and retention are handled
+elsewhere.
 """
 
 from __future__ import annotations
@@ -51,12 +53,18 @@ from cluster.history.record_types import (
     FinishedJob,
     HistoryDamagedError,
     HistoryError,
-    PastEvent,
-    Query,
+    HistoryQuery,
+    ScheduleEventRecord,
 )
-from cluster.history.schema import check, connect, failure, quarantine_file, transaction
+from cluster.history.schema import (
+    check_integrity,
+    connect,
+    quarantine_file,
+    to_history_error,
+    transaction,
+)
 from cluster.history.transfer import gaps
-from cluster.history.transfer.gaps import Gap
+from cluster.history.transfer.gaps import HistoryGap
 from cluster.machine.durable.step_journal import Function
 from cluster.machine.queue_and_task_controls import QueueSet
 
@@ -78,7 +86,7 @@ class WriteProgress(NamedTuple):
     index_last: int
     complete_to: int
     pruned_ms: int
-    gaps: list[Gap]
+    gaps: list[HistoryGap]
 
 
 class _SearchPlan(NamedTuple):
@@ -91,7 +99,7 @@ class _SearchPlan(NamedTuple):
     no_match_up_to: int
 
 
-class Store:
+class HistoryDatabase:
     """One connection to the history file, with a chunk cache. Every method may raise
     HistoryError."""
 
@@ -109,7 +117,7 @@ class Store:
         try:
             store = cls(path)
             try:
-                check(store._db, path)
+                check_integrity(store._db, path)
             except HistoryError:
                 store.close()
                 raise
@@ -139,7 +147,7 @@ class Store:
             self._db.execute("BEGIN")
             yield
         except sqlite3.Error as error:
-            raise failure(self._path, "read", error) from error
+            raise to_history_error(self._path, "read", error) from error
         finally:
             if self._db.in_transaction:
                 self._db.execute("ROLLBACK")
@@ -154,7 +162,7 @@ class Store:
             index_last, complete_to, pruned_ms = self._read(sql)[0]
             return WriteProgress(index_last, complete_to, pruned_ms, gaps.read(self._db))
         except sqlite3.Error as error:
-            raise failure(self._path, "read", error) from error
+            raise to_history_error(self._path, "read", error) from error
 
     def write(
         self,
@@ -162,9 +170,9 @@ class Store:
         index_last: int,
         *,
         durable: bool,
-        events: Sequence[PastEvent] = (),
+        events: Sequence[ScheduleEventRecord] = (),
         complete_to: int = 0,
-        new_gaps: Sequence[Gap] = (),
+        new_gaps: Sequence[HistoryGap] = (),
         also: Iterable[Callable[[sqlite3.Connection], None]] = (),
     ) -> None:
         """Writes jobs and the file's new progress in one transaction.
@@ -186,7 +194,7 @@ class Store:
                 inserts.done(index_last, complete_to)
             self.recent_chunks.add(inserts.recent_chunks)
         except sqlite3.Error as error:
-            raise failure(self._path, "written", error) from error
+            raise to_history_error(self._path, "written", error) from error
 
     def without_stored(self, batch: FinishedBatch) -> FinishedBatch:
         """Returns the batch without jobs that the file already holds at the same or a later
@@ -220,7 +228,7 @@ class Store:
         return None if latest is None else self._row(*latest)
 
     def page(
-        self, query: Query, before_id: int, limit: int
+        self, query: HistoryQuery, before_id: int, limit: int
     ) -> tuple[list[FinishedJob], int | None]:
         """Returns up to `limit` rows with ids below `before_id`, newest first, and the next
         `before_id` (None at the end).
@@ -239,7 +247,7 @@ class Store:
                     " WHERE band = ? AND first_id < ? ORDER BY last_id DESC",
                     (*plan.arguments, band, before_id),
                 )
-                chunk_outlines = [ChunkOutline(*outline) for outline in outline_rows]
+                chunk_outlines = [ChunkMetadata(*outline) for outline in outline_rows]
                 for chunk, position in merge_newest_first(
                     chunk_outlines, self.chunk, query, before_id
                 ):
@@ -250,7 +258,7 @@ class Store:
                     return found, band << BAND_BITS
         return found, (min_band << BAND_BITS if min_band else None)
 
-    def _plan_search(self, query: Query) -> _SearchPlan:
+    def _plan_search(self, query: HistoryQuery) -> _SearchPlan:
         condition, arguments = _condition(query)
         no_match_up_to = 0
         if query.queue is not None and query.name is not None:
@@ -302,7 +310,7 @@ class Store:
         try:
             ids = schedule_runs.run_ids(self._db, schedule_id, nominal_ms, before_id, limit)
         except sqlite3.Error as error:
-            raise failure(self._path, "read", error) from error
+            raise to_history_error(self._path, "read", error) from error
         found = [self.find(job_id) for job_id in ids]
         return [row for row in found if row is not None]
 
@@ -313,22 +321,22 @@ class Store:
         try:
             ids = schedule_runs.run_ids_by_date(self._db, schedule_id, from_ms, until_ms, limit)
         except sqlite3.Error as error:
-            raise failure(self._path, "read", error) from error
+            raise to_history_error(self._path, "read", error) from error
         return [row for row in map(self.find, ids) if row is not None]
 
-    def events(self, schedule_id: str, before_seq: int, limit: int) -> list[PastEvent]:
+    def events(self, schedule_id: str, before_seq: int, limit: int) -> list[ScheduleEventRecord]:
         """Returns a schedule's events before `before_seq`, newest first."""
         try:
             return schedule_runs.events(self._db, schedule_id, before_seq, limit)
         except (sqlite3.Error, msgspec.MsgspecError) as error:
-            raise failure(self._path, "read", error) from error
+            raise to_history_error(self._path, "read", error) from error
 
     def step_journal(self, job_id: int) -> Function | None:
         """Returns the step journal of a finished durable function, if it is stored."""
         try:
             return step_journals.read(self._db, job_id)
         except (sqlite3.Error, msgspec.MsgspecError, zlib.error) as error:
-            raise failure(self._path, "read", error) from error
+            raise to_history_error(self._path, "read", error) from error
 
     def steps_after(self, job_id: int) -> list[step_journals.StoredSteps]:
         """Returns the stored steps of the next jobs with higher ids. The result is empty at the
@@ -336,7 +344,7 @@ class Store:
         try:
             return step_journals.page(self._db, job_id)
         except sqlite3.Error as error:
-            raise failure(self._path, "read", error) from error
+            raise to_history_error(self._path, "read", error) from error
 
     def prune(
         self, finished_before_ms: int, chunks_max: int, functions_before_ms: int = 0
@@ -361,7 +369,7 @@ class Store:
                         "UPDATE progress SET pruned_ms = max(pruned_ms, ?)", (finished_before_ms,)
                     )
         except sqlite3.Error as error:
-            raise failure(self._path, "pruned", error) from error
+            raise to_history_error(self._path, "pruned", error) from error
         return chunks, events
 
     @property
@@ -391,7 +399,7 @@ class Store:
         try:
             return chunk.row(position)
         except msgspec.MsgspecError as error:
-            raise failure(self._path, "decoded", error) from error
+            raise to_history_error(self._path, "decoded", error) from error
 
     def chunk(self, chunk_id: int) -> Chunk:
         """Returns a decoded chunk, or an empty one if it was pruned meanwhile."""
@@ -407,7 +415,7 @@ class Store:
                 raise ValueError(f"the history's chunk {chunk_id} has a wrong checksum")
             decoded = Chunk.decode(format_code, blob)
         except (zlib.error, msgspec.MsgspecError, ValueError) as error:
-            damage = failure(self._path, "decoded", error)
+            damage = to_history_error(self._path, "decoded", error)
             if isinstance(damage, HistoryDamagedError):
                 damage.chunk_id = chunk_id
             raise damage from error
@@ -418,7 +426,7 @@ class Store:
         try:
             return self._db.execute(sql, arguments).fetchall()
         except sqlite3.Error as error:
-            raise failure(self._path, "read", error) from error
+            raise to_history_error(self._path, "read", error) from error
 
 
 def _bands(ids: Sequence[int]) -> Iterator[tuple[int, int]]:
@@ -451,7 +459,7 @@ def _latest(chunks: Sequence[Chunk], job_id: int) -> tuple[Chunk, int] | None:
     return latest
 
 
-def _condition(query: Query) -> tuple[str, list[Any]]:
+def _condition(query: HistoryQuery) -> tuple[str, list[Any]]:
     """Returns a SQL condition, with its arguments, for chunks that may have matching rows."""
     signature_terms = chunk_signatures_for_search.required_hashes(query)
     labels, arguments = ["1"], list[Any]()
@@ -483,7 +491,7 @@ def _labels_of(queues: QueueSet) -> list[str]:
     return exact + [f"\nq={prefix}" for prefix in queues.beginnings]
 
 
-class ChunkOutline(NamedTuple):
+class ChunkMetadata(NamedTuple):
     """A chunk's metadata, available without decoding it. `may_match` means that it may match the
     query."""
 
@@ -495,7 +503,10 @@ class ChunkOutline(NamedTuple):
 
 
 def merge_newest_first(
-    outlines: Sequence[ChunkOutline], read: Callable[[int], Chunk], query: Query, before_id: int
+    outlines: Sequence[ChunkMetadata],
+    read: Callable[[int], Chunk],
+    query: HistoryQuery,
+    before_id: int,
 ) -> Iterator[tuple[Chunk, int]]:
     """Lazily merges the chunks of one band (4096 job ids) into a listing. Yields (chunk, position)
     for matching rows with ids below `before_id`, highest id first. `outlines` must list all chunks
@@ -505,7 +516,7 @@ def merge_newest_first(
     them, and only the later row counts. A chunk is read when the merge reaches its highest id. A
     chunk that cannot match the query is read only if it might supersede a matching row.
     """
-    overlapping: list[ChunkOutline] = []  # chunks that may hold the current job
+    overlapping: list[ChunkMetadata] = []  # chunks that may hold the current job
     # heap of each candidate chunk's next row
     heads: list[tuple[int, int, int, Chunk, Iterator[int]]] = []
     # Pin decoded chunks while their id range covers the current job. Each is checked for every job,
@@ -554,7 +565,7 @@ def _push(
 
 
 def _is_superseded(
-    job_id: int, index: int, overlapping: Sequence[ChunkOutline], read: Callable[[int], Chunk]
+    job_id: int, index: int, overlapping: Sequence[ChunkMetadata], read: Callable[[int], Chunk]
 ) -> bool:
     """Returns whether the job finished again after log entry `index`."""
     for outline in overlapping:

@@ -22,7 +22,7 @@ from cluster.machine.durable.step_journal import Function, encode_with_values
 from cluster.machine.tables import Job
 
 if TYPE_CHECKING:
-    from cluster.history.background_writer import Readers
+    from cluster.history.background_writer import HistoryReaders
 
 RETENTION_MS = 3 * 86_400_000
 WAITING_BYTES_MAX = 128 << 20  # limit of the write buffer
@@ -70,7 +70,7 @@ class StepJournalHistory:
     """Buffers and looks up the step journals of finished jobs. The event loop calls `add` and
     `find`; the writer thread calls `write` and `on_committed`."""
 
-    def __init__(self, readers: Readers) -> None:
+    def __init__(self, readers: HistoryReaders) -> None:
         self._readers = readers
         self._lock = threading.Lock()  # guards the attributes below
         self._buffer: dict[int, tuple[str, int, Function]] = {}

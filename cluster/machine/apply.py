@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 
 from cluster.machine.base.reducer_registry import REDUCERS, reduces
-from cluster.machine.base.yielding_generators import Steps, run_to_end
+from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.command_results import Rejected, Result
 from cluster.machine.commands import Batch, Unreadable
 from cluster.machine.effects import Effects, Finished, new_effects
@@ -28,14 +28,14 @@ from cluster.machine.feature_level_support import (
     HIGHEST_LEVEL,
     LEVEL_5,
     LEVEL_6,
-    is_known,
+    is_allowed_at_level,
 )
 from cluster.machine.jobs import lock_handover, same_entry_assignment
 from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
 from cluster.machine.jobs.links import notify_dependents_of_job_end
 from cluster.machine.locks import extend_all_leases
 from cluster.machine.resource_types import RESOURCE_TYPES
-from cluster.machine.schedules.overlap import settle
+from cluster.machine.schedules.overlap import settle_ended_runs
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.time.forward_jump_records import JUMP_MIN_MS, with_jump
 from cluster.machine.time.replicated_timers import (
@@ -45,7 +45,7 @@ from cluster.machine.time.replicated_timers import (
     EXPIRE,
     OVERDUE,
     SCHEDULE,
-    in_order,
+    in_firing_order,
 )
 from cluster.machine.time.timer_handlers import fire
 from cluster.machine.workflows.submit_pause_cancel_retry import start_held_steps
@@ -90,7 +90,7 @@ def apply(state: State, batch: Batch) -> tuple[list[Result], Effects]:
     return run_to_end(apply_batch_in_steps(state, batch))
 
 
-def apply_batch_in_steps(state: State, batch: Batch) -> Steps[tuple[list[Result], Effects]]:
+def apply_batch_in_steps(state: State, batch: Batch) -> Yielding[tuple[list[Result], Effects]]:
     """Apply a batch as a generator. At a yield other tasks may read the state, but must not change
     it."""
     effects = new_effects()
@@ -147,10 +147,10 @@ def _end_batch(state: State, effects: Effects) -> None:
         job_keys.freed = []
 
 
-def _fire_due(state: State, effects: Effects) -> Steps[None]:
+def _fire_due(state: State, effects: Effects) -> Yielding[None]:
     due = yield from state.timers.take_due(state.now_ms)
     ended, fired = effects.jobs_finished, 0
-    for due_ms, kind, members in in_order(due):
+    for due_ms, kind, members in in_firing_order(due):
         ended_before, ready_before = len(ended), len(effects.jobs_ready)
         for start in (
             range(0, len(members), TIMERS_PER_YIELD) if kind in CHUNKABLE_TIMER_KINDS else (0,)
@@ -183,7 +183,7 @@ def _fire_due(state: State, effects: Effects) -> Steps[None]:
 def _apply_command(state: State, command: object, effects: Effects) -> Any:
     """Apply a command with its reducer, which is the function marked `@reduces(CommandType)`.
     Returns the command's result, or a generator that produces the result."""
-    if state.level < HIGHEST_LEVEL and not is_known(type(command), state.level):
+    if state.level < HIGHEST_LEVEL and not is_allowed_at_level(type(command), state.level):
         return Rejected.UNDECODABLE  # Members of older releases cannot decode the command.
     try:
         result = REDUCERS[type(command)](state, command, effects)
@@ -197,7 +197,7 @@ def _apply_command(state: State, command: object, effects: Effects) -> Any:
     return result
 
 
-def _run_reducer_steps(state: State, steps: Steps[Result], effects: Effects) -> Steps[Result]:
+def _run_reducer_steps(state: State, steps: Yielding[Result], effects: Effects) -> Yielding[Result]:
     """Run the generator of a command to its result."""
     try:
         result = yield from steps
@@ -213,14 +213,14 @@ def _run_reducer_steps(state: State, steps: Steps[Result], effects: Effects) -> 
 
 def _settle_schedules(state: State, effects: Effects) -> None:
     try:
-        settle(state, effects)
+        settle_ended_runs(state, effects)
     except MemoryError:
         raise
     except Exception as bug:
         _record_bug(state, bug)
 
 
-def _notify_watchers(state: State, effects: Effects, position: int) -> Steps[None]:
+def _notify_watchers(state: State, effects: Effects, position: int) -> Yielding[None]:
     """Notify the watchers of the finished jobs from position `position` on. A watcher may end more
     jobs, whose watchers are notified as well."""
     ended, first = effects.jobs_finished, position
@@ -241,7 +241,7 @@ def _notify_watchers(state: State, effects: Effects, position: int) -> Steps[Non
             _settle_schedules(state, effects)
 
 
-def _notify_stopped(state: State, effects: Effects) -> Steps[None]:
+def _notify_stopped(state: State, effects: Effects) -> Yielding[None]:
     """Start the work that waited for the attempts of cancelled jobs to stop."""
     rows, state.attempts_stopped = state.attempts_stopped, []
     ended_before = len(effects.jobs_finished)
@@ -262,7 +262,7 @@ def _notify_stopped(state: State, effects: Effects) -> Steps[None]:
 
 def _handle_stops_and_locks(
     state: State, effects: Effects, ended_from: int, ready_from: int
-) -> Steps[None]:
+) -> Yielding[None]:
     if state.attempts_stopped:
         yield from _notify_stopped(state, effects)
     try:
@@ -330,7 +330,7 @@ def _roll_legacy_digest(state: State, results: list[Result], counters: tuple[int
     state.digest = digest
 
 
-def _start_waiting_work(state: State, row: Stopping, effects: Effects) -> Steps[None]:
+def _start_waiting_work(state: State, row: Stopping, effects: Effects) -> Yielding[None]:
     """Start the callbacks, workflow steps and compensations that waited for a cancelled attempt
     to stop."""
     letter, tables = row.letter, state.tables

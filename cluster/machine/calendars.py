@@ -14,7 +14,7 @@ from msgspec import Struct
 from sortedcontainers import SortedDict
 
 from cluster.machine.base.column_validation import check_same_length, is_increasing
-from cluster.machine.base.dict_with_sorted_index import Search
+from cluster.machine.base.dict_with_sorted_index import YieldingSearch
 from cluster.machine.base.feature_levels import BASE_LEVEL
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
@@ -24,7 +24,7 @@ from cluster.schedule_timing_types import Count
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 CALENDARS_MAX = 1_000
 CALENDAR_DAYS_MAX = 10_000
@@ -124,7 +124,7 @@ class Calendars(SortedDict):  # type: ignore[misc]  # which has no types
                 )
             )
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         for row in self.values():
             row.changed_ms = shift.correct_past(row.changed_ms)
 
@@ -176,7 +176,7 @@ def calendar(state: State, name: str) -> CalendarRow | None:
     return state.tables.calendars.find(name)
 
 
-def calendars(state: State, after: str, limit: int) -> Search[list[CalendarRow]]:
+def calendars(state: State, after: str, limit: int) -> YieldingSearch[list[CalendarRow]]:
     """Return a page of calendars whose names sort after `after`. The rows are read-only."""
     table, found = state.tables.calendars, list[CalendarRow]()
     for name in list(islice(table.irange(after, inclusive=(False, True)), limit)):

@@ -15,7 +15,7 @@ from msgspec import Meta, Struct
 from cluster.machine.access.role_types import TenantName
 from cluster.machine.access.tenants import TENANTS_MAX
 from cluster.machine.base.feature_levels import LEVEL_12
-from cluster.machine.base.reducer_registry import Rows
+from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.schedule_timing_types import Count, Ms
@@ -85,7 +85,7 @@ class DropMoved(Struct, array_like=True, frozen=True, gc=False, tag=309):
     tenants: TenantNames
 
 
-class Splits(Rows[int, Split]):
+class Splits(KeyedTable[int, Split]):
     """The table of splits, oldest first. Only the last one can be in progress."""
 
     section = "splits"
@@ -120,7 +120,7 @@ def splits(state: State) -> Splits:
     return state.tables[Splits]
 
 
-def is_founding(state: State) -> bool:
+def is_founding_cell(state: State) -> bool:
     """Return whether a new cell may still need this cluster's log up to its `SplitOff`."""
     row = splits(state).current
     return row is not None and row.stage == "founding"

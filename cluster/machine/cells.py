@@ -21,7 +21,7 @@ from cluster.machine.access.api_keys import Key, KeyId, Opening
 from cluster.machine.access.role_types import TenantName
 from cluster.machine.access.trusted_sso_issuers import SignOn, SignOns
 from cluster.machine.base.feature_levels import LEVEL_12
-from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Count
@@ -29,7 +29,7 @@ from cluster.schedule_timing_types import Count
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 HOME = "home"
 CELLS_MAX = 64
@@ -40,7 +40,7 @@ UNCONFIRMED = -1
 
 CellName = TenantName
 Urls = Annotated[tuple[Annotated[str, Meta(max_length=300)], ...], Meta(max_length=64)]
-Number = Annotated[int, Meta(ge=0, le=CELL_NUMBER_MAX)]
+CellNumber = Annotated[int, Meta(ge=0, le=CELL_NUMBER_MAX)]
 
 
 class Identity(Struct, array_like=True, frozen=True, gc=False):
@@ -49,7 +49,7 @@ class Identity(Struct, array_like=True, frozen=True, gc=False):
     restore changes that value."""
 
     name: CellName
-    number: Number
+    number: CellNumber
     confirmed_incarnation: int = UNCONFIRMED
 
 
@@ -58,7 +58,7 @@ class Cell(Struct, array_like=True, frozen=True, gc=False):
     of its ids, and `parent` names the cell that it was split from."""
 
     name: CellName
-    number: Number
+    number: CellNumber
     urls: Urls = ()
     parent: Annotated[str, Meta(max_length=40)] = ""
     version: Count = 1
@@ -131,7 +131,7 @@ class Identities:
     def load(self, rows: Iterable[Any]) -> None:
         self.own = next(iter(rows), None)
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         """Do nothing: the row has no timestamps."""
 
     def check(self) -> None:
@@ -141,7 +141,7 @@ class Identities:
         )
 
 
-class Cells(Rows[str, Cell]):
+class Cells(KeyedTable[str, Cell]):
     """The table of cells, by name. It includes `home` and the removed cells."""
 
     section = "cells"
@@ -158,7 +158,7 @@ class Cells(Rows[str, Cell]):
         return sorted((row for row in self._rows.values() if row.urls), key=lambda row: row.number)
 
 
-class Placements(Rows[str, Placement]):
+class Placements(KeyedTable[str, Placement]):
     """The table of placements, by tenant."""
 
     section = "placements"

@@ -16,20 +16,20 @@ from msgspec.structs import replace
 from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
 from cluster.machine.base.named_resources import (
     Delete,
-    Name,
-    NamedRows,
-    forget_named,
-    named_refusals,
+    NamedTable,
+    ResourceName,
+    named_table_errors,
+    tenant_row_deleter,
 )
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import SEALED_GROWTH, ResourceType
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_timing_types import Count, Ms, Plan, key_bucket
+from cluster.schedule_timing_types import Count, Ms, TimingPlan, key_bucket
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 MESSAGE_CHARACTERS_MAX = 1_000
 SENDER_RETRY_MS = 600_000  # how long the script from `quorate checkins command` retries
@@ -37,9 +37,9 @@ TIMER_PREFIX = "c:"  # prefix of this table's expiry timers
 
 Text = Annotated[str, Meta(max_length=2_000)]
 Message = Annotated[str, Meta(max_length=MESSAGE_CHARACTERS_MAX * SEALED_GROWTH)]
-Signal = Literal["start", "success", "failure", "unheard"]
-Condition = Literal["new", "running", "ok", "failed", "late", "overrunning"]
-PROBLEM_CONDITIONS: tuple[Condition, ...] = ("failed", "late", "overrunning")
+CheckinSignal = Literal["start", "success", "failure", "unheard"]
+CheckinStatus = Literal["new", "running", "ok", "failed", "late", "overrunning"]
+PROBLEM_CONDITIONS: tuple[CheckinStatus, ...] = ("failed", "late", "overrunning")
 
 
 class Checkin(Struct, array_like=True, frozen=True, gc=False):
@@ -53,9 +53,9 @@ class Checkin(Struct, array_like=True, frozen=True, gc=False):
     due, and that the leader has not yet set the next due time.
     """
 
-    name: Name
-    secret: Name
-    plan: Plan
+    name: ResourceName
+    secret: ResourceName
+    plan: TimingPlan
     grace_ms: Ms
     longest_ms: Ms = 0
     note: Text = ""
@@ -69,7 +69,7 @@ class Checkin(Struct, array_like=True, frozen=True, gc=False):
     message: Message = ""
     unheard: bool = False
 
-    def condition(self, now_ms: int) -> Condition:
+    def condition(self, now_ms: int) -> CheckinStatus:
         if self.began_ms and self.longest_ms:  # the next run may be waiting for this one
             is_overrunning = now_ms > self.began_ms + self.longest_ms
             return "overrunning" if is_overrunning else "running"
@@ -100,13 +100,13 @@ class HearCheckin(Struct, array_like=True, frozen=True, gc=False, tag=132):
     """Record a signal and the next due time. The signal `unheard` means that the cluster was
     down."""
 
-    name: Name
-    signal: Signal
+    name: ResourceName
+    signal: CheckinSignal
     due_ms: Ms
     message: Message = ""
 
 
-class Checkins(NamedRows[Checkin]):
+class Checkins(NamedTable[Checkin]):
     """The table of check-ins, by name."""
 
     section, row, rows_max = "checkins", Checkin, 10_000
@@ -115,7 +115,7 @@ class Checkins(NamedRows[Checkin]):
     def expiries(self) -> Iterator[tuple[str, int]]:
         return ((TIMER_PREFIX + row.name, row.due_ms) for row in self.rows())
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         recorded_ms = {row.name: max(row.changed_ms, row.heard_ms) for row in self.rows()}
         super().set_back(shift)
         for row in [*self.rows()]:
@@ -202,8 +202,8 @@ RESOURCE_TYPE = ResourceType(
     audited={PutCheckin: "store", DeleteCheckin: "delete"},
     shown=lambda row: {"plan": row.plan, "grace_ms": row.grace_ms, "longest_ms": row.longest_ms},
     of_tenants=("checkin",),
-    forget=forget_named(Checkins),
+    forget=tenant_row_deleter(Checkins),
     sealed={PutCheckin: ("secret",), HearCheckin: ("message",)},
     sealed_since=LEVEL_12,
-    refusals=named_refusals("check-in", "unknown_checkin", Checkins),
+    refusals=named_table_errors("check-in", "unknown_checkin", Checkins),
 )

@@ -83,24 +83,24 @@ class Settled(Struct, array_like=True, frozen=True, gc=False):
 NONE_REFUSED = Settled([])
 
 
-class PerJob(Struct, array_like=True, frozen=True, gc=False):
+class PerJobCodes(Struct, array_like=True, frozen=True, gc=False):
     """One code for each job, in the order of the command: 0 or a `Rejected`."""
 
     codes: list[int]
 
 
-class Scheduled(Struct, array_like=True, frozen=True, gc=False):
+class ScheduleSaved(Struct, array_like=True, frozen=True, gc=False):
     schedule_id: str
 
 
-class Versioned(Scheduled, array_like=True, frozen=True, gc=False):
+class ScheduleVersioned(ScheduleSaved, array_like=True, frozen=True, gc=False):
     """A schedule's id and new version, from level 5 on. The version is returned because
     another change may be applied before the response is written."""
 
     version: int
 
 
-class Fired(Struct, array_like=True, frozen=True, gc=False):
+class ScheduleFired(Struct, array_like=True, frozen=True, gc=False):
     """The id of the first on-time run that a schedule started; 0 if its overlap policy started
     none."""
 
@@ -121,20 +121,20 @@ class AssignedIds(Struct, array_like=True, frozen=True, gc=False):
     job_ids: list[int]
 
 
-class Numbered(Struct, array_like=True, frozen=True, gc=False):
+class CreatedId(Struct, array_like=True, frozen=True, gc=False):
     """The result of a command that creates an object: the number that identifies the object."""
 
     number: int
 
 
-class Undone(Struct, array_like=True, frozen=True, gc=False):
+class UndoResult(Struct, array_like=True, frozen=True, gc=False):
     """The result of an undo: the affected jobs, each with 0 or a `Rejected` code."""
 
     job_ids: list[int]
     codes: list[int]
 
 
-class Locked(Struct, array_like=True, frozen=True, gc=False):
+class LockResult(Struct, array_like=True, frozen=True, gc=False):
     """The result of a lock request. If the caller did not get the lock, `owner` is a current
     holder, `fence` is 0, and `ticket` identifies the caller's wait, if it waits."""
 
@@ -144,14 +144,14 @@ class Locked(Struct, array_like=True, frozen=True, gc=False):
     ticket: int = 0
 
 
-class Delivered(Struct, array_like=True, frozen=True, gc=False):
+class EventDelivered(Struct, array_like=True, frozen=True, gc=False):
     """The result of sending an event. `count` is the number of steps that were waiting for it."""
 
     count: int
     expires_ms: int
 
 
-class DeliveredBefore(Delivered, array_like=True, frozen=True, gc=False):
+class EventAlreadyDelivered(EventDelivered, array_like=True, frozen=True, gc=False):
     """The original result, returned when an event is sent again with the same idempotency key."""
 
     job_ids: list[int]
@@ -162,15 +162,15 @@ Result = (
     | Done
     | Submitted
     | Settled
-    | PerJob
-    | Scheduled
-    | Versioned
-    | Fired
+    | PerJobCodes
+    | ScheduleSaved
+    | ScheduleVersioned
+    | ScheduleFired
     | BackfillStarted
     | Registered
     | AssignedIds
-    | Numbered
-    | Undone
-    | Locked
-    | Delivered
+    | CreatedId
+    | UndoResult
+    | LockResult
+    | EventDelivered
 )

@@ -20,13 +20,13 @@ from cluster.machine.durable.step_journal import Function
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage
 from cluster.machine.jobs.lifecycle import COMPLETED
 from cluster.machine.jobs.links.commands import Needs
-from cluster.machine.limits.table import Limit, Subject
+from cluster.machine.limits.table import Limit, LimitSubject
 from cluster.machine.queue_and_task_controls import Control
 from cluster.machine.shared_value_types import ScheduleEvent, WorkerSpec
 from cluster.machine.tables import Job, JobEntry, SpecRow
 from cluster.machine.workers.attempt_cost import Spent, Use
 
-UNDONE = "undone"  # `error_type` of an ending that was reversed by undo
+UNDONE_ERROR_TYPE = "undone"  # `error_type` of an ending that was reversed by undo
 
 
 class Finished(Struct, frozen=True, gc=False):
@@ -46,7 +46,7 @@ class Finished(Struct, frozen=True, gc=False):
     is_repeat: bool = False  # this end was reported before, so totals must not count it again
 
 
-class Departure(NamedTuple):
+class WorkerDeparture(NamedTuple):
     """Reports that a worker has left. `is_lost` is False after a clean shutdown."""
 
     spec: WorkerSpec
@@ -62,7 +62,7 @@ class StartedAttempts(RunList[Job]):
         return entry.spec_row, entry.run_at_ms, entry.started_ms
 
 
-class Ended(RunList[Finished]):
+class EndedJobs(RunList[Finished]):
     """The list of jobs that ended in this batch. Neighbours form a run if they have the same spec,
     final state, start time and end time."""
 
@@ -74,7 +74,7 @@ class Ended(RunList[Finished]):
     def add_all(self, others: list[Finished]) -> None:
         """Append all entries of `others` without materialising lazy ones."""
         for entries, lazy_run in (
-            others.segments() if isinstance(others, Ended) else [(others, None)]
+            others.segments() if isinstance(others, EndedJobs) else [(others, None)]
         ):
             if isinstance(lazy_run, EndedRun):
                 self.add_lazy_run(lazy_run.first(), len(lazy_run.ids), lazy_run)
@@ -102,7 +102,7 @@ class SimilarJobs(Protocol):
 
 
 class EndedRun(Struct, frozen=True, gc=False):
-    """A lazy entry of `Ended` for similar jobs that ended in the same way. `outputs` and
+    """A lazy entry of `EndedJobs` for similar jobs that ended in the same way. `outputs` and
     `needs` are empty if no job has any."""
 
     some: SimilarJobs
@@ -138,7 +138,7 @@ class Effects(Struct, gc=False):
     # Jobs that left the ready queue without running. One row may represent many similar jobs.
     jobs_withdrawn: list[Job]
     jobs_assigned: StartedAttempts
-    jobs_finished: Ended
+    jobs_finished: EndedJobs
     jobs_stopped: list[tuple[int, int, int]]  # (worker id, job id, attempt) to stop
     jobs_overdue: list[tuple[int, int]]  # (job id, attempt) past its timeout or deadline
     jobs_retrying: int
@@ -152,7 +152,7 @@ class Effects(Struct, gc=False):
     controls_changed: list[Control]
     limits_changed: list[Limit]
     others_ended: list[int]  # ids of finished workflows, lock waits, replies and published state
-    places_freed: list[KeyUsage | Subject]  # key values and limits that have capacity again
+    places_freed: list[KeyUsage | LimitSubject]  # key values and limits that have capacity again
     functions_woken: list[tuple[int, int, int]]  # (worker id, job id, attempt) whose wait ended
     functions_ended: list[tuple[Job, Function]]  # the step journals of finished jobs
     jobs_undone: list[Finished]  # restored by undo: their earlier ending, marked UNDONE
@@ -160,13 +160,13 @@ class Effects(Struct, gc=False):
     has_replays: bool = False  # a dead letter was replayed, so a job may end twice in this entry
     # Dead letters whose replay was undone, each with the length of `jobs_finished` at that time.
     jobs_dead_again: Sequence[tuple[int, Finished]] = ()
-    workers_departed: list[Departure] | None = None  # the details of `workers_left`
+    workers_departed: list[WorkerDeparture] | None = None  # the details of `workers_left`
     cells_changed: bool = False  # the directory of cells, or a copy of its keys
 
 
-KINDS = Effects.__struct_fields__
+EFFECT_KINDS = Effects.__struct_fields__
 CACHED_COMBINATIONS_MAX = 1_000  # cached combinations of effect kinds
-_columns = attrgetter(*KINDS)
+_columns = attrgetter(*EFFECT_KINDS)
 
 JOBS_PER_DELIVERY = 5_000  # jobs per call, for a listener that accepts chunks
 
@@ -182,7 +182,7 @@ class Subscription(NamedTuple):
 Subscriptions = list[Subscription]
 
 
-class Listeners:
+class EffectSubscribers:
     """The subscribers to effects. Each subscribes to some kinds (fields of `Effects`) or to all."""
 
     def __init__(self) -> None:
@@ -193,7 +193,7 @@ class Listeners:
     def add(
         self, listener: EffectsListener, kinds: Collection[str], *, in_parts: bool = False
     ) -> None:
-        assert set(kinds) <= set(KINDS), f"no such effects: {kinds}"
+        assert set(kinds) <= set(EFFECT_KINDS), f"no such effects: {kinds}"
         self._listeners.append(Subscription(listener, frozenset(kinds), in_parts))
         self._by_kinds.clear()
 
@@ -220,7 +220,7 @@ class Listeners:
     def _find(self, present_kinds: tuple[bool, ...]) -> Subscriptions:
         if len(self._by_kinds) >= CACHED_COMBINATIONS_MAX:
             self._by_kinds.clear()
-        kinds = set(compress(KINDS, present_kinds))
+        kinds = set(compress(EFFECT_KINDS, present_kinds))
         found = [e for e in self._listeners if not e.kinds or not e.kinds.isdisjoint(kinds)]
         self._by_kinds[present_kinds] = found
         return found
@@ -276,7 +276,7 @@ def new_effects() -> Effects:
         [],
         [],
         StartedAttempts(),
-        Ended(),
+        EndedJobs(),
         [],
         [],
         0,

@@ -8,7 +8,13 @@ import msgspec
 from msgspec import Meta, Raw, Struct
 
 from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
-from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_resource_type
+from cluster.machine.base.named_resources import (
+    Delete,
+    NamedTable,
+    Put,
+    ResourceName,
+    named_resource_type,
+)
 from cluster.machine.base.resource_type import all_but_name
 from cluster.machine.workflows.output_conditions import Condition
 from cluster.schedule_timing_types import Count, Ms
@@ -24,8 +30,8 @@ class Rule(Struct, array_like=True, frozen=True, gc=False):
     `since_ms`, unless 0, is when the rule began to match these events, if that was before
     `changed_ms`."""
 
-    name: Name
-    event: Name
+    name: ResourceName
+    event: ResourceName
     job: bytes
     when: Annotated[tuple[Condition, ...], Meta(max_length=20)] = ()
     tenant: Annotated[str, Meta(max_length=250)] = ""
@@ -46,16 +52,16 @@ class DeleteRule(Delete, array_like=True, frozen=True, gc=False, tag=136):
     pass
 
 
-class Rules(NamedRows[Rule]):
+class Rules(NamedTable[Rule]):
     section, row, rows_max = "rules", Rule, 1_000
     timestamp_fields = ("changed_ms", "since_ms")
 
 
-def rules(state: State) -> Rules:
+def event_rule_table(state: State) -> Rules:
     return state.tables[Rules]
 
 
-def audited_job(job: bytes) -> str:
+def job_for_audit(job: bytes) -> str:
     """Return the job of a rule or hook as the audit trail shows it. Follow-up jobs have payloads,
     so only their existence is shown.
 
@@ -74,13 +80,13 @@ def audited_job(job: bytes) -> str:
 
 
 def _audit_view(state: State, command: Any) -> tuple[str, Any]:
-    row = rules(state).find(command.name)
+    row = event_rule_table(state).find(command.name)
     if row is None:
         return f"rule {command.name}", None
     details = all_but_name(row)
     if state.level >= LEVEL_12:
         when = [(each.pointer, each.comparison) for each in row.when]
-        details |= {"job": audited_job(row.job), "when": when}
+        details |= {"job": job_for_audit(row.job), "when": when}
     return f"rule {command.name}", details
 
 

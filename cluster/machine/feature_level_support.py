@@ -58,7 +58,7 @@ LEVELS: dict[int, str] = {
 HIGHEST_LEVEL = max(LEVELS)
 
 
-def is_known(command: type, level: int) -> bool:
+def is_allowed_at_level(command: type, level: int) -> bool:
     """Return whether a cluster at this level applies the command. A command of a higher level is
     refused as undecodable, because an older member cannot decode it."""
     return COMMAND_LEVELS.get(command, 0) <= level
@@ -118,7 +118,7 @@ class CommonLevels(NamedTuple):
         return cls(willing, all(support.born >= willing for support in announced))
 
 
-def refusal(level: int, highest: int) -> str:
+def unsupported_level_reason(level: int, highest: int) -> str:
     """Return why a release that supports levels up to `highest` must stop, or "" if it may run."""
     if level <= highest:
         return ""

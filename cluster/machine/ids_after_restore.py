@@ -20,7 +20,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from cluster.machine.base.named_resources import NamedRows
+from cluster.machine.base.named_resources import NamedTable
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import DONE, Result
 from cluster.machine.commands import BeginLife, Command, RaiseLevel
@@ -54,7 +54,7 @@ FAILOVER_ATTEMPTS, FAILOVER_TOKENS = 100, 10**6
 SKIPS_PER_RANK = 4  # A leader that fails at the wrong time makes the next one skip again.
 
 
-def await_incarnation(state: State) -> None:
+def mark_restored(state: State) -> None:
     """Mark a state as restored, so that its first leader starts a new incarnation."""
     state.level = max(state.level, COMMAND_LEVELS[BeginLife])
     state.awaits_incarnation = True
@@ -161,5 +161,5 @@ def _skip_numbers(state: State, command: BeginLife | BeginFencedLife) -> None:
     for row in (*state.tables.schedules.values(), *state.tables.calendars.values()):
         row.version += command.counts
     for table in state.tables.standalone.values():
-        if isinstance(table, NamedRows):
+        if isinstance(table, NamedTable):
             table.skip_versions(command.counts)

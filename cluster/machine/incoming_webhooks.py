@@ -7,9 +7,15 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
-from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_resource_type
+from cluster.machine.base.named_resources import (
+    Delete,
+    NamedTable,
+    Put,
+    ResourceName,
+    named_resource_type,
+)
 from cluster.machine.base.resource_type import SEALED_GROWTH
-from cluster.machine.event_rules import audited_job
+from cluster.machine.event_rules import job_for_audit
 from cluster.schedule_timing_types import Count, Ms
 
 if TYPE_CHECKING:
@@ -25,8 +31,8 @@ class Hook(Struct, array_like=True, frozen=True, gc=False):
     is the job request as JSON, without a payload. `events` lists the event types that start a job;
     empty means all."""
 
-    name: Name
-    sender: Name
+    name: ResourceName
+    sender: ResourceName
     secrets: Annotated[tuple[Secret, ...], Meta(min_length=1, max_length=2)]
     job: bytes
     events: tuple[Text, ...] = ()
@@ -43,7 +49,7 @@ class DeleteHook(Delete, array_like=True, frozen=True, gc=False, tag=134):
     pass
 
 
-class Hooks(NamedRows[Hook]):
+class Hooks(NamedTable[Hook]):
     section, row, rows_max = "hooks", Hook, 10_000
 
 
@@ -57,7 +63,7 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
         return f"hook {command.name}", None
     details: dict[str, Any] = {"sender": row.sender, "job": row.job, "events": row.events}
     if state.level >= LEVEL_12:
-        details |= {"job": audited_job(row.job), "version": row.version}
+        details |= {"job": job_for_audit(row.job), "version": row.version}
     return f"hook {command.name}", details
 
 

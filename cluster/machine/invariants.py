@@ -27,7 +27,7 @@ from cluster.machine.workflows.unique_keys import stored_key
 from cluster.timerwheel import Timer
 
 
-def check(state: State) -> None:
+def check_invariants(state: State) -> None:
     """Raise AssertionError, naming the row, if the state contradicts itself."""
     jobs = state.tables.jobs
     check_storage(state, _check_extra)  # first, because the other checks create rows

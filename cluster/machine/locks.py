@@ -17,20 +17,20 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.dict_with_sorted_index import PaginatedDict, Search, names_after
+from cluster.machine.base.dict_with_sorted_index import PaginatedDict, YieldingSearch, names_after
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
-from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.tenant_row_quotas import Usage, prefix_owner
-from cluster.machine.command_results import DONE, Locked, Rejected, Result
+from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
+from cluster.machine.command_results import DONE, LockResult, Rejected, Result
 from cluster.schedule_timing_types import Count, Ms, key_bucket
 from quorate.wire.locks import PLACES_MAX
 
 if TYPE_CHECKING:
-    from cluster.machine.base.yielding_generators import Steps
+    from cluster.machine.base.yielding_generators import Yielding
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 LOCKS_MAX, LOCKS_SHARE = 100_000, 1_000
 WAITERS_MAX = 1_000  # waiters per lock
@@ -116,7 +116,7 @@ class SizeLock(Struct, array_like=True, frozen=True, gc=False, tag=83):
     size: Annotated[int, Meta(ge=1, le=PLACES_MAX)]
 
 
-class Locks(Rows[str, Lock]):
+class Locks(KeyedTable[str, Lock]):
     """The table of locks. Only locks that are held or have several places have a row."""
 
     section = "locks"
@@ -126,7 +126,7 @@ class Locks(Rows[str, Lock]):
         super().__init__()
         self._rows = self.by_name = PaginatedDict[str, Lock]()
         self._awaited_by_owner: dict[str, dict[str, None]] = {}  # owner -> locks that it waits for
-        self.usage = Usage()
+        self.usage = TenantUsage()
 
     def put(self, row: Lock) -> None:
         old = self.by_name.get(row.name)
@@ -206,7 +206,7 @@ class Locks(Rows[str, Lock]):
                 if holder.ttl_ms:
                     yield PREFIX + row.name, holder.expires_ms
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         for row in list(self.by_name.values()):
             queue = tuple(
                 replace(each, until_ms=shift.correct_due(each.until_ms, shift.from_ms))
@@ -339,13 +339,13 @@ def acquire(state: State, command: AcquireLock, effects: Effects) -> Result:
         holder = _grant(state, row, owner, ttl_ms)
     else:
         return _enqueue_waiter(state, row, command)
-    return Locked(owner, holder.fence, holder.expires_ms)
+    return LockResult(owner, holder.fence, holder.expires_ms)
 
 
 def _enqueue_waiter(state: State, row: Lock, command: AcquireLock) -> Result:
     first_holder = row.holders[0]
     if command.until_ms <= state.now_ms or row.find(command.owner) is not None:
-        return Locked(first_holder.owner, 0, first_holder.expires_ms)
+        return LockResult(first_holder.owner, 0, first_holder.expires_ms)
     ttl_ms = max(command.ttl_ms, 1)
     queue = [each for each in row.queue if each.until_ms > state.now_ms]
     waiter = next((each for each in queue if each.owner == command.owner), None)
@@ -361,7 +361,7 @@ def _enqueue_waiter(state: State, row: Lock, command: AcquireLock) -> Result:
         until_ms = max(waiter.until_ms, command.until_ms)
         queue[queue.index(waiter)] = replace(waiter, ttl_ms=ttl_ms, until_ms=until_ms)
     state.tables.locks.put(replace(row, queue=tuple(queue)))
-    return Locked(first_holder.owner, 0, first_holder.expires_ms, waiter.ticket)
+    return LockResult(first_holder.owner, 0, first_holder.expires_ms, waiter.ticket)
 
 
 @reduces(RenewLock)
@@ -371,7 +371,7 @@ def renew(state: State, command: RenewLock, effects: Effects) -> Result:
     if row is None or holder is None or not holder.ttl_ms:
         return Rejected.STALE_ATTEMPT
     holder = _extend(state, row, holder, max(command.ttl_ms, 1))
-    return Locked(holder.owner, holder.fence, holder.expires_ms)
+    return LockResult(holder.owner, holder.fence, holder.expires_ms)
 
 
 @reduces(ReleaseLock)
@@ -407,7 +407,7 @@ def expire(state: State, name: str, due_ms: int, effects: Effects) -> None:
         _remove_holders(state, state.tables.locks.by_name[name], leaving, effects)
 
 
-def extend_all_leases(state: State) -> Steps[None]:
+def extend_all_leases(state: State) -> Yielding[None]:
     """Give every holder its full time to live again, because none could renew without a leader."""
     for count, row in enumerate(list(state.tables.locks.by_name.values()), 1):
         if count % LOCKS_PER_YIELD == 0:
@@ -442,7 +442,7 @@ def lock(state: State, name: str) -> Lock | None:
     return state.tables.locks.by_name.get(name)
 
 
-def locks(state: State, prefix: str, after: str, limit: int) -> Search[list[Lock]]:
+def locks(state: State, prefix: str, after: str, limit: int) -> YieldingSearch[list[Lock]]:
     """Return a page of the locks whose names start with `prefix` and sort after `after`."""
     table = state.tables.locks.by_name
     names = yield from names_after([table], after, limit, [prefix])

@@ -13,16 +13,16 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
-from cluster.machine.base.named_resources import forget_named
-from cluster.machine.base.reducer_registry import Rows
+from cluster.machine.base.named_resources import tenant_row_deleter
+from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.tenant_row_quotas import Usage, prefix_owner
+from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from cluster.machine.command_results import Rejected
 from cluster.schedule_timing_types import Count, Id, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 EVENTS_MAX = 100_000
 BYTES_MAX = 64 << 20  # total size of the kept payloads
@@ -70,7 +70,7 @@ class MakeRoomForEvent(Struct, array_like=True, frozen=True, gc=False, tag=211):
     payload_bytes: Count
 
 
-class Events(Rows[str, Event]):
+class Events(KeyedTable[str, Event]):
     """The last event of each name, until it expires."""
 
     section = "events"
@@ -79,7 +79,7 @@ class Events(Rows[str, Event]):
     def __init__(self) -> None:
         super().__init__()
         self.by_name = self._rows
-        self._names, self._bytes = Usage(), Usage()
+        self._names, self._bytes = TenantUsage(), TenantUsage()
 
     def has_room(self, state: State, name: str, size: int) -> bool:
         if not self.has_room_for_name(state, name):
@@ -113,7 +113,7 @@ class Events(Rows[str, Event]):
     def expiries(self) -> Iterator[tuple[str, int]]:
         return ((PREFIX + row.name, row.expires_ms) for row in self.by_name.values())
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         for row in list(self.by_name.values()):
             expires_ms = shift.correct_due(row.expires_ms, shift.from_ms)
             self.by_name[row.name] = replace(
@@ -134,7 +134,7 @@ RESOURCE_TYPE = ResourceType(
     commands=(SendEvent, PublishEvent, MakeRoomForEvent),
     sealed={SendEvent: ("payload",), PublishEvent: ("payload",)},
     reducers=("workflows.event_delivery",),
-    forget=forget_named(Events),
+    forget=tenant_row_deleter(Events),
     refusals={
         Rejected.FULL: (
             "conflict",

@@ -13,16 +13,16 @@ from msgspec import Meta, Struct
 
 from cluster.machine.access.tenant_task_names import (
     TENANT_SEPARATOR,
-    audited_name,
+    task_name_for_audit,
     task_owner,
     tenant_task_name,
     tenant_task_prefix,
 )
 from cluster.machine.base.dict_with_sorted_index import PaginatedDict
 from cluster.machine.base.feature_levels import LEVEL_5
-from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.tenant_row_quotas import Usage, prefix_owner, table_full_message
+from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Count
 
@@ -36,7 +36,7 @@ ALL_QUEUES = "*"  # pausing this queue pauses all queues, from level 6 on
 # The queue and task of alert notifications, which still run when everything is paused.
 NOTIFICATION_LANE = ("notifications", "quorate.notify")
 
-Kind = Literal["queue", "task"]
+ControlKind = Literal["queue", "task"]
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARACTERS_MAX)]
 
 
@@ -54,7 +54,7 @@ class Control(Struct, array_like=True, frozen=True, gc=False):
     """The settings of one queue or task. `jobs_max` limits a queue's pending jobs; with 0 only the
     cluster-wide limit applies."""
 
-    kind: Kind
+    kind: ControlKind
     name: Name
     paused_ms: int = 0  # when it was paused; 0: not paused
     note: str = ""
@@ -72,14 +72,14 @@ class Control(Struct, array_like=True, frozen=True, gc=False):
 class SetControl(Struct, array_like=True, frozen=True, gc=False, tag=31):
     """Change the settings of one queue or task. None leaves a setting unchanged."""
 
-    kind: Kind
+    kind: ControlKind
     name: Name
     paused: bool | None = None
     note: str | None = None
     jobs_max: Count | None = None
 
 
-class Controls(Rows[tuple[str, str], Control]):
+class Controls(KeyedTable[tuple[str, str], Control]):
     """The table of controls, with sets of the paused names for a quick check at every
     assignment."""
 
@@ -94,9 +94,9 @@ class Controls(Rows[tuple[str, str], Control]):
         self.paused_tasks: set[str] = set()
         self.paused_tenant_tasks: set[str] = set()  # the paused tasks that belong to a tenant
         self.knows_tenants = True  # False before LEVEL_9
-        self.usage = Usage()
+        self.usage = TenantUsage()
 
-    def find(self, kind: Kind, name: str) -> Control:
+    def find(self, kind: ControlKind, name: str) -> Control:
         return self._rows.get((kind, name)) or Control(kind, name)
 
     def put(self, row: Control) -> None:
@@ -178,13 +178,16 @@ def _audit_view(state: State, command: SetControl) -> tuple[str, Any]:
     row = state.tables.controls.find(command.kind, command.name)
     details = {name: getattr(row, name) for name in row.__struct_fields__[2:]}
     return (
-        f"{command.kind} {audited_name(state, command.name)}",
+        f"{command.kind} {task_name_for_audit(state, command.name)}",
         None if row.is_default else details,
     )
 
 
 def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    prefixes: dict[Kind, str] = {"queue": f"{tenant}.", "task": tenant_task_prefix(state, tenant)}
+    prefixes: dict[ControlKind, str] = {
+        "queue": f"{tenant}.",
+        "task": tenant_task_prefix(state, tenant),
+    }
     for row in [*state.tables.controls.rows()]:
         if row.name.startswith(prefixes[row.kind]):
             reset = SetControl(row.kind, row.name, paused=False, note="", jobs_max=0)

@@ -14,7 +14,7 @@ import msgspec
 from msgspec import Struct
 
 from cluster.machine.base.reducer_registry import RecordTable, Table
-from cluster.machine.base.snapshot_record_splitting import chunks_by_weight, lists
+from cluster.machine.base.snapshot_record_splitting import batch_rows, chunks_by_weight
 from cluster.machine.durable.step_journal import encode_with_values
 from cluster.machine.durable.table import Functions
 from cluster.machine.feature_level_support import (
@@ -22,7 +22,7 @@ from cluster.machine.feature_level_support import (
     HIGHEST_LEVEL,
     LEVEL_5,
     LEVEL_12,
-    refusal,
+    unsupported_level_reason,
 )
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
@@ -34,11 +34,11 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
 from cluster.machine.jobs.storage.snapshot import JobLoader, job_sections
 from cluster.machine.jobs.storage.snapshot_columns import JOB_SECTIONS
 from cluster.machine.schedules.snapshot_format import ScheduleEntry, schedule_entry, schedule_row
-from cluster.machine.schedules.snapshot_format import weight as schedules_weight
+from cluster.machine.schedules.snapshot_format import estimate_size as schedules_weight
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import QueueRow, SpecRow, Tables, Totals
-from cluster.machine.time.forward_jump_records import Leap
+from cluster.machine.time.forward_jump_records import ForwardJump
 from cluster.machine.time.replicated_timers import (
     BACKFILL,
     SCHEDULE,
@@ -82,7 +82,7 @@ class Header(Struct, array_like=True, gc=False):
     counts_from: int = 0
     first_own_id: int = 0
     setbacks: int = 0
-    leaps: tuple[Leap, ...] = ()
+    leaps: tuple[ForwardJump, ...] = ()
     version_gone: int = 0
     # Written from level 12 on:
     attempts_from: int = 0  # 0: the same as `counts_from`
@@ -142,7 +142,7 @@ def dump(state: State) -> Iterator[bytes]:
         if section in RECORD_TABLE_SECTIONS:  # faster than checking the table's type
             sections[section] = cast(RecordTable, table).records()
         else:
-            sections[section] = lists(cast(Table, table).rows())
+            sections[section] = batch_rows(cast(Table, table).rows())
     for section in SECTIONS:
         for record in sections.get(section, ()):
             yield _record(section, record)
@@ -154,18 +154,18 @@ def _sections_of(state: State) -> dict[str, Iterable[object]]:
     specs = {id(row): position for position, row in enumerate(tables.specs.values())}
     return {
         "header": [_header(state)],
-        "queues": lists(tables.queues),
-        "specs": lists(row.spec for row in tables.specs.values()),
+        "queues": batch_rows(tables.queues),
+        "specs": batch_rows(row.spec for row in tables.specs.values()),
         **job_sections(tables.jobs, specs),
         "schedules": (
             [schedule_entry(row, row.id in state.needs_replan) for row in schedules]
             for schedules in chunks_by_weight(tables.schedules.values(), schedules_weight)
         ),
-        "requests": lists(
+        "requests": batch_rows(
             RequestEntry(k, r.fingerprint, r.first, r.count, r.ids, r.expires_ms)
             for k, r in tables.requests.items()
         ),
-        "uniques": lists(
+        "uniques": batch_rows(
             UniqueEntry(k, u.job_id, u.expires_ms, u.end, u.results)
             for k, u in tables.uniques.items()
         ),
@@ -198,7 +198,7 @@ def load(
 ) -> State:
     """Rebuild a state from a snapshot. Raises ValueError if a section is malformed or the feature
     level is too high. `spill` may move the step results that were loaded so far out of memory."""
-    loader = Loader(highest_level)
+    loader = SnapshotLoader(highest_level)
     for section, body in _sections(chunks):
         try:
             loader.load_record(section, body)
@@ -209,14 +209,14 @@ def load(
     return loader.finish()
 
 
-def changed(chunks: Iterable[bytes], change: Callable[[Any, str], Any]) -> Iterator[bytes]:
+def map_records(chunks: Iterable[bytes], change: Callable[[Any, str], Any]) -> Iterator[bytes]:
     """Yield the snapshot with each record replaced by `change(record, section)`. Raises
     ValueError."""
     for section, body in _sections(chunks):
         yield _record(section, change(body, section))
 
 
-def digest_in(chunks: Iterable[bytes]) -> int:
+def read_digest(chunks: Iterable[bytes]) -> int:
     """Return the digest of the state that `load` would rebuild. Raises ValueError."""
     return read_header(chunks).digest
 
@@ -274,7 +274,7 @@ def _complete_records(chunks: Iterable[bytes]) -> Iterator[bytes]:
 # replica that diverges is worse than a node that does not start.
 
 
-class Loader:
+class SnapshotLoader:
     """Loads one snapshot. Call `load_record` for every section in order, and then `finish`. Both
     raise ValueError for invalid data, and `load_record` may also raise KeyError, IndexError,
     TypeError or OverflowError."""
@@ -335,7 +335,7 @@ class Loader:
             raise ValueError(
                 f"the snapshot has format {header.format}, but this release reads format {FORMAT}"
             )
-        if too_new := refusal(header.level, self._highest_level):
+        if too_new := unsupported_level_reason(header.level, self._highest_level):
             raise ValueError(too_new)
         if header.now_ms < 0:
             raise ValueError(f"the snapshot's time is {header.now_ms}, but it must not be negative")

@@ -16,13 +16,13 @@ from cluster.machine.feature_level_support import (
 )
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import DeadJob
-from cluster.machine.jobs.ending.side_data_for_history import with_needs
+from cluster.machine.jobs.ending.side_data_for_history import with_side_data
 from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import release_unique
-from cluster.machine.jobs.per_job_cost_totals import with_spent
+from cluster.machine.jobs.per_job_cost_totals import with_cost
 from cluster.machine.limits.circuit_breakers import end_probe
-from cluster.machine.tables import Job, Tables, Totals, new_row
-from cluster.machine.time.forward_jump_records import Leap
+from cluster.machine.tables import Job, Tables, Totals, copy_row
+from cluster.machine.time.forward_jump_records import ForwardJump
 from cluster.machine.time.replicated_timers import Timers
 
 FIRST_ID = 1
@@ -71,14 +71,14 @@ class State:
         )
         self.missed_occurrences: dict[str, int] = {}  # occurrences that did not run, by reason
         self.setbacks = 0  # corrections of time, and splits; older batches are refused
-        self.forward_jumps: tuple[Leap, ...] = ()
+        self.forward_jumps: tuple[ForwardJump, ...] = ()
         self.needs_replan: dict[
             str, None
         ] = {}  # schedules whose next occurrence must be recomputed
         self.submitted: Submitted | None = None  # within a batch: its last submission
         self.results: list[Result] = []  # within a batch: the results so far
         self.new_jobs = NO_JOBS  # within a batch: unassigned jobs of its last submission
-        # Valid within one command, until `overlap.settle`:
+        # Valid within one command, until `overlap.settle_ended_runs`:
         self.runs_ended: list[Job] = []  # runs of schedules
         self.schedules_freed: dict[str, None] = {}  # schedules that may start a waiting run
         # Within a batch: the cached result of `estimate_slotless_ms` for each worker.
@@ -154,7 +154,7 @@ class State:
     def replace_with_copy(self, job: Job) -> Job:
         """Replace a job's row with a copy and return it. Holders of the old row see no more
         changes."""
-        row = new_row(job)
+        row = copy_row(job)
         self.tables.jobs.replace(row)
         return row
 
@@ -180,9 +180,9 @@ class State:
         fail."""
         tables = self.tables
         if tables.job_keys.jobs or tables.lock_queues.by_job or tables.job_notes.by_job:
-            finished = with_needs(tables, finished)
+            finished = with_side_data(tables, finished)
         if tables.spending:
-            finished = with_spent(tables, finished, is_dead=state_after == lifecycle.FAILED)
+            finished = with_cost(tables, finished, is_dead=state_after == lifecycle.FAILED)
         tables.count_by_spec(job.spec_row, job.state, -1)
         job.state = state_after
         if job.run_at_ms == lifecycle.BLOCKED_DUE_MS:

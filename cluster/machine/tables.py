@@ -27,7 +27,7 @@ from cluster.machine.alerts.table import Alerts, Incidents
 from cluster.machine.audit.deleted_definitions import AuditDefinitions
 from cluster.machine.audit.trail import Audit, AuditShares
 from cluster.machine.base.dict_with_sorted_index import PaginatedDict
-from cluster.machine.base.reducer_registry import AnyTable, counted
+from cluster.machine.base.reducer_registry import AnyTable, sized_view
 from cluster.machine.calendars import Calendars
 from cluster.machine.cell_split_table import Splits
 from cluster.machine.checkins import Checkins
@@ -46,7 +46,7 @@ from cluster.machine.jobs.links.notify_dependents_of_job_end import WatcherIndex
 from cluster.machine.jobs.links.tables import CallbackTable, DependentTable
 from cluster.machine.jobs.lock_queues import LockQueues
 from cluster.machine.jobs.per_job_cost_totals import Spending
-from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, TaskRow, new_row
+from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, TaskRow, copy_row
 from cluster.machine.jobs.storage.table import JobEntry, JobTable, single_jobs
 from cluster.machine.limits.circuit_breakers import Breakers
 from cluster.machine.limits.rate_limiters import RateLimiters
@@ -65,7 +65,7 @@ from cluster.machine.shared_value_types import JobChanges, JobSpec, ScheduleEven
 from cluster.machine.undo.log import UndoLog
 from cluster.machine.workers.table import Workers
 from cluster.machine.workflows.table import WorkflowTable
-from cluster.schedule_timing_types import Plan
+from cluster.schedule_timing_types import TimingPlan
 from cluster.timerwheel import Timer
 
 __all__ = [  # re-exported, so that other modules need not know the storage package
@@ -75,7 +75,7 @@ __all__ = [  # re-exported, so that other modules need not know the storage pack
     "JobTable",
     "QueueRow",
     "SpecRow",
-    "new_row",
+    "copy_row",
     "single_jobs",
 ]
 
@@ -98,13 +98,13 @@ _LEVELS = {
 _LATER_TABLE_CLASSES = sorted(
     _LEVELS.keys() - {*FIRST_TABLE_CLASSES}, key=lambda kind: (_LEVELS[kind], kind.__name__)
 )
-KINDS = (*FIRST_TABLE_CLASSES, *_LATER_TABLE_CLASSES)
+TABLE_CLASSES = (*FIRST_TABLE_CLASSES, *_LATER_TABLE_CLASSES)
 INDEPENDENT_TABLE_CLASSES = [
     kind
-    for kind in KINDS
+    for kind in TABLE_CLASSES
     if kind not in (StoppingJobs, DependentTable, CallbackTable, WorkflowTable, Callers, Mailboxes)
 ]
-_FIRST_LEVELS = [_LEVELS[kind] for kind in KINDS]
+_FIRST_LEVELS = [_LEVELS[kind] for kind in TABLE_CLASSES]
 
 QUEUES_IDLE_MAX = 1_000  # idle queues stay listed, but one-off names must not accumulate
 
@@ -225,7 +225,7 @@ class ScheduleRow(Struct, gc=False):
     run_count: int = 0
     skipped_count: int = 0
     timer: Timer | None = None
-    plan: Plan = Plan(())
+    plan: TimingPlan = TimingPlan(())
     overlap: str = "allow_all"
     max_executions: int = 0
     executions: int = 0  # launched by plan, on time or late
@@ -300,7 +300,7 @@ class Tables:
         self._by_class.update(
             zip(INDEPENDENT_TABLE_CLASSES, map(call, INDEPENDENT_TABLE_CLASSES), strict=True)
         )
-        tables: list[AnyTable] = [*map(self._by_class.__getitem__, KINDS)]
+        tables: list[AnyTable] = [*map(self._by_class.__getitem__, TABLE_CLASSES)]
         self.standalone = {table.section: table for table in tables}
         # Shortcuts to the most used tables.
         self.dead, self.workers, self.calendars = self[DeadLetters], self[Workers], self[Calendars]
@@ -320,7 +320,7 @@ class Tables:
         # computes the same digests as older ones until the level is raised.
         self.by_level = [*zip(_FIRST_LEVELS, tables, strict=True)][SEPARATELY_COUNTED:]
         # Splits are left out, because the digest has their results and the placements.
-        del self.by_level[KINDS.index(Splits) - SEPARATELY_COUNTED]
+        del self.by_level[TABLE_CLASSES.index(Splits) - SEPARATELY_COUNTED]
         self._digest_tables: list[Sized] = []
         self._digest_tables_level = 0
 
@@ -333,7 +333,7 @@ class Tables:
         """Return the row count of each table that is part of the digest at this level."""
         if level != self._digest_tables_level:  # cached, because this is called often
             self._digest_tables = [
-                counted(table) for first_level, table in self.by_level if first_level <= level
+                sized_view(table) for first_level, table in self.by_level if first_level <= level
             ]
             self._digest_tables_level = level
         return [*map(len, self._digest_tables)]

@@ -10,10 +10,16 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 
-from cluster.machine.access.tenant_task_names import qualified_name
+from cluster.machine.access.tenant_task_names import qualified_task_name
 from cluster.machine.base.dict_with_sorted_index import PaginatedDict
 from cluster.machine.base.feature_levels import LEVEL_12
-from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_resource_type
+from cluster.machine.base.named_resources import (
+    Delete,
+    NamedTable,
+    Put,
+    ResourceName,
+    named_resource_type,
+)
 from cluster.schedule_timing_types import Count, Ms
 
 if TYPE_CHECKING:
@@ -27,7 +33,7 @@ class Declaration(Struct, array_like=True, frozen=True, gc=False):
     JSON that only the API reads. It is encrypted for tenants with a key, because follow-up jobs
     have payloads."""
 
-    name: Name
+    name: ResourceName
     definition: Annotated[bytes, Meta(max_length=4 * DEFINITION_BYTES_MAX)]
     version: Count = 0
     changed_ms: Ms = 0
@@ -42,7 +48,7 @@ def row_name(tenant: str, task: str) -> str:
 def _settings_name(name: str) -> str:
     """Return the name that pauses and limits use for the task of this row."""
     prefix, _, task = name.partition(":")
-    return qualified_name(prefix.removesuffix("."), task) if prefix else task
+    return qualified_task_name(prefix.removesuffix("."), task) if prefix else task
 
 
 class PutDeclaration(Put[Declaration], array_like=True, frozen=True, gc=False, tag=218):
@@ -53,7 +59,7 @@ class DeleteDeclaration(Delete, array_like=True, frozen=True, gc=False, tag=219)
     pass
 
 
-class Declarations(NamedRows[Declaration]):
+class Declarations(NamedTable[Declaration]):
     """The table of declarations. `tasks` maps the names that pauses and limits use to row names, so
     that one list can show all three. `writes` is a local counter by which the leader detects
     changes."""

@@ -17,22 +17,22 @@ from sortedcontainers import SortedSet
 from cluster.machine.base.feature_levels import LEVEL_10
 from cluster.machine.base.named_resources import (
     Delete,
-    Name,
-    NamedRows,
-    forget_named,
-    named_refusals,
+    NamedTable,
+    ResourceName,
+    named_table_errors,
+    tenant_row_deleter,
 )
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
-from cluster.machine.base.tenant_row_quotas import Usage, prefix_owner
+from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 VERSIONS_MAX = 100  # per template, not counting tagged versions and the active one
 TEMPLATE_BYTES_MAX = 4 << 20  # for all versions of one template
@@ -65,7 +65,7 @@ class Template(Struct, array_like=True, frozen=True, gc=False):
     """A template. `versions` and `activations` are oldest first, and `tags` maps tags to version
     numbers. `shared` lists the tenants that may use the template, or `*` for all."""
 
-    name: Name
+    name: ResourceName
     versions: tuple[TemplateVersion, ...] = ()
     activations: tuple[Activation, ...] = ()
     tags: dict[str, Count] = {}
@@ -91,7 +91,7 @@ class StoreTemplate(Struct, array_like=True, frozen=True, gc=False, tag=150):
     of that name marks the version that it stored last, and storing that version again changes
     nothing."""
 
-    name: Name
+    name: ResourceName
     digest: str
     content: bytes
     by: Text = ""
@@ -102,7 +102,7 @@ class StoreTemplate(Struct, array_like=True, frozen=True, gc=False, tag=150):
 
 
 class ActivateTemplate(Struct, array_like=True, frozen=True, gc=False, tag=151):
-    name: Name
+    name: ResourceName
     number: Count
     by: Text = ""
     reason: Text = ""
@@ -113,28 +113,28 @@ class TagTemplate(Struct, array_like=True, frozen=True, gc=False, tag=152):
     """Point a tag at a version, which protects the version from pruning. Number 0 removes the
     tag."""
 
-    name: Name
-    tag: Name
+    name: ResourceName
+    tag: ResourceName
     number: Count
 
 
 class ShareTemplate(Struct, array_like=True, frozen=True, gc=False, tag=153):
-    name: Name
-    tenants: Annotated[tuple[Name, ...], Meta(max_length=SHARED_MAX)]
+    name: ResourceName
+    tenants: Annotated[tuple[ResourceName, ...], Meta(max_length=SHARED_MAX)]
 
 
 class DeleteTemplate(Delete, array_like=True, frozen=True, gc=False, tag=154):
     """Delete a template. `expected_version` refers to the active version."""
 
 
-class Templates(NamedRows[Template]):
+class Templates(NamedTable[Template]):
     """The table of templates. Rows may be large, so snapshot records are limited by size."""
 
     section, record, rows_max = "templates", list[Template], 10_000
 
     def __init__(self) -> None:
         super().__init__()
-        self.bytes = Usage()
+        self.bytes = TenantUsage()
         self.shared = SortedSet()  # names of the templates that are shared with tenants
         self.writes = 0  # a local counter by which the leader detects changes
 
@@ -160,7 +160,7 @@ class Templates(NamedRows[Template]):
         """Do nothing after a restore, because a template version is also identified by its
         content."""
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         for row in [*self.rows()]:
             versions = [
                 replace(v, created_ms=shift.correct_past(v.created_ms)) for v in row.versions
@@ -297,7 +297,7 @@ def delete_template(state: State, command: DeleteTemplate, effects: Effects) -> 
 def _forget_tenant(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     """Delete a deleted tenant's templates and its access to shared ones, because its name may be
     reused."""
-    yield from forget_named(Templates)(state, tenant, effects)
+    yield from tenant_row_deleter(Templates)(state, tenant, effects)
     table = templates(state)
     for row in map(table.find, [*table.shared]):
         if row is not None and tenant in row.shared:
@@ -325,7 +325,7 @@ RESOURCE_TYPE = ResourceType(
     forget=_forget_tenant,
     sealed={StoreTemplate: ("content",)},
     refusals={
-        **named_refusals("template", "unknown_template", Templates),
+        **named_table_errors("template", "unknown_template", Templates),
         Rejected.FULL: (
             "conflict",
             f"A template has at most {TAGS_MAX} tags, and the cluster holds {Templates.rows_max:,} "

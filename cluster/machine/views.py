@@ -15,20 +15,20 @@ from cluster.machine.access.api_keys import Keys, Opening
 from cluster.machine.access.tenants import Tenant
 from cluster.machine.audit.trail import Audit
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.dead_letters import DeadJob, Failure, failures
+from cluster.machine.jobs.dead_letters import DeadJob, Failure, scan_dead_letters
 from cluster.machine.jobs.description_and_metadata import Search
 from cluster.machine.jobs.gate_facts import add_gate_facts, gate_facts
 from cluster.machine.jobs.keys.limit_key_table import JobKey
 from cluster.machine.jobs.storage.listing import (
     MatchingSpecs,
-    job_ids,
     job_ids_in_steps,
-    running,
+    list_job_ids,
+    running_job_ids,
     still_matching,
 )
 from cluster.machine.limits.circuit_breakers import Breaker, breaker_of
-from cluster.machine.limits.table import Limit, Subject
-from cluster.machine.queue_and_task_controls import Control, Kind, QueueSet
+from cluster.machine.limits.table import Limit, LimitSubject
+from cluster.machine.queue_and_task_controls import Control, ControlKind, QueueSet
 from cluster.machine.schedules.views import (
     BackfillView,
     OccurrenceOutcome,
@@ -36,7 +36,7 @@ from cluster.machine.schedules.views import (
     backfills,
     calendar_days,
     last_successes,
-    missed,
+    missed_counts,
     next_schedules,
     schedule,
     schedule_count,
@@ -50,8 +50,8 @@ from cluster.machine.workers.attempt_cost import Spent, Use
 from cluster.machine.workers.job_requirements import Wants
 from cluster.machine.workers.table import (
     WorkerView,
-    active_workers,
-    slots,
+    active_worker_count,
+    total_slots,
     worker,
     worker_count,
     workers,
@@ -118,7 +118,7 @@ class JobFilter(Struct, frozen=True, gc=False):
     queue: str = ""
     name: str = ""
     tag: str = ""
-    # this and the next field are not in the spec: see `matches_age_and_schedule`
+    # this and the next field are not in the spec: see `fits`
     schedule_id: str = ""
     created_before_ms: int = 0
     queues: QueueSet | None = None  # the queues that the caller may see; None: all
@@ -244,7 +244,7 @@ def jobs(
     kinds: MatchingSpecs | None = None,
 ) -> list[JobView]:
     """Return the live jobs with ids below `before_id` (0: from the newest), newest first."""
-    ids = job_ids(state, job_filter, before_id, limit, kinds, scan_limit=None)
+    ids = list_job_ids(state, job_filter, before_id, limit, kinds, scan_limit=None)
     return [_live_view(state.tables.jobs[job_id]) for job_id in ids or ()]
 
 
@@ -254,7 +254,7 @@ def jobs_of(state: State, ids: Iterable[int], job_filter: JobFilter) -> list[Job
     return [_live_view(row) for row in rows if job_filter.matches(row.state, row.spec_row.spec)]
 
 
-def is_over(state: State, job_id: int) -> bool:
+def is_history_only(state: State, job_id: int) -> bool:
     """Return whether the job is neither live nor a dead letter, so that only the history may have
     it."""
     return job_id not in state.tables.jobs and job_id not in state.tables.dead
@@ -337,7 +337,7 @@ def live_counts(
         for row in (kinds or MatchingSpecs(state, job_filter)).latest(state) or ()
         if is_visible(row.spec.queue)
     ]
-    running_jobs = len(running(state.tables, spec_rows))
+    running_jobs = len(running_job_ids(state.tables, spec_rows))
     return sum([row.jobs for row in spec_rows]) - running_jobs, running_jobs
 
 
@@ -356,7 +356,7 @@ def queue(state: State, name: str) -> QueueView:
     return QueueView(name, row.scheduled, row.ready, row.retrying, row.running)
 
 
-def control(state: State, kind: Kind, name: str) -> Control:
+def control(state: State, kind: ControlKind, name: str) -> Control:
     return state.tables.controls.find(kind, name)
 
 
@@ -369,11 +369,11 @@ def keys(state: State) -> Keys:
     return state.tables.keys
 
 
-def limit(state: State, subject: Subject) -> Limit:
+def limit(state: State, subject: LimitSubject) -> Limit:
     return state.tables.limits.find(subject)
 
 
-def breaker(state: State, subject: Subject) -> Breaker | None:
+def breaker(state: State, subject: LimitSubject) -> Breaker | None:
     """Return the circuit breaker of a task or key value, or None if it has no failures and is
     closed."""
     return state.tables.breakers.find(breaker_of(subject))
@@ -397,7 +397,7 @@ def has_breakers(state: State) -> bool:
     return tables.limits.breakers > 0 or len(tables.breakers) > 0
 
 
-def running_count(state: State, subject: Subject) -> int:
+def running_count(state: State, subject: LimitSubject) -> int:
     """Return the number of running jobs with this key value."""
     return state.tables.job_keys.runs(subject)
 
@@ -406,7 +406,7 @@ def tenant(state: State, name: str) -> Tenant:
     return state.tables.tenants.find(name)
 
 
-def schedules_named(state: State, prefix: str) -> int:
+def schedule_count_under(state: State, prefix: str) -> int:
     """Return the number of schedules whose id starts with `prefix`."""
     found = state.tables.schedules.irange(prefix, prefix + "\U0010ffff")
     return sum(1 for _ in found)

@@ -22,7 +22,7 @@ QUERY_DELAY_STAGE, QUERY_DELAY_S = 2, 0.5  # from this stage on, each query is d
 RETRY_MIN_S, RETRY_MAX_S = 5, 60
 
 
-class Overload:
+class LoadShedder:
     """Tracks the current load-shedding stage.
 
     A wait of `wait_s` leads to the first stage, twice that to the second, and so on. 0 disables the

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from cluster.policy.timing import Calendars, next_occurrence
-from cluster.schedule_timing_types import Plan
+from cluster.schedule_timing_types import TimingPlan
 
 NEVER_MS = 253_076_140_800_000  # 9989-08-31: the last day that every response can represent
 
 
-def expected_ms(plan: Plan, name: str, after_ms: int, calendars: Calendars) -> int:
+def expected_ms(plan: TimingPlan, name: str, after_ms: int, calendars: Calendars) -> int:
     """Return the first expected time after `after_ms`, or NEVER_MS if there is none. An interval is
     measured from `after_ms`."""
     if every_ms := plan.triggers[0].every_ms:

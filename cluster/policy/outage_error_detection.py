@@ -27,5 +27,5 @@ _WORDS = (
 _OUTAGE = re.compile("|".join(_WORDS), re.IGNORECASE)
 
 
-def means_outage(error_type: str) -> bool:
+def is_outage_error(error_type: str) -> bool:
     return _OUTAGE.search(error_type.replace("_", "")) is not None

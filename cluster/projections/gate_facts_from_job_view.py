@@ -4,11 +4,11 @@ start."""
 from __future__ import annotations
 
 from cluster.machine.views import JobView
-from cluster.policy.dispatch import Facts
+from cluster.policy.dispatch import GateInputs
 
 
-def facts_of(view: JobView) -> Facts:
-    return Facts(
+def gate_inputs_of(view: JobView) -> GateInputs:
+    return GateInputs(
         view.is_queue_paused, view.is_name_paused, view.is_offered,
         view.is_queue_full, view.is_name_full, view.is_key_full, view.is_broken, view.is_room,
         view.is_tenant_full,

@@ -50,7 +50,7 @@ def content_type() -> str:
     return CONTENT_TYPE_LATEST
 
 
-def page(families: Iterable[Metric]) -> bytes:
+def render_metrics(families: Iterable[Metric]) -> bytes:
     """Renders these families and the process metrics in Prometheus' text format."""
     from prometheus_client.exposition import generate_latest
     from prometheus_client.process_collector import ProcessCollector

@@ -15,11 +15,17 @@ from itertools import groupby
 from typing import TYPE_CHECKING
 
 from cluster.machine import views
-from cluster.machine.effects import Effects, Ended
+from cluster.machine.effects import Effects, EndedJobs
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from cluster.machine.views import QueueView
-from cluster.projections.lazy_prometheus_client import counter, gauge, histogram, load, page
+from cluster.projections.lazy_prometheus_client import (
+    counter,
+    gauge,
+    histogram,
+    load,
+    render_metrics,
+)
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
@@ -31,7 +37,7 @@ BUCKETS_MS = (1, 2, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 6
 QUEUES_SHOWN_MAX = 1_000
 
 Samples = Callable[[], Mapping[str, float]]
-Writer = Callable[[], Iterable["Metric"]]
+MetricCollector = Callable[[], Iterable["Metric"]]
 
 
 class HistogramMs:
@@ -85,7 +91,7 @@ class Metrics:
         self._reads: Counter[str] = Counter()
         self._unlabelled: list[Samples] = []
         self._labelled: list[tuple[str, str, str, Samples]] = []
-        self._sources: list[Callable[[], Writer]] = []
+        self._sources: list[Callable[[], MetricCollector]] = []
         self._loop_lag = HistogramMs()
         self.observe_lag_ms = self._loop_lag.observe
         self._render_lock = (
@@ -102,7 +108,7 @@ class Metrics:
         if (withdrawn := effects.jobs_withdrawn) and (
             retrying_ids := {j.id for j in withdrawn if j.started_ms}
         ):
-            ended = Ended(each for each in ended if each.job.id not in retrying_ids)
+            ended = EndedJobs(each for each in ended if each.job.id not in retrying_ids)
         for first, count in ended.similar_runs():
             if first.job.started_ms and first.job.state != lifecycle.CANCELLED:
                 self._duration.observe(first.finished_ms - first.job.started_ms, count)
@@ -121,14 +127,14 @@ class Metrics:
         """Registers a gauge with one label. `samples` returns its values by label value."""
         self._labelled.append((name, help_text, label, samples))
 
-    def add_source(self, collect: Callable[[], Writer]) -> None:
+    def add_source(self, collect: Callable[[], MetricCollector]) -> None:
         """Registers a source of metrics. `collect` collects data on the event loop and returns a
         function that builds the metrics in a thread."""
         self._sources.append(collect)
 
     def render(self) -> bytes:
         """Returns the current metrics in Prometheus' text format."""
-        return page(self.collect())
+        return render_metrics(self.collect())
 
     async def rendered(self) -> bytes:
         """Renders like `render`, but uses a thread for the work that grows with the number of
@@ -142,7 +148,7 @@ class Metrics:
         def write() -> bytes:
             source_metrics = [family for writer in writers for family in writer()]
             queue_metrics = () if queues is None else _queue_metrics(queues())
-            return page([*node_metrics, *queue_metrics, *source_metrics])
+            return render_metrics([*node_metrics, *queue_metrics, *source_metrics])
 
         async with self._render_lock:
             return await asyncio.to_thread(write)
@@ -210,7 +216,7 @@ def _missed_metric(state: State) -> Metric:
     family = counter(
         "schedule_missed", "Occurrences of schedules that were not run", labels=["reason"]
     )
-    for reason, count in sorted(views.missed(state).items()):
+    for reason, count in sorted(views.missed_counts(state).items()):
         family.add_metric([reason], count)
     return family
 

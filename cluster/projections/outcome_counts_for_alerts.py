@@ -9,7 +9,7 @@ from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterator
 from operator import add
 
-from cluster.machine.effects import Departure, Effects
+from cluster.machine.effects import Effects, WorkerDeparture
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 
@@ -19,7 +19,7 @@ STREAKS_KEPT = 8  # past failure streaks kept per subject; a streak replaces ear
 DEPARTURES_MAX = 20_000  # of workers; the oldest are evicted
 SUBJECTS_MAX = 10_000  # the least recently updated subjects are evicted
 
-Subject = tuple[str, str]  # "queue" or "task" and its name; ("", "") means all jobs
+AlertSubject = tuple[str, str]  # "queue" or "task" and its name; ("", "") means all jobs
 TENANT_TASK = "tenant's task"  # its name has a tenant prefix, like a queue's
 
 
@@ -31,7 +31,7 @@ def ended_by_task(effects: Effects) -> Counter[tuple[tuple[str, str], int]]:
     return counts
 
 
-def subjects_of(queue: str, task: str) -> list[Subject]:
+def subjects_of(queue: str, task: str) -> list[AlertSubject]:
     """Returns the alert subjects whose counts include a job of this queue and task: the whole
     cluster, the queue, the task, and the tenant's own task."""
     subjects = [("", ""), ("queue", queue), ("task", task)]
@@ -39,7 +39,7 @@ def subjects_of(queue: str, task: str) -> list[Subject]:
     return [*subjects, (TENANT_TASK, f"{tenant}.{task}")] if dot else subjects
 
 
-class Record:
+class OutcomeStats:
     """Recent outcomes for one queue or task. `row` is the current streak of failures.
     `succeeded_ms` is the time of the last success, or 0 if none was seen."""
 
@@ -90,16 +90,17 @@ class Record:
         return sum(each[3] for each in self._minutes if each[0] > first_minute)
 
 
-class Outcomes:
-    """Maintains a `Record` for each queue and task from the effects of log entries. `departures`
-    lists the workers that left within the longest window, each with the time at which it left."""
+class OutcomeTracker:
+    """Maintains a `OutcomeStats` for each queue and task from the effects of log entries.
+    `departures` lists the workers that left within the longest window, each with the time at which
+    it left."""
 
     feeds_on = ("jobs_finished", "workers_departed")
 
     def __init__(self, state: Callable[[], State]) -> None:
         self._state = state
-        self._records: OrderedDict[Subject, Record] = OrderedDict()
-        self.departures: deque[tuple[int, Departure]] = deque(maxlen=DEPARTURES_MAX)
+        self._records: OrderedDict[AlertSubject, OutcomeStats] = OrderedDict()
+        self.departures: deque[tuple[int, WorkerDeparture]] = deque(maxlen=DEPARTURES_MAX)
 
     def feed(self, effects: Effects) -> None:
         state = self._state()
@@ -118,26 +119,26 @@ class Outcomes:
                     sums[2] += count * (first.finished_ms - job.started_ms)
             elif job.state == lifecycle.FAILED:
                 lanes.setdefault(job.spec_row.lane, [0, 0, 0])[1] += count
-        counts: dict[Subject, list[int]] = {}
+        counts: dict[AlertSubject, list[int]] = {}
         for lane, sums in lanes.items():
             for subject in subjects_of(*lane):
                 counts[subject] = [*map(add, counts[subject], sums)] if subject in counts else sums
         for subject, (completed, failed, busy_ms) in counts.items():
-            record = self._records.setdefault(subject, Record())
+            record = self._records.setdefault(subject, OutcomeStats())
             record.add(state.now_ms, completed, failed, busy_ms)
             self._records.move_to_end(subject)
         while len(self._records) > SUBJECTS_MAX:
             self._records.popitem(last=False)
 
-    def _add_departures(self, departed: list[Departure], now_ms: int) -> None:
+    def _add_departures(self, departed: list[WorkerDeparture], now_ms: int) -> None:
         departures = self.departures
         while departures and not 0 <= now_ms - departures[0][0] <= WINDOW_MINUTES_MAX * MINUTE_MS:
             departures.popleft()
         departures.extend((now_ms, each) for each in departed)
 
-    def find(self, subject: Subject) -> Record:
+    def find(self, subject: AlertSubject) -> OutcomeStats:
         """Returns the subject's record, or an empty record if the subject is unknown."""
-        return self._records.get(subject) or Record()
+        return self._records.get(subject) or OutcomeStats()
 
     def subjects(self, kind: str) -> Iterator[str]:
         """Returns the names of the known subjects of this kind."""

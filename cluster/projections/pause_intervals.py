@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import NamedTuple, Protocol
 
 from cluster.machine.effects import Effects, EffectsListener
-from cluster.machine.limits.table import Limit, Subject
+from cluster.machine.limits.table import Limit, LimitSubject
 from cluster.machine.queue_and_task_controls import Control
 from cluster.machine.state import State
 
@@ -21,7 +21,7 @@ class PauseInterval(NamedTuple):
     """An interval in which `subject` was paused or its circuit breaker was open. No job started in
     it, except for a breaker's probe."""
 
-    subject: Subject
+    subject: LimitSubject
     from_ms: int
     until_ms: int
     note: str
@@ -39,7 +39,7 @@ class Replica(Protocol):
 class PauseIntervals:
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._active: dict[Subject, tuple[int, str]] = {}
+        self._active: dict[LimitSubject, tuple[int, str]] = {}
         self._ended: deque[PauseInterval] = deque(maxlen=PAUSE_INTERVALS_MAX)
         replica.on_effects(self._on_effects, "controls_changed", "limits_changed", "places_freed")
         replica.on_restored(self._load)
@@ -59,18 +59,18 @@ class PauseIntervals:
         if not (self._active or breakers.open):
             return
         for subject in effects.places_freed:
-            if isinstance(subject, Subject) and subject.kind == "breaker":
+            if isinstance(subject, LimitSubject) and subject.kind == "breaker":
                 row = breakers.open.get(subject)
                 self._observe(subject, *((row.opened_ms, row.note) if row is not None else (0, "")))
 
     def _observe_rows(self, controls: Iterable[Control], limits: Iterable[Limit]) -> None:
         for control in controls:
-            self._observe(Subject(control.kind, control.name), control.paused_ms, control.note)
+            self._observe(LimitSubject(control.kind, control.name), control.paused_ms, control.note)
         for limit in limits:
             if limit.kind == "key":  # pauses of queues and tasks are controls
                 self._observe(limit.subject, limit.paused_ms, limit.note)
 
-    def _observe(self, subject: Subject, since_ms: int, note: str) -> None:
+    def _observe(self, subject: LimitSubject, since_ms: int, note: str) -> None:
         if since_ms:
             self._active[subject] = since_ms, note
         elif (pause := self._active.pop(subject, None)) is not None:
@@ -79,7 +79,7 @@ class PauseIntervals:
             )
 
     def between(
-        self, subjects: Collection[Subject], from_ms: int, until_ms: int
+        self, subjects: Collection[LimitSubject], from_ms: int, until_ms: int
     ) -> Iterator[PauseInterval]:
         """Yields the intervals of these subjects that ended in the given period, latest first."""
         for interval in reversed(self._ended):

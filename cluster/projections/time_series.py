@@ -39,7 +39,7 @@ class Point(NamedTuple):
 NumberedPoint = tuple[int, Point]  # with its step number since the epoch
 
 
-class Ring:
+class PointRingBuffer:
     """A ring buffer of the newest points at one resolution. Idle steps are not stored."""
 
     def __init__(self, step_ms: int, steps: int) -> None:
@@ -111,7 +111,10 @@ class TimeSeries:
         self._replica = replica
         replica.on_effects(self._on_effects)
         replica.on_restored(self._reset)
-        self.fine, self.coarse = Ring(STEP_MS, STEPS), Ring(MINUTE_MS, MINUTES)
+        self.fine, self.coarse = (
+            PointRingBuffer(STEP_MS, STEPS),
+            PointRingBuffer(MINUTE_MS, MINUTES),
+        )
         self._queues: deque[tuple[int, dict[str, int]]] = deque(maxlen=QUEUE_STEPS)
         self._step = 0  # the current step in replicated time; 0 before the first entry
         self._totals = self._totals_at_step_start = (0,) * len(COUNTS)

@@ -17,9 +17,9 @@ from typing import Annotated, Any, Literal, Self
 import msgspec
 from msgspec import Meta
 
-from quorate.wire.parsing.env_value_cleanup import bare
+from quorate.wire.parsing.env_value_cleanup import strip_quotes
 from quorate.wire.parsing.text_encodings import decode_secret
-from quorate.wire.parsing.url_credential_masking import HIDDEN, without_credentials
+from quorate.wire.parsing.url_credential_masking import HIDDEN, mask_url_credentials
 
 from .addresses import (
     SettingsError,
@@ -28,15 +28,15 @@ from .addresses import (
     parse_address,
     require_one_spelling,
 )
-from .file_env_and_flags import SettingsReader, flag_of, secret_names, variable_of
+from .file_env_and_flags import SettingsReader, env_var_of, flag_of, secret_names
 
 __all__ = [
     "HIDDEN",
     "Settings",
     "SettingsError",
     "is_loopback",
+    "mask_url_credentials",
     "parse_address",
-    "without_credentials",
 ]
 
 SECRET_CHARACTERS_MIN = 16  # A shorter secret causes a warning.
@@ -441,7 +441,10 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             messages.append(
                 f"cluster_secret can be guessed: use at least {SECRET_CHARACTERS_MIN} characters"
             )
-        if self.cluster_secret is not None and bare(self.cluster_secret) != self.cluster_secret:
+        if (
+            self.cluster_secret is not None
+            and strip_quotes(self.cluster_secret) != self.cluster_secret
+        ):
             messages.append(
                 "cluster_secret has quotes, blanks or a line end around it, which are "
                 "part of the secret: remove them, or use exactly the same value on all "
@@ -469,14 +472,14 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         """Return all settings with secrets masked, for pages and logs."""
         values = msgspec.structs.asdict(self)
         values |= {key: str(value) for key, value in values.items() if isinstance(value, Path)}
-        values["backup_store"] = without_credentials(self.backup_store)
+        values["backup_store"] = mask_url_credentials(self.backup_store)
         return values | dict.fromkeys(self._secrets(), HIDDEN)
 
     def without_secrets(self, text: str) -> str:
         """Mask this node's secrets and any URL credentials in arbitrary text."""
         for secret in self._secrets().values():
             text = text.replace(secret, HIDDEN)
-        return without_credentials(text)
+        return mask_url_credentials(text)
 
     def _secrets(self) -> dict[str, str]:
         """Return the secret settings that have a value."""
@@ -541,7 +544,7 @@ def _check_reachability(settings: Settings) -> None:
         if not is_protected and not is_loopback(getattr(settings, key)):
             raise SettingsError(
                 f"{key} = {getattr(settings, key)!r} can be reached from other machines: "
-                f"needs --cluster-secret (or {variable_of('cluster_secret')}), or --raft-tls-ca, "
+                f"needs --cluster-secret (or {env_var_of('cluster_secret')}), or --raft-tls-ca, "
                 "--raft-tls-cert and --raft-tls-key, or loopback, for example 127.0.0.1"
             )
     if settings.cluster_secret == "":

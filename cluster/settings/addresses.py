@@ -4,14 +4,14 @@ import ipaddress
 import re
 from collections.abc import Iterable
 
-from quorate.wire.parsing.url_credential_masking import without_bare_credentials
+from quorate.wire.parsing.url_credential_masking import mask_bare_credentials
 
 
 class SettingsError(ValueError):
     """A setting is invalid. The one-line message names the setting, its value and the fix."""
 
     def __init__(self, line: str) -> None:
-        super().__init__(without_bare_credentials(line))
+        super().__init__(mask_bare_credentials(line))
 
 
 def parse_address(text: str, key: str) -> tuple[str, int]:

@@ -19,9 +19,9 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import FieldInfo
 
-from quorate.wire.parsing.booleans import parse_switch
+from quorate.wire.parsing.booleans import parse_boolean
 from quorate.wire.parsing.durations import parse_duration
-from quorate.wire.parsing.env_value_cleanup import bare
+from quorate.wire.parsing.env_value_cleanup import strip_quotes
 from quorate.wire.parsing.sizes import parse_size
 from quorate.wire.parsing.text_encodings import decode_text
 from quorate.wire.parsing.url_credential_masking import HIDDEN
@@ -65,7 +65,7 @@ class SettingsReader:
         """Return all explicitly set values. Flags override variables, which override the file.
         Raises SettingsError."""
         flags = vars(self._parser().parse_args(list(argv)))
-        config = flags.pop("config", None) or bare(environ.get(CONFIG_VARIABLE, ""))
+        config = flags.pop("config", None) or strip_quotes(environ.get(CONFIG_VARIABLE, ""))
         values = self.of_toml(Path(config)) if config else {}
         values |= self._of_environment(environ)
         return values | {k: self._convert(k, text, flag_of(k)) for k, text in flags.items()}
@@ -89,7 +89,7 @@ class SettingsReader:
     def _of_environment(self, environ: Mapping[str, str]) -> dict[str, Any]:
         """Return the values in the environment. An unknown QUORATE_ variable may belong to a
         client, so it is an error only if it closely resembles a setting."""
-        variables = {variable_of(key): key for key in self._fields}
+        variables = {env_var_of(key): key for key in self._fields}
         values = {}
         for variable, text in environ.items():
             if key := variables.get(variable):
@@ -111,7 +111,7 @@ class SettingsReader:
         from_text = isinstance(value, str) and source != "TOML"
         original, detail = value, ""
         if isinstance(value, str) and not is_secret(info):  # Secrets are never trimmed.
-            stripped = bare(value) if from_text else value
+            stripped = strip_quotes(value) if from_text else value
             # Keep quotes in the name of an existing folder, because it may hold a node's data.
             if stripped != value and not (base is Path and Path(value).exists()):
                 value = stripped
@@ -175,7 +175,7 @@ def _parse_text(key: str, base: Any, text: str) -> object:
     if key == "log_level":
         return text.lower()
     if base is bool:
-        return parse_switch(text)
+        return parse_boolean(text)
     return in_unit_of(key, text) if base in (int, float) else text
 
 
@@ -197,7 +197,7 @@ def flag_of(key: str) -> str:
     return "--" + key.replace("_", "-")
 
 
-def variable_of(key: str) -> str:
+def env_var_of(key: str) -> str:
     return ENVIRONMENT_PREFIX + key.upper()
 
 

@@ -26,7 +26,7 @@ FULL_LOAD_SHARE = 0.3
 OVERSLEPT_SHARE = 0.5  # If the thread wakes late by this share of `warn_ms`, it was paused too.
 
 
-class LoopWatch:
+class LoopWatchdog:
     """Detects and reports stalls of the event loop.
 
     `observe_ms` receives the lag of every timer. A stall of `warn_ms` is logged. After a stall of

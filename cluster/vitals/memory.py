@@ -27,7 +27,7 @@ class MemoryLimit:
     usage: tuple[Path, str] | None = None
 
 
-def bound_of(setting_mb: int, proc: Path = PROC, cgroups: Path = CGROUPS) -> MemoryLimit:
+def effective_limit(setting_mb: int, proc: Path = PROC, cgroups: Path = CGROUPS) -> MemoryLimit:
     """Return the configured limit, or else the tightest limit of this process's cgroups."""
     if setting_mb:
         return MemoryLimit(setting_mb << 20, "memory_limit_mb")

@@ -1,5 +1,5 @@
 """The `Vitals` class, which combines a node's health monitors and exports their metrics.
-`ResourceUsage` tracks one limited resource, and `RecentLines` keeps the latest log lines for
+`ResourceUsage` tracks one limited resource, and `RecentLogHandler` keeps the latest log lines for
 diagnostics."""
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from . import file_descriptors, malloc_tuning, memory
-from .event_loop_watchdog import LoopWatch
+from .event_loop_watchdog import LoopWatchdog
 
 log = logging.getLogger("quorate.vitals")
 
@@ -46,10 +46,10 @@ class Vitals:
         on_stuck: Callable[[str], None] | None = None,
         memory_limit_mb: int = 0,
     ) -> None:
-        self.recent = RecentLines()
+        self.recent = RecentLogHandler()
         self.queues: Callable[[], dict[str, int]] = dict  # Returns the sizes of internal queues.
         self._jobs_at_exhaustion: int | None = None
-        self._memory_limit = memory.bound_of(memory_limit_mb)
+        self._memory_limit = memory.effective_limit(memory_limit_mb)
         self.memory = ResourceUsage(
             "MiB of memory", 1 << 20, self._memory_limit.limit, "add memory or submit fewer jobs"
         )
@@ -63,7 +63,7 @@ class Vitals:
         self.files = ResourceUsage(
             "file descriptors", 1, file_descriptors.limit(), "raise the limit (ulimit -n)"
         )
-        self.loop = LoopWatch(observe_lag_ms, stall_warn_ms, stall_exit_s, on_stuck, self.check)
+        self.loop = LoopWatchdog(observe_lag_ms, stall_warn_ms, stall_exit_s, on_stuck, self.check)
 
     def start(self) -> None:
         logging.getLogger(ROOT_LOGGER).addHandler(self.recent)
@@ -222,7 +222,7 @@ class ResourceUsage:
         return f"{used:,} of {limit:,} {self._description} are in use"
 
 
-class RecentLines(logging.Handler):
+class RecentLogHandler(logging.Handler):
     """A logging handler that keeps the node's most recent lines in a ring buffer, for diagnostics.
 
     Python prints warnings to stderr only if no handler is installed. This handler therefore
@@ -253,15 +253,15 @@ class RecentLines(logging.Handler):
             last_resort.handle(record)
 
     def _is_only_handler(self, name: str) -> bool:
-        """Return whether the logger has only `RecentLines` handlers and this one is the first, so
-        that several nodes in one process print a warning only once."""
+        """Return whether the logger has only `RecentLogHandler` handlers and this one is the first,
+        so that several nodes in one process print a warning only once."""
         logger: logging.Logger | None = logging.getLogger(name)
         handlers: list[logging.Handler] = []
         while logger is not None:
             handlers += logger.handlers
             logger = logger.parent if logger.propagate else None
         return handlers[:1] == [self] and all(
-            isinstance(handler, RecentLines) for handler in handlers
+            isinstance(handler, RecentLogHandler) for handler in handlers
         )
 
     def lines(self) -> list[str]:

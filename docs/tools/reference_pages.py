@@ -25,7 +25,7 @@ from prometheus_client import CollectorRegistry
 import quorate
 from cluster.api.errors import KINDS
 from cluster.projections.metrics import GAUGE_ALIASES, GAUGE_HELP
-from cluster.settings.file_env_and_flags import flag_of, variable_of
+from cluster.settings.file_env_and_flags import env_var_of, flag_of
 from quorate.cli.command_line import build_parser
 from quorate.integrations import prometheus
 from quorate.node import Node, Settings
@@ -171,7 +171,7 @@ def settings() -> Iterator[str]:
         yield sentence((described.extra_json_schema or {})["description"])
         yield (
             f"Type: {kind}. Default: {default_of(field)}.<br>"
-            f"Flag: `{flag_of(field.name)}`. Variable: `{variable_of(field.name)}`."
+            f"Flag: `{flag_of(field.name)}`. Variable: `{env_var_of(field.name)}`."
         )
 
 

@@ -6,7 +6,7 @@ logs and failures of an attempt, and durable/ holds the steps and waits of durab
 
 Invariants:
 
-* This layer does not know how a job is run. A `Context` reports to a `Port`, which the worker and
-  the test kit implement.
+* This layer does not know how a job is run. A `Context` reports to a `Port`, which the
+  worker and the test kit implement.
 * This file imports nothing, so that a worker without tasks does not load `Scheduler`.
 """

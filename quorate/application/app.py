@@ -29,8 +29,8 @@ from ..clients.job_request_builder import (
 )
 from ..clients.resources.schedules import ScheduleSpec
 from ..clients.schedule_options import ScheduleOptions, schedule_fields
-from ..clients.sync import LoopThread, Runner, SyncHandle, blocking_view
-from ..clients.transport import node_list
+from ..clients.sync import BlockingRunner, LoopThread, SyncHandle, blocking_proxy
+from ..clients.transport import parse_node_urls
 from ..errors import TaskDefinitionError
 from ..wire.schedules import ScheduleView
 from . import declaration_sync
@@ -45,7 +45,7 @@ from .option_validation import (
     check_task,
     check_timing,
 )
-from .task_kind_validation import Kind, kind_of
+from .task_kind_validation import Kind, resolve_kind
 from .tasks import Task, submit_to_outbox, submit_to_outbox_sync
 from .worker_defaults import WorkerDefaults
 
@@ -93,7 +93,7 @@ class Scheduler:
         key: str | None = None,
         large_outputs: str | None = None,
     ) -> None:
-        self.nodes = node_list(nodes)
+        self.nodes = parse_node_urls(nodes)
         self.key = key
         self._retry_seconds = retry_seconds
         self._large_outputs = large_outputs
@@ -128,7 +128,7 @@ class Scheduler:
 
         `quorate worker --nodes` calls it, so that jobs submit further jobs to the same cluster.
         """
-        self.nodes = node_list(nodes)
+        self.nodes = parse_node_urls(nodes)
         self.client = self._new_client()
         with self._sync_lock:
             sync, self._sync = self._sync, None
@@ -235,7 +235,7 @@ class Scheduler:
                 self,
                 function,
                 name or function.__name__,
-                kind=kind_of(function, kind, runs_in),
+                kind=resolve_kind(function, kind, runs_in),
                 runs_in=runs_in,
                 options=options,
                 non_retryable=non_retryable_types,
@@ -516,7 +516,7 @@ class Scheduler:
     @property
     def messages_sync(self) -> SyncMessages:
         """`messages` for code without an event loop."""
-        return cast("SyncMessages", blocking_view(self.sync_parts, "messages"))
+        return cast("SyncMessages", blocking_proxy(self.sync_parts, "messages"))
 
     def sync_parts(self) -> tuple[Client, LoopThread]:
         """Returns the client for blocking calls, and the runner of its coroutines."""
@@ -526,7 +526,7 @@ class Scheduler:
         with self._sync_lock:  # the first calls may come from many threads of a web server
             if self._sync is None or not self._sync[1].is_alive:
                 client = self._new_client()
-                self._sync = client, Runner(client)
+                self._sync = client, BlockingRunner(client)
             return self._sync
 
     async def close(self) -> None:

@@ -17,10 +17,12 @@ def is_computed(options: Values) -> bool:
     mapping."""
     if "keys" not in options and "costs" not in options:
         return False  # most tasks
-    return any(callable(value) for name in COMPUTED for value in named(options, name).values())
+    return any(
+        callable(value) for name in COMPUTED for value in require_mapping(options, name).values()
+    )
 
 
-def named(options: Values, name: str) -> Values:
+def require_mapping(options: Values, name: str) -> Values:
     """Returns the option `keys` or `costs`. Raises TypeError if it is not a mapping."""
     values = options.get(name) or {}
     if not isinstance(values, Mapping):
@@ -38,7 +40,7 @@ def require_fixed(options: Values, task: str) -> Values:
     return options
 
 
-def computed(options: Values, arguments: Values, task: str) -> dict[str, Any]:
+def compute_keys(options: Values, arguments: Values, task: str) -> dict[str, Any]:
     """Returns the options with each function replaced by its value. A key whose function returns
     None is left out."""
     resolved = dict(options)

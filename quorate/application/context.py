@@ -1,7 +1,7 @@
 """`Context`, through which a running job reads its identity, logs, and reports progress.
 
-A Context does no network I/O. It passes everything to its `Port` (the worker), so the same class
-serves real runs, direct calls and tests.
+A Context does no network I/O. It passes everything to its `Port` (the worker), so the same
+class serves real runs, direct calls and tests.
 """
 
 from __future__ import annotations
@@ -18,14 +18,14 @@ from ..clients.current_job import comes_first, waiting_for_others
 from ..wire.parsing.size_limits import PROGRESS_CHARS_MAX
 from ..wire.parsing.trace_ids import traceparent
 from .attempts.attempt_log_buffer import LOG_BYTES_MAX, BoundedLog, JobLogger
-from .durable.context_methods import Calls
+from .durable.context_methods import DurableMethods
 
 if TYPE_CHECKING:
     from ..clients.child_jobs import ChildJobs
     from ..errors import RetryLater
     from ..wire.schedule_logical_time import DataInterval, LogicalTime
-    from .attempts.checkpoints import Step, WorkDone
-    from .durable.calls_from_sync_functions import Threads
+    from .attempts.checkpoints import AttemptCheckpoint, Step
+    from .durable.calls_from_sync_functions import WaitingThreads
     from .durable.function_attempt import Function
     from .durable.step_store_interface import Store
     from .durable.stream_chunks import ChunkBuffer
@@ -72,7 +72,7 @@ class Port(Protocol):
         return
 
 
-class InProcess(Protocol):
+class ProcessWaker(Protocol):
     """The interface through which the worker wakes a durable function in a pool process."""
 
     def poll(self) -> None:
@@ -83,7 +83,7 @@ class _NoPort(Port):
     """The port of a task that is called directly, outside a worker."""
 
 
-class Context(Calls):
+class Context(DurableMethods):
     """The context of one attempt of a job. A task receives it in a parameter `ctx: Context`.
 
     Attributes:
@@ -155,12 +155,12 @@ class Context(Calls):
         self.is_cleaning_up = False
         self.has_sent = False  # Whether the attempt may have sent stream chunks.
         self._earlier_checkpoint = checkpoint
-        self._checkpoint_state: WorkDone | None = None
+        self._checkpoint_state: AttemptCheckpoint | None = None
         self._function: Function | None = None
         self._store: Store | None = None
-        self.threads: Threads | None = None  # threads that wait for durable calls
+        self.threads: WaitingThreads | None = None  # threads that wait for durable calls
         self.unawaited: UnawaitedCalls | None = None  # calls that may lack an `await`
-        self.in_process: InProcess | None = None  # The steps of a function in a pool process.
+        self.in_process: ProcessWaker | None = None  # The steps of a function in a pool process.
         self._waiters: list[asyncio.Future[None]] | None = None
         self.offspring: dict[Any, ChildJobs] = {}  # child jobs, by how they are cancelled
         self._log: BoundedLog | None = None
@@ -359,10 +359,10 @@ class Context(Calls):
     def step_store(self) -> Store:
         """Returns the store in which the job's steps are saved."""
         if self._store is None:
-            from .durable.step_store_interface import NoStore
+            from .durable.step_store_interface import NullStepStorage
 
             make = getattr(self._port, "store_of", None)
-            self._store = NoStore() if make is None else make(self)
+            self._store = NullStepStorage() if make is None else make(self)
         return self._store
 
     @property
@@ -418,11 +418,11 @@ class Context(Calls):
         if (flush := getattr(self._port, "hurry_checkpoint", None)) is not None:
             flush()
 
-    def _checkpoints(self) -> WorkDone:
+    def _checkpoints(self) -> AttemptCheckpoint:
         if self._checkpoint_state is None:
-            from .attempts.checkpoints import WorkDone
+            from .attempts.checkpoints import AttemptCheckpoint
 
-            self._checkpoint_state = WorkDone(self._earlier_checkpoint, self.keep_work)
+            self._checkpoint_state = AttemptCheckpoint(self._earlier_checkpoint, self.keep_work)
         return self._checkpoint_state
 
     @property

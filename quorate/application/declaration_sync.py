@@ -73,7 +73,7 @@ async def sync(app: Scheduler, client: Client) -> list[ScheduleView]:
             )
             first_error = first_error or error
     first_error = await _sync_templates(app, client) or first_error
-    for view in await gone(app, client):
+    for view in await undeclared_schedules(app, client):
         logger.warning(
             "schedule %s is no longer in the code of %s, but still runs: `quorate "
             "schedules prune %s` deletes such schedules",
@@ -149,7 +149,7 @@ async def _store_templates(
     return failures
 
 
-async def gone(app: Scheduler, client: Client) -> Sequence[ScheduleView]:
+async def undeclared_schedules(app: Scheduler, client: Client) -> Sequence[ScheduleView]:
     """Returns the schedules that the application once declared and no longer declares."""
     if not app.name:
         return []
@@ -163,7 +163,7 @@ async def gone(app: Scheduler, client: Client) -> Sequence[ScheduleView]:
 
 async def prune(app: Scheduler, client: Client) -> list[str]:
     """Deletes the schedules that are no longer declared, and returns their ids."""
-    ids = [view.schedule_id for view in await gone(app, client)]
+    ids = [view.schedule_id for view in await undeclared_schedules(app, client)]
     for schedule_id in ids:
         await client.schedules.delete(schedule_id)
     return ids

@@ -68,7 +68,7 @@ class DeclaredRule(msgspec.Struct, frozen=True):
             job["key"] = _pointer(self.options["key"])
         try:
             # Through JSON, because `convert` cannot make the raw payload of a follow-up job.
-            encoded = payloads.encode({"event": self.event, "job": job, "when": when})
+            encoded = payloads.encode_payload({"event": self.event, "job": job, "when": when})
             return msgspec.json.decode(encoded, type=RuleRequest)
         except (msgspec.ValidationError, PayloadInvalid) as error:
             raise TaskDefinitionError(f"the event rule {description} is invalid: {error}") from None

@@ -21,10 +21,14 @@ from msgspec import UNSET
 from ..clients import payloads
 from ..clients.job_request_builder import SubmitOptions
 from ..errors import TaskDefinitionError
-from ..utils.lazy_annotations import ATTRIBUTES, header_of
-from ..wire.parsing.flags_encoded_as_whitespace import NAMED, SINGLE_ARGUMENT, marked
+from ..utils.lazy_annotations import ANNOTATION_ATTRIBUTES, header_of
+from ..wire.parsing.flags_encoded_as_whitespace import (
+    NAMED_ARGUMENTS,
+    SINGLE_ARGUMENT,
+    with_argument_mark,
+)
 from .context import Context
-from .payload_binding import Bind, bind, is_ended_job, members_of
+from .payload_binding import ArgumentDecoder, build_binding, is_ended_job, union_members
 
 logger = logging.getLogger("quorate")
 
@@ -52,14 +56,14 @@ class Signature(msgspec.Struct, frozen=True):
         needed: The parameters without a default.
         asks_for_nothing: The function needs no payload, and cannot take the cluster's report of
             other jobs.
-        read_all: See `Binding`.
-        read_one: See `Binding`.
+        read_all: See `PayloadBinding`.
+        read_one: See `PayloadBinding`.
     """
 
     context: str | None
-    bind: Bind
-    check: Bind
-    check_early: Bind
+    bind: ArgumentDecoder
+    check: ArgumentDecoder
+    check_early: ArgumentDecoder
     returns: Any
     names: tuple[str, ...] = ()
     positional: int = 0
@@ -77,7 +81,7 @@ class Signature(msgspec.Struct, frozen=True):
         releases."""
         if not self.names:  # The payload is empty, and old workers recognise that only as `{}`.
             return payload
-        return marked(payload, NAMED if self.is_named else SINGLE_ARGUMENT)
+        return with_argument_mark(payload, NAMED_ARGUMENTS if self.is_named else SINGLE_ARGUMENT)
 
     def split(
         self, args: Sequence[Any], given: Mapping[str, Any], owner: str
@@ -150,10 +154,11 @@ class Signature(msgspec.Struct, frozen=True):
         )
 
     def given(self, payload: Any) -> Any:
-        """Returns the payload for a request. A mapping is encoded and marked (see `marked`)."""
+        """Returns the payload for a request. A mapping is encoded and marked (see
+        `with_argument_mark`)."""
         if not isinstance(payload, Mapping):
             return payload
-        return msgspec.Raw(self.marked(payloads.encode(payload)))
+        return msgspec.Raw(self.marked(payloads.encode_payload(payload)))
 
     def handed(self, value: Any) -> Any:
         """Returns the payload that passes `value`, perhaps a reference to a job's result, as the
@@ -166,7 +171,7 @@ def _is_object(value: Any) -> bool:
     """Returns whether the value encodes to a JSON object, as a mapping, dataclass or model does."""
     if isinstance(value, (str, int, float, list, tuple, NoneType)):
         return False  # most values
-    return isinstance(value, Mapping) or payloads.encode(value).lstrip()[:1] == b"{"
+    return isinstance(value, Mapping) or payloads.encode_payload(value).lstrip()[:1] == b"{"
 
 
 @cache
@@ -211,7 +216,7 @@ def read_signature(function: Callable[..., Any], name: str) -> Signature:
     parameters = parameters_of(function, name)
     context = next((p.name for p in parameters if is_context(p.name, hints)), None)
     payload_parameters = [p for p in parameters if p.name != context]
-    binding = early_binding = bind(payload_parameters, hints, f"task {name}")
+    binding = early_binding = build_binding(payload_parameters, hints, f"task {name}")
     ended_jobs = [
         p for p in payload_parameters if is_ended_job(hints.get(p.name))
     ]  # The cluster fills these in.
@@ -219,7 +224,7 @@ def read_signature(function: Callable[..., Any], name: str) -> Signature:
         early_parameters = [
             p.replace(default=None) if p.name == "job" else p for p in payload_parameters
         ]
-        early_binding = bind(early_parameters, hints, f"task {name}")
+        early_binding = build_binding(early_parameters, hints, f"task {name}")
     caller_parameters = [p for p in payload_parameters if p not in ended_jobs]
     required = tuple(p.name for p in caller_parameters if p.default is p.empty)
     is_named = len(payload_parameters) > 1 or bool(ended_jobs)
@@ -233,7 +238,7 @@ def read_signature(function: Callable[..., Any], name: str) -> Signature:
         binding.read,
         binding.check,
         early_binding.check,
-        returns if payloads.is_readable(returns) else Any,
+        returns if payloads.is_decodable(returns) else Any,
         names=tuple(p.name for p in payload_parameters),
         positional=positional,
         is_named=is_named,
@@ -267,7 +272,7 @@ def read_batch_signature(function: Callable[..., Any], name: str) -> Signature:
             f"task {name}: the parameter {parameter} of a batch must be a list"
         )
     hints[parameter.name] = (*typing.get_args(items), Any)[0]
-    binding = bind([parameter], hints, f"task {name}")
+    binding = build_binding([parameter], hints, f"task {name}")
     returns = (*typing.get_args(signature.returns), Any)[0] if signature.returns else None
     return Signature(
         None, binding.read, binding.check, binding.check, returns, signature.names, positional=1,
@@ -278,7 +283,7 @@ def read_batch_signature(function: Callable[..., Any], name: str) -> Signature:
 def is_context(name: str, hints: Mapping[str, Any]) -> bool:
     if name not in hints:
         return name == "ctx"
-    kinds = members_of(hints[name])
+    kinds = union_members(hints[name])
     return any(isinstance(kind, type) and issubclass(kind, Context) for kind in kinds)
 
 
@@ -321,7 +326,7 @@ def as_function(function: Callable[..., Any], name: str | None) -> Callable[...,
     wrapper: Any = call_async if is_async(function) else call
     wrapper.__name__ = wrapper.__qualname__ = name
     # This also sets `__wrapped__`, in whose module the annotations are resolved.
-    functools.update_wrapper(wrapper, underlying, ("__doc__", *ATTRIBUTES), updated=())
+    functools.update_wrapper(wrapper, underlying, ("__doc__", *ANNOTATION_ATTRIBUTES), updated=())
     wrapper.__signature__ = header_of(function)
     return wrapper  # type: ignore[no-any-return]
 

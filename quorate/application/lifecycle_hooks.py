@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from ..errors import QuorateError, TaskDefinitionError
 from ..utils import django_connections
 from .context import Context, current
-from .telemetry_observers import watched
+from .telemetry_observers import with_watchers
 
 if TYPE_CHECKING:
     from .tasks import Task
@@ -132,16 +132,16 @@ class Hooks:
         before = [hook for hook in self._before if is_async or not _is_async(hook)]
         after = [hook for hook in self._after if is_async or not _is_async(hook)]
         around = [hook for hook in self._around if is_async == _is_async(hook)]
-        if django_connections.are_used():
+        if django_connections.is_django_in_use():
             if is_async:
                 shared = django_connections.shared()
                 before.insert(0, shared.begin)
                 after.append(shared.end)
             else:
-                before.insert(0, django_connections.refresh)
-                after.append(django_connections.refresh)
+                before.insert(0, django_connections.refresh_django_connections)
+                after.append(django_connections.refresh_django_connections)
         if not (before or after or around):
-            return watched(task, function)
+            return with_watchers(task, function)
 
         def chain(context: Context, arguments: dict[str, Any]) -> Call:
             call: Call = partial(function, **arguments)
@@ -181,7 +181,7 @@ class Hooks:
                     except Exception:
                         logger.exception("the lifecycle hook %s failed", _name(after_hook))
 
-        return watched(task, run_async if is_async else run)
+        return with_watchers(task, run_async if is_async else run)
 
 
 def _is_async(hook: Callable[..., Any]) -> bool:

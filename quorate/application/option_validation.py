@@ -20,7 +20,7 @@ import msgspec
 from ..clients import payloads, secret_reference
 from ..clients.app_release import require_release
 from ..clients.custom_codecs import has_pydantic_model
-from ..clients.job_request_builder import JobRequest, option_fields, texts_of
+from ..clients.job_request_builder import JobRequest, encode_requests, option_fields
 from ..clients.schedule_options import schedule_fields
 from ..errors import PayloadInvalid, TaskDefinitionError, ValidationError
 from ..wire.parsing.app_release_label import ANY
@@ -28,7 +28,7 @@ from ..wire.parsing.job_fields import CallbackRequest, LaterRequest
 from ..wire.parsing.name_validation import is_label
 from ..wire.parsing.stored_secret_references import MARK as SECRET_MARK
 from ..wire.schedule_logical_time import SAMPLE_TIME
-from .computed_limit_keys import COMPUTED, named
+from .computed_limit_keys import COMPUTED, require_mapping
 from .function_signatures import BATCH_RULE, is_context, parameters_of
 
 if TYPE_CHECKING:
@@ -49,7 +49,7 @@ def check_task(name: str, options: Mapping[str, Any]) -> None:
     try:
         for option in COMPUTED:
             if option in static_options:
-                values = named(static_options, option)
+                values = require_mapping(static_options, option)
                 static_options[option] = {k: v for k, v in values.items() if not callable(v)}
         require_release(options.get("release") or ANY)
         _check(_decode_job, {"name": name, **_api_fields(static_options)})
@@ -118,7 +118,7 @@ def _is_follow_up_task(option: str, value: Any) -> bool:
 
 def _check(decode: Any, fields: Mapping[str, Any]) -> LaterRequest:
     """Validates the fields as a request. Raises ValueError or PayloadInvalid."""
-    request: LaterRequest = _decode_and_validate(decode, payloads.encode(fields))
+    request: LaterRequest = _decode_and_validate(decode, payloads.encode_payload(fields))
     return request
 
 
@@ -149,7 +149,7 @@ def _decode_and_validate(decode: Callable[[bytes], Any], text: bytes) -> Any:
 def checked_requests(requests: Sequence[JobRequest]) -> list[bytes]:
     """Validates jobs and returns their JSON, for code that stores them and submits them later, when
     the caller cannot see a refusal any more. Raises ValidationError."""
-    texts = [*map(secret_reference.resolved, texts_of(requests))]
+    texts = [*map(secret_reference.encode_secret_refs, encode_requests(requests))]
     for request, text in zip(requests, texts, strict=True):
         try:
             _decode_and_validate(_request_decoder().decode, text)
@@ -176,12 +176,12 @@ def check_schedule(schedule_id: str, spec: ScheduleSpec) -> None:
     """Validates a declared schedule. Raises TaskDefinitionError."""
     try:
         plain_options = {k: v for k, v in spec.options.items() if not _is_follow_up_task(k, v)}
-        check_definition(schedule_id, {"name": spec.name, **schedule_fields(plain_options)})
+        check_schedule_request(schedule_id, {"name": spec.name, **schedule_fields(plain_options)})
     except (PayloadInvalid, ValueError) as error:
         raise TaskDefinitionError(f"schedule {schedule_id} cannot be declared: {error}") from None
 
 
-def check_definition(schedule_id: str, body: Mapping[str, Any]) -> None:
+def check_schedule_request(schedule_id: str, body: Mapping[str, Any]) -> None:
     """Validates a schedule request as far as is possible without a cluster. Raises ValueError or
     PayloadInvalid."""
     from ..wire.parsing.schedule_fields import SCHEDULE_ID, SCHEDULE_ID_RULE, ScheduleFields
@@ -195,24 +195,24 @@ def check_definition(schedule_id: str, body: Mapping[str, Any]) -> None:
 def check_timing(schedule_id: str, fields: Mapping[str, Any]) -> None:
     """Validates cron expressions, time zone, windows, `start_at` and `end_at`. Raises
     ValueError."""
-    from ..wire.parsing.cron.parse import parse
-    from ..wire.parsing.cron.schedule_window_times import time_of_day_s
-    from ..wire.parsing.cron.zones import zone
-    from ..wire.parsing.timestamps import parse_moment
+    from ..wire.parsing.cron.parse import parse_cron
+    from ..wire.parsing.cron.schedule_window_times import parse_time_of_day
+    from ..wire.parsing.cron.zones import load_zone
+    from ..wire.parsing.timestamps import parse_timestamp
 
     if isinstance(fields.get("timezone"), str):
-        zone(fields["timezone"])
+        load_zone(fields["timezone"])
     triggers = [fields, *(each for name in SCHEDULE_LINES for each in fields.get(name) or ())]
     for trigger in triggers:
         if isinstance(expression := trigger.get("schedule"), str):
-            parse(expression, schedule_id)
+            parse_cron(expression, schedule_id)
     windows = fields.get("windows")
     for window in windows if isinstance(windows, list) else ():
         for text in (window.get("from"), window.get("to")):
             if isinstance(text, str):
-                time_of_day_s(text)
+                parse_time_of_day(text)
     start, end = fields.get("start_at"), fields.get("end_at")
-    if start and end and parse_moment(end) <= parse_moment(start):
+    if start and end and parse_timestamp(end) <= parse_timestamp(start):
         raise ValueError("end_at must come after start_at")
 
 
@@ -221,7 +221,7 @@ def with_sample_time(payload: Any) -> Any:
     quorate.run_date }}`, so that the payload's types can be checked."""
     if not isinstance(payload, str | list | dict):
         return payload
-    text = payloads.encode(payload)
+    text = payloads.encode_payload(payload)
     filled = SAMPLE_TIME.filled(text)
     return payload if filled == text else msgspec.json.decode(filled)
 
@@ -231,7 +231,7 @@ def check_payload(task: Any, schedule_id: str, payload: Any) -> None:
     try:
         task.request(with_sample_time(payload), {})
     except PayloadInvalid as error:
-        if payload is not msgspec.UNSET and SECRET_MARK in payloads.encode(payload):
+        if payload is not msgspec.UNSET and SECRET_MARK in payloads.encode_payload(payload):
             return  # Only the worker knows the value of a secret.
         message = f"schedule {schedule_id}: {error}; pass the task's arguments as payload="
         raise PayloadInvalid(message) from None

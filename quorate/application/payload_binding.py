@@ -24,17 +24,17 @@ from ..clients import payloads
 from ..clients.response_types import EndedJob
 from ..errors import PayloadInvalid, RetryLater
 from ..wire.parsing.flags_encoded_as_whitespace import (
-    ABSENT,
+    ARGUMENT_MARKS,
+    EXPLICIT_NULL,
     MARK_BYTES,
-    MARKS,
-    NAMED,
-    NULL,
+    NAMED_ARGUMENTS,
+    NO_PAYLOAD,
     SINGLE_ARGUMENT,
 )
 from ..wire.parsing.size_limits import ATTEMPTS_SKIPPED_MIN
 from .context import CURRENT, Context
 
-Bind = Callable[[bytes], dict[str, Any]]
+ArgumentDecoder = Callable[[bytes], dict[str, Any]]
 Parameters = Sequence[inspect.Parameter]
 Hints = Mapping[str, Any]
 
@@ -51,17 +51,17 @@ _fields_of = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 def is_ended_job(annotation: Any) -> bool:
     """Returns whether the annotation is `EndedJob`, an argument that the cluster fills in."""
-    return EndedJob in members_of(annotation)
+    return EndedJob in union_members(annotation)
 
 
-def members_of(annotation: Any) -> tuple[Any, ...]:
+def union_members(annotation: Any) -> tuple[Any, ...]:
     """Returns the members of a union except None, or else the annotation itself."""
     if typing.get_origin(annotation) not in (typing.Union, UnionType):
         return (annotation,)
     return tuple(each for each in typing.get_args(annotation) if each is not NoneType)
 
 
-class Binding(msgspec.Struct, frozen=True):
+class PayloadBinding(msgspec.Struct, frozen=True):
     """The payload decoders of one function.
 
     Attributes:
@@ -73,43 +73,45 @@ class Binding(msgspec.Struct, frozen=True):
             `AMBIGUOUS_FIRST_BYTES`.
     """
 
-    read: Bind
-    check: Bind
+    read: ArgumentDecoder
+    check: ArgumentDecoder
     takes_object: bool = False
     read_all: payloads.Decoder | None = None
     read_one: payloads.Decoder | None = None
 
 
-def bind(takes: Parameters, hints: Hints, owner: str) -> Binding:
+def build_binding(takes: Parameters, hints: Hints, owner: str) -> PayloadBinding:
     """Builds the decoders for these parameters. An `EndedJob` is always passed as a field."""
     if not takes:
-        return Binding(_read_nothing, _bind_nothing)
+        return PayloadBinding(_read_nothing, _bind_nothing)
     names = tuple(parameter.name for parameter in takes)
     by_name = _bind_fields(takes, hints, owner)
     if is_ended_job(hints.get(names[0])):
-        return Binding(_names_only(by_name, names), by_name, takes_object=True)
+        return PayloadBinding(_names_only(by_name, names), by_name, takes_object=True)
     as_single, takes_object = _bind_one(takes[0], hints, owner)
     if len(takes) == 1:
         read = _prefer_single_argument(as_single, by_name, names[0], takes_object)
-        read_all = payloads.decoder_of_many(hints.get(names[0], Any), owner)
+        read_all = payloads.list_decoder_for(hints.get(names[0], Any), owner)
         read_one = payloads.plain_decoder_for(hints.get(names[0], Any), owner)
-        return Binding(read, as_single, takes_object, read_all, read_one)
+        return PayloadBinding(read, as_single, takes_object, read_all, read_one)
     required_after_first = [each.name for each in takes[1:] if each.default is each.empty]
     if required_after_first:
         read = _names_only(by_name, names)
     else:
         read = _prefer_named_arguments(as_single, by_name, names, takes_object)
-    return Binding(read, by_name, takes_object)
+    return PayloadBinding(read, by_name, takes_object)
 
 
-def _prefer_single_argument(as_single: Bind, by_name: Bind, name: str, takes_object: bool) -> Bind:
+def _prefer_single_argument(
+    as_single: ArgumentDecoder, by_name: ArgumentDecoder, name: str, takes_object: bool
+) -> ArgumentDecoder:
     """Returns the payload decoder for a function with one parameter. It prefers to read the payload
     as that argument, and also accepts an object of named arguments."""
 
     def read(raw: bytes) -> dict[str, Any]:
         if raw[:1] != b"{" or raw[:MARK_BYTES] == SINGLE_ARGUMENT:
             return as_single(raw)
-        if raw[:MARK_BYTES] == NAMED:
+        if raw[:MARK_BYTES] == NAMED_ARGUMENTS:
             return _decode_named(by_name, raw, (name,))
         if not takes_object:
             fields = _fields_of(raw)
@@ -125,14 +127,14 @@ def _prefer_single_argument(as_single: Bind, by_name: Bind, name: str, takes_obj
 
 
 def _prefer_named_arguments(
-    as_single: Bind, by_name: Bind, names: Sequence[str], takes_object: bool
-) -> Bind:
+    as_single: ArgumentDecoder, by_name: ArgumentDecoder, names: Sequence[str], takes_object: bool
+) -> ArgumentDecoder:
     """Returns the decoder for a function whose parameters after the first all have defaults."""
 
     def read(raw: bytes) -> dict[str, Any]:
-        if raw[:MARK_BYTES] == NAMED:
+        if raw[:MARK_BYTES] == NAMED_ARGUMENTS:
             return _decode_named(by_name, raw, names)
-        if raw in (b"", ABSENT):
+        if raw in (b"", NO_PAYLOAD):
             return by_name(raw)
         if raw[:1] != b"{" or raw[:MARK_BYTES] == SINGLE_ARGUMENT:
             return as_single(raw)
@@ -147,11 +149,11 @@ def _prefer_named_arguments(
     return read
 
 
-def _names_only(by_name: Bind, names: Sequence[str]) -> Bind:
+def _names_only(by_name: ArgumentDecoder, names: Sequence[str]) -> ArgumentDecoder:
     """Returns the decoder for a function whose arguments must come by name."""
 
     def read(raw: bytes) -> dict[str, Any]:
-        if raw[:MARK_BYTES] == NAMED:
+        if raw[:MARK_BYTES] == NAMED_ARGUMENTS:
             return _decode_named(by_name, raw, names)
         # The object is one argument, whatever its fields are called.
         if raw[:MARK_BYTES] == SINGLE_ARGUMENT:
@@ -164,7 +166,7 @@ def _names_only(by_name: Bind, names: Sequence[str]) -> Bind:
     return read
 
 
-def _decode_named(by_name: Bind, raw: bytes, names: Sequence[str]) -> dict[str, Any]:
+def _decode_named(by_name: ArgumentDecoder, raw: bytes, names: Sequence[str]) -> dict[str, Any]:
     """Decodes named arguments that the submitter has validated. An unknown name must come from
     another release, so the job is deferred until that release's workers have started."""
     try:
@@ -202,7 +204,7 @@ def _defer(missing: str, error: PayloadInvalid) -> None:
         ) from error
 
 
-def _bind_fields(parameters: Parameters, hints: Hints, owner: str) -> Bind:
+def _bind_fields(parameters: Parameters, hints: Hints, owner: str) -> ArgumentDecoder:
     fields: list[Any] = []
     # parameters that msgspec cannot decode as fields of a struct
     custom_decoders: dict[str, payloads.Decoder] = {}
@@ -223,7 +225,7 @@ def _bind_fields(parameters: Parameters, hints: Hints, owner: str) -> Bind:
 
     def bind_fields(raw: bytes) -> dict[str, Any]:
         try:
-            values = decode(b"{}" if raw in (b"", ABSENT) else raw)
+            values = decode(b"{}" if raw in (b"", NO_PAYLOAD) else raw)
         except PayloadInvalid:
             if takes_job or not (stripped := _without_ended_job(raw)):
                 raise
@@ -253,7 +255,9 @@ def _without_ended_job(raw: bytes) -> bytes:
 
 
 def _bind_nothing(raw: bytes) -> dict[str, Any]:
-    if raw in (b"", ABSENT, NULL, b"{}") or (raw[:MARK_BYTES] in MARKS and not _fields_of(raw)):
+    if raw in (b"", NO_PAYLOAD, EXPLICIT_NULL, b"{}") or (
+        raw[:MARK_BYTES] in ARGUMENT_MARKS and not _fields_of(raw)
+    ):
         return {}
     if _without_ended_job(raw) == b"{}":
         return {}
@@ -263,7 +267,7 @@ def _bind_nothing(raw: bytes) -> dict[str, Any]:
 def _read_nothing(raw: bytes) -> dict[str, Any]:
     """Decodes the payload for a function without parameters. A single value may be meant for a
     newer release that has a parameter, so it defers the job."""
-    if raw[:MARK_BYTES] == NAMED:
+    if raw[:MARK_BYTES] == NAMED_ARGUMENTS:
         return _decode_named(_bind_nothing, raw, ())
     try:
         return _bind_nothing(raw)
@@ -275,19 +279,25 @@ def _read_nothing(raw: bytes) -> dict[str, Any]:
 
 def _takes_null(decode: payloads.Decoder) -> bool:
     try:
-        decode(NULL)
+        decode(EXPLICIT_NULL)
     except PayloadInvalid:
         return False
     return True
 
 
-def _bind_one(parameter: inspect.Parameter, hints: Hints, owner: str) -> tuple[Bind, bool]:
+def _bind_one(
+    parameter: inspect.Parameter, hints: Hints, owner: str
+) -> tuple[ArgumentDecoder, bool]:
     """Returns the decoder for a single argument, and whether that argument may be an object."""
     decode = payloads.decoder_for(hints.get(parameter.name, Any), owner)
     name = parameter.name
     has_default = parameter.default is not parameter.empty
     # If the parameter has no annotation, or one without None, null selects the default.
-    omitted_forms = (b"", ABSENT) if name in hints and _takes_null(decode) else (b"", ABSENT, NULL)
+    omitted_forms = (
+        (b"", NO_PAYLOAD)
+        if name in hints and _takes_null(decode)
+        else (b"", NO_PAYLOAD, EXPLICIT_NULL)
+    )
 
     def bind_one(raw: bytes) -> dict[str, Any]:
         if has_default and raw in omitted_forms:

@@ -13,11 +13,11 @@ if TYPE_CHECKING:
     pass
 
 Kind = Literal["async", "thread", "process", "container", "kubernetes", "ray", "dask"]
-ELSEWHERE = ("container", "kubernetes", "ray", "dask")  # An external engine runs these.
+ENGINE_KINDS = ("container", "kubernetes", "ray", "dask")  # An external engine runs these.
 OURS = ("command", "payload", "job")  # payload fields that Quorate fills in
 
 
-def kind_of(
+def resolve_kind(
     function: Callable[..., Any], asked: Kind | None, runs_in: Mapping[str, Any] | None
 ) -> Kind:
     """Validates the requested kind, or chooses the default. Raises TaskDefinitionError."""
@@ -32,13 +32,13 @@ def kind_of(
             f"{function.__name__} is `async def`, so it cannot be a {asked} task: remove `kind`, "
             "or use a plain `def`"
         )
-    if asked in ELSEWHERE:
+    if asked in ENGINE_KINDS:
         _check_runs_in(function.__name__, asked, runs_in or {})
     elif runs_in is not None:
-        raise TaskDefinitionError(f"runs_in applies only to the kinds {', '.join(ELSEWHERE)}")
+        raise TaskDefinitionError(f"runs_in applies only to the kinds {', '.join(ENGINE_KINDS)}")
     elif asked not in (None, "async", "thread", "process"):
         raise TaskDefinitionError(
-            f"unknown kind {asked!r}: use async, thread, process, {' or '.join(ELSEWHERE)}"
+            f"unknown kind {asked!r}: use async, thread, process, {' or '.join(ENGINE_KINDS)}"
         )
     return asked or ("async" if is_async else "thread")
 

@@ -20,7 +20,7 @@ from msgspec import UNSET
 
 from .. import extend
 from ..clients import payloads
-from ..clients.handle import Handle, reading_by
+from ..clients.handle import Handle, set_converter
 from ..clients.job_request_builder import (
     HomogeneousBatch,
     JobRequest,
@@ -32,14 +32,14 @@ from ..clients.large_outputs import MARK as OUTPUT_MARK
 from ..clients.sync import SyncHandle
 from ..errors import PayloadInvalid, QuorateError
 from ..utils.lazy_annotations import header_of
-from ..wire.parsing.fast_byte_search import any_has
-from ..wire.parsing.flags_encoded_as_whitespace import ABSENT, mark_explicit_null
+from ..wire.parsing.fast_byte_search import any_contains
+from ..wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD, mark_explicit_null
 from .compensation import Undoable
-from .computed_limit_keys import COMPUTED, computed, is_computed
+from .computed_limit_keys import COMPUTED, compute_keys, is_computed
 from .durable.calls_from_sync_functions import called_directly
 from .durable.sync_context import SyncContext
 from .function_signatures import Signature, read_batch_signature, read_signature
-from .payload_binding import Bind
+from .payload_binding import ArgumentDecoder
 from .task_kind_validation import Kind
 
 if TYPE_CHECKING:
@@ -222,7 +222,7 @@ class Task(Undoable, Generic[R]):
         return {**self.options, "keys": request.keys, "costs": request.costs}
 
     def _validated_request(
-        self, payload: Any, options: Mapping[str, Any], check: Bind
+        self, payload: Any, options: Mapping[str, Any], check: ArgumentDecoder
     ) -> JobRequest:
         merged = {**self.options, **options}
         if self.cache:
@@ -232,7 +232,7 @@ class Task(Undoable, Generic[R]):
             {k: v for k, v in merged.items() if k not in COMPUTED} if has_computed else merged
         )
         request = job_request(self.name, payload, fixed_options)
-        raw = ABSENT if request.payload is UNSET else mark_explicit_null(bytes(request.payload))
+        raw = NO_PAYLOAD if request.payload is UNSET else mark_explicit_null(bytes(request.payload))
         try:
             arguments = check(raw)
         except PayloadInvalid as error:
@@ -244,7 +244,7 @@ class Task(Undoable, Generic[R]):
         if raw[:1] == b"{":
             request.payload = msgspec.Raw(self.signature().marked(raw))
         if has_computed:
-            computed_options = computed(
+            computed_options = compute_keys(
                 {k: merged[k] for k in COMPUTED if k in merged}, arguments, self.name
             )
             request.keys, request.costs = (
@@ -254,7 +254,7 @@ class Task(Undoable, Generic[R]):
         return request
 
     def _request_from_arguments(
-        self, args: tuple[Any, ...], kwargs: Mapping[str, Any], check: Bind | None = None
+        self, args: tuple[Any, ...], kwargs: Mapping[str, Any], check: ArgumentDecoder | None = None
     ) -> JobRequest:
         signature = self.signature()
         payload, options = signature.split(args, kwargs, self.name)
@@ -363,14 +363,14 @@ class Task(Undoable, Generic[R]):
         texts = payloads.encode_homogeneous(items, signature.read_all)
         if texts is None:
             return ()
-        if any_has(texts, b"{"):
+        if any_contains(texts, b"{"):
             texts = [signature.marked(text) for text in texts]
         return HomogeneousBatch(job_request(self.name, UNSET, self.options), texts)
 
     async def _submit_requests(
         self, client: Client, requests: Sequence[JobRequest]
     ) -> list[Handle[R]]:
-        return reading_by(self._result_converter(), await client.submit_many(requests))
+        return set_converter(self._result_converter(), await client.submit_many(requests))
 
     def _result_converter(self) -> Callable[[Any], R]:
         if self._converter is not None:

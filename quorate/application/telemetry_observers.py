@@ -12,7 +12,11 @@ from functools import wraps
 from typing import TYPE_CHECKING, Any, Literal
 
 from ..clients.submission_telemetry_hooks import WATCHERS as WATCHERS  # noqa: PLC0414
-from ..clients.submission_telemetry_hooks import SubmissionWatcher, enter_all_watchers, harmless
+from ..clients.submission_telemetry_hooks import (
+    SubmissionWatcher,
+    enter_all_watchers,
+    log_watcher_errors,
+)
 from ..errors import NonRetryable, RetryLater
 from .context import Context, current
 
@@ -65,7 +69,7 @@ def watch(watcher: Watcher, *, is_first: bool = False) -> None:
     WATCHERS[:] = [watcher, *others] if is_first else [*others, watcher]
 
 
-def watched(task: Task[Any], function: Callable[..., Any]) -> Callable[..., Any]:
+def with_watchers(task: Task[Any], function: Callable[..., Any]) -> Callable[..., Any]:
     """Returns the task's function, wrapped in the registered watchers."""
     if not WATCHERS:
         return function
@@ -125,12 +129,12 @@ def notify_failed(
         return
     outcome = _failure_outcome(context, is_final=is_final)
     for watcher in WATCHERS:
-        with harmless():
+        with log_watcher_errors():
             watcher.failed(context, error_type, message, outcome)
 
 
 def notify_ended(name: str, queue: str, seconds: float, outcome: Outcome) -> None:
     """Reports the end of an attempt to the watchers."""
     for watcher in WATCHERS:
-        with harmless():
+        with log_watcher_errors():
             watcher.ended(name, queue, seconds, outcome)

@@ -21,11 +21,11 @@ from ..clients.job_request_builder import option_fields
 from ..clients.schedule_options import Moment, ScheduleOptions, Trigger, schedule_fields
 from ..errors import PayloadInvalid, TaskDefinitionError
 from ..utils.lazy_annotations import header_of
-from ..wire.template_digest import content_of, digest_of
+from ..wire.template_digest import canonical_content, content_digest
 from ..wire.template_parameters import PARAM, Parameter
 from ..wire.templates import TemplateContent
 from .computed_limit_keys import is_computed
-from .workflow_functions import First, Flow, Pause, Step, Whole
+from .workflow_functions import Flow, RunInput, SubWorkflowStep, TaskStep, WaitStep
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -77,18 +77,20 @@ class DeclaredTemplate:
             kind = "workflow" if is_flow else "job"
             if not is_flow and TRIGGERS & self.options.keys():
                 kind = "schedule"
-            text = secret_reference.resolved(payloads.encode(self._definition(kind)))
+            text = secret_reference.encode_secret_refs(
+                payloads.encode_payload(self._definition(kind))
+            )
             setattr(full_content, kind, msgspec.json.decode(text))
             if violation := full_content.RULES.broken(full_content):
                 raise ValueError(": ".join(filter(None, violation)))
-            return content_of(full_content)
+            return canonical_content(full_content)
         except (PayloadInvalid, TypeError, ValueError) as error:
             raise TaskDefinitionError(f"template {self.name} cannot be declared: {error}") from None
 
     @cached_property
     def digest(self) -> str:
         """The hash by which the cluster recognises this version. Raises TaskDefinitionError."""
-        return digest_of(self.content)
+        return content_digest(self.content)
 
     def _definition(self, kind: str) -> dict[str, Any]:
         if isinstance(self.made, Flow):
@@ -105,7 +107,7 @@ class DeclaredTemplate:
         return {**fields, "name": self.made.name, **({"payload": payload} if payload else {})}
 
 
-class _Placeholders(First):
+class _Placeholders(RunInput):
     """The input of a workflow template: each root step gets placeholders for its own parameters."""
 
     def of(self, task: Task[Any]) -> Any:
@@ -124,14 +126,16 @@ def _root_tasks(flow: Flow) -> list[Task[Any]]:
     """Returns the tasks of the workflow's root steps."""
     tasks: list[Task[Any]] = []
     for step in flow.steps.values():
-        if isinstance(step, Pause) and callable(step.fields["wait_for"].get("event")):
+        if isinstance(step, WaitStep) and callable(step.fields["wait_for"].get("event")):
             raise TaskDefinitionError(
                 f"a template of {flow.name} cannot be made: step {step.id} waits for an event "
                 "whose name depends on the run's input"
             )
-        if isinstance(step, Whole) and not step.fields["after"]:
+        if isinstance(step, SubWorkflowStep) and not step.fields["after"]:
             tasks += _root_tasks(step.inner)
-        elif isinstance(step, Step) and not step.fields["after"] and step.fields["each"] is None:
+        elif (
+            isinstance(step, TaskStep) and not step.fields["after"] and step.fields["each"] is None
+        ):
             tasks.append(step.task)
     return tasks
 
@@ -171,7 +175,7 @@ def _encoded_default(name: str, value: Any) -> Any:
             "create a new version of the template: use None, and read the date in the function"
         )
     return msgspec.json.decode(
-        secret_reference.resolved_payload(payloads.encode(_in_stable_order(value)))
+        secret_reference.resolved_payload(payloads.encode_payload(_in_stable_order(value)))
     )
 
 

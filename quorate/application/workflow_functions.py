@@ -60,7 +60,7 @@ class Edge(msgspec.Struct, frozen=True, omit_defaults=True):
     when: Condition | None = None
 
 
-class Output:
+class StepOutput:
     """A placeholder for the result of a step.
 
     Compare it with a JSON scalar to get a condition for `after`, as in `check.output == "ok"` or
@@ -74,9 +74,9 @@ class Output:
         self._step = step
         self._pointer = pointer
 
-    def __getitem__(self, name: str | int) -> Output:
+    def __getitem__(self, name: str | int) -> StepOutput:
         part = str(name).replace("~", "~0").replace("/", "~1")
-        return Output(self._step, f"{self._pointer}/{part}")
+        return StepOutput(self._step, f"{self._pointer}/{part}")
 
     def __bool__(self) -> bool:
         raise TypeError(
@@ -128,9 +128,9 @@ class FlowNode:
         return Edge(self.id, "ended")
 
     @property
-    def output(self) -> Output:
+    def output(self) -> StepOutput:
         """This step's result, for a condition in `after` such as `check.output["total"] > 100`."""
-        return Output(self.id)
+        return StepOutput(self.id)
 
     def at_least(self, count: int) -> Edge:
         """Returns a condition for `after` that holds once `count` items of `each` have
@@ -138,11 +138,11 @@ class FlowNode:
         return Edge(self.id, "success", count)
 
 
-class Pause(FlowNode):
+class WaitStep(FlowNode):
     """A step that waits for an event or a time, and runs no job."""
 
 
-class Whole(FlowNode):
+class SubWorkflowStep(FlowNode):
     """A step that is a nested workflow."""
 
     def __init__(self, flow: Flow, step_id: str, fields: dict[str, Any], inner: Flow) -> None:
@@ -150,7 +150,7 @@ class Whole(FlowNode):
         self.inner = inner
 
 
-class Step(FlowNode, Undoable):
+class TaskStep(FlowNode, Undoable):
     """A step that runs a task. Calling the step calls the task's function directly."""
 
     def __init__(
@@ -178,7 +178,7 @@ After = FlowNode | Edge | Iterable[FlowNode | Edge]
 Join = Literal["all", "any", "ended"] | int
 
 
-class First(msgspec.Struct):
+class RunInput(msgspec.Struct):
     """The value that a run starts with. Each root step receives it as its first argument."""
 
     value: Any
@@ -211,10 +211,10 @@ class Flow:
         *,
         after: After = (),
         join: Join = "all",
-        each: Step | Iterable[Any] | None = None,
+        each: TaskStep | Iterable[Any] | None = None,
         max_parallel: int | None = None,
         **options: Any,
-    ) -> Callable[[Callable[..., Any]], Step]:
+    ) -> Callable[[Callable[..., Any]], TaskStep]:
         """Returns a decorator that declares a function as a step.
 
         A parameter that is named after an earlier step receives that step's result, or its outcome
@@ -234,7 +234,7 @@ class Flow:
             name: options.pop(name) for name in ("keys", "costs", "locks") if name in options
         }
 
-        def decorator(function: Callable[..., Any]) -> Step:
+        def decorator(function: Callable[..., Any]) -> TaskStep:
             task = self.declare(function, options)
             return self.add(
                 task, function.__name__, after=after, join=join, each=each,
@@ -250,13 +250,13 @@ class Flow:
         *,
         after: After = (),
         join: Join = "all",
-        each: Step | Iterable[Any] | None = None,
+        each: TaskStep | Iterable[Any] | None = None,
         max_parallel: int | None = None,
         payload: Any = UNSET,
         keys: Mapping[str, str] | None = None,
         costs: Mapping[str, int] | None = None,
         locks: Iterable[str] = (),
-    ) -> Step:
+    ) -> TaskStep:
         """Adds and returns a step that runs an existing task, optionally with a fixed `payload`.
         The other arguments are as for `Flow.task`."""
         step_id = step_id or task.name
@@ -267,24 +267,26 @@ class Flow:
             dependency_fields["after"] = self._default_dependencies(task)
         fields: dict[str, Any] = {
             **dependency_fields,
-            "each": each.id if isinstance(each, Step) else None if each is None else list(each),
+            "each": each.id if isinstance(each, TaskStep) else None if each is None else list(each),
             "max_parallel": max_parallel,
             "keys": keys,
             "costs": costs,
             "locks": locks,
         }
-        step = self.steps[step_id] = Step(self, step_id, task, fields, payload)
+        step = self.steps[step_id] = TaskStep(self, step_id, task, fields, payload)
         return step
 
     def include(
         self, inner: Flow, step_id: str | None = None, *, after: After = (), join: Join = "all"
-    ) -> Whole:
+    ) -> SubWorkflowStep:
         """Adds and returns a step that runs the workflow `inner`. Its root steps receive the
         results of the steps in `after`, and the step's result is that of its last steps."""
         step_id = step_id or inner.name
         if inner is self:
             raise TaskDefinitionError(f"the workflow {self.name} cannot be a step of itself")
-        sub_workflow = Whole(self, step_id, self._dependency_fields(step_id, after, join), inner)
+        sub_workflow = SubWorkflowStep(
+            self, step_id, self._dependency_fields(step_id, after, join), inner
+        )
         self.steps[step_id] = sub_workflow
         return sub_workflow
 
@@ -299,7 +301,7 @@ class Flow:
         consume: bool = False,
         after: After = (),
         join: Join = "all",
-    ) -> Pause:
+    ) -> WaitStep:
         """Adds and returns a step that waits without taking a slot.
 
         Pass exactly one of `duration`, `until` and `event`. `after` and `join` are as for
@@ -326,7 +328,7 @@ class Flow:
             raise TaskDefinitionError(
                 f"step {step_id} must wait for exactly one thing: pass a duration, until= or event="
             )
-        pause = Pause(
+        pause = WaitStep(
             self, step_id, {**self._dependency_fields(step_id, after, join), "wait_for": wait_for}
         )
         self.steps[step_id] = pause
@@ -366,11 +368,11 @@ class Flow:
         return [self._step_definition(step, payload, run_input) for step in self.steps.values()]
 
     def _step_definition(self, step: FlowNode, payload: Any, run_input: Any) -> dict[str, Any]:
-        if isinstance(step, Whole):
+        if isinstance(step, SubWorkflowStep):
             inner_payload = UNSET if step.fields["after"] else payload
             inner = step.inner._definition(inner_payload, run_input)
             return {**step.fields, "id": step.id, "workflow": inner}
-        if not isinstance(step, Step):
+        if not isinstance(step, TaskStep):
             wait_for = dict(step.fields["wait_for"])
             if callable(wait_for.get("event")):
                 wait_for["event"] = wait_for["event"](run_input)
@@ -391,7 +393,7 @@ class Flow:
             wire["undo"] = undo
         return wire
 
-    def _payload_for(self, step: Step, payload: Any) -> Any:
+    def _payload_for(self, step: TaskStep, payload: Any) -> Any:
         """Builds a step's payload from its function's parameters: the run's input, or references to
         an item or to the results of earlier steps. UNSET selects the server's default payload."""
         signature = step.task.signature()
@@ -400,7 +402,7 @@ class Flow:
         if step.fields["each"] is not None:
             return signature.handed({"$item": True})
         if not step.fields["after"]:
-            return payload.of(step.task) if isinstance(payload, First) else payload
+            return payload.of(step.task) if isinstance(payload, RunInput) else payload
         hints = typing.get_type_hints(step.task.function)
         references = {
             name: {"$outcome" if is_ended_job(hints.get(name)) else "$output": name}
@@ -448,7 +450,7 @@ class Flow:
         require_no_outbox(outbox)
         if value is not UNSET and payload is not UNSET:
             raise TypeError(f"workflow {self.name} takes either one value or payload=, not both")
-        root_payload = payload if value is UNSET else First(value)
+        root_payload = payload if value is UNSET else RunInput(value)
         self._check_root_payload(root_payload)
         workflows = (client or self._app.client).workflows
         steps = self._definition(root_payload, payload if value is UNSET else value)
@@ -493,9 +495,11 @@ class Flow:
         for step in self.steps.values():
             if step.fields["after"]:
                 continue
-            if isinstance(step, Whole):
+            if isinstance(step, SubWorkflowStep):
                 step.inner._check_root_payload(payload)
-            elif isinstance(step, Step) and step.payload is UNSET and step.fields["each"] is None:
+            elif (
+                isinstance(step, TaskStep) and step.payload is UNSET and step.fields["each"] is None
+            ):
                 step.task.request(self._payload_for(step, payload), {})
 
     def submit_sync(

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, get_args
 
 from ..wire.alerts import WATCHED
 from ..wire.channels import Kind
-from .command_helpers import Shown, ask, done, rows
+from .command_helpers import Printer, add_client_command, table_printer, text_printer
 from .generated_crud_commands import add_delete, add_list
-from .options import Commands, UsageError, leaf, option, seconds, with_client
+from .options import Subparsers, UsageError, add_subcommand, option, seconds, with_client
 from .output import complain, print_done
 
 if TYPE_CHECKING:
@@ -24,16 +24,16 @@ INCIDENT_COLUMNS = (
 CHANNEL_COLUMNS = ("name", "kind", "server", "signed", "receivers", "state", "error")
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
     add_list(verbs, "alerts", COLUMNS, "list the alerts and the number of open incidents of each")
-    ask(verbs, "incidents", run_incidents, "list incidents, newest first")
+    add_client_command(verbs, "incidents", run_incidents, "list incidents, newest first")
     description = "acknowledge an incident, which stops its reminders and its escalation"
-    acknowledge = ask(verbs, "acknowledge", run_acknowledge, description)
+    acknowledge = add_client_command(verbs, "acknowledge", run_acknowledge, description)
     acknowledge.add_argument(
         "id", help="the alert incident's id, as `quorate alerts incidents` shows it"
     )
-    set_parser = ask(verbs, "set", run_set, "create or replace an alert")
+    set_parser = add_client_command(verbs, "set", run_set, "create or replace an alert")
     set_parser.add_argument("name")
     set_parser.add_argument("watch", choices=WATCHED)
     set_parser.add_argument(
@@ -100,11 +100,11 @@ def add(verbs: Commands) -> None:
     add_delete(verbs, "alerts", "delete an alert")
 
 
-def add_channels(verbs: Commands) -> None:
+def add_channels(verbs: Subparsers) -> None:
     """Adds the subcommands of `quorate channels`."""
     add_list(verbs, "channels", CHANNEL_COLUMNS, "list the channels; their addresses are not shown")
-    set_parser = leaf(verbs, "set", run_set_channel, "create or replace a channel")
-    test = leaf(verbs, "test", run_test, "send a test notification")
+    set_parser = add_subcommand(verbs, "set", run_set_channel, "create or replace a channel")
+    test = add_subcommand(verbs, "test", run_test, "send a test notification")
     add_delete(verbs, "channels", "delete a channel that no alert uses")
     for parser in (set_parser, test):
         parser.add_argument("name")
@@ -139,21 +139,21 @@ def _parse_threshold(text: str) -> float:
         return seconds(text)
 
 
-async def run_incidents(client: Client, args: Namespace) -> Shown:
+async def run_incidents(client: Client, args: Namespace) -> Printer:
     """Runs `quorate alerts incidents`."""
-    return rows([view async for view in client.alerts.incidents()], INCIDENT_COLUMNS)
+    return table_printer([view async for view in client.alerts.incidents()], INCIDENT_COLUMNS)
 
 
-async def run_acknowledge(client: Client, args: Namespace) -> Shown:
+async def run_acknowledge(client: Client, args: Namespace) -> Printer:
     """Runs `quorate alerts acknowledge`."""
     view = await client.alerts.acknowledge(args.id)
-    return done(
+    return text_printer(
         f"incident {view.id} of alert {view.alert} is acknowledged by {view.acknowledged_by}",
         {"id": view.id, "acknowledged_by": view.acknowledged_by},
     )
 
 
-async def run_set(client: Client, args: Namespace) -> Shown:
+async def run_set(client: Client, args: Namespace) -> Printer:
     """Runs `quorate alerts set`."""
     if bool(args.escalate_to) != (args.escalate_after is not None):
         raise UsageError("give --escalate-to and --escalate-after together")
@@ -166,7 +166,9 @@ async def run_set(client: Client, args: Namespace) -> Shown:
     recipients = ", ".join(view.notify) or "nobody, because no --notify was given"
     if view.escalation is not None:
         recipients += f"; it escalates to {', '.join(view.escalation.notify)}"
-    return done(f"alert {view.name} is stored and notifies {recipients}", {"name": view.name})
+    return text_printer(
+        f"alert {view.name} is stored and notifies {recipients}", {"name": view.name}
+    )
 
 
 def run_set_channel(args: Namespace) -> int:

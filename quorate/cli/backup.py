@@ -5,10 +5,10 @@ from __future__ import annotations
 import argparse
 from typing import TYPE_CHECKING, Any
 
-from .command_helpers import Shown, ask, done
-from .options import Commands, leaf, option
-from .output import counted, print_table
-from .server_code_subprocess import offline
+from .command_helpers import Printer, add_client_command, text_printer
+from .options import Subparsers, add_subcommand, option
+from .output import format_count, print_table
+from .server_code_subprocess import run_and_print
 
 if TYPE_CHECKING:
     from ..clients.client import Client
@@ -16,10 +16,10 @@ if TYPE_CHECKING:
 BACKUP = "cluster.backup"
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    taking(ask(verbs, "take", run_take, "take a backup of the running cluster"))
-    verify_parser = leaf(
+    taking(add_client_command(verbs, "take", run_take, "take a backup of the running cluster"))
+    verify_parser = add_subcommand(
         verbs, "verify", run_verify, "check that a backup can be restored", ("--json",)
     )
     verify_parser.add_argument(
@@ -30,14 +30,14 @@ def add(verbs: Commands) -> None:
         "folder)"
     )
     option(verify_parser, "--log", scope="verify", help=text)
-    list_parser = leaf(
+    list_parser = add_subcommand(
         verbs, "list", run_list, "list the backups in a folder or object store", ("--json",)
     )
     list_parser.add_argument(
         "place", help="where the backups are: a folder, or an address such as s3://bucket/quorate"
     )
     text = "create the data folder for a node of a new cluster from a backup"
-    restore_parser = leaf(verbs, "restore", run_restore, text, ("--json",))
+    restore_parser = add_subcommand(verbs, "restore", run_restore, text, ("--json",))
     restore_parser.add_argument(
         "file", help="a backup file, or a folder to use its newest backup; a path or a URL"
     )
@@ -76,17 +76,17 @@ def taking(parser: argparse.ArgumentParser) -> None:
     )
 
 
-async def run_take(client: Client, args: argparse.Namespace) -> Shown:
+async def run_take(client: Client, args: argparse.Namespace) -> Printer:
     """Runs `quorate backup take` and `quorate cluster backup`."""
-    from ..clients.upload_file_to_url import is_address, without_credentials
+    from ..clients.upload_file_to_url import is_url, strip_credentials
 
-    take = client.backups.put if is_address(args.to) else client.backups.save
+    take = client.backups.put if is_url(args.to) else client.backups.save
     consistency = getattr(args, "consistency", None)
     manifest = await take(args.to, history=args.history, consistency=consistency)
-    live_jobs_text = f", {counted(manifest['jobs'], 'live job')}" if "jobs" in manifest else ""
+    live_jobs_text = f", {format_count(manifest['jobs'], 'live job')}" if "jobs" in manifest else ""
     details = f" at log index {manifest['index']}{live_jobs_text}{_history_gaps(manifest)}"
-    to = without_credentials(args.to)  # The URL may be signed, and this output may be logged.
-    return done(f"{to}: backup{details}", {"to": to, **manifest})
+    to = strip_credentials(args.to)  # The URL may be signed, and this output may be logged.
+    return text_printer(f"{to}: backup{details}", {"to": to, **manifest})
 
 
 def _history_gaps(manifest: dict[str, Any]) -> str:
@@ -101,12 +101,12 @@ def _history_gaps(manifest: dict[str, Any]) -> str:
 def run_verify(args: argparse.Namespace) -> int:
     """Runs `quorate backup verify`."""
     log_arguments = [] if args.log is None else ["--log", args.log]
-    return offline(args, BACKUP, _show_verified, "verify", args.file, *log_arguments)
+    return run_and_print(args, BACKUP, _show_verified, "verify", args.file, *log_arguments)
 
 
 def run_list(args: argparse.Namespace) -> int:
     """Runs `quorate backup list`."""
-    return offline(args, BACKUP, _show_list, "list", args.place)
+    return run_and_print(args, BACKUP, _show_list, "list", args.place)
 
 
 def run_restore(args: argparse.Namespace) -> int:
@@ -116,7 +116,9 @@ def run_restore(args: argparse.Namespace) -> int:
         value = getattr(args, name)
         if value is not None:
             restore_arguments += ["--" + name.replace("_", "-"), value]
-    return offline(args, BACKUP, _show_restored, "restore", *restore_arguments, "--", *args.rest)
+    return run_and_print(
+        args, BACKUP, _show_restored, "restore", *restore_arguments, "--", *args.rest
+    )
 
 
 def _show_verified(result: dict[str, Any]) -> None:
@@ -153,5 +155,5 @@ def _show_restored(result: dict[str, Any]) -> None:
 
 def _counts(result: dict[str, Any]) -> str:
     names = {"jobs": "live job", "dead_letters": "dead letter", "schedules": "schedule"}
-    counts = ", ".join(counted(result[key], name) for key, name in names.items())
+    counts = ", ".join(format_count(result[key], name) for key, name in names.items())
     return f"log index {result['index']}: {counts}"

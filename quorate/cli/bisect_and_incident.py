@@ -10,17 +10,17 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ..wire.parsing.timestamp_or_time_of_day import MomentError, past_moment
-from ..wire.self_cleaning_temp_folders import OwnFolder
-from .options import Commands, UsageError, command, leaf, option, with_client
+from ..wire.parsing.timestamp_or_time_of_day import MomentError, parse_past_timestamp
+from ..wire.self_cleaning_temp_folders import LockedTempFolder
+from .options import Subparsers, UsageError, add_subcommand, command, option, with_client
 from .output import print_json, wants_json
 from .progress import doing
-from .server_code_subprocess import answer, offline
+from .server_code_subprocess import run_and_capture, run_and_print
 
 if TYPE_CHECKING:
     from ..clients.client import Client
 
-PAST = "cluster.insight.replay"
+REPLAY_MODULE = "cluster.insight.replay"
 HOURS = (1, 24)
 SUPPORTED_FLAGS = ("--nodes", "--key-file", "--json")
 TIMES = "14:02 (UTC, within the last 24 hours) or RFC 3339"
@@ -32,10 +32,10 @@ def add_bisect(parser: argparse.ArgumentParser) -> None:
     _add_query_options(parser, "bisect")
 
 
-def add_incident(verbs: Commands) -> None:
+def add_incident(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
     text = "record some minutes of the log in a file that `incident run` replays as a test"
-    export = leaf(verbs, "export", run_export, text, SUPPORTED_FLAGS)
+    export = add_subcommand(verbs, "export", run_export, text, SUPPORTED_FLAGS)
     export.add_argument(
         "file",
         nargs="?",
@@ -49,7 +49,7 @@ def add_incident(verbs: Commands) -> None:
         "replay a recording with the installed release; exit code 1 if its problem occurs. "
         "Fixing the cluster does not change the result"
     )
-    run_parser = leaf(verbs, "run", run_incident, text, ("--json",))
+    run_parser = add_subcommand(verbs, "run", run_incident, text, ("--json",))
     run_parser.add_argument("file")
 
 
@@ -96,7 +96,7 @@ def run_export(args: argparse.Namespace) -> int:
 
 def run_incident(args: argparse.Namespace) -> int:
     """Runs `quorate incident run`."""
-    return offline(args, PAST, show_replay, "run", args.file)
+    return run_and_print(args, REPLAY_MODULE, show_replay, "run", args.file)
 
 
 def show_replay(result: dict[str, Any]) -> None:
@@ -125,16 +125,20 @@ def _replay(args: argparse.Namespace, show: Callable[[Any], None], *words: str) 
     flags = ("--until", args.until), ("--from", args.since), ("--to", args.to)
     arguments = [*words, *(f"{flag}={value}" for flag, value in flags if value), "--"]
     if args.data:
-        return offline(args, PAST, show, *arguments, args.data)
-    code, result = answer(PAST, *arguments)  # Validate the query before the download.
+        return run_and_print(args, REPLAY_MODULE, show, *arguments, args.data)
+    code, result = run_and_capture(
+        REPLAY_MODULE, *arguments
+    )  # Validate the query before the download.
     if code:
         return code
     for since in _start_times(args):
-        with OwnFolder("quorate-past-") as folder:
+        with LockedTempFolder("quorate-past-") as folder:
             file = str(folder / "log.tar")
             with doing("fetching the log"):
                 quiet_arguments = with_client(args, partial(_save_log, file, since))
-            code, result = answer(PAST, *arguments[:-1], *quiet_arguments, "--", file)
+            code, result = run_and_capture(
+                REPLAY_MODULE, *arguments[:-1], *quiet_arguments, "--", file
+            )
         if (
             result is None
             or _is_found(result)
@@ -169,8 +173,8 @@ def _start_times(args: argparse.Namespace) -> list[datetime]:
     node's whole log may be gigabytes."""
     try:
         if args.since:
-            return [past_moment(args.since)]
-        to = past_moment(args.to) if args.to else datetime.now(UTC)
+            return [parse_past_timestamp(args.since)]
+        to = parse_past_timestamp(args.to) if args.to else datetime.now(UTC)
     except MomentError as error:
         raise UsageError(str(error)) from None
     return [*(to - timedelta(hours=hours) for hours in HOURS), datetime.fromtimestamp(0, UTC)]
@@ -193,7 +197,7 @@ def show_bisect(result: dict[str, Any]) -> None:
         _show_not_found(result)
         return
     for change in result["did"]:
-        print(line_of(change))
+        print(format_change(change))
     first_at = clock_of(result["first_at"])
     recurrence_text = (
         f": the last of {result['times']} times since {first_at}" if result["times"] > 1 else ""
@@ -236,10 +240,10 @@ def _show_changes(title: str, changes: list[dict[str, Any]]) -> None:
     if changes:
         print(f"\n{title}")
     for change in changes:
-        print(line_of(change))
+        print(format_change(change))
 
 
-def line_of(act: dict[str, Any]) -> str:
+def format_change(act: dict[str, Any]) -> str:
     """Formats one change as its time, its author and its description."""
     return f"{clock_of(act['at'])}  {_author_name(act['by'])}: {act['what']}"
 

@@ -8,31 +8,35 @@ from datetime import date
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from .command_helpers import Shown, ask, done, plain
+from .command_helpers import Printer, add_client_command, text_printer, to_dicts
 from .generated_crud_commands import add_list
-from .options import Commands, UsageError, leaf, option, with_client
-from .output import counted, print_item, print_rows, print_table, wants_json
+from .options import Subparsers, UsageError, add_subcommand, option, with_client
+from .output import format_count, print_item, print_rows, print_table, wants_json
 
 if TYPE_CHECKING:
     from ..clients.client import Client
     from ..clients.resources.calendars import CalendarView, Days
-    from .calendar_files import Found
+    from .calendar_files import ImportedDates
 
 COLUMNS = ("name", "day_count", "first", "last", "used_by", "description")
 DAY = ("date", "label")
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
     add_list(verbs, "calendars", COLUMNS, "list calendars")
-    show = ask(verbs, "show", run_show, "show a calendar's days and the schedules that use it")
-    create = ask(verbs, "create", run_create, "create a calendar from dates")
-    add_parser = ask(verbs, "add", run_add, "add days, or change their labels")
-    remove_parser = ask(verbs, "remove", run_remove, "remove days")
-    import_parser = leaf(
+    show = add_client_command(
+        verbs, "show", run_show, "show a calendar's days and the schedules that use it"
+    )
+    create = add_client_command(verbs, "create", run_create, "create a calendar from dates")
+    add_parser = add_client_command(verbs, "add", run_add, "add days, or change their labels")
+    remove_parser = add_client_command(verbs, "remove", run_remove, "remove days")
+    import_parser = add_subcommand(
         verbs, "import", run_import, "import holidays from a file, a country or a stock exchange"
     )
-    delete = ask(verbs, "delete", run_delete, "delete a calendar that no schedule uses")
+    delete = add_client_command(
+        verbs, "delete", run_delete, "delete a calendar that no schedule uses"
+    )
     for parser in (show, create, add_parser, remove_parser, import_parser, delete):
         parser.add_argument("name")
     for parser in (create, add_parser):
@@ -112,9 +116,9 @@ def add(verbs: Commands) -> None:
     )
 
 
-async def run_show(client: Client, args: Namespace) -> Shown:
+async def run_show(client: Client, args: Namespace) -> Printer:
     """Runs `quorate calendars show`."""
-    view = plain(await client.calendars.get(args.name))
+    view = to_dicts(await client.calendars.get(args.name))
 
     def show(args: Namespace) -> None:
         days = [] if wants_json(args) else view.pop("days")
@@ -126,20 +130,20 @@ async def run_show(client: Client, args: Namespace) -> Shown:
     return show
 
 
-async def run_create(client: Client, args: Namespace) -> Shown:
+async def run_create(client: Client, args: Namespace) -> Printer:
     """Runs `quorate calendars create`."""
     days = _parse_labelled_days(args.days)
     view = await client.calendars.create(args.name, days, description=args.description)
     return _day_count_printer(view)
 
 
-async def run_add(client: Client, args: Namespace) -> Shown:
+async def run_add(client: Client, args: Namespace) -> Printer:
     """Runs `quorate calendars add`."""
     days = _parse_labelled_days(args.days)
     return _day_count_printer(await client.calendars.change(args.name, add=days))
 
 
-async def run_remove(client: Client, args: Namespace) -> Shown:
+async def run_remove(client: Client, args: Namespace) -> Printer:
     """Runs `quorate calendars remove`, which removes days from a calendar."""
     days = [_day(text) for text in args.days]
     view = await client.calendars.change(args.name, remove=days)
@@ -182,7 +186,7 @@ def run_import(args: Namespace) -> None:
     with_client(args, lambda client: _store_days(client, args, imported.days))(args)
 
 
-async def _import_public(client: Client, args: Namespace, years: list[int]) -> Shown:
+async def _import_public(client: Client, args: Namespace, years: list[int]) -> Printer:
     view = await client.calendars.import_holidays(
         args.name,
         years,
@@ -194,13 +198,13 @@ async def _import_public(client: Client, args: Namespace, years: list[int]) -> S
     return _day_count_printer(view)
 
 
-def _read_file(args: Namespace) -> Found:
+def _read_file(args: Namespace) -> ImportedDates:
     """Reads the calendar file. This runs before any request to the cluster."""
-    from .calendar_files import CalendarRefused, Wanted, read_calendar
+    from .calendar_files import CalendarOptions, CalendarRefused, read_calendar
 
     if "://" in args.file:
         raise UsageError(f"{args.file} is a URL; download it first: curl -o days.ics ADDRESS")
-    options = Wanted(
+    options = CalendarOptions(
         years=tuple(_years(args.years)) if args.years else (),
         only=args.only,
         category=args.category,
@@ -219,7 +223,7 @@ def _read_file(args: Namespace) -> Found:
         raise UsageError(f"the calendar file {args.file} cannot be imported: {error}") from None
 
 
-async def _store_days(client: Client, args: Namespace, days: dict[date, str]) -> Shown:
+async def _store_days(client: Client, args: Namespace, days: dict[date, str]) -> Printer:
     """Stores the days, creating the calendar if needed. Existing days stay, unless --replace is
     given."""
     from ..errors import NotFound
@@ -237,14 +241,14 @@ async def _store_days(client: Client, args: Namespace, days: dict[date, str]) ->
         return _day_count_printer(await client.calendars.create(args.name, labels_by_date))
 
 
-async def run_delete(client: Client, args: Namespace) -> Shown:
+async def run_delete(client: Client, args: Namespace) -> Printer:
     """Runs `quorate calendars delete`."""
     await client.calendars.delete(args.name)
-    return done(f"deleted calendar {args.name}", {"name": args.name, "deleted": True})
+    return text_printer(f"deleted calendar {args.name}", {"name": args.name, "deleted": True})
 
 
-def _day_count_printer(view: CalendarView) -> Shown:
-    return done(f"calendar {view.name} has {counted(len(view.days), 'day')}", view)
+def _day_count_printer(view: CalendarView) -> Printer:
+    return text_printer(f"calendar {view.name} has {format_count(len(view.days), 'day')}", view)
 
 
 def _parse_labelled_days(words: list[str]) -> dict[Any, str]:

@@ -1,6 +1,6 @@
 """Helpers for commands that send a request to the cluster and print the response.
 
-Such a command is one async function, which returns a `Shown`: a callable that prints the result.
+Such a command is one async function, which returns a `Printer`: a callable that prints the result.
 
     async def run_resize(client: Client, args: Namespace) -> Shown:
         view = await client.locks.resize(args.name, args.size)
@@ -15,47 +15,49 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from .options import Commands, UsageError, leaf, with_client
+from .options import Subparsers, UsageError, add_subcommand, with_client
 from .output import complain, print_done, print_item, print_rows, wants_json
 
 if TYPE_CHECKING:
     from ..clients.client import Client
 
 
-Shown = Callable[[argparse.Namespace], None]
-Work = Callable[["Client", argparse.Namespace], Coroutine[Any, Any, Shown]]
+Printer = Callable[[argparse.Namespace], None]
+ClientHandler = Callable[["Client", argparse.Namespace], Coroutine[Any, Any, Printer]]
 
 
-def ask(commands: Commands, name: str, work: Work, help: str) -> argparse.ArgumentParser:
+def add_client_command(
+    commands: Subparsers, name: str, work: ClientHandler, help: str
+) -> argparse.ArgumentParser:
     """Adds a subcommand that runs `work` with a client and prints the result.
 
-    A command that reads standard input must use `leaf` instead, and read before it starts any async
-    work. Inside `work`, Ctrl-C would cancel the coroutine without interrupting the read.
+    A command that reads standard input must use `add_subcommand` instead, and read before it starts
+    any async work. Inside `work`, Ctrl-C would cancel the coroutine without interrupting the read.
     """
 
     def run(args: argparse.Namespace) -> None:
         show = with_client(args, lambda client: work(client, args))
         show(args)
 
-    return leaf(commands, name, run, help)
+    return add_subcommand(commands, name, run, help)
 
 
-def rows(found: Iterable[Any], columns: Sequence[str]) -> Shown:
+def table_printer(found: Iterable[Any], columns: Sequence[str]) -> Printer:
     """Returns a printer that shows the items as a table, or as one JSON line each."""
-    return lambda args: print_rows(args, plain(found), columns)
+    return lambda args: print_rows(args, to_dicts(found), columns)
 
 
-def item(view: Any) -> Shown:
+def item_printer(view: Any) -> Printer:
     """Returns a printer that shows all fields of one object."""
-    return lambda args: print_item(args, plain(view))
+    return lambda args: print_item(args, to_dicts(view))
 
 
-def done(text: str, data: Any) -> Shown:
+def text_printer(text: str, data: Any) -> Printer:
     """Returns a printer that shows `text`, or `data` in JSON mode."""
-    return lambda args: print_done(args, text, plain(data))
+    return lambda args: print_done(args, text, to_dicts(data))
 
 
-def plain(found: Any) -> Any:
+def to_dicts(found: Any) -> Any:
     """Converts Structs to dicts, recursively."""
     import msgspec
 
@@ -70,7 +72,7 @@ def plain(found: Any) -> Any:
 COUNTDOWN_SECONDS = 3
 
 
-def yes_option(parser: argparse.ArgumentParser) -> None:
+def add_yes_option(parser: argparse.ArgumentParser) -> None:
     """Adds --yes. It deliberately has no environment variable."""
     parser.add_argument(
         "--yes",
@@ -79,7 +81,7 @@ def yes_option(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def is_watched(args: argparse.Namespace) -> bool:
+def is_interactive(args: argparse.Namespace) -> bool:
     """Returns whether the command is interactive, so that a user could abort it."""
     return not args.yes and not wants_json(args) and sys.stdin.isatty()
 
@@ -98,7 +100,9 @@ def wait_for_abort(what: str) -> bool:
 # Applies an action to several items, reports each failure, and continues with the rest.
 
 
-async def do_each(what: str, names: Sequence[str], act: Callable[[str], Awaitable[None]]) -> int:
+async def run_for_each(
+    what: str, names: Sequence[str], act: Callable[[str], Awaitable[None]]
+) -> int:
     """Calls `act` for each name, and returns the exit code: 1 if any call failed.
 
     It stops early only if no node responds, because every remaining call would time out too.
@@ -125,7 +129,7 @@ async def do_each(what: str, names: Sequence[str], act: Callable[[str], Awaitabl
 PAGE = 500  # The largest page that a node returns.
 
 
-async def first_of(
+async def fetch_first(
     client: Client, path: str, filters: Mapping[str, Any], limit: int
 ) -> list[dict[str, Any]]:
     """Returns the first `limit` items of the list at `path`."""
@@ -143,10 +147,10 @@ async def first_of(
     return items[:limit]
 
 
-async def all_of(client: Client, path: str, **params: int) -> list[dict[str, Any]]:
+async def fetch_all(client: Client, path: str, **params: int) -> list[dict[str, Any]]:
     """Returns all items of the list at `path`."""
-    from ..clients.pagination import items_of
+    from ..clients.pagination import iter_items
     from ..wire.base import Page
 
     page_type = Page[dict[str, Any]]
-    return [item async for item in items_of(client.transport, path, page_type, **params)]
+    return [item async for item in iter_items(client.transport, path, page_type, **params)]

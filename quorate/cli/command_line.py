@@ -11,15 +11,15 @@ from importlib import import_module
 from typing import Any, NamedTuple
 
 from .. import extend
-from ..clients.texts import print_any_text
+from ..clients.texts import make_stdout_lenient
 from .options import (
     LazyParser,
     UsageError,
-    common_options,
-    switch_variable,
+    add_global_options,
+    make_subparsers,
+    read_bool_env,
     use_cell,
     use_key_file,
-    verbs_of,
 )
 from .output import complain
 
@@ -43,7 +43,7 @@ class CommandGroup(NamedTuple):
     function: str = "add"
 
     def declare(self, name: str, parser: argparse.ArgumentParser) -> None:
-        _load(self.file, self.function)(verbs_of(parser))
+        _load(self.file, self.function)(make_subparsers(parser))
 
 
 def _load(file: str, function: str) -> Callable[[Any], None]:
@@ -61,10 +61,10 @@ class Simple(NamedTuple):
     def declare(self, name: str, parser: argparse.ArgumentParser) -> None:
         from . import generated_crud_commands
 
-        generated_crud_commands.add(verbs_of(parser), name, self.columns.split())
+        generated_crud_commands.add(make_subparsers(parser), name, self.columns.split())
 
 
-class Extension(NamedTuple):
+class ExtensionCommand(NamedTuple):
     """A command that an extension implements."""
 
     entry: extend.CommandEntry
@@ -77,7 +77,7 @@ class Extension(NamedTuple):
         extend.load_added(self.entry.target)(parser)
 
 
-COMMANDS: dict[str, Command | CommandGroup | Simple | Extension] = {
+COMMANDS: dict[str, Command | CommandGroup | Simple | ExtensionCommand] = {
     "dev": Command("run a local cluster with workers, for development", "processes.dev"),
     "node": Command("run one node of a cluster", "processes.node"),
     "worker": Command(
@@ -115,7 +115,7 @@ COMMANDS: dict[str, Command | CommandGroup | Simple | Extension] = {
     "dlq": CommandGroup(
         "inspect, replay and purge dead letters (jobs that failed permanently)", "jobs.dlq"
     ),
-    "outbox": Extension(extend.BUNDLED_COMMANDS["outbox"]),
+    "outbox": ExtensionCommand(extend.BUNDLED_COMMANDS["outbox"]),
     "undo": Command("revert a bulk operation, such as a cancellation or a purge", "undo"),
     "report": Command(
         "report success rates, durations and worker time, by task or queue",
@@ -147,7 +147,7 @@ COMMANDS: dict[str, Command | CommandGroup | Simple | Extension] = {
         "check that a new release replays the cluster's log with the same results",
         "upgrade_rehearsal",
     ),
-    "drill": Extension(extend.BUNDLED_COMMANDS["drill"]),
+    "drill": ExtensionCommand(extend.BUNDLED_COMMANDS["drill"]),
     "access": CommandGroup(
         "manage API keys, roles, tenants and single sign-on", "access.keys_and_tenants"
     ),
@@ -161,7 +161,7 @@ COMMANDS: dict[str, Command | CommandGroup | Simple | Extension] = {
         "manage the notification channels of alerts", "alerts_and_channels", "add_channels"
     ),
     "audit": CommandGroup("list, export and verify the audit trail of changes", "access.audit"),
-    "mcp": Extension(extend.BUNDLED_COMMANDS["mcp"]),
+    "mcp": ExtensionCommand(extend.BUNDLED_COMMANDS["mcp"]),
     "templates": CommandGroup(
         "manage versioned templates for jobs, schedules and workflows", "templates.commands"
     ),
@@ -183,11 +183,11 @@ def build_parser() -> argparse.ArgumentParser:
         ),
     )
     parser.add_argument("--version", action="store_true", help="print the version and exit")
-    common_options(parser)
+    add_global_options(parser)
     commands = parser.add_subparsers(title="commands", metavar="COMMAND", dest="command")
     rows = dict(COMMANDS)
     for name, entry in extend.added_commands().items():
-        rows.setdefault(name, Extension(entry))
+        rows.setdefault(name, ExtensionCommand(entry))
     for name, row in rows.items():
         has_help = name != "node"  # The server prints the help of `node`.
         subparser = commands.add_parser(
@@ -222,7 +222,7 @@ def _require_text(arguments: list[str]) -> None:
 def run(argv: Sequence[str] | None = None) -> int:
     """Runs the command line and returns the exit code. The caller handles KeyboardInterrupt."""
     arguments = list(sys.argv[1:] if argv is None else argv)
-    print_any_text()  # An encoding error on stdout must not fail a command that succeeded.
+    make_stdout_lenient()  # An encoding error on stdout must not fail a command that succeeded.
     own_arguments, rest = _split(arguments)
     try:
         _require_text(arguments)
@@ -244,11 +244,11 @@ def run(argv: Sequence[str] | None = None) -> int:
         return 2
     try:
         use_key_file(args)
-        switch_variable("QUORATE_JSON")  # Reject a bad value before anything is changed.
+        read_bool_env("QUORATE_JSON")  # Reject a bad value before anything is changed.
         if use_cell(args) == "all":
-            from .cluster.cells import run_in_all
+            from .cluster.cells import run_in_all_cells
 
-            return run_in_all(command, args)
+            return run_in_all_cells(command, args)
         return int(command(args) or 0)
     except UsageError as error:
         return _print_error(error, 2)

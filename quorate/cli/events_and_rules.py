@@ -6,10 +6,10 @@ import argparse
 from typing import TYPE_CHECKING, Any
 
 from ..errors import NotFound
-from .command_helpers import Shown, ask, done, rows
-from .options import Commands, UsageError, json_value, leaf, option, with_client
-from .output import counted, print_done
-from .triggered_job_options import add_started, started
+from .command_helpers import Printer, add_client_command, table_printer, text_printer
+from .options import Subparsers, UsageError, add_subcommand, option, parse_json_arg, with_client
+from .output import format_count, print_done
+from .triggered_job_options import add_triggered_job_flags, triggered_job_from_args
 
 if TYPE_CHECKING:
     from ..clients.client import Client
@@ -17,9 +17,11 @@ if TYPE_CHECKING:
 COLUMNS = ("name", "event", "job", "when")
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    send = leaf(verbs, "send", run_send, "send an event to all steps and rules that wait for it")
+    send = add_subcommand(
+        verbs, "send", run_send, "send an event to all steps and rules that wait for it"
+    )
     send.add_argument("name", help="the event name that steps wait for, e.g. payment:42")
     option(
         send,
@@ -33,7 +35,9 @@ def add(verbs: Commands) -> None:
         scope="events",
         help="how long the event is kept for steps that wait later (default: 1d)",
     )
-    on_parser = ask(verbs, "on", run_on, "create a rule that starts a job for each matching event")
+    on_parser = add_client_command(
+        verbs, "on", run_on, "create a rule that starts a job for each matching event"
+    )
     on_parser.add_argument("event", help="an event name, or a prefix such as payment:*")
     on_parser.add_argument(
         "task",
@@ -45,7 +49,7 @@ def add(verbs: Commands) -> None:
         help=("only events whose payload has this value, e.g. currency=EUR or /total=5; may be "
         "repeated"),
     )  # fmt: skip
-    add_started(on_parser, "events")
+    add_triggered_job_flags(on_parser, "events")
     option(
         on_parser,
         "--past",
@@ -53,12 +57,12 @@ def add(verbs: Commands) -> None:
         action="store_true",
         help="also start jobs for past events that are still kept, up to the last 1,000",
     )
-    ask(verbs, "rules", run_rules, "list the rules")
-    off_parser = ask(verbs, "off", run_off, "delete a rule")
+    add_client_command(verbs, "rules", run_rules, "list the rules")
+    off_parser = add_client_command(verbs, "off", run_off, "delete a rule")
     off_parser.add_argument("id")
 
 
-async def run_on(client: Client, args: argparse.Namespace) -> Shown:
+async def run_on(client: Client, args: argparse.Namespace) -> Printer:
     """Runs `quorate events on`."""
     import msgspec
 
@@ -68,11 +72,11 @@ async def run_on(client: Client, args: argparse.Namespace) -> Shown:
         when = msgspec.convert([_condition(text) for text in args.when or ()], list[WhenRequest])
     except msgspec.ValidationError as error:
         raise UsageError(f"the value of --when is invalid: {error}") from None
-    job = started(args)
+    job = triggered_job_from_args(args)
     if args.id is None:
         await _require_same_event(client, args.task, args.event)
     view = await client.rules.set(args.id or args.task, args.event, job, when, past=args.past)
-    return done(f"events {view.event} start task {args.task}", view)
+    return text_printer(f"events {view.event} start task {args.task}", view)
 
 
 async def _require_same_event(client: Client, name: str, event: str) -> None:
@@ -107,26 +111,26 @@ def _condition(text: str) -> dict[str, Any]:
     }
 
 
-async def run_rules(client: Client, args: argparse.Namespace) -> Shown:
+async def run_rules(client: Client, args: argparse.Namespace) -> Printer:
     """Runs `quorate events rules`."""
-    return rows(await client.rules.list(), COLUMNS)
+    return table_printer(await client.rules.list(), COLUMNS)
 
 
-async def run_off(client: Client, args: argparse.Namespace) -> Shown:
+async def run_off(client: Client, args: argparse.Namespace) -> Printer:
     """Runs `quorate events off`."""
     await client.rules.delete(args.id)
-    return done(f"rule {args.id} is deleted", {"id": args.id, "deleted": True})
+    return text_printer(f"rule {args.id} is deleted", {"id": args.id, "deleted": True})
 
 
 def run_send(args: argparse.Namespace) -> int:
     """Runs `quorate events send`."""
     import msgspec
 
-    payload = msgspec.UNSET if args.payload is None else json_value(args.payload)
+    payload = msgspec.UNSET if args.payload is None else parse_json_arg(args.payload)
     sent = with_client(args, lambda client: client.events.send(args.name, payload, ttl=args.ttl))
     summary = (
-        f"event {sent.name} reached {counted(sent.delivered, 'step')} "
-        f"and started {counted(len(sent.job_ids), 'job')}"
+        f"event {sent.name} reached {format_count(sent.delivered, 'step')} "
+        f"and started {format_count(len(sent.job_ids), 'job')}"
     )
     data = {"name": sent.name, "delivered": sent.delivered, "job_ids": sent.job_ids}
     print_done(args, summary, data)

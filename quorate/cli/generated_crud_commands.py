@@ -12,8 +12,8 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from .command_helpers import Shown, ask, done, item, rows
-from .options import Commands, UsageError, json_value, seconds
+from .command_helpers import Printer, add_client_command, item_printer, table_printer, text_printer
+from .options import Subparsers, UsageError, parse_json_arg, seconds
 
 if TYPE_CHECKING:
     from msgspec import Struct
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 DURATION = "_seconds"  # The flag of such a field omits the suffix, and takes 30, 30s or 5min.
 
 
-def add(verbs: Commands, resource_type: str, columns: Sequence[str]) -> None:
+def add(verbs: Subparsers, resource_type: str, columns: Sequence[str]) -> None:
     """Adds each standard subcommand that the resource supports."""
     module = import_module(f"quorate.clients.resources.{_attribute(resource_type)}")
     resource = getattr(module, resource_type.title().replace("-", ""))
@@ -37,42 +37,42 @@ def add(verbs: Commands, resource_type: str, columns: Sequence[str]) -> None:
         add_delete(verbs, resource_type, f"delete one {singular(resource_type)}")
 
 
-def add_list(verbs: Commands, resource_type: str, columns: Sequence[str], help: str) -> None:
+def add_list(verbs: Subparsers, resource_type: str, columns: Sequence[str], help: str) -> None:
     """Adds a `list` subcommand that prints `columns`."""
 
-    async def run(client: Client, args: argparse.Namespace) -> Shown:
-        return rows(await _resource(client, resource_type).list(), columns)
+    async def run(client: Client, args: argparse.Namespace) -> Printer:
+        return table_printer(await _resource(client, resource_type).list(), columns)
 
-    ask(verbs, "list", run, help)
+    add_client_command(verbs, "list", run, help)
 
 
-def add_show(verbs: Commands, resource_type: str, help: str) -> None:
+def add_show(verbs: Subparsers, resource_type: str, help: str) -> None:
     """Adds a `show` subcommand that prints one resource by name."""
 
-    async def run(client: Client, args: argparse.Namespace) -> Shown:
-        return item(await _resource(client, resource_type).get(args.name))
+    async def run(client: Client, args: argparse.Namespace) -> Printer:
+        return item_printer(await _resource(client, resource_type).get(args.name))
 
-    ask(verbs, "show", run, help).add_argument("name")
+    add_client_command(verbs, "show", run, help).add_argument("name")
 
 
-def add_set(verbs: Commands, resource_type: str, request: type[Struct]) -> None:
+def add_set(verbs: Subparsers, resource_type: str, request: type[Struct]) -> None:
     """Adds a `set` subcommand with one flag for each field of `request`."""
     text = f"create or replace one {singular(resource_type)}"
-    set_parser = ask(verbs, "set", partial(_set, resource_type, request), text)
+    set_parser = add_client_command(verbs, "set", partial(_set, resource_type, request), text)
     set_parser.add_argument("name")
     for flag, options in _flags(request).values():
         set_parser.add_argument(flag, **options)
 
 
-def add_delete(verbs: Commands, resource_type: str, help: str) -> None:
+def add_delete(verbs: Subparsers, resource_type: str, help: str) -> None:
     """Adds a `delete` subcommand that deletes one resource by name."""
 
-    async def run(client: Client, args: argparse.Namespace) -> Shown:
+    async def run(client: Client, args: argparse.Namespace) -> Printer:
         await _resource(client, resource_type).delete(args.name)
         message = f"{singular(resource_type)} {args.name} is deleted"
-        return done(message, {"name": args.name, "deleted": True})
+        return text_printer(message, {"name": args.name, "deleted": True})
 
-    ask(verbs, "delete", run, help).add_argument("name")
+    add_client_command(verbs, "delete", run, help).add_argument("name")
 
 
 def singular(resource_type: str) -> str:
@@ -89,7 +89,7 @@ def _resource(client: Client, resource_type: str) -> Any:
 
 async def _set(
     resource_type: str, request: type[Struct], client: Client, args: argparse.Namespace
-) -> Shown:
+) -> Printer:
     import msgspec
 
     parsed = {name: getattr(args, spec["dest"]) for name, (_, spec) in _flags(request).items()}
@@ -100,7 +100,7 @@ async def _set(
         raise UsageError(str(error)) from None
     fields = {name: getattr(body, name) for name in given}
     view = await _resource(client, resource_type).set(args.name, **fields)
-    return done(f"{singular(resource_type)} {args.name} is set", view)
+    return text_printer(f"{singular(resource_type)} {args.name} is set", view)
 
 
 def _flags(request: type[Struct]) -> dict[str, tuple[str, dict[str, Any]]]:
@@ -130,7 +130,7 @@ def _flag(field: Field) -> tuple[str, dict[str, Any]]:
     elif isinstance(kind, inspect.ListType) and not _is_json(_unwrap_type(kind.item_type)[0]):
         spec |= {"action": "append", "help": f"{text} May be repeated.".lstrip()}
     elif _is_json(kind):
-        spec |= {"type": json_value, "metavar": "JSON"}
+        spec |= {"type": parse_json_arg, "metavar": "JSON"}
     if "choices" not in spec:
         spec.setdefault("metavar", name.upper())
     return f"--{name.replace('_', '-')}", spec

@@ -7,10 +7,10 @@ from argparse import Namespace
 from typing import TYPE_CHECKING
 
 from ..wire.hooks import SENDERS
-from .command_helpers import Shown, ask, done, rows
+from .command_helpers import Printer, add_client_command, table_printer, text_printer
 from .generated_crud_commands import add_delete, add_list, add_show
-from .options import Commands, leaf, option, with_client
-from .triggered_job_options import add_started, started
+from .options import Subparsers, add_subcommand, option, with_client
+from .triggered_job_options import add_triggered_job_flags, triggered_job_from_args
 
 if TYPE_CHECKING:
     from ..clients.client import Client
@@ -20,11 +20,11 @@ DELIVERY_COLUMNS = ("id", "status", "created_at", "payload")
 COLUMNS = ("name", "sender", "path", "events", "refused", "refusal", "ignored", "ignored_reason")
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
     add_list(verbs, "hooks", COLUMNS, "list the hooks, with their refused and ignored deliveries")
     add_show(verbs, "hooks", "show the details of a hook")
-    set_parser = leaf(verbs, "set", run_set, "create or replace a hook")
+    set_parser = add_subcommand(verbs, "set", run_set, "create or replace a hook")
     set_parser.add_argument("name")
     set_parser.add_argument(
         "sender",
@@ -59,12 +59,14 @@ def add(verbs: Commands) -> None:
         set_parser, "--headers", scope="hook", action="store_true",
         help="pass the sender's documented headers to the task, as the argument `headers`",
     )  # fmt: skip
-    add_started(set_parser, "hook")
-    deliveries_parser = ask(
+    add_triggered_job_flags(set_parser, "hook")
+    deliveries_parser = add_client_command(
         verbs, "deliveries", run_deliveries, "list the last jobs that a hook has started"
     )
     deliveries_parser.add_argument("name")
-    replay_parser = ask(verbs, "replay", run_replay, "run the job of a delivery again")
+    replay_parser = add_client_command(
+        verbs, "replay", run_replay, "run the job of a delivery again"
+    )
     replay_parser.add_argument("job_id")
     add_delete(verbs, "hooks", "delete a hook; later deliveries to it are refused")
 
@@ -76,22 +78,22 @@ def run_set(args: Namespace) -> None:
     print_result(args)
 
 
-async def _set(client: Client, args: Namespace, secret: str) -> Shown:
+async def _set(client: Client, args: Namespace, secret: str) -> Printer:
     view = await client.hooks.set(
-        args.name, args.sender, secret, started(args), args.old_secret, args.event or [],
-        args.deduplicate_by, args.headers,
+        args.name, args.sender, secret, triggered_job_from_args(args), args.old_secret,
+        args.event or [], args.deduplicate_by, args.headers,
     )  # fmt: skip
     address = f"{client.transport.nodes[0]}{view.path}"
-    return done(f"deliveries to {address} start task {args.task}", view)
+    return text_printer(f"deliveries to {address} start task {args.task}", view)
 
 
-async def run_deliveries(client: Client, args: Namespace) -> Shown:
+async def run_deliveries(client: Client, args: Namespace) -> Printer:
     """Runs `quorate hooks deliveries`."""
     page = await client.jobs.list(tag=f"hook:{args.name}", limit=DELIVERIES)
-    return rows(page.items, DELIVERY_COLUMNS)
+    return table_printer(page.items, DELIVERY_COLUMNS)
 
 
-async def run_replay(client: Client, args: Namespace) -> Shown:
+async def run_replay(client: Client, args: Namespace) -> Printer:
     """Runs `quorate hooks replay`."""
     view = await client.jobs.clone(args.job_id)
-    return done(f"job {view.id} replays the delivery of job {args.job_id}", view)
+    return text_printer(f"job {view.id} replays the delivery of job {args.job_id}", view)

@@ -5,16 +5,16 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import TYPE_CHECKING
 
-from .command_helpers import Shown, ask, done
+from .command_helpers import Printer, add_client_command, text_printer
 from .generated_crud_commands import add_list
-from .options import Commands, UsageError, option
+from .options import Subparsers, UsageError, option
 from .queues_and_tasks import (
-    breaker_options,
+    add_breaker_options,
+    add_limit_options,
+    add_open_close_options,
     breaker_text,
-    limit_options,
-    limits_of,
+    limits_from_args,
     limits_text,
-    open_options,
 )
 
 if TYPE_CHECKING:
@@ -26,29 +26,33 @@ COLUMNS = (
 )  # fmt: skip
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
     add_list(verbs, "limits", COLUMNS, "list the limits of keys")
-    set_parser = ask(verbs, "set", run_set, "set limits for each value of a key, or for one value")
-    limit_options(set_parser)
-    breaker_options(set_parser)
+    set_parser = add_client_command(
+        verbs, "set", run_set, "set limits for each value of a key, or for one value"
+    )
+    add_limit_options(set_parser)
+    add_breaker_options(set_parser)
     set_parser.add_argument(
         "--weight",
         type=int,
         help="the relative share in queues that are shared fairly by this limit key (default: 1)",
     )
-    delete = ask(verbs, "delete", run_delete, "delete a limit")
-    pause = ask(
+    delete = add_client_command(verbs, "delete", run_delete, "delete a limit")
+    pause = add_client_command(
         verbs, "pause", run_pause, "stop starting the jobs of one key value; running jobs continue"
     )
-    resume = ask(verbs, "resume", run_resume, "resume starting the jobs of one key value")
-    breaker_parser = ask(
+    resume = add_client_command(
+        verbs, "resume", run_resume, "resume starting the jobs of one key value"
+    )
+    breaker_parser = add_client_command(
         verbs, "breaker", run_break, "open or close the circuit breaker of one key value"
     )
     for parser in (pause, resume, breaker_parser):
         parser.add_argument("key", help="the name of the limit key, e.g. customer")
         parser.add_argument("value")
-    open_options(breaker_parser)
+    add_open_close_options(breaker_parser)
     option(pause, "--note", scope="queue", help="the reason, which is shown to other users")
     for parser in (set_parser, delete):
         parser.add_argument("key", help="the name of the limit key, e.g. customer")
@@ -60,9 +64,9 @@ def add(verbs: Commands) -> None:
         )
 
 
-async def run_set(client: Client, args: Namespace) -> Shown:
+async def run_set(client: Client, args: Namespace) -> Printer:
     """Runs `quorate limits set`."""
-    limits = limits_of(args, needed=args.weight is None)
+    limits = limits_from_args(args, needed=args.weight is None)
     if args.weight is not None:
         limits["weight"] = args.weight
     if not any(limits.values()):
@@ -73,36 +77,38 @@ async def run_set(client: Client, args: Namespace) -> Shown:
     view = await client.limits.set(args.key, args.value, **limits)
     share = [f"has a weight of {view.weight}"] if view.weight else []
     text = " and ".join(filter(None, [limits_text(view), *share]))
-    return done(f"{_subject(args)} {text}", view)
+    return text_printer(f"{_subject(args)} {text}", view)
 
 
-async def run_pause(client: Client, args: Namespace) -> Shown:
+async def run_pause(client: Client, args: Namespace) -> Printer:
     """Runs `quorate limits pause`."""
     note = args.note or ""
     view = await client.limits.pause(args.key, args.value, note=note)
-    return done(f"{_subject(args)} is paused; {view.running} jobs still run", {"paused": True})
+    return text_printer(
+        f"{_subject(args)} is paused; {view.running} jobs still run", {"paused": True}
+    )
 
 
-async def run_resume(client: Client, args: Namespace) -> Shown:
+async def run_resume(client: Client, args: Namespace) -> Printer:
     """Runs `quorate limits resume`."""
     await client.limits.resume(args.key, args.value)
-    return done(f"{_subject(args)} is resumed", {"paused": False})
+    return text_printer(f"{_subject(args)} is resumed", {"paused": False})
 
 
-async def run_break(client: Client, args: Namespace) -> Shown:
+async def run_break(client: Client, args: Namespace) -> Printer:
     """Runs `quorate limits breaker`."""
     if args.state == "close":
         view = await client.limits.close_breaker(args.key, args.value)
     else:
         view = await client.limits.open_breaker(args.key, args.value, note=args.note or "")
     text = f"jobs with {_subject(args)} {breaker_text(args.state)}"
-    return done(text, view)
+    return text_printer(text, view)
 
 
-async def run_delete(client: Client, args: Namespace) -> Shown:
+async def run_delete(client: Client, args: Namespace) -> Printer:
     """Runs `quorate limits delete`."""
     await client.limits.delete(args.key, args.value)
-    return done(f"{_subject(args)} has no limit of its own", {"key": args.key})
+    return text_printer(f"{_subject(args)} has no limit of its own", {"key": args.key})
 
 
 def _subject(args: Namespace) -> str:

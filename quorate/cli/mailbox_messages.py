@@ -6,8 +6,8 @@ from argparse import ArgumentParser, Namespace
 from typing import TYPE_CHECKING, Any
 
 from ..errors import NotFound
-from .command_helpers import Shown, ask, done, rows
-from .options import Commands, UsageError, json_value, leaf, option, with_client
+from .command_helpers import Printer, add_client_command, table_printer, text_printer
+from .options import Subparsers, UsageError, add_subcommand, option, parse_json_arg, with_client
 
 if TYPE_CHECKING:
     from ..clients.client import Client
@@ -18,10 +18,12 @@ STATE_COLUMNS = ("name", "payload", "published_at")
 SCOPE = "messages"
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    send = leaf(verbs, "send", run_send, "send a message to a job")
-    request = leaf(verbs, "request", run_request, "send a message and print the function's reply")
+    send = add_subcommand(verbs, "send", run_send, "send a message to a job")
+    request = add_subcommand(
+        verbs, "request", run_request, "send a message and print the function's reply"
+    )
     for parser in (send, request):
         _add_address(parser)
         option(
@@ -46,11 +48,17 @@ def add(verbs: Commands) -> None:
     option(
         request, "--timeout", scope=SCOPE, help="how long to wait for the reply (default: no limit)"
     )
-    listing = ask(verbs, "list", run_list, "list the messages of a job, with their replies")
+    listing = add_client_command(
+        verbs, "list", run_list, "list the messages of a job, with their replies"
+    )
     _add_address(listing)
     option(listing, "--unread", scope=SCOPE, action="store_true", help="only unread messages")
-    ask(verbs, "undelivered", run_undelivered, "list messages whose jobs ended before reading them")
-    state = ask(verbs, "state", run_state, "show the state that a function has published")
+    add_client_command(
+        verbs, "undelivered", run_undelivered, "list messages whose jobs ended before reading them"
+    )
+    state = add_client_command(
+        verbs, "state", run_state, "show the state that a function has published"
+    )
     _add_address(state)
     option(state, "--name", scope=SCOPE, help="print only the published value that has this name")
     option(state, "--wait", scope=SCOPE, help="with --name: how long to wait for a first value")
@@ -83,21 +91,21 @@ def _recipient(args: Namespace) -> Recipient:
         return _address(args)
     if args.unique_key is None:
         raise UsageError("--submit needs the name of a task and --unique-key.")
-    payload = json_value(args.submit) if args.submit else msgspec.UNSET
+    payload = parse_json_arg(args.submit) if args.submit else msgspec.UNSET
     return job_request(args.job, payload, {"key": args.unique_key, "queue": args.queue})
 
 
 def _message(args: Namespace) -> dict[str, Any]:
-    payload = None if args.payload is None else json_value(args.payload)
+    payload = None if args.payload is None else parse_json_arg(args.payload)
     topic = {} if args.topic is None else {"topic": args.topic}
     return {"payload": payload, "idempotency_key": args.idempotency_key, **topic}
 
 
-def _json_printer(value: Any) -> Shown:
+def _json_printer(value: Any) -> Printer:
     """Returns a printer that shows the value as JSON, with or without --json."""
     import msgspec
 
-    return done(msgspec.json.encode(value).decode(), value)
+    return text_printer(msgspec.json.encode(value).decode(), value)
 
 
 def run_send(args: Namespace) -> None:
@@ -105,7 +113,7 @@ def run_send(args: Namespace) -> None:
     recipient, message = _recipient(args), _message(args)
     sent = with_client(args, lambda client: client.messages.send(recipient, **message))
     job = f"the new job {sent.job_id}" if sent.is_new_job else f"job {sent.job_id}"
-    done(f"message {sent.id} is in the mailbox of {job}", sent)(args)
+    text_printer(f"message {sent.id} is in the mailbox of {job}", sent)(args)
 
 
 def run_request(args: Namespace) -> None:
@@ -116,23 +124,23 @@ def run_request(args: Namespace) -> None:
     )
 
 
-async def run_list(client: Client, args: Namespace) -> Shown:
+async def run_list(client: Client, args: Namespace) -> Printer:
     """Runs `quorate messages list`."""
     found = client.messages.iterate(_address(args), status="unread" if args.unread else None)
-    return rows([view async for view in found], COLUMNS)
+    return table_printer([view async for view in found], COLUMNS)
 
 
-async def run_undelivered(client: Client, args: Namespace) -> Shown:
+async def run_undelivered(client: Client, args: Namespace) -> Printer:
     """Runs `quorate messages undelivered`."""
-    return rows([view async for view in client.messages.undelivered()], COLUMNS)
+    return table_printer([view async for view in client.messages.undelivered()], COLUMNS)
 
 
-async def run_state(client: Client, args: Namespace) -> Shown:
+async def run_state(client: Client, args: Namespace) -> Printer:
     """Runs `quorate messages state`."""
     if args.name is None:
         if args.wait is not None:
             raise UsageError("--wait needs --name, the name of the published value to wait for.")
-        return rows((await client.messages.mailbox(_address(args))).state, STATE_COLUMNS)
+        return table_printer((await client.messages.mailbox(_address(args))).state, STATE_COLUMNS)
     view = await client.messages.published(_address(args), args.name, wait=args.wait or 0)
     if view.published_at is None:
         raise NotFound(f"The durable function has not published a value named {args.name!r}.")

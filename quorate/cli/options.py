@@ -9,9 +9,10 @@ from collections.abc import Callable, Container, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from ..wire.parsing.booleans import parse_switch
+from ..aliases import add_old_names
+from ..wire.parsing.booleans import parse_boolean
 from ..wire.parsing.durations import parse_duration
-from ..wire.parsing.env_value_cleanup import bare
+from ..wire.parsing.env_value_cleanup import strip_quotes
 
 if TYPE_CHECKING:
     from ..clients.client import Client
@@ -32,7 +33,7 @@ def seconds(text: str) -> float:
     return duration
 
 
-def size(text: str) -> int:
+def parse_size_flag(text: str) -> int:
     """Parses a size flag, such as 500MB, into bytes."""
     from ..wire.parsing.sizes import parse_size
 
@@ -42,7 +43,7 @@ def size(text: str) -> int:
         raise argparse.ArgumentTypeError(str(error)) from None
 
 
-def moment(text: str) -> str:
+def parse_time_flag(text: str) -> str:
     """Parses a timestamp flag in any unambiguous format, and returns it in RFC 3339."""
     from ..clients.durations import to_rfc3339
 
@@ -85,13 +86,13 @@ class UsageError(Exception):
     """The command line is invalid. The command exits with code 2."""
 
 
-class FromVariable(str):
+class EnvListItem(str):
     """A list item that came from an environment variable, and that a flag may override."""
 
     __slots__ = ()
 
 
-class Commands(Protocol):
+class Subparsers(Protocol):
     """The object that argparse's `add_subparsers` returns."""
 
     def add_parser(self, name: str, **kwargs: Any) -> argparse.ArgumentParser: ...
@@ -130,7 +131,7 @@ class LazyParser(argparse.ArgumentParser):
         return super().format_help()
 
 
-def variable(flag: str, scope: str = "") -> str:
+def env_var_name(flag: str, scope: str = "") -> str:
     """Returns a flag's environment variable: QUORATE_GRACE_SECONDS for --grace-seconds, and
     QUORATE_SUBMIT_QUEUE for --queue in the scope "submit"."""
     words = flag.lstrip("-").replace("-", "_").upper()
@@ -146,39 +147,39 @@ def option(
     `scope` becomes part of the variable's name, to separate flags that share a name but differ in
     meaning. For example, a node's QUORATE_NAME must not filter `jobs list`.
     """
-    name = variable(flag, scope)
+    name = env_var_name(flag, scope)
     value = os.environ.get(name, "")
     if flag != "--payload":  # In a payload, quotes are part of the value.
-        value = bare(value)
+        value = strip_quotes(value)
     if value:
         is_list = kwargs.get("action") == "append"
-        kwargs["default"] = [*map(FromVariable, value.split(","))] if is_list else value
+        kwargs["default"] = [*map(EnvListItem, value.split(","))] if is_list else value
     kwargs["help"] = f"{kwargs.get('help', '')} [{name}]"
     action = parser.add_argument(*filter(None, (short, flag)), **kwargs)
     if kwargs.get("action") == "store_true":
         action.type = partial(_switch, name)  # For such a flag, argparse converts only the default.
 
 
-def switch_variable(name: str) -> bool | None:
+def read_bool_env(name: str) -> bool | None:
     """Reads a boolean environment variable. Returns None if it is unset, and raises UsageError if
     it is invalid."""
-    value = bare(os.environ.get(name, ""))
+    value = strip_quotes(os.environ.get(name, ""))
     try:
-        return parse_switch(value) if value else None
+        return parse_boolean(value) if value else None
     except ValueError as error:
         raise UsageError(f"the environment variable {name} is invalid: {error}") from None
 
 
 def _switch(name: str, value: str) -> bool:
     try:
-        return parse_switch(value)
+        return parse_boolean(value)
     except ValueError as error:
         raise argparse.ArgumentTypeError(
             f"the environment variable {name} is invalid: {error}"
         ) from None
 
 
-def common_options(parser: argparse.ArgumentParser, heeded: Container[str] = COMMON) -> None:
+def add_global_options(parser: argparse.ArgumentParser, heeded: Container[str] = COMMON) -> None:
     """Adds the global options, which are accepted before and after every command. The help shows
     only the options in `heeded`."""
     group = parser.add_argument_group("anywhere")
@@ -201,7 +202,7 @@ def use_cell(args: argparse.Namespace) -> str:
     """Exports --cell to the environment, where clients and workers read it. Returns the cell."""
     if (cell := getattr(args, "cell", None)) is not None:
         os.environ["QUORATE_CELL"] = cell
-    return bare(os.environ.get("QUORATE_CELL", ""))
+    return strip_quotes(os.environ.get("QUORATE_CELL", ""))
 
 
 def command(
@@ -210,21 +211,21 @@ def command(
     heeds: Container[str] = COMMON,
 ) -> argparse.ArgumentParser:
     """Sets the function that the command runs. `heeds` lists the global options that it uses."""
-    common_options(parser, heeds)
+    add_global_options(parser, heeds)
     parser.set_defaults(run=run)
     return parser
 
 
-def verbs_of(parser: argparse.ArgumentParser) -> Commands:
+def make_subparsers(parser: argparse.ArgumentParser) -> Subparsers:
     """Adds a group of subcommands to the parser. Without a subcommand, the command prints its
     help."""
     parser.set_defaults(parser=parser)
-    verbs: Commands = parser.add_subparsers(title="verbs", metavar="VERB")
+    verbs: Subparsers = parser.add_subparsers(title="verbs", metavar="VERB")
     return verbs
 
 
-def leaf(
-    verbs: Commands,
+def add_subcommand(
+    verbs: Subparsers,
     name: str,
     run: Callable[[argparse.Namespace], int | None],
     help: str,
@@ -238,7 +239,7 @@ class Subcommands:
     """The subcommands of an extension's command. Without a subcommand, it prints its help."""
 
     def __init__(self, parser: argparse.ArgumentParser) -> None:
-        self._verbs = verbs_of(parser)
+        self._verbs = make_subparsers(parser)
 
     def add(
         self,
@@ -248,7 +249,7 @@ class Subcommands:
         heeds: Container[str] = COMMON,
     ) -> argparse.ArgumentParser:
         """Adds a subcommand and returns its parser. `run` and `heeds` are as for `command`."""
-        return leaf(self._verbs, name, run, help, heeds)
+        return add_subcommand(self._verbs, name, run, help, heeds)
 
 
 def with_client(args: argparse.Namespace, work: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
@@ -260,13 +261,13 @@ def with_client(args: argparse.Namespace, work: Callable[[Client], Coroutine[Any
     retry_s = getattr(args, "retry_seconds", None)
     if retry_s is None:
         try:
-            retry_s = seconds(bare(os.environ.get("QUORATE_RETRY_SECONDS", "")) or "10")
+            retry_s = seconds(strip_quotes(os.environ.get("QUORATE_RETRY_SECONDS", "")) or "10")
         except argparse.ArgumentTypeError as error:
             raise UsageError(
                 f"the environment variable QUORATE_RETRY_SECONDS is invalid: {error}"
             ) from None
 
-    consistency = getattr(args, "consistency", None) or bare(
+    consistency = getattr(args, "consistency", None) or strip_quotes(
         os.environ.get("QUORATE_CONSISTENCY", "")
     )
     consistency = consistency or None
@@ -294,7 +295,7 @@ def queue_names(text: str | None, flag: str = "--queues") -> list[str] | None:
     return names
 
 
-def json_value(text: str) -> Any:
+def parse_json_arg(text: str) -> Any:
     """Parses a JSON argument, or standard input for `-`. Raises UsageError for invalid JSON."""
     import msgspec
 
@@ -320,9 +321,9 @@ def _standard_input() -> str:
         raise UsageError(f"standard input cannot be read: {error}") from error
 
 
-def pairs_of(texts: list[str] | None, flag: str, example: str) -> dict[str, str] | None:
+def parse_pairs(texts: list[str] | None, flag: str, example: str) -> dict[str, str] | None:
     """Parses NAME=VALUE arguments. Returns None if there are none."""
-    explicit = [text for text in dict.fromkeys(texts or ()) if not isinstance(text, FromVariable)]
+    explicit = [text for text in dict.fromkeys(texts or ()) if not isinstance(text, EnvListItem)]
     names = [text.partition("=")[0] for text in explicit]
     if duplicate := next((name for name in names if names.count(name) > 1), None):
         raise UsageError(f"{flag} has two values for {duplicate}: give only one")
@@ -332,10 +333,13 @@ def pairs_of(texts: list[str] | None, flag: str, example: str) -> dict[str, str]
     return pairs or None
 
 
-def amounts_of(texts: list[str] | None) -> dict[str, float] | None:
+def parse_resources(texts: list[str] | None) -> dict[str, float] | None:
     """Parses --resource arguments such as `gpu=1`."""
-    pairs = pairs_of(texts, "--resource", "gpu=1")
+    pairs = parse_pairs(texts, "--resource", "gpu=1")
     try:
         return {name: float(text) for name, text in pairs.items()} if pairs else None
     except ValueError:
         raise UsageError("--resource takes a name and a number: gpu=1") from None
+
+
+add_old_names(__name__)  # This module has kept its path, so no import by an old path adds them.

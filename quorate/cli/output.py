@@ -11,7 +11,7 @@ import sys
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from .options import switch_variable
+from .options import read_bool_env
 
 if TYPE_CHECKING:
     from ..clients.client import Client
@@ -24,7 +24,7 @@ def json_choice(args: argparse.Namespace) -> bool | None:
     """Returns whether the user asked for JSON, or None if the user made no choice. --json and
     --no-json take precedence over QUORATE_JSON."""
     chosen: bool | None = getattr(args, "json", None)
-    return switch_variable("QUORATE_JSON") if chosen is None else chosen
+    return read_bool_env("QUORATE_JSON") if chosen is None else chosen
 
 
 def wants_json(args: argparse.Namespace) -> bool:
@@ -118,12 +118,12 @@ async def whole_output(client: Client, output: Any) -> Any:
 
 def complain(problem: object) -> None:
     """Prints a problem as a single line on stderr, with secrets masked."""
-    from ..clients.texts.secret_masking import masked
+    from ..clients.texts.secret_masking import mask_urls
 
-    print(f"quorate: {masked(' '.join(str(problem).split()))}", file=sys.stderr)
+    print(f"quorate: {mask_urls(' '.join(str(problem).split()))}", file=sys.stderr)
 
 
-def counted(count: int, noun: str) -> str:
+def format_count(count: int, noun: str) -> str:
     """Formats a count with a noun whose plural ends in s: `1 job`, `2 jobs`."""
     return f"{count} {noun}{'' if count == 1 else 's'}"
 

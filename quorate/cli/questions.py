@@ -5,9 +5,9 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import TYPE_CHECKING, Any
 
-from .command_helpers import Shown, ask, done, rows
+from .command_helpers import Printer, add_client_command, table_printer, text_printer
 from .generated_crud_commands import add_show
-from .options import Commands, option
+from .options import Subparsers, option
 
 if TYPE_CHECKING:
     from ..clients.client import Client
@@ -15,29 +15,33 @@ if TYPE_CHECKING:
 COLUMNS = ("id", "text", "to", "job_id", "asked_at", "due_at")
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    listing = ask(verbs, "list", run_list, "list the open questions, the oldest first")
+    listing = add_client_command(
+        verbs, "list", run_list, "list the open questions, the oldest first"
+    )
     option(listing, "--to", scope="questions", help="only questions sent to this channel")
     option(listing, "--job", scope="questions", help="only questions of this job")
     add_show(verbs, "questions", "show a question and the expected type of its answer")
-    answer = ask(verbs, "answer", run_answer, "answer a question, which resumes its function")
+    answer = add_client_command(
+        verbs, "answer", run_answer, "answer a question, which resumes its function"
+    )
     answer.add_argument("id")
     answer.add_argument(
         "value", help='the answer as JSON, e.g. true, 5, {"ok": true}; a string needs no quotes'
     )
 
 
-async def run_list(client: Client, args: Namespace) -> Shown:
+async def run_list(client: Client, args: Namespace) -> Printer:
     """Runs `quorate questions list`."""
-    return rows(await client.questions.list(to=args.to, job_id=args.job), COLUMNS)
+    return table_printer(await client.questions.list(to=args.to, job_id=args.job), COLUMNS)
 
 
-async def run_answer(client: Client, args: Namespace) -> Shown:
+async def run_answer(client: Client, args: Namespace) -> Printer:
     """Runs `quorate questions answer`."""
     question = await client.questions.get(args.id)
     view = await client.questions.answer(args.id, _parse_answer(args.value, question.schema))
-    return done(f"question {view.id} is answered", view)
+    return text_printer(f"question {view.id} is answered", view)
 
 
 def _parse_answer(text: str, schema: Any) -> Any:

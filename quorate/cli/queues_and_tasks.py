@@ -7,19 +7,19 @@ from argparse import Namespace
 from typing import TYPE_CHECKING, Any
 
 from .command_helpers import (
-    Shown,
-    ask,
-    done,
-    is_watched,
-    item,
-    plain,
-    rows,
+    Printer,
+    add_client_command,
+    add_yes_option,
+    is_interactive,
+    item_printer,
+    table_printer,
+    text_printer,
+    to_dicts,
     wait_for_abort,
-    yes_option,
 )
 from .generated_crud_commands import add_list, add_show
-from .options import Commands, UsageError, leaf, option, seconds, with_client
-from .output import counted, print_done, wants_json
+from .options import Subparsers, UsageError, add_subcommand, option, seconds, with_client
+from .output import format_count, print_done, wants_json
 from .progress import progress
 from .undo import bulk_undo_hint
 
@@ -41,17 +41,19 @@ PURGED_IN_PART = (
 )
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
     add_list(verbs, "queues", COLUMNS, "list queues")
     add_show(verbs, "queues", "show a queue's job counts, limits and pause state")
-    pause = ask(
+    pause = add_client_command(
         verbs, "pause", run_pause, "stop starting the jobs of a queue; running jobs continue"
     )
-    resume = ask(verbs, "resume", run_resume, "resume starting the jobs of a queue")
-    limit_parser = ask(verbs, "limit", run_limit, "set a queue's size, concurrency and rate limits")
-    purge = leaf(verbs, "purge", run_purge, "cancel all pending jobs of a queue")
-    yes_option(purge)
+    resume = add_client_command(verbs, "resume", run_resume, "resume starting the jobs of a queue")
+    limit_parser = add_client_command(
+        verbs, "limit", run_limit, "set a queue's size, concurrency and rate limits"
+    )
+    purge = add_subcommand(verbs, "purge", run_purge, "cancel all pending jobs of a queue")
+    add_yes_option(purge)
     for parser in (pause, resume, limit_parser, purge):
         parser.add_argument("name")
     limit_parser.add_argument(
@@ -60,20 +62,26 @@ def add(verbs: Commands) -> None:
         nargs="?",
         help="the maximum number of pending jobs, or none for no limit",
     )
-    limit_options(limit_parser)
+    add_limit_options(limit_parser)
     limit_parser.add_argument(
         "--weight",
         metavar="N",
         help="the queue's share of workers relative to other queues, or none",
     )
-    share = ask(verbs, "share", run_share, "share a queue fairly among the values of a key")
-    stick = ask(verbs, "stick", run_stick, "route jobs with the same key value to the same worker")
+    share = add_client_command(
+        verbs, "share", run_share, "share a queue fairly among the values of a key"
+    )
+    stick = add_client_command(
+        verbs, "stick", run_stick, "route jobs with the same key value to the same worker"
+    )
     for parser in (share, stick):
         parser.add_argument("name")
         parser.add_argument(
             "key", help="the name of the limit key, e.g. customer, or none to turn this off"
         )
-    order = ask(verbs, "order", run_order, "set the order in which a queue's jobs start")
+    order = add_client_command(
+        verbs, "order", run_order, "set the order in which a queue's jobs start"
+    )
     order.add_argument("name")
     order.add_argument(
         "--aging",
@@ -88,48 +96,60 @@ def add(verbs: Commands) -> None:
     option(pause, "--note", scope="queue", help="the reason, which is shown to other users")
 
 
-def add_tasks(verbs: Commands) -> None:
+def add_tasks(verbs: Subparsers) -> None:
     """Adds the subcommands of `quorate tasks`."""
-    ask(verbs, "list", run_tasks, "list the tasks that are paused, limited or have options")
-    show = ask(
+    add_client_command(
+        verbs, "list", run_tasks, "list the tasks that are paused, limited or have options"
+    )
+    show = add_client_command(
         verbs, "show", run_show_task, "show the declared options, pause state and limits of a task"
     )
-    forget = ask(verbs, "forget", run_forget_task, "delete the declared options of a task")
-    limit_task = ask(
+    forget = add_client_command(
+        verbs, "forget", run_forget_task, "delete the declared options of a task"
+    )
+    limit_task = add_client_command(
         verbs,
         "limit",
         run_limit_task,
         "set a task's concurrency limit, rate limit and circuit breaker",
     )
-    pause_task = ask(verbs, "pause", run_pause_task, "stop starting the jobs of a task")
-    resume_task = ask(verbs, "resume", run_resume_task, "resume starting the jobs of a task")
-    limit_options(limit_task)
-    breaker_options(limit_task)
-    break_task = ask(
+    pause_task = add_client_command(
+        verbs, "pause", run_pause_task, "stop starting the jobs of a task"
+    )
+    resume_task = add_client_command(
+        verbs, "resume", run_resume_task, "resume starting the jobs of a task"
+    )
+    add_limit_options(limit_task)
+    add_breaker_options(limit_task)
+    break_task = add_client_command(
         verbs, "breaker", run_break_task, "open or close the circuit breaker of a task"
     )
     break_task.add_argument("name")
-    open_options(break_task)
+    add_open_close_options(break_task)
     for parser in (show, forget, pause_task, resume_task, limit_task):
         parser.add_argument("name")
     option(pause_task, "--note", scope="queue", help="the reason, which is shown to other users")
 
 
-async def run_pause(client: Client, args: Namespace) -> Shown:
+async def run_pause(client: Client, args: Namespace) -> Printer:
     """Runs `quorate queues pause`."""
     view = await client.queues.pause(args.name, note=args.note)
-    return done(f"queue {view.name} is paused; {counted(view.running, 'job')} still running", view)
+    return text_printer(
+        f"queue {view.name} is paused; {format_count(view.running, 'job')} still running", view
+    )
 
 
-async def run_resume(client: Client, args: Namespace) -> Shown:
+async def run_resume(client: Client, args: Namespace) -> Printer:
     """Runs `quorate queues resume`."""
     view = await client.queues.resume(args.name)
-    return done(f"queue {view.name} is resumed, with {counted(view.ready, 'job')} ready", view)
+    return text_printer(
+        f"queue {view.name} is resumed, with {format_count(view.ready, 'job')} ready", view
+    )
 
 
-async def run_limit(client: Client, args: Namespace) -> Shown:
+async def run_limit(client: Client, args: Namespace) -> Printer:
     """Runs `quorate queues limit`."""
-    limits = limits_of(args, needed=args.jobs_max is None and args.weight is None)
+    limits = limits_from_args(args, needed=args.jobs_max is None and args.weight is None)
     if args.weight is not None:
         limits["weight"] = _parse_limit(args.weight)
     if args.jobs_max is not None:
@@ -141,15 +161,15 @@ async def run_limit(client: Client, args: Namespace) -> Shown:
         " and ".join(filter(None, [size_text, limits_text(view), weight_text]))
         or "has no limit of its own"
     )
-    return done(f"queue {view.name} {phrases}", view)
+    return text_printer(f"queue {view.name} {phrases}", view)
 
 
 def run_purge(args: Namespace) -> int:
     """Runs `quorate queues purge`."""
-    if is_watched(args):
+    if is_interactive(args):
         view = with_client(args, lambda client: client.queues.get(args.name))
         pending = view.scheduled + view.ready + view.retrying
-        if not wait_for_abort(f"cancel {counted(pending, 'job')} of queue {args.name}"):
+        if not wait_for_abort(f"cancel {format_count(pending, 'job')} of queue {args.name}"):
             print("nothing was changed")
             return 1
     with progress(lambda: PURGED_IN_PART) as report_progress:
@@ -157,17 +177,17 @@ def run_purge(args: Namespace) -> int:
             args, lambda client: client.queues.purged(args.name, tell=report_progress)
         )
     undo_hint = bulk_undo_hint(args, result.undo)
-    text = f"cancelled {counted(result.cancelled, 'job')} of queue {args.name}{undo_hint}"
+    text = f"cancelled {format_count(result.cancelled, 'job')} of queue {args.name}{undo_hint}"
     print_done(args, text, {"cancelled": result.cancelled, "undo": result.undo})
     return 0
 
 
-async def run_tasks(client: Client, args: Namespace) -> Shown:
+async def run_tasks(client: Client, args: Namespace) -> Printer:
     """Runs `quorate tasks list`."""
-    tasks = plain(await client.task_names.list())
+    tasks = to_dicts(await client.task_names.list())
     for task in () if wants_json(args) else tasks:
         task["options"] = "; ".join(filter(None, map(_options_text, task["declared"]))) or None
-    return rows(tasks, TASK_COLUMNS)
+    return table_printer(tasks, TASK_COLUMNS)
 
 
 def _options_text(declared: dict[str, Any]) -> str:
@@ -179,19 +199,19 @@ def _options_text(declared: dict[str, Any]) -> str:
     )
 
 
-async def run_show_task(client: Client, args: Namespace) -> Shown:
+async def run_show_task(client: Client, args: Namespace) -> Printer:
     """Runs `quorate tasks show`."""
-    return item(await client.task_names.get(args.name))
+    return item_printer(await client.task_names.get(args.name))
 
 
-async def run_forget_task(client: Client, args: Namespace) -> Shown:
+async def run_forget_task(client: Client, args: Namespace) -> Printer:
     """Runs `quorate tasks forget`."""
     await client.task_names.forget(args.name)
     text = f"deleted the options of task {args.name}; its next worker declares them again"
-    return done(text, {"name": args.name})
+    return text_printer(text, {"name": args.name})
 
 
-async def run_share(client: Client, args: Namespace) -> Shown:
+async def run_share(client: Client, args: Namespace) -> Printer:
     """Runs `quorate queues share`."""
     key = None if args.key == "none" else args.key
     view = await client.queues.change(args.name, fair_by=key)
@@ -200,10 +220,10 @@ async def run_share(client: Client, args: Namespace) -> Shown:
         if view.fair_by
         else ("is no longer shared fairly by a key")
     )
-    return done(f"queue {view.name} {description}", view)
+    return text_printer(f"queue {view.name} {description}", view)
 
 
-async def run_stick(client: Client, args: Namespace) -> Shown:
+async def run_stick(client: Client, args: Namespace) -> Printer:
     """Runs `quorate queues stick`."""
     key = None if args.key == "none" else args.key
     view = await client.queues.change(args.name, sticky_by=key)
@@ -211,10 +231,10 @@ async def run_stick(client: Client, args: Namespace) -> Shown:
     description = (
         f"jobs with the same {key} go to the same worker" if key else "jobs go to any worker"
     )
-    return done(f"queue {view.name}: {description}", view)
+    return text_printer(f"queue {view.name}: {description}", view)
 
 
-async def run_order(client: Client, args: Namespace) -> Shown:
+async def run_order(client: Client, args: Namespace) -> Printer:
     """Runs `quorate queues order`."""
     changes: dict[str, Any] = {}
     if args.aging is not None:
@@ -234,38 +254,38 @@ async def run_order(client: Client, args: Namespace) -> Shown:
         "within a priority, the earliest deadline comes first" if view.by_deadline else "",
     ]
     phrases = " and ".join(filter(None, clauses)) or "jobs start by priority, the oldest first"
-    return done(f"queue {view.name}: {phrases}", view)
+    return text_printer(f"queue {view.name}: {phrases}", view)
 
 
-async def run_limit_task(client: Client, args: Namespace) -> Shown:
+async def run_limit_task(client: Client, args: Namespace) -> Printer:
     """Runs `quorate tasks limit`."""
-    limits = limits_of(args, needed=True)
+    limits = limits_from_args(args, needed=True)
     view = await client.task_names.change(args.name, **limits)
-    return done(f"{view.name} {limits_text(view) or 'has no limit'}", view)
+    return text_printer(f"{view.name} {limits_text(view) or 'has no limit'}", view)
 
 
-async def run_break_task(client: Client, args: Namespace) -> Shown:
+async def run_break_task(client: Client, args: Namespace) -> Printer:
     """Runs `quorate tasks breaker`."""
     if args.state == "close":
         view = await client.task_names.close_breaker(args.name)
     else:
         view = await client.task_names.open_breaker(args.name, note=args.note or "")
-    return done(f"jobs named {view.name} {breaker_text(args.state)}", view)
+    return text_printer(f"jobs named {view.name} {breaker_text(args.state)}", view)
 
 
-async def run_pause_task(client: Client, args: Namespace) -> Shown:
+async def run_pause_task(client: Client, args: Namespace) -> Printer:
     """Runs `quorate tasks pause`."""
     view = await client.task_names.pause(args.name, note=args.note)
-    return done(f"jobs named {view.name} are paused", view)
+    return text_printer(f"jobs named {view.name} are paused", view)
 
 
-async def run_resume_task(client: Client, args: Namespace) -> Shown:
+async def run_resume_task(client: Client, args: Namespace) -> Printer:
     """Runs `quorate tasks resume`."""
     view = await client.task_names.resume(args.name)
-    return done(f"jobs named {view.name} are resumed", view)
+    return text_printer(f"jobs named {view.name} are resumed", view)
 
 
-def limit_options(parser: argparse.ArgumentParser) -> None:
+def add_limit_options(parser: argparse.ArgumentParser) -> None:
     """Adds the limit flags that queues, tasks and keys share."""
     parser.add_argument(
         "--concurrency", metavar="JOBS", help="the maximum number of jobs running at once, or none"
@@ -276,7 +296,7 @@ def limit_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def breaker_options(parser: argparse.ArgumentParser) -> None:
+def add_breaker_options(parser: argparse.ArgumentParser) -> None:
     """Adds the flags that configure a circuit breaker."""
     parser.add_argument(
         "--breaker",
@@ -291,7 +311,7 @@ def breaker_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def open_options(parser: argparse.ArgumentParser) -> None:
+def add_open_close_options(parser: argparse.ArgumentParser) -> None:
     """Adds the arguments for opening or closing a circuit breaker manually."""
     parser.add_argument(
         "state",
@@ -306,7 +326,7 @@ def breaker_text(state: str) -> str:
     return "are resumed" if state == "close" else "are held back until one succeeds"
 
 
-def limits_of(args: Namespace, *, needed: bool) -> dict[str, Any]:
+def limits_from_args(args: Namespace, *, needed: bool) -> dict[str, Any]:
     """Returns the limits that the flags set. If `needed` is true, raises UsageError when the flags
     set no limit."""
     limits: dict[str, Any] = {}

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from ..clients.client import Client
-from ..clients.resources.backups import check
+from ..clients.resources.backups import verify_backup
 from ..errors import Conflict, NotFound, QuorateError, Unavailable
 from .output import complain
 
@@ -29,7 +29,7 @@ FIRST, LAST = "first.tar", "last.tar"
 Judge = Callable[[Path], Awaitable[bool]]  # Checks a round's folder. False stops the run.
 
 
-async def follow(
+async def follow_in_rounds(
     client: Client,
     seconds: float,
     scratch: Path,
@@ -59,7 +59,7 @@ async def follow(
         folder.mkdir()
         if previous_folder is not None:
             os.link(previous_folder / LAST, folder / FIRST)
-        round_ = Round(client, folder, first_backup_saved, check_task)
+        round_ = RehearsalRound(client, folder, first_backup_saved, check_task)
         gather_task = asyncio.ensure_future(round_.gather(min(remaining_seconds, round_seconds)))
         try:
             both: set[asyncio.Future[Any]] = {gather_task, check_task}
@@ -76,7 +76,7 @@ async def follow(
     await check_task
 
 
-class Round:
+class RehearsalRound:
     """Collects one round (a backup, the log after it and a second backup) in a folder.
 
     The folder may already hold the first backup. `has_begun` is set once that backup exists. The
@@ -107,7 +107,7 @@ class Round:
             for node in await nodes_to_read(self._client):
                 previous_index = self._received_index
                 try:
-                    async with only(node) as node_client:
+                    async with single_node_client(node) as node_client:
                         if await self._stream_from(node_client, deadline):
                             return
                 except NotFound:
@@ -136,7 +136,7 @@ class Round:
         if not first_backup.exists():
             await node.backups.save(first_backup, consistency="stale")
         if not self._received_index:
-            self._received_index = (await asyncio.to_thread(check, first_backup))["index"]
+            self._received_index = (await asyncio.to_thread(verify_backup, first_backup))["index"]
             if 0 < self._first_index < self._received_index:
                 complain(
                     f"log entries {self._first_index + 1} to {self._received_index} were not "
@@ -179,6 +179,6 @@ async def nodes_to_read(client: Client) -> list[str]:
     return list(dict.fromkeys([*(each["http"] for each in members if each["http"]), *configured]))
 
 
-def only(node: str) -> Client:
+def single_node_client(node: str) -> Client:
     """Returns a client that uses only this node."""
     return Client(node, retry_seconds=0, consistency="stale", follow_members=False)

@@ -10,13 +10,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from ..run_installed_module import command_of
+from ..run_installed_module import module_command_line
 from .output import wants_json
 
 CLEANUP_SECONDS = 10.0
 
 
-def offline(
+def run_and_print(
     args: argparse.Namespace, module: str, show: Callable[[Any], None], *arguments: str
 ) -> int:
     """Runs `python -m module arguments` and returns its exit code. The subprocess prints JSON,
@@ -24,14 +24,14 @@ def offline(
     return _run(not wants_json(args), module, show, *arguments)
 
 
-def answer(module: str, *arguments: str) -> tuple[int, Any]:
+def run_and_capture(module: str, *arguments: str) -> tuple[int, Any]:
     """Runs the module and returns its exit code and its parsed output, or None for no output."""
     outputs: list[Any] = []
     return _run(True, module, outputs.append, *arguments), outputs[0] if outputs else None
 
 
 def _run(captures_output: bool, module: str, show: Callable[[Any], None], *arguments: str) -> int:
-    command = command_of("quorate.cli.processes.run_server_module", module, *arguments)
+    command = module_command_line("quorate.cli.processes.run_server_module", module, *arguments)
     popen = (
         partial(subprocess.Popen, stdout=subprocess.PIPE) if captures_output else subprocess.Popen
     )

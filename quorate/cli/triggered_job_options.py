@@ -5,13 +5,13 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from typing import TYPE_CHECKING, Any
 
-from .options import UsageError, json_value, option
+from .options import UsageError, option, parse_json_arg
 
 if TYPE_CHECKING:
     from ..wire.triggered_jobs import StartedRequest
 
 
-def add_started(parser: ArgumentParser, scope: str) -> None:
+def add_triggered_job_flags(parser: ArgumentParser, scope: str) -> None:
     option(
         parser,
         "--queue",
@@ -25,12 +25,12 @@ def add_started(parser: ArgumentParser, scope: str) -> None:
         "run one after another, in order",
     )  # fmt: skip
     option(
-        parser, "--job", scope=scope, type=json_value, default={}, metavar="JSON",
+        parser, "--job", scope=scope, type=parse_json_arg, default={}, metavar="JSON",
         help='further options of the started jobs, e.g. {"max_retries": 9}',
     )  # fmt: skip
 
 
-def started(args: Namespace) -> StartedRequest:
+def triggered_job_from_args(args: Namespace) -> StartedRequest:
     """Builds the job description from the flags. Raises UsageError if they are invalid."""
     import msgspec
 

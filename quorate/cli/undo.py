@@ -7,7 +7,7 @@ from argparse import Namespace
 from functools import partial
 from typing import TYPE_CHECKING
 
-from .command_helpers import plain
+from .command_helpers import to_dicts
 from .options import UsageError, command, with_client
 from .output import complain, print_done, print_rows, wants_json
 from .progress import progress
@@ -38,7 +38,7 @@ def run(args: Namespace) -> int:
         raise UsageError("give either the id of the operation to undo, or --list")
     if args.list:
         operations = with_client(args, lambda client: client.undo.list())
-        print_rows(args, plain(operations), COLUMNS)
+        print_rows(args, to_dicts(operations), COLUMNS)
         return 0
     preview = result = with_client(args, lambda client: client.undo.run(args.id, dry_run=True))
     if not args.dry_run:
@@ -55,7 +55,7 @@ def run(args: Namespace) -> int:
     )
     if result.undone and not preview.undone:
         verdict = "were restored by an earlier undo; nothing was left to do"
-    print_done(args, f"{result.undone} {verdict}", plain(result))
+    print_done(args, f"{result.undone} {verdict}", to_dicts(result))
     listed_jobs, not_restored_text = (
         result.left[:NAMED_MAX],
         "would not be restored" if args.dry_run else "was not restored",

@@ -15,12 +15,12 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ..wire.self_cleaning_temp_folders import OwnFolder
-from .bisect_and_incident import PAST, SUPPORTED_FLAGS
+from ..wire.self_cleaning_temp_folders import LockedTempFolder
+from .bisect_and_incident import REPLAY_MODULE, SUPPORTED_FLAGS
 from .options import UsageError, command, option, seconds, with_client
 from .output import print_json, wants_json
 from .progress import doing
-from .server_code_subprocess import CLEANUP_SECONDS, answer, offline
+from .server_code_subprocess import CLEANUP_SECONDS, run_and_capture, run_and_print
 
 if TYPE_CHECKING:
     from ..clients.client import Client
@@ -66,7 +66,7 @@ def run_rehearse(args: argparse.Namespace) -> int:
         return _run_other_release(args)
     if args.data:
         return _rehearse_folder(args, args.data)
-    with OwnFolder("quorate-past-") as folder:
+    with LockedTempFolder("quorate-past-") as folder:
         if args.seconds:
             return with_client(args, lambda client: _follow(args, client, folder))
         return _rehearse(args, folder, partial(with_client, args))
@@ -130,7 +130,7 @@ def _rehearse(
             run_with_client(partial(_fetch_log, file, attempt))
         state_arguments = [f"--state={state}"] if state.exists() else []
         arguments = (f"--marks={json.dumps(digests)}", *state_arguments, "--", str(file))
-        code, result = answer(PAST, "rehearse", *arguments)
+        code, result = run_and_capture(REPLAY_MODULE, "rehearse", *arguments)
         file.unlink()
         if result is None:
             break
@@ -148,13 +148,13 @@ def _rehearse(
 
 
 def _rehearse_folder(args: argparse.Namespace, data: str) -> int:
-    return offline(args, PAST, _show, "rehearse", "--", data)
+    return run_and_print(args, REPLAY_MODULE, _show, "rehearse", "--", data)
 
 
 async def _follow(args: argparse.Namespace, client: Client, folder: Path) -> int:
     import asyncio
 
-    from .rehearsal_log_streaming import follow
+    from .rehearsal_log_streaming import follow_in_rounds
 
     codes, loop = list[int](), asyncio.get_running_loop()
 
@@ -171,7 +171,7 @@ async def _follow(args: argparse.Namespace, client: Client, folder: Path) -> int
         shutil.rmtree(round_folder)
         return not codes[-1]
 
-    await follow(client, args.seconds, folder, check_round, check_past)
+    await follow_in_rounds(client, args.seconds, folder, check_round, check_past)
     return codes[-1]
 
 
@@ -199,12 +199,12 @@ async def _node_digests(client: Client) -> list[dict[str, Any]]:
 async def _from_any_node(client: Client, fetch: Callable[[Client], Awaitable[None]]) -> None:
     """Calls `fetch` on each node until one succeeds. Raises the last node's error if none does."""
     from ..errors import QuorateError, Unavailable
-    from .rehearsal_log_streaming import nodes_to_read, only
+    from .rehearsal_log_streaming import nodes_to_read, single_node_client
 
     error: QuorateError = Unavailable("the cluster lists no node that can be read from")
     for address in await nodes_to_read(client):
         try:
-            async with only(address) as node:
+            async with single_node_client(address) as node:
                 return await fetch(node)
         except QuorateError as node_error:
             error = node_error

@@ -6,8 +6,8 @@ from argparse import ArgumentParser, Namespace
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from .command_helpers import Shown, ask, done, first_of, rows
-from .options import Commands, UsageError, json_value, leaf, option, with_client
+from .command_helpers import Printer, add_client_command, fetch_first, table_printer, text_printer
+from .options import Subparsers, UsageError, add_subcommand, option, parse_json_arg, with_client
 from .output import print_json, wants_json
 
 if TYPE_CHECKING:
@@ -21,9 +21,9 @@ MARKS = {
 }  # fmt: skip
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    listing = ask(verbs, "list", run_list, "list workflows, newest first")
+    listing = add_client_command(verbs, "list", run_list, "list workflows, newest first")
     option(
         listing,
         "--status",
@@ -46,20 +46,24 @@ def add(verbs: Commands) -> None:
         default=50,
         help="the maximum number of rows (default: 50)",
     )
-    show = leaf(verbs, "show", run_show, "draw a workflow with the state of each step")
-    cancel = ask(
+    show = add_subcommand(verbs, "show", run_show, "draw a workflow with the state of each step")
+    cancel = add_client_command(
         verbs,
         "cancel",
         run_cancel,
         "cancel a workflow's jobs, and run the undo (compensation) of its completed steps",
     )
-    retry = ask(verbs, "retry", run_retry, "rerun the steps that did not complete")
-    pause = ask(
+    retry = add_client_command(verbs, "retry", run_retry, "rerun the steps that did not complete")
+    pause = add_client_command(
         verbs, "pause", run_pause, "stop submitting a workflow's jobs; running jobs continue"
     )
-    resume = ask(verbs, "resume", run_resume, "resume a paused workflow")
-    rerun = ask(verbs, "rerun", run_rerun, "clear steps and everything downstream, and rerun them")
-    mark = leaf(verbs, "mark", run_mark, "mark a step as completed or skipped without running it")
+    resume = add_client_command(verbs, "resume", run_resume, "resume a paused workflow")
+    rerun = add_client_command(
+        verbs, "rerun", run_rerun, "clear steps and everything downstream, and rerun them"
+    )
+    mark = add_subcommand(
+        verbs, "mark", run_mark, "mark a step as completed or skipped without running it"
+    )
     for parser in (show, cancel, retry, pause, resume, rerun, mark):
         parser.add_argument("id")
     add_rerun_options(rerun)
@@ -111,7 +115,7 @@ def rerun_options(args: Namespace) -> dict[str, Any]:
     }
 
 
-def rerun_report(answer: RerunAnswer) -> Shown:
+def rerun_printer(answer: RerunAnswer) -> Printer:
     """Returns a printer that lists the cleared steps of each workflow."""
     lines = []
     for run in answer.runs:
@@ -127,18 +131,18 @@ def rerun_report(answer: RerunAnswer) -> Shown:
         lines.append(f"Dry run: a rerun would clear {count}. Nothing was changed.")
     else:
         lines.append(f"Cleared {count}.")
-    return done("\n".join(lines), answer)
+    return text_printer("\n".join(lines), answer)
 
 
-async def run_rerun(client: Client, args: Namespace) -> Shown:
+async def run_rerun(client: Client, args: Namespace) -> Printer:
     """Runs `quorate workflows rerun`."""
     options = rerun_options(args)
-    return rerun_report(await client.workflows.rerun(args.id, *args.steps or (), **options))
+    return rerun_printer(await client.workflows.rerun(args.id, *args.steps or (), **options))
 
 
 def run_mark(args: Namespace) -> int:
     """Runs `quorate workflows mark`."""
-    output_argument = {} if args.result is None else {"output": json_value(args.result)}
+    output_argument = {} if args.result is None else {"output": parse_json_arg(args.result)}
     view = with_client(
         args,
         lambda client: client.workflows.mark(args.id, args.step, args.status, **output_argument),
@@ -147,12 +151,12 @@ def run_mark(args: Namespace) -> int:
     return 0
 
 
-async def run_list(client: Client, args: Namespace) -> Shown:
+async def run_list(client: Client, args: Namespace) -> Printer:
     """Runs `quorate workflows list`."""
     filters = {"status": args.status, "name": args.name}
     filters |= {"search": args.search, "template": args.template}
-    items = await first_of(client, "/v1/workflows", filters, args.limit)
-    return rows(items, COLUMNS)
+    items = await fetch_first(client, "/v1/workflows", filters, args.limit)
+    return table_printer(items, COLUMNS)
 
 
 def run_show(args: Namespace) -> int:
@@ -165,31 +169,31 @@ def run_show(args: Namespace) -> int:
     return 0
 
 
-async def run_cancel(client: Client, args: Namespace) -> Shown:
+async def run_cancel(client: Client, args: Namespace) -> Printer:
     """Runs `quorate workflows cancel`."""
     view = await client.workflows.cancel(args.id)
     return _status_printer(view)
 
 
-async def run_pause(client: Client, args: Namespace) -> Shown:
+async def run_pause(client: Client, args: Namespace) -> Printer:
     """Runs `quorate workflows pause`."""
     return _status_printer(await client.workflows.pause(args.id))
 
 
-async def run_resume(client: Client, args: Namespace) -> Shown:
+async def run_resume(client: Client, args: Namespace) -> Printer:
     """Runs `quorate workflows resume`."""
     return _status_printer(await client.workflows.resume(args.id))
 
 
-async def run_retry(client: Client, args: Namespace) -> Shown:
+async def run_retry(client: Client, args: Namespace) -> Printer:
     """Runs `quorate workflows retry`."""
     view = await client.workflows.retry(args.id, failed_only=not args.all)
     return _status_printer(view)
 
 
-def _status_printer(view: WorkflowView) -> Shown:
+def _status_printer(view: WorkflowView) -> Printer:
     data = {"id": view.id, "status": view.status}
-    return done(f"workflow {view.id} ({view.name}) is {view.status}", data)
+    return text_printer(f"workflow {view.id} ({view.name}) is {view.status}", data)
 
 
 def drawing(view: WorkflowView) -> Iterator[str]:

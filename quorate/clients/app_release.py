@@ -10,7 +10,7 @@ import logging
 import os
 
 from ..wire.parsing.app_release_label import ANY, SAME
-from ..wire.parsing.env_value_cleanup import bare
+from ..wire.parsing.env_value_cleanup import strip_quotes
 from ..wire.parsing.job_fields import LABEL_CHARACTERS_MAX
 from ..wire.parsing.name_validation import is_label
 
@@ -28,7 +28,7 @@ _warned = set[str]()  # The tasks for which a warning was logged.
 
 def own_release() -> str:
     """Returns this process's release, or an empty string if none is set."""
-    return next(filter(None, (bare(os.environ.get(name, "")) for name in VARIABLES)), "")
+    return next(filter(None, (strip_quotes(os.environ.get(name, "")) for name in VARIABLES)), "")
 
 
 def resolve_release(asked: str, task: str) -> str:
@@ -47,7 +47,7 @@ def resolve_release(asked: str, task: str) -> str:
     return release
 
 
-def known_release(asked: str) -> str:
+def resolve_release_strict(asked: str) -> str:
     """Resolves `release=` for a retry, change or clone. Raises ValueError for "same" if this
     process has no release, instead of silently allowing any."""
     if asked != SAME:

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from .resources.jobs import Jobs
 
 KEYLESS_MAX = 100_000  # A job that submits more than this is unlikely to wait for them.
-BAD = ("failed", "cancelled", "skipped")
+UNSUCCESSFUL = ("failed", "cancelled", "skipped")
 
 EndAll = Callable[[list[str]], Awaitable[Any]]
 _cancel_tasks: set[asyncio.Task[None]] = (
@@ -66,13 +66,13 @@ def _current_job() -> RunningJob | None:
     return None if get_context is None else get_context()
 
 
-def is_repeated() -> bool:
+def is_retry_attempt() -> bool:
     """Returns whether the caller runs inside a job that is past its first attempt."""
     job = _current_job()
     return job is not None and job.attempt > 1
 
 
-def claim(end: EndAll, started: Iterable[tuple[str, str | None]]) -> None:
+def track_children(end: EndAll, started: Iterable[tuple[str, str | None]]) -> None:
     """Records submitted (id, key) pairs as children of the current job, so that they are cancelled
     with it. A child's key starts with the job's id. A submission without a key counts only while it
     is awaited. Does nothing outside a job."""
@@ -91,7 +91,7 @@ def claim(end: EndAll, started: Iterable[tuple[str, str | None]]) -> None:
 
 
 @contextmanager
-def awaited(end: EndAll, each: str) -> Iterator[None]:
+def as_awaited_child(end: EndAll, each: str) -> Iterator[None]:
     """Treats a keyless submission as a child while the current job waits for it in this block."""
     job = _current_job()
     children = None if job is None else job.offspring.get(end)
@@ -117,12 +117,12 @@ async def register_child_jobs(
         for position, job_id in enumerate(ids)
         if not is_new(job_id) and requests[position].on_conflict in (None, "return")
     }
-    if existing_positions and is_repeated():
+    if existing_positions and is_retry_attempt():
         statuses = await jobs.status_many(existing_positions)
         failed_positions = [
             existing_positions[item.id]
             for item in statuses
-            if item.status in BAD and item.id in existing_positions
+            if item.status in UNSUCCESSFUL and item.id in existing_positions
         ]
         resubmissions = [
             replace(requests[position], on_conflict="replace") for position in failed_positions
@@ -133,5 +133,5 @@ async def register_child_jobs(
         ):
             ids[position] = job_id
     keys = (request.unique_key for request in requests)
-    claim(jobs.cancel_many, zip(ids, keys, strict=True))
+    track_children(jobs.cancel_many, zip(ids, keys, strict=True))
     return ids

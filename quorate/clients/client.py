@@ -15,19 +15,19 @@ from ..errors import BatchRefused
 from ..wire.cluster import TransferRequest, UpgradeRequest
 from .child_jobs import register_child_jobs
 from .connection.credentials import Credentials
-from .connection.event_loop_local import PerLoop
-from .connection.sync_async_bridge import is_blocking, on_loop
+from .connection.event_loop_local import LoopLocal
+from .connection.sync_async_bridge import is_blocking, switch_to_loop
 from .handle import Handle
 from .job_request_builder import JobRequest, SubmitOptions, job_request
-from .large_outputs import LargeOutputs
+from .large_outputs import LargeOutputStore
 from .large_payloads import LargePayloads
 from .resources.jobs import DeadLetters, Jobs
 from .resources.workers import Workers
 from .resources.workflows import Workflows
-from .submission_batching import ExistingJobId, Submitter, is_new, submit_all, submit_one
+from .submission_batching import BatchingSubmitter, ExistingJobId, is_new, submit_all, submit_one
 from .submission_telemetry_hooks import submission_telemetry
 from .transport import Consistency, Transport
-from .wait_for_many import BlockingWaiter, Waiter
+from .wait_for_many import BlockingJobWaiter, JobWaiter
 
 if TYPE_CHECKING:
     from .resources.access import Access
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from .resources.checkins import Checkins
     from .resources.clock import ClusterClock
     from .resources.debug import DebugBundles
-    from .resources.event_rules import Rules
+    from .resources.event_rules import EventRules
     from .resources.forecast import Forecasts
     from .resources.hooks import Hooks
     from .resources.limits import Limits
@@ -104,7 +104,7 @@ class Client:
     cells: Cells
     checkins: Checkins
     hooks: Hooks
-    rules: Rules
+    rules: EventRules
     messages: Messages
     questions: Questions
     reports: Reports
@@ -140,14 +140,14 @@ class Client:
             credentials=Credentials(key),
         )
         self.jobs = Jobs(self.transport)
-        self.large_outputs = LargeOutputs(large_outputs)
+        self.large_outputs = LargeOutputStore(large_outputs)
         self._large_payloads = LargePayloads(self.transport, self.large_outputs)
         self.workflows = Workflows(self.transport, self.large_outputs)
         self.dlq = DeadLetters(self.transport)
         self.workers = Workers(self.transport)
-        self._waiters = PerLoop(lambda: Waiter(self.jobs))
-        self._blocking_waiter = BlockingWaiter(self._waiters.get, self.jobs)
-        self._submitters = PerLoop(lambda: Submitter(self.transport))
+        self._waiters = LoopLocal(lambda: JobWaiter(self.jobs))
+        self._blocking_waiter = BlockingJobWaiter(self._waiters.get, self.jobs)
+        self._submitters = LoopLocal(lambda: BatchingSubmitter(self.transport))
 
     if not TYPE_CHECKING:  # Type checkers use the annotations above.
 
@@ -165,7 +165,7 @@ class Client:
             return [*super().__dir__(), *Client.__annotations__]
 
     @property
-    def waiter(self) -> Waiter | BlockingWaiter:
+    def waiter(self) -> JobWaiter | BlockingJobWaiter:
         """The object that waits for results, for the running event loop or for blocking calls."""
         return self._blocking_waiter if is_blocking() else self._waiters.get()
 
@@ -250,7 +250,7 @@ class Client:
         """
         from .switchover_and_failover import switch_over
 
-        await on_loop()
+        await switch_to_loop()
         return await switch_over(self, region, timeout_seconds)
 
     async def fail_over(self, region: str, *, force: bool = False) -> dict[str, Any]:
@@ -262,7 +262,7 @@ class Client:
         """
         from .switchover_and_failover import fail_over
 
-        await on_loop()
+        await switch_to_loop()
         return await fail_over(self, region, force=force)
 
     async def upgrade(self, to: int | None = None, *, dry_run: bool = False) -> dict[str, Any]:

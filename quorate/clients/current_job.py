@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Protocol
 
-from ..wire.schedule_logical_time import with_placeholders_quoted
+from ..wire.schedule_logical_time import quote_placeholders
 
 
 class RunningJob(Protocol):
@@ -67,10 +67,10 @@ def inherited_time() -> dict[str, str] | None:
     return None if logical is None else logical.request()
 
 
-def as_data(text: bytes) -> bytes:
+def escape_placeholders(text: bytes) -> bytes:
     """Escapes placeholders such as `{{ quorate.run_date }}` in JSON that a job of a scheduled run
     submits, so that they are not expanded. The JSON may contain users' text, and the job can read
     the run's time from its context instead."""
     if b"{{" not in text or inherited_time() is None:
         return text
-    return with_placeholders_quoted(text)
+    return quote_placeholders(text)

@@ -10,7 +10,7 @@ from datetime import UTC, date, datetime, timedelta
 
 from ..wire.parsing.durations import parse_duration
 from ..wire.parsing.retry_after import retry_after_seconds
-from ..wire.parsing.timestamps import parse_moment
+from ..wire.parsing.timestamps import parse_timestamp
 
 Duration = int | float | str | timedelta
 
@@ -34,7 +34,7 @@ def signed_seconds(value: Duration) -> float:
     return float(value)
 
 
-def pause_seconds(value: Duration) -> float:
+def retry_delay_seconds(value: Duration) -> float:
     """Converts a duration, or a `Retry-After` header value such as a date, to seconds from now."""
     try:
         return signed_seconds(value)
@@ -48,7 +48,7 @@ def pause_seconds(value: Duration) -> float:
 def to_rfc3339(value: datetime | str) -> str:
     """Formats a timestamp as RFC 3339 in UTC. Raises ValueError for a naive datetime."""
     if isinstance(value, str):
-        value = parse_moment(value)
+        value = parse_timestamp(value)
     if value.tzinfo is None:
         raise ValueError("a time needs a zone, e.g. datetime.now(UTC) or '2030-01-01T09:00:00Z'")
     return value.astimezone(UTC).isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -21,7 +21,7 @@ from ..errors import (
     ResultTimeout,
     TooManyWaiting,
 )
-from .child_jobs import awaited
+from .child_jobs import as_awaited_child
 from .connection.sync_async_bridge import now
 from .current_job import CURRENT, waiting_for_others
 from .durations import Duration, to_seconds
@@ -186,7 +186,7 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
         return await self._wait_inside_job(timeout)
 
     async def _wait_inside_job(self, timeout: Duration | None) -> JobView:
-        with waiting_for_others(), awaited(self.client.jobs.cancel_many, self.id):
+        with waiting_for_others(), as_awaited_child(self.client.jobs.cancel_many, self.id):
             try:
                 async with detecting_deadlock(self.client.transport, timeout, job_id=self.id):
                     return await self._wait(timeout)
@@ -270,7 +270,7 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
         return output if self.convert is None else self.convert(output)
 
 
-def reading_by(convert: Callable[[Any], T], handles: list[Handle[Any]]) -> list[Handle[T]]:
+def set_converter(convert: Callable[[Any], T], handles: list[Handle[Any]]) -> list[Handle[T]]:
     """Sets the result converter of new handles in place, without the copy that `reading` makes."""
     for handle in handles:
         handle.convert = convert

@@ -15,16 +15,16 @@ from msgspec.structs import replace
 
 from ..errors import PayloadInvalid, ValidationError
 from ..wire.bulk_operations import COMMON_BYTES_MAX, COMPACT_BATCH_BYTES_MAX, COMPACT_BATCH_PREFIX
-from ..wire.parsing.app_release_label import ANY, RELEASE, SAME
+from ..wire.parsing.app_release_label import ANY, RELEASE_LABEL, SAME
 from . import payloads, secret_reference
 from .app_release import resolve_release
-from .current_job import CURRENT, as_data, comes_first, inherited_time
+from .current_job import CURRENT, comes_first, escape_placeholders, inherited_time
 from .custom_codecs import to_plain
 from .durations import Duration, to_rfc3339, to_seconds
 from .submission_telemetry_hooks import WATCHERS, current_traceparent
 
 Priority = int | Literal["critical", "high", "normal", "low"]
-FIRST = 1  # the most urgent
+MOST_URGENT = 1  # the most urgent
 CACHE_SECONDS_MAX = 365 * 86_400
 
 
@@ -35,7 +35,7 @@ class HasId(Protocol):
     def id(self) -> str: ...
 
 
-class MakesJobs(Protocol):
+class JobRequestSource(Protocol):
     """An object that can build a job request, such as a task."""
 
     def job(self) -> JobRequest: ...
@@ -179,11 +179,11 @@ class HomogeneousBatch(Sequence[JobRequest]):
         """Returns the batch in encoded form, ready to send."""
         (common,) = _with_caller_defaults((self._common,))
         if common.logical_time is not None:
-            return [as_data(text) for text in HomogeneousTexts(common, self._payload_texts)]
-        return HomogeneousTexts(common, self._payload_texts)
+            return [escape_placeholders(text) for text in EncodedBatch(common, self._payload_texts)]
+        return EncodedBatch(common, self._payload_texts)
 
 
-class HomogeneousTexts(Sequence[bytes]):
+class EncodedBatch(Sequence[bytes]):
     """An encoded batch of jobs that differ only in their payloads. It provides the JSON of each
     job, or one compact body for nodes that support it."""
 
@@ -199,10 +199,10 @@ class HomogeneousTexts(Sequence[bytes]):
     @overload
     def __getitem__(self, place: int) -> bytes: ...
     @overload
-    def __getitem__(self, place: slice) -> HomogeneousTexts: ...
-    def __getitem__(self, place: int | slice) -> bytes | HomogeneousTexts:
+    def __getitem__(self, place: slice) -> EncodedBatch: ...
+    def __getitem__(self, place: int | slice) -> bytes | EncodedBatch:
         if isinstance(place, slice):
-            return HomogeneousTexts(self._common, self._payload_texts[place])
+            return EncodedBatch(self._common, self._payload_texts[place])
         return self._prefix + self._payload_texts[place] + self._suffix
 
     def __iter__(self) -> Iterator[bytes]:
@@ -223,19 +223,19 @@ class HomogeneousTexts(Sequence[bytes]):
         return text if fits_limits else None
 
 
-def size_of(texts: Sequence[bytes]) -> int:
+def encoded_size(texts: Sequence[bytes]) -> int:
     """Returns the total size of the encoded jobs in bytes."""
-    return texts.size if isinstance(texts, HomogeneousTexts) else sum(map(len, texts))
+    return texts.size if isinstance(texts, EncodedBatch) else sum(map(len, texts))
 
 
-def texts_of(requests: Iterable[JobRequest]) -> Sequence[bytes]:
+def encode_requests(requests: Iterable[JobRequest]) -> Sequence[bytes]:
     """Encodes job requests for sending, with the caller's trace context and priority."""
     if isinstance(requests, HomogeneousBatch):
         return requests.texts()
     requests = [*requests]
     _reject_trailing_json(requests)
     texts = [*map(_encoder.encode, _with_caller_defaults(requests))]
-    return texts if CURRENT.get(None) is None else [*map(as_data, texts)]
+    return texts if CURRENT.get(None) is None else [*map(escape_placeholders, texts)]
 
 
 def _reject_trailing_json(requests: Sequence[JobRequest]) -> None:
@@ -262,7 +262,7 @@ def _with_caller_defaults(requests: Iterable[JobRequest]) -> Iterable[JobRequest
     if CURRENT.get(None) is not None:
         if comes_first():
             requests = [
-                replace(each, priority=FIRST) if each.priority is None else each
+                replace(each, priority=MOST_URGENT) if each.priority is None else each
                 for each in requests
             ]
         if (logical := inherited_time()) is not None:
@@ -276,7 +276,7 @@ def _with_caller_defaults(requests: Iterable[JobRequest]) -> Iterable[JobRequest
 
 
 # A follow-up job: a task, `task.job(payload)`, or a task name.
-Successor = MakesJobs | JobRequest | str
+Successor = JobRequestSource | JobRequest | str
 Dependencies = str | HasId | Iterable[str | HasId]
 
 _check_json_syntax = msgspec.json.Decoder(msgspec.Raw).decode
@@ -287,7 +287,7 @@ _PASS_THROUGH_OPTIONS = (
     "queue", "priority", "max_retries", "on_conflict", "keys", "costs", "resources", "requires",
     "avoids", "prefers", "description", "metadata",
 )  # fmt: skip
-SECONDS = {
+DURATION_FIELDS = {
     "delay": "delay_seconds",
     "delay_max": "delay_max_seconds",
     "timeout": "timeout_seconds",
@@ -314,8 +314,8 @@ def option_fields(options: Mapping[str, Any]) -> dict[str, Any]:
             continue
         if name in _PASS_THROUGH_OPTIONS:
             fields[name] = dict(value) if isinstance(value, Mapping) else value
-        elif name in SECONDS:
-            fields[SECONDS[name]] = to_seconds(value)
+        elif name in DURATION_FIELDS:
+            fields[DURATION_FIELDS[name]] = to_seconds(value)
         elif name in _TIMESTAMP_OPTIONS:
             fields[name] = to_rfc3339(value)
         elif name == "key":
@@ -364,7 +364,10 @@ def _follow_up_request(name: str, value: Any) -> JobRequest:
 def _with_object_payload(name: str, request: JobRequest) -> JobRequest:
     """Wraps a follow-up job's non-object payload in an object, under its parameter's name, so that
     the cluster can add the field `job`."""
-    if request.payload is msgspec.UNSET or payloads.encode(request.payload).lstrip()[:1] == b"{":
+    if (
+        request.payload is msgspec.UNSET
+        or payloads.encode_payload(request.payload).lstrip()[:1] == b"{"
+    ):
         return request
     parameter = vars(request).get("parameter", "job")
     if parameter == "job":
@@ -373,7 +376,7 @@ def _with_object_payload(name: str, request: JobRequest) -> JobRequest:
             "the cluster adds the field `job` to it: give a dict, or give the function a further "
             "parameter `job: quorate.EndedJob`"
         )
-    payload = msgspec.Raw(payloads.encode({parameter: request.payload}))
+    payload = msgspec.Raw(payloads.encode_payload({parameter: request.payload}))
     return msgspec.structs.replace(request, payload=payload)
 
 
@@ -389,9 +392,9 @@ def job_request(name: str, payload: Any, options: Mapping[str, Any]) -> JobReque
         options = {option: value for option, value in options.items() if option != "release"}
     request = JobRequest(name=name, **option_fields(options)) if options else JobRequest(name=name)
     if release:
-        request.requires = {**(request.requires or {}), RELEASE: release}
+        request.requires = {**(request.requires or {}), RELEASE_LABEL: release}
     if payload is not msgspec.UNSET:
-        request.payload = msgspec.Raw(payloads.encode(payload))
+        request.payload = msgspec.Raw(payloads.encode_payload(payload))
     return request
 
 
@@ -422,7 +425,7 @@ def _with_cache_key(request: JobRequest, seconds: float) -> JobRequest:
             text = msgspec.json.encode(msgspec.json.decode(text), order="sorted")
         # The marker of a `Secret` differs in each process. No JSON text can imitate a NUL byte.
         text = text.replace(secret_reference.MARKER_BYTES, b"\0")
-        release = (request.requires or {}).get(RELEASE)
+        release = (request.requires or {}).get(RELEASE_LABEL)
         scope = _encoder.encode((request.queue or "default", float(seconds), release))
         request.unique_key = f"cache:{sha256(scope + text).hexdigest()[:32]}"
     request.unique_ttl_seconds, request.on_conflict = seconds, "cache"

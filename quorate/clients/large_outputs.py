@@ -24,11 +24,11 @@ from typing import Any, NamedTuple, TypeVar
 import msgspec
 
 from ..errors import NonRetryable, QuorateError, Unavailable
-from ..utils.atomic_files import NewFile, make_folder
-from ..wire.parsing.env_value_cleanup import bare
+from ..utils.atomic_files import AtomicFile, make_synced_folder
+from ..wire.parsing.env_value_cleanup import strip_quotes
 from .connection.sync_async_bridge import call_blocking
 from .payloads import decode_large
-from .upload_file_to_url import is_address, without_credentials
+from .upload_file_to_url import is_url, strip_credentials
 
 T = TypeVar("T")
 
@@ -75,7 +75,7 @@ class OutputElsewhere(QuorateError):
     code = "large_outputs_unset"
 
 
-class LargeOutputs:
+class LargeOutputStore:
     """The store for large outputs at one fsspec URL. All methods except `load` block.
 
     `address` defaults to QUORATE_LARGE_OUTPUTS. An empty address disables the store.
@@ -83,10 +83,10 @@ class LargeOutputs:
 
     def __init__(self, address: str | None = None) -> None:
         if address is None:
-            address = bare(os.environ.get("QUORATE_LARGE_OUTPUTS", ""))
+            address = strip_quotes(os.environ.get("QUORATE_LARGE_OUTPUTS", ""))
         self.address = address
         # References must not reveal credentials.
-        self._public_address = without_credentials(address).rstrip("/")
+        self._public_address = strip_credentials(address).rstrip("/")
         self._connection: tuple[Any, str] | None = None
         self._verified_connection: tuple[Any, str] | None = None  # the last one that has worked
         self._opening = threading.Lock()
@@ -222,7 +222,7 @@ class LargeOutputs:
         scheme, _, rest = self.address.partition("://")
         if not self.address:
             return
-        if not is_address(self.address) or (scheme in LOCAL and not rest.startswith("/")):
+        if not is_url(self.address) or (scheme in LOCAL and not rest.startswith("/")):
             raise ValueError(
                 f"large outputs need an address such as s3://bucket/outputs or "
                 f"file:///shared/outputs, not {self._public_address!r}"
@@ -385,8 +385,8 @@ def _write_atomically(file_system: Any, root: str, name: str, content: bytes) ->
 
     path = f"{root}/{name}"
     if isinstance(file_system, LocalFileSystem):
-        make_folder(Path(root))
-        with NewFile(Path(path)) as new_file:
+        make_synced_folder(Path(root))
+        with AtomicFile(Path(path)) as new_file:
             new_file.file.write(content)
             new_file.publish()
     elif path.startswith("/"):
@@ -404,7 +404,7 @@ def _store_error(what: str, error: Exception) -> QuorateError:
     )
     error_class = QuorateError if is_permanent else Unavailable
     hint = f": {EXTRA}" if isinstance(error, ImportError) else ""
-    return error_class(f"{what}: {without_credentials(str(error)) or type(error).__name__}{hint}")
+    return error_class(f"{what}: {strip_credentials(str(error)) or type(error).__name__}{hint}")
 
 
 # -- large value file names ------------------------------------------------------------------------

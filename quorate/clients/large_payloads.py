@@ -19,12 +19,12 @@ from msgspec.structs import replace
 
 from ..errors import NotFound, PayloadTooLarge
 from ..wire.large_value_store import StoreView
-from ..wire.parsing.flags_encoded_as_whitespace import mark_of, marked
-from ..wire.parsing.stored_secret_references import named_in
+from ..wire.parsing.flags_encoded_as_whitespace import argument_mark_of, with_argument_mark
+from ..wire.parsing.stored_secret_references import secret_names_in
 from . import payloads, secret_reference
-from .connection.sync_async_bridge import call_blocking, on_loop
+from .connection.sync_async_bridge import call_blocking, switch_to_loop
 from .job_request_builder import JobRequest
-from .large_outputs import STORED_BYTES_MAX, LargeOutputs
+from .large_outputs import STORED_BYTES_MAX, LargeOutputStore
 from .response_types import read
 from .transport import Transport
 
@@ -54,7 +54,7 @@ class _CachedStoreInfo(NamedTuple):
 class LargePayloads:
     """Moves the oversized payloads of one client to the store."""
 
-    def __init__(self, transport: Transport, outputs: LargeOutputs) -> None:
+    def __init__(self, transport: Transport, outputs: LargeOutputStore) -> None:
         self._transport = transport
         self._outputs = outputs
         self._cached_info: _CachedStoreInfo | None = None
@@ -69,7 +69,7 @@ class LargePayloads:
             return requests
         if len(requests) == 1:
             return [await self._offload_request(requests[0], store_info)]
-        await on_loop()
+        await switch_to_loop()
         offloaded = list[JobRequest]()
         for start in range(0, len(requests), AT_ONCE):
             batch = (
@@ -81,7 +81,7 @@ class LargePayloads:
 
     async def steps(self, steps: Sequence[Mapping[str, Any]]) -> Sequence[Mapping[str, Any]]:
         """Returns workflow steps with oversized payloads replaced by references."""
-        if not self._outputs.address or len(payloads.encode(steps)) <= ASKED_BYTES_MIN:
+        if not self._outputs.address or len(payloads.encode_payload(steps)) <= ASKED_BYTES_MIN:
             return steps
         store_info = await self._store_info()
         return (
@@ -109,7 +109,7 @@ class LargePayloads:
             await call_blocking(mark_calls[0])
             return
         for start in range(0, len(mark_calls), AT_ONCE):
-            await on_loop()
+            await switch_to_loop()
             await asyncio.gather(*map(call_blocking, mark_calls[start : start + AT_ONCE]))
 
     async def _store_info(self) -> _CachedStoreInfo | None:
@@ -149,7 +149,7 @@ class LargePayloads:
             return {**step, "workflow": inner}
         if "payload" not in step:
             return step
-        text = payloads.encode(step["payload"])
+        text = payloads.encode_payload(step["payload"])
         if len(text) <= store_info.view.payload_max_bytes:
             return step
         return {**step, "payload": Raw(await self._offload_fields(text, store_info, may_go=True))}
@@ -172,7 +172,7 @@ class LargePayloads:
                     fields[name] = Raw(await self._put(value, store_info))
                     size -= len(value) - REFERENCE_BYTES
             if size <= bytes_max:
-                return marked(msgspec.json.encode(fields), mark_of(text))
+                return with_argument_mark(msgspec.json.encode(fields), argument_mark_of(text))
         return await self._put(text, store_info) if may_go and _is_storable(text) else text
 
     async def _put(self, value: bytes, store_info: _CachedStoreInfo) -> bytes:
@@ -197,7 +197,7 @@ def _payload_json(request: JobRequest) -> Raw:
     payload: Any = request.payload
     if isinstance(payload, Raw):
         return payload
-    return Raw(b"" if payload is UNSET else payloads.encode(payload))
+    return Raw(b"" if payload is UNSET else payloads.encode_payload(payload))
 
 
 def _payload_size(request: JobRequest) -> int:
@@ -215,6 +215,6 @@ def _is_large(request: JobRequest) -> bool:
 def _is_storable(text: bytes) -> bool:
     return (
         _REFERENCE.search(text) is None
-        and not named_in(text)
+        and not secret_names_in(text)
         and secret_reference.MARKER_BYTES not in text
     )

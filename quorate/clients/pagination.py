@@ -11,7 +11,7 @@ from .transport import Transport
 T = TypeVar("T")
 
 
-async def walk(page_at: Callable[[str | None], Awaitable[Page[T]]]) -> AsyncIterator[T]:
+async def paginate(page_at: Callable[[str | None], Awaitable[Page[T]]]) -> AsyncIterator[T]:
     """Yields the items of all pages. `page_at(cursor)` fetches a page; None means the first."""
     cursor: str | None = None
     while True:
@@ -23,7 +23,7 @@ async def walk(page_at: Callable[[str | None], Awaitable[Page[T]]]) -> AsyncIter
             return
 
 
-def items_of(
+def iter_items(
     transport: Transport, path: str, pages: type[Page[T]], **params: Any
 ) -> AsyncIterator[T]:
     """Yields every item of the paginated list at `path`."""
@@ -32,4 +32,4 @@ def items_of(
         response = await transport.request("GET", path, params={**params, "cursor": cursor})
         return read(response.body, pages)
 
-    return walk(page_at)
+    return paginate(page_at)

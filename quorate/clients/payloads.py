@@ -26,14 +26,14 @@ from .custom_codecs import (
     pydantic_reader,
     to_plain,
 )
-from .texts import safe_parts
+from .texts import escape_surrogates_deep
 
 Decoder = Callable[[bytes], Any]
 
 LARGE_BYTES = 1 << 20
 
 
-class FilledPayload(bytes):
+class PayloadWithSecrets(bytes):
     """A payload whose secret references were replaced by their values. `stored` is the original
     payload, and `by_name` maps the secrets' names to their values."""
 
@@ -56,7 +56,7 @@ _packer = msgspec.msgpack.Encoder(enc_hook=to_plain)
 _PERHAPS_NOT_FINITE = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")
 
 
-def encode(value: Any) -> bytes:
+def encode_payload(value: Any) -> bytes:
     """Encodes a payload, result or request as JSON. Raises PayloadInvalid if that is impossible."""
     try:
         text = _encoder.encode(value)
@@ -71,11 +71,11 @@ def encode_result(value: Any) -> bytes:
     """Encodes a task's result as JSON. Lone surrogates are escaped instead of rejected, because the
     task has already done its work."""
     try:
-        text = encode(value)
+        text = encode_payload(value)
     except PayloadInvalid as error:
         if not isinstance(error.__cause__, UnicodeEncodeError):
             raise
-        text = encode(safe_parts(msgspec.to_builtins(value, enc_hook=to_plain)))
+        text = encode_payload(escape_surrogates_deep(msgspec.to_builtins(value, enc_hook=to_plain)))
     if is_too_deep(text):
         raise PayloadInvalid(f"the result is nested too deeply: {NESTED_MAX} levels are allowed")
     return text
@@ -147,7 +147,7 @@ def decoder_for(annotation: Any, owner: str) -> Decoder:
     return read
 
 
-def decoder_of_many(annotation: Any, owner: str) -> Decoder | None:
+def list_decoder_for(annotation: Any, owner: str) -> Decoder | None:
     """Returns a decoder for `list[annotation]`, or None if values must be decoded one by one."""
     if has_pydantic_model(annotation) or not is_natively_decodable(annotation):
         return None
@@ -171,7 +171,7 @@ def plain_decoder_for(annotation: Any, owner: str) -> Decoder:
         ) from error
 
 
-def is_readable(annotation: Any) -> bool:
+def is_decodable(annotation: Any) -> bool:
     """Returns whether values of that type can be read from JSON."""
     with suppress(TaskDefinitionError):
         return plain_decoder_for(annotation, "") is not None
@@ -201,4 +201,4 @@ def converter_for(annotation: Any) -> Callable[[Any], Any]:
     if is_natively_decodable(annotation):
         return partial(msgspec.convert, type=annotation, str_keys=True, dec_hook=from_plain)
     decode = plain_decoder_for(annotation, "")
-    return lambda value: decode(encode(value))
+    return lambda value: decode(encode_payload(value))

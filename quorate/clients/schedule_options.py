@@ -11,7 +11,7 @@ from datetime import datetime, time
 from typing import Any, Literal
 
 from .durations import Duration, to_rfc3339, to_seconds
-from .job_request_builder import SECONDS, NeedsOptions, option_fields
+from .job_request_builder import DURATION_FIELDS, NeedsOptions, option_fields
 
 Overlap = Literal[
     "skip", "buffer_one", "buffer_all", "cancel_other", "terminate_other", "allow_all"
@@ -116,7 +116,7 @@ def change_fields(options: Mapping[str, Any]) -> dict[str, Any]:
 def _job_fields(name: str, value: Any) -> dict[str, Any]:
     if value is not None:
         return option_fields({name: value})
-    return {SECONDS.get(name, name): None}
+    return {DURATION_FIELDS.get(name, name): None}
 
 
 def _field_name(option: str) -> str:
@@ -148,7 +148,7 @@ def _format_boundary(value: Any) -> Any:
     return value
 
 
-def ranges(values: Any) -> Any:
+def time_range_fields(values: Any) -> Any:
     """Converts windows or blackouts to the API's format. Raises ValueError."""
     if values == "off_peak":
         return values
@@ -200,8 +200,8 @@ _CONVERTERS: dict[str, Callable[[Any], Any]] = {
     "any_of": _triggers,
     "except_": _triggers,
     "calendars": _calendar_names,
-    "windows": ranges,
-    "blackouts": ranges,
+    "windows": time_range_fields,
+    "blackouts": time_range_fields,
     "start_at": to_rfc3339,
     "end_at": to_rfc3339,
     "jitter": to_seconds,

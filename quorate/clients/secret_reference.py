@@ -50,13 +50,13 @@ class Secret(str):
         return type(self), (self.name,)
 
 
-def resolved(request: bytes) -> bytes:
+def encode_secret_refs(request: bytes) -> bytes:
     """Converts this process's secret placeholders in a request to the form that is sent. Raises
     PayloadInvalid for a misplaced one."""
     if request.find(MARKER_BYTES) < 0:
         return as_text_references(request)
     try:
-        return markers.resolved(request, MARKER)
+        return markers.resolved_request(request, MARKER)
     except markers.Misplaced as error:
         raise PayloadInvalid(str(error)) from None
 
@@ -66,7 +66,7 @@ def resolved_payload(payload: bytes) -> bytes:
     return markers.resolved_payload(payload, MARKER)
 
 
-def adopted(request: bytes) -> bytes:
+def with_own_placeholders(request: bytes) -> bytes:
     """Converts the secret references in another process's request to this process's
     placeholders."""
     return markers.with_marker(request, MARKER) if request.find(EXPLICIT_SECRET) >= 0 else request

@@ -26,9 +26,9 @@ from ..errors import (
     error_from_problem,
 )
 from ..wire.bulk_operations import TAKES_COMPACT_BATCH, TAKES_HEADER, BatchAnswer
-from ..wire.parsing.locate_unpaired_surrogate import HALF_CHARACTER, find_half
+from ..wire.parsing.locate_unpaired_surrogate import HALF_CHARACTER, find_lone_surrogate
 from ..wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
-from .job_request_builder import HomogeneousTexts, JobRequest, size_of, texts_of
+from .job_request_builder import EncodedBatch, JobRequest, encode_requests, encoded_size
 from .transport import Transport
 
 COALESCE_JOBS_MAX = 1_000
@@ -84,7 +84,7 @@ async def _post(transport: Transport, jobs: Sequence[bytes], waited_seconds: flo
     """Sends one request. The leader usually receives it in `Acceptor.try_submit`."""
     compact_body = (
         jobs.together()
-        if isinstance(jobs, HomogeneousTexts) and transport.accepts_compact_batch
+        if isinstance(jobs, EncodedBatch) and transport.accepts_compact_batch
         else None
     )
     body = compact_body or b"[" + b",".join(jobs) + b"]"
@@ -134,7 +134,7 @@ def _ids_and_errors(body: bytes, job_count: int) -> IdsAndErrors:
     return ids, errors
 
 
-def is_about_trace(error: QuorateError) -> bool:
+def is_traceparent_error(error: QuorateError) -> bool:
     return (getattr(error, "pointer", None) or "").endswith("/traceparent")
 
 
@@ -143,7 +143,7 @@ async def _repost_without_trace(
 ) -> IdsAndErrors:
     """Sends the jobs whose `traceparent` an older node has rejected again, without that field."""
     ids, errors = posted
-    indexes = [index for index, error in errors.items() if is_about_trace(error)]
+    indexes = [index for index, error in errors.items() if is_traceparent_error(error)]
     if indexes:
         untraced = [_TRACE.sub(b"}", jobs[index]) for index in indexes]
         new_ids, new_errors = await _post(transport, untraced, waited_seconds)
@@ -198,7 +198,9 @@ def _json_error(job: bytes) -> QuorateError | None:
     except RecursionError:
         is_deep = True
     except (UnicodeDecodeError, msgspec.DecodeError) as error:
-        has_lone_surrogate = isinstance(error, msgspec.DecodeError) and find_half(job) is not None
+        has_lone_surrogate = (
+            isinstance(error, msgspec.DecodeError) and find_lone_surrogate(job) is not None
+        )
         return ValidationError(
             HALF_CHARACTER if has_lone_surrogate else f"this job is not valid JSON: {error}"
         )
@@ -223,7 +225,7 @@ def _warn(warnings: Sequence[str]) -> None:
 async def submit_one(transport: Transport, request: JobRequest) -> str:
     """Submits one job in its own request and returns its id. Raises the node's error for the
     job."""
-    (job_id,), errors = await post_batch(transport, texts_of((request,)))
+    (job_id,), errors = await post_batch(transport, encode_requests((request,)))
     if errors or job_id is None:
         raise errors.get(0) or QuorateError(_NO_ID_OR_ERROR)
     return job_id
@@ -235,7 +237,7 @@ async def submit_all(transport: Transport, requests: Sequence[JobRequest]) -> li
     Raises BatchRefused if any job was refused, or if a later request failed. The error lists the
     accepted jobs, so that the caller does not submit them twice.
     """
-    encoded = texts_of(requests)
+    encoded = encode_requests(requests)
     ids: list[str | None] = []
     errors: dict[int, QuorateError] = {}
     start = 0
@@ -266,14 +268,14 @@ def _shrink_requests(transport: Transport, refused: Sequence[bytes]) -> bool:
     """Halves the request size limit after a request was too large. Returns False for a single job,
     which cannot be split. The real limit may be a proxy's, which the client cannot look up."""
     if len(refused) > 1:
-        transport.part_bytes_max = (size_of(refused) + len(refused)) // 2
+        transport.part_bytes_max = (encoded_size(refused) + len(refused)) // 2
     return len(refused) > 1
 
 
 def _chunk_end(encoded: Sequence[bytes], start: int, jobs_max: int, bytes_max: int) -> int:
     """Returns the end index of the longest chunk within both limits, with at least one job."""
     largest_chunk = encoded[start : start + jobs_max]
-    if size_of(largest_chunk) + len(largest_chunk) <= bytes_max:
+    if encoded_size(largest_chunk) + len(largest_chunk) <= bytes_max:
         return start + len(largest_chunk)
     size = 0
     for index in range(start, min(len(encoded), start + jobs_max)):
@@ -289,7 +291,7 @@ class _PendingSubmission(NamedTuple):
     queued_at: float
 
 
-class Submitter:
+class BatchingSubmitter:
     """Joins the single submissions of one client on one event loop into batches.
 
     While the cluster is unreachable, a call waits behind the request in progress. That wait counts
@@ -307,7 +309,7 @@ class Submitter:
         self._transport.session()  # raises ClientClosed
         loop = asyncio.get_running_loop()
         future: asyncio.Future[str] = loop.create_future()
-        (job,) = texts_of((request,))
+        (job,) = encode_requests((request,))
         self._pending.append(_PendingSubmission(job, future, loop.time()))
         if self._sender is None:
             self._sender = loop.create_task(self._send_until_empty())

@@ -35,7 +35,7 @@ WATCHERS: list[Any] = []
 def current_traceparent() -> str:
     """Returns the first `traceparent` that a watcher provides, or an empty string."""
     for watcher in WATCHERS:
-        with harmless():
+        with log_watcher_errors():
             if traceparent := watcher.traceparent():
                 return str(traceparent)
     return ""
@@ -53,7 +53,7 @@ def enter_all_watchers(enter: Callable[[Any], AbstractContextManager[Any]]) -> I
     """Enters `enter(watcher)` for every watcher. A watcher's errors are logged, never raised."""
     with ExitStack() as stack:
         for watcher in WATCHERS:
-            with harmless():
+            with log_watcher_errors():
                 stack.push(_Guarded(enter(watcher)).leave)
         yield
 
@@ -81,7 +81,7 @@ class _Guarded:
 
 
 @contextmanager
-def harmless() -> Iterator[None]:
+def log_watcher_errors() -> Iterator[None]:
     try:
         yield
     except Exception:

@@ -46,7 +46,7 @@ async def switch_over(client: Client, region: str, timeout_seconds: float = 60.0
         await asyncio.sleep(POLL_SECONDS)
 
 
-def client_of(client: Client, url: str) -> Client:
+def single_node_client(client: Client, url: str) -> Client:
     """Returns a client with the same credentials that talks only to `url` and does not retry."""
     node_client = Client(url, retry_seconds=0, follow_members=False)
     node_client.transport.credentials = client.transport.credentials
@@ -54,7 +54,7 @@ def client_of(client: Client, url: str) -> Client:
 
 
 async def _view_of(client: Client, url: str, timeout_seconds: float) -> View | QuorateError:
-    async with client_of(client, url) as node_client:
+    async with single_node_client(client, url) as node_client:
         try:
             async with asyncio.timeout(timeout_seconds):
                 return await node_client.cluster(consistency="stale")
@@ -179,7 +179,7 @@ async def fail_over(client: Client, region: str, *, force: bool = False) -> View
             f"--to {region}`. If not, stop the primary's nodes first, or accept with --force that "
             "both regions run jobs until the network is back"
         )
-    async with client_of(client, url) as node_client:
+    async with single_node_client(client, url) as node_client:
         response: View = await node_client.transport.json(
             "POST", "/v1/cluster/failover", {"to": region, "force": force},
             replayable=False, answer_seconds=FAILOVER_SECONDS + 3 * lease_seconds,

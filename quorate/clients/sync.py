@@ -100,8 +100,8 @@ class LoopThread:
             raise
 
     def call(self, work: Coroutine[Any, Any, T]) -> T:
-        """Runs one of the client's coroutines on the loop and waits for it. The subclass `Runner`
-        runs it in the calling thread instead."""
+        """Runs one of the client's coroutines on the loop and waits for it. The subclass
+        `BlockingRunner` runs it in the calling thread instead."""
         return self.run(work)
 
     @staticmethod
@@ -164,7 +164,7 @@ def _start_loop(ended: concurrent.futures.Future[None]) -> asyncio.AbstractEvent
     return loop_or_error[0]
 
 
-class Runner(LoopThread):
+class BlockingRunner(LoopThread):
     """Runs the coroutines of one client for blocking code."""
 
     def __init__(self, client: Client) -> None:
@@ -216,8 +216,8 @@ def weak_call(method: Callable[[], None]) -> Callable[[], None]:
 
 
 class _OwnedClient:
-    """Holds the async client that a `SyncClient` owns, and the `Runner` for its coroutines. Both
-    are created anew in a forked child."""
+    """Holds the async client that a `SyncClient` owns, and the `BlockingRunner` for its coroutines.
+    Both are created anew in a forked child."""
 
     def __init__(self, make: Callable[[], Client]) -> None:
         self._make = make
@@ -226,12 +226,12 @@ class _OwnedClient:
 
     def _create_client(self) -> None:
         self.client = self._make()
-        self.thread = Runner(self.client)
+        self.thread = BlockingRunner(self.client)
 
 
 class _BorrowedClient:
-    """Gives a blocking proxy access to an application's client and `Runner`. It looks them up at
-    each use, because the application may replace them."""
+    """Gives a blocking proxy access to an application's client and `BlockingRunner`. It looks them
+    up at each use, because the application may replace them."""
 
     def __init__(self, parts: Callable[[], tuple[Client, LoopThread]]) -> None:
         self._parts = parts
@@ -245,7 +245,7 @@ class _BorrowedClient:
         return self._parts()[1]
 
 
-def blocking_view(parts: Callable[[], tuple[Client, LoopThread]], resource: str) -> object:
+def blocking_proxy(parts: Callable[[], tuple[Client, LoopThread]], resource: str) -> object:
     """Returns a blocking proxy for one resource of an application's client."""
     return _SyncView(_BorrowedClient(parts), resource)
 

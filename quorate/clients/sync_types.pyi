@@ -397,7 +397,7 @@ class SyncHooks:
         """Creates the item with this name, or replaces it entirely."""
         ...
 
-class SyncRules:
+class SyncEventRules:
     """Manages event rules. An event starts one job for each rule that matches it."""
     def delete(self, name: str) -> None:
         """Deletes the item with this name."""
@@ -688,7 +688,7 @@ class SyncJobs:
         """Returns the status of many jobs with one request."""
         ...
 
-class SyncLargeOutputs:
+class SyncLargeOutputStore:
     """The store for large outputs at one fsspec URL. All methods except `load` block. `address` defaults to QUORATE_LARGE_OUTPUTS. An empty address disables the store."""
     def load(self, output: Any, *, is_needed: bool=False) -> Any:
         """Returns a job's output with each reference replaced by the stored value. If no store is configured, returns the output unchanged, or raises OutputElsewhere if `is_needed`."""
@@ -777,7 +777,7 @@ class SyncCalls:
     cells: SyncCells
     checkins: SyncCheckins
     hooks: SyncHooks
-    rules: SyncRules
+    rules: SyncEventRules
     messages: SyncMessages
     questions: SyncQuestions
     reports: SyncReports
@@ -793,7 +793,7 @@ class SyncCalls:
     clock: SyncClusterClock
     overload: SyncOverload
     jobs: SyncJobs
-    large_outputs: SyncLargeOutputs
+    large_outputs: SyncLargeOutputStore
     workflows: SyncWorkflows
     dlq: SyncDeadLetters
     workers: SyncWorkers

@@ -39,21 +39,21 @@ from ..errors import (
 )
 from ..wire.cluster import CELL_HEADER
 from ..wire.parsing import secret_references_in_requests as markers
-from ..wire.parsing.env_value_cleanup import bare
+from ..wire.parsing.env_value_cleanup import strip_quotes
 from ..wire.parsing.retry_after import retry_after_seconds
 from . import payloads, secret_reference
 from .connection import sync_async_bridge
-from .connection.addresses import Addresses, is_url
+from .connection.addresses import NodeAddresses, is_url
 from .connection.blocking_sockets import SocketPool
 from .connection.credentials import Credentials
 from .connection.default_retry_duration import default_seconds
-from .connection.event_loop_local import PerLoop
+from .connection.event_loop_local import LoopLocal
 from .connection.http1 import NOT_SENT, Timeout, target_of
 from .connection.member_discovery import LEADER_HEADER, DiscoveryTask, DiscoveryThread
-from .connection.per_loop_connections import LoopConnections, once
+from .connection.per_loop_connections import LoopConnections, no_resend_middleware
 from .connection.sync_async_bridge import is_blocking
 from .connection.url_paths import path_of
-from .texts.secret_masking import masked
+from .texts.secret_masking import mask_urls
 
 # How fresh a read is: the contacted node's state, the leader's, or all acknowledged writes.
 Consistency = Literal["stale", "leader", "linearizable"]
@@ -72,7 +72,7 @@ BACKOFF_MAX_SECONDS = 1.0
 CONNECT_TIMEOUT_SECONDS = 3.0
 ATTEMPT_TIMEOUT_SECONDS = 10.0
 SLOWEST_BYTES_PER_SECOND = 200_000  # The slowest network that the timeout allows for.
-SUBMISSIONS = ("/v1/jobs", "/v1/jobs/batch")
+SUBMISSION_PATHS = ("/v1/jobs", "/v1/jobs/batch")
 KEY_MARGIN_SECONDS = 300.0
 KEY_TTL_MAX_SECONDS = 999_999_999  # The nodes have a lower limit of their own.
 # Refused before anything was written to the log, so any request may be repeated.
@@ -88,19 +88,19 @@ _decode_json = msgspec.json.Decoder().decode
 TLS_PROBE_SECONDS = 1.0
 
 
-def node_list(nodes: str | Sequence[str] | None) -> list[str]:
+def parse_node_urls(nodes: str | Sequence[str] | None) -> list[str]:
     """Parses base URLs from a comma-separated string, a list or QUORATE_NODES. The scheme defaults
     to http. Raises ValueError."""
     if nodes is None:
         # At port 8000 Django's own server would answer 404 to everything.
         default_nodes = DEFAULT_NODES[:-1] if "django" in sys.modules else DEFAULT_NODES
-        nodes = bare(os.environ.get("QUORATE_NODES", "")) or default_nodes
+        nodes = strip_quotes(os.environ.get("QUORATE_NODES", "")) or default_nodes
     parts = nodes.split(",") if isinstance(nodes, str) else nodes
     stripped = [part.strip().rstrip("/") for part in parts]
     urls = [url if "://" in url else f"http://{url}" for url in stripped if url]
     if invalid := next((url for url in urls if not is_url(url)), None):
         raise ValueError(
-            f"{masked(invalid)!r} is not a valid node address: write it like "
+            f"{mask_urls(invalid)!r} is not a valid node address: write it like "
             "http://127.0.0.1:8001, and separate several with commas"
         )
     if not urls:
@@ -156,14 +156,14 @@ class Transport:
         """Creates the transport. `consistency` is the default for GET requests. `on_trouble` is
         called with the reason for each retry."""
         self.credentials = credentials or Credentials()
-        self._addresses = Addresses(node_list(nodes))
+        self._addresses = NodeAddresses(parse_node_urls(nodes))
         self.nodes = self._addresses.nodes
         self.retry_seconds = retry_seconds
         self.consistency = consistency
         self._follow_members = follow_members
         self._on_trouble = on_trouble
         self._node = self.nodes[0]
-        self._connections_by_loop = PerLoop(self._connect, LoopConnections.hang_up)
+        self._connections_by_loop = LoopLocal(self._connect, LoopConnections.hang_up)
         self._sockets = SocketPool(self.credentials)
         self._discovery_thread: DiscoveryThread | None = None
         self._first_call = threading.Lock()  # The first blocking call takes it for good.
@@ -200,7 +200,8 @@ class Transport:
         # No connection limit: a caller that waits for many results holds many connections,
         # and must not starve its own submissions.
         session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=0), middlewares=(self.credentials.show, once)
+            connector=aiohttp.TCPConnector(limit=0),
+            middlewares=(self.credentials.show, no_resend_middleware),
         )
         needs_discovery = self._follow_members and self._discovery_thread is None
         discovery = DiscoveryTask(self, session, self._addresses) if needs_discovery else None
@@ -239,7 +240,7 @@ class Transport:
         return await self.request(
             "POST",
             "/v1/jobs/batch",
-            secret_reference.adopted(body),
+            secret_reference.with_own_placeholders(body),
             headers=headers,
             answer_seconds=self.answer_seconds_for(body),
         )
@@ -255,7 +256,7 @@ class Transport:
         answer_seconds: float = ATTEMPT_TIMEOUT_SECONDS,
     ) -> Any:
         """Sends `body` as JSON through `request`, and returns the parsed JSON response."""
-        raw = None if body is None else payloads.encode(body)
+        raw = None if body is None else payloads.encode_payload(body)
         response = await self.request(
             method, path, raw, params=params, replayable=replayable, answer_seconds=answer_seconds
         )
@@ -480,7 +481,7 @@ def _body_and_headers(body: bytes) -> tuple[bytes, dict[str, str]]:
     headers = {"Content-Type": "application/json"}
     if body.find(secret_reference.MARKER_BYTES) < 0:
         return body, headers
-    return secret_reference.resolved(body), {**headers, markers.HEADER: markers.VERBATIM}
+    return secret_reference.encode_secret_refs(body), {**headers, markers.HEADER: markers.VERBATIM}
 
 
 def _query_of(params: Mapping[str, Any]) -> dict[str, Any]:
@@ -490,7 +491,7 @@ def _query_of(params: Mapping[str, Any]) -> dict[str, Any]:
     }
 
 
-def refuse(response: Response) -> Exception:
+def error_from_response(response: Response) -> Exception:
     """Returns the exception for an error response, whether or not the error is retryable."""
     try:
         return _classify_error(response).error
@@ -532,7 +533,7 @@ def _pause_seconds(tries: int, node_count: int, retry_after: float | None) -> fl
 def _idempotency_headers(path: str, call_seconds: float) -> dict[str, str]:
     """Returns the headers that make a POST idempotent. They are the same for every try."""
     key = os.urandom(16).hex()
-    if path not in SUBMISSIONS:
+    if path not in SUBMISSION_PATHS:
         return {"Idempotency-Key": key}
     return {"Idempotency-Key": key, "X-Quorate-Key-TTL": _key_ttl(call_seconds)}
 

@@ -13,25 +13,25 @@ from pathlib import Path
 import aiohttp
 
 from ..errors import QuorateError, Unavailable
-from ..utils.atomic_files import NewFile
+from ..utils.atomic_files import AtomicFile
 from ..wire.outgoing.fsspec_transfer import put_file
-from ..wire.parsing.url_credential_masking import USER
+from ..wire.parsing.url_credential_masking import USERINFO_PATTERN
 
 ANSWER_SECONDS = 120.0  # The time to wait for a response after the upload.
-ADDRESS = re.compile(rf"(?<=://)(?:{USER})?([^\s?#'\"]*)[^\s'\"]*")
+ADDRESS = re.compile(rf"(?<=://)(?:{USERINFO_PATTERN})?([^\s?#'\"]*)[^\s'\"]*")
 
 
-def is_address(text: str) -> bool:
+def is_url(text: str) -> bool:
     """Returns whether `text` is a URL instead of a file path."""
     return "://" in text
 
 
-def without_credentials(text: str) -> str:
+def strip_credentials(text: str) -> str:
     """Removes the user, password and query string from every URL in `text`."""
     return ADDRESS.sub(r"\1", text)
 
 
-def require_known(address: str) -> None:
+def require_url_scheme(address: str) -> None:
     """Raises QuorateError if the URL's scheme needs an fsspec package that is not installed."""
     if _is_http(address):
         return
@@ -41,7 +41,7 @@ def require_known(address: str) -> None:
         fsspec.get_filesystem_class(address.partition("://")[0])
     except (ImportError, ValueError) as error:
         raise QuorateError(
-            f"the backup cannot be uploaded to {without_credentials(address)} ({error}): run pip "
+            f"the backup cannot be uploaded to {strip_credentials(address)} ({error}): run pip "
             "install 'quorate[stores]' and install the fsspec package for this URL scheme, or use "
             "a signed https address"
         ) from error
@@ -58,7 +58,7 @@ async def upload(session: aiohttp.ClientSession, path: Path, address: str) -> No
     except QuorateError:
         raise
     except Exception as error:  # Each storage library has its own exceptions.
-        detail = without_credentials(f"{address}: {str(error) or type(error).__name__}")
+        detail = strip_credentials(f"{address}: {str(error) or type(error).__name__}")
         raise Unavailable(f"the backup could not be uploaded to {detail}") from error
 
 
@@ -77,7 +77,7 @@ async def _put(session: aiohttp.ClientSession, path: Path, url: str) -> None:
                 message = (
                     f"{url} refused the file: {response.status} {(await response.text())[:500]}"
                 )
-                raise QuorateError(without_credentials(message))
+                raise QuorateError(strip_credentials(message))
 
 
 def _upload_with_fsspec(path: Path, address: str) -> None:
@@ -88,6 +88,6 @@ def _upload_with_fsspec(path: Path, address: str) -> None:
     if not isinstance(file_system, LocalFileSystem):
         put_file(file_system, path, target)
         return
-    with path.open("rb") as source, NewFile(Path(target)) as new_file:
+    with path.open("rb") as source, AtomicFile(Path(target)) as new_file:
         shutil.copyfileobj(source, new_file.file)
         new_file.publish()

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from contextvars import Context as Variables
 
 from ..errors import ClientClosed, ClosedMeanwhile
-from .connection.sync_async_bridge import is_blocking, on_loop
+from .connection.sync_async_bridge import is_blocking, switch_to_loop
 from .resources.jobs import Jobs
 from .response_types import FINISHED, JobView
 
@@ -40,13 +40,13 @@ class _NoWorkerWarnings:
         return True
 
 
-class BlockingWaiter(_NoWorkerWarnings):
+class BlockingJobWaiter(_NoWorkerWarnings):
     """Each waiting thread holds a request of its own. Beyond LONG_POLLS_MAX threads or greenlets,
     calls move to the background event loop, where they share requests."""
 
     is_crowded = False
 
-    def __init__(self, shared: Callable[[], Waiter], jobs: Jobs) -> None:
+    def __init__(self, shared: Callable[[], JobWaiter], jobs: Jobs) -> None:
         super().__init__()
         self._get_shared_waiter = shared
         self._jobs = jobs
@@ -55,7 +55,7 @@ class BlockingWaiter(_NoWorkerWarnings):
     async def wait(self, job_id: str, seconds: float) -> JobView:
         """Returns the job when it finishes, or in its current state after `seconds`."""
         if len(self._waiting) >= LONG_POLLS_MAX or not is_blocking():
-            await on_loop()
+            await switch_to_loop()
             return await self._get_shared_waiter().wait(job_id, seconds)
         self._waiting.add(call := object())
         try:
@@ -64,7 +64,7 @@ class BlockingWaiter(_NoWorkerWarnings):
             self._waiting.discard(call)
 
 
-class Waiter(_NoWorkerWarnings):
+class JobWaiter(_NoWorkerWarnings):
     """Waits for the jobs of one client on one event loop."""
 
     def __init__(self, jobs: Jobs) -> None:

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from ..errors import Conflict, Deadlock, QuorateError, TooManyWaiting, Unavailable, ValidationError
 from ..wire.workers import WaitsRequest
 from . import payloads
-from .connection.sync_async_bridge import on_loop
+from .connection.sync_async_bridge import switch_to_loop
 from .connection.url_paths import path_of
 from .current_job import CURRENT, RunningJob
 from .durations import Duration
@@ -35,7 +35,7 @@ _end_reports: set[asyncio.Task[None]] = set()  # The event loop holds only weak 
 async def _report_wait(transport: Transport, context: RunningJob, body: WaitsRequest) -> None:
     try:
         await transport.request(
-            "PUT", path_of("jobs", context.job_id, "waits"), payloads.encode(body)
+            "PUT", path_of("jobs", context.job_id, "waits"), payloads.encode_payload(body)
         )
     except ValidationError:
         if not body.keeps_slot:
@@ -54,7 +54,7 @@ async def detecting_deadlock(
     if get_context is None or timeout is not None:
         yield
         return
-    await on_loop()
+    await switch_to_loop()
     interrupt_scope, refusals, context = asyncio.timeout(None), list[Conflict](), get_context()
     is_reported = False
 

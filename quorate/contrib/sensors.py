@@ -36,7 +36,7 @@ __all__ = ["NotReady", "Sensor", "SensorTimeout", "file", "http", "schedule_run"
 T = TypeVar("T")
 
 CHECKPOINT = "quorate.sensor"  # the name under which the start of the wait is saved
-BAD = ("failed", "cancelled")
+FAILURE_STATUSES = ("failed", "cancelled")
 REQUEST_SECONDS = 30.0
 MYSQL_QUERY_SECONDS = 600
 LOCKED = ("database is locked", "Could not set lock on file")  # in errors of SQLite and DuckDB
@@ -325,7 +325,7 @@ class _RunSensor(Sensor[list["RunDate"]]):
             page = await client.schedules.dates(self._id, when, end, limit=1_000, cursor=cursor)
             runs += page.items
         runs = [run for run in runs if run.kind != "triggered"] or runs
-        if self._fail_fast and (failed := [run for run in runs if run.status in BAD]):
+        if self._fail_fast and (failed := [run for run in runs if run.status in FAILURE_STATUSES]):
             raise NonRetryable(
                 f"The sensor stopped waiting for {self.what}, because that run's status is "
                 f"{failed[0].status}."

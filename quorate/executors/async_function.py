@@ -8,7 +8,7 @@ from inspect import iscoroutinefunction
 from types import FunctionType
 from typing import Any
 
-from ..application.attempts.forked_child_exit import end_child
+from ..application.attempts.forked_child_exit import exit_if_forked
 from ..application.context import GetContext
 from ..application.payload_binding import AMBIGUOUS_FIRST_BYTES
 from ..application.tasks import Task
@@ -61,7 +61,7 @@ class AsyncFunction(Executor):
         try:
             return await self._function(**arguments)
         finally:
-            end_child(sys.exception())
+            exit_if_forked(sys.exception())
 
 
 def _accepts_positional(function: Callable[..., Any]) -> bool:

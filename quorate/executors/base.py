@@ -18,8 +18,8 @@ from .. import extend
 from ..application.context import Context, GetContext
 from ..application.tasks import INTERRUPTIONS
 from ..errors import PayloadInvalid
-from ..utils.minimal_thread_pool import JobThreads
-from .engine_settings import ContainerRules, Engines, reached
+from ..utils.minimal_thread_pool import ThreadPool
+from .engine_settings import ContainerRules, Engines, configured_engines
 from .process_pool import ProcessPool, RecycleLimits
 
 if TYPE_CHECKING:
@@ -70,8 +70,8 @@ class Sandbox(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def confinement_of(limits: JobLimits, sandbox: SandboxSetup | None) -> dict[str, int]:
-    """Returns the limits in the form that `confine` takes. The result is empty if there are
-    none."""
+    """Returns the limits in the form that `apply_resource_limits` takes. The result is empty if
+    there are none."""
     confinement: dict[str, int] = msgspec.to_builtins(limits)
     if sandbox is not None and sandbox.has_cgroup:
         confinement.pop(
@@ -111,7 +111,7 @@ class Tools:
         self.slotless: Callable[[tuple[int, int], float, float], None] = lambda *args: None
         self.on_leaving: list[Callable[[], None]] = []
         self.is_leaving = False
-        self._threads: JobThreads | None = None
+        self._threads: ThreadPool | None = None
         self.http_to: AddressRules | None = None  # where the `http` task may connect
         self._outgoing: Outgoing | None = None
         self.containers = ContainerRules()  # the containers that jobs may start
@@ -122,7 +122,8 @@ class Tools:
         self._closed: asyncio.Event | None = None
 
     def confinement(self) -> dict[str, int]:
-        """Returns the limits that `confine` applies to each command and pool process."""
+        """Returns the limits that `apply_resource_limits` applies to each command and pool
+        process."""
         return confinement_of(self.limits, self.sandbox)
 
     def closed(self) -> asyncio.Event:
@@ -165,10 +166,10 @@ class Tools:
         if self._processes is not None:
             self._processes.notify_shutdown()
 
-    def threads(self) -> JobThreads:
+    def threads(self) -> ThreadPool:
         """Returns the thread pool for plain functions."""
         if self._threads is None:
-            self._threads = JobThreads()
+            self._threads = ThreadPool()
         return self._threads
 
     def outgoing(self) -> Outgoing:
@@ -181,7 +182,7 @@ class Tools:
 
     def reaches(self, kind: str) -> bool:
         """Returns whether this worker can run functions of this kind."""
-        return reached(self.containers, self.engines).get(kind, True)
+        return configured_engines(self.containers, self.engines).get(kind, True)
 
     def container_engine(self) -> Any:
         """Returns the shared client for Docker or Podman."""

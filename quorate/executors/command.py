@@ -25,7 +25,7 @@ from ..application.context import LOG_BYTES_MAX, Context, GetContext
 from ..errors import NonRetryable
 from . import sandbox as confinement
 from .base import Executor, JobLimits, Sandbox, Tools, confinement_of, read_payload
-from .cpu_and_memory_metering import peak_of_child
+from .cpu_and_memory_metering import child_peak_memory
 
 if TYPE_CHECKING:
     from .sandbox import Policy
@@ -145,7 +145,7 @@ class Command(Executor):
         exit_code = await process.end()  # also after a normal end: children may be left
         self._tools.ended(process.group)
         if self._tools.measures:
-            context.has_used(process.cpu_us, peak_of_child(process.most_kib))
+            context.has_used(process.cpu_us, child_peak_memory(process.most_kib))
         await process.close()
         out.close()
         err.close()
@@ -215,7 +215,9 @@ def _deferred_env(env: dict[str, str]) -> dict[str, str]:
     interpreter_env = {
         name: os.environ[name] for name in ("LD_LIBRARY_PATH",) if name in os.environ
     }
-    return interpreter_env | {confinement.DEFERRED + name: value for name, value in env.items()}
+    return interpreter_env | {
+        confinement.DEFERRED_ENV_PREFIX + name: value for name, value in env.items()
+    }
 
 
 def _confinement_prefix(limits: dict[str, int], policy: Policy | None) -> list[str]:

@@ -99,7 +99,7 @@ def _peak_bytes() -> int:
     return 0
 
 
-def peak_of_child(most_kib: int) -> int:
+def child_peak_memory(most_kib: int) -> int:
     """Returns a child's peak memory in bytes, from the value of `wait4`, or 0 if it is unknown. A
     child inherits its parent's peak, so only a higher value is its own."""
     parent_peak = _peak_bytes()
@@ -131,10 +131,10 @@ class LoopMeter:
 
     def around(self, function: Callable[..., Awaitable[Any]]) -> Callable[..., Any]:
         """Wraps an async function so that its CPU time is reported."""
-        return lambda *args, **kwargs: OnLoop(function(*args, **kwargs), self)
+        return lambda *args, **kwargs: MeteredAwaitable(function(*args, **kwargs), self)
 
 
-class OnLoop(Generator[Any, Any, Any]):
+class MeteredAwaitable(Generator[Any, Any, Any]):
     """Wraps a job's awaitable, and reports the CPU time spent in it. Tasks that it starts are not
     counted."""
 

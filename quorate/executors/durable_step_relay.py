@@ -13,10 +13,16 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from ..application.attempts.exception_reports import is_postponed, retry_after_ms
+from ..application.attempts.exception_reports import is_retry_later, retry_after_ms
 from ..application.context import Context
-from ..application.durable.step_store_interface import ASKS, IN_THREAD, StepMove, Store, held
-from ..application.durable.stream_chunks import settled
+from ..application.durable.step_store_interface import (
+    IN_THREAD,
+    OWNERSHIP_CHECK,
+    DurableRequest,
+    Store,
+    confirm_ownership,
+)
+from ..application.durable.stream_chunks import wait_for_acks
 from ..errors import QuorateError, RetryLater
 from ..wire.durable import MoveAnswer, StepsAnswer
 from . import process_messages as wire
@@ -27,8 +33,9 @@ T = TypeVar("T")
 HELD_SECONDS = 0.5  # After so long without a response, ownership of the job is checked again.
 
 
-class PipeStore(Store):
-    """The `Store` of one attempt in a pool process. It forwards each request to the worker."""
+class PipeStepStore(Store):
+    """The `Store` of one attempt in a pool process. It forwards each request to the
+    worker."""
 
     suspend_timeouts = IN_THREAD
 
@@ -48,7 +55,7 @@ class PipeStore(Store):
     async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
         return await self._await_response(StepsAnswer, self._send_request(after=after, news=news))
 
-    def send_move(self, move: StepMove) -> Awaitable[MoveAnswer]:
+    def send_move(self, move: DurableRequest) -> Awaitable[MoveAnswer]:
         return self._await_response(MoveAnswer, self._send_request(move=msgspec.json.encode(move)))
 
     def _send_request(self, **fields: Any) -> int:
@@ -103,8 +110,8 @@ class PipeChunkBuffer:
         """Returns at once. The worker itself waits for the chunks before it saves the step."""
 
 
-class ProcessSteps:
-    """The worker's side of a `PipeStore`, which passes its requests on to the cluster."""
+class ProcessStepRelay:
+    """The worker's side of a `PipeStepStore`, which passes its requests on to the cluster."""
 
     def __init__(self, context: Context, process: PoolProcess) -> None:
         self._context = context
@@ -133,15 +140,17 @@ class ProcessSteps:
         store = self._store = self._store or self._context.step_store()
         try:
             if message.move:
-                move = msgspec.json.decode(message.move, type=StepMove)
-                await settled(self._context)
+                move = msgspec.json.decode(message.move, type=DurableRequest)
+                await wait_for_acks(self._context)
                 answer = await (
-                    held(store, store.send_move) if move == ASKS else store.send_move(move)
+                    confirm_ownership(store, store.send_move)
+                    if move == OWNERSHIP_CHECK
+                    else store.send_move(move)
                 )
             else:
                 answer = await store.read(message.after, news=message.news)
         except QuorateError as error:
-            later_ms = retry_after_ms(error) if is_postponed(error) else None
+            later_ms = retry_after_ms(error) if is_retry_later(error) else None
             error_text = str(error) or error.code
             self._process.send(wire.StoreResponse(message.number, b"", error_text, later_ms))
             return

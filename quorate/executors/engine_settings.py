@@ -30,7 +30,7 @@ class Engines(msgspec.Struct, frozen=True):
     dask: str = ""
 
 
-def reached(containers: ContainerRules, engines: Engines) -> dict[str, bool]:
+def configured_engines(containers: ContainerRules, engines: Engines) -> dict[str, bool]:
     """Returns for each engine whether it is configured."""
     configured = {name: bool(getattr(engines, name)) for name in Engines.__struct_fields__}
     return {"container": bool(containers.images), **configured}

@@ -26,9 +26,9 @@ from typing import NoReturn
 
 logger = logging.getLogger("quorate.worker")
 
-REPORT = struct.Struct("!ii")  # a process id and 0, or 0 and an exit code
+PROCESS_REPORT = struct.Struct("!ii")  # a process id and 0, or 0 and an exit code
 # A service manager sends these to every process. The server ends when the worker has ended.
-IGNORED = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+IGNORED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
 class ForkedProcess:
@@ -43,11 +43,11 @@ class ForkedProcess:
         """Reads the next report about the process, which sets `pid` or `returncode`. Returns
         without one if the socket is closed."""
         loop, data = asyncio.get_running_loop(), b""
-        while len(data) < REPORT.size:
-            if not (part := await loop.sock_recv(self._reports, REPORT.size - len(data))):
+        while len(data) < PROCESS_REPORT.size:
+            if not (part := await loop.sock_recv(self._reports, PROCESS_REPORT.size - len(data))):
                 return
             data += part
-        pid, code = REPORT.unpack(data)
+        pid, code = PROCESS_REPORT.unpack(data)
         if pid:
             self.pid = pid
         else:
@@ -108,7 +108,9 @@ class _Server:
         self._reports: dict[int, socket.socket] = {}  # by process id
         self._selector = selectors.PollSelector()  # unlike epoll, it shares nothing with a child
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()
-        self._handlers = {number: signal.getsignal(number) for number in (*IGNORED, signal.SIGCHLD)}
+        self._handlers = {
+            number: signal.getsignal(number) for number in (*IGNORED_SIGNALS, signal.SIGCHLD)
+        }
 
     def run(self) -> None:
         """Forks and reaps processes until the worker has ended."""
@@ -118,7 +120,7 @@ class _Server:
             os.dup2(devnull, 0)
             os.close(devnull)
         atexit._clear()  # the worker runs the exit handlers that the application has registered
-        for number in IGNORED:
+        for number in IGNORED_SIGNALS:
             signal.signal(number, signal.SIG_IGN)
         self._wakeup_writer.setblocking(False)
         signal.set_wakeup_fd(self._wakeup_writer.fileno(), warn_on_full_buffer=False)
@@ -162,7 +164,7 @@ class _Server:
         link.set_inheritable(False)
         with suppress(ConnectionError):  # the worker has ended, or no longer needs this process
             with reports:
-                reports.sendall(REPORT.pack(os.getpid(), 0))
+                reports.sendall(PROCESS_REPORT.pack(os.getpid(), 0))
             self._serve(link)
         atexit._run_exitfuncs()  # those that were registered in this process
 
@@ -172,7 +174,7 @@ class _Server:
             if not pid:
                 return
             with self._reports.pop(pid) as reports, suppress(OSError):
-                reports.sendall(REPORT.pack(0, os.waitstatus_to_exitcode(status)))
+                reports.sendall(PROCESS_REPORT.pack(0, os.waitstatus_to_exitcode(status)))
 
 
 def _exit_after(work: Callable[[], None]) -> NoReturn:

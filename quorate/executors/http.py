@@ -15,15 +15,15 @@ from typing import Any
 import msgspec
 
 from ..application.context import GetContext
-from ..clients.payloads import FilledPayload
-from ..clients.texts import safe
-from ..clients.texts.secret_masking import masked
+from ..clients.payloads import PayloadWithSecrets
+from ..clients.texts import escape_surrogates
+from ..clients.texts.secret_masking import mask_urls
 from ..errors import NonRetryable
 from ..wire.outgoing import Answer, NotAllowed, NotAnswered, NotReadable
 from ..wire.parsing import stored_secret_references as references
 from ..wire.parsing.nesting_depth import is_too_deep
 from ..wire.parsing.retry_after import retry_after_seconds
-from ..wire.parsing.substitute_secrets_in_urls import filled_url
+from ..wire.parsing.substitute_secrets_in_urls import fill_secrets_in_url
 from .base import Executor, Tools, read_payload
 
 BODY_BYTES_MAX = 60 * 1024  # Of the response body in the output, as JSON. The cluster takes 64 KiB.
@@ -105,7 +105,7 @@ class Http(Executor):
         request: HttpPayload = read_payload(payload, _decoder, "http")
         context = get_context()
         stored = payload
-        if isinstance(payload, FilledPayload):
+        if isinstance(payload, PayloadWithSecrets):
             stored, request.url = payload.stored, _address(payload, request.url)
         headers = {
             "Idempotency-Key": _idempotency_key(context.job_id, stored),
@@ -133,16 +133,16 @@ class Http(Executor):
                 follows=request.expect_status is None,  # else a 3xx may be what is expected
             )
         except NotAllowed as error:
-            raise HttpRefused(masked(f"{method} {request.url} failed: {error}")) from error
+            raise HttpRefused(mask_urls(f"{method} {request.url} failed: {error}")) from error
         except NotAnswered as error:
-            text = masked(f"{method} {request.url}: {error}")
+            text = mask_urls(f"{method} {request.url}: {error}")
             if isinstance(error, NotReadable) and method in ("POST", "PATCH"):
                 raise HttpRefused(
                     f"{text}; the job is not retried, because the server has already received the "
                     "request"
                 ) from error
             raise HttpFailed(text) from error
-        context.log(f"{request.method} {masked(request.url)} -> {response.status}")
+        context.log(f"{request.method} {mask_urls(request.url)} -> {response.status}")
         if not request.expects(response.status):
             _raise_for_status(request, response)
         return {"status": response.status, **_body_fields(response)}
@@ -152,18 +152,22 @@ class _Address(msgspec.Struct):
     url: msgspec.Raw
 
 
-def _address(payload: FilledPayload, resolved_url: str) -> str:
+def _address(payload: PayloadWithSecrets, resolved_url: str) -> str:
     """Returns the URL with its secrets filled in, each escaped for its position."""
     if not payload.by_name:
         return resolved_url
     stored = bytes(msgspec.json.decode(payload.stored, type=_Address).url)
     # Decoding makes quoted text look like a reference, so the references are labelled first.
     label = os.urandom(8).hex()
-    labelled = references.filled(stored, {n: f"{label}<{n}>".encode() for n in payload.by_name})
+    labelled = references.fill_secrets(
+        stored, {n: f"{label}<{n}>".encode() for n in payload.by_name}
+    )
     if labelled == stored:
         return resolved_url
     pattern = re.compile(f"{label}<({references.NAME})>")
-    return filled_url(msgspec.json.decode(labelled, type=str), payload.by_name.__getitem__, pattern)
+    return fill_secrets_in_url(
+        msgspec.json.decode(labelled, type=str), payload.by_name.__getitem__, pattern
+    )
 
 
 def _headers_to_send(headers: dict[str, str]) -> dict[str, str]:
@@ -190,7 +194,7 @@ def _idempotency_key(job_id: str, payload: bytes) -> str:
 
 def _raise_for_status(request: HttpPayload, response: Answer) -> None:
     status, excerpt = response.status, _decode_body(response)[:200]
-    text = masked(f"{request.method} {request.url} answered {status}: {excerpt}".rstrip(": "))
+    text = mask_urls(f"{request.method} {request.url} answered {status}: {excerpt}".rstrip(": "))
     if 400 <= status < 500 and status not in TRANSIENT_STATUSES:
         raise HttpRefused(text)
     raise HttpFailed(text, retry_after_seconds(response.headers.get("Retry-After")))
@@ -212,7 +216,9 @@ def _decode_body(response: Answer) -> str:
     charset = response.charset.lower()
     if charset != "punycode":  # a Python codec that can take seconds
         with suppress(LookupError, UnicodeError):
-            return safe(response.body.decode(charset, "replace").removeprefix("\ufeff"))
+            return escape_surrogates(
+                response.body.decode(charset, "replace").removeprefix("\ufeff")
+            )
     return response.body.decode(errors="replace")
 
 

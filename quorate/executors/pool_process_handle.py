@@ -13,7 +13,7 @@ import sys
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ..clients.texts.logging_setup import is_json
+from ..clients.texts.logging_setup import is_json_logging
 from . import process_messages as wire
 from .fork_server import ForkedProcess
 
@@ -67,8 +67,10 @@ class PoolProcess:
         main_path = str(Path(getattr(sys.modules["__main__"], "__file__", None) or "").absolute())
         log_level = logging.getLogger().getEffectiveLevel()
         tools = self._tools
-        settings = (log_level, is_json(), tools.log_prints, tools.confinement())
-        begin = wire.Begin(modules, main_path, sys.path, *settings, tools.nodes, tools.measures)
+        settings = (log_level, is_json_logging(), tools.log_prints, tools.confinement())
+        begin = wire.Initialize(
+            modules, main_path, sys.path, *settings, tools.nodes, tools.measures
+        )
         begin.is_forked, begin.mark = forked is not None, tools.mark
         begin.sandbox = None if self._sandbox_resources is None else self._sandbox_resources.policy
         self.send(begin)
@@ -95,9 +97,9 @@ class PoolProcess:
         env = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
         env |= dict([self._tools.mark.split("=")] if self._tools.mark else ())
         if self._sandbox_resources is not None:
-            from .sandbox_folders_and_cgroups import CREDENTIALS
+            from .sandbox_folders_and_cgroups import CREDENTIAL_VARIABLES
 
-            env = {name: value for name, value in env.items() if name not in CREDENTIALS}
+            env = {name: value for name, value in env.items() if name not in CREDENTIAL_VARIABLES}
             env["TMPDIR"] = self._sandbox_resources.folder
         return subprocess.Popen(
             [sys.executable, "-c", PROGRAM, str(descriptor)],
@@ -110,18 +112,18 @@ class PoolProcess:
     def send(self, message: wire.ToProcess) -> None:
         """Sends a message without waiting. If the process is gone, the next `read` reports that."""
         if self._writer is not None:
-            self._writer.write(wire.framed(message))
+            self._writer.write(wire.encode_frame(message))
 
     async def read(self) -> wire.ToWorker:
         """Reads the next message. Raises ProcessGone if the process has exited."""
         assert self._reader is not None
         try:
-            head = await self._reader.readexactly(wire.LENGTH.size)
-            body = await self._reader.readexactly(*wire.LENGTH.unpack(head))
+            head = await self._reader.readexactly(wire.LENGTH_PREFIX.size)
+            body = await self._reader.readexactly(*wire.LENGTH_PREFIX.unpack(head))
         except (asyncio.IncompleteReadError, ConnectionError):
             await self.end()
             raise ProcessGone(self._describe_exit()) from None
-        message: wire.ToWorker = wire.read_by_worker(body)
+        message: wire.ToWorker = wire.decode_to_worker(body)
         return message
 
     def _describe_exit(self) -> str:

@@ -21,16 +21,20 @@ from typing import Any
 
 from ..application.app import Scheduler
 from ..application.attempts.exception_reports import (
-    is_postponed,
+    exception_message,
+    format_thread_stack,
+    is_retry_later,
     log_failure,
     retry_after_ms,
-    stack_of,
-    text_of,
-    trace_of,
+    traceback_for_log,
     type_name,
 )
-from ..application.attempts.forked_child_exit import end_child
-from ..application.attempts.log_and_print_capture import close_line, keep_prints, keep_records
+from ..application.attempts.forked_child_exit import exit_if_forked
+from ..application.attempts.log_and_print_capture import (
+    capture_logs,
+    capture_prints,
+    flush_partial_line,
+)
 from ..application.context import CURRENT, Context
 from ..application.durable.calls_from_sync_functions import finish_from_thread
 from ..application.durable.interruptible_thread_call import ThreadStopped
@@ -40,18 +44,18 @@ from ..application.durable.sync_context import SyncContext
 from ..application.find_scheduler_in_app import scheduler_of
 from ..application.tasks import Task
 from ..application.telemetry_observers import notify_failed
-from ..application.workflow_functions import Step
-from ..clients.payloads import encode, encode_result
-from ..clients.texts import print_any_text, safe
-from ..clients.texts.log_masking import hide_in_records
-from ..clients.texts.logging_setup import configure
-from ..clients.texts.secret_masking import Mask
+from ..application.workflow_functions import TaskStep
+from ..clients.payloads import encode_payload, encode_result
+from ..clients.texts import escape_surrogates, make_stdout_lenient
+from ..clients.texts.log_masking import register_log_mask
+from ..clients.texts.logging_setup import configure_logging
+from ..clients.texts.secret_masking import SecretMask
 from ..errors import BeginAgain, NonRetryable
 from ..utils import django_setup
 from . import process_messages as wire
 from .cpu_and_memory_metering import ProcessMeter
-from .durable_step_relay import PipeChunkBuffer, PipeStore
-from .sandbox import confine, isolate, limit_cpu
+from .durable_step_relay import PipeChunkBuffer, PipeStepStore
+from .sandbox import apply_resource_limits, enter_sandbox, limit_cpu
 
 SANDBOXED = " (in the sandbox, which has no network and restricts files: see --sandbox-read)"
 
@@ -65,21 +69,23 @@ class Port:
         self.shutdown_requested = False
         self.non_retryable: tuple[type[BaseException], ...] = ()  # of the running task
         self.repeats: Collection[str] = ()
-        self.store: PipeStore | None = None  # of the job that runs, if it has steps
+        self.store: PipeStepStore | None = None  # of the job that runs, if it has steps
         self._link = link
         self._lock = threading.Lock()  # threads of a task may log, too
 
     def send(self, message: Any) -> None:
         with self._lock:
-            self._link.sendall(wire.framed(message))
+            self._link.sendall(wire.encode_frame(message))
 
     def report_progress(
         self, context: Context, fraction: float | None, message: str | None
     ) -> None:
-        self.send(wire.ProgressReport(fraction, None if message is None else safe(message)))
+        self.send(
+            wire.ProgressReport(fraction, None if message is None else escape_surrogates(message))
+        )
 
     def report_log(self, context: Context, text: str) -> None:
-        self.send(wire.LogLine(safe(text)))
+        self.send(wire.LogLine(escape_surrogates(text)))
 
     def save_checkpoint(self, context: Context, state: bytes) -> None:
         self.send(wire.Checkpoint(state))
@@ -100,13 +106,13 @@ class Port:
         return PipeChunkBuffer(self.send)
 
     def report_used(self, context: Context, name: str, amount: int) -> None:
-        self.send(wire.CostReport(safe(name), amount))
+        self.send(wire.CostReport(escape_surrogates(name), amount))
 
     def report_measured(self, context: Context, cpu_us: int, memory_bytes: int) -> None:
         self.send(wire.UsageReport(cpu_us, memory_bytes))
 
     def store_of(self, context: Context) -> Store:
-        self.store = PipeStore(context, self.send)
+        self.store = PipeStepStore(context, self.send)
         return self.store
 
     def handle(
@@ -151,13 +157,13 @@ class Process:
         self._measures = False  # whether to measure the resource usage of jobs
         self._cpu_seconds = 0  # the CPU limit of each job
         self._functions: dict[str, Callable[..., Any]] = {}
-        self._mask = Mask()  # hides all secrets that this process has received
-        hide_in_records(self._mask)
+        self._mask = SecretMask()  # hides all secrets that this process has received
+        register_log_mask(self._mask)
 
     def serve(self) -> None:
         """Imports the tasks, and runs jobs until the socket is closed."""
         begin = self._read()
-        if not isinstance(begin, wire.Begin):
+        if not isinstance(begin, wire.Initialize):
             return
         self._measures = begin.measures
         self._cpu_seconds = begin.limits.get("cpu_seconds", 0)
@@ -167,16 +173,19 @@ class Process:
                 from .sandbox_folders_and_cgroups import job_folder
 
                 around_job = partial(job_folder, begin.sandbox["folder"])
-                isolate(begin.sandbox)  # This comes first, as it does not cover existing threads.
+                enter_sandbox(
+                    begin.sandbox
+                )  # This comes first, as it does not cover existing threads.
             modules = _import(begin)
             apps = {app: None for names in modules.values() for app in _apps(names)}
             for app in apps:
                 if begin.nodes and begin.nodes != app.nodes:
                     app.use_nodes(begin.nodes)
                 app.hooks.start_process()
-            confine(begin.limits)
+            apply_resource_limits(begin.limits)
         except BaseException as error:  # Importing a user's module may raise anything.
-            text = f"{type(error).__name__}: {text_of(error)}{SANDBOXED * bool(begin.sandbox)}"
+            text = f"{type(error).__name__}: {exception_message(error)}"
+            text += SANDBOXED * bool(begin.sandbox)
             self._port.send(wire.Ready(text))
             return
         self._port.send(wire.Ready())
@@ -190,7 +199,7 @@ class Process:
 
     def _read(self) -> wire.ToProcess | None:
         body = wire.receive(self._link)
-        return None if body is None else wire.read_by_process(body)
+        return None if body is None else wire.decode_to_process(body)
 
     def _listen(self) -> None:
         while (message := self._read()) is not None:
@@ -198,7 +207,11 @@ class Process:
                 self._jobs.put(message)
             elif isinstance(message, wire.Stop) and self._context is not None:
                 if message.reason == "timeout":  # Capture the stack before the function reacts.
-                    self._port.send(wire.TimeoutStack(safe(stack_of(threading.main_thread()))))
+                    self._port.send(
+                        wire.TimeoutStack(
+                            escape_surrogates(format_thread_stack(threading.main_thread()))
+                        )
+                    )
                 self._context.request_stop(message.reason)
             elif isinstance(message, wire.StoreResponse | wire.CheckWaits | wire.ShutdownRequested):
                 self._port.handle(message)
@@ -255,10 +268,10 @@ class Process:
                 return (
                     wire.Halted()
                     if context.is_cleaning_up
-                    else wire.Restarted(encode(again.payload))
+                    else wire.Restarted(encode_payload(again.payload))
                 )
             finally:
-                end_child(sys.exception())
+                exit_if_forked(sys.exception())
                 _stop_alarm()
                 finish_from_thread(context, sys.exception())
             if context.is_cleaning_up:
@@ -269,7 +282,7 @@ class Process:
         except BaseException as error:  # sys.exit() in a task ends the job, not the process
             return _failure_message(error, task, context, self._mask)
         finally:
-            close_line(context)
+            flush_partial_line(context)
             context.keep_log("")
             if meter is not None:
                 context.has_used(*meter.read())
@@ -284,10 +297,13 @@ def _stop_alarm() -> None:
 
 
 def _failure_message(
-    error: BaseException, task: Task[Any], context: Context, mask: Mask
+    error: BaseException, task: Task[Any], context: Context, mask: SecretMask
 ) -> wire.Failed:
-    error_type, message = safe(type_name(error)), safe(text_of(error))
-    if is_postponed(error):
+    error_type, message = (
+        escape_surrogates(type_name(error)),
+        escape_surrogates(exception_message(error)),
+    )
+    if is_retry_later(error):
         return wire.Failed(error_type, message, True, "", retry_after_ms(error), True)
     key = (context.job_number, context.attempt)
     log_failure(key, task.name, error_type, message, error, mask)
@@ -299,25 +315,25 @@ def _failure_message(
         error_type,
         message,
         not is_final,
-        safe(trace_of(error)),
+        escape_surrogates(traceback_for_log(error)),
         retry_after_ms(error),
     )
 
 
-def _import(begin: wire.Begin) -> dict[str, Mapping[str, Any]]:
+def _import(begin: wire.Initialize) -> dict[str, Mapping[str, Any]]:
     """Sets up logging and imports the task modules. Returns the namespace of each module."""
     sys.path[:] = begin.search_path
-    print_any_text()
-    keep_records()
+    make_stdout_lenient()
+    capture_logs()
     if begin.log_prints:
-        keep_prints()
+        capture_prints()
     if begin.is_forked:  # setting up logging or Django again would undo the application's changes
         if begin.mark:
             variable, _, value = begin.mark.partition("=")
             os.environ[variable] = value
         return {name: vars(import_module(name)) for name in begin.modules}
-    configure(begin.log_level, is_json=begin.log_json)
-    django_setup.set_up()
+    configure_logging(begin.log_level, is_json=begin.log_json)
+    django_setup.set_up_django()
     return {
         name: _run_main(begin.main_path) if name == "__main__" else vars(import_module(name))
         for name in begin.modules
@@ -345,13 +361,13 @@ def find(names: Mapping[str, Any], name: str) -> Task[Any] | None:
 
 def _apps(namespace: Mapping[str, Any]) -> dict[Scheduler, None]:
     """Returns the applications in a module's namespace, and those of the tasks in it."""
-    tasks = (value.task if isinstance(value, Step) else value for value in namespace.values())
+    tasks = (value.task if isinstance(value, TaskStep) else value for value in namespace.values())
     candidates = (task.app if isinstance(task, Task) else task for task in tasks)
     apps = (scheduler_of(each, str(namespace.get("__name__"))) for each in [*candidates])
     return dict.fromkeys(app for app in apps if app is not None)
 
 
-def serve(link: socket.socket) -> None:
+def run_pool_process(link: socket.socket) -> None:
     """Runs a process that the fork server has forked. This is its entry point."""
     Process(link).serve()
 

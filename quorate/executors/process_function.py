@@ -16,13 +16,13 @@ import msgspec
 
 from ..application.attempts.exception_reports import ReportedRemoteError
 from ..application.context import Context, GetContext
-from ..application.durable.stream_chunks import void
+from ..application.durable.stream_chunks import invalidate_chunks
 from ..application.tasks import Task
-from ..clients.payloads import FilledPayload
+from ..clients.payloads import PayloadWithSecrets
 from ..errors import BeginAgain, NonRetryable, TaskDefinitionError
 from . import process_messages as wire
 from .base import Executor, NeverStarted, ProcessCrashed, Tools
-from .durable_step_relay import ProcessSteps
+from .durable_step_relay import ProcessStepRelay
 from .pool_process_handle import PoolProcess, ProcessGone
 from .process_child import find
 
@@ -128,7 +128,7 @@ class ProcessFunction(Executor):
                 left_seconds,
                 bytes(payload),
                 context.left,
-                payload.secrets if isinstance(payload, FilledPayload) else (),
+                payload.secrets if isinstance(payload, PayloadWithSecrets) else (),
                 context.trace_seed,
                 context.trace_below,
                 context.origin,
@@ -136,7 +136,7 @@ class ProcessFunction(Executor):
             )
         )
         stop_task = asyncio.create_task(self._forward_stop(process, context))
-        steps = context.in_process = ProcessSteps(context, process)
+        steps = context.in_process = ProcessStepRelay(context, process)
         try:
             while True:
                 message = await process.read()
@@ -167,7 +167,7 @@ async def _forward_report(message: wire.ToWorker, context: Context) -> None:
         context.log(message.text)
     elif isinstance(message, wire.StreamChunk):
         if message.text is None:
-            void(context, message.step)
+            invalidate_chunks(context, message.step)
         else:
             await context.pass_piece(message.step, message.text)
     elif isinstance(message, wire.Checkpoint):

@@ -16,10 +16,10 @@ import msgspec
 from ..application.context import StopReason
 from ..wire.schedule_logical_time import LogicalTime
 
-LENGTH = struct.Struct("!I")
+LENGTH_PREFIX = struct.Struct("!I")
 
 
-class Begin(msgspec.Struct, array_like=True, tag="begin"):
+class Initialize(msgspec.Struct, array_like=True, tag="begin"):
     """The first message to a process: which modules to import, and its settings."""
 
     modules: list[str]
@@ -132,7 +132,7 @@ class UsageReport(msgspec.Struct, array_like=True, tag="measured"):
 
 
 class StoreRequest(msgspec.Struct, array_like=True, tag="ask"):
-    """A request to the step store: a move (`move`, a `StepMove` as JSON), or else a journal
+    """A request to the step store: a move (`move`, a `DurableRequest` as JSON), or else a journal
     read."""
 
     job_number: int
@@ -173,7 +173,7 @@ class Restarted(msgspec.Struct, array_like=True, tag="again"):
 
 
 Ended = Done | Failed | Halted | Restarted
-ToProcess = Begin | Run | Stop | ShutdownRequested | StoreResponse | CheckWaits
+ToProcess = Initialize | Run | Stop | ShutdownRequested | StoreResponse | CheckWaits
 ToWorker = (
     Ready
     | ProgressReport
@@ -189,21 +189,21 @@ ToWorker = (
 )
 
 _encoder = msgspec.msgpack.Encoder()
-read_by_process = msgspec.msgpack.Decoder(ToProcess).decode
-read_by_worker = msgspec.msgpack.Decoder(ToWorker).decode
+decode_to_process = msgspec.msgpack.Decoder(ToProcess).decode
+decode_to_worker = msgspec.msgpack.Decoder(ToWorker).decode
 
 
-def framed(message: Any) -> bytes:
+def encode_frame(message: Any) -> bytes:
     """Encodes a message with its length prefix."""
     body = _encoder.encode(message)
-    return LENGTH.pack(len(body)) + body
+    return LENGTH_PREFIX.pack(len(body)) + body
 
 
 def receive(link: socket.socket) -> bytes | None:
     """Blocks until a message arrives, and returns it undecoded. Returns None once the other end has
     closed the socket."""
-    head = _read_exactly(link, LENGTH.size)
-    return _read_exactly(link, *LENGTH.unpack(head)) if head else None
+    head = _read_exactly(link, LENGTH_PREFIX.size)
+    return _read_exactly(link, *LENGTH_PREFIX.unpack(head)) if head else None
 
 
 def _read_exactly(link: socket.socket, count: int) -> bytes:

@@ -22,7 +22,7 @@ from . import process_messages as wire
 from .process_child import Process
 
 STOP_SECONDS = 2  # The time for a function to notice `ctx.cancelled`.
-STOPPED = 143  # 128 + SIGTERM
+SIGTERM_EXIT_CODE = 143  # 128 + SIGTERM
 NO_STEPS = (
     "Steps and waits are not available in a function that runs on an external engine. Call this "
     "task with ctx.call from a durable function, or save its progress with ctx.checkpoint."
@@ -41,13 +41,13 @@ class InProcessWorker:
 
     def send(self, message: wire.ToProcess) -> None:
         with self._lock:
-            self._link.sendall(wire.framed(message))
+            self._link.sendall(wire.encode_frame(message))
 
     def serve(self, module: str, name: str) -> None:
         """Sends the job to the pool process code, and handles its messages until the job ends. This
         runs in a thread, because the task's function needs the main thread."""
         path = os.path.abspath(sys.argv[0])  # noqa: PTH100 - as the process reads it
-        self.send(wire.Begin([module], path, sys.path, logging.INFO))
+        self.send(wire.Initialize([module], path, sys.path, logging.INFO))
         while (message := self._read()) is not None:
             if isinstance(message, wire.Ready) and not message.error:
                 # The function's log records arrive through its context.
@@ -102,7 +102,7 @@ class InProcessWorker:
         elif isinstance(outcome, wire.Restarted):
             self._fail("BeginAgain", NO_STEPS, retry=False)
         else:
-            self.exit_code = STOPPED
+            self.exit_code = SIGTERM_EXIT_CODE
 
     def _fail(
         self, error_type: str, message: str, *, retry: bool | float, postpones: bool = False
@@ -111,12 +111,12 @@ class InProcessWorker:
 
     def _read(self) -> Any:
         body = wire.receive(self._link)
-        return None if body is None else wire.read_by_worker(body)
+        return None if body is None else wire.decode_to_worker(body)
 
     def stop(self, *_: object) -> None:
         """Handles SIGTERM: tells the function to stop, and exits shortly afterwards."""
         self.send(wire.Stop())
-        signal.signal(signal.SIGALRM, lambda *_: os._exit(STOPPED))
+        signal.signal(signal.SIGALRM, lambda *_: os._exit(SIGTERM_EXIT_CODE))
         signal.alarm(STOP_SECONDS)
 
 

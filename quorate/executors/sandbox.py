@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 FOLDER_PREFIX = "quorate-job-"
 # A command's variables carry this prefix until the sandbox is in place. Otherwise a variable such
 # as LD_PRELOAD would run the submitter's code in this script, before the sandbox exists.
-DEFERRED = "QUORATE_DEFERRED_"
+DEFERRED_ENV_PREFIX = "QUORATE_DEFERRED_"
 DEVICES = ("/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom")
 SHARED_MEMORY = "/dev/shm"
 
@@ -60,7 +60,7 @@ MAKE_DEVICES = 1 << 6 | 1 << 11
 REFER, TRUNCATE, IOCTL_DEVICE, RESOLVE_UNIX = 1 << 13, 1 << 14, 1 << 15, 1 << 16
 FIRST_RIGHTS = (1 << 13) - 1
 FILE_RIGHTS = EXECUTE | WRITE_FILE | READ_FILE | TRUNCATE | IOCTL_DEVICE
-SCOPES = 0b11  # abstract Unix sockets and signals
+LANDLOCK_SCOPES = 0b11  # abstract Unix sockets and signals
 TRUNCATES_SINCE, SCOPES_SINCE, SOCKETS_SINCE = 3, 6, 9  # Landlock versions
 RIGHTS_SINCE = {
     FIRST_RIGHTS: 1,
@@ -92,7 +92,7 @@ SYSTEM_CALLS = {
 }
 
 
-def confine(limits: dict[str, int]) -> None:
+def apply_resource_limits(limits: dict[str, int]) -> None:
     """Limits the resources of this process. Raises OSError if a limit cannot be applied.
 
     The keys are `memory_bytes`, `open_files`, `file_bytes` and `cpu_seconds`.
@@ -139,12 +139,12 @@ def landlock_version() -> int:
     )
 
 
-def knows_system_calls() -> bool:
+def supports_seccomp() -> bool:
     """Returns whether a seccomp filter can be built for this machine."""
     return os.uname().machine in SYSTEM_CALLS and sys.maxsize > 1 << 32
 
 
-def isolate(policy: Policy) -> None:
+def enter_sandbox(policy: Policy) -> None:
     """Puts this process into the sandbox. It must have only one thread. Raises OSError."""
     libc, write = ctypes.CDLL(None, use_errno=True), [policy["folder"], *policy["write"]]
     if policy["cgroup"]:
@@ -156,7 +156,7 @@ def isolate(policy: Policy) -> None:
             write.append(SHARED_MEMORY)
     _check_syscall("cannot forbid new privileges", libc.prctl(NO_NEW_PRIVILEGES, 1, 0, 0, 0))
     _restrict_access(libc, policy, write)
-    if knows_system_calls():
+    if supports_seccomp():
         _filter_system_calls(libc, policy)
     elif not policy["namespaces"]:
         raise OSError(
@@ -207,7 +207,7 @@ def _restrict_access(libc: ctypes.CDLL, policy: Policy, write: list[str]) -> Non
     sockets that it has created itself."""
     abi = policy["abi"]
     handled = sum(rights for rights, since in RIGHTS_SINCE.items() if abi >= since)
-    ruleset_attr = struct.pack("=QQQ", handled, 0, SCOPES if abi >= SCOPES_SINCE else 0)
+    ruleset_attr = struct.pack("=QQQ", handled, 0, LANDLOCK_SCOPES if abi >= SCOPES_SINCE else 0)
     ruleset_fd = _check_syscall(
         "Landlock is not available",
         libc.syscall(CREATE_RULESET, ruleset_attr, len(ruleset_attr), 0),
@@ -316,9 +316,13 @@ def main() -> None:
     env = dict(os.environ)
     try:
         if policy is not None:
-            isolate(policy)
-            env = {k.removeprefix(DEFERRED): v for k, v in env.items() if k.startswith(DEFERRED)}
-        confine(limits)
+            enter_sandbox(policy)
+            env = {
+                k.removeprefix(DEFERRED_ENV_PREFIX): v
+                for k, v in env.items()
+                if k.startswith(DEFERRED_ENV_PREFIX)
+            }
+        apply_resource_limits(limits)
         for number in (signal.SIGPIPE, signal.SIGXFSZ):  # Python ignores them
             signal.signal(number, signal.SIG_DFL)
         os.execvpe(sys.argv[3], sys.argv[3:], env)

@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ..wire.parsing.env_value_cleanup import bare
+from ..wire.parsing.env_value_cleanup import strip_quotes
 from . import sandbox
 from .sandbox import is_within
 
@@ -36,7 +36,8 @@ SYSTEM_SECRETS = (
     *("/etc/shadow", "/etc/shadow-", "/etc/gshadow", "/etc/gshadow-", "/etc/krb5.keytab"),
     *("/etc/ssh", "/etc/ssl/private", "/etc/pki/tls/private", "/etc/quorate"),
 )
-CREDENTIALS = (  # Environment variables. The last two are set if a node shares the environment.
+# Environment variables. The last two are set if a node shares the environment.
+CREDENTIAL_VARIABLES = (
     *("QUORATE_KEY", "QUORATE_KEY_FILE", "QUORATE_ID_TOKEN"),
     *("QUORATE_CLUSTER_SECRET", "QUORATE_ENCRYPTION_KEY"),
 )
@@ -99,7 +100,7 @@ class SandboxSetup:
             _require_existing_paths(options.read, "read"),
             _require_existing_paths(options.write, "write"),
         )
-        key_files = (key_file or "", bare(os.environ.get("QUORATE_KEY_FILE", "")))
+        key_files = (key_file or "", strip_quotes(os.environ.get("QUORATE_KEY_FILE", "")))
         _require_existing_paths(options.hide, "hide")
         hide = [str(Path(p).expanduser().absolute()) for p in (*key_files, *options.hide) if p]
         for path in map(os.path.realpath, hide):
@@ -162,7 +163,7 @@ class SandboxSetup:
             f"files (Landlock ABI {abi})",
             f"network ({'namespace' if self._policy['namespaces'] else 'seccomp'})",
         ]
-        if abi >= sandbox.SOCKETS_SINCE or sandbox.knows_system_calls():
+        if abi >= sandbox.SOCKETS_SINCE or sandbox.supports_seccomp():
             mechanism = "Landlock" if abi >= sandbox.SOCKETS_SINCE else "seccomp"
             enforced.append(f"Unix sockets ({mechanism})")
         else:
@@ -173,7 +174,7 @@ class SandboxSetup:
             gaps.append(f"signal other processes (needs Landlock ABI {sandbox.SCOPES_SINCE})")
         if abi < sandbox.TRUNCATES_SINCE:
             gaps.append(f"truncate files (needs Landlock ABI {sandbox.TRUNCATES_SINCE})")
-        if not sandbox.knows_system_calls():
+        if not sandbox.supports_seccomp():
             gaps.append("change the limits of other processes (needs x86-64 or ARM64)")
         if self.has_cgroup:
             enforced.append(f"{' and '.join(self._cgroup_limits)} per job (cgroup)")

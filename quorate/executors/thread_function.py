@@ -19,7 +19,7 @@ from ..application.durable.interruptible_thread_call import ThreadCall, ThreadSt
 from ..application.durable.sync_context import SyncContext
 from ..application.tasks import Task
 from .base import Executor, Tools
-from .cpu_and_memory_metering import LoopMeter, OnLoop, in_thread
+from .cpu_and_memory_metering import LoopMeter, MeteredAwaitable, in_thread
 
 
 class ThreadFunction(Executor):
@@ -61,7 +61,7 @@ class ThreadFunction(Executor):
             # A decorator around an `async def` is a plain function that returns a coroutine.
             if not inspect.iscoroutine(value):
                 return value
-            return await (OnLoop(value, LoopMeter()) if self._tools.measures else value)
+            return await (MeteredAwaitable(value, LoopMeter()) if self._tools.measures else value)
         except asyncio.CancelledError as cancelled:
             await self._interrupt_and_wait(call, result_future)
             if result_future.done() and not result_future.cancelled():

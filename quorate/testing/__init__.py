@@ -23,10 +23,10 @@ from msgspec import UNSET
 
 from ..application.tasks import Task
 from ..clients import payloads
-from ..wire.parsing.flags_encoded_as_whitespace import ABSENT, mark_explicit_null
+from ..wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD, mark_explicit_null
 from .eager_cluster import FakeCluster, InlineLoop, SubmittedJob, SubmittedJobs
 from .incident_replay import check_incident
-from .mocked_steps import Script
+from .mocked_steps import StepScript
 from .run_single_attempt import run_attempt
 from .simulation import (
     Stuck,
@@ -83,7 +83,7 @@ async def run_task(
         AssertionError: The function did not use an entry of `steps`, `events` or `answers`.
     """
     stub = context or ContextStub(name=task.name)
-    script = stub.recorder.script = Script(steps or {}, answers or {})
+    script = stub.recorder.script = StepScript(steps or {}, answers or {})
     for event in _event_pairs(events):
         stub.store.send(*event)
     try:
@@ -115,10 +115,10 @@ async def survives_interruptions(
             randomness or on other state. Or a wait prevents the function from being suspended.
             The message names the line.
     """
-    from .durable_interruption_check import Interruptions
+    from .durable_interruption_check import InterruptionCheck
 
-    stub, script = context or ContextStub(name=task.name), Script(steps or {}, answers or {})
-    outcome = await Interruptions(task, _encode_payload(payload), stub, script).survive(
+    stub, script = context or ContextStub(name=task.name), StepScript(steps or {}, answers or {})
+    outcome = await InterruptionCheck(task, _encode_payload(payload), stub, script).survive(
         _event_pairs(events)
     )
     _report_unused(script, stub, outcome.error)
@@ -128,7 +128,7 @@ async def survives_interruptions(
 
 
 def _encode_payload(payload: Any) -> bytes:
-    return ABSENT if payload is UNSET else mark_explicit_null(payloads.encode(payload))
+    return NO_PAYLOAD if payload is UNSET else mark_explicit_null(payloads.encode_payload(payload))
 
 
 def _event_pairs(events: Events) -> list[tuple[str, Any]]:
@@ -137,11 +137,11 @@ def _event_pairs(events: Events) -> list[tuple[str, Any]]:
 
 def _read(task: Task[R], value: Any) -> R:
     decode = payloads.decoder_for(task.signature().returns, f"the result of {task.name}")
-    result: R = decode(payloads.encode(value))
+    result: R = decode(payloads.encode_payload(value))
     return result
 
 
-def _report_unused(script: Script, stub: ContextStub, error: Exception | None = None) -> None:
+def _report_unused(script: StepScript, stub: ContextStub, error: Exception | None = None) -> None:
     """Fails the test for unused mocks, because a mistyped name would let the real step run. If the
     task raised an error, adds a note to that error instead."""
     for unused in filter(None, (script.unused(), stub.unused_events())):

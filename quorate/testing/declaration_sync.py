@@ -10,7 +10,7 @@ import msgspec
 from ..application import declaration_sync
 from ..errors import QuorateError
 from ..wire.parsing.job_fields import TaskOptions
-from ..worker.task_declarations import NO_OPTIONS, TASKS_AT_ONCE, options_of
+from ..worker.task_declarations import NO_OPTIONS, TASKS_AT_ONCE, declarable_options
 
 if TYPE_CHECKING:
     from ..application.app import Scheduler
@@ -19,14 +19,14 @@ if TYPE_CHECKING:
 logger = logging.getLogger("quorate.testing")
 
 
-async def declare(app: Scheduler, client: Client) -> None:
+async def sync_declarations(app: Scheduler, client: Client) -> None:
     """Stores the application's task options, event rules and templates in the cluster. A refused
     declaration is logged, as on a worker. Declared schedules are left out, so that they never add
     jobs to an unrelated test."""
     options: list[tuple[str, TaskOptions]] = []
     for name, task in app.tasks.items():
         try:
-            if (task_options := options_of(task)) != NO_OPTIONS:
+            if (task_options := declarable_options(task)) != NO_OPTIONS:
                 options.append((name, task_options))
         except (QuorateError, msgspec.ValidationError, TypeError, ValueError) as error:
             logger.error(

@@ -12,21 +12,21 @@ import copy
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
-from ..application.attempts.exception_reports import text_of, type_name
+from ..application.attempts.exception_reports import exception_message, type_name
 from ..application.durable import step_names as names
-from ..application.durable.recorded_cancels_and_timeouts import decision_of
+from ..application.durable.recorded_cancels_and_timeouts import interruption_of
 from ..application.durable.step_names import StepNameError
 from ..application.durable.step_result_encoding import StepRefused
-from ..application.durable.step_store_interface import StepMove
+from ..application.durable.step_store_interface import DurableRequest
 from ..application.durable.unawaited_calls import NeverAwaited
 from ..clients import payloads
 from ..wire.durable import MoveAnswer, StepView
 from .memory_mailbox import MemoryMailbox
-from .memory_step_store import MemoryStore
-from .mocked_steps import Diverged, Replay, Script
+from .memory_step_store import MemoryStepStore
+from .mocked_steps import Diverged, ReplayScript, StepScript
 from .run_single_attempt import run_attempt
 from .stub_context import ContextStub, HasLeft, NotDurable
-from .user_code_locations import NondeterminismDetector, keeping_origins
+from .user_code_locations import NondeterminismDetector, track_coroutine_origins
 
 if TYPE_CHECKING:
     from ..application.tasks import Task
@@ -48,19 +48,19 @@ class Outcome(NamedTuple):
     error: Exception | None = None
 
 
-class Snapshot(NamedTuple):
+class StepStoreSnapshot(NamedTuple):
     """A copy of the store. `after` names the step that had just been saved."""
 
     after: bytes
-    store: SavedStore
+    store: SnapshottingStore
 
 
-class SavedStore(MemoryStore):
+class SnapshottingStore(MemoryStepStore):
     """A store that takes a snapshot of itself after each saved step."""
 
     def __init__(self) -> None:
         super().__init__()
-        self.snapshots: list[Snapshot] = []
+        self.snapshots: list[StepStoreSnapshot] = []
         self.is_original = True  # False for a copy, which takes no snapshots.
 
     def copy(self) -> Self:
@@ -73,18 +73,18 @@ class SavedStore(MemoryStore):
         clone._listeners, clone.snapshots, clone.is_original = [], [], False
         return clone
 
-    async def send_move(self, move: StepMove) -> MoveAnswer:
+    async def send_move(self, move: DurableRequest) -> MoveAnswer:
         answer = await super().send_move(move)
         if self.is_original and move.kind not in ("leave", "close"):
-            self.snapshots.append(Snapshot(move.name, self.copy()))
+            self.snapshots.append(StepStoreSnapshot(move.name, self.copy()))
         return answer
 
 
-class Interruptions:
+class InterruptionCheck:
     """Checks that one task with one payload survives interruptions. `stub` is the context of the
     uninterrupted run."""
 
-    def __init__(self, task: Task[Any], raw: bytes, stub: ContextStub, script: Script) -> None:
+    def __init__(self, task: Task[Any], raw: bytes, stub: ContextStub, script: StepScript) -> None:
         self._task = task
         self._payload = raw
         self._stub = stub
@@ -96,13 +96,13 @@ class Interruptions:
         """Runs the function, replays it with interruptions, and returns the outcome of the first
         run. Raises NotDurable if an interruption changes the outcome."""
         mailbox = self._stub.mailbox
-        store = self._stub.recorder.store = SavedStore()
+        store = self._stub.recorder.store = SnapshottingStore()
         store.mailbox = mailbox
         self._stub.recorder.script = self._reference_script
         for event in events:
             store.send(*event)
-        store.snapshots = [Snapshot(b"", store.copy())]
-        with keeping_origins():
+        store.snapshots = [StepStoreSnapshot(b"", store.copy())]
+        with track_coroutine_origins():
             self._expected = await self._run(self._stub)
             self._finished_steps = store.ended
             if isinstance(self._expected.error, StepRefused | StepNameError | NeverAwaited):
@@ -126,10 +126,10 @@ class Interruptions:
         except Diverged:
             return Outcome("takes a different path")
         except Exception as error:
-            return Outcome(f"raises {type_name(error)}: {text_of(error)}", error=error)
+            return Outcome(f"raises {type_name(error)}: {exception_message(error)}", error=error)
         return Outcome(f"returns {_truncated(payloads.encode_result(value))}", value)
 
-    def _next_context(self, previous: ContextStub, store: MemoryStore) -> ContextStub:
+    def _next_context(self, previous: ContextStub, store: MemoryStepStore) -> ContextStub:
         """Returns the context for the attempt after `previous`, which resumes from the steps in
         `store`."""
         stub = ContextStub(
@@ -143,10 +143,12 @@ class Interruptions:
         )
         recorder = stub.recorder
         recorder.store, recorder.stays_seconds_max = store, STAY_SECONDS
-        recorder.script = Replay(self._reference_script, self._finished_steps, len(store.ended))
+        recorder.script = ReplayScript(
+            self._reference_script, self._finished_steps, len(store.ended)
+        )
         return stub
 
-    async def _interrupt(self, snapshot: Snapshot) -> None:
+    async def _interrupt(self, snapshot: StepStoreSnapshot) -> None:
         after = (
             f"after {self._describe_step(snapshot.after)}"
             if snapshot.after
@@ -174,7 +176,7 @@ class Interruptions:
             ) from None
 
     def _difference(
-        self, outcome: Outcome, replay_script: Script | None, store: MemoryStore
+        self, outcome: Outcome, replay_script: StepScript | None, store: MemoryStepStore
     ) -> str:
         """Describes how the replay differed from the uninterrupted run, or returns an empty
         string."""
@@ -193,7 +195,7 @@ class Interruptions:
                         f"the replay, but got {_truncated(expected)} in the first run"
                     )
         for item in store.ended:
-            if (key := names.read(item.name)) not in replay_script.asked and decision_of(
+            if (key := names.read(item.name)) not in replay_script.asked and interruption_of(
                 item
             ) is None:
                 return f"the replay skips {self._describe_step(key)}, which the first run completed"
@@ -209,7 +211,7 @@ class Interruptions:
             f" ({reached.place})" if reached and reached.place else ""
         )
 
-    async def _suspend_at_waits(self, store: SavedStore) -> None:
+    async def _suspend_at_waits(self, store: SnapshottingStore) -> None:
         """Suspends and resumes the function at every wait, as a worker does for long waits."""
         store = store.copy()
         store.idle = "leave"
@@ -227,7 +229,7 @@ class Interruptions:
         raise NotDurable(f"the durable function {self._task.name} does not finish {when}")
 
 
-def _sample_evenly(snapshots: Sequence[Snapshot]) -> Sequence[Snapshot]:
+def _sample_evenly(snapshots: Sequence[StepStoreSnapshot]) -> Sequence[StepStoreSnapshot]:
     count = max(STEPS_MAX // len(snapshots), INTERRUPTIONS_MIN)
     if len(snapshots) <= count:
         return snapshots

@@ -15,7 +15,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 import msgspec
 
-from ..application.attempts.exception_reports import retry_after_ms, text_of, trace_of, type_name
+from ..application.attempts.exception_reports import (
+    exception_message,
+    retry_after_ms,
+    traceback_for_log,
+    type_name,
+)
 from ..application.context import CURRENT
 from ..application.durable.child_calls import INHERITED, INHERITED_BY_DEFAULT
 from ..application.durable.step_names import _PARTS
@@ -24,13 +29,13 @@ from ..clients import payloads
 from ..clients.wait_reports_for_deadlocks import LOCK_OWNERS
 from ..errors import BeginAgain, NonRetryable, RetryLater
 from ..wire.parsing.flags_encoded_as_whitespace import mark_explicit_null
-from .memory_step_store import MemoryStore
+from .memory_step_store import MemoryStepStore
 from .run_single_attempt import run_in_own_task
 from .stub_context import ContextStub, HasLeft
 
 if TYPE_CHECKING:
     from ..application.durable.child_calls import PreparedCall
-    from ..application.durable.step_store_interface import StepMove
+    from ..application.durable.step_store_interface import DurableRequest
     from ..application.tasks import Task
     from ..clients.job_request_builder import JobRequest
     from ..wire.durable import MoveAnswer
@@ -82,12 +87,12 @@ def ends_test(error: BaseException) -> bool:
     return is_of_pytest or isinstance(error, KeyboardInterrupt | GeneratorExit)
 
 
-class Completed(NamedTuple):
+class CompletedAttempt(NamedTuple):
     output: bytes
     log: str | None
 
 
-class Failed(NamedTuple):
+class FailedAttempt(NamedTuple):
     """A failed attempt. If `postpones` is set, the job only asked to run again later."""
 
     error_type: str
@@ -98,7 +103,7 @@ class Failed(NamedTuple):
     postpones: bool = False
 
 
-Outcome = Completed | Failed | None  # None: the attempt was stopped
+EagerOutcome = CompletedAttempt | FailedAttempt | None  # None: the attempt was stopped
 
 
 class Run:
@@ -123,7 +128,7 @@ class Run:
         self.undos: list[tuple[JobRequest, str]] = []  # Each with the id of the called job.
         self._postponements = 0
         self._context: ContextStub | None = None
-        self._store, self._mailbox = EagerStore(), mailbox
+        self._store, self._mailbox = EagerStepStore(), mailbox
         self._early_events = [*events]
         self._interrupt: Callable[[], object] = lambda: None
         self._is_stopped = self._is_dead_letter = False
@@ -135,7 +140,7 @@ class Run:
         progress. The function is then suspended, or the job was postponed `POSTPONED_MAX` times."""
         return self.is_away or self._postponements >= POSTPONED_MAX
 
-    async def attempt(self, payload: bytes) -> Outcome:
+    async def attempt(self, payload: bytes) -> EagerOutcome:
         """Runs one attempt. `payload` is the job's payload with its secrets filled in."""
         self._payload = self._payload or payload
         if self.is_away:  # the test has moved the clock to the end of the wait
@@ -157,7 +162,9 @@ class Run:
             return None
         if context.stop_at and time.monotonic() >= context.stop_at:
             message = f"ran longer than its timeout of {self.assignment.timeout_ms / 1000:g} s"
-            return Failed("timeout", message, "timeout" in self._task.repeats, context.log_text())
+            return FailedAttempt(
+                "timeout", message, "timeout" in self._task.repeats, context.log_text()
+            )
         return outcome
 
     def stop(self) -> None:
@@ -172,16 +179,18 @@ class Run:
         while finished_steps and finished_steps[-1].status in ("failed", "retrying"):
             finished_steps.pop()
 
-    async def _outcome(self, context: ContextStub) -> Outcome:
+    async def _outcome(self, context: ContextStub) -> EagerOutcome:
         try:
-            return Completed(payloads.encode_result(await self._call(context)), context.log_text())
+            return CompletedAttempt(
+                payloads.encode_result(await self._call(context)), context.log_text()
+            )
         except HasLeft:
             self.is_away = True
             after_ms = math.ceil(self._store.away_seconds * 1000)
-            return Failed("retry_later", "waits", True, context.log_text(), after_ms, True)
+            return FailedAttempt("retry_later", "waits", True, context.log_text(), after_ms, True)
         except BeginAgain as again:
-            self._payload = mark_explicit_null(payloads.encode(again.payload))
-            self._store, self.undos = EagerStore.after(self._store), []
+            self._payload = mark_explicit_null(payloads.encode_payload(again.payload))
+            self._store, self.undos = EagerStepStore.after(self._store), []
             self._mailbox.begin_again()
             return self._postpone(context, again)
         except RetryLater as later:
@@ -192,20 +201,26 @@ class Run:
                 raise
             is_final = isinstance(error, (NonRetryable, *self._task.non_retryable))
             is_final = is_final or (context.has_steps and context.function().has_raised(error))
-            if trace := trace_of(error):
+            if trace := traceback_for_log(error):
                 context.keep_log(trace)
             error_type = (
                 "cancelled" if isinstance(error, asyncio.CancelledError) else type_name(error)
             )
             log = context.log_text()
-            return Failed(
-                error_type, text_of(error) or error_type, not is_final, log, retry_after_ms(error)
+            return FailedAttempt(
+                error_type,
+                exception_message(error) or error_type,
+                not is_final,
+                log,
+                retry_after_ms(error),
             )
 
-    def _postpone(self, context: ContextStub, error: BaseException) -> Failed:
+    def _postpone(self, context: ContextStub, error: BaseException) -> FailedAttempt:
         self._postponements += 1  # some functions never end
         after_ms = PARKED_MS if self.is_parked else retry_after_ms(error)
-        return Failed("retry_later", text_of(error), True, context.log_text(), after_ms, True)
+        return FailedAttempt(
+            "retry_later", exception_message(error), True, context.log_text(), after_ms, True
+        )
 
     def _next_context(self) -> ContextStub:
         job = self.assignment
@@ -321,7 +336,7 @@ def _call_function(function: Any, arguments: dict[str, Any], context: ContextStu
         context.recorder.raise_if_ended()
 
 
-class EagerStore(MemoryStore):
+class EagerStepStore(MemoryStepStore):
     """A step store that skips sleeps, and suspends the function while it waits for an event that
     the test will send later."""
 
@@ -336,7 +351,7 @@ class EagerStore(MemoryStore):
         return time.monotonic() + self._skipped_seconds
 
     @classmethod
-    def after(cls, store: MemoryStore) -> Self:
+    def after(cls, store: MemoryStepStore) -> Self:
         """Returns the store for a function that restarts with BeginAgain."""
         new_store = cls()
         new_store.ended = store.take_unclaimed()
@@ -348,7 +363,7 @@ class EagerStore(MemoryStore):
         super().listen(listener)
         self._loop = asyncio.get_running_loop()
 
-    async def send_move(self, move: StepMove) -> MoveAnswer:
+    async def send_move(self, move: DurableRequest) -> MoveAnswer:
         if move.kind == "leave":
             first_timeout = min((self.due_of(wait) for wait in self.waiting), default=math.inf)
             is_for_event = first_timeout <= self.time() + move.seconds + CLOCK_SECONDS

@@ -25,7 +25,7 @@ from urllib.parse import unquote
 
 import msgspec
 
-from ..application.attempts.exception_reports import text_of
+from ..application.attempts.exception_reports import exception_message
 from ..application.durable.calls_from_sync_functions import in_thread
 from ..application.find_scheduler_in_app import FrameworkScheduler
 from ..clients import payloads, secret_reference
@@ -34,16 +34,16 @@ from ..clients.connection.url_paths import path_of
 from ..clients.durations import Duration, to_seconds
 from ..clients.response_types import FINISHED, EndedJob
 from ..clients.submission_batching import submit_all
-from ..clients.texts.secret_masking import Mask
-from ..clients.transport import Response, refuse
+from ..clients.texts.secret_masking import SecretMask
+from ..clients.transport import Response, error_from_response
 from ..errors import BatchRefused, NonRetryable, QuorateError
 from ..wire.bulk_operations import TAKES_HEADER
 from ..wire.locks import TTL_SECONDS_MAX
-from ..wire.parsing.stored_secret_references import EXPLICIT_SECRET, named_in
-from ..wire.parsing.trace_context_in_payload import split_origin
+from ..wire.parsing.stored_secret_references import EXPLICIT_SECRET, secret_names_in
+from ..wire.parsing.trace_context_in_payload import split_traceparent
 from . import fake_questions
-from .eager_attempt_runner import Completed, Failed, Outcome, Run, has_loop
-from .user_code_locations import note_submission
+from .eager_attempt_runner import CompletedAttempt, EagerOutcome, FailedAttempt, Run, has_loop
+from .user_code_locations import record_unkeyed_submit
 
 if TYPE_CHECKING:
     from ..application.app import Scheduler
@@ -321,7 +321,7 @@ class FakeCluster:
             case _:
                 response = send()
         if response.status >= 400:
-            raise refuse(response)
+            raise error_from_response(response)
         if method != "GET" and not _DEFERRED.get():
             await self._run_jobs()
             # The answer shows how far the workflow has come.
@@ -368,9 +368,9 @@ class FakeCluster:
             self._declaration_counts = declared
             self._offered_tasks = tuple({*(app.tasks if self._runs_tasks else ()), *self._results})
             self._node.call(self._node.offer(self._offered_tasks))
-        from .declaration_sync import declare
+        from .declaration_sync import sync_declarations
 
-        await _without_running_jobs(declare(app, self.client))
+        await _without_running_jobs(sync_declarations(app, self.client))
 
     # -- requests that need more than the node ---------------------------------------------------
 
@@ -589,8 +589,10 @@ class FakeCluster:
 
         job.status = STATUS[view.state]
         job.attempt = 0 if job.name in self._results else view.attempt  # the task has not run
-        request = b'{"payload":%b}' % (split_origin(view.payload)[0] or b"null")
-        job.payload = msgspec.json.decode(secret_reference.adopted(request))["payload"]
+        request = b'{"payload":%b}' % (split_traceparent(view.payload)[0] or b"null")
+        job.payload = msgspec.json.decode(secret_reference.with_own_placeholders(request))[
+            "payload"
+        ]
         job.error_type, job.error_message = view.error_type or None, view.error_message or None
         if job.status == "completed":
             job.error_type = job.error_message = None
@@ -695,22 +697,24 @@ class FakeCluster:
             self._refresh()
 
     async def _attempt(self, job: Assignment) -> None:
-        outcome: Outcome
+        outcome: EagerOutcome
         try:
             if job.name in self._results:
-                outcome = Completed(payloads.encode_result(self._results[job.name]), None)
+                outcome = CompletedAttempt(payloads.encode_result(self._results[job.name]), None)
             else:
                 outcome = await self._run(job)
         except BaseException as error:  # the test is interrupted, or the task calls `pytest.fail`
-            self._report(job, Failed(type(error).__name__, text_of(error), False, None))
+            self._report(
+                job, FailedAttempt(type(error).__name__, exception_message(error), False, None)
+            )
             raise
         self._report(job, outcome)
 
-    async def _run(self, job: Assignment) -> Outcome:
+    async def _run(self, job: Assignment) -> EagerOutcome:
         try:
             payload = await self._with_secrets(job)
         except NonRetryable as error:
-            return Failed(type(error).__name__, text_of(error), False, None)
+            return FailedAttempt(type(error).__name__, exception_message(error), False, None)
         run = self._runs.get(job.job_id)
         if run is None or run.assignment.payload != job.payload:
             events = [
@@ -736,13 +740,13 @@ class FakeCluster:
     async def _with_secrets(self, job: Assignment) -> bytes:
         """Returns the job's payload with its secrets filled in. Raises SecretMissing if the payload
         refers to a `Secret` that the test has not set."""
-        payload = split_origin(job.payload)[0]
-        if not named_in(payload):
+        payload = split_traceparent(job.payload)[0]
+        if not secret_names_in(payload):
             return payload
         from ..worker.secrets import SecretMissing, SecretReader
 
         transport = self.client.transport
-        reader = SecretReader(transport.nodes, transport.credentials, Mask())
+        reader = SecretReader(transport.nodes, transport.credentials, SecretMask())
         reader.transport = transport
         filling = _without_running_jobs(reader.fill((job.job_id, job.attempt), payload))
         try:
@@ -795,21 +799,21 @@ class FakeCluster:
         for request, job_id in reversed(undos):
             view = self._get("jobs", job_id).json()
             ended = {name: view[name] for name in EndedJob.__struct_fields__ if name in view}
-            fields = msgspec.json.decode(secret_reference.resolved(request.to_json()))
+            fields = msgspec.json.decode(secret_reference.encode_secret_refs(request.to_json()))
             fields["payload"] = {**(fields.get("payload") or {}), "job": ended}
             self._send("POST", "/v1/jobs", ["jobs"], {}, JSON, msgspec.json.encode(fields))
 
-    def _report(self, job: Assignment, outcome: Outcome) -> None:
+    def _report(self, job: Assignment, outcome: EagerOutcome) -> None:
         with self._lock:
             self._taken.discard(job.job_id)
             if self._is_closed:
                 return
             node = self._node
-            if isinstance(outcome, Completed):
+            if isinstance(outcome, CompletedAttempt):
                 if len(outcome.output) > OUTPUT_BYTES_DEFAULT and not self._has_store:
                     logger.warning(LARGE_OUTPUT, job.job_id, job.name, len(outcome.output))
                 node.call(node.complete(job, *outcome))
-            elif isinstance(outcome, Failed):
+            elif isinstance(outcome, FailedAttempt):
                 node.call(node.fail(job, *outcome))
             else:
                 node.call(node.release(job))
@@ -854,7 +858,7 @@ def _record_submissions(requests: Iterable[JobRequest]) -> None:
     again. `survives_interruptions` reports them."""
     for request in requests:
         if request.unique_key is None:
-            note_submission(request.name)
+            record_unkeyed_submit(request.name)
 
 
 def _run_without_loop(work: Coroutine[Any, Any, None]) -> None:

@@ -1,7 +1,7 @@
 """The mailbox of a job under `eager`.
 
 The mailbox is stored in the in-memory node, where clients can reach it. The function's waits are
-stored in its `EagerStore`. This module changes the node's state directly, which is safe because
+stored in its `EagerStepStore`. This module changes the node's state directly, which is safe because
 there is no log and no replica.
 """
 
@@ -14,14 +14,14 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Raw
 
 from cluster.api.jobs.child_job_submission import rejected_move_answer
-from cluster.api.jobs.worker_mailbox_operations import mailbox_move
-from cluster.machine.durable.step_journal import MailboxMove
+from cluster.api.jobs.worker_mailbox_operations import mailbox_operation
+from cluster.machine.durable.step_journal import MailboxOperation
 from cluster.machine.effects import new_effects
 from cluster.machine.mailboxes import delivery
 
-from ..application.durable.step_store_interface import StepMove
+from ..application.durable.step_store_interface import DurableRequest
 from ..wire.durable import Move, MoveAnswer
-from .memory_mailbox import Taken
+from .memory_mailbox import ReceivedMessage
 
 if TYPE_CHECKING:
     from .memory_node import MemoryNode
@@ -36,24 +36,24 @@ class NodeMailbox:
     def _is_live(self) -> bool:
         return self._job_id in self._node.state.tables.jobs
 
-    def take(self, topics: Collection[str]) -> Taken | None:
+    def take(self, topics: Collection[str]) -> ReceivedMessage | None:
         with self._lock:
             if not self._is_live():
                 return None
             message = delivery.take_message(self._node.state, self._job_id, topics)
         if message is None:
             return None
-        return Taken(str(message.id), message.topic, Raw(message.payload))
+        return ReceivedMessage(str(message.id), message.topic, Raw(message.payload))
 
-    def apply(self, step_move: StepMove) -> MoveAnswer:
+    def apply(self, step_move: DurableRequest) -> MoveAnswer:
         request = Move(
             str(self._job_id), 1, 1, step_move.kind, value=step_move.value,
             events=[*step_move.events], wait=step_move.wait,
         )  # fmt: skip
         with self._lock:
             state = self._node.state
-            move = mailbox_move(self._node.services, state.now_ms, self._job_id, request)
-            assert isinstance(move, MailboxMove)
+            move = mailbox_operation(self._node.services, state.now_ms, self._job_id, request)
+            assert isinstance(move, MailboxOperation)
             job = state.tables.jobs.get(self._job_id)
             code = 0 if job is None else delivery.apply_move(state, job, move, new_effects())
         return rejected_move_answer(code) if code else MoveAnswer()

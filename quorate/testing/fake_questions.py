@@ -9,7 +9,7 @@ import msgspec
 
 from ..clients.transport import Response
 from ..errors import ValidationError
-from ..wire.question_answer_validation import misfit
+from ..wire.question_answer_validation import find_schema_violation
 from ..wire.questions import AnswerRequest, QuestionView
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def respond(
 def _answer(runs: Iterable[Run], question: QuestionView, body: bytes) -> QuestionView:
     request = msgspec.json.decode(body, type=AnswerRequest)
     schema: Any = msgspec.json.decode(msgspec.json.encode(question.schema))
-    if (mismatch := misfit(schema, msgspec.json.decode(request.value))) is not None:
+    if (mismatch := find_schema_violation(schema, msgspec.json.decode(request.value))) is not None:
         raise ValidationError(f"the answer's value{mismatch.pointer} is invalid: {mismatch.text}")
     run = next(run for run in runs if str(run.assignment.job_id) == question.job_id)
     run.answer(int(question.id.rpartition("-")[2]), request.value)

@@ -9,7 +9,7 @@ import subprocess
 from contextlib import redirect_stdout
 
 from ..cli.bisect_and_incident import show_replay
-from ..run_installed_module import command_of
+from ..run_installed_module import module_command_line
 
 
 def check_incident(file: str | os.PathLike[str]) -> None:
@@ -20,7 +20,7 @@ def check_incident(file: str | os.PathLike[str]) -> None:
     def test_mail_is_sent() -> None:
         check_incident("mail.incident")
     """
-    command = command_of("cluster.insight.replay", "run", os.fspath(file))
+    command = module_command_line("cluster.insight.replay", "run", os.fspath(file))
     completed = subprocess.run(command, capture_output=True, text=True, check=False)
     if completed.returncode and not completed.stdout:
         raise ValueError(completed.stderr.strip())

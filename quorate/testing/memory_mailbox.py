@@ -9,15 +9,15 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 from msgspec import Raw
 
-from ..application.durable.step_store_interface import StepMove
+from ..application.durable.step_store_interface import DurableRequest
 from ..clients import payloads
 from ..wire.durable import MoveAnswer
 from ..wire.mailboxes import DEFAULT_TOPIC
 
-MOVES = ("reply", "reject", "give_back", "publish", "close_mailbox")
+MAILBOX_MOVES = ("reply", "reject", "give_back", "publish", "close_mailbox")
 
 
-class Taken(NamedTuple):
+class ReceivedMessage(NamedTuple):
     """A mailbox message, in the form in which a durable function receives it."""
 
     id: str
@@ -25,15 +25,15 @@ class Taken(NamedTuple):
     payload: Raw
 
 
-class Mailbox(Protocol):
-    """The mailbox interface that a `MemoryStore` uses."""
+class MailboxBackend(Protocol):
+    """The mailbox interface that a `MemoryStepStore` uses."""
 
-    def take(self, topics: Collection[str]) -> Taken | None:
+    def take(self, topics: Collection[str]) -> ReceivedMessage | None:
         """Marks the oldest unread message of these topics as received, and returns it. Returns None
         if there is no such message."""
 
-    def apply(self, step_move: StepMove) -> MoveAnswer:
-        """Applies an operation whose kind is one of `MOVES`."""
+    def apply(self, step_move: DurableRequest) -> MoveAnswer:
+        """Applies an operation whose kind is one of `MAILBOX_MOVES`."""
 
 
 class MemoryMailbox:
@@ -46,12 +46,14 @@ class MemoryMailbox:
         self.rejections: dict[str, str] = {}
         self.state: dict[str, Any] = {}
         self.is_closed = False
-        self._messages: list[Taken] = []
+        self._messages: list[ReceivedMessage] = []
         self._received: set[str] = set()
 
     def send(self, payload: Any = None, *, topic: str = DEFAULT_TOPIC) -> str:
         """Adds a message before the task runs, and returns its id."""
-        message = Taken(str(len(self._messages) + 1), topic, Raw(payloads.encode(payload)))
+        message = ReceivedMessage(
+            str(len(self._messages) + 1), topic, Raw(payloads.encode_payload(payload))
+        )
         self._messages.append(message)
         return message.id
 
@@ -66,14 +68,14 @@ class MemoryMailbox:
         vars(clone).update({name: copy.copy(value) for name, value in vars(self).items()})
         return clone
 
-    def take(self, topics: Collection[str]) -> Taken | None:
+    def take(self, topics: Collection[str]) -> ReceivedMessage | None:
         for message in self._messages:
             if message.topic in topics and message.id not in self._received:
                 self._received.add(message.id)
                 return message
         return None
 
-    def apply(self, step_move: StepMove) -> MoveAnswer:
+    def apply(self, step_move: DurableRequest) -> MoveAnswer:
         value = msgspec.json.decode(step_move.value) if isinstance(step_move.value, Raw) else None
         if step_move.kind == "publish":
             self.state[step_move.events[0]] = value

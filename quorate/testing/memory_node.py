@@ -22,7 +22,7 @@ from urllib.parse import urlencode
 from aiohttp import web, web_app
 from multidict import CIMultiDict
 
-from cluster.actors.dispatch.assignment_wire_format import Assigned
+from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.schedules.replanner import Replanner
 from cluster.actors.schedules.scheduler import Scheduler
@@ -44,7 +44,7 @@ from cluster.machine.workers.job_requirements import (
     meets_requirements,
 )
 from cluster.machine.workflows import views as workflow_views
-from cluster.machine.workflows.table import AWAITED, RUNNING, await_key
+from cluster.machine.workflows.table import RUNNING, WAIT_TIMER_PREFIX, wait_timer_key
 from cluster.schedule_timing_types import KEY_BUCKET_MS
 from cluster.settings import Settings
 
@@ -116,14 +116,14 @@ class Connection(asyncio.Transport):
         return Response(int(status.split()[1]), headers, body)
 
 
-class Inbox:
+class WorkerInbox:
     """Collects what the node sends to its workers."""
 
     def __init__(self) -> None:
         self.jobs: list[Assignment] = []
         self.stopped: list[tuple[int, int]] = []
 
-    def send_jobs(self, jobs: Assigned) -> None:
+    def send_jobs(self, jobs: AssignedJobs) -> None:
         self.jobs += jobs.rows()
 
     def send_cancel(self, attempts: list[tuple[int, int]]) -> None:
@@ -154,7 +154,7 @@ class MemoryNode(SingleNode):
         data = Path(self._folder.name)
         super().__init__(Settings(data=data, fsync=False, **settings), self._time)
         self.clock = RightClock(cast(Any, self._time))
-        self.inbox = Inbox()
+        self.inbox = WorkerInbox()
         self.ended_ids: list[int] = []  # Jobs that have ended. The reader clears the list.
         self._workers: dict[int, WorkerSpec] = {}
         self._tasks: tuple[str, ...] = ()
@@ -372,7 +372,9 @@ class MemoryNode(SingleNode):
                 workflow.deadline_ms -= skipped_ms
             for index, step in timed_steps.items():
                 step.due_ms -= skipped_ms
-                state.timers.expire_key(AWAITED + await_key(workflow.id, index), step.due_ms)
+                state.timers.expire_key(
+                    WAIT_TIMER_PREFIX + wait_timer_key(workflow.id, index), step.due_ms
+                )
             await self._tick()
             return skipped_ms > 0
         return False

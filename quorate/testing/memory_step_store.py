@@ -13,11 +13,11 @@ from msgspec.structs import replace
 
 from ..application.durable import step_names as names
 from ..application.durable.step_names import Name
-from ..application.durable.step_store_interface import StepMove, Store, SuspendTimeouts
+from ..application.durable.step_store_interface import DurableRequest, Store, SuspendTimeouts
 from ..clients import payloads
 from ..wire.durable import UNCLAIMED_EVENT, MoveAnswer, StepsAnswer, StepView, size_fault
 from ..wire.questions import Asked
-from .memory_mailbox import MOVES, Mailbox, MemoryMailbox
+from .memory_mailbox import MAILBOX_MOVES, MailboxBackend, MemoryMailbox
 
 IDLE = SuspendTimeouts(stay_seconds=0.001, held_seconds=0.001, away_seconds_min=0.0)
 NULL = Raw(b"null")
@@ -25,7 +25,7 @@ WAITS = ("event", "message")
 ENDS = {"completed": "completed", "failed": "failed", "tried": "retrying"}
 
 
-class Sent(NamedTuple):
+class EventFromTest(NamedTuple):
     """An event that the test has sent. `number` counts the events from 1."""
 
     number: int
@@ -33,7 +33,7 @@ class Sent(NamedTuple):
     payload: Raw
 
 
-class MemoryStore(Store):
+class MemoryStepStore(Store):
     """The step store that all attempts of one job share.
 
     `idle` says what happens when the function can only wait:
@@ -54,17 +54,17 @@ class MemoryStore(Store):
         self.suspend_timeouts = IDLE if idle != "stay" else SuspendTimeouts()
         self.ended: list[StepView] = []
         self.waiting: list[StepView] = []
-        self.sent: list[Sent] = []
+        self.sent: list[EventFromTest] = []
         self.away_until: float | None = None  # When the suspended function is due again.
         self.restarts = 0
         self.holds = False  # Whether the job holds resources that other jobs may need.
         self.logged: list[int] = []  # The attempts whose log is kept.
         self.renewed_with: Raw | UnsetType = UNSET  # The payload of the latest BeginAgain.
-        self.moves: list[StepMove] = []  # Every operation, for tests to inspect.
+        self.moves: list[DurableRequest] = []  # Every operation, for tests to inspect.
         self.on_stay: Callable[[Collection[asyncio.Task[Any]], float], None] = lambda *_: None
         self.questions: dict[int, Asked] = {}  # Open questions, by wait number.
         self.answers: dict[bytes, Raw] = {}  # Prepared answers, by question name.
-        self.mailbox: Mailbox = MemoryMailbox()
+        self.mailbox: MailboxBackend = MemoryMailbox()
         self._event_cursors: dict[str, int] = {}
         self._unclaimed: set[int] = set()  # The numbers of events that were given back.
         self._skipped_seconds = 0.0
@@ -96,7 +96,9 @@ class MemoryStore(Store):
 
     def send(self, event: str, payload: Any = None) -> None:
         """Sends an event. It is kept if the function does not wait for it yet."""
-        self.sent.append(Sent(len(self.sent) + 1, event, Raw(payloads.encode(payload))))
+        self.sent.append(
+            EventFromTest(len(self.sent) + 1, event, Raw(payloads.encode_payload(payload)))
+        )
         for wait in self.waiting:
             if self._take_event(wait):
                 break
@@ -132,7 +134,7 @@ class MemoryStore(Store):
         return self._due_times[wait.number]
 
     @property
-    def unread(self) -> list[Sent]:
+    def unread(self) -> list[EventFromTest]:
         """Events that the function has not waited for."""
         return [each for each in self.sent if each.number > self._event_cursors.get(each.name, 0)]
 
@@ -173,13 +175,13 @@ class MemoryStore(Store):
         status = "waiting" if item.kind == "sleep" else item.status
         return replace(item, status=status, ended_at=None, due_seconds=remaining_seconds)
 
-    async def send_move(self, move: StepMove) -> MoveAnswer:
+    async def send_move(self, move: DurableRequest) -> MoveAnswer:
         self.moves.append(move)
         if move.value is not UNSET and (fault := size_fault(len(bytes(move.value)))):
             return MoveAnswer("payload_too_large", fault)
         if move.kind == "leave":
             return self._suspend(move)
-        if move.kind in MOVES:
+        if move.kind in MAILBOX_MOVES:
             return self._give_back(move) if move.known else self.mailbox.apply(move)
         if move.kind in ("wait", "receive"):
             self._open_wait(move)
@@ -209,7 +211,7 @@ class MemoryStore(Store):
             return MoveAnswer(number=number)
         return MoveAnswer()
 
-    def _give_back(self, move: StepMove) -> MoveAnswer:
+    def _give_back(self, move: DurableRequest) -> MoveAnswer:
         self._unclaimed.add(move.known)
         return MoveAnswer()
 
@@ -222,7 +224,7 @@ class MemoryStore(Store):
             for new, old in enumerate(numbers, 1)
         ]
 
-    def _suspend(self, move: StepMove) -> MoveAnswer:
+    def _suspend(self, move: DurableRequest) -> MoveAnswer:
         if move.known != sum(item.kind in WAITS and not _is_missed(item) for item in self.ended):
             return MoveAnswer("news")
         if self.idle == "leave":
@@ -232,7 +234,7 @@ class MemoryStore(Store):
             self.jump(move.seconds)
         return MoveAnswer("news")
 
-    def _open_wait(self, move: StepMove) -> None:
+    def _open_wait(self, move: DurableRequest) -> None:
         kind = "message" if move.kind == "receive" else "event"
         wait = StepView(
             msgspec.json.decode(move.name), kind, "waiting", move.wait, move.began,

@@ -11,7 +11,7 @@ from msgspec import Raw
 
 from ..application.durable import step_names as names
 from ..application.durable.function_attempt import Function
-from ..application.durable.recorded_cancels_and_timeouts import decision_of
+from ..application.durable.recorded_cancels_and_timeouts import interruption_of
 from ..application.durable.replay_order import ReplayQueue
 from ..application.durable.step_names import Name
 from ..application.durable.step_retries import NO_OPTIONS, Options
@@ -19,19 +19,19 @@ from ..application.durable.step_threads import STEP
 from ..clients import payloads
 from ..errors import PayloadInvalid
 from ..wire.durable import StepView
-from ..wire.question_answer_validation import misfit
-from .user_code_locations import calling_place
+from ..wire.question_answer_validation import find_schema_violation
+from .user_code_locations import user_code_location
 
 if TYPE_CHECKING:
     from ..application.context import Context
-    from ..application.durable.step_store_interface import StepMove
+    from ..application.durable.step_store_interface import DurableRequest
     from ..wire.questions import Asked as Question
-    from .memory_step_store import MemoryStore
+    from .memory_step_store import MemoryStepStore
 
 Call = Callable[[], Awaitable[Any]]
 
 
-class Asked(NamedTuple):
+class RecordedStep(NamedTuple):
     """A step or wait that the function reached. `what` holds its arguments as JSON, with None for
     an argument that cannot be compared."""
 
@@ -39,7 +39,7 @@ class Asked(NamedTuple):
     what: tuple[bytes | None, ...]
 
 
-class Script:
+class StepScript:
     """The mocked step results and answers of one test. `steps` maps step names, including the
     prefixes of `ctx.part`, to results. If a result is an exception, the step raises it."""
 
@@ -48,15 +48,15 @@ class Script:
         self._answers = {names.key_of(name): value for name, value in answers.items()}
         self._answered: set[bytes] = set()
         self._called_steps: set[bytes] = set()  # The steps that were called.
-        self.asked: dict[bytes, Asked] = {}
+        self.asked: dict[bytes, RecordedStep] = {}
         self.raised: dict[bytes, Exception] = {}
 
     def note(self, key: bytes, values: Iterable[Any]) -> None:
         """Records that the function reached this step or wait with these arguments."""
-        self.asked[key] = Asked(self._place(key), tuple(map(_json_or_none, values)))
+        self.asked[key] = RecordedStep(self._place(key), tuple(map(_json_or_none, values)))
 
     def _place(self, key: bytes) -> str:
-        return calling_place()
+        return user_code_location()
 
     def call_of(self, key: bytes, call: Call, returns: Any) -> Call:
         """Returns the function to call for this step: its mock, or else `call`."""
@@ -90,9 +90,9 @@ class Script:
         if answer_key is None:
             return None
         self._answered.add(answer_key)
-        text = payloads.encode(self._answers[answer_key])
+        text = payloads.encode_payload(self._answers[answer_key])
         schema, value = msgspec.json.decode(question.schema), msgspec.json.decode(text)
-        if (mismatch := misfit(schema, value)) is not None:
+        if (mismatch := find_schema_violation(schema, value)) is not None:
             label = names.format_key(answer_key)
             raise TypeError(
                 f"the value in `answers` for {label!r} does not match the question's type: "
@@ -123,10 +123,10 @@ class Diverged(BaseException):
     """The replay reached a step that the uninterrupted run did not reach."""
 
 
-class Replay(Script):
+class ReplayScript(StepScript):
     """A script in which steps return the results of the uninterrupted run, in the same order."""
 
-    def __init__(self, whole: Script, ended: Iterable[StepView], saved: int) -> None:
+    def __init__(self, whole: StepScript, ended: Iterable[StepView], saved: int) -> None:
         super().__init__({}, {})
         self._answers = whole._answers
         self._reference_script = whole
@@ -134,13 +134,13 @@ class Replay(Script):
             names.read(item.name): item
             for item in ended
             if item.kind == "step" and item.status != "retrying" and item.number > saved
-            if decision_of(item) is None
+            if interruption_of(item) is None
         }
         self._replay_queue = ReplayQueue(self._recorded_steps)
 
     def _place(self, key: bytes) -> str:
         reference_step = self._reference_script.asked.get(key)
-        return calling_place() if reference_step is None else reference_step.place
+        return user_code_location() if reference_step is None else reference_step.place
 
     def check(self, key: bytes, returns: Any) -> None:
         """Does nothing, because the uninterrupted run has checked the result."""
@@ -164,9 +164,9 @@ class Replay(Script):
 
 
 class ScriptedFunction(Function):
-    """A durable function whose steps are mocked and recorded by a `Script`."""
+    """A durable function whose steps are mocked and recorded by a `StepScript`."""
 
-    def __init__(self, context: Context, store: MemoryStore, script: Script) -> None:
+    def __init__(self, context: Context, store: MemoryStepStore, script: StepScript) -> None:
         super().__init__(context, store)
         self._memory = store
         self._script = script
@@ -186,7 +186,7 @@ class ScriptedFunction(Function):
         await super().sleep(name, duration)
 
     async def wait(
-        self, name: Name, wanted: StepMove, value: Callable[[], Awaitable[Raw]] | None = None
+        self, name: Name, wanted: DurableRequest, value: Callable[[], Awaitable[Raw]] | None = None
     ) -> StepView | None:
         key = names.key_of(name)
         self._script.note(key, wanted.events)
@@ -215,6 +215,6 @@ def _arguments_of(call: Any) -> list[Any]:
 def _json_or_none(value: Any) -> bytes | None:
     """Returns the value as JSON, or None if it has no JSON form."""
     try:
-        return payloads.encode(value)
+        return payloads.encode_payload(value)
     except PayloadInvalid:
         return None

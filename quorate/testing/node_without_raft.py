@@ -17,7 +17,7 @@ from cluster.node import Node
 from cluster.raft_state import RaftState
 
 
-class SoleConsensus:
+class SingleNodeConsensus:
     """A stand-in for Raft in a cluster of one member. It applies each proposed entry in the next
     iteration of the event loop, and keeps no log."""
 
@@ -61,7 +61,7 @@ class SoleConsensus:
 class SingleNode(Node):
     """The real node on a stand-in for Raft. Call `assemble` instead of `start`."""
 
-    log_type: Any = SoleConsensus  # The class that replaces `Consensus`.
+    log_type: Any = SingleNodeConsensus  # The class that replaces `Consensus`.
     start_level = BASE_LEVEL
     duties: tuple[type[Actor], ...] = (Dispatcher,)  # The only actors that run while it leads.
 

@@ -56,7 +56,7 @@ def eager() -> AbstractContextManager[SubmittedJobs]:
 
 
 @contextmanager
-def working(url: str, thread: LoopThread) -> Iterator[None]:
+def running_workers(url: str, thread: LoopThread) -> Iterator[None]:
     """Connects all applications to the node at `url`. Each application that has tasks gets a
     worker, which runs on the event loop of `thread`."""
 

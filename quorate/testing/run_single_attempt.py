@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..application.context import CURRENT
 from ..application.durable.unawaited_calls import cause_of
-from ..application.task_kind_validation import ELSEWHERE
+from ..application.task_kind_validation import ENGINE_KINDS
 from ..errors import PayloadInvalid, RetryLater
 from ..executors import Executor, Tools, executor_of
 from ..executors.async_function import AsyncFunction
@@ -51,7 +51,7 @@ async def run_in_own_task(work: Coroutine[Any, Any, Any], stub: ContextStub) -> 
 
 async def _awaited(work: Coroutine[Any, Any, Any]) -> Any:
     """Awaits `work`, so that the asyncio task's outermost coroutine belongs to Quorate. Otherwise
-    `durable.idle_detection.tasks_of` could mistake the task for a library's task."""
+    `durable.idle_detection.attempt_tasks` could mistake the task for a library's task."""
     return await work
 
 
@@ -59,7 +59,7 @@ async def _run(task: Task[Any], payload: bytes, stub: ContextStub) -> Any:
     tools = Tools(1)
     tools.notify_shutdown()  # A batch must not wait for further jobs.
     executor: Executor
-    if task.kind in ELSEWHERE:  # Tests have no external engine.
+    if task.kind in ENGINE_KINDS:  # Tests have no external engine.
         is_async = inspect.iscoroutinefunction(task.function)
         executor = (AsyncFunction if is_async else ThreadFunction)(task, tools)
     elif task.kind == "process" and task.signature().context is not None:

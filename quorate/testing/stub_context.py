@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
     from ..application.durable.function_attempt import Function
     from .memory_mailbox import MemoryMailbox
-    from .memory_step_store import MemoryStore
-    from .mocked_steps import Script
+    from .memory_step_store import MemoryStepStore
+    from .mocked_steps import StepScript
 
 Task = asyncio.Task[Any]
 
@@ -54,10 +54,10 @@ class RecordingPort:
         self.submitted: list[str] = []  # Descriptions of the submissions between steps.
         # The loop that serves calls from threads.
         self.event_loop: asyncio.AbstractEventLoop | None = None
-        self.store: MemoryStore | None = None
+        self.store: MemoryStepStore | None = None
         # The longest wait that an asyncio timer may keep on the worker.
         self.stays_seconds_max = math.inf
-        self.script: Script | None = None
+        self.script: StepScript | None = None
         self.has_left = False
         # The tasks that were cancelled when the function was suspended.
         self.ending: list[Task] = []
@@ -213,12 +213,12 @@ class ContextStub(Context):
         return () if self.threads is None else self.threads.joined() or ()
 
     @property
-    def store(self) -> MemoryStore:
+    def store(self) -> MemoryStepStore:
         """The store of saved steps. Its clock skips the function's waits."""
         if self.recorder.store is None:
-            from .memory_step_store import MemoryStore
+            from .memory_step_store import MemoryStepStore
 
-            self.recorder.store = MemoryStore()
+            self.recorder.store = MemoryStepStore()
         return self.recorder.store
 
     @property
@@ -237,9 +237,9 @@ class ContextStub(Context):
     def function(self) -> Function:
         """Returns the object that runs the job's steps and waits."""
         if self._function is None:
-            from .mocked_steps import Script, ScriptedFunction
+            from .mocked_steps import ScriptedFunction, StepScript
 
-            script = self.recorder.script or Script({}, {})
+            script = self.recorder.script or StepScript({}, {})
             self._function = ScriptedFunction(self, self.store, script)
             self.store.on_stay = partial(self.recorder.stay, self)
         return self._function
@@ -266,7 +266,7 @@ def first_timer(tasks: Iterable[asyncio.Task[Any]]) -> Timer:
     now = asyncio.get_running_loop().time()
     earliest = Timer(math.inf, "")
     for task in tasks:
-        for step in idle.steps_of(task):
+        for step in idle.coroutine_chain(task):
             if step is None:
                 continue
             timers = [variable for variable in idle.variables_of(step) if idle.has_timer(variable)]

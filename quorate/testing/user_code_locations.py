@@ -33,7 +33,7 @@ def place_of(file: str, line: int, function: str) -> str:
 
 
 @contextmanager
-def keeping_origins() -> Iterator[None]:
+def track_coroutine_origins() -> Iterator[None]:
     """Makes coroutines record where they were created, including those that `asyncio.gather`
     runs."""
     previous_depth = sys.get_coroutine_origin_tracking_depth()
@@ -44,7 +44,7 @@ def keeping_origins() -> Iterator[None]:
         sys.set_coroutine_origin_tracking_depth(previous_depth)
 
 
-def calling_place() -> str:
+def user_code_location() -> str:
     """Returns the line of user code that awaits the current call, or an empty string."""
     thread_id = waiting_thread()
     frame = sys._current_frames().get(thread_id) if thread_id else sys._getframe()
@@ -61,13 +61,13 @@ def calling_place() -> str:
     )
 
 
-def note_submission(name: str) -> None:
+def record_unkeyed_submit(name: str) -> None:
     """Records that a job without a key was submitted between steps, which every replay would
     repeat."""
     get_context = CURRENT.get(None)
     recorder = None if get_context is None else getattr(get_context(), "recorder", None)
     if recorder is not None and STEP.get() is None:
-        recorder.submitted.append(f"{calling_place()} submits {name!r}")
+        recorder.submitted.append(f"{user_code_location()} submits {name!r}")
 
 
 class NondeterminismDetector:

@@ -14,7 +14,7 @@ from typing import BinaryIO, Self
 NO_SYNC = frozenset({errno.EINVAL, errno.ENOTSUP, errno.EACCES, errno.EPERM})
 
 
-class NewFile:
+class AtomicFile:
     """Writes a file atomically. Write to `file`, then call `publish`. Leaving the block without
     `publish` discards the data."""
 
@@ -42,7 +42,7 @@ class NewFile:
             self.part.unlink(missing_ok=True)
 
 
-def create(path: Path, content: bytes, mode: int) -> None:
+def create_synced_file(path: Path, content: bytes, mode: int) -> None:
     """Creates and syncs a new file. Raises OSError if it exists or cannot be written."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     with os.fdopen(descriptor, "wb") as file:
@@ -52,7 +52,7 @@ def create(path: Path, content: bytes, mode: int) -> None:
     sync_folder(path.parent)
 
 
-def make_folder(path: Path) -> None:
+def make_synced_folder(path: Path) -> None:
     """Creates a directory and its missing parents, and syncs them."""
     missing = [folder for folder in (path, *path.parents) if not folder.exists()]
     path.mkdir(parents=True, exist_ok=True)

@@ -43,7 +43,7 @@ async def launch_in_new_session(
         )
 
 
-async def end_all(processes: Iterable[P], patience_seconds: float) -> list[P]:
+async def stop_processes(processes: Iterable[P], patience_seconds: float) -> list[P]:
     """Sends SIGTERM to all processes, then SIGKILL to those that time out. Returns the killed
     ones."""
     alive = [process for process in processes if process.returncode is None]
@@ -63,7 +63,7 @@ async def end_all(processes: Iterable[P], patience_seconds: float) -> list[P]:
     return killed
 
 
-class Child:
+class ChildProcess:
     """A restartable child process with its log file."""
 
     launch: Launch = staticmethod(launch_in_new_session)
@@ -115,7 +115,7 @@ class Child:
         """Sends SIGTERM, then SIGKILL if the process does not exit in time. Returns the exit
         code."""
         assert self._process is not None
-        await end_all([self._process], patience_seconds)
+        await stop_processes([self._process], patience_seconds)
         return await self.wait()
 
     def log_text(self) -> str:
@@ -126,7 +126,9 @@ class Child:
         return (self.log_text().strip().splitlines() or ["its log is empty"])[-1]
 
 
-async def stop_all(children: Iterable[Child], patience_seconds: float = STOP_SECONDS) -> None:
+async def stop_children(
+    children: Iterable[ChildProcess], patience_seconds: float = STOP_SECONDS
+) -> None:
     """Stops all running children concurrently."""
     running = [child for child in children if child.is_running]
     await asyncio.gather(*(child.stop(patience_seconds) for child in running))

@@ -11,7 +11,7 @@ import sys
 from typing import Any
 
 
-def are_used() -> bool:
+def is_django_in_use() -> bool:
     """Returns whether the application has set up Django, and may have a database."""
     django = sys.modules.get("django.conf")
     return django is not None and "django.db" in sys.modules and django.settings.configured
@@ -23,7 +23,7 @@ def _connections_outside_transaction() -> list[Any]:
     return [each for each in connections if not each.in_atomic_block]
 
 
-def refresh(context: object = None, error: BaseException | None = None) -> None:
+def refresh_django_connections(context: object = None, error: BaseException | None = None) -> None:
     """Closes this thread's broken or expired connections, except those in a transaction."""
     for connection in _connections_outside_transaction():
         connection.close_if_unusable_or_obsolete()
@@ -68,7 +68,7 @@ class SharedConnections:
                     connection.close()
             return
         self._may_be_stale = False
-        refresh()
+        refresh_django_connections()
         if any(
             each.connection is not None and each.close_at is not None
             for each in _connections_outside_transaction()

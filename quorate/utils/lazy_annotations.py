@@ -13,7 +13,9 @@ from typing import Any
 
 # The annotation attribute that functools copies: `__annotate__` from 3.14 on, else
 # `__annotations__`.
-ATTRIBUTES = tuple({"__annotations__", "__annotate__"}.intersection(functools.WRAPPER_ASSIGNMENTS))
+ANNOTATION_ATTRIBUTES = tuple(
+    {"__annotations__", "__annotate__"}.intersection(functools.WRAPPER_ASSIGNMENTS)
+)
 
 if sys.version_info >= (3, 14):
     from annotationlib import Format

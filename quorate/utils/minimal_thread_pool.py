@@ -15,7 +15,7 @@ from typing import Any, TypeVar, cast
 
 T = TypeVar("T")
 Future = asyncio.Future[Any]
-Call = tuple[Future, Callable[[], Any], Future | None]  # the arguments of `JobThreads._answer`
+Call = tuple[Future, Callable[[], Any], Future | None]  # the arguments of `ThreadPool._answer`
 
 
 class JobThread(threading.Thread):
@@ -26,7 +26,7 @@ class JobThread(threading.Thread):
     ended: Future | None = None
 
 
-class JobThreads:
+class ThreadPool:
     """The thread pool of one event loop. A call waits for a thread only if `threads_max` is
     reached.
 
@@ -132,10 +132,10 @@ class JobThreads:
                 self._idle.pop().release()
 
 
-async def run_in_daemon_thread(function: Callable[[], T]) -> T:
+async def run_in_thread(function: Callable[[], T]) -> T:
     """Runs a function in a new daemon thread and returns its result. Unlike with
     `asyncio.to_thread`, the program can exit while the function runs."""
-    threads = JobThreads()
+    threads = ThreadPool()
     ended = threads.run(function)
     threads.close()
     return cast(T, await ended)

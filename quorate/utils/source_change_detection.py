@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-SKIPPED = frozenset({"node_modules", "__pycache__", "site-packages", "venv"})
+SKIPPED_FOLDERS = frozenset({"node_modules", "__pycache__", "site-packages", "venv"})
 FILES_MAX = 20_000
 
 
-class Sources:
+class SourceWatcher:
     """Watches the Python files under a folder, except hidden folders and installed packages."""
 
     def __init__(self, root: Path) -> None:
@@ -28,7 +28,7 @@ class Sources:
     def _scan(self) -> dict[str, int]:
         mtimes: dict[str, int] = {}
         for folder, names, files in os.walk(self._root):
-            names[:] = [n for n in names if n not in SKIPPED and not n.startswith(".")]
+            names[:] = [n for n in names if n not in SKIPPED_FOLDERS and not n.startswith(".")]
             for name in files:
                 if name.endswith(".py") and len(mtimes) < FILES_MAX:
                     path = os.path.join(folder, name)  # noqa: PTH118 - thousands, twice a second

@@ -23,8 +23,8 @@ Each resource type has one module, named like its routes:
 * In `cluster/api`, write `from quorate.wire import locks as wire` and `answer=wire.LockView`. Build
   responses with positional arguments if there may be thousands, and timestamps with
   `render.time_field`.
-* In `quorate/clients/resources`, write `payloads.encode(LockRequest(owner=owner))`. Defaults are
-  not sent, because an older server rejects unknown fields. That is guaranteed only for `None`,
-  `UNSET`, `False`, "" and empty lists, so give a new field one of these defaults. If omitting a
-  field means "leave unchanged", its default is `UNSET`.
+* In `quorate/clients/resources`, write `payloads.encode_payload(LockRequest(owner=owner))`.
+  Defaults are not sent, because an older server rejects unknown fields. That is guaranteed only for
+  `None`, `UNSET`, `False`, "" and empty lists, so give a new field one of these defaults. If
+  omitting a field means "leave unchanged", its default is `UNSET`.
 """

@@ -11,21 +11,23 @@ import zlib
 from collections.abc import Iterator
 
 MAGIC = b"QRTKEPT1"
-HEAD = struct.Struct("<QIII")  # Index, digest, length, and the CRC of index, digest and entry.
-SYNCED = struct.Struct("<Q")  # The index of the last entry that was durable at this point.
+RECORD_HEADER = struct.Struct(
+    "<QIII"
+)  # Index, digest, length, and the CRC of index, digest and entry.
+SYNC_MARKER = struct.Struct("<Q")  # The index of the last entry that was durable at this point.
 ENTRY_BYTES_MAX = 1 << 30
 
 
-def record(index: int, digest: int, entry: bytes) -> bytes:
+def encode_record(index: int, digest: int, entry: bytes) -> bytes:
     """Encodes one log entry. A digest of 0 means that the digest is unknown."""
     crc = zlib.crc32(entry, zlib.crc32(struct.pack("<QI", index, digest)))
-    return HEAD.pack(index, digest, len(entry), crc) + entry
+    return RECORD_HEADER.pack(index, digest, len(entry), crc) + entry
 
 
-def synced(index: int) -> bytes:
+def encode_sync_marker(index: int) -> bytes:
     """Encodes a marker that entries up to `index` are durable. Unreadable data before the marker is
     corruption, not a torn write. Earlier releases skip the marker, whose own index is 0."""
-    return record(0, 0, SYNCED.pack(index))
+    return encode_record(0, 0, SYNC_MARKER.pack(index))
 
 
 class LogStreamParser:
@@ -48,11 +50,11 @@ class LogStreamParser:
                     "address belongs to a Quorate node"
                 )
             self._has_read_magic, start = True, len(MAGIC)
-        while self._has_read_magic and len(buffer) >= start + HEAD.size:
-            index, _, length, _ = HEAD.unpack_from(buffer, start)
-            end = start + HEAD.size + length
+        while self._has_read_magic and len(buffer) >= start + RECORD_HEADER.size:
+            index, _, length, _ = RECORD_HEADER.unpack_from(buffer, start)
+            end = start + RECORD_HEADER.size + length
             if len(buffer) < end:
                 break
-            yield index or SYNCED.unpack_from(buffer, start + HEAD.size)[0]
+            yield index or SYNC_MARKER.unpack_from(buffer, start + RECORD_HEADER.size)[0]
             start = end
         del buffer[:start]

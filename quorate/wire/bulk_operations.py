@@ -7,7 +7,16 @@ from typing import Annotated, Any, ClassVar
 from msgspec import Meta, field
 
 from .base import Answer, Cursor, Request
-from .cross_field_rules import Broken, Rule, Rules, any_given, exactly_one, left_out, unless, within
+from .cross_field_rules import (
+    FieldRule,
+    FieldRules,
+    RuleViolation,
+    at_least_one,
+    default_schemas,
+    exactly_one,
+    nested_rules,
+    optional_schema,
+)
 from .jobs import FailedSteps, JobId, JobRequest, Status
 from .parsing.job_fields import YEAR_SECONDS, Instant, Label, WantedMetadata, WantedWords
 
@@ -17,7 +26,7 @@ TAKES_HEADER, TAKES_COMPACT_BATCH = "X-Quorate-Takes", "alike"
 COMPACT_BATCH_PREFIX = b'{"like":'  # The start of a compact batch.
 COMPACT_BATCH_BYTES_MAX = 512 << 10  # A node parses it without yielding.
 COMMON_BYTES_MAX = 1 << 10  # Otherwise a short request could store a lot of data.
-EarlierUndo = Annotated[
+PreviousUndoId = Annotated[
     Annotated[str, Meta(pattern="^[0-9]{1,16}$")] | None,
     Meta(description="The previous response's `undo`, to continue the same operation."),
 ]
@@ -32,8 +41,8 @@ class BatchRequest(Request):
 class JobFilterRequest(Request):
     """Selects the jobs that match all given fields."""
 
-    RULES = Rules(
-        any_given(
+    RULES = FieldRules(
+        at_least_one(
             *("status", "queue", "name", "tag", "schedule_id", "older_than_seconds"),
             *("metadata", "description"),
         )
@@ -63,13 +72,13 @@ class BulkRequest(Request):
     """Selects jobs by exactly one of `ids` and `filter`. A filter affects at most 10,000 jobs per
     request. `dry_run` lists the jobs without changing them."""
 
-    RULES = Rules(exactly_one("ids", "filter", at="/ids"), within("filter"))
+    RULES = FieldRules(exactly_one("ids", "filter", at="/ids"), nested_rules("filter"))
 
     dry_run: bool = False
 
     ids: Annotated[list[JobId], Meta(max_length=IDS_MAX)] | None = None
     filter: JobFilterRequest | None = None
-    undo: EarlierUndo = None
+    undo: PreviousUndoId = None
 
 
 class BulkRetryRequest(BulkRequest):
@@ -81,7 +90,7 @@ class BulkRetryRequest(BulkRequest):
 NOT_ASKED = ("schedule_id", "older_than_seconds")
 
 
-def _unsupported_filter(request: Any) -> Broken | None:
+def _unsupported_filter(request: Any) -> RuleViolation | None:
     job_filter = request.filter
     if job_filter is None or all(getattr(job_filter, name) is None for name in NOT_ASKED):
         return None
@@ -94,11 +103,13 @@ def _unsupported_filter(request: Any) -> Broken | None:
 class StatusRequest(BulkRequest):
     """Selects jobs by exactly one of `ids` and `filter`. The filter cannot use schedule or age."""
 
-    RULES = Rules(
+    RULES = FieldRules(
         *BulkRequest.RULES.all,
-        Rule(
+        FieldRule(
             _unsupported_filter,
-            lambda kind: unless({"filter": unless(left_out(JobFilterRequest, *NOT_ASKED))}),
+            lambda kind: optional_schema(
+                {"filter": optional_schema(default_schemas(JobFilterRequest, *NOT_ASKED))}
+            ),
         ),
     )
 
@@ -157,7 +168,7 @@ class BulkAnswer(Answer):
 class ClonesFilter(Request):
     """Selects the jobs that match all given fields. To repeat a schedule's runs, use a backfill."""
 
-    RULES = Rules(any_given("status", "queue", "name", "tag", "metadata", "description"))
+    RULES = FieldRules(at_least_one("status", "queue", "name", "tag", "metadata", "description"))
 
     status: Status | None = None
     queue: Label | None = None
@@ -170,7 +181,7 @@ class ClonesFilter(Request):
 class ClonesRequest(Request):
     """Clones the jobs that match `filter`, in any status. `dry_run` only lists them."""
 
-    RULES = Rules(within("filter"))
+    RULES = FieldRules(nested_rules("filter"))
 
     filter: ClonesFilter
     ended_since: Annotated[

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from .base import Answer, ReadAsDict, Request, Time, as_dict
-from .cross_field_rules import Rules, any_given, fits, not_both
+from .cross_field_rules import FieldRules, at_least_one, matches_pattern, not_both
 
 DAYS_MAX = 10_000
 YEARS_MAX = 50
@@ -18,7 +18,7 @@ NAME_RULE = "Letters, digits, dot, dash and underscore."
 CalendarName = Annotated[str, Meta(extra_json_schema={"pattern": NAME}, description=NAME_RULE)]
 Description = Annotated[str, Meta(max_length=1_000)]
 DayLabel = Annotated[str, Meta(max_length=128)]
-GOOD_NAME = fits("name", NAME, NAME_RULE)
+GOOD_NAME = matches_pattern("name", NAME, NAME_RULE)
 
 Day = Annotated[date, Meta(extra_json_schema={"pattern": "^(19[7-9]|[2-9][0-9][0-9])[0-9]-"})]
 
@@ -43,7 +43,7 @@ Days = Annotated[
 class CalendarRequest(Request):
     """A new calendar."""
 
-    RULES = Rules(GOOD_NAME)
+    RULES = FieldRules(GOOD_NAME)
 
     name: CalendarName
     days: Days = []
@@ -74,9 +74,9 @@ class ImportRequest(Request):
     """Public holidays of a country (and its subdivision) or closing days of an exchange. A calendar
     of this name keeps its other days, unless `replace` is set."""
 
-    RULES = Rules(
+    RULES = FieldRules(
         GOOD_NAME,
-        any_given("country", "exchange", message=NO_SOURCE, at="/country"),
+        at_least_one("country", "exchange", message=NO_SOURCE, at="/country"),
         *(not_both("exchange", name, TWO_SOURCES) for name in ("country", "subdivision")),
     )
 

@@ -7,7 +7,15 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta
 
 from .base import Answer, Request, Time, choice
-from .cross_field_rules import GIVEN, NULL, Broken, Rule, Rules, Schema, with_fields
+from .cross_field_rules import (
+    GIVEN,
+    NULL,
+    FieldRule,
+    FieldRules,
+    RuleViolation,
+    Schema,
+    object_schema,
+)
 
 HTTP = r"^(https?://[!-~]+|secret://[A-Za-z0-9_-]+)$"
 SMTP = r"^(smtps?://[!-~]+|secret://[A-Za-z0-9_-]+)$"
@@ -44,7 +52,7 @@ Secret = Annotated[
 ]  # fmt: skip
 
 
-def _check_kind_fields(request: Any) -> Broken | None:
+def _check_kind_fields(request: Any) -> RuleViolation | None:
     required, optional = FIELDS[request.kind]
     for field in ("url", "secret", "sender", "receivers"):
         is_given = getattr(request, field) is not None
@@ -63,15 +71,17 @@ def _schema_of_kind(kind: str) -> Schema:
         del fields[field]
     if kind != "pagerduty":
         fields["url"] = {"type": "string", "pattern": SMTP if kind == "email" else HTTP}
-    return with_fields(fields, "kind", *required)
+    return object_schema(fields, "kind", *required)
 
 
 class ChannelRequest(Request):
     """A channel's definition. `url` and `secret` may be `secret://name`, and cannot be read
     back."""
 
-    RULES = Rules(
-        Rule(_check_kind_fields, lambda _: {"anyOf": [_schema_of_kind(kind) for kind in FIELDS]}),
+    RULES = FieldRules(
+        FieldRule(
+            _check_kind_fields, lambda _: {"anyOf": [_schema_of_kind(kind) for kind in FIELDS]}
+        ),
     )
 
     kind: Kind

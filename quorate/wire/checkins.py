@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta
 
 from .base import Answer, Request, Time, choice
-from .cross_field_rules import Rules, exactly_one
+from .cross_field_rules import FieldRules, exactly_one
 from .parsing.job_fields import YEAR_SECONDS
 
 GRACE_SECONDS = 300.0
@@ -20,7 +20,7 @@ class CheckinRequest(Request):
     """A check-in's definition. Exactly one of `schedule` and `every_seconds` says when it is
     due."""
 
-    RULES = Rules(exactly_one("schedule", "every_seconds"))
+    RULES = FieldRules(exactly_one("schedule", "every_seconds"))
 
     schedule: (
         Annotated[str, Meta(max_length=500, description="The cron expression of its runs.")] | None

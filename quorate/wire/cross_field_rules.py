@@ -17,7 +17,7 @@ from msgspec import NODEFAULT, UNSET
 from msgspec.structs import fields
 
 Schema = dict[str, Any]
-Broken = tuple[str, str]  # A violation: its JSON pointer and its message.
+RuleViolation = tuple[str, str]  # A violation: its JSON pointer and its message.
 
 NULL: Schema = {"type": "null"}
 GIVEN: Schema = {
@@ -27,36 +27,36 @@ GIVEN: Schema = {
 ABSENT: Schema = {"not": {}}  # The field must be missing. A null payload counts as present.
 
 
-class Rule(NamedTuple):
+class FieldRule(NamedTuple):
     """One validation rule. `broken` checks a request, and `schema` returns the equivalent JSON
     Schema for a request type. The check is skipped if the field named by `about` is null."""
 
-    broken: Callable[[Any], Broken | None]
+    broken: Callable[[Any], RuleViolation | None]
     schema: Callable[[type], Schema]
     about: str = ""
 
 
-class Rules:
+class FieldRules:
     """The cross-field validation rules of one request type. For speed, one comparison skips all
     rules about optional fields if those fields are null, which is the usual case."""
 
     __slots__ = ("_always", "_by_field", "_none", "_values", "all")
 
-    def __init__(self, *rules: Rule) -> None:
+    def __init__(self, *rules: FieldRule) -> None:
         self.all = rules
         self._always = [rule.broken for rule in rules if not rule.about]
-        by_field: dict[str, list[Callable[[Any], Broken | None]]] = {}
+        by_field: dict[str, list[Callable[[Any], RuleViolation | None]]] = {}
         for rule in rules:
             if rule.about:
                 by_field.setdefault(rule.about, []).append(rule.broken)
         self._by_field = list(by_field.values())
         self._values, self._none = _values(*by_field), (None,) * len(by_field)
 
-    def among(self, names: Container[str]) -> Rules:
+    def among(self, names: Container[str]) -> FieldRules:
         """Returns the rules that can apply to a request that sets only the fields `names`."""
-        return Rules(*(rule for rule in self.all if not rule.about or rule.about in names))
+        return FieldRules(*(rule for rule in self.all if not rule.about or rule.about in names))
 
-    def broken(self, request: Any) -> Broken | None:
+    def broken(self, request: Any) -> RuleViolation | None:
         """Returns the request's first violation, or None."""
         for check in self._always:
             if violation := check(request):
@@ -81,7 +81,7 @@ def _values(*names: str) -> Callable[[Any], tuple[Any, ...]]:
     return lambda request: tuple(getattr(request, name) for name in names)
 
 
-def silent(kind: type) -> Schema:
+def no_schema(kind: type) -> Schema:
     """Returns an empty schema, for a rule that the types or other rules already document."""
     return {}
 
@@ -95,12 +95,12 @@ def is_given(value: Any) -> bool:
 # -- rules ---------------------------------------------------------------------------------------
 
 
-def exactly_one(*names: str, message: str = "", at: str | None = None) -> Rule:
+def exactly_one(*names: str, message: str = "", at: str | None = None) -> FieldRule:
     """Requires exactly one of the fields. `message` overrides the message, and `at` the pointer."""
     values = attrgetter(*names)
     text = message or f"give exactly one of {', '.join(names[:-1])} and {names[-1]}"
 
-    def broken(request: Any) -> Broken | None:
+    def broken(request: Any) -> RuleViolation | None:
         given_names = [
             name for name, value in zip(names, values(request), strict=True) if is_given(value)
         ]
@@ -109,56 +109,67 @@ def exactly_one(*names: str, message: str = "", at: str | None = None) -> Rule:
         return at if at is not None else f"/{given_names[1] if given_names else names[0]}", text
 
     def schema(kind: type) -> Schema:
-        omitted = left_out(kind, *names)
-        return {"anyOf": [with_fields({**omitted, **given(kind, name)}, name) for name in names]}
+        omitted = default_schemas(kind, *names)
+        return {
+            "anyOf": [
+                object_schema({**omitted, **is_set_schema(kind, name)}, name) for name in names
+            ]
+        }
 
-    return Rule(broken, schema)
+    return FieldRule(broken, schema)
 
 
-def any_given(*names: str, message: str = "", at: str = "") -> Rule:
+def at_least_one(*names: str, message: str = "", at: str = "") -> FieldRule:
     values = attrgetter(*names)
     text = message or f"name at least one of {', '.join(names)}"
 
-    def broken(request: Any) -> Broken | None:
+    def broken(request: Any) -> RuleViolation | None:
         return None if any(map(is_given, values(request))) else (at, text)
 
     def schema(kind: type) -> Schema:
-        return {"anyOf": [with_fields(given(kind, name), name) for name in names]}
+        return {"anyOf": [object_schema(is_set_schema(kind, name), name) for name in names]}
 
-    return Rule(broken, schema)
+    return FieldRule(broken, schema)
 
 
-def not_both(one: str, other: str, message: str = "", at: str = "") -> Rule:
+def not_both(one: str, other: str, message: str = "", at: str = "") -> FieldRule:
     """Forbids setting both fields. `one` should be the rarer field, and is the default for `at`."""
     values = attrgetter(one, other)
     violation = at or f"/{one}", message or f"give {one} or {other}, not both"
 
-    def broken(request: Any) -> Broken | None:
+    def broken(request: Any) -> RuleViolation | None:
         first, second = values(request)
         return violation if is_given(first) and is_given(second) else None
 
     def schema(kind: type) -> Schema:
-        return {"anyOf": [unless(left_out(kind, name)) for name in (one, other)]}
+        return {"anyOf": [optional_schema(default_schemas(kind, name)) for name in (one, other)]}
 
-    return Rule(broken, schema, one)
+    return FieldRule(broken, schema, one)
 
 
-def needs(name: str, other: str, message: str = "") -> Rule:
+def only_with(name: str, other: str, message: str = "") -> FieldRule:
     """Allows the field `name` only together with `other`."""
     values = attrgetter(name, other)
     violation = f"/{name}", message or f"this field can only be used together with `{other}`"
 
-    def broken(request: Any) -> Broken | None:
+    def broken(request: Any) -> RuleViolation | None:
         value, other_value = values(request)
         return violation if is_given(value) and not is_given(other_value) else None
 
     def schema(kind: type) -> Schema:
-        return {"anyOf": [unless(left_out(kind, name)), with_fields(given(kind, other), other)]}
+        return {
+            "anyOf": [
+                optional_schema(default_schemas(kind, name)),
+                object_schema(is_set_schema(kind, other), other),
+            ]
+        }
 
-    return Rule(broken, schema, name)
+    return FieldRule(broken, schema, name)
 
 
-def alone(name: str, *allowed: str, message: str, usual: Mapping[str, Any] | None = None) -> Rule:
+def excludes_others(
+    name: str, *allowed: str, message: str, usual: Mapping[str, Any] | None = None
+) -> FieldRule:
     """If `name` is set, forbids all other fields except `allowed`. A field whose value equals the
     one in `usual` counts as omitted."""
 
@@ -166,7 +177,7 @@ def alone(name: str, *allowed: str, message: str, usual: Mapping[str, Any] | Non
         defaults = {**_defaults(kind), **(usual or {})}
         return {n: default for n, default in defaults.items() if n not in (name, *allowed)}
 
-    def broken(request: Any) -> Broken | None:
+    def broken(request: Any) -> RuleViolation | None:
         if not is_given(getattr(request, name)):
             return None
         for other, default in other_defaults(type(request)).items():
@@ -178,30 +189,32 @@ def alone(name: str, *allowed: str, message: str, usual: Mapping[str, Any] | Non
         omitted = {
             other: _omitted_schema(default) for other, default in other_defaults(kind).items()
         }
-        properties = {**given(kind, name), **omitted}
-        return {"anyOf": [unless(left_out(kind, name)), with_fields(properties, name)]}
+        properties = {**is_set_schema(kind, name), **omitted}
+        return {
+            "anyOf": [optional_schema(default_schemas(kind, name)), object_schema(properties, name)]
+        }
 
-    return Rule(broken, schema, name)
+    return FieldRule(broken, schema, name)
 
 
-def fits(name: str, pattern: str, message: str) -> Rule:
+def matches_pattern(name: str, pattern: str, message: str) -> FieldRule:
     """Requires a field to match `pattern`. The field's type only documents the pattern, because the
     decoder would match it for each of possibly thousands of values in a body."""
     matches = re.compile(pattern).match
     violation = f"/{name}", f"this value does not have the required format: {message}"
 
-    def broken(request: Any) -> Broken | None:
+    def broken(request: Any) -> RuleViolation | None:
         text = getattr(request, name)
         return None if text is None or matches(text) else violation
 
-    return Rule(broken, silent, name)
+    return FieldRule(broken, no_schema, name)
 
 
-def within(name: str) -> Rule:
+def nested_rules(name: str) -> FieldRule:
     """Applies the rules of the nested request in the field `name`, or of each item in it."""
     pointer = f"/{name.rstrip('_')}"  # For keywords such as `except_`.
 
-    def broken(request: Any) -> Broken | None:
+    def broken(request: Any) -> RuleViolation | None:
         value = getattr(request, name)
         if value is None:
             return None
@@ -213,10 +226,10 @@ def within(name: str) -> Rule:
         )
         return next(filter(None, violations), None)
 
-    return Rule(broken, silent, name)
+    return FieldRule(broken, no_schema, name)
 
 
-def _with_pointer_prefix(pointer: str, violation: Broken | None) -> Broken | None:
+def _with_pointer_prefix(pointer: str, violation: RuleViolation | None) -> RuleViolation | None:
     return violation and (pointer + violation[0], violation[1])
 
 
@@ -228,7 +241,7 @@ def _defaults(kind: type) -> Mapping[str, Any]:
     return {each.name: each.default for each in fields(kind) if each.default is not NODEFAULT}
 
 
-def left_out(kind: type, *names: str) -> dict[str, Schema]:
+def default_schemas(kind: type, *names: str) -> dict[str, Schema]:
     """Returns the schemas that require these fields to have their defaults."""
     return {name: _omitted_schema(_defaults(kind)[name]) for name in names}
 
@@ -239,7 +252,7 @@ def _omitted_schema(default: Any) -> Schema:
     return ABSENT if default is UNSET else {"const": default}
 
 
-def given(kind: type, name: str) -> dict[str, Schema]:
+def is_set_schema(kind: type, name: str) -> dict[str, Schema]:
     """Returns the schema that requires this field to be set."""
     field = next(each for each in fields(kind) if each.name == name)
     if field.default is UNSET:
@@ -251,11 +264,11 @@ def _is_boolean(annotation: Any) -> bool:
     return annotation is bool or any(map(_is_boolean, get_args(annotation)))
 
 
-def with_fields(properties: dict[str, Schema], *required: str) -> Schema:
+def object_schema(properties: dict[str, Schema], *required: str) -> Schema:
     """Returns an object schema with these properties, of which `required` must be present."""
     return {"required": list(required), "properties": properties}
 
 
-def unless(properties: dict[str, Schema]) -> Schema:
+def optional_schema(properties: dict[str, Schema]) -> Schema:
     """Returns an object schema in which these properties are optional."""
     return {"properties": properties}

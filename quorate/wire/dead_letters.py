@@ -7,8 +7,16 @@ from typing import Annotated, Any
 from msgspec import Meta, Raw
 
 from .base import Answer, Cursor, Request, Time
-from .bulk_operations import IDS_MAX, EarlierUndo, ItemResult
-from .cross_field_rules import Broken, Rule, Rules, any_given, exactly_one, not_both, within
+from .bulk_operations import IDS_MAX, ItemResult, PreviousUndoId
+from .cross_field_rules import (
+    FieldRule,
+    FieldRules,
+    RuleViolation,
+    at_least_one,
+    exactly_one,
+    nested_rules,
+    not_both,
+)
 from .jobs import FailedSteps, JobChangesRequest, JobId
 from .parsing.job_fields import Instant, Label, WantedMetadata, WantedWords
 
@@ -24,7 +32,7 @@ GroupId = Annotated[
 FILTERS = ("queue", "name", "tag", "error", "group", "before", "metadata", "description")
 
 
-def _matches_everything(request: Any) -> Broken | None:
+def _matches_everything(request: Any) -> RuleViolation | None:
     # An empty string matches every error.
     if request not in (DeadFilterRequest(), DeadFilterRequest(error="")):
         return None
@@ -34,7 +42,7 @@ def _matches_everything(request: Any) -> Broken | None:
 class DeadFilterRequest(Request):
     """Selects the dead letters that match all given fields."""
 
-    RULES = Rules(Rule(_matches_everything, any_given(*FILTERS).schema))
+    RULES = FieldRules(FieldRule(_matches_everything, at_least_one(*FILTERS).schema))
 
     queue: Label | None = None
     name: Label | None = None
@@ -53,7 +61,7 @@ CHOSEN = (
     exactly_one(
         "ids", "filter", "all", message="give either ids, a filter or all: true", at="/ids"
     ),
-    within("filter"),
+    nested_rules("filter"),
     not_both("cursor", "ids"),
 )
 FurtherOn = Annotated[
@@ -66,7 +74,7 @@ class ReplayRequest(JobChangesRequest):
     """Replays the dead letters selected by `ids`, `filter` or `all`, optionally changed. `payload`
     replaces each job's payload. `payload_merge` is a JSON merge patch (RFC 7396) for it."""
 
-    RULES = Rules(
+    RULES = FieldRules(
         *CHOSEN,
         not_both("payload_merge", "payload", "give payload or payload_merge, not both"),
     )
@@ -76,19 +84,19 @@ class ReplayRequest(JobChangesRequest):
     filter: DeadFilterRequest | None = None
     payload_merge: Annotated[dict[str, Raw], Meta(max_length=10_000)] | None = None
     failed_steps: FailedSteps = "refuse"
-    undo: EarlierUndo = None
+    undo: PreviousUndoId = None
     cursor: FurtherOn = None
 
 
 class PurgeRequest(Request):
     """Deletes the dead letters selected by `ids`, `filter` or `all`."""
 
-    RULES = Rules(*CHOSEN)
+    RULES = FieldRules(*CHOSEN)
 
     ids: Annotated[list[JobId], Meta(max_length=IDS_MAX)] | None = None
     all: bool = False
     filter: DeadFilterRequest | None = None
-    undo: EarlierUndo = None
+    undo: PreviousUndoId = None
     cursor: FurtherOn = None
 
 

@@ -7,7 +7,7 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from .base import Answer, Request, Time
-from .cross_field_rules import Rules, within
+from .cross_field_rules import FieldRules, nested_rules
 from .triggered_jobs import EventName, StartedRequest
 from .workflows import Condition, WhenRequest
 
@@ -15,7 +15,7 @@ from .workflows import Condition, WhenRequest
 class RuleRequest(Request):
     """A rule that starts `job` for each matching event."""
 
-    RULES = Rules(within("job"))
+    RULES = FieldRules(nested_rules("job"))
 
     event: EventName
     job: StartedRequest

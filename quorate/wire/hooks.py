@@ -7,7 +7,7 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta
 
 from .base import Answer, Request, Time, choice
-from .cross_field_rules import Rules, within
+from .cross_field_rules import FieldRules, nested_rules
 from .triggered_jobs import EventName, StartedRequest
 
 SENDERS = {
@@ -33,7 +33,7 @@ class HookRequest(Request):
     """The complete definition of an incoming webhook. In each job's payload, `event` is the
     sender's name for the type of delivery."""
 
-    RULES = Rules(within("job"))
+    RULES = FieldRules(nested_rules("job"))
 
     sender: Annotated[
         Sender, Meta(description=" ".join(f"{name}: {text}." for name, text in SENDERS.items()))

@@ -8,7 +8,7 @@ from pathlib import Path
 ENDING = ".dist-info"
 
 
-def release_of(package: str, otherwise: str = "") -> str:
+def package_version(package: str, otherwise: str = "") -> str:
     """Returns a package's version from the name of its dist-info folder. Falls back to
     `importlib.metadata`, which costs 1 MiB. For a missing package, returns `otherwise` or
     raises."""

@@ -7,7 +7,7 @@ from typing import Annotated, Any, ClassVar, Literal, get_args
 from msgspec import UNSET, Meta, UnsetType, field
 
 from .base import Answer, JsonValue, ReadAsDict, Request, Time, as_dict, choice
-from .cross_field_rules import Broken, Rule, Rules, needs, not_both, silent
+from .cross_field_rules import FieldRule, FieldRules, RuleViolation, no_schema, not_both, only_with
 from .parsing.job_fields import (
     KEY_CHARACTERS_MAX,
     YEAR_SECONDS,
@@ -85,7 +85,7 @@ DelayMax = Annotated[
 ]
 
 
-def _conflict_with_dependencies(request: Any) -> Broken | None:
+def _conflict_with_dependencies(request: Any) -> RuleViolation | None:
     if request.on_conflict in ("reject", "return", "replace", "cache") or not request.depends_on:
         return None
     message = (
@@ -99,14 +99,14 @@ class JobRequest(Request, gc=False):
     """One job. Give `delay_seconds`, `run_at` or `schedule`, or none of them to run it now."""
 
     TAKES_MANY: ClassVar[str] = "POST /v1/jobs/batch takes many jobs"
-    RULES = Rules(
+    RULES = FieldRules(
         work(),
         not_both("run_at", "delay_seconds"),
         not_both("expires_at", "queue_timeout_seconds"),
-        needs("unique_ttl_seconds", "unique_key", "unique_ttl_seconds needs a unique_key"),
-        needs("delay_max_seconds", "unique_key", "delay_max_seconds needs a unique_key"),
-        Rule(_conflict_with_dependencies, silent, "depends_on"),
-        needs(
+        only_with("unique_ttl_seconds", "unique_key", "unique_ttl_seconds needs a unique_key"),
+        only_with("delay_max_seconds", "unique_key", "delay_max_seconds needs a unique_key"),
+        FieldRule(_conflict_with_dependencies, no_schema, "depends_on"),
+        only_with(
             "timezone",
             "schedule",
             "only a schedule has a timezone: put the UTC offset into the timestamp instead",
@@ -241,7 +241,7 @@ class JobPatchRequest(JobChangesRequest):
     values entirely, and null removes them. A key keeps its cost unless `costs` sets one. An empty
     object removes a worker requirement."""
 
-    RULES = Rules(not_both("run_at", "delay_seconds"))
+    RULES = FieldRules(not_both("run_at", "delay_seconds"))
 
     run_at: Instant | None = None
     keys: Keys | UnsetType | None = UNSET

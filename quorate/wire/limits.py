@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import UNSET, Meta, UnsetType
 
 from .base import Answer, Request, Time
-from .cross_field_rules import Rules, any_given, needs
+from .cross_field_rules import FieldRules, at_least_one, only_with
 from .parsing.size_limits import COUNT_MAX
 
 RATE_TEXT = "100/s, 6000/m or 3/10s: a count per period, with the unit s, m, h or d"
@@ -67,13 +67,13 @@ class LimitChange(Request):
 class LimitRequest(Request):
     """Replaces all limits of a key or value. An omitted field means no limit."""
 
-    RULES = Rules(
-        any_given(
+    RULES = FieldRules(
+        at_least_one(
             *("concurrency", "rate", "weight", "breaker"),
             message="give concurrency, rate, weight or breaker; to remove the limit, use DELETE",
         ),
-        needs("burst", "rate", "a burst belongs to a rate: give both"),
-        needs(
+        only_with("burst", "rate", "a burst belongs to a rate: give both"),
+        only_with(
             "probe_seconds", "breaker", "probe_seconds needs a circuit breaker: set `breaker` too"
         ),
     )

@@ -8,17 +8,17 @@ from msgspec import UNSET, Meta, Raw, UnsetType
 
 from .base import Answer, JsonValue, Request, Time, choice
 from .cross_field_rules import (
-    Broken,
-    Rule,
-    Rules,
+    FieldRule,
+    FieldRules,
+    RuleViolation,
     Schema,
+    default_schemas,
     exactly_one,
-    given,
-    left_out,
-    needs,
-    unless,
-    with_fields,
-    within,
+    is_set_schema,
+    nested_rules,
+    object_schema,
+    only_with,
+    optional_schema,
 )
 from .jobs import JobRequest, UniqueKey
 from .parsing.job_fields import Label
@@ -43,7 +43,7 @@ class MessageRequest(Request):
     expects_reply: bool = False
 
 
-def _start_error(request: Any) -> Broken | None:
+def _start_error(request: Any) -> RuleViolation | None:
     """Validates the job that a message submits if no job has its key yet. Returns the JSON pointer
     and message of the first violation, or None."""
     job = request.job
@@ -59,9 +59,11 @@ def _start_error(request: Any) -> Broken | None:
 
 
 def _start_schema(kind: type) -> Schema:
-    fields = given(JobRequest, "unique_key") | left_out(JobRequest, "on_conflict", "schedule")
+    fields = is_set_schema(JobRequest, "unique_key") | default_schemas(
+        JobRequest, "on_conflict", "schedule"
+    )
     fields["depends_on"] = {"maxItems": 0}
-    return unless({"job": with_fields(fields, "unique_key")})
+    return optional_schema({"job": object_schema(fields, "unique_key")})
 
 
 class AddressedMessageRequest(MessageRequest):
@@ -69,13 +71,13 @@ class AddressedMessageRequest(MessageRequest):
     the same key in several queues. Or a message for `job`, which is submitted in the same atomic
     step unless a job has its `unique_key` already."""
 
-    RULES = Rules(
+    RULES = FieldRules(
         exactly_one("task", "job", message="Give either `task` and `unique_key`, or `job`."),
-        needs("task", "unique_key", "Name the recipient's `unique_key`, too."),
-        needs("unique_key", "task"),
-        needs("queue", "task"),
-        within("job"),
-        Rule(_start_error, _start_schema, about="job"),
+        only_with("task", "unique_key", "Name the recipient's `unique_key`, too."),
+        only_with("unique_key", "task"),
+        only_with("queue", "task"),
+        nested_rules("job"),
+        FieldRule(_start_error, _start_schema, about="job"),
     )
 
     task: Label | None = None

@@ -52,22 +52,22 @@ SILENT = frozenset((
 ))  # fmt: skip
 
 
-class Misfit(NamedTuple):
+class SchemaViolation(NamedTuple):
     """A validation error. `pointer` is its location in the answer."""
 
     pointer: str
     text: str
 
 
-def misfit(schema: Schema, value: Any) -> Misfit | None:
+def find_schema_violation(schema: Schema, value: Any) -> SchemaViolation | None:
     """Returns the first validation error of `value`, or None if it is valid."""
     try:
         return next(_Validator(schema).at(schema, value, "", 0), None)
     except _BudgetExceeded:
-        return Misfit("", "this is too long, or nested too deeply: shorten the answer")
+        return SchemaViolation("", "this is too long, or nested too deeply: shorten the answer")
 
 
-def unknown_part(schema: Any) -> str:
+def unsupported_feature(schema: Any) -> str:
     """Describes the schema's first unsupported feature. Returns an empty string if there is
     none."""
     parts, seen = [schema], 0
@@ -126,7 +126,7 @@ def _resolved(root: Schema, reference: Any) -> Schema | None:
     return found if prefix == "#/$defs" and isinstance(found, dict) else None
 
 
-Misfits = Iterator[Misfit]
+Misfits = Iterator[SchemaViolation]
 
 
 class _ValidationContext(NamedTuple):
@@ -192,7 +192,7 @@ class _Validator:
             raise _BudgetExceeded
         if isinstance(schema, bool):
             if not schema:
-                yield Misfit(pointer, "no value is allowed here")
+                yield SchemaViolation(pointer, "no value is allowed here")
             return
         self.charge(pointer, schema)
         context = _ValidationContext(value, pointer, depth + 1, schema)
@@ -201,9 +201,13 @@ class _Validator:
                 yield from check(self, argument, context)
 
 
-def _expectation_error(validator: _Validator, context: _ValidationContext, expected: str) -> Misfit:
+def _expectation_error(
+    validator: _Validator, context: _ValidationContext, expected: str
+) -> SchemaViolation:
     validator.charge(expected)
-    return Misfit(context.place, f"{TAKES}{expected}, not {validator.preview(context.value)}")
+    return SchemaViolation(
+        context.place, f"{TAKES}{expected}, not {validator.preview(context.value)}"
+    )
 
 
 def _reference(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
@@ -253,7 +257,7 @@ def _constant(validator: _Validator, argument: Any, context: _ValidationContext)
 def _any_of(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
     """Checks `anyOf`. Reports an error inside a nearly matching option, or else lists all
     options."""
-    errors: list[Misfit] = []
+    errors: list[SchemaViolation] = []
     for each in argument:
         first_error = next(validator.at(each, context.value, context.place, context.depth), None)
         if first_error is None:
@@ -277,7 +281,7 @@ def _required(validator: _Validator, argument: Any, context: _ValidationContext)
     for name in argument if isinstance(context.value, dict) else ():
         # Earlier releases stored questions that require something other than names.
         if not isinstance(name, str) or name not in context.value:
-            yield Misfit(context.child_pointer(name), "this is missing")
+            yield SchemaViolation(context.child_pointer(name), "this is missing")
 
 
 def _properties(validator: _Validator, argument: Any, context: _ValidationContext) -> Misfits:
@@ -300,7 +304,7 @@ def _additional_properties(
         if argument is False:
             message = f"there is no such field; the fields are: {', '.join(properties) or 'none'}"
             validator.charge(name, message)
-            yield Misfit(context.child_pointer(name), message)
+            yield SchemaViolation(context.child_pointer(name), message)
         else:
             yield from validator.at(argument, value, context.child_pointer(name), context.depth)
 

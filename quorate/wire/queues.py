@@ -7,7 +7,7 @@ from typing import Annotated, ClassVar
 from msgspec import UNSET, Meta, UnsetType
 
 from .base import Answer, Request, Time
-from .bulk_operations import EarlierUndo
+from .bulk_operations import PreviousUndoId
 from .limits import LimitChange
 from .parsing.job_fields import Label
 from .parsing.size_limits import COUNT_MAX
@@ -59,7 +59,7 @@ class PurgedQueue(Answer):
 
 
 class PurgeQueueRequest(Request):
-    undo: EarlierUndo = None
+    undo: PreviousUndoId = None
 
 
 class QueuePauseRequest(Request):

@@ -7,7 +7,7 @@ from typing import Annotated, ClassVar
 from msgspec import Meta
 
 from .base import Answer, Request
-from .cross_field_rules import Rules, not_both
+from .cross_field_rules import FieldRules, not_both
 from .parsing.job_fields import LABEL_CHARACTERS_MAX
 
 TARGET_SECONDS_MAX = 86_400.0
@@ -53,7 +53,7 @@ class PoolReleaseRequest(Request):
     """Drains `count` workers of a pool, by default one. With `keep`, drains all but that many and
     also lists those already draining, so the request can be repeated safely."""
 
-    RULES = Rules(not_both("keep", "count"))
+    RULES = FieldRules(not_both("keep", "count"))
 
     pool: PoolName
     count: Annotated[int, Meta(ge=1, le=10_000)] | None = None

@@ -15,7 +15,13 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-NAMES = ("run_date", "nominal_at", "interval_start", "interval_end", "interval_start_date")
+PLACEHOLDER_NAMES = (
+    "run_date",
+    "nominal_at",
+    "interval_start",
+    "interval_end",
+    "interval_start_date",
+)
 PLACEHOLDER = re.compile(rb"\{\{ *quorate\.(\w+) *\}\}")
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
@@ -53,7 +59,8 @@ class LogicalTime(Struct, array_like=True, frozen=True, gc=False):
         return DataInterval(local_time(self.start_ms, self.timezone), self.nominal_at)
 
     def texts(self) -> dict[str, str]:
-        """Returns the run's dates and times in ISO 8601 format, by placeholder name (`NAMES`)."""
+        """Returns the run's dates and times in ISO 8601 format, by placeholder name
+        (`PLACEHOLDER_NAMES`)."""
         return {**_texts(self.nominal_ms, self.start_ms, self.timezone)}
 
     def request(self) -> dict[str, str]:
@@ -94,9 +101,9 @@ def local_time(instant_ms: int, zone_name: str) -> datetime:
     """Returns the time with the fixed UTC offset that the zone has at that instant. Python would
     subtract two times of one `ZoneInfo` by their wall clocks, which is wrong across clock changes.
     """
-    from .parsing.cron.zones import zone
+    from .parsing.cron.zones import load_zone
 
-    offset = timedelta(seconds=zone(zone_name).offset_s(instant_ms // 1000))
+    offset = timedelta(seconds=load_zone(zone_name).offset_s(instant_ms // 1000))
     return (EPOCH + timedelta(milliseconds=instant_ms)).astimezone(timezone(offset))
 
 
@@ -111,11 +118,12 @@ def _texts(nominal_ms: int, start_ms: int, zone_name: str) -> dict[str, str]:
     return texts
 
 
-def with_placeholders_quoted(text: bytes) -> bytes:
+def quote_placeholders(text: bytes) -> bytes:
     """Returns the same JSON value, spelled so that `LogicalTime.filled` leaves it unchanged."""
     return PLACEHOLDER.sub(lambda found: found[0].replace(b".", rb"\u002e"), text)
 
 
 def placeholder(name: str) -> str:
-    """Returns the placeholder text for a name in `NAMES`, such as `{{ quorate.run_date }}`."""
+    """Returns the placeholder text for a name in `PLACEHOLDER_NAMES`, such as `{{ quorate.run_date
+    }}`."""
     return f"{{{{ quorate.{name} }}}}"

@@ -10,7 +10,7 @@ from typing import Annotated, Any, ClassVar, Literal
 from msgspec import UNSET, Meta, field
 
 from .base import Answer, JsonValue, ReadAsDict, Request, Time, as_dict, choice
-from .cross_field_rules import Rules, fits, not_both
+from .cross_field_rules import FieldRules, matches_pattern, not_both
 from .jobs import CreatedBy, JobStatus, JobView, RetryAnswer
 from .parsing.job_fields import (
     YEAR_SECONDS,
@@ -46,14 +46,14 @@ DateOrTime = Annotated[
         examples=["2026-03-01", "2026-03-01T00:00:00Z"],
     ),
 ]
-GOOD_ID = fits("id", SCHEDULE_ID, f"{SCHEDULE_ID_RULE}.")
+GOOD_ID = matches_pattern("id", SCHEDULE_ID, f"{SCHEDULE_ID_RULE}.")
 
 
 class ScheduleRequest(ScheduleFields, forbid_unknown_fields=True, kw_only=True):
     """A recurring job or workflow. One of `schedule`, `every_seconds`, `at` and `any_of` says
     when."""
 
-    RULES = Rules(GOOD_ID, *ScheduleFields.RULES.all)
+    RULES = FieldRules(GOOD_ID, *ScheduleFields.RULES.all)
 
     id: ScheduleId | None = None
 
@@ -61,7 +61,7 @@ class ScheduleRequest(ScheduleFields, forbid_unknown_fields=True, kw_only=True):
 class PreviewRequest(ScheduleRequest, forbid_unknown_fields=True, kw_only=True):
     """A schedule definition to preview without storing it. The job's fields may be omitted."""
 
-    RULES = Rules(GOOD_ID, *TIMING_RULES)
+    RULES = FieldRules(GOOD_ID, *TIMING_RULES)
 
     after: Instant | None = None
     count: Count = COUNT_DEFAULT
@@ -89,7 +89,7 @@ class BackfillRequest(Request, kw_only=True):
     """Runs the occurrences of a range. Dates are in the schedule's time zone, and both are
     included. A timestamp in `to` is excluded."""
 
-    RULES = Rules(not_both("max_parallel", "overlap"))
+    RULES = FieldRules(not_both("max_parallel", "overlap"))
 
     from_: DateOrTime = field(name="from")
     to: DateOrTime

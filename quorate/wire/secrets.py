@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import UNSET, Meta, UnsetType, field
 
 from .base import Answer, Request, Time
-from .cross_field_rules import Rules, any_given
+from .cross_field_rules import FieldRules, at_least_one
 from .jobs import AttemptNumber
 from .parsing.stored_secret_references import (
     BOUND_TASKS_MAX,
@@ -29,8 +29,8 @@ BoundTask = Annotated[
 class SecretRequest(Request):
     """A field that is left out keeps its stored value. A new secret needs `value`."""
 
-    RULES = Rules(
-        any_given("value", "tasks", message="give `value`, `tasks`, or both", at="/value")
+    RULES = FieldRules(
+        at_least_one("value", "tasks", message="give `value`, `tasks`, or both", at="/value")
     )
 
     value: (

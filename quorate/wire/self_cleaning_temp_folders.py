@@ -16,7 +16,7 @@ from pathlib import Path
 END = ".scratch"  # Keeps users' own folders, such as quorate-backup-20261224, from matching.
 
 
-class OwnFolder:
+class LockedTempFolder:
     """A locked temporary folder at `path`, deleted by `close` or at the end of its `with` block.
     The name's prefix `start` and suffix `end` must be unique to this kind of folder."""
 

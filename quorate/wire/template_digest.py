@@ -23,7 +23,7 @@ REQUESTS: dict[str, type[Struct]] = {
 }
 
 
-def content_of(request: TemplateContent) -> bytes:
+def canonical_content(request: TemplateContent) -> bytes:
     """Returns the canonical JSON that is stored, without fields that have their default values."""
     kind = kind_of(request)
     definition = getattr(request, kind)
@@ -59,7 +59,7 @@ def _defaults(request: type[Struct]) -> dict[str, Any]:
     }
 
 
-def digest_of(content: bytes) -> str:
+def content_digest(content: bytes) -> str:
     """Returns the digest of a template's content. 1.0 and 1 give the same digest."""
     canonical = msgspec.json.encode(
         floats_to_ints(msgspec.json.decode(content)), order="deterministic"

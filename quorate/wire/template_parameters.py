@@ -14,7 +14,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 from msgspec import UNSET, Meta, UnsetType
 
 from .base import JsonValue, Request
-from .cross_field_rules import Broken
+from .cross_field_rules import RuleViolation
 
 PARAM, VALUE = "$param", "$value"
 _IN_TEXT = re.compile(r"""\{\s*["']?\$param["']?\s*:""")
@@ -33,7 +33,9 @@ ParameterName = Annotated[
         ),
     ),
 ]
-Kind = Literal["string", "integer", "number", "boolean", "date", "time", "list", "object", "any"]
+ParameterKind = Literal[
+    "string", "integer", "number", "boolean", "date", "time", "list", "object", "any"
+]
 Length = Annotated[int, Meta(ge=0, le=1_000_000)]
 _TYPES: dict[str, tuple[type, ...]] = {
     "string": (str,), "date": (str,), "time": (str,), "integer": (int,), "number": (int, float),
@@ -58,7 +60,7 @@ class Parameter(Request):
     `default`. `minimum` and `maximum` apply to numbers, `min_length` and `max_length` to strings
     and lists."""
 
-    type: Kind = "string"
+    type: ParameterKind = "string"
     description: Annotated[str, Meta(max_length=500)] | None = None
     default: JsonValue | UnsetType = UNSET
     example: Annotated[
@@ -71,7 +73,7 @@ class Parameter(Request):
     min_length: Length | None = None
     max_length: Length | None = None
 
-    def broken(self) -> Broken | None:
+    def broken(self) -> RuleViolation | None:
         """Returns an error if the default or the example violates the parameter's constraints."""
         for name in ("default", "example"):
             value = getattr(self, name)
@@ -143,7 +145,9 @@ def _truncated(value: Any) -> str:
 # -- values --------------------------------------------------------------------------------------
 
 
-def values_of(parameters: Mapping[str, Parameter], given: Mapping[str, Any]) -> dict[str, Any]:
+def resolve_parameters(
+    parameters: Mapping[str, Parameter], given: Mapping[str, Any]
+) -> dict[str, Any]:
     """Returns each parameter's validated value, given or default. Raises Unfit."""
     for name in given:
         if name not in parameters:
@@ -171,7 +175,7 @@ class Place(NamedTuple):
     path: tuple[str | int, ...]
 
 
-def places(tree: Any) -> list[Place]:
+def find_placeholders(tree: Any) -> list[Place]:
     """Returns all placeholders in a tree."""
     found: list[Place] = []
     _collect(tree, [], found)
@@ -199,17 +203,17 @@ def _children(tree: Any) -> Iterable[tuple[str | int, Any]]:
     return ()
 
 
-def in_text(tree: Any) -> tuple[str | int, ...] | None:
+def placeholder_in_string(tree: Any) -> tuple[str | int, ...] | None:
     """Returns the path of the first placeholder that was mistakenly written inside a string."""
     if isinstance(tree, str):
         return () if _IN_TEXT.search(tree) else None
     for step, inner in _children(tree):
-        if (subpath := in_text(inner)) is not None:
+        if (subpath := placeholder_in_string(inner)) is not None:
             return (step, *subpath)
     return None
 
 
-def is_deeper(tree: Any, most: int) -> bool:
+def is_nested_deeper(tree: Any, most: int) -> bool:
     """Returns whether lists and objects are nested more than `most` levels deep. It does not
     recurse."""
     level = [tree]
@@ -225,23 +229,23 @@ def is_deeper(tree: Any, most: int) -> bool:
     return any(isinstance(each, dict | list) for each in level)
 
 
-def filled(tree: Any, values: Mapping[str, Any]) -> Any:
+def fill_parameters(tree: Any, values: Mapping[str, Any]) -> Any:
     """Returns the tree with values in place of the placeholders."""
     if isinstance(tree, list):
-        return [filled(inner, values) for inner in tree]
+        return [fill_parameters(inner, values) for inner in tree]
     if isinstance(tree, dict):
         if len(tree) == 1:
             if PARAM in tree:
                 return values[tree[PARAM]]
             if VALUE in tree:
                 return tree[VALUE]
-        return {name: filled(inner, values) for name, inner in tree.items()}
+        return {name: fill_parameters(inner, values) for name, inner in tree.items()}
     return tree
 
 
-def read_at(placed: Iterable[Place], made: Any) -> dict[str, Any]:
+def extract_parameters(placed: Iterable[Place], made: Any) -> dict[str, Any]:
     """Recovers the parameter values from `made`, a filled-in template, by reading it at the paths
-    of the placeholders. This is the inverse of `filled`."""
+    of the placeholders. This is the inverse of `fill_parameters`."""
     values = {}
     for name, path in placed:
         value = made

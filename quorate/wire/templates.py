@@ -10,7 +10,14 @@ from msgspec import Meta, json
 from msgspec.structs import replace
 
 from .base import Answer, JsonValue, Request, Time, choice
-from .cross_field_rules import Broken, Rule, Rules, exactly_one, not_both, silent
+from .cross_field_rules import (
+    FieldRule,
+    FieldRules,
+    RuleViolation,
+    exactly_one,
+    no_schema,
+    not_both,
+)
 from .jobs import Delay
 from .parsing.job_fields import KEY_CHARACTERS_MAX, PRINTABLE, Instant, Label, PrintableLabel
 from .parsing.name_validation import is_label
@@ -22,9 +29,9 @@ from .template_parameters import (
     TEMPLATE_NESTED_MAX,
     Parameter,
     ParameterName,
-    in_text,
-    is_deeper,
-    places,
+    find_placeholders,
+    is_nested_deeper,
+    placeholder_in_string,
 )
 
 KINDS = ("job", "schedule", "workflow")
@@ -57,7 +64,7 @@ IfVersion = Annotated[
 ]
 
 
-def tag_fault(tag: str) -> str:
+def version_tag_error(tag: str) -> str:
     """Returns why a text cannot be the tag of a version, or an empty string if it can."""
     if tag.isascii() and tag.isdecimal():
         return "a tag cannot be a number, because a number means that version: choose a name"
@@ -71,23 +78,23 @@ def is_far_too_large(request: Any) -> bool:
     return len(json.encode((request.parameters, definition))) > 4 * CONTENT_BYTES_MAX
 
 
-def _first_violation(request: Any) -> Broken | None:
+def _first_violation(request: Any) -> RuleViolation | None:
     if is_far_too_large(request):
         return None  # The node refuses it with 413.
     kind = kind_of(request)
     values = [(each.default, each.example, each.choices) for each in request.parameters.values()]
     for at, tree in ((kind, getattr(request, kind)), ("parameters", [*chain(*values)])):
-        if is_deeper(tree, TEMPLATE_NESTED_MAX):
+        if is_nested_deeper(tree, TEMPLATE_NESTED_MAX):
             message = f"a template may be nested {TEMPLATE_NESTED_MAX} levels deep"
             return f"/{at}", f"{message}: pass deeper data as the value of a parameter"
     for name, parameter in request.parameters.items():
         if (broken := parameter.broken()) is not None:
             return f"/parameters/{name}{broken[0]}", broken[1]
-    for name, path in places(getattr(request, kind)):
+    for name, path in find_placeholders(getattr(request, kind)):
         if not isinstance(name, str) or name not in request.parameters:
             at = "".join(f"/{step}" for step in (kind, *path))
             return at, f"there is no parameter {name!s:.100}: add it to `parameters`"
-    if (path_in_text := in_text(getattr(request, kind))) is not None:
+    if (path_in_text := placeholder_in_string(getattr(request, kind))) is not None:
         message = (
             "a parameter must be a whole JSON value, and cannot be part of a string: pass "
             "the whole string as the parameter"
@@ -105,7 +112,9 @@ def kind_of(request: Any) -> str:
 class TemplateContent(Request):
     """The content of a template version, with exactly one of `job`, `schedule` and `workflow`."""
 
-    RULES: ClassVar[Rules] = Rules(exactly_one(*KINDS), Rule(_first_violation, silent))
+    RULES: ClassVar[FieldRules] = FieldRules(
+        exactly_one(*KINDS), FieldRule(_first_violation, no_schema)
+    )
     HAS_SLOW_RULES: ClassVar[bool] = True  # They visit every value of the definition.
 
     description: Annotated[str, Meta(max_length=2_000)] = ""
@@ -174,7 +183,7 @@ class FillRequest(Request):
     """The values for a template's parameters. `version` is a number or a tag, by default the active
     version. `key` becomes a job's `unique_key`, a workflow's `key` or a schedule's `id`."""
 
-    RULES = Rules(not_both("run_at", "delay_seconds"))
+    RULES = FieldRules(not_both("run_at", "delay_seconds"))
 
     parameters: dict[str, JsonValue] = {}
     version: Version | None = None

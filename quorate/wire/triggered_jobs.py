@@ -6,7 +6,16 @@ from typing import Annotated, Any
 
 from msgspec import UNSET, Meta
 
-from .cross_field_rules import ABSENT, GIVEN, NULL, Broken, Rule, Rules, Schema, with_fields
+from .cross_field_rules import (
+    ABSENT,
+    GIVEN,
+    NULL,
+    FieldRule,
+    FieldRules,
+    RuleViolation,
+    Schema,
+    object_schema,
+)
 from .jobs import Delay, DelayMax, OnConflict
 from .parsing.job_fields import CallbackRequest, LaterRequest
 from .workflows import Pointer
@@ -26,7 +35,7 @@ PAYLOAD_IS_EVENT = (
 )
 
 
-def _payload_violation(request: Any) -> Broken | None:
+def _payload_violation(request: Any) -> RuleViolation | None:
     if request.name is UNSET:
         return "/name", "this field is required"
     if request.command is not None:
@@ -34,7 +43,7 @@ def _payload_violation(request: Any) -> Broken | None:
     return None if request.payload is UNSET else ("/payload", PAYLOAD_IS_EVENT)
 
 
-def _missing_key_violation(request: Any) -> Broken | None:
+def _missing_key_violation(request: Any) -> RuleViolation | None:
     has_key_options = request.delay_max_seconds is not None or request.on_conflict != "in_order"
     if request.key is None and has_key_options:
         return "/key", (
@@ -48,14 +57,14 @@ class StartedRequest(LaterRequest, forbid_unknown_fields=True, gc=False, kw_only
     """A job that an event or webhook starts. Its payload is generated, and has the event's name in
     `event` and its data in `body`."""
 
-    RULES = Rules(
-        Rule(
+    RULES = FieldRules(
+        FieldRule(
             _payload_violation,
-            lambda _: with_fields({"command": NULL, "payload": ABSENT}, "name"),
+            lambda _: object_schema({"command": NULL, "payload": ABSENT}, "name"),
         ),
-        Rule(
+        FieldRule(
             _missing_key_violation,
-            lambda _: {"anyOf": [KEYLESS, with_fields({"key": GIVEN}, "key")]},
+            lambda _: {"anyOf": [KEYLESS, object_schema({"key": GIVEN}, "key")]},
         ),
     )
 

@@ -9,15 +9,15 @@ from msgspec import UNSET, Meta, Raw, UnsetType, json
 from .base import Answer, JsonValue, Request, Time, choice
 from .cross_field_rules import (
     NULL,
-    Broken,
-    Rule,
-    Rules,
-    alone,
+    FieldRule,
+    FieldRules,
+    RuleViolation,
     exactly_one,
-    needs,
+    excludes_others,
+    nested_rules,
     not_both,
-    unless,
-    within,
+    only_with,
+    optional_schema,
 )
 from .parsing.job_fields import (
     BUILT_IN_OPTIONS,
@@ -79,7 +79,7 @@ class AfterRequest(Request):
     outcome, including skipped). `at_least` is satisfied once that many of the step's items have
     completed. `when` adds a condition on the step's output."""
 
-    RULES = Rules(
+    RULES = FieldRules(
         not_both(
             "when",
             "at_least",
@@ -97,12 +97,12 @@ class AfterRequest(Request):
 class WaitForRequest(Request):
     """What a waiting step waits for: exactly one of `event`, `seconds` and `until`."""
 
-    RULES = Rules(
+    RULES = FieldRules(
         exactly_one(
             "event", "seconds", "until", message="give one of `event`, `seconds` and `until`", at=""
         ),
-        needs("timeout_seconds", "event"),
-        needs("consume", "event"),
+        only_with("timeout_seconds", "event"),
+        only_with("consume", "event"),
     )
 
     event: Annotated[
@@ -131,14 +131,17 @@ class UndoRequest(CallbackRequest, forbid_unknown_fields=True, gc=False, kw_only
     priority: OwnPriority = None  # type: ignore[assignment]
 
 
-def _wait_step_violation(step: Any) -> Broken | None:
+def _wait_step_violation(step: Any) -> RuleViolation | None:
     if step.wait_for is None or (step.priority is None and not step.keys):
         return None
     return "", "a step with `wait_for` runs nothing: it has no priority and no keys"
 
 
 NO_JOB = {
-    "anyOf": [unless({"wait_for": NULL}), unless({"priority": NULL, "keys": {"maxProperties": 0}})]
+    "anyOf": [
+        optional_schema({"wait_for": NULL}),
+        optional_schema({"priority": NULL, "keys": {"maxProperties": 0}}),
+    ]
 }
 
 
@@ -149,21 +152,21 @@ class StepRequest(CallbackRequest, forbid_unknown_fields=True, gc=False, kw_only
     outputs of the steps in `after`. After a dependency on a failure or any end, it is `{"job":
     ...}` with their outcomes."""
 
-    RULES = Rules(
-        Rule(_wait_step_violation, lambda kind: NO_JOB),
-        alone(
+    RULES = FieldRules(
+        FieldRule(_wait_step_violation, lambda kind: NO_JOB),
+        excludes_others(
             "wait_for", "id", "after", "join", "queue", "priority", "keys",
             message="a step with `wait_for` runs nothing: leave this out", usual=BUILT_IN_OPTIONS,
         ),
-        alone(
+        excludes_others(
             "workflow", "id", "after", "join", "payload", "priority", "keys",
             message="a nested workflow has no such field: "
             "give this to the steps inside of `workflow`",
             usual=BUILT_IN_OPTIONS,
         ),
         work("workflow", "wait_for"),
-        needs("max_parallel", "each"),
-        within("wait_for"),
+        only_with("max_parallel", "each"),
+        nested_rules("wait_for"),
     )  # fmt: skip
 
     id: StepId
@@ -211,7 +214,7 @@ class WorkflowRequest(Request):
     """Submits a workflow. If another workflow holds `key`, that one is returned instead. A key is
     held until `key_ttl_seconds` after its workflow ends."""
 
-    RULES = Rules(needs("key_ttl_seconds", "key", "key_ttl_seconds needs a key"))
+    RULES = FieldRules(only_with("key_ttl_seconds", "key", "key_ttl_seconds needs a key"))
 
     name: PrintableLabel
     steps: Annotated[list[StepRequest], Meta(min_length=1, max_length=STEPS_MAX)]

@@ -26,14 +26,14 @@ from typing import TYPE_CHECKING, Any, Literal, Self
 
 from msgspec.structs import astuple
 
-from ..application.attempts.log_and_print_capture import keep_prints, keep_records
+from ..application.attempts.log_and_print_capture import capture_logs, capture_prints
 from ..application.task_kind_validation import Kind
 from ..clients.client import Client
 from ..clients.connection.credentials import Credentials
 from ..clients.connection.default_retry_duration import RETRY_SECONDS
 from ..clients.durations import Duration, to_seconds
-from ..clients.large_outputs import LargeOutputs
-from ..clients.transport import node_list
+from ..clients.large_outputs import LargeOutputStore
+from ..clients.transport import parse_node_urls
 from ..errors import QuorateError
 from ..executors import BUILT_IN, JobLimits, Sandbox, Tools, added_tasks, executors_for
 from ..executors.command import kill_groups, require_limits
@@ -43,13 +43,13 @@ from ..executors.process_pool import RecycleLimits
 from ..utils.stop_signals import listen
 from ..wire.cluster import OWN_CELL_HEADER
 from ..wire.outgoing.allowed_ip_rules import AddressRules
-from ..wire.parsing.app_release_label import RELEASE
-from ..wire.parsing.worker_price_label import PRICE
+from ..wire.parsing.app_release_label import RELEASE_LABEL
+from ..wire.parsing.worker_price_label import PRICE_LABEL
 from . import worker_labels
 from .actual_cost_reporting import CostReporter
-from .frame_decoding import Key
-from .large_output_store import OutputStore, require_store
-from .link_interface import Identity, Link, LinkParts
+from .frame_decoding import AttemptKey
+from .large_output_store import OutputStore, require_output_store
+from .link_interface import Link, LinkParts, WorkerIdentity
 from .long_poll_link import PollLink
 from .report_queue import ReportQueue
 from .runner import Runner
@@ -57,22 +57,22 @@ from .running_attempt import RunningAttempt
 from .secrets import SecretReader
 from .served_tasks_and_queues import (
     application_of,
-    end_leftovers,
+    default_queues,
     excluded_builtins,
     log_tasks,
-    queues_of,
+    remove_orphaned_work,
     require_engines,
     require_valid_built_in_queues,
     run_companions,
 )
 from .step_store import StepLink
 from .watchdog import Watchdog
-from .websocket_link import StreamLink
+from .websocket_link import WebSocketLink
 
 if TYPE_CHECKING:
     from ..application.app import Scheduler
     from ..executors.fork_server import ForkServer
-    from .task_declarations import Declarer
+    from .task_declarations import TaskDeclarer
 
 logger = logging.getLogger("quorate.worker")
 
@@ -85,7 +85,7 @@ HAND_BACK_SECONDS = 2.5  # a command may take 2 s from SIGTERM to SIGKILL
 DELIVER_SECONDS = 5.0  # for delivering the last results, if that much time is left
 LAST_SECONDS = 0.5  # the minimum for each final step
 
-LINKS: dict[str, Callable[[LinkParts], Link]] = {"stream": StreamLink, "poll": PollLink}
+LINKS: dict[str, Callable[[LinkParts], Link]] = {"stream": WebSocketLink, "poll": PollLink}
 
 
 class WorkerAborted(QuorateError):
@@ -206,7 +206,7 @@ class Worker:
         )
         self._http_to = AddressRules.parse(http_to)
         self.app = app
-        self.nodes = node_list(app.nodes if nodes is None and app is not None else nodes)
+        self.nodes = parse_node_urls(app.nodes if nodes is None and app is not None else nodes)
         self._credentials = (
             app.client.transport.credentials
             if key is None and app is not None
@@ -216,14 +216,14 @@ class Worker:
         self._large_outputs = (
             app.client.large_outputs
             if large_outputs is None and app is not None
-            else LargeOutputs(large_outputs)
+            else LargeOutputStore(large_outputs)
         )
         self._large_outputs.require_known()
         self.slots = slots
         self.processes = processes
         self.log_prints = log_prints
         self.recycling = RecycleLimits(process_jobs_max, process_memory_max)
-        self.queues = list(queues) if queues else queues_of(app)
+        self.queues = list(queues) if queues else default_queues(app)
         self.name = name or f"{socket.gethostname()}-{os.getpid()}"
         price_labels = worker_labels.price_labels(
             price, regular_price, preemptible, off_peak, 1 + len(queues_by_built_in), protocol
@@ -242,7 +242,7 @@ class Worker:
         self._grace_started = asyncio.Event()  # The grace period has begun.
         self._abort = asyncio.Event()
         self._runner: Runner | None = None
-        self._declarer: Declarer | None = None
+        self._declarer: TaskDeclarer | None = None
         self._parts: LinkParts | None = None
         self._task: asyncio.Task[None] | None = None
         self._shutdown_deadline = 0.0  # the shutdown deadline in loop time, or 0
@@ -337,7 +337,7 @@ class Worker:
         self._watch_for_hangs(runner, watchdog)
         self._parts = LinkParts(
             self.nodes,
-            Identity(self.name, self.slots, self.queues, sorted(executors), self.labels),
+            WorkerIdentity(self.name, self.slots, self.queues, sorted(executors), self.labels),
             runner,
             outbox,
             self._on_drain,
@@ -356,7 +356,7 @@ class Worker:
             tools.warm_processes(self.processes or int(bool(tools.processes().modules))),
             self._declare(),
             self._warn_of_other_cells(),
-            end_leftovers(executors.values(), self.nodes, self._credentials),
+            remove_orphaned_work(executors.values(), self.nodes, self._credentials),
         )
         pending_tasks: list[asyncio.Future[Any]] = [loop.create_task(each) for each in background]
         link_task = loop.create_task(link.run())
@@ -390,7 +390,7 @@ class Worker:
 
     def _tools(self, watchdog: Watchdog) -> Tools:
         tools = Tools(self.slots)
-        tools.recycling, tools.measures = self.recycling, PRICE in self.labels
+        tools.recycling, tools.measures = self.recycling, PRICE_LABEL in self.labels
         tools.log_prints, tools.http_to = self.log_prints, self._http_to
         tools.limits, tools.sandbox = self.limits, self._sandbox
         tools.fork_server = self.fork_server
@@ -404,23 +404,25 @@ class Worker:
     async def _start_up(self) -> None:
         """Checks the configuration and runs the start hooks. Raises HookFailed, or QuorateError if
         the store for large outputs or an engine cannot be used."""
-        await require_store(self._large_outputs)
+        await require_output_store(self._large_outputs)
         await require_engines(self.containers, self.engines)
         log_tasks(self)
         if self._sandbox is not None:
             self._sandbox.log()
-        keep_records()
+        capture_logs()
         if self.log_prints:
-            keep_prints()
+            capture_prints()
         tasks = {task.name: task for task in added_tasks() if task.name not in self.without}
         if self.app is not None:
             await self.app.hooks.start_worker()
             self.app.hooks.start_process()
             tasks |= self.app.tasks
         if tasks or self.app is not None:
-            from .task_declarations import Declarer  # a worker without tasks does not load it
+            from .task_declarations import TaskDeclarer  # a worker without tasks does not load it
 
-            self._declarer = Declarer(tasks, self.queues, self.labels.get(RELEASE), self._client)
+            self._declarer = TaskDeclarer(
+                tasks, self.queues, self.labels.get(RELEASE_LABEL), self._client
+            )
 
     async def __aenter__(self) -> Self:
         self._task = asyncio.get_running_loop().create_task(self.run())
@@ -505,7 +507,7 @@ class Worker:
     def _watch_for_hangs(self, runner: Runner, watchdog: Watchdog) -> None:
         runner.on_hung = self._on_hung
         if self.restarts:
-            watchdog.on_turn = partial(self._check_descriptors, Descriptors(), runner)
+            watchdog.on_turn = partial(self._check_descriptors, FdLeakDetector(), runner)
             watchdog.last_stop_at = runner.last_stop_at
             runner.extend_deadline = watchdog.extend_deadline
 
@@ -518,7 +520,7 @@ class Worker:
         else:
             self._stop_to_restart("because a job hangs and cannot be stopped")
 
-    def _check_descriptors(self, descriptors: Descriptors, runner: Runner) -> None:
+    def _check_descriptors(self, descriptors: FdLeakDetector, runner: Runner) -> None:
         if descriptors.are_lost(lambda: runner.running):
             self._stop_to_restart(
                 "because tasks have used up its file descriptors and left them open"
@@ -541,10 +543,12 @@ class Worker:
         if not await self._wait_for_running_jobs(runner):
             logger.info("handing back %d unfinished jobs to the cluster", len(runner.running))
             runner.release_all()
-            await within(runner.wait_idle(), HAND_BACK_SECONDS)
+            await finishes_within(runner.wait_idle(), HAND_BACK_SECONDS)
         runner.abandon_all()
-        delivered = await within(outbox.wait_empty(), min(self.left_seconds(), DELIVER_SECONDS))
-        await within(link.leave(), self.left_seconds())
+        delivered = await finishes_within(
+            outbox.wait_empty(), min(self.left_seconds(), DELIVER_SECONDS)
+        )
+        await finishes_within(link.leave(), self.left_seconds())
         if not delivered:
             raise ResultsUndelivered(
                 f"{len(outbox.held)} results could not be delivered before the worker stopped: "
@@ -571,7 +575,7 @@ class Worker:
             await asyncio.wait((idle, grace_started), return_when=asyncio.FIRST_COMPLETED)
             self._shutdown_deadline = loop.time() + self.grace_seconds + SHUTDOWN_SECONDS
             self.on_hurry()
-            return await within(asyncio.shield(idle), self.grace_seconds)
+            return await finishes_within(asyncio.shield(idle), self.grace_seconds)
         finally:
             idle.cancel()
             grace_started.cancel()
@@ -581,7 +585,7 @@ def _nothing() -> None:
     return
 
 
-async def within(work: Any, seconds: float | None) -> bool:
+async def finishes_within(work: Any, seconds: float | None) -> bool:
     """Awaits `work` for at most `seconds`, and returns whether it finished."""
     try:
         await asyncio.wait_for(work, seconds)
@@ -590,14 +594,16 @@ async def within(work: Any, seconds: float | None) -> bool:
     return True
 
 
-class Descriptors:
+class FdLeakDetector:
     """Detects that tasks have leaked all file descriptors. Every job would then fail at once,
     and the worker would take and fail ever more jobs."""
 
     def __init__(self) -> None:
-        self._holders: set[Key] | None = None  # the attempts that ran when descriptors ran out
+        self._holders: set[AttemptKey] | None = (
+            None  # the attempts that ran when descriptors ran out
+        )
 
-    def are_lost(self, running: Callable[[], Collection[Key]]) -> bool:
+    def are_lost(self, running: Callable[[], Collection[AttemptKey]]) -> bool:
         """Returns whether no descriptor is free, although all jobs that could have held them have
         ended."""
         if _has_free_descriptor():

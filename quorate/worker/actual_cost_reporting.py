@@ -12,7 +12,7 @@ from ..clients.connection.credentials import Credentials
 from ..clients.transport import Transport
 from ..errors import QuorateError
 from ..wire.workers import UsedRequest
-from .frame_decoding import Key
+from .frame_decoding import AttemptKey
 
 log = logging.getLogger("quorate.worker")
 
@@ -25,19 +25,19 @@ class CostReporter:
 
     def __init__(self, nodes: list[str], credentials: Credentials) -> None:
         self._transport = Transport(nodes, retry_seconds=REPORT_SECONDS, credentials=credentials)
-        self.in_flight: dict[Key, set[asyncio.Task[None]]] = {}
+        self.in_flight: dict[AttemptKey, set[asyncio.Task[None]]] = {}
 
-    def report(self, key: Key, name: str, amount: int) -> None:
+    def report(self, key: AttemptKey, name: str, amount: int) -> None:
         """Sends a report in the background. Call it on the event loop."""
         task = asyncio.create_task(self._report_use(key, name, amount))
         self.in_flight.setdefault(key, set()).add(task)
 
-    async def wait_sent(self, key: Key) -> None:
+    async def wait_sent(self, key: AttemptKey) -> None:
         """Waits until the reports of this attempt have been sent."""
         if tasks := self.in_flight.pop(key, None):
             await asyncio.wait(tasks, timeout=REPORT_SECONDS)
 
-    async def _report_use(self, key: Key, name: str, amount: int) -> None:
+    async def _report_use(self, key: AttemptKey, name: str, amount: int) -> None:
         job_id, attempt = key
         body = msgspec.json.encode(UsedRequest({name: amount}, attempt=attempt))
         try:

@@ -13,20 +13,20 @@ from collections.abc import Iterable
 from ..application.attempts.exception_reports import (
     MESSAGE_CHARS_MAX,
     ReportedRemoteError,
-    is_postponed,
+    exception_message,
+    is_retry_later,
     log_failure,
     retry_after_ms,
-    text_of,
-    trace_of,
+    traceback_for_log,
     type_name,
 )
 from ..application.durable.unawaited_calls import cause_of
 from ..application.telemetry_observers import WATCHERS, Outcome, notify_ended, notify_failed
 from ..errors import BeginAgain, NonRetryable
 from ..executors.base import NeverStarted, ProcessCrashed
-from .frame_decoding import Key
+from .frame_decoding import AttemptKey
 from .report_queue import ReportQueue
-from .running_attempt import CANCELLED, LEFT, RELEASED, STALE, STOPPED, TIMEOUT, RunningAttempt
+from .running_attempt import CANCELLED, RELEASED, STALE, STOPPED, SUSPENDED, TIMEOUT, RunningAttempt
 
 logger = logging.getLogger("quorate.worker")
 
@@ -49,7 +49,7 @@ class OutcomeReporter:
         """Reports the attempt's result, which depends on its stop reason and its error."""
         run.is_reported = True
         reason = run.stop_reason
-        if reason in (CANCELLED, STALE, LEFT):
+        if reason in (CANCELLED, STALE, SUSPENDED):
             return
         if reason == TIMEOUT and isinstance(error, NeverStarted):
             logger.info(
@@ -64,7 +64,7 @@ class OutcomeReporter:
         elif error is None:
             self._reports.add_success(run.key, output, run.log_text())
         elif reason == STOPPED or _has_cleaned_up(run, error):  # The job is cancelled, not failed.
-            message = "" if isinstance(error, asyncio.CancelledError) else text_of(error)
+            message = "" if isinstance(error, asyncio.CancelledError) else exception_message(error)
             message = message or "the attempt was stopped at the cluster's request"
             self._reports.add_failure(run.key, "cancelled", message, False, run.log_text())
         elif reason == RELEASED and isinstance(error, asyncio.CancelledError):
@@ -87,7 +87,7 @@ class OutcomeReporter:
 
     def _fail(self, run: RunningAttempt, error: BaseException) -> None:
         error = cause_of(run.created_context, error)
-        if is_postponed(error):
+        if is_retry_later(error):
             self._postpone(run, error)
             return
         if isinstance(error, BeginAgain) and run.context().begin_again(error.payload):
@@ -102,16 +102,16 @@ class OutcomeReporter:
         error_type = type_name(error)
         if isinstance(error, asyncio.CancelledError):
             error_type = "cancelled"  # The job raised it without being asked to stop.
-        if trace := trace_of(error):
+        if trace := traceback_for_log(error):
             run.context().keep_log(trace)
-        message = text_of(error) or error_type
+        message = exception_message(error) or error_type
         self._log(run, error_type, message, error, is_final=not retryable)
         self._reports.add_failure(
             run.key, error_type, message, retryable, run.log_text(), retry_after_ms(error)
         )
 
     def _postpone(self, run: RunningAttempt, error: BaseException) -> None:
-        message, after_ms = text_of(error), retry_after_ms(error)
+        message, after_ms = exception_message(error), retry_after_ms(error)
         masked_message = self._reports.mask(message)
         logger.info(
             "job %d (%s) is postponed, and runs again later without using a retry: %s",
@@ -125,10 +125,12 @@ class OutcomeReporter:
 
     def _fail_timeout(self, run: RunningAttempt, error: BaseException | None) -> None:
         message = f"ran longer than its timeout of {run.definition.timeout_ms / 1000:g} s"
-        if isinstance(error, asyncio.CancelledError) and (detail := text_of(error)):
+        if isinstance(error, asyncio.CancelledError) and (detail := exception_message(error)):
             message = f"{message}: {detail}"[:MESSAGE_CHARS_MAX]
         cause = error.__cause__ if error is not None else None
-        if cause is not None and (trace := trace_of(cause)):  # where the function was interrupted
+        if cause is not None and (
+            trace := traceback_for_log(cause)
+        ):  # where the function was interrupted
             run.context().keep_log(trace)
         retryable = "timeout" in run.definition.executor.repeats
         self._log(run, TIMEOUT, message, error, is_final=not retryable)
@@ -163,13 +165,13 @@ class OutcomeReporter:
             )
             is_last_attempt = is_final or run.failures >= run.definition.max_retries
             outcome = "failed" if is_last_attempt else "retried"
-            if error is not None and is_postponed(error):
+            if error is not None and is_retry_later(error):
                 outcome = "postponed"
             elif isinstance(error, BeginAgain):
                 outcome = "completed"
         notify_ended(run.definition.name, run.definition.queue, seconds, outcome)
 
-    def refuse_unknown(self, key: Key, name: str, known: Iterable[str]) -> None:
+    def refuse_unknown(self, key: AttemptKey, name: str, known: Iterable[str]) -> None:
         """Fails a job whose task this worker does not have."""
         advice = (
             f"if its task was renamed, declare it with @app.task(name={name!r}) to run these jobs"

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 import time
 
-from ..clients.texts.secret_masking import masked
+from ..clients.texts.secret_masking import mask_urls
 
 logger = logging.getLogger("quorate.worker")
 
@@ -28,7 +28,7 @@ class OutageLog:
 
     def record_failure(self, reason: str) -> None:
         """Records a failed connection attempt."""
-        now, reason = time.monotonic(), masked(reason)
+        now, reason = time.monotonic(), mask_urls(reason)
         if not self._reasons:
             self._outage_started_at, self._warning_interval_seconds = now, AGAIN_FIRST_SECONDS
             self._next_warning_at = now + AGAIN_FIRST_SECONDS

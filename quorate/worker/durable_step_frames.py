@@ -17,31 +17,31 @@ from typing import TYPE_CHECKING
 from msgspec import Raw, Struct
 
 from ..application.attempts.exception_reports import NO_MASK
-from ..clients.texts.secret_masking import Mask
+from ..clients.texts.secret_masking import SecretMask
 from ..wire.durable import MoveAnswer, StepsAnswer
 from ..wire.frames import encode
 from ..wire.frames.from_node import Begun, Saved
 from ..wire.frames.from_worker import STEPS_AT_ONCE
-from .frame_decoding import Key
+from .frame_decoding import AttemptKey
 
 if TYPE_CHECKING:
-    from ..application.durable.step_store_interface import StepMove
-    from .step_store import StepLink, StepStore
+    from ..application.durable.step_store_interface import DurableRequest
+    from .step_store import StepLink, WorkerStepStore
 
 
 RESULT_BYTES_MAX = 64 << 10  # Larger results would delay other frames.
 FRAME_BYTES_MAX = 512 << 10
 EPOCH, MILLISECOND = datetime.fromtimestamp(0, UTC), timedelta(milliseconds=1)
 
-Beginning = tuple[Key, asyncio.Future[StepsAnswer | None]]
+Beginning = tuple[AttemptKey, asyncio.Future[StepsAnswer | None]]
 Item = tuple[int, int, int, bytes, bytes, int, int]
 
 
 class PendingMove(Struct):
     """A move in flight, with its sequence `number` and the future for its response."""
 
-    store: StepStore
-    move: StepMove
+    store: WorkerStepStore
+    move: DurableRequest
     answer: asyncio.Future[MoveAnswer]
     number: int
 
@@ -55,12 +55,12 @@ class StepOutbox:
 
     link: StepLink  # sends the moves that do not fit into frames
 
-    def __init__(self, wake: asyncio.Event, mask: Mask = NO_MASK) -> None:
+    def __init__(self, wake: asyncio.Event, mask: SecretMask = NO_MASK) -> None:
         self.mask = mask
         self.is_supported = False  # whether the node takes steps
         self.hold = JobLease()
         self._wake = wake
-        self._ready: dict[StepStore, None] = {}  # stores with unsent moves
+        self._ready: dict[WorkerStepStore, None] = {}  # stores with unsent moves
         self._unsent_begins: list[Beginning] = []
         self._unacked: dict[int, list[PendingMove]] = {}
         self._unacked_begins: dict[int, list[Beginning]] = {}
@@ -75,7 +75,7 @@ class StepOutbox:
         """Whether any frame is unacknowledged."""
         return bool(self._unacked or self._unacked_begins)
 
-    async def begin(self, key: Key) -> StepsAnswer | None:
+    async def begin(self, key: AttemptKey) -> StepsAnswer | None:
         """Announces a durable function that has no saved steps to the leader, and returns its empty
         journal with the job's creation time. Returns None if HTTP must be used instead."""
         if not self.is_supported:
@@ -85,7 +85,7 @@ class StepOutbox:
         self._wake.set()
         return await answer
 
-    def add(self, store: StepStore) -> None:
+    def add(self, store: WorkerStepStore) -> None:
         """Queues an attempt's step store, whose unsent moves go into the next frame. The store must
         have no move in flight."""
         if not self._ready:

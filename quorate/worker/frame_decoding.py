@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 
 from ..wire.frames import (
+    CAP_USAGE,
     CHECKPOINTS,
     COLUMNS,
     MEASURES,
@@ -15,7 +16,6 @@ from ..wire.frames import (
     ORIGINS,
     PIECES,
     STEPS,
-    USAGE,
     WAKING,
     WHOLE_LOGS,
     Attempt,
@@ -25,16 +25,16 @@ from ..wire.parsing.trace_ids import TRACES
 
 CAPABILITIES = [
     COLUMNS, NULLS, MEMBERS, CHECKPOINTS, WHOLE_LOGS, TRACES, ORIGINS, WAKING, PIECES, MEASURES,
-    STEPS, USAGE,
+    STEPS, CAP_USAGE,
 ]  # fmt: skip
 
-Key = Attempt
+AttemptKey = Attempt
 
 _decode_typed = msgspec.msgpack.Decoder(Incoming).decode
 _decode_any = msgspec.msgpack.Decoder(list[Any]).decode
 
 
-def decode(raw: bytes) -> Incoming | None:
+def decode_frame(raw: bytes) -> Incoming | None:
     """Decodes a frame. Returns None for a type that this release does not know.
 
     Raises ValueError (msgspec.MsgspecError) for a malformed frame of a known type.

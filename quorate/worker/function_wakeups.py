@@ -6,13 +6,15 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from contextvars import Context as Variables
 
-from .frame_decoding import Key
+from .frame_decoding import AttemptKey
 from .running_attempt import RunningAttempt
 
 _polling: set[asyncio.Task[None]] = set()  # The loop holds only weak references.
 
 
-def wake(running: Mapping[Key, RunningAttempt], keys: Iterable[Key]) -> None:
+def wake_durable_functions(
+    running: Mapping[AttemptKey, RunningAttempt], keys: Iterable[AttemptKey]
+) -> None:
     """Tells the durable functions of these attempts to poll their step journals for ended waits."""
     for key in [*keys]:
         run = running.get(key)

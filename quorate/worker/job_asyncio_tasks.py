@@ -22,26 +22,26 @@ from ..application.context import CURRENT, GetContext
 from ..application.telemetry_observers import WATCHERS
 from ..clients import payloads
 from ..executors.async_function import AsyncFunction
-from ..wire.parsing.trace_context_in_payload import split_origin
+from ..wire.parsing.trace_context_in_payload import split_traceparent
 from .attempt_result_reporting import OutcomeReporter
-from .frame_decoding import Key
+from .frame_decoding import AttemptKey
 from .job_context_backend import JobPort
-from .large_output_store import SMALL_OUTPUT_BYTES, bounded
+from .large_output_store import SMALL_OUTPUT_BYTES, check_output_size
 from .report_queue import ReportQueue
 from .running_attempt import RunningAttempt
 
 SLICE_SECONDS = 0.005  # After so long, a shared task yields to results and heartbeats.
 
 
-class JobTasks(JobPort):
+class AttemptTasks(JobPort):
     """The part of the runner that tracks attempts and runs them in asyncio tasks."""
 
     def __init__(self, reports: ReportQueue, release_slots: Callable[[int], None]) -> None:
         super().__init__(reports, release_slots)
         self.accepting = True
         self.finished_count = 0
-        self._running: dict[Key, RunningAttempt] = {}
-        self._stopping: dict[Key, RunningAttempt] = {}  # asked to stop, but still running
+        self._running: dict[AttemptKey, RunningAttempt] = {}
+        self._stopping: dict[AttemptKey, RunningAttempt] = {}  # asked to stop, but still running
         self._outcomes = OutcomeReporter(reports)
         self._variables = copy_context()  # Every job starts with these context variables.
         self._queue: deque[RunningAttempt] = deque()
@@ -50,11 +50,11 @@ class JobTasks(JobPort):
         self._changed: asyncio.Event | None = None
         # `resolve_references` resolves the references in a payload. `store_large_output` stores a
         # large output and returns its reference.
-        self.resolve_references: Callable[[Key, bytes], Awaitable[bytes]] | None = None
-        self.store_large_output: Callable[[Key, bytes], Awaitable[bytes]] | None = None
+        self.resolve_references: Callable[[AttemptKey, bytes], Awaitable[bytes]] | None = None
+        self.store_large_output: Callable[[AttemptKey, bytes], Awaitable[bytes]] | None = None
 
     @property
-    def running(self) -> dict[Key, RunningAttempt]:
+    def running(self) -> dict[AttemptKey, RunningAttempt]:
         """The running attempts, by key. Use it only on the event loop's thread."""
         return self._running
 
@@ -152,7 +152,7 @@ class JobTasks(JobPort):
                 raise
             error = caught
         if forked_child_exit.is_child:
-            forked_child_exit.end_child(error)
+            forked_child_exit.exit_if_forked(error)
         if run.created_context is not None:
             error = await self.finish_pending_steps(run, error)
         # Queue the report, and forget the attempt.
@@ -172,9 +172,9 @@ class JobTasks(JobPort):
         if self._changed is not None:
             self._changed.set()
 
-    async def _store_or_check_size(self, key: Key, output: bytes) -> bytes:
+    async def _store_or_check_size(self, key: AttemptKey, output: bytes) -> bytes:
         if self.store_large_output is None:
-            return bounded(output)
+            return check_output_size(output)
         return await self.store_large_output(key, output)
 
     def _end_with_error(
@@ -196,7 +196,7 @@ class JobTasks(JobPort):
             await run.context().function().read_journal()
         if not run.definition.has_references:
             return run.payload
-        payload, run.origin = split_origin(run.payload)
+        payload, run.origin = split_traceparent(run.payload)
         return (
             payload
             if self.resolve_references is None

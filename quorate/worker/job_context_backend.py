@@ -12,17 +12,22 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextvars import Context as Variables
 from typing import Any
 
-from ..application.attempts.exception_reports import text_of
+from ..application.attempts.exception_reports import exception_message
 from ..application.context import MANY_WAITING_JOBS, WAITING_MAX, Context
-from ..application.durable.step_store_interface import IN_THREAD, LOST, NoStore, Store
+from ..application.durable.step_store_interface import (
+    IN_THREAD,
+    JOB_LOST_CODES,
+    NullStepStorage,
+    Store,
+)
 from ..application.durable.stream_chunks import DONE, ChunkBuffer
 from ..application.durable.sync_context import SyncContext
 from ..errors import BeginAgain, QuorateError
 from ..executors import Executor
 from .actual_cost_reporting import CostReporter
-from .frame_decoding import Key
+from .frame_decoding import AttemptKey
 from .report_queue import ReportQueue
-from .running_attempt import LEFT, RunningAttempt
+from .running_attempt import SUSPENDED, RunningAttempt
 from .step_store import StepLink
 
 logger = logging.getLogger("quorate.worker")
@@ -45,8 +50,8 @@ class JobPort:
         self.event_loop = self._loop = asyncio.get_running_loop()
         self._thread_id = threading.get_ident()
         self._release_slots = release_slots
-        self._open_waits: dict[Key, int] = {}  # the number of open waits of each waiting job
-        self._waits_since: dict[Key, float] = {}
+        self._open_waits: dict[AttemptKey, int] = {}  # the number of open waits of each waiting job
+        self._waits_since: dict[AttemptKey, float] = {}
 
     def report_progress(
         self, context: Context, fraction: float | None, message: str | None
@@ -101,7 +106,7 @@ class JobPort:
         """Whether at least MANY_WAITING_JOBS jobs are waiting. Any thread may read it."""
         return len(self._open_waits) >= MANY_WAITING_JOBS
 
-    def _count_wait(self, key: Key, delta: int) -> None:
+    def _count_wait(self, key: AttemptKey, delta: int) -> None:
         waiting_before = len(self._open_waits)
         count = self._open_waits.pop(key, 0) + delta
         if count:
@@ -130,7 +135,7 @@ class JobPort:
     def store_of(self, context: Context) -> Store:
         """Returns the step store of this attempt."""
         if self.steps is None:
-            return NoStore()
+            return NullStepStorage()
         store = self.steps.store_of(context.key)
         if isinstance(context, SyncContext):
             store.suspend_timeouts = IN_THREAD
@@ -194,23 +199,23 @@ class JobPort:
             answer = await context.function().begin_again(payload)
             code, detail = answer.code, answer.detail
         except QuorateError as error:
-            code, detail = error.code, text_of(error)
+            code, detail = error.code, exception_message(error)
         self._reports.release_acknowledged(context.key)
-        if code not in ("", *LOST):
+        if code not in ("", *JOB_LOST_CODES):
             self._reports.add_failure(context.key, code, detail, False, context.log_text())
 
     def leave(self, context: Context, tasks: Iterable[asyncio.Task[Any]]) -> None:
         """Stops a function that the cluster has suspended, and cancels its tasks."""
         run = self.running.get(context.key)
         if run is not None:
-            self._stop(run, LEFT)
+            self._stop(run, SUSPENDED)
             for task in tasks:
                 if task is not run.task:
                     task.cancel()
 
     @property
     @abstractmethod
-    def running(self) -> dict[Key, RunningAttempt]:
+    def running(self) -> dict[AttemptKey, RunningAttempt]:
         """The running attempts, by key. Use it only on the event loop's thread."""
 
     @abstractmethod

@@ -22,12 +22,12 @@ from typing import NamedTuple, TypeVar
 
 import msgspec
 
-from ..clients.large_outputs import LargeOutputs, parse_file_name
+from ..clients.large_outputs import LargeOutputStore, parse_file_name
 from ..clients.resources.locks import Locks
 from ..clients.response_types import read
 from ..clients.transport import Transport
 from ..errors import Conflict, NotFound, QuorateError
-from ..utils.minimal_thread_pool import run_in_daemon_thread
+from ..utils.minimal_thread_pool import run_in_thread
 from ..wire.large_value_store import (
     FILES_MAX,
     JOBS_MAX,
@@ -72,7 +72,7 @@ class SweepResult(NamedTuple):
 class StoreSweeper:
     """Sweeps the store periodically on behalf of one worker."""
 
-    def __init__(self, transport: Transport, outputs: LargeOutputs) -> None:
+    def __init__(self, transport: Transport, outputs: LargeOutputStore) -> None:
         self._transport = transport
         self._locks = Locks(self._transport)
         self._outputs = outputs
@@ -153,15 +153,15 @@ class StoreSweeper:
 
     async def _build_index(self, index: StoreIndex) -> None:
         names = self._outputs.names()
-        while batch := await run_in_daemon_thread(lambda: [*islice(names, NAMES_AT_ONCE)]):
+        while batch := await run_in_thread(lambda: [*islice(names, NAMES_AT_ONCE)]):
             started_at = time.monotonic()
-            await run_in_daemon_thread(partial(index.add, batch))
+            await run_in_thread(partial(index.add, batch))
             await _throttle(started_at)
-        await run_in_daemon_thread(index.order)
+        await run_in_thread(index.order)
 
     async def _find_forgotten(self, index: StoreIndex) -> None:
         last_job_id = 0
-        while ids := await run_in_daemon_thread(partial(index.jobs_after, last_job_id, JOBS_MAX)):
+        while ids := await run_in_thread(partial(index.jobs_after, last_job_id, JOBS_MAX)):
             body = StoredJobsRequest([str(job_id) for job_id in ids])
             answer = await self._request("POST", "/jobs", body, StoredJobsAnswer)
             if not answer.complete:
@@ -170,12 +170,12 @@ class StoreSweeper:
                     "files are still needed"
                 )
             forgotten = [int(job_id) for job_id in answer.forgotten]
-            await run_in_daemon_thread(partial(index.forget, forgotten))
+            await run_in_thread(partial(index.forget, forgotten))
             last_job_id = ids[-1]
 
     async def _remove(self, index: StoreIndex, unclaimed_cutoff: int) -> SweepResult:
         removed, attempted, last_file_id = 0, 0, ""
-        while files := await run_in_daemon_thread(
+        while files := await run_in_thread(
             partial(index.free_after, last_file_id, FILES_MAX, unclaimed_cutoff)
         ):
             answer = await self._request(
@@ -183,12 +183,12 @@ class StoreSweeper:
             )
             used, last_file_id = set(answer.used), files[-1]
             unused = [file_id for file_id in files if file_id not in used]
-            names = await run_in_daemon_thread(partial(index.names_of, unused))
+            names = await run_in_thread(partial(index.names_of, unused))
             attempted += len(names)
             for start in range(0, len(names), REMOVED_AT_ONCE):
                 await self._renew_lock_if_due()
                 batch = names[start : start + REMOVED_AT_ONCE]
-                removed += await run_in_daemon_thread(partial(self._outputs.remove, batch))
+                removed += await run_in_thread(partial(self._outputs.remove, batch))
         return SweepResult(removed, attempted - removed)
 
     async def _request(self, method: str, path: str, body: object, response_type: type[T]) -> T:

@@ -1,7 +1,7 @@
 """Writes large outputs to the external store, and reads them into payloads that refer to them.
 
-All store access runs outside the event loop. While the store is unavailable, `StoreOutage` makes
-jobs wait instead of fail.
+All store access runs outside the event loop. While the store is unavailable, `StoreCircuitBreaker`
+makes jobs wait instead of fail.
 """
 
 from __future__ import annotations
@@ -14,16 +14,16 @@ from contextlib import nullcontext, suppress
 from typing import TypeVar
 
 from ..application.context import CURRENT
-from ..clients.large_outputs import MARK, STORED_BYTES_MAX, LargeOutputs
-from ..clients.payloads import FilledPayload
+from ..clients.large_outputs import MARK, STORED_BYTES_MAX, LargeOutputStore
+from ..clients.payloads import PayloadWithSecrets
 from ..clients.response_types import read
-from ..clients.texts.secret_masking import Mask
+from ..clients.texts.secret_masking import SecretMask
 from ..errors import NotFound, PayloadInvalid, RetryLater, Unavailable
-from ..utils.minimal_thread_pool import run_in_daemon_thread
+from ..utils.minimal_thread_pool import run_in_thread
 from ..wire.parsing.stored_secret_references import MARK as SECRET_MARK
-from ..wire.parsing.trace_context_in_payload import MARK as ORIGIN_MARK
+from ..wire.parsing.trace_context_in_payload import TRACEPARENT_MARK as ORIGIN_MARK
 from ..wire.workers import OutputLimitAnswer
-from .frame_decoding import Key
+from .frame_decoding import AttemptKey
 from .secrets import SecretReader
 
 T = TypeVar("T")
@@ -46,11 +46,11 @@ AGAIN_SECONDS = 10.0  # the delay of a deferred job
 class OutputStore:
     """One worker's access to the store of large payloads and outputs."""
 
-    def __init__(self, outputs: LargeOutputs, mask: Mask, secrets: SecretReader) -> None:
+    def __init__(self, outputs: LargeOutputStore, mask: SecretMask, secrets: SecretReader) -> None:
         self._outputs = outputs
         self._mask = mask
         self._secrets = secrets
-        self._outage = StoreOutage()
+        self._outage = StoreCircuitBreaker()
 
     def sweeping(self) -> asyncio.Task[None]:
         """Starts a task that removes unreferenced files until it is cancelled."""
@@ -62,9 +62,9 @@ class OutputStore:
 
             await StoreSweeper(self._secrets.transport, self._outputs).run()
 
-    async def fill(self, key: Key, payload: bytes) -> bytes:
+    async def fill(self, key: AttemptKey, payload: bytes) -> bytes:
         """Replaces the references to secrets and large outputs in a payload. Raises the errors of
-        `LargeOutputs.fill`, or RetryLater if the store is unavailable."""
+        `LargeOutputStore.fill`, or RetryLater if the store is unavailable."""
         # Secrets are resolved first, so that a job's output cannot smuggle in a reference to one.
         payload = await self._secrets.fill(key, payload)
         if MARK not in payload:
@@ -72,20 +72,20 @@ class OutputStore:
         text = await self._outage.read(lambda: self._read(key, payload))
         if text is payload:
             return payload
-        if isinstance(payload, FilledPayload):
-            return FilledPayload(text, payload.stored, payload.by_name)
-        return FilledPayload(text, payload, {})
+        if isinstance(payload, PayloadWithSecrets):
+            return PayloadWithSecrets(text, payload.stored, payload.by_name)
+        return PayloadWithSecrets(text, payload, {})
 
-    def _read(self, key: Key, payload: bytes) -> bytes:
+    def _read(self, key: AttemptKey, payload: bytes) -> bytes:
         text = self._outputs.fill(payload)
         if text is not payload:
             self._outputs.mark_used(key[0], payload)
         return text
 
-    async def keep(self, key: Key, output: bytes) -> bytes:
+    async def keep(self, key: AttemptKey, output: bytes) -> bytes:
         """Returns the output to report: the output itself, or a reference to it in the store."""
         if not self._outputs.address:
-            return bounded(output)
+            return check_output_size(output)
         if len(output) <= (limit := await self._limit(key)).bytes:
             return output
         if len(output) > STORED_BYTES_MAX:
@@ -94,7 +94,7 @@ class OutputStore:
             lambda: self._outputs.put(*key, self._mask.json(output), limit.mark)
         )
 
-    async def _limit(self, key: Key) -> OutputLimitAnswer:
+    async def _limit(self, key: AttemptKey) -> OutputLimitAnswer:
         """Asks the cluster above which size this job's output must go to the external store. The
         limit is higher if the cluster itself has to read the output."""
         try:
@@ -108,20 +108,20 @@ class OutputStore:
         return read(response.body, OutputLimitAnswer)
 
 
-async def require_store(outputs: LargeOutputs) -> None:
+async def require_output_store(outputs: LargeOutputStore) -> None:
     """Checks the store when a worker starts. Raises QuorateError for an unusable address, and only
     warns if the store is down."""
     if not outputs.address:
         return
     try:
         async with asyncio.timeout(ANSWER_SECONDS):
-            await run_in_daemon_thread(outputs.require_writable)
+            await run_in_thread(outputs.require_writable)
     except (Unavailable, TimeoutError) as error:
         message = str(error) or "the store of large outputs gives no answer"
         logger.warning("%s; jobs that need the store are tried again until it answers", message)
 
 
-def bounded(output: bytes) -> bytes:
+def check_output_size(output: bytes) -> bytes:
     """Checks the size of an output that goes to the cluster instead of the external store, and
     returns the output. Raises PayloadInvalid if it is too large."""
     if len(output) > OUTPUT_BYTES_MAX:
@@ -135,7 +135,7 @@ def _too_large(output: bytes, bytes_max: int, advice: str = "") -> PayloadInvali
     return PayloadInvalid(message + advice)
 
 
-class StoreOutage:
+class StoreCircuitBreaker:
     """One worker's circuit breaker for the store. `is_on` is true during an outage.
 
     One job probes the store while the others wait. Each probe costs seconds of retries in the
@@ -178,7 +178,7 @@ class StoreOutage:
 
     async def _call_store(self, work: Callable[[], T]) -> T:
         try:
-            result = await run_in_daemon_thread(work)
+            result = await run_in_thread(work)
         except Unavailable as error:
             if not self.is_on:
                 logger.warning("%s; jobs that need the store of large outputs wait", error.message)

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Protocol
 
 from ..clients.connection.credentials import Credentials
-from ..clients.texts.secret_masking import masked
+from ..clients.texts.secret_masking import mask_urls
 from ..executors.cpu_and_memory_metering import UsageMeter
 from .report_queue import ReportQueue
 from .runner import Runner
@@ -23,13 +23,13 @@ class KeyRefused(Exception):
 
     def __init__(self, node: str) -> None:
         super().__init__(
-            f"{masked(node)} does not take this worker's key, or the worker has none: set an API "
-            "key with the role worker in QUORATE_KEY or with --key-file"
+            f"{mask_urls(node)} does not take this worker's key, or the worker has none: set an "
+            "API key with the role worker in QUORATE_KEY or with --key-file"
         )
 
 
 @dataclass
-class Identity:
+class WorkerIdentity:
     """The registration data of a worker. The cluster assigns `worker_id`, which survives
     reconnects."""
 
@@ -46,7 +46,7 @@ class LinkParts:
     """The parts of the worker that a link uses."""
 
     nodes: list[str]
-    identity: Identity
+    identity: WorkerIdentity
     runner: Runner
     reports: ReportQueue
     on_drain: Callable[[], None]  # the cluster wants this worker to finish and leave

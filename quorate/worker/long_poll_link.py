@@ -16,7 +16,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from ..clients.response_types import read
-from ..clients.texts.secret_masking import masked
+from ..clients.texts.secret_masking import mask_urls
 from ..clients.transport import Transport
 from ..errors import (
     AccessDenied,
@@ -30,7 +30,7 @@ from ..errors import (
 )
 from ..wire.frames.from_node import Assignment
 from ..wire.parsing.flags_encoded_as_whitespace import mark_explicit_null
-from ..wire.parsing.trace_context_in_payload import with_origin
+from ..wire.parsing.trace_context_in_payload import with_traceparent
 from ..wire.schedule_logical_time import LogicalTime
 from ..wire.workers import (
     AssignmentAnswer,
@@ -51,8 +51,8 @@ from ..wire.workers import (
     WorkerRequest,
 )
 from .connection_failure_logging import OutageLog
-from .frame_decoding import Key
-from .function_wakeups import wake
+from .frame_decoding import AttemptKey
+from .function_wakeups import wake_durable_functions
 from .link_interface import LinkParts
 from .report_queue import Result
 from .stream_chunk_sender import ChunkPoster
@@ -87,7 +87,7 @@ def _assignment(job: AssignmentAnswer) -> Assignment:
         attempt=job.attempt,
         name=job.name,
         queue=job.queue,
-        payload=with_origin(payload, job.traceparent) if job.traceparent else payload,
+        payload=with_traceparent(payload, job.traceparent) if job.traceparent else payload,
         timeout_ms=round(job.timeout_seconds * 1000),
         deadline_ms=round(job.deadline.timestamp() * 1000) if job.deadline else 0,
         failures=job.failures,
@@ -220,7 +220,7 @@ class PollLink:
                 self._ttl_seconds,
                 self._parts.credentials.key(),
             )
-            nodes = ", ".join(map(masked, self._parts.nodes))
+            nodes = ", ".join(map(mask_urls, self._parts.nodes))
             logger.info("worker %s polls %s for jobs", registration.worker_id, nodes)
             self._parts.on_registered()
 
@@ -292,7 +292,9 @@ class PollLink:
             [(int(item.job_id), item.attempt) for item in instructions.may_finish],
         )
         reports.steps.hold.confirmed(sent_at, self._ttl_seconds)
-        wake(runner.running, [(int(item.job_id), item.attempt) for item in instructions.woken])
+        wake_durable_functions(
+            runner.running, [(int(item.job_id), item.attempt) for item in instructions.woken]
+        )
         if instructions.tell_again:
             reports.stream_chunks.resend()
             runner.resend_reports()
@@ -367,7 +369,7 @@ class PollLink:
             self._parts.reports.release_acknowledged(result.key)
             return
 
-    def _with_usage(self, report: Ending, key: Key) -> Ending:
+    def _with_usage(self, report: Ending, key: AttemptKey) -> Ending:
         usage = self._parts.reports.measures.of(key)
         if usage is None:
             return report

@@ -12,12 +12,12 @@ from operator import itemgetter
 from typing import Any, NamedTuple
 
 from ..application.context import LOG_BYTES_MAX
-from ..clients.texts import safe
-from ..clients.texts.log_masking import hide_in_records
-from ..clients.texts.secret_masking import Mask
+from ..clients.texts import escape_surrogates
+from ..clients.texts.log_masking import register_log_mask
+from ..clients.texts.secret_masking import SecretMask
 from ..wire.frames import encode
 from .durable_step_frames import StepOutbox
-from .frame_decoding import Key
+from .frame_decoding import AttemptKey
 from .stream_chunk_sender import ChunkOutbox
 
 FRAME_BYTES_MAX = 512 * 1024
@@ -50,7 +50,7 @@ class Result(NamedTuple):
     item: Item
 
     @property
-    def key(self) -> Key:
+    def key(self) -> AttemptKey:
         return self.item[0], self.item[1]
 
 
@@ -79,24 +79,24 @@ class ReportQueue:
     def __init__(self, *, has_price: bool = False) -> None:
         self.wake = asyncio.Event()
         self.columns = False  # whether the node reads successes in columns
-        self.held: set[Key] = set()  # results that are not acknowledged yet
-        self.mask = Mask()  # hides all secrets that this worker's jobs have received
-        hide_in_records(self.mask)
+        self.held: set[AttemptKey] = set()  # results that are not acknowledged yet
+        self.mask = SecretMask()  # hides all secrets that this worker's jobs have received
+        register_log_mask(self.mask)
         self._queued = _empty_queues()
         self._text_bytes = 0
         self._credit = 0
         self._seq = 0
         self._unacked: dict[int, tuple[str, list[Item]]] = {}
-        self._progress: dict[Key, Progress] = {}
+        self._progress: dict[AttemptKey, Progress] = {}
         self._log: list[Item] = []  # job_id, attempt, text, and True if it is the whole log
         self._log_chars = 0
         self._report_timer: asyncio.TimerHandle | None = None
         self.checkpoints = CheckpointOutbox(self.wake)
         self.takes_checkpoints = False  # whether the node supports checkpoints
         self.stream_chunks = ChunkOutbox(self.wake)
-        self.measures = MeasureOutbox(has_price)
+        self.measures = UsageOutbox(has_price)
         self.steps = StepOutbox(self.wake, self.mask)
-        self.overrunning: set[Key] = set()  # told to stop, but still running
+        self.overrunning: set[AttemptKey] = set()  # told to stop, but still running
         self._overruns_reported = True
         self._emptied: asyncio.Event | None = None
 
@@ -112,9 +112,9 @@ class ReportQueue:
     # -- filling -------------------------------------------------------------------------------
 
     def add_success(
-        self, key: Key, output: bytes | None, log: str | None, *, frees_slot: bool = False
+        self, key: AttemptKey, output: bytes | None, log: str | None, *, frees_slot: bool = False
     ) -> None:
-        """Queues a success, and wakes the link that sends it, usually `StreamLink._write`."""
+        """Queues a success, and wakes the link that sends it, usually `WebSocketLink._write`."""
         self._credit += frees_slot
         if output is None and log is None:
             if not (queued := self._queued[NO_OUTPUT]):
@@ -129,7 +129,7 @@ class ReportQueue:
         if not queued:
             self.wake.set()
         if log is not None:
-            log = safe(log)
+            log = escape_surrogates(log)
             self._text_bytes += len(log)
         job_id, attempt = key
         queued.append((job_id, attempt, output, log))
@@ -139,7 +139,7 @@ class ReportQueue:
 
     def add_failure(
         self,
-        key: Key,
+        key: AttemptKey,
         error_type: str,
         message: str,
         retryable: bool,
@@ -150,32 +150,38 @@ class ReportQueue:
     ) -> None:
         """Queues a failure. `retry_after_ms` is the requested retry delay. With `postpones`, the
         job is deferred and no failure is counted."""
-        log = None if log is None else safe(self.mask(log))
-        item: Item = (*key, safe(error_type), safe(self.mask(message)), retryable, log)
+        log = None if log is None else escape_surrogates(self.mask(log))
+        item: Item = (
+            *key,
+            escape_surrogates(error_type),
+            escape_surrogates(self.mask(message)),
+            retryable,
+            log,
+        )
         if postpones:
             item = (*item, retry_after_ms, True)
         elif retry_after_ms is not None:
             item = (*item, retry_after_ms)
         self._add("failed", item, key)
 
-    def released(self, key: Key) -> None:
+    def released(self, key: AttemptKey) -> None:
         """Queues the return of an unfinished attempt to the cluster."""
         self._add("released", key, key)
 
-    def _add(self, kind: str, item: Item, key: Key) -> None:
+    def _add(self, kind: str, item: Item, key: AttemptKey) -> None:
         self._queued[kind].append(item)
         self._text_bytes += _text_bytes(item)
         self.held.add(key)
         self.wake.set()
 
-    def overrun(self, key: Key) -> None:
+    def overrun(self, key: AttemptKey) -> None:
         """Reports that an attempt is still running after it was told to stop, so that no retry runs
         concurrently."""
         self.overrunning.add(key)
         self._overruns_reported = False
         self.wake.set()
 
-    def ended(self, key: Key) -> None:
+    def ended(self, key: AttemptKey) -> None:
         """Notes that a stopped attempt has ended, and withdraws its overrun report."""
         if key in self.overrunning:
             self.overrunning.discard(key)
@@ -191,30 +197,33 @@ class ReportQueue:
             self.wake.set()
         self._credit += count
 
-    def progress(self, key: Key, fraction: float | None, message: str | None) -> None:
+    def progress(self, key: AttemptKey, fraction: float | None, message: str | None) -> None:
         """Queues a progress report, which replaces the job's previous one."""
-        self._progress[key] = (fraction, None if message is None else safe(self.mask(message)))
+        self._progress[key] = (
+            fraction,
+            None if message is None else escape_surrogates(self.mask(message)),
+        )
         self._arm_reports()
 
-    def checkpoint(self, key: Key, state: bytes) -> None:
+    def checkpoint(self, key: AttemptKey, state: bytes) -> None:
         """Queues a checkpoint, with secrets masked."""
         self.checkpoints.put(key, self.mask.json(state) if state else state)
 
-    def log(self, key: Key, text: str) -> None:
+    def log(self, key: AttemptKey, text: str) -> None:
         """Queues a live log line. Excess lines are dropped, but the durable log still keeps its
         end."""
-        text = safe(self.mask(text)[-LOG_BYTES_MAX:])
+        text = escape_surrogates(self.mask(text)[-LOG_BYTES_MAX:])
         self._log_chars += len(text) + ITEM_OVERHEAD_BYTES
         if self._log_chars > LIVE_LOG_CHARS_MAX:
             return
         self._log.append((key[0], key[1], text))
         self._arm_reports()
 
-    def resend_logs(self, texts: Mapping[Key, str]) -> None:
+    def resend_logs(self, texts: Mapping[AttemptKey, str]) -> None:
         """Queues the whole logs of these attempts, for a node that has not received them."""
         other_lines = [item for item in self._log if _key_of(item) not in texts]
         self._log = [
-            (*key, safe(self.mask(text)), True) for key, text in texts.items()
+            (*key, escape_surrogates(self.mask(text)), True) for key, text in texts.items()
         ] + other_lines
         if texts:
             self._arm_reports()
@@ -328,7 +337,7 @@ class ReportQueue:
         else:
             self.stream_chunks.ack(seq)
 
-    def restart(self, stale: Iterable[Key], credit: int) -> None:
+    def restart(self, stale: Iterable[AttemptKey], credit: int) -> None:
         """Queues all unacknowledged results again after a reconnect, except the stale ones.
 
         `credit` replaces all earlier credit, because a new node starts counting at zero.
@@ -364,7 +373,9 @@ class ReportQueue:
         has_changed, self._overruns_reported = not self._overruns_reported, True
         return has_changed
 
-    def take(self) -> tuple[list[Result], dict[Key, Progress], dict[Key, dict[str, Any]]]:
+    def take(
+        self,
+    ) -> tuple[list[Result], dict[AttemptKey, Progress], dict[AttemptKey, dict[str, Any]]]:
         """Takes the queued results, progress and log lines for polling. A result is held until
         `release_acknowledged`."""
         self.wake.clear()
@@ -373,7 +384,7 @@ class ReportQueue:
         self._queued = {kind: [] for kind in self._queued}
         self._text_bytes = self._credit = 0
         progress, self._progress = self._progress, {}
-        lines: dict[Key, dict[str, Any]] = {}
+        lines: dict[AttemptKey, dict[str, Any]] = {}
         for job_id, attempt, text, *is_all in self._log:
             pending = lines.get((job_id, attempt))
             if pending is not None:
@@ -386,7 +397,7 @@ class ReportQueue:
             self._report_timer = None
         return results, progress, lines
 
-    def release_acknowledged(self, key: Key) -> None:
+    def release_acknowledged(self, key: AttemptKey) -> None:
         """Releases a result for which the cluster has answered."""
         self.held.discard(key)
         self.checkpoints.forget((key,))
@@ -406,7 +417,7 @@ class ReportQueue:
             await self._emptied.wait()
 
 
-class MeasureOutbox:
+class UsageOutbox:
     """Buffers the resource usage of attempts, which is sent just before their results. A
     measurement is kept until the result is acknowledged, because the link may break first. Use it
     only on the event loop."""
@@ -414,13 +425,13 @@ class MeasureOutbox:
     def __init__(self, has_price: bool) -> None:
         self.is_supported = False  # whether the node supports measurements
         self._has_price = has_price  # Then the time without a slot is reported, because it is free.
-        self._measurements: dict[Key, tuple[int, int, int, int]] = {}
-        self._unsent: dict[Key, None] = {}
+        self._measurements: dict[AttemptKey, tuple[int, int, int, int]] = {}
+        self._unsent: dict[AttemptKey, None] = {}
 
     def __bool__(self) -> bool:
         return bool(self._measurements)
 
-    def put(self, key: Key, cpu_us: int, memory_bytes: int) -> None:
+    def put(self, key: AttemptKey, cpu_us: int, memory_bytes: int) -> None:
         """Adds a measurement. An attempt that runs in a thread and then on the loop reports
         twice."""
         previous_cpu_us, peak_bytes, slotless_ms, took_ms = self._measurements.get(
@@ -434,7 +445,7 @@ class MeasureOutbox:
         )
         self._unsent[key] = None
 
-    def put_slotless(self, key: Key, seconds: float, took_seconds: float = 0.0) -> None:
+    def put_slotless(self, key: AttemptKey, seconds: float, took_seconds: float = 0.0) -> None:
         """Adds `seconds` without a slot. `took_seconds` is the attempt's total time, if it has
         ended."""
         if self._has_price:
@@ -445,7 +456,7 @@ class MeasureOutbox:
             self._measurements[key] = cpu_us, memory_bytes, slotless_ms, int(took_seconds * 1000)
             self._unsent[key] = None
 
-    def of(self, key: Key) -> tuple[int, int, int, int] | None:
+    def of(self, key: AttemptKey) -> tuple[int, int, int, int] | None:
         """Returns CPU microseconds, peak bytes, milliseconds without a slot and total milliseconds,
         or None if nothing was measured."""
         return self._measurements.get(key)
@@ -461,7 +472,7 @@ class MeasureOutbox:
         )
         return [encode(("measured", part)) for part in parts]
 
-    def forget(self, keys: Iterable[Key]) -> None:
+    def forget(self, keys: Iterable[AttemptKey]) -> None:
         for key in keys:
             self._measurements.pop(key, None)
             self._unsent.pop(key, None)
@@ -479,15 +490,15 @@ class CheckpointOutbox:
 
     def __init__(self, wake: asyncio.Event) -> None:
         self._wake = wake
-        self._latest: dict[Key, bytes] = {}
-        self._unsent: dict[Key, None] = {}
+        self._latest: dict[AttemptKey, bytes] = {}
+        self._unsent: dict[AttemptKey, None] = {}
         self._next_at = 0.0  # on the loop's clock
         self._timer: asyncio.TimerHandle | None = None
 
     def __bool__(self) -> bool:
         return bool(self._latest)
 
-    def put(self, key: Key, state: bytes) -> None:
+    def put(self, key: AttemptKey, state: bytes) -> None:
         """Replaces the attempt's previous checkpoint."""
         self._latest[key] = state
         self._unsent[key] = None
@@ -495,7 +506,7 @@ class CheckpointOutbox:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_at(max(self._next_at, loop.time()), self._wake.set)
 
-    def take(self, ended: Container[Key]) -> list[Checkpoint]:
+    def take(self, ended: Container[AttemptKey]) -> list[Checkpoint]:
         """Returns the checkpoints that are due, and those of attempts that have `ended`."""
         loop = asyncio.get_running_loop()
         is_due = loop.time() >= self._next_at - EARLY_SECONDS
@@ -510,7 +521,7 @@ class CheckpointOutbox:
                 self._next_at = loop.time() + CHECKPOINT_INTERVAL_SECONDS
         return [(*key, self._latest[key]) for key in keys]
 
-    def forget(self, keys: Iterable[Key]) -> None:
+    def forget(self, keys: Iterable[AttemptKey]) -> None:
         """Drops the checkpoints of attempts whose results are acknowledged or no longer needed."""
         for key in keys:
             self._latest.pop(key, None)

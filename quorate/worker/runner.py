@@ -17,11 +17,11 @@ from types import FrameType
 
 from ..executors import Executor, cpu_and_memory_metering
 from ..wire.frames.from_node import Assignment, HomogeneousJobs
-from ..wire.parsing.fast_byte_search import any_has
+from ..wire.parsing.fast_byte_search import any_contains
 from ..wire.parsing.size_limits import NO_TIMEOUT_SECONDS
 from ..wire.schedule_logical_time import LogicalTime
-from .frame_decoding import Key
-from .job_asyncio_tasks import JobTasks
+from .frame_decoding import AttemptKey
+from .job_asyncio_tasks import AttemptTasks
 from .large_output_store import MARKS
 from .report_queue import ReportQueue
 from .running_attempt import (
@@ -52,7 +52,7 @@ WORKER_SOURCE_PATHS = (
 )  # `cpu_and_memory_metering` wraps each step of a job.
 
 
-class Runner(JobTasks):
+class Runner(AttemptTasks):
     """Manages the slots of one worker. It is the `Port` of every Context that it creates."""
 
     def __init__(self, executors: Mapping[str, Executor], outbox: ReportQueue, slots: int) -> None:
@@ -66,13 +66,13 @@ class Runner(JobTasks):
         self._sweep_due = 0.0
         self._sweep_timer: asyncio.TimerHandle | None = None
         self._alarm: LoopAlarm | None = None
-        self._hand_over: Callable[[list[Key]], None] = lambda keys: None
+        self._hand_over: Callable[[list[AttemptKey]], None] = lambda keys: None
         self._blocking_task_name = ""  # the name of the task that the alarm found blocking the loop
         self._is_releasing = False  # The worker is handing all of its jobs back.
         self.on_hung: Callable[[RunningAttempt], None] = self.abandon
         self.extend_deadline: Callable[[float], None] = lambda _: None  # receives new deadlines
 
-    def guard_loop(self, hand_over: Callable[[list[Key]], None]) -> None:
+    def guard_loop(self, hand_over: Callable[[list[AttemptKey]], None]) -> None:
         """Enforces timeouts even on coroutines that block the loop. `hand_over` receives the
         attempts that cannot start meanwhile. Call it on the main thread."""
         self._hand_over = hand_over
@@ -129,7 +129,7 @@ class Runner(JobTasks):
                 job.has_steps,
                 job.logical,
             )
-        self._start_task_and_timer()  # Continues in `JobTasks._run_queued`.
+        self._start_task_and_timer()  # Continues in `AttemptTasks._run_queued`.
 
     def start_homogeneous(self, jobs: HomogeneousJobs) -> None:
         """Starts a homogeneous batch: jobs with the same task and options."""
@@ -140,14 +140,14 @@ class Runner(JobTasks):
     def _queue_attempts(
         self,
         options: Assignment | HomogeneousJobs,
-        keys: Iterable[Key],
+        keys: Iterable[AttemptKey],
         payloads: Sequence[bytes],
         failures: Iterable[int],
         checkpoint: bytes = b"",
         has_steps: bool = False,
         logical: LogicalTime | None = None,
     ) -> None:
-        """Queues attempts that share their task and options, for `JobTasks._run_attempt`.
+        """Queues attempts that share their task and options, for `AttemptTasks._run_attempt`.
         `failures` has the number of earlier failures of each job, and may be an infinite
         iterator."""
         executor = self._executors.get(options.name)
@@ -161,7 +161,7 @@ class Runner(JobTasks):
         stop_at = self._loop.time() + timeout_ms / 1000 if timeout_ms else 0.0
         self._next_stop_at = min(self._next_stop_at, stop_at or math.inf)
         self.extend_deadline(stop_at or math.inf)
-        has_references = any_has(filter(None, payloads), *MARKS)
+        has_references = any_contains(filter(None, payloads), *MARKS)
         definition = JobDefinition(
             options.name,
             options.queue,
@@ -194,7 +194,7 @@ class Runner(JobTasks):
             if self._alarm is not None:
                 self._alarm.postpone()
 
-    def _refuse_unknown(self, keys: Sequence[Key], name: str) -> None:
+    def _refuse_unknown(self, keys: Sequence[AttemptKey], name: str) -> None:
         for key in keys:
             if key not in self._reports.held:
                 self._outcomes.refuse_unknown(key, name, self._executors)
@@ -388,7 +388,7 @@ class Runner(JobTasks):
 
     def resend_reports(self) -> None:
         """Queues the progress and logs of all running jobs again, for a new leader."""
-        texts: dict[Key, str] = {}
+        texts: dict[AttemptKey, str] = {}
         for key, run in self.running.items():
             if run.created_context is None:
                 continue

@@ -10,15 +10,15 @@ import threading
 
 import msgspec
 
-from ..application.attempts.log_and_print_capture import close_line
+from ..application.attempts.log_and_print_capture import flush_partial_line
 from ..application.context import Context, Port, StopReason
 from ..executors import Executor
 from ..wire.schedule_logical_time import LogicalTime
-from .frame_decoding import Key
+from .frame_decoding import AttemptKey
 
 # The reasons for stopping an attempt. Each is reported differently.
 CANCELLED, TIMEOUT, RELEASED, STALE = "cancelled", "timeout", "released", "stale"
-LEFT = "left"  # The durable function is suspended, and the cluster knows it.
+SUSPENDED = "left"  # The durable function is suspended, and the cluster knows it.
 STOPPED = "stopped"  # Another run waits for this one to end, so its end is not reported early.
 # The value of `ctx.stop_reason` for each reason.
 STOP_REASONS: dict[str, StopReason] = {
@@ -27,7 +27,7 @@ STOP_REASONS: dict[str, StopReason] = {
     TIMEOUT: "timeout",
     RELEASED: "shutdown",
     STALE: "lost",
-    LEFT: "waiting",
+    SUSPENDED: "waiting",
 }
 
 _context_lock = threading.Lock()  # The job's thread and the worker may both ask for the Context.
@@ -49,7 +49,7 @@ class JobDefinition(msgspec.Struct):
 class RunningAttempt(msgspec.Struct, eq=False):
     """The runner's record of one attempt. It is a Struct for speed, as there is one per job."""
 
-    key: Key
+    key: AttemptKey
     definition: JobDefinition
     payload: bytes
     failures: int
@@ -109,5 +109,5 @@ class RunningAttempt(msgspec.Struct, eq=False):
         """Returns the log of this attempt, or None if nothing was written."""
         if self.created_context is None:
             return None
-        close_line(self.created_context)
+        flush_partial_line(self.created_context)
         return self.created_context.log_text()

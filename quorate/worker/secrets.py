@@ -5,15 +5,15 @@ from __future__ import annotations
 import msgspec
 
 from ..clients.connection.credentials import Credentials
-from ..clients.payloads import FilledPayload
+from ..clients.payloads import PayloadWithSecrets
 from ..clients.response_types import read
-from ..clients.texts.secret_masking import Mask
+from ..clients.texts.secret_masking import SecretMask
 from ..clients.transport import Transport
 from ..errors import NonRetryable, NotFound, QuorateError, RetryLater, Unavailable
 from ..wire.parsing import secret_references_in_requests as markers
-from ..wire.parsing.stored_secret_references import filled, named_in
+from ..wire.parsing.stored_secret_references import fill_secrets, secret_names_in
 from ..wire.secrets import JobSecretsAnswer, JobSecretsRequest
-from .frame_decoding import Key
+from .frame_decoding import AttemptKey
 
 ASK_SECONDS = 20.0
 AGAIN_SECONDS = 5.0
@@ -30,14 +30,14 @@ class SecretMissing(NonRetryable):
 class SecretReader:
     """Fetches secrets from the cluster for the jobs of one worker."""
 
-    def __init__(self, nodes: list[str], credentials: Credentials, mask: Mask) -> None:
+    def __init__(self, nodes: list[str], credentials: Credentials, mask: SecretMask) -> None:
         self.transport = Transport(nodes, retry_seconds=ASK_SECONDS, credentials=credentials)
         self._mask = mask
 
-    async def fill(self, key: Key, payload: bytes) -> bytes:
+    async def fill(self, key: AttemptKey, payload: bytes) -> bytes:
         """Replaces the references to secrets in a payload. Raises SecretMissing, or RetryLater if
         the cluster cannot provide them now."""
-        if not named_in(payload):
+        if not secret_names_in(payload):
             return payload
         job_id, attempt = key
         body = msgspec.json.encode(JobSecretsRequest(attempt))
@@ -61,7 +61,7 @@ class SecretReader:
             return payload
         self._mask.add(values.values())
         escaped_values = {name: msgspec.json.encode(value)[1:-1] for name, value in values.items()}
-        return FilledPayload(filled(payload, escaped_values), payload, values)
+        return PayloadWithSecrets(fill_secrets(payload, escaped_values), payload, values)
 
     async def close(self) -> None:
         await self.transport.close()

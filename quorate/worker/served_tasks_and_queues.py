@@ -18,7 +18,7 @@ from .. import extend
 from ..clients.connection.credentials import Credentials
 from ..clients.transport import Transport
 from ..executors import BUILT_IN, Executor, added_tasks
-from ..executors.engine_settings import ContainerRules, Engines, reached
+from ..executors.engine_settings import ContainerRules, Engines, configured_engines
 
 if TYPE_CHECKING:
     from ..application.app import Scheduler
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("quorate.worker")
 LOGGED_NAMES_MAX = 20  # task names in the start-up log line
 
-RISKS = {  # what a submitter can do with each task, and the flags that limit it
+BUILT_IN_TASK_RISKS = {  # what a submitter can do with each task, and the flags that limit it
     "command": ("run shell commands as user {user}", "--no-command, --command-queues or --sandbox"),
     "http": ("send HTTP requests from this machine", "--no-http, --http-queues or --http-to"),
     "container": ("run containers of {images}", "--containers or --container-queues"),
@@ -67,7 +67,7 @@ def excluded_builtins(
             f"no built-in task is named {', '.join(sorted(unknown))}; the valid names are "
             f"{', '.join(sorted(known))}"
         )
-    configured = reached(containers, engines)
+    configured = configured_engines(containers, engines)
     return [*without, *(name for name, is_configured in configured.items() if not is_configured)]
 
 
@@ -100,7 +100,7 @@ def require_valid_built_in_queues(
             )
 
 
-def queues_of(app: Scheduler | None) -> list[str]:
+def default_queues(app: Scheduler | None) -> list[str]:
     """Returns the default queues of a worker for this application."""
     if app is None:
         return ["default"]
@@ -140,7 +140,7 @@ def built_in_task_warnings(workers: Iterable[Worker]) -> list[str]:
     machine."""
     warnings = []
     for worker in workers:
-        for name, (risk, flags) in RISKS.items():
+        for name, (risk, flags) in BUILT_IN_TASK_RISKS.items():
             if worker.runs_built_in(name):
                 sandbox_note = "; they run in the sandbox"
                 images = " or ".join(worker.containers.images)
@@ -176,7 +176,7 @@ def log_tasks(worker: Worker) -> None:
     )
 
 
-def unconfined(worker: Worker) -> list[str]:
+def unsandboxed_tasks(worker: Worker) -> list[str]:
     """Returns the tasks that the sandbox does not cover, because they run in the worker's
     process."""
     tasks = worker.app.tasks.values() if worker.app is not None else ()
@@ -190,11 +190,11 @@ def unconfined(worker: Worker) -> list[str]:
 
 async def require_engines(containers: ContainerRules, engines: Engines) -> None:
     """Raises QuorateError if an engine is configured and cannot be used."""
-    if any(reached(containers, engines).values()):
+    if any(configured_engines(containers, engines).values()):
         await extend.hook("engines.require")(containers, engines)
 
 
-async def end_leftovers(
+async def remove_orphaned_work(
     executors: Collection[Executor], nodes: list[str], credentials: Credentials
 ) -> None:
     """Removes orphaned work at external engines, such as containers or pods that no job waits for

@@ -17,8 +17,8 @@ from contextvars import Context as Variables
 import msgspec
 from msgspec.structs import replace
 
-from ..application.attempts.exception_reports import text_of
-from ..application.durable.step_store_interface import StepMove, Store
+from ..application.attempts.exception_reports import exception_message
+from ..application.durable.step_store_interface import DurableRequest, Store
 from ..clients.connection.credentials import Credentials
 from ..clients.response_types import read
 from ..clients.transport import Transport
@@ -34,11 +34,11 @@ from ..errors import (
 from ..wire.durable import MOVES_MAX, Move, MoveAnswer, MovesAnswer, MovesRequest, StepsAnswer
 from ..wire.jobs import JobView
 from .durable_step_frames import PendingMove, StepOutbox
-from .frame_decoding import Key
+from .frame_decoding import AttemptKey
 
 logger = logging.getLogger("quorate.worker")
 
-ASKS = b'{"moves":[]}'
+EMPTY_MOVES_BODY = b'{"moves":[]}'
 TRY_SECONDS = 20.0
 UPGRADE_SECONDS = 30.0  # the retry delay while the cluster's feature level is too low
 PAUSE_SECONDS = 0.5
@@ -50,12 +50,12 @@ AGAIN = "again"  # An earlier move of the same job was refused.
 BYTES_MAX = 4 << 20  # in one request, unless a single result has more
 
 
-class StepStore(Store):
+class WorkerStepStore(Store):
     """The `Store` of one attempt on a worker."""
 
-    def __init__(self, link: StepLink, key: Key) -> None:
+    def __init__(self, link: StepLink, key: AttemptKey) -> None:
         self.key = key
-        self.waiting: deque[tuple[StepMove, asyncio.Future[MoveAnswer]]] = deque()
+        self.waiting: deque[tuple[DurableRequest, asyncio.Future[MoveAnswer]]] = deque()
         self.number = 0
         self.is_busy = False  # A move is in flight.
         self._link = link
@@ -84,7 +84,7 @@ class StepStore(Store):
     async def keep_output(self, output: bytes) -> bytes:
         return await self._link.keep(self.key, output) if self._link.keep else output
 
-    def send_move(self, move: StepMove) -> asyncio.Future[MoveAnswer]:
+    def send_move(self, move: DurableRequest) -> asyncio.Future[MoveAnswer]:
         answer: asyncio.Future[MoveAnswer] = self._loop.create_future()
         self.waiting.append((move, answer))
         if not self.is_busy:
@@ -107,7 +107,7 @@ class StepLink:
         nodes: list[str],
         credentials: Credentials,
         reports: StepOutbox | None = None,
-        keep: Callable[[Key, bytes], Awaitable[bytes]] | None = None,
+        keep: Callable[[AttemptKey, bytes], Awaitable[bytes]] | None = None,
     ) -> None:
         """Creates the link. The mask of `reports` hides secrets in step errors and in values that
         people can see. Other step results are not masked. `keep` stores large outputs."""
@@ -115,24 +115,24 @@ class StepLink:
         self.outbox = StepOutbox(asyncio.Event()) if reports is None else reports
         self.outbox.link = self
         self._transport = Transport(nodes, retry_seconds=TRY_SECONDS, credentials=credentials)
-        self._ready: dict[StepStore, None] = {}  # stores with unsent moves
+        self._ready: dict[WorkerStepStore, None] = {}  # stores with unsent moves
         self._requests: set[asyncio.Task[None]] = set()
         self._is_send_scheduled = False
         self._cluster_supports_steps = False  # The cluster is known to support steps.
         self._warned_at: float | None = None
         self._failures_unlogged = 0
 
-    def store_of(self, key: Key) -> StepStore:
-        return StepStore(self, key)
+    def store_of(self, key: AttemptKey) -> WorkerStepStore:
+        return WorkerStepStore(self, key)
 
-    async def read(self, key: Key, after: int, *, news: bool) -> StepsAnswer:
+    async def read(self, key: AttemptKey, after: int, *, news: bool) -> StepsAnswer:
         """Reads a job's journal, retrying until a node answers. Raises RetryLater if the cluster
         cannot save steps, as during an upgrade, so that no step starts."""
         params = {"after": after or None, "news": "true" if news else None}
         while True:
             try:
                 if not self._cluster_supports_steps:
-                    await self._transport.request("POST", "/v1/steps", ASKS)
+                    await self._transport.request("POST", "/v1/steps", EMPTY_MOVES_BODY)
                     self._cluster_supports_steps = True
                 answer = await self._transport.request(
                     "GET", f"/v1/jobs/{key[0]}/steps", params=params
@@ -153,11 +153,11 @@ class StepLink:
                 self._log_outage(error)
                 await asyncio.sleep(PAUSE_SECONDS)
 
-    async def metadata(self, key: Key) -> Mapping[str, str]:
+    async def metadata(self, key: AttemptKey) -> Mapping[str, str]:
         answer = await self._transport.request("GET", f"/v1/jobs/{key[0]}")
         return read(answer.body, JobView).metadata or {}
 
-    def wake(self, store: StepStore) -> None:
+    def wake(self, store: WorkerStepStore) -> None:
         """Schedules the sending of an attempt's unsent moves, over the WebSocket if the node
         supports that, and otherwise by HTTP. The store must have no move in flight."""
         if self.outbox.is_supported:
@@ -165,13 +165,13 @@ class StepLink:
         else:
             self.ask(store)
 
-    def free(self, store: StepStore) -> None:
+    def free(self, store: WorkerStepStore) -> None:
         """Notes that the store's moves are answered, and schedules its next ones."""
         store.is_busy = False
         if store.waiting:
             self.wake(store)
 
-    def ask(self, store: StepStore) -> None:
+    def ask(self, store: WorkerStepStore) -> None:
         """Schedules the store's moves for an HTTP request."""
         self._ready[store] = None
         if not self._is_send_scheduled:
@@ -238,7 +238,7 @@ class StepLink:
             for store in dict.fromkeys(pending.store for pending in pending_moves):
                 self.free(store)
 
-    def _masked(self, move: StepMove) -> StepMove:
+    def _masked(self, move: DurableRequest) -> DurableRequest:
         is_shown = move.is_shown or move.kind in ("failed", "tried")
         if not is_shown or not isinstance(move.value, msgspec.Raw):
             return move
@@ -255,7 +255,7 @@ class StepLink:
             except QuorateError as error:
                 if not _is_transient(error):
                     if len(moves) == 1:
-                        return [MoveAnswer(error.code, text_of(error))]
+                        return [MoveAnswer(error.code, exception_message(error))]
                     break
                 self._log_outage(error)
             await asyncio.sleep(PAUSE_SECONDS)
@@ -291,7 +291,7 @@ def _is_transient(error: QuorateError) -> bool:
     return isinstance(error, Unavailable | AccessDenied | QueueFull) or error.status >= SERVER_ERROR
 
 
-def _to_wire_move(key: Key, number: int, move: StepMove) -> Move:
+def _to_wire_move(key: AttemptKey, number: int, move: DurableRequest) -> Move:
     job_id, attempt = key
     return Move(
         str(job_id), attempt, number, move.kind, msgspec.Raw(move.name), move.value,

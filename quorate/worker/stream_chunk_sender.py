@@ -16,7 +16,7 @@ from ..application.durable.stream_chunks import ITEM_BYTES, ChunkBuffer
 from ..errors import QuorateError, Unavailable
 from ..wire.frames import encode
 from ..wire.workers import PiecesAnswer, PiecesRequest
-from .frame_decoding import Key
+from .frame_decoding import AttemptKey
 
 FRAME_BYTES_MAX = 512 << 10
 PAUSE_SECONDS = 0.01  # between two frames
@@ -32,13 +32,13 @@ class ChunkOutbox:
     def __init__(self, wake: asyncio.Event) -> None:
         self.is_supported = False  # whether the node takes pieces
         # whether an attempt may still send
-        self.is_running: Callable[[Key], bool] = lambda key: False
+        self.is_running: Callable[[AttemptKey], bool] = lambda key: False
         self._wake = wake
-        self._by_key: dict[Key, ChunkBuffer] = {}
-        self._due: dict[Key, None] = {}
+        self._by_key: dict[AttemptKey, ChunkBuffer] = {}
+        self._due: dict[AttemptKey, None] = {}
         self._unacked: dict[int, list[tuple[ChunkBuffer, int]]] = {}
-        self._open: dict[Key, None] = {}  # attempts that are not known to have ended
-        self._ended: dict[Key, int] = {}  # ended attempts, with their kept bytes
+        self._open: dict[AttemptKey, None] = {}  # attempts that are not known to have ended
+        self._ended: dict[AttemptKey, int] = {}  # ended attempts, with their kept bytes
         self._next_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -50,10 +50,10 @@ class ChunkOutbox:
         """Whether any frame is unacknowledged."""
         return bool(self._unacked)
 
-    def find(self, key: Key) -> ChunkBuffer | None:
+    def find(self, key: AttemptKey) -> ChunkBuffer | None:
         return self._by_key.get(key)
 
-    def of(self, key: Key, on_loop: Callable[[Callable[[], None]], None]) -> ChunkBuffer:
+    def of(self, key: AttemptKey, on_loop: Callable[[Callable[[], None]], None]) -> ChunkBuffer:
         """Returns the attempt's chunk buffer, creating it if needed. It is thread-safe."""
         buffer = self._by_key.get(key)
         if buffer is None:
@@ -61,7 +61,7 @@ class ChunkOutbox:
             buffer = self._by_key.setdefault(key, new_buffer)
         return buffer
 
-    def _mark_due(self, key: Key) -> None:
+    def _mark_due(self, key: AttemptKey) -> None:
         if (buffer := self._by_key.get(key)) is None:
             return  # it belongs to another worker by now
         self._due[key] = None
@@ -71,7 +71,7 @@ class ChunkOutbox:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_at(max(self._next_at, loop.time()), self._wake.set)
 
-    def _take_due(self) -> dict[Key, None]:
+    def _take_due(self) -> dict[AttemptKey, None]:
         """Takes the attempts that have new chunks or have just ended."""
         for key in [key for key in self._open if not self.is_running(key)]:
             buffer = self._by_key[key]
@@ -91,7 +91,7 @@ class ChunkOutbox:
             self._next_at = asyncio.get_running_loop().time() + pause
         return due
 
-    def _forget(self, key: Key) -> None:
+    def _forget(self, key: AttemptKey) -> None:
         self._ended.pop(key, None)
         self._open.pop(key, None)
         if (buffer := self._by_key.pop(key, None)) is not None:
@@ -138,7 +138,7 @@ class ChunkOutbox:
         for buffer, last_chunk_number in self._unacked.pop(number, ()):
             buffer.took(last_chunk_number)
 
-    def take(self) -> list[tuple[Key, ChunkBuffer]]:
+    def take(self) -> list[tuple[AttemptKey, ChunkBuffer]]:
         """Takes the attempts that have new chunks or have just ended, with their buffers."""
         return [(key, self._by_key[key]) for key in self._take_due() if key in self._by_key]
 
@@ -164,7 +164,7 @@ class ChunkPoster:
         self._outbox = outbox
         self._mask = mask
         self._put = put
-        self._in_flight: dict[Key, asyncio.Task[None]] = {}
+        self._in_flight: dict[AttemptKey, asyncio.Task[None]] = {}
 
     def begin(self) -> None:
         """Starts sending all new chunks."""
@@ -173,12 +173,12 @@ class ChunkPoster:
                 posting = asyncio.get_running_loop().create_task(self._post(key, buffer))
                 self._in_flight[key] = posting
 
-    async def end(self, key: Key) -> None:
+    async def end(self, key: AttemptKey) -> None:
         """Waits until the attempt's chunks are sent, because its result must follow them."""
         if (posting := self._in_flight.get(key)) is not None:
             await posting
 
-    async def _post(self, key: Key, buffer: ChunkBuffer) -> None:
+    async def _post(self, key: AttemptKey, buffer: ChunkBuffer) -> None:
         try:
             is_over = False
             while not is_over:

@@ -14,7 +14,7 @@ from ..application.computed_limit_keys import COMPUTED
 from ..clients import payloads
 from ..clients.job_request_builder import option_fields
 from ..errors import QuorateError, Unavailable
-from ..wire.parsing.app_release_label import RELEASE
+from ..wire.parsing.app_release_label import RELEASE_LABEL
 from ..wire.parsing.job_fields import TaskOptions
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ NOT_UPGRADED = frozenset({"feature_level", "method_not_allowed"})
 NO_OPTIONS = TaskOptions()
 
 
-def options_of(task: Task[Any]) -> TaskOptions:
+def declarable_options(task: Task[Any]) -> TaskOptions:
     """Returns the options of a task that the nodes can apply. That excludes `release`, and the keys
     and costs that are functions."""
     options = {name: value for name, value in task.options.items() if name != "release"}
@@ -40,7 +40,7 @@ def options_of(task: Task[Any]) -> TaskOptions:
         options[name] = fixed or None
     if options.get("queue") == "default":
         del options["queue"]
-    fields = msgspec.json.decode(payloads.encode(option_fields(options)), type=TaskOptions)
+    fields = msgspec.json.decode(payloads.encode_payload(option_fields(options)), type=TaskOptions)
     _drop_releases(fields)
     return fields
 
@@ -49,12 +49,12 @@ def _drop_releases(job: Any) -> None:
     """Removes the release requirement from follow-up jobs. A declaration outlives the release that
     made it, and so do its follow-up jobs."""
     for follow_up in filter(None, (job.on_success, job.on_failure)):
-        requires = {k: v for k, v in (follow_up.requires or {}).items() if k != RELEASE}
+        requires = {k: v for k, v in (follow_up.requires or {}).items() if k != RELEASE_LABEL}
         follow_up.requires = requires or None
         _drop_releases(follow_up)
 
 
-class Declarer:
+class TaskDeclarer:
     """Declares the task options when the worker starts. Tasks without options are sent too, because
     an earlier release may have declared some.
 
@@ -73,7 +73,7 @@ class Declarer:
         self._options: dict[str, TaskOptions] = {}
         for name, task in tasks.items():
             try:
-                self._options[name] = options_of(task)
+                self._options[name] = declarable_options(task)
             except (QuorateError, msgspec.ValidationError, TypeError, ValueError) as error:
                 logger.error("the options of task %s cannot be declared: %s", name, error)
         self._queues = queues

@@ -14,19 +14,19 @@ from typing import Any, NamedTuple
 import aiohttp
 import msgspec
 
-from ..clients.connection.addresses import Addresses
-from ..clients.connection.credentials import is_refused
-from ..clients.connection.member_discovery import read_view
-from ..clients.texts.secret_masking import masked
+from ..clients.connection.addresses import NodeAddresses
+from ..clients.connection.credentials import is_auth_failure
+from ..clients.connection.member_discovery import read_cluster_body
+from ..clients.texts.secret_masking import mask_urls
 from ..errors import WorkerRefused
 from ..wire import frames
 from ..wire.frames import from_node, from_worker
 from ..wire.parsing import trace_ids as traces
 from .connection_failure_logging import OutageLog
-from .frame_decoding import CAPABILITIES, decode
-from .function_wakeups import wake
+from .frame_decoding import CAPABILITIES, decode_frame
+from .function_wakeups import wake_durable_functions
 from .link_interface import KeyRefused, LinkLost, LinkParts
-from .worker_labels import labels_now
+from .worker_labels import current_labels
 
 logger = logging.getLogger("quorate.worker")
 
@@ -42,7 +42,7 @@ FRAME_BYTES_MAX = 64 * 1024 * 1024
 TRANSIENT_ERRORS = frozenset({"try_again", "not_leader", "no_quorum", "overloaded", "draining"})
 
 
-class StreamLink:
+class WebSocketLink:
     """A `Link` that keeps a WebSocket open to the current leader."""
 
     def __init__(self, parts: LinkParts) -> None:
@@ -113,7 +113,7 @@ class StreamLink:
 
     # -- one connection ------------------------------------------------------------------------
 
-    async def _serve(self, route: Route) -> None:
+    async def _serve(self, route: LeaderRoute) -> None:
         self._registered_key = self._parts.credentials.key()
         socket = await self._connect(route)
         try:
@@ -123,7 +123,7 @@ class StreamLink:
             self._parts.reports.steps.close()
             self._close(socket)
 
-    async def _connect(self, route: Route) -> aiohttp.ClientWebSocketResponse:
+    async def _connect(self, route: LeaderRoute) -> aiohttp.ClientWebSocketResponse:
         assert self._session is not None
         url = route.url
         try:
@@ -137,7 +137,7 @@ class StreamLink:
                     headers={RELAY: "1"} if route.is_relayed else None,
                 )
         except aiohttp.WSServerHandshakeError as error:
-            if is_refused(error.status, error.headers):
+            if is_auth_failure(error.status, error.headers):
                 raise KeyRefused(url) from error
             self._take_leader_hint(error)
             if error.status != NOT_LEADER_STATUS:  # The response did not come from a node.
@@ -166,7 +166,7 @@ class StreamLink:
     async def _register(self, socket: aiohttp.ClientWebSocketResponse, url: str) -> None:
         parts, identity = self._parts, self._parts.identity
         held = list(parts.runner.running) + list(parts.reports.held)
-        self._registered_labels = labels_now(identity.labels)
+        self._registered_labels = current_labels(identity.labels)
         offer = from_worker.Offer(
             slots=identity.slots, name=identity.name, queues=identity.queues, tasks=identity.tasks,
             labels=self._registered_labels, worker_id=identity.worker_id,
@@ -197,20 +197,24 @@ class StreamLink:
         parts.reports.columns = frames.COLUMNS in answer.speaks
         parts.reports.takes_checkpoints = frames.CHECKPOINTS in answer.speaks
         parts.reports.measures.is_supported = frames.MEASURES in answer.speaks
-        self._node_supports_usage = frames.USAGE in answer.speaks
+        self._node_supports_usage = frames.CAP_USAGE in answer.speaks
         parts.reports.stream_chunks.is_supported = frames.PIECES in answer.speaks
         parts.reports.steps.is_supported = frames.STEPS in answer.speaks
         parts.reports.restart(answer.stale, parts.runner.free_slots)
         if frames.WHOLE_LOGS in answer.speaks:
             parts.runner.resend_reports()
-        wake(parts.runner.running, parts.runner.running)  # Wake-ups may have been missed.
+        wake_durable_functions(
+            parts.runner.running, parts.runner.running
+        )  # Wake-ups may have been missed.
         self._outage_log.end_outage()
         logger.info(
-            "worker %s is connected to the node %s and takes jobs", answer.worker_id, masked(url)
+            "worker %s is connected to the node %s and takes jobs", answer.worker_id, mask_urls(url)
         )
         parts.on_registered()
 
-    async def _exchange_frames(self, socket: aiohttp.ClientWebSocketResponse, route: Route) -> None:
+    async def _exchange_frames(
+        self, socket: aiohttp.ClientWebSocketResponse, route: LeaderRoute
+    ) -> None:
         loop = asyncio.get_running_loop()
         tasks = [
             loop.create_task(self._read(socket, route.url)),
@@ -240,7 +244,7 @@ class StreamLink:
         self._received_at = asyncio.get_running_loop().time()
         self._parts.reports.steps.hold.note_frame(self._received_at)
         try:
-            frame = decode(message.data)
+            frame = decode_frame(message.data)
         except msgspec.MsgspecError as error:
             raise LinkLost(f"the node sent a frame that cannot be read: {error}") from error
         if isinstance(frame, from_node.Error):
@@ -278,7 +282,7 @@ class StreamLink:
             elif isinstance(frame, from_node.Stop):
                 runner.stop(frame.keys, frame.may_finish)
             elif isinstance(frame, from_node.Woken):
-                wake(runner.running, frame.keys)
+                wake_durable_functions(runner.running, frame.keys)
             elif isinstance(frame, from_node.Members):
                 self._finder.addresses.learn(frame.addresses, url)
             elif isinstance(frame, from_node.Drain):
@@ -312,7 +316,7 @@ class StreamLink:
                 await asyncio.sleep(GOODBYE_SECONDS)
                 return
 
-    async def _watch(self, route: Route) -> None:
+    async def _watch(self, route: LeaderRoute) -> None:
         """Schedules heartbeats, and reconnects if the node is silent or the key, price or route
         changes."""
         loop = asyncio.get_running_loop()
@@ -322,7 +326,7 @@ class StreamLink:
                 raise LinkLost("the worker has a new API key: connecting again to present it")
             if (
                 not self._leaving
-                and labels_now(self._parts.identity.labels) != self._registered_labels
+                and current_labels(self._parts.identity.labels) != self._registered_labels
             ):
                 raise LinkLost(
                     "the worker's price has changed at this hour: connecting again to report it"
@@ -382,7 +386,7 @@ SECOND_OPINION_SECONDS = 1.0
 OUT_OF_REACH_SECONDS = 30.0
 
 
-class Route(NamedTuple):
+class LeaderRoute(NamedTuple):
     """A route to the leader. If `url` differs from `leader`, the leader is unreachable from here,
     and the node at `url` relays the stream."""
 
@@ -401,18 +405,18 @@ class LeaderFinder:
     """
 
     def __init__(self, nodes: list[str]) -> None:
-        self.addresses = Addresses(nodes)
+        self.addresses = NodeAddresses(nodes)
         self.hint: str | None = None
         self.session: aiohttp.ClientSession | None = None
         self._unreachable_until: dict[
             str, float
         ] = {}  # unreachable leaders, and when to try each again
 
-    async def leader(self) -> Route:
+    async def leader(self) -> LeaderRoute:
         """Returns a route to the leader. Raises LinkLost if no node answers."""
         hint, self.hint = self.hint, None
         if hint and not self._is_unreachable(hint) and hint not in self.addresses.superseded:
-            return Route(hint, hint)
+            return LeaderRoute(hint, hint)
         reachable: str | None = None
         candidates = self._nodes_by_preference()
         for node in candidates:
@@ -422,7 +426,7 @@ class LeaderFinder:
                 continue
             if leader is not None:
                 is_relayed = leader != node.rstrip("/") and self._is_unreachable(leader)
-                return Route(node.rstrip("/") if is_relayed else leader, leader)
+                return LeaderRoute(node.rstrip("/") if is_relayed else leader, leader)
             reachable = node
         if reachable is None:
             raise LinkLost(
@@ -430,7 +434,7 @@ class LeaderFinder:
                 "answers as a current Quorate node"
             )
         # This node knows no leader, but may have become the leader when the worker connects.
-        return Route(reachable, reachable)
+        return LeaderRoute(reachable, reachable)
 
     def missed(self, leader: str) -> None:
         """Marks the leader's advertised address as unreachable for a while."""
@@ -496,9 +500,9 @@ class LeaderFinder:
         assert self.session is not None
         timeout = aiohttp.ClientTimeout(total=seconds)
         async with self.session.get(f"{node}/v1/cluster", timeout=timeout) as answer:
-            if is_refused(answer.status, answer.headers):
+            if is_auth_failure(answer.status, answer.headers):
                 raise KeyRefused(node)
-            view = msgspec.json.decode(await read_view(answer))
+            view = msgspec.json.decode(await read_cluster_body(answer))
         if not isinstance(view, dict):
             raise ValueError(f"{node} is not a Quorate node")
         return view

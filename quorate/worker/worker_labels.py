@@ -9,12 +9,12 @@ from collections.abc import Mapping
 from datetime import datetime, time
 
 from ..clients.app_release import own_release, require_release
-from ..wire.parsing.app_release_label import ANY, RELEASE, SAME
+from ..wire.parsing.app_release_label import ANY, RELEASE_LABEL, SAME
 from ..wire.parsing.worker_price_label import (
-    PREEMPTIBLE,
-    PRICE,
+    PREEMPTIBLE_LABEL,
+    PRICE_LABEL,
     REGULAR_PRICE,
-    price_text,
+    format_price,
     require_price,
 )
 
@@ -48,7 +48,7 @@ def release_labels(release: str | None) -> dict[str, str]:
             "version, such as 4f2c"
         )
     effective_release = own_release() if release is None else release
-    return {RELEASE: require_release(effective_release)} if effective_release else {}
+    return {RELEASE_LABEL: require_release(effective_release)} if effective_release else {}
 
 
 def price_labels(
@@ -63,9 +63,9 @@ def price_labels(
     that share the process. Raises ValueError."""
     if regular_price is not None:
         _require_discount(price, regular_price, preemptible, off_peak is not None)
-    prices = {PRICE: price, REGULAR_PRICE: regular_price}
+    prices = {PRICE_LABEL: price, REGULAR_PRICE: regular_price}
     labels = {
-        name: price_text(require_price(text) // workers)
+        name: format_price(require_price(text) // workers)
         for name, text in prices.items()
         if text is not None
     }
@@ -81,7 +81,7 @@ def price_labels(
                 "off-peak prices do not work with a polling worker: use --protocol stream"
             )
         labels[OFF_PEAK] = off_peak
-    return labels | ({PREEMPTIBLE: "true"} if preemptible else {})
+    return labels | ({PREEMPTIBLE_LABEL: "true"} if preemptible else {})
 
 
 def _require_discount(price: str | None, regular: str, preemptible: bool, off_peak: bool) -> None:
@@ -105,14 +105,14 @@ def _require_discount(price: str | None, regular: str, preemptible: bool, off_pe
         )
 
 
-def labels_now(labels: dict[str, str]) -> dict[str, str]:
+def current_labels(labels: dict[str, str]) -> dict[str, str]:
     """Returns the current labels. Outside the off-peak hours, the price is the regular price."""
     hours = _parse_hours(labels[OFF_PEAK]) if OFF_PEAK in labels else None
     if hours is None or REGULAR_PRICE not in labels:
         return labels
     (start, end), now = hours, time_of_day()
     is_off_peak = start <= now < end if start < end else not end <= now < start
-    return labels if is_off_peak else labels | {PRICE: labels[REGULAR_PRICE]}
+    return labels if is_off_peak else labels | {PRICE_LABEL: labels[REGULAR_PRICE]}
 
 
 def time_of_day() -> time:

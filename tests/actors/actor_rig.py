@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any, cast
 
 from cluster.actors.actor import Actor
-from cluster.actors.dispatch.assignment_wire_format import Assigned
+from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.proposals.proposer import ENTRIES_IN_FLIGHT_MAX, IN_FLIGHT_WAIT_S, Proposer
-from cluster.actors.proposals.result_waiters import Waiters
+from cluster.actors.proposals.result_waiters import ResultWaiters
 from cluster.actors.proposals.submission_merging import SubmissionBatcher
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.workers.failure_detector import FailureDetector
@@ -58,7 +58,7 @@ class FakeSink:
         self.jobs: list[Assignment] = []
         self.events: list[tuple[str, Any]] = []
 
-    def send_jobs(self, jobs: Assigned) -> None:
+    def send_jobs(self, jobs: AssignedJobs) -> None:
         self.jobs += jobs.rows()
         self.events.append(("jobs", [(job.job_id, job.attempt) for job in jobs.rows()]))
 
@@ -99,7 +99,7 @@ class Rig:
         self.raft.before_restored(self.ready.prepare)
         self.proposer = Proposer(self.raft)
         self.live = LiveJobOutput(self.raft)
-        self.waiters = Waiters(self.raft)
+        self.waiters = ResultWaiters(self.raft)
         self.registry = WorkerRegistry(
             self.raft, self.proposer, self.clock, self.live, GRACE_MS, random.Random(1)
         )

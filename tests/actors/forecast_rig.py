@@ -6,7 +6,13 @@ from typing import Any
 
 import msgspec
 
-from cluster.history.hourly_and_daily_totals import DAY_MS, EncodedTotals, Key, Total, histogram_of
+from cluster.history.hourly_and_daily_totals import (
+    DAY_MS,
+    EncodedTotals,
+    JobTotals,
+    TotalsKey,
+    histogram_of,
+)
 from cluster.insight.forecast.arrival_prediction import STEP_MS, STEPS_PER_HOUR
 from cluster.insight.forecast.forked_forecast_runner import HistoryInput
 from cluster.machine.apply import apply
@@ -30,14 +36,14 @@ LANES = (("mail", "send"), ("api", "send"), ("shut", "send"), ("etl", "send"), (
 def stored(start_ms: int, jobs: int, queue: str = "mail", waited_ms: int = 0) -> EncodedTotals:
     """Returns the totals of an hour in which `jobs` one-minute jobs ended. They became due evenly
     over the hour or, if `waited_ms` is set, all at once that long before it began."""
-    total = Total(
+    total = JobTotals(
         jobs, jobs, jobs * RUN_MS, jobs * waited_ms, RUN_MS, histogram_of([RUN_MS] * jobs)
     )
     first = (start_ms - waited_ms) // STEP_MS
     steps = range(first, first + (1 if waited_ms else STEPS_PER_HOUR))
     total.due = {step: jobs // len(steps) for step in steps}
     total.due[first] += jobs % len(steps)
-    key = Key("task", queue, "send", "completed")
+    key = TotalsKey("task", queue, "send", "completed")
     return EncodedTotals(
         start_ms, 1, msgspec.json.encode([key[1:]]).decode(), msgspec.msgpack.encode(total)
     )

@@ -12,36 +12,38 @@ import pytest
 
 from cluster.insight.forecast.discrete_time_model import (
     ENDLESS,
-    Answer,
+    DependencyNode,
     JobCohort,
-    Kind,
-    Limit,
+    JobKind,
     ModelInput,
-    Part,
-    Pool,
-    Running,
-    Share,
-    StartedJobs,
+    ModelLimit,
+    ModelOutput,
+    ModelPool,
+    ModelShare,
+    RunningCohort,
+    StartedCohort,
     last_end,
-    run,
+    run_model,
 )
 
 MINUTE_MS, HOUR_MS = 60_000.0, 3_600_000.0
 
 
-def kind(queue: str = "mail", *runs_s: float, **more: Any) -> Kind:
-    return Kind(
+def kind(queue: str = "mail", *runs_s: float, **more: Any) -> JobKind:
+    return JobKind(
         queue, "send", more.pop("priority", 5), tuple(s * 1000 for s in runs_s), (0,), **more
     )
 
 
-def course(kinds: list[Kind], jobs: list[int], slots: int = 40, **more: Any) -> Answer:
+def course(kinds: list[JobKind], jobs: list[int], slots: int = 40, **more: Any) -> ModelOutput:
     lots = [JobCohort(number, count, -1.0 - number) for number, count in enumerate(jobs)]
     given: dict[str, Any] = {"limits": [], "running": [], "parts": [], "shares": [], **more}
-    return run(ModelInput(12 * HOUR_MS, kinds, [Pool("all", slots)], cohorts=lots, **given))
+    return run_model(
+        ModelInput(12 * HOUR_MS, kinds, [ModelPool("all", slots)], cohorts=lots, **given)
+    )
 
 
-def hours(answer: Answer, queue: str = "mail") -> float:
+def hours(answer: ModelOutput, queue: str = "mail") -> float:
     empty_ms = answer.queues[queue].empty_ms
     assert empty_ms is not None
     return empty_ms / HOUR_MS
@@ -63,7 +65,7 @@ def test_the_time_to_drain_a_backlog_follows_from_slots_and_run_times(
 
 
 def test_limits_hold_jobs_while_slots_are_free() -> None:
-    limits = [Limit("queue_limit", 3), Limit("queue_limit", ENDLESS, 6_000.0, 6_000.0)]
+    limits = [ModelLimit("queue_limit", 3), ModelLimit("queue_limit", ENDLESS, 6_000.0, 6_000.0)]
     few, slow = (kind(str(n), 10, limits=((n, 1),)) for n in (0, 1))
     answer = course([few, slow], [3_000, 3_000], limits=limits)
     assert hours(answer, "0") == pytest.approx(2.78, 0.02)
@@ -73,7 +75,9 @@ def test_limits_hold_jobs_while_slots_are_free() -> None:
 
 def test_a_strict_rate_does_not_catch_up_after_waiting_for_a_slot() -> None:
     """A slot becomes free every six seconds, and the rate's four seconds start only then."""
-    strict, loose = (Limit("queue_limit", ENDLESS, 4_000.0, owed) for owed in (4_000.0, 60_000.0))
+    strict, loose = (
+        ModelLimit("queue_limit", ENDLESS, 4_000.0, owed) for owed in (4_000.0, 60_000.0)
+    )
     busy = kind("busy", *range(12, 109, 6), priority=6)
     for limit, expected_h in ((strict, 5.0), (loose, 2.0)):
         answer = course(
@@ -87,7 +91,7 @@ def test_a_strict_rate_does_not_catch_up_after_waiting_for_a_slot() -> None:
 def test_age_priority_and_fair_shares_decide_which_queue_drains_first() -> None:
     late = course([kind("a", 1), kind("b", 1)], [500_000, 500_000])
     urgent = course([kind("a", 1), kind("b", 1, priority=9)], [500_000, 500_000])
-    shares = [Share(1), Share(3)]
+    shares = [ModelShare(1), ModelShare(3)]
     kinds = [kind("a", 1, share=0), kind("b", 1, share=1)]
     fair = course(kinds, [500_000, 500_000], shares=shares)
     assert hours(late, "b") == pytest.approx(3.47, 0.02)  # its jobs have waited longer
@@ -96,10 +100,15 @@ def test_age_priority_and_fair_shares_decide_which_queue_drains_first() -> None:
 
 
 def test_a_running_job_keeps_its_slot_and_steps_run_in_sequence() -> None:
-    running = [Running(0, 0, HOUR_MS, 1, 0)]
+    running = [RunningCohort(0, 0, HOUR_MS, 1, 0)]
     step = ((0, 1),)
-    parts = [Part(jobs=1), Part((0,), step), Part((1,), step), Part((2,), lasts_ms=HOUR_MS)]
-    parts.append(Part((0, 1, 2, 3)))  # the whole workflow, of which one job runs
+    parts = [
+        DependencyNode(jobs=1),
+        DependencyNode((0,), step),
+        DependencyNode((1,), step),
+        DependencyNode((2,), lasts_ms=HOUR_MS),
+    ]
+    parts.append(DependencyNode((0, 1, 2, 3)))  # the whole workflow, of which one job runs
     answer = course([kind("mail", 600)], [0], 1, running=running, parts=parts)
     ended_h = [None if each is None else each / HOUR_MS for each in answer.ended_ms]
     assert ended_h == pytest.approx([1, 1.17, 1.33, 2.33, 2.33], 0.02)
@@ -114,16 +123,16 @@ def test_attempts_that_are_repeated_take_slots_again() -> None:
     assert hours(both) == pytest.approx((3_000 / 0.75 + 3_000) / 600, 0.01)
     # Two jobs make four attempts: both, then one of them twice more, an hour after it failed.
     slow = kind("mail", 600, again=0.5, pause_ms=HOUR_MS)
-    answer = course([slow], [0], 10, parts=[Part((), ((0, 2),))])
+    answer = course([slow], [0], 10, parts=[DependencyNode((), ((0, 2),))])
     assert answer.ended_ms[0] == pytest.approx(2 * HOUR_MS + 3 * 600_000, 0.02)
     # A job that fails three times on average is predicted to need four attempts.
     stubborn = kind("mail", 600, again=0.75)
-    answer = course([stubborn], [0], 10, parts=[Part((), ((0, 1),))])
+    answer = course([stubborn], [0], 10, parts=[DependencyNode((), ((0, 1),))])
     assert answer.ended_ms[0] == pytest.approx(4 * 600_000, 0.05)
 
 
 def test_jobs_that_always_take_as_long_end_when_they_are_expected() -> None:
-    answer = course([kind("mail", *[0.1] * 64)], [0], 10, parts=[Part((), ((0, 100),))])
+    answer = course([kind("mail", *[0.1] * 64)], [0], 10, parts=[DependencyNode((), ((0, 100),))])
     assert answer.later_ms[0] == pytest.approx(0, abs=1)
 
 
@@ -137,13 +146,13 @@ def test_the_last_of_many_jobs_is_probably_a_long_one() -> None:
     # For an exponential distribution, the longest of 100 run times has a closed form.
     runs = [-100 * math.log(1 - (place + 0.5) / 10) for place in range(10)]
     median = -100 * math.log(1 - 0.5 ** (1 / 100))
-    assert last_end([StartedJobs(0, 100, runs)], 0.5) == pytest.approx(median, 0.01)
+    assert last_end([StartedCohort(0, 100, runs)], 0.5) == pytest.approx(median, 0.01)
     # Jobs that started much earlier have all ended and do not affect the result.
-    one = last_end([StartedJobs(0, 1, runs)])
-    assert last_end([StartedJobs(0, 90, runs), StartedJobs(2_000, 1, runs)]) == pytest.approx(
+    one = last_end([StartedCohort(0, 1, runs)])
+    assert last_end([StartedCohort(0, 90, runs), StartedCohort(2_000, 1, runs)]) == pytest.approx(
         2_000 + one, 0.01
     )
-    parts = [Part((), ((0, 100),))]
+    parts = [DependencyNode((), ((0, 100),))]
     answer = course([kind("mail", *runs)], [0], 100, parts=parts)
     assert answer.ended_ms[0] == pytest.approx(median * 1000, 0.05)
     late = -100 * math.log(1 - 0.9 ** (1 / 100))
@@ -155,7 +164,7 @@ def test_a_step_is_as_long_and_as_uncertain_as_in_reality() -> None:
     spread, slots, jobs, last_s, usual = 0.9, 12, 200, 600, NormalDist()
     runs = [120 * math.exp(spread * usual.inv_cdf((each + 0.5) / 64)) for each in range(64)]
     Random(1).shuffle(runs)
-    parts = [Part((), ((0, jobs),)), Part((0,), ((1, 1),))]
+    parts = [DependencyNode((), ((0, jobs),)), DependencyNode((0,), ((1, 1),))]
     answer = course([kind("etl", *runs), kind("etl", last_s)], [0, 0], slots, parts=parts)
     first_ms, end_ms = answer.ended_ms
     assert first_ms is not None

@@ -8,10 +8,10 @@ import msgspec
 import pytest
 from forecast_rig import NOW_MS, PAST, RUN_MS, jobs, state_of, stored, tell
 
-from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Total, histogram_of
+from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, JobTotals, histogram_of
 from cluster.insight.forecast import run_simulation as telling
 from cluster.insight.forecast.arrival_prediction import STEPS_PER_HOUR
-from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, forecast
+from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, compute_forecast
 from cluster.insight.forecast.historical_job_statistics import RunStatistics
 from cluster.insight.forecast.key_and_lock_grouping import KEYS_MAX
 from cluster.insight.forecast.run_simulation import ForecastResult
@@ -33,7 +33,7 @@ from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
 
 
 def told(state: State, **more: Any) -> ForecastResult:
-    return forecast(state, PAST, NOW_MS, ForecastParameters(12 * HOUR_MS, **more))
+    return compute_forecast(state, PAST, NOW_MS, ForecastParameters(12 * HOUR_MS, **more))
 
 
 def test_every_queue_ends_when_its_limits_and_slots_let_it() -> None:
@@ -117,7 +117,9 @@ def test_steps_of_a_daily_workflow_are_not_expected_twice() -> None:
         StepPlan("many", spec, one, (), (Edge(0),), items=many),
     )
     state = state_of(SubmitWorkflow("import", steps))
-    found = forecast(state, PAST._replace(hours=hours), NOW_MS, ForecastParameters(12 * HOUR_MS))
+    found = compute_forecast(
+        state, PAST._replace(hours=hours), NOW_MS, ForecastParameters(12 * HOUR_MS)
+    )
     (flow,) = found.runs
     assert flow.end_ms == pytest.approx(NOW_MS + 45 * RUN_MS, abs=5 * RUN_MS)
 
@@ -178,10 +180,10 @@ def test_a_task_that_never_ran_matters_only_to_what_ends_after_its_start() -> No
 def test_an_estimate_from_few_runs_has_a_warning(ran: int, long: int, said: list[str]) -> None:
     """The more the run times vary, the more runs are needed."""
     took_ms = [30 * RUN_MS] * long + [RUN_MS] * (ran - long)
-    total = Total(ran, ran, sum(took_ms), 0, max(took_ms), histogram_of(took_ms))
+    total = JobTotals(ran, ran, sum(took_ms), 0, max(took_ms), histogram_of(took_ms))
     day = stored(NOW_MS - DAY_MS, ran)._replace(numbers=msgspec.msgpack.encode(total))
     state, past = state_of(jobs("mail", 360)), PAST._replace(days=[day])
-    (mail,) = forecast(state, past, NOW_MS, ForecastParameters(12 * HOUR_MS)).queues
+    (mail,) = compute_forecast(state, past, NOW_MS, ForecastParameters(12 * HOUR_MS)).queues
     assert (mail.sample_warnings, mail.unknown) == (said, [])
     assert mail.empty_ms is not None
 
@@ -210,13 +212,13 @@ def test_each_customer_waits_for_its_own_limit() -> None:
 @pytest.fixture
 def kinds(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """Records the number of job kinds in each run of the model, which determines its cost."""
-    found, run = list[int](), telling.run
+    found, run = list[int](), telling.run_model
 
     def counted(outlook: Any, *more: Any) -> Any:
         found.append(len(outlook.kinds))
         return run(outlook, *more)
 
-    monkeypatch.setattr(telling, "run", counted)
+    monkeypatch.setattr(telling, "run_model", counted)
     return found
 
 
@@ -265,7 +267,7 @@ def test_new_jobs_have_the_keys_of_those_that_wait() -> None:
     state = state_of(SetLimit("key", "customer", concurrency=1))
     keyed(state, ["ann"] * 120)
     hours = [stored(NOW_MS - n * HOUR_MS, 30, "api") for n in range(49, 0, -1)]
-    (api,) = forecast(
+    (api,) = compute_forecast(
         state, PAST._replace(hours=hours), NOW_MS, ForecastParameters(12 * HOUR_MS)
     ).queues
     assert api.empty_ms == pytest.approx(NOW_MS + 4 * HOUR_MS, abs=0.3 * HOUR_MS)

@@ -9,9 +9,9 @@ import msgspec
 import pytest
 from forecast_rig import NOW_MS, stored
 
-from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Total, histogram_of
+from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, JobTotals, histogram_of
 from cluster.history.job_rows_to_records import FinishedBatch
-from cluster.history.sqlite_store import Store
+from cluster.history.sqlite_store import HistoryDatabase
 from cluster.insight.forecast import child_job_discovery as offspring
 from cluster.insight.forecast.child_job_discovery import live_runs, parent_id_of
 from cluster.insight.forecast.child_job_wait_model import (
@@ -22,11 +22,15 @@ from cluster.insight.forecast.child_job_wait_model import (
 )
 from cluster.insight.forecast.forked_forecast_runner import (
     ForecastParameters,
-    forecast,
+    compute_forecast,
     read_history_input,
 )
 from cluster.insight.forecast.run_simulation import RunResult
-from cluster.insight.forecast.worker_pools import UNRESTRICTED_VIEWER, RequestedSize, Viewer
+from cluster.insight.forecast.worker_pools import (
+    UNRESTRICTED_VIEWER,
+    CallerVisibility,
+    RequestedSize,
+)
 from cluster.machine.apply import apply
 from cluster.machine.commands import (
     AssignJobs,
@@ -53,7 +57,7 @@ PART, PART_MS = JobSpec("send", "parts"), 2_000
 class Nights:
     """A cluster with 30 two-slot workers and a daily schedule whose runs may take 3 minutes."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: HistoryDatabase) -> None:
         self.state, self.store, self.now_ms, self.index, self.run = State(), store, NOW_MS, 0, 0
         worker = RegisterWorker(WorkerSpec("w", 2, ("*",), ("send",)))
         night = PutSchedule(
@@ -93,10 +97,10 @@ class Nights:
             self.work()
             self.end(then_ms)
 
-    def told(self, workers: int = 1, viewer: Viewer = UNRESTRICTED_VIEWER) -> RunResult:
+    def told(self, workers: int = 1, viewer: CallerVisibility = UNRESTRICTED_VIEWER) -> RunResult:
         days = []
         for queue, run_ms in (("night", 8_000), ("parts", PART_MS)):
-            total = Total(200, 200, 200 * run_ms, 0, run_ms, histogram_of([run_ms] * 200))
+            total = JobTotals(200, 200, 200 * run_ms, 0, run_ms, histogram_of([run_ms] * 200))
             day = stored(NOW_MS - DAY_MS, 200, queue)
             days.append(day._replace(numbers=msgspec.msgpack.encode(total)))
         past = read_history_input(self.store, self.now_ms, live_runs(self.state))._replace(
@@ -104,7 +108,7 @@ class Nights:
         )
         wanted = () if viewer.visible_queues else (RequestedSize("", workers),)
         question = ForecastParameters(12 * HOUR_MS, wanted, viewer=viewer)
-        runs = forecast(self.state, past, self.now_ms, question).runs
+        runs = compute_forecast(self.state, past, self.now_ms, question).runs
         return next(each for each in runs if each.what == "schedule")
 
 
@@ -113,7 +117,7 @@ Submit = Callable[[Nights], None]
 
 @pytest.fixture
 def nights(tmp_path: Path) -> Iterator[Nights]:
-    store = Store(tmp_path / "history.sqlite")
+    store = HistoryDatabase(tmp_path / "history.sqlite")
     yield Nights(store)
     store.close()
 
@@ -253,7 +257,7 @@ def test_a_schedule_that_never_completed_a_run_gets_a_note(nights: Nights) -> No
 
 def test_a_viewer_of_only_the_runs_queue_gets_its_forecast(nights: Nights) -> None:
     nights.ran(keyed)
-    run = nights.told(viewer=Viewer(QueueSet(frozenset(["night"]), ())))
+    run = nights.told(viewer=CallerVisibility(QueueSet(frozenset(["night"]), ())))
     assert run.in_time
 
 

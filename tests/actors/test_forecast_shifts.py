@@ -9,12 +9,12 @@ from forecast_rig import NOW_MS, PAST, jobs, state_of, tell
 
 from cluster.history import worker_counts as crews
 from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS
-from cluster.history.sqlite_store import Store
+from cluster.history.sqlite_store import HistoryDatabase
 from cluster.history.worker_counts import WorkerCount, WorkerCountHistory
 from cluster.insight.forecast.forked_forecast_runner import (
     ForecastParameters,
     HistoryInput,
-    forecast,
+    compute_forecast,
 )
 from cluster.insight.forecast.worker_pools import PoolSizePredictor, RequestedSize
 from cluster.machine.commands import RemoveWorker
@@ -53,7 +53,7 @@ def test_a_backlog_drains_later_if_workers_leave_in_the_evening() -> None:
     def empty_h(past: HistoryInput, **more: object) -> float | None:
         state = state_of(jobs("mail", 8_400))
         question = ForecastParameters(12 * HOUR_MS)._replace(**more)
-        (mail,) = forecast(state, past, NOW_MS, question).queues
+        (mail,) = compute_forecast(state, past, NOW_MS, question).queues
         assert bool(mail.unknown) == (past.worker_counts == days(0, 1))
         return None if mail.empty_ms is None else (mail.empty_ms - NOW_MS) / HOUR_MS
 
@@ -69,17 +69,17 @@ def test_absent_workers_are_expected_back_at_their_usual_time() -> None:
     state = state_of(jobs("mail", 1_200))
     for worker in [*state.tables.workers]:
         tell(state, RemoveWorker(worker))
-    (mail,) = forecast(state, PAST, NOW_MS, ForecastParameters(12 * HOUR_MS)).queues
+    (mail,) = compute_forecast(state, PAST, NOW_MS, ForecastParameters(12 * HOUR_MS)).queues
     assert (mail.empty_ms, mail.held_by) == (None, "no_worker")
     night = [WorkerCount(each.at_ms, ALL, 2 - each.workers) for each in days(0, 0)]
-    (mail,) = forecast(
+    (mail,) = compute_forecast(
         state, PAST._replace(worker_counts=night), NOW_MS, ForecastParameters(12 * HOUR_MS)
     ).queues
     assert mail.empty_ms == pytest.approx(NOW_MS + 7 * HOUR_MS, abs=0.1 * HOUR_MS)
 
 
 def test_counts_of_workers_are_kept_for_three_days(tmp_path: Path) -> None:
-    past, store = WorkerCountHistory(), Store(tmp_path / "history.sqlite")
+    past, store = WorkerCountHistory(), HistoryDatabase(tmp_path / "history.sqlite")
     for day in range(1, 8):
         past.add(day * DAY_MS, {("mail", "sms"): day, ("red.x",): 1} if day != 5 else {})
         with store.lock:

@@ -15,7 +15,7 @@ from cluster.insight.forecast import forked_forecast_runner
 from cluster.insight.forecast.forked_forecast_runner import (
     ForecastError,
     ForecastParameters,
-    Forecasts,
+    ForecastService,
     HistoryInput,
 )
 from cluster.insight.forecast.run_simulation import ForecastResult
@@ -31,7 +31,7 @@ class Node:
     now_ms = 1
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.state, self.forecasts = State(), Forecasts()
+        self.state, self.forecasts = State(), ForecastService()
         self.children: list[int] = []
         self.has_begun = asyncio.Event()
         fork = os.fork
@@ -61,7 +61,7 @@ def for_ever(*_: object) -> Any:
 
 
 async def test_a_forecast_ends_when_its_last_caller_leaves(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(forked_forecast_runner, "forecast", for_ever)
+    monkeypatch.setattr(forked_forecast_runner, "compute_forecast", for_ever)
     node = Node(monkeypatch)
     first, second = node.ask(ONE), node.ask(ONE)
     await node.has_begun.wait()
@@ -84,14 +84,14 @@ async def test_a_forecast_ends_when_its_last_caller_leaves(monkeypatch: pytest.M
 
 
 async def test_a_forecast_that_takes_too_long_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(forked_forecast_runner, "forecast", for_ever)
+    monkeypatch.setattr(forked_forecast_runner, "compute_forecast", for_ever)
     monkeypatch.setattr(forked_forecast_runner, "TIME_S", 0.6)
     with pytest.raises(ForecastError, match="longer than 1 second"):
         await Node(monkeypatch).ask(ONE)
 
 
 async def test_a_forecast_that_needs_too_much_memory_fails(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(forked_forecast_runner, "forecast", lambda *_: bytes(1 << 30))
+    monkeypatch.setattr(forked_forecast_runner, "compute_forecast", lambda *_: bytes(1 << 30))
     with pytest.raises(ForecastError, match="MemoryError"):
         await Node(monkeypatch).ask(ONE)
 

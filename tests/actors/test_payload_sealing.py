@@ -8,7 +8,7 @@ from typing import Any, get_args
 import msgspec
 
 from cluster.actors.payloads.command_encryption import _SEAL_METHODS
-from cluster.actors.payloads.encryption_envelopes import Envelopes, decrypt_envelopes
+from cluster.actors.payloads.encryption_envelopes import TenantCipher, decrypt_envelopes
 from cluster.machine.alerts.channels import SetChannel
 from cluster.machine.alerts.table import AcknowledgeIncident, EscalateIncident, MoveIncident
 from cluster.machine.checkins import HearCheckin, PutCheckin
@@ -58,7 +58,7 @@ def test_every_command_with_job_data_has_a_seal_method() -> None:
 
 
 def test_concatenated_envelopes_are_valid_json_before_and_after_decryption() -> None:
-    envelopes = Envelopes("red", b"k" * 64)
+    envelopes = TenantCipher("red", b"k" * 64)
     texts = envelopes.parts([b'{"a":', b',"b":', b"}"])
     closed = texts[0] + envelopes.value(b'[1,"x"]') + texts[1] + b"null" + texts[2]
     assert len(msgspec.json.decode(closed)) == 5
@@ -71,7 +71,7 @@ def test_concatenated_envelopes_are_valid_json_before_and_after_decryption() -> 
         == b'{"to":"a","job":{"error":"E: so \\"bad\\""}}'
     )
     assert set(
-        msgspec.json.decode(decrypt_envelopes(closed, lambda _: Envelopes("red", b"x" * 64)))
+        msgspec.json.decode(decrypt_envelopes(closed, lambda _: TenantCipher("red", b"x" * 64)))
     ) == {"(encrypted with a key that was deleted)", None}
     assert (
         decrypt_envelopes(envelopes.value(b"1"), lambda _: None)
@@ -81,7 +81,7 @@ def test_concatenated_envelopes_are_valid_json_before_and_after_decryption() -> 
 
 def test_plaintext_that_looks_like_an_envelope_is_not_decrypted_again() -> None:
     """A response that one node forwards to another is decrypted by both."""
-    envelopes = Envelopes("red", b"k" * 64)
+    envelopes = TenantCipher("red", b"k" * 64)
     said = msgspec.json.encode(envelopes.text("hidden"))
     once = decrypt_envelopes(envelopes.value(said), lambda _: envelopes)
     assert decrypt_envelopes(once, lambda _: envelopes) == once
@@ -89,7 +89,7 @@ def test_plaintext_that_looks_like_an_envelope_is_not_decrypted_again() -> None:
 
 
 def test_the_opening_of_a_callback_payload_can_be_decrypted_alone() -> None:
-    envelopes = Envelopes("red", bytes(64))
+    envelopes = TenantCipher("red", bytes(64))
     shown = envelopes.opening(b'{"to":"a",').removesuffix(b",") + b"}"
     assert msgspec.json.decode(decrypt_envelopes(b"[%b,1]" % shown, lambda tenant: envelopes)) == [
         {"to": "a"},

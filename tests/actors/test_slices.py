@@ -1,16 +1,16 @@
-"""Tests `Slices`, which splits a long computation so that the event loop stays responsive."""
+"""Tests `TimeSlicer`, which splits a long computation so that the event loop stays responsive."""
 
 from __future__ import annotations
 
 import asyncio
 
-from cluster.actors.time_slicing import SLICE_MS, Slices
+from cluster.actors.time_slicing import SLICE_MS, TimeSlicer
 from cluster.clock import ManualClock
 
 
 async def test_time_spent_in_other_tasks_does_not_count_as_work() -> None:
     clock = ManualClock()
-    slices = Slices(clock)
+    slices = TimeSlicer(clock)
 
     async def busy() -> None:
         clock.advance(5_000)

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import msgspec
 from aiohttp.test_utils import TestClient, TestServer
 
-from cluster.actors.dispatch.assignment_wire_format import Assigned
+from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.actors.services_for_api import AttemptError
 from cluster.machine.shared_value_types import WorkerSpec
 from quorate.wire.frames.from_node import Assignment
@@ -118,7 +118,7 @@ class FakeWorker:
         self.jobs: asyncio.Queue[list[Assignment]] = asyncio.Queue()
         self.cancelled: list[tuple[int, int]] = []
 
-    def send_jobs(self, jobs: Assigned) -> None:
+    def send_jobs(self, jobs: AssignedJobs) -> None:
         self.jobs.put_nowait(jobs.rows())
 
     def send_cancel(self, attempts: list[tuple[int, int]]) -> None:

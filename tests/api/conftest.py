@@ -10,10 +10,10 @@ from aiohttp import web
 from api_fakes import Api, ScriptedNode, serving
 from tenants_rig import Tenants
 
-from cluster.api.swagger_ui import Document
+from cluster.api.swagger_ui import OpenApiDocument
 from cluster.machine.apply import Strictness
 
-BUILD_DOCUMENT = Document._build
+BUILD_DOCUMENT = OpenApiDocument._build
 
 
 @pytest.fixture(autouse=True)
@@ -23,13 +23,13 @@ def bugs_are_loud(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @cache
 def shared_document() -> bytes:
-    return BUILD_DOCUMENT(Document.__new__(Document))
+    return BUILD_DOCUMENT(OpenApiDocument.__new__(OpenApiDocument))
 
 
 @pytest.fixture(autouse=True)
 def one_document(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every node has the same OpenAPI document, and building it costs as much as twenty tests."""
-    monkeypatch.setattr(Document, "_build", lambda self: shared_document())
+    monkeypatch.setattr(OpenApiDocument, "_build", lambda self: shared_document())
 
 
 @pytest.fixture

@@ -9,8 +9,8 @@ from api_fakes import Api
 
 from cluster.actors.alerts.evaluator import defer_unreported_checkins
 from cluster.machine.checkins import Checkin, Checkins
-from cluster.machine.time.correct_one_timestamp import Shift
-from cluster.schedule_timing_types import Plan
+from cluster.machine.time.correct_one_timestamp import ClockCorrection
+from cluster.schedule_timing_types import TimingPlan
 
 HOUR_MS = 3_600_000
 HOURLY = {"schedule": "30 * * * *", "grace_seconds": 600, "longest_seconds": 1200}
@@ -79,8 +79,8 @@ async def test_runs_that_begin_and_never_end_are_missed(api: Api) -> None:
 def test_a_clock_that_is_set_back_makes_none_late() -> None:
     table = Checkins()
     for name, heard_ms, due_ms in (("before", 900, 1_500), ("while", 8_000, 8_600)):
-        table.put(Checkin(name, "x", Plan(()), 0, due_ms=due_ms, heard_ms=heard_ms))
-    table.set_back(Shift(from_ms=8_000, to_ms=1_000))
+        table.put(Checkin(name, "x", TimingPlan(()), 0, due_ms=due_ms, heard_ms=heard_ms))
+    table.set_back(ClockCorrection(from_ms=8_000, to_ms=1_000))
     assert [(row.heard_ms, row.due_ms) for row in table.rows()] == [(900, 1_500), (1_000, 1_600)]
 
 

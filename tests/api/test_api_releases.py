@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from api_fakes import Api
 
-from quorate.wire.parsing.app_release_label import RELEASE
+from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 
-OLD, NEW = {RELEASE: "3a1b"}, {RELEASE: "4f2c"}
+OLD, NEW = {RELEASE_LABEL: "3a1b"}, {RELEASE_LABEL: "4f2c"}
 
 
 async def test_a_job_waits_for_its_release_until_it_is_changed_to_any(api: Api) -> None:
@@ -38,7 +38,7 @@ async def test_the_release_is_named_when_there_is_no_worker_at_all(api: Api) -> 
 async def test_a_change_of_other_needs_keeps_the_release(api: Api) -> None:
     job = await api.submit(release="4f2c", requires={"zone": "eu"})
     changed = await api("PATCH", f"/v1/jobs/{job}", {"requires": {"zone": "us"}})
-    assert changed.json["placement"]["requires"] == {RELEASE: "4f2c", "zone": "us"}
+    assert changed.json["placement"]["requires"] == {RELEASE_LABEL: "4f2c", "zone": "us"}
     changed = await api("PATCH", f"/v1/jobs/{job}", {"release": "any"})
     assert changed.json["placement"]["requires"] == {"zone": "us"}
 
@@ -52,11 +52,11 @@ async def test_a_manual_retry_clone_or_replay_drops_the_release(api: Api) -> Non
     clone = (await api("POST", f"/v1/jobs/{jobs[0]}/clone")).json
     assert clone["placement"] is None
     clone = (await api("POST", f"/v1/jobs/{jobs[0]}/clone", {"release": "5d3e"})).json
-    assert clone["placement"]["requires"] == {RELEASE: "5d3e"}
+    assert clone["placement"]["requires"] == {RELEASE_LABEL: "5d3e"}
     again = (await api("POST", f"/v1/jobs/{jobs[0]}/retry")).json
     assert (again["status"], again["placement"]) == ("pending", None)
     again = (await api("POST", f"/v1/jobs/{jobs[1]}/retry", {"release": "5d3e"})).json
-    assert again["placement"]["requires"] == {RELEASE: "5d3e"}
+    assert again["placement"]["requires"] == {RELEASE_LABEL: "5d3e"}
     await api("POST", "/v1/dlq/replay", {"all": True})
     assert (await api.get(f"/v1/jobs/{jobs[2]}"))["placement"] is None
 

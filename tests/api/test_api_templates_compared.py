@@ -6,7 +6,7 @@ from typing import Any
 
 from api_fakes import Api
 
-from quorate.wire.template_digest import content_of, digest_of
+from quorate.wire.template_digest import canonical_content, content_digest
 from quorate.wire.templates import TemplateContent
 
 STEPS = [{"id": "load", "name": "load"}, {"id": "send", "name": "send", "after": ["load"]}]
@@ -48,7 +48,9 @@ async def test_redeclaring_a_template_does_not_undo_a_rollback(api: Api) -> None
     assert await bring(priority=1) == 1  # a worker of the bad release starts again
     assert await bring(priority=2) == 3
     assert await bring() == 1  # the change was taken back in the code
-    digest = digest_of(content_of(TemplateContent(job={"name": "t", "on_conflict": "return"})))
+    digest = content_digest(
+        canonical_content(TemplateContent(job={"name": "t", "on_conflict": "return"}))
+    )
     asked: dict[str, Any] = {"digests": {"t": digest, "new": digest}, "source": "declared-in:shop"}
     answer = (await api("POST", "/v1/templates/compare", asked)).json
     assert answer == {"differ": ["new"], "others": []}

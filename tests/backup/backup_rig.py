@@ -8,9 +8,9 @@ from pathlib import Path
 from cluster.backup import Manifest
 from cluster.backup.log_archive import LogArchiveWriter, ReplayTarget, replay
 from cluster.backup.manifest import STATE
-from cluster.backup.tar_format import size_and_checksum, stream
+from cluster.backup.tar_format import size_and_checksum, stream_tar
 from cluster.consensus.members.member_list import initial_members
-from cluster.consensus.snapshots.file import write_content
+from cluster.consensus.snapshots.file import write_snapshot_file
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
 from cluster.machine.commands import (
@@ -59,7 +59,7 @@ def keep(folder: Path, writer: str, first: int, last: int) -> None:
 
 def write_backup(path: Path, state: State, index: int, term: int = 3) -> None:
     snap = BytesIO()
-    write_content(
+    write_snapshot_file(
         snap,
         cluster=CLUSTER,
         index=index,
@@ -73,7 +73,7 @@ def write_backup(path: Path, state: State, index: int, term: int = 3) -> None:
         created_ms=1_000, jobs=len(state.tables.jobs), dead_letters=0, schedules=0,
         has_history=False, parts={STATE: size_and_checksum(snap)},
     )  # fmt: skip
-    path.write_bytes(b"".join(stream(manifest, {STATE: snap})))
+    path.write_bytes(b"".join(stream_tar(manifest, {STATE: snap})))
 
 
 def replayed_to(state: State, index: int, target: ReplayTarget) -> tuple[int, int]:

@@ -13,18 +13,23 @@ import msgspec
 import pytest
 from backup_rig import FLAGS, NODE_A, keep, replayed, write_backup
 
-from cluster.backup import BackupError, Manifest, open_bundle
+from cluster.backup import BackupError, Manifest, open_backup_file
 from cluster.backup.__main__ import main
 from cluster.backup.job_history_backup import HistoryRestorer
 from cluster.backup.log_archive import LogArchiveWriter
 from cluster.backup.manifest import CHECK, NO_CHECK, STATE, decode_manifest, encode_manifest
-from cluster.backup.restore import detach, load_state
-from cluster.consensus import ConsensusStartError, new_folder
+from cluster.backup.restore import load_state, prepare_restored_state
+from cluster.consensus import ConsensusStartError, create_data_folder
 from cluster.consensus.log.data_folder_lock_and_checks import DataFolder
-from cluster.consensus.log.file_system_interface import FILES
-from cluster.history.job_rows_to_records import finished_of, needs_bytes, record_of, spec_bytes
+from cluster.consensus.log.file_system_interface import OS_FILES
+from cluster.history.job_rows_to_records import (
+    from_history_record,
+    needs_bytes,
+    spec_bytes,
+    to_history_record,
+)
 from cluster.history.record_types import FinishedJob, PastAttempt
-from cluster.history.sqlite_store import Store
+from cluster.history.sqlite_store import HistoryDatabase
 from cluster.machine.apply import apply
 from cluster.machine.commands import (
     Batch,
@@ -40,7 +45,7 @@ def test_a_backup_is_a_tar_that_anybody_can_read(tmp_path: Path) -> None:
     write_backup(path, replayed(4), 40)
     with tarfile.open(path) as tar:
         assert tar.getnames() == ["manifest.json", STATE]
-    with open_bundle(path) as bundle:
+    with open_backup_file(path) as bundle:
         bundle.check()
         state, index, term = load_state(bundle)
     assert (index, term, state.digest) == (40, 3, replayed(4).digest)
@@ -50,12 +55,12 @@ def test_every_damaged_byte_of_the_state_is_noticed(tmp_path: Path) -> None:
     path = tmp_path / "b.tar"
     write_backup(path, replayed(2), 20)
     whole = path.read_bytes()
-    with open_bundle(path) as bundle:
+    with open_backup_file(path) as bundle:
         size = bundle.manifest.parts[STATE].bytes
     begin = whole.index(b"QRTSNAP1")
     for at in range(begin, begin + size, 7):
         path.write_bytes(whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :])
-        with open_bundle(path) as bundle, pytest.raises(BackupError, match="damaged"):
+        with open_backup_file(path) as bundle, pytest.raises(BackupError, match="damaged"):
             bundle.check()
 
 
@@ -67,7 +72,7 @@ def test_every_damaged_byte_of_the_manifest_is_noticed(tmp_path: Path) -> None:
     for at in range(begin, end):
         path.write_bytes(whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :])
         with pytest.raises(BackupError, match="is not a backup"):
-            open_bundle(path)
+            open_backup_file(path)
 
 
 def test_manifests_of_later_releases_are_read() -> None:
@@ -97,7 +102,7 @@ def test_something_else_is_no_backup(content: bytes, why: str, tmp_path: Path) -
     path = tmp_path / "b.tar"
     path.write_bytes(content)
     with pytest.raises(BackupError, match=why):
-        open_bundle(path)
+        open_backup_file(path)
 
 
 def test_a_backup_that_was_cut_off_is_noticed(tmp_path: Path) -> None:
@@ -105,17 +110,17 @@ def test_a_backup_that_was_cut_off_is_noticed(tmp_path: Path) -> None:
     write_backup(path, replayed(2), 20)
     whole = path.read_bytes()
     path.write_bytes(whole[:-2_000])
-    with open_bundle(path) as bundle, pytest.raises(BackupError):
+    with open_backup_file(path) as bundle, pytest.raises(BackupError):
         bundle.check()
     for lacking in (1, 512, 1_024):  # only the end-of-archive marker is cut
         path.write_bytes(whole[:-lacking])
-        with open_bundle(path) as bundle, pytest.raises(BackupError, match="is cut off at"):
+        with open_backup_file(path) as bundle, pytest.raises(BackupError, match="is cut off at"):
             bundle.check()
 
 
 def test_running_jobs_lose_their_attempt_and_are_retried() -> None:
     state = replayed(2)
-    assert detach(state, 1_000) == (2, [])
+    assert prepare_restored_state(state, 1_000) == (2, [])
     jobs = state.tables.jobs
     assert [(jobs[i].attempt, jobs[i].failures, jobs[i].worker_id) for i in (1, 2, 3)] == [
         (1, 1, 1),
@@ -175,10 +180,10 @@ def test_a_restore_that_fails_leaves_no_folder(
 
 def test_a_restore_that_was_killed_leaves_nothing_that_starts(tmp_path: Path) -> None:
     node_id, left = "127.0.0.1:7101", tmp_path / "left"
-    with new_folder(tmp_path / "data", node_id):
+    with create_data_folder(tmp_path / "data", node_id):
         shutil.copytree(tmp_path / "data", left)
     with pytest.raises(ConsensusStartError, match="a restore into it was interrupted"):
-        DataFolder(FILES, left, node_id).open()
+        DataFolder(OS_FILES, left, node_id).open()
 
 
 def test_what_finished_after_the_backup_is_in_the_history(tmp_path: Path) -> None:
@@ -190,7 +195,7 @@ def test_what_finished_after_the_backup_is_in_the_history(tmp_path: Path) -> Non
     log.close()
     command = ["restore", str(tmp_path / "b.tar"), "--log", str(tmp_path / "kept")]
     assert main([*command, "--", *FLAGS, "--data", str(tmp_path / "data")]) == 0
-    store = Store(tmp_path / "data" / "history.sqlite")
+    store = HistoryDatabase(tmp_path / "data" / "history.sqlite")
     row, standing = store.find(1), store.write_progress()
     store.close()
     assert row is not None
@@ -270,5 +275,5 @@ def test_a_history_row_converts_to_a_finished_job_and_back() -> None:
         needs=needs_bytes(Needs(("l",))), notes=b"n", paid=13, wasted=14, off_peak=15,
         preemptible=16, repeats=1,
     )  # fmt: skip
-    assert record_of(finished_of(row), 70) == row
+    assert to_history_record(from_history_record(row), 70) == row
     assert set(msgspec.structs.asdict(row).values()).isdisjoint({0, "", None})

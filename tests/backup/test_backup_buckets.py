@@ -13,7 +13,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 from cluster.backup import BackupError
 from cluster.backup.__main__ import main
 from cluster.backup.layout_and_retention import OWNER_FILE, BackupFolder
-from cluster.backup.object_store import BackupUploader, Store
+from cluster.backup.object_store import BackupUploader, ObjectStoreFolder
 
 
 class Buckets(MemoryFileSystem):  # type: ignore[misc]
@@ -76,7 +76,7 @@ def shelf_with_a_backup(folder: Path) -> BackupFolder:
 
 
 def test_what_is_sent_into_a_bucket_needs_no_folder(tmp_path: Path) -> None:
-    store = Store("bucket://right/quorate/c1")
+    store = ObjectStoreFolder("bucket://right/quorate/c1")
     store.put_mark(b"{}")
     BackupUploader(store).send(shelf_with_a_backup(tmp_path).folder)
     assert store.mark() == b"{}"
@@ -87,7 +87,7 @@ def test_what_is_sent_into_a_bucket_needs_no_folder(tmp_path: Path) -> None:
 def test_a_misspelt_bucket_is_named_and_never_made(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    store = Store("bucket://wrong/quorate/c1")
+    store = ObjectStoreFolder("bucket://wrong/quorate/c1")
     assert (store.mark(), store.sizes()) == (None, {})
     for write in (
         lambda: store.put_mark(b"{}"),
@@ -102,7 +102,7 @@ def test_a_misspelt_bucket_is_named_and_never_made(
 
 def test_a_missing_local_file_is_not_reported_as_a_missing_bucket(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError, match="gone"):
-        Store("bucket://right/quorate").put(tmp_path / "gone", "x")
+        ObjectStoreFolder("bucket://right/quorate").put(tmp_path / "gone", "x")
 
 
 @pytest.mark.parametrize("size", [1 << 20, 500 << 20, 1 << 40])
@@ -115,6 +115,6 @@ def test_uploads_to_s3_use_bounded_memory(
     monkeypatch.setattr(Buckets, "put_file", lambda files, path, target, **said: told.update(said))
     with (tmp_path / "full.tar").open("wb") as file:
         file.truncate(size)
-    Store("bucket://right/c1").put(tmp_path / "full.tar", "full.tar")
+    ObjectStoreFolder("bucket://right/c1").put(tmp_path / "full.tar", "full.tar")
     assert size <= told["chunksize"] * 10_000
     assert told["chunksize"] * told["max_concurrency"] <= max(32 << 20, size // 4_000)

@@ -17,7 +17,7 @@ import fsspec
 import pytest
 from backup_rig import FLAGS, replayed, write_backup
 
-from cluster.backup import BackupError, open_bundle
+from cluster.backup import BackupError, open_backup_file
 from cluster.backup.__main__ import main
 from quorate import Client
 from quorate.cli import main as quorate
@@ -81,7 +81,7 @@ def test_a_renamed_compressed_or_repacked_backup_is_read(
     odd = tmp_path / "odd" / name
     odd.parent.mkdir()
     ODD[name](backup, odd)
-    with open_bundle(odd) as bundle:
+    with open_backup_file(odd) as bundle:
         bundle.check()
         assert bundle.manifest.index == 30
     assert main(["verify", str(odd)]) == 0
@@ -137,7 +137,7 @@ def test_what_is_wrong_is_named(made: Callable[[bytes], bytes], why: str, backup
     odd = backup.with_name("odd.tar")
     odd.write_bytes(made(backup.read_bytes()))
     with pytest.raises(BackupError, match=why) as caught:
-        open_bundle(odd)
+        open_backup_file(odd)
     assert str(odd) in str(caught.value), "and not a temporary file's name"
 
 
@@ -146,7 +146,7 @@ def test_of_two_backups_in_an_archive_one_has_to_be_chosen(backup: Path, tmp_pat
         archive.write(backup, "b.tar")
         archive.write(backup, "c.tar")
     with pytest.raises(BackupError, match=r"has 2 files in it \(b.tar, c.tar\): unpack it"):
-        open_bundle(tmp_path / "all.zip")
+        open_backup_file(tmp_path / "all.zip")
 
 
 def test_list_warns_only_about_broken_files_named_like_backups(
@@ -201,7 +201,7 @@ async def test_a_backup_whose_history_is_empty_arrives_whole(tmp_path: Path) -> 
     """The first backup that a new user takes has an empty history."""
     async with local_node() as url, Client(url) as client:
         await client.backups.save(tmp_path / "first.tar", history=True)
-    with open_bundle(tmp_path / "first.tar") as bundle:
+    with open_backup_file(tmp_path / "first.tar") as bundle:
         bundle.check()
 
 
@@ -210,7 +210,7 @@ def test_a_missing_temporary_folder_is_not_blamed_on_the_backup(
 ) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path / "missing"))
     with pytest.raises(BackupError, match=r"no temporary folder.*missing.*set TMPDIR"):
-        open_bundle(backup)
+        open_backup_file(backup)
 
 
 def test_a_read_error_is_not_blamed_on_the_contents_of_the_backup(
@@ -221,4 +221,4 @@ def test_a_read_error_is_not_blamed_on_the_contents_of_the_backup(
 
     monkeypatch.setattr("cluster.backup.open_compressed_backup.decode_manifest", unreadable)
     with pytest.raises(BackupError, match=r"cannot be read: .*Input/output error"):
-        open_bundle(backup)
+        open_backup_file(backup)

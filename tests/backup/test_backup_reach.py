@@ -13,7 +13,7 @@ from backup_rig import CLUSTER, FLAGS, NODE_A, NODE_B, keep, replayed, write_bac
 from cluster.backup.__main__ import main
 from cluster.backup.layout_and_retention import BackupFolder
 from cluster.backup.log_archive import archived_log_files
-from cluster.backup.object_store import BackupUploader, Store
+from cluster.backup.object_store import BackupUploader, ObjectStoreFolder
 
 
 @pytest.fixture
@@ -147,7 +147,7 @@ def test_verify_notices_a_log_that_ends_before_the_newest_backup(
 @pytest.fixture
 def address(backup_folder: BackupFolder) -> Iterator[str]:
     address = f"memory://bucket/{CLUSTER.hex()}"
-    BackupUploader(Store(address)).send(backup_folder.folder)
+    BackupUploader(ObjectStoreFolder(address)).send(backup_folder.folder)
     yield address
     fsspec.filesystem("memory").store.clear()
 
@@ -155,11 +155,11 @@ def address(backup_folder: BackupFolder) -> Iterator[str]:
 def test_verify_and_restore_work_the_same_in_an_object_store(
     address: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    names = sorted(Store(address).sizes())
+    names = sorted(ObjectStoreFolder(address).sizes())
     assert main(["verify", address]) == 0
     assert json.loads(capsys.readouterr().out)["log"]["to_index"] == 90
     assert restored("memory://bucket", data=tmp_path / "newest") == 0
-    Store(address).remove([name for name in names if name.endswith(f"{NODE_B}.kept")])
+    ObjectStoreFolder(address).remove([name for name in names if name.endswith(f"{NODE_B}.kept")])
     old = f"{address}/{names[0]}"
     assert restored(old, "--log", address, data=tmp_path / "data") == 1
     assert f"{address}/{names[1]} (index 80" in capsys.readouterr().err

@@ -11,15 +11,15 @@ from unittest.mock import AsyncMock
 import pytest
 from backup_rig import FLAGS, write_backup
 
-from cluster.backup import open_bundle
+from cluster.backup import open_backup_file
 from cluster.backup.__main__ import main
 from cluster.backup.log_archive import LogArchiveWriter
 from cluster.backup.manifest import STATE
 from cluster.backup.node_interface import BackupSource
-from cluster.backup.take_backup import take, write_file
+from cluster.backup.take_backup import create_backup, write_file
 from cluster.clock import ManualClock
 from cluster.history import History
-from cluster.history.sqlite_store import Store
+from cluster.history.sqlite_store import HistoryDatabase
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
 from cluster.machine.durable.step_journal import AdvanceFunctions, Record, Save
@@ -58,12 +58,12 @@ async def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         if index == 2:
             write_backup(tmp_path / "bare.tar", state, index)
     log.close()
-    with open_bundle(tmp_path / "bare.tar") as bundle, bundle.open(STATE) as file:
+    with open_backup_file(tmp_path / "bare.tar") as bundle, bundle.open(STATE) as file:
         (tmp_path / "snap").write_bytes(file.read())
     newest = SimpleNamespace(path=tmp_path / "snap")
     consensus = SimpleNamespace(snapshot_now=AsyncMock(), newest_snapshot=newest)
     source = BackupSource(cast(Any, consensus), history, "n", "1", tmp_path)
-    write_file(await take(source, state, 2_000, with_history=True), tmp_path / "b.tar")
+    write_file(await create_backup(source, state, 2_000, with_history=True), tmp_path / "b.tar")
     await history.close()
     return tmp_path
 
@@ -71,7 +71,7 @@ async def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def restored_steps(folder: Path, *flags: str) -> list[bytes]:
     data = folder / "data"
     assert main(["restore", str(folder / "b.tar"), *flags, "--", *FLAGS, "--data", str(data)]) == 0
-    with closing(Store(data / "history.sqlite")) as store:
+    with closing(HistoryDatabase(data / "history.sqlite")) as store:
         found = filter(None, map(store.step_journal, JOBS))
         return [function.records[0].value for function in found]
 

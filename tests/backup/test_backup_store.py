@@ -20,14 +20,19 @@ from cluster.backup.__main__ import main
 from cluster.backup.atomic_files import replace_file, temporary_name
 from cluster.backup.layout_and_retention import OWNER_FILE, BackupFolder
 from cluster.backup.log_archive import LogArchiveWriter, read_entries
-from cluster.backup.object_store import BackupUploader, Store, fetched_log, local_copy
+from cluster.backup.object_store import (
+    BackupUploader,
+    ObjectStoreFolder,
+    fetch_archived_log,
+    local_copy,
+)
 
 ADDRESS = "memory://bucket/c1"
 
 
 @pytest.fixture
-def store() -> Iterator[Store]:
-    yield Store(ADDRESS)
+def store() -> Iterator[ObjectStoreFolder]:
+    yield ObjectStoreFolder(ADDRESS)
     fsspec.filesystem("memory").store.clear()
 
 
@@ -46,7 +51,7 @@ def firsts(names: Iterable[str]) -> list[str]:
     return sorted("-".join(each) for each in numbers)
 
 
-def test_what_is_new_is_sent_once(store: Store, tmp_path: Path) -> None:
+def test_what_is_new_is_sent_once(store: ObjectStoreFolder, tmp_path: Path) -> None:
     backup_folder, log, copies = (
         BackupFolder(tmp_path, "c1"),
         LogArchiveWriter(tmp_path / "c1"),
@@ -63,7 +68,7 @@ def test_what_is_new_is_sent_once(store: Store, tmp_path: Path) -> None:
 
 
 def test_a_file_that_has_grown_and_an_object_that_was_cut_off_are_sent_again(
-    store: Store, tmp_path: Path
+    store: ObjectStoreFolder, tmp_path: Path
 ) -> None:
     backup_folder, log, copies = (
         BackupFolder(tmp_path, "c1"),
@@ -81,7 +86,9 @@ def test_a_file_that_has_grown_and_an_object_that_was_cut_off_are_sent_again(
     assert firsts(store.sizes()) == ["5-5000.tar", "6-6", "6-7"]
 
 
-def test_log_files_of_earlier_processes_are_uploaded(store: Store, tmp_path: Path) -> None:
+def test_log_files_of_earlier_processes_are_uploaded(
+    store: ObjectStoreFolder, tmp_path: Path
+) -> None:
     keep(LogArchiveWriter(tmp_path), 1, 2)
     keep(LogArchiveWriter(tmp_path), 2, 3)
     BackupUploader(store).send(tmp_path)
@@ -89,7 +96,7 @@ def test_log_files_of_earlier_processes_are_uploaded(store: Store, tmp_path: Pat
 
 
 def test_pruning_removes_old_backups_and_the_log_that_only_they_need(
-    store: Store, tmp_path: Path
+    store: ObjectStoreFolder, tmp_path: Path
 ) -> None:
     backup_folder, copies = BackupFolder(tmp_path, "c1"), BackupUploader(store)
     for index in (10, 20, 30):
@@ -114,7 +121,7 @@ def test_backups_and_their_local_copies_are_private_to_the_owner(tmp_path: Path)
     backup_folder.folder.mkdir()
     path = backup_folder.path_for(5, 5000)
     replace_file(path, [b"whole 5"])
-    BackupUploader(Store(f"file://{tmp_path}/there")).send(backup_folder.folder)
+    BackupUploader(ObjectStoreFolder(f"file://{tmp_path}/there")).send(backup_folder.folder)
     (copy,) = (tmp_path / "there").iterdir()
     assert copy.read_bytes() == path.read_bytes() == b"whole 5"
     assert [stat.S_IMODE(each.stat().st_mode) for each in (path, copy)] == [0o600, 0o600]
@@ -122,7 +129,7 @@ def test_backups_and_their_local_copies_are_private_to_the_owner(tmp_path: Path)
 
 def test_the_owner_file_is_replaced_atomically(tmp_path: Path) -> None:
     """A partly written owner file would match no cluster, and backups would stop."""
-    store = Store(f"file://{tmp_path}/there")
+    store = ObjectStoreFolder(f"file://{tmp_path}/there")
     store.put_mark(b"first")
     path = tmp_path / "there" / OWNER_FILE
     with path.open("rb") as before:
@@ -187,10 +194,10 @@ class OldSftp(Sftp):
 
 
 def test_a_server_that_renames_to_free_names_only_is_enough(
-    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    store: ObjectStoreFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(fsspec, "url_to_fs", lambda *_, **__: (OldSftp(), "/bucket/c1"))
-    store, source = Store(ADDRESS), tmp_path / "x"
+    store, source = ObjectStoreFolder(ADDRESS), tmp_path / "x"
     for text in ("one", "three"):
         source.write_text(text)
         store.put(source, "x")
@@ -199,18 +206,18 @@ def test_a_server_that_renames_to_free_names_only_is_enough(
 
 @pytest.mark.parametrize("kind", ["file", "sftp"])
 def test_half_an_upload_is_no_backup(
-    kind: str, store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    kind: str, store: ObjectStoreFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With only one backup to keep, pruning would otherwise delete the last good one."""
     backup_folder = BackupFolder(tmp_path, "c1")
     full(backup_folder, 5)
     if kind == "file":
-        store = Store(f"file://{tmp_path}/there")
+        store = ObjectStoreFolder(f"file://{tmp_path}/there")
         BackupUploader(store).send(backup_folder.folder)
     else:
         BackupUploader(store).send(backup_folder.folder)
         monkeypatch.setattr(fsspec, "url_to_fs", lambda *_, **__: (Sftp(), "/bucket/c1"))
-        store = Store(ADDRESS)
+        store = ObjectStoreFolder(ADDRESS)
     full(backup_folder, 6)
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (3, limits[1]))  # simulates a full disk
@@ -227,7 +234,7 @@ def test_half_an_upload_is_no_backup(
 
 
 def test_a_backup_that_is_finished_meanwhile_breaks_no_sending(
-    store: Store, tmp_path: Path
+    store: ObjectStoreFolder, tmp_path: Path
 ) -> None:
     full(BackupFolder(tmp_path, "c1"), 5)
     (tmp_path / "c1" / temporary_name("full-6.tar")).symlink_to("moved")  # listed, but gone
@@ -236,7 +243,7 @@ def test_a_backup_that_is_finished_meanwhile_breaks_no_sending(
 
 
 def test_what_another_node_clears_away_meanwhile_breaks_no_sending(
-    store: Store, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    store: ObjectStoreFolder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nodes share the folder, and any of them may prune it."""
     backup_folder, put, read = BackupFolder(tmp_path, "c1"), store.put, store_module.last_index
@@ -262,7 +269,7 @@ def test_what_another_node_clears_away_meanwhile_breaks_no_sending(
     assert copies.sent_total == 2
 
 
-def test_pruning_removes_old_partial_uploads(store: Store, tmp_path: Path) -> None:
+def test_pruning_removes_old_partial_uploads(store: ObjectStoreFolder, tmp_path: Path) -> None:
     backup_folder = BackupFolder(tmp_path, "c1")
     full(backup_folder, 6)
     for index in (5, 7):
@@ -273,7 +280,7 @@ def test_pruning_removes_old_partial_uploads(store: Store, tmp_path: Path) -> No
     assert [name[:25].lstrip("ful-0") for name in sorted(store.sizes())] == ["6", "7"]
 
 
-def test_too_few_backups_leave_everything(store: Store, tmp_path: Path) -> None:
+def test_too_few_backups_leave_everything(store: ObjectStoreFolder, tmp_path: Path) -> None:
     backup_folder, copies = BackupFolder(tmp_path, "c1"), BackupUploader(store)
     keep(LogArchiveWriter(backup_folder.folder), 1)
     full(backup_folder, 10)
@@ -282,7 +289,7 @@ def test_too_few_backups_leave_everything(store: Store, tmp_path: Path) -> None:
     assert len(store.sizes()) == 2
 
 
-def test_what_is_fetched_is_what_was_sent(store: Store, tmp_path: Path) -> None:
+def test_what_is_fetched_is_what_was_sent(store: ObjectStoreFolder, tmp_path: Path) -> None:
     backup_folder, log = BackupFolder(tmp_path, "c1"), LogArchiveWriter(tmp_path / "c1")
     full(backup_folder, 5)
     keep(log, 4, 5)
@@ -293,7 +300,7 @@ def test_what_is_fetched_is_what_was_sent(store: Store, tmp_path: Path) -> None:
     there = tmp_path / "there"
     there.mkdir()
     assert local_copy(f"{ADDRESS}/{name}", there).read_bytes() == b"whole 5"
-    (path,) = fetched_log(ADDRESS, there, 5).glob("*.kept")
+    (path,) = fetch_archived_log(ADDRESS, there, 5).glob("*.kept")
     assert [index for index, _, _ in read_entries(path)] == [6, 7]
 
 
@@ -301,7 +308,7 @@ def test_what_cannot_be_reached_is_said_in_one_line(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(BackupError, match="nosuch"):
-        Store("nosuch://bucket")
+        ObjectStoreFolder("nosuch://bucket")
     with pytest.raises(BackupError, match="cannot be read"):
         local_copy(f"{ADDRESS}/full-1.tar", tmp_path)
     assert main(["verify", "nosuch://bucket/full.tar"]) == 1
@@ -321,12 +328,12 @@ def test_a_folder_is_listed_oldest_first(
 
 
 def test_the_folder_of_all_clusters_is_listed_too(
-    store: Store, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    store: ObjectStoreFolder, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for cluster, index in (("c2", 5), ("c1", 20), ("c1", 10)):
         full(BackupFolder(tmp_path, cluster), index)
     BackupUploader(store).send(tmp_path / "c1")
-    BackupUploader(Store("memory://bucket/c2")).send(tmp_path / "c2")
+    BackupUploader(ObjectStoreFolder("memory://bucket/c2")).send(tmp_path / "c2")
     for place in (str(tmp_path), "memory://bucket", "memory://bucket/"):
         assert main(["list", place]) == 0
         told = json.loads(capsys.readouterr().out)

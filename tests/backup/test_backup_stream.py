@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster.backup import BackupError, Manifest, open_bundle
+from cluster.backup import BackupError, Manifest, open_backup_file
 from cluster.backup.manifest import HISTORY, STATE
-from cluster.backup.tar_format import END_OF_ARCHIVE, size_and_checksum, stream
+from cluster.backup.tar_format import END_OF_ARCHIVE, size_and_checksum, stream_tar
 
 
 def pieces(sizes: dict[str, int]) -> list[bytes]:
@@ -19,7 +19,7 @@ def pieces(sizes: dict[str, int]) -> list[bytes]:
         dead_letters=0, schedules=0, has_history=HISTORY in sizes,
         parts={name: size_and_checksum(file) for name, file in files.items()},
     )  # fmt: skip
-    return list(stream(manifest, {**files}))
+    return list(stream_tar(manifest, {**files}))
 
 
 @pytest.mark.parametrize("size", [0, 511, 512, 513, 1024])
@@ -28,7 +28,7 @@ def test_no_chunk_is_empty_as_that_would_end_the_stream(size: int, tmp_path: Pat
     assert all(found)
     assert found[-1] == END_OF_ARCHIVE
     (tmp_path / "b.tar").write_bytes(b"".join(found))
-    with open_bundle(tmp_path / "b.tar") as bundle:
+    with open_backup_file(tmp_path / "b.tar") as bundle:
         bundle.check()
 
 
@@ -39,7 +39,7 @@ def test_the_part_in_which_a_copy_was_cut_off_is_named(
     whole = b"".join(pieces({STATE: 3_000, HISTORY: 3_000}))
     (tmp_path / "b.tar").write_bytes(whole[:-lacks])
     with (
-        open_bundle(tmp_path / "b.tar") as bundle,
+        open_backup_file(tmp_path / "b.tar") as bundle,
         pytest.raises(BackupError, match=rf"{named}.*copy"),
     ):
         bundle.check()
@@ -51,7 +51,7 @@ def test_what_an_earlier_release_sent_without_its_end_is_read(
 ) -> None:
     """An earlier release stopped at a part that needed no padding. Any other end is a cut."""
     (tmp_path / "b.tar").write_bytes(b"".join(pieces({STATE: size}))[: -len(END_OF_ARCHIVE)])
-    with open_bundle(tmp_path / "b.tar") as bundle:
+    with open_backup_file(tmp_path / "b.tar") as bundle:
         if is_read:
             bundle.check()
         else:

@@ -8,7 +8,12 @@ import pytest
 from backup_rig import NODE_A, batches, keep, replayed, replayed_to
 
 from cluster.backup import BackupError
-from cluster.backup.log_archive import HEAD, LogArchiveWriter, ReplayTarget, archived_log_files
+from cluster.backup.log_archive import (
+    RECORD_HEADER,
+    LogArchiveWriter,
+    ReplayTarget,
+    archived_log_files,
+)
 from cluster.machine.apply import apply
 from cluster.machine.commands import encode_batch
 from cluster.machine.state import State
@@ -34,7 +39,7 @@ def test_an_append_that_lost_power_in_its_middle_is_no_damage(
         log.append(entries[10:])
     content = bytearray(file.path.read_bytes())
     hole = (durable // 512 + 1) * 512
-    assert hole + 512 + HEAD.size < len(content)
+    assert hole + 512 + RECORD_HEADER.size < len(content)
     content[hole : hole + 512] = bytes(512)
     file.path.write_bytes(content)
     count, last = replayed_to(replayed(5), 5, ReplayTarget(tmp_path))

@@ -26,7 +26,7 @@ from steps import Steps
 from bench.harness import varied_body
 from bench.tasks import app
 from cluster import Node, Settings
-from cluster.consensus.raft_protocol import Core
+from cluster.consensus.raft_protocol import RaftCore
 from cluster.consensus.replication.replicator import ANNOUNCE_AFTER_S
 from cluster.machine.effects import Effects
 from quorate.testing import free_port
@@ -47,13 +47,13 @@ class FrameCounter:
         self.frames: Counter[str] = Counter()
         self.bytes: Counter[str] = Counter()
         self.heartbeats = 0
-        heartbeat_due = Core.heartbeat_due
+        heartbeat_due = RaftCore.heartbeat_due
 
-        def beat(core: Core) -> None:
+        def beat(core: RaftCore) -> None:
             self.heartbeats += 1
             heartbeat_due(core)
 
-        monkeypatch.setattr(Core, "heartbeat_due", beat)
+        monkeypatch.setattr(RaftCore, "heartbeat_due", beat)
         self._watch(monkeypatch, web.WebSocketResponse, "leader")
         self._watch(monkeypatch, aiohttp.ClientWebSocketResponse, "worker")
 

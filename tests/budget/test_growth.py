@@ -14,7 +14,7 @@ from steps import Steps
 
 from bench import growth
 from cluster.history.hourly_and_daily_totals import HOUR_MS
-from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, forecast
+from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, compute_forecast
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns
 from cluster.machine.jobs.links.commands import Dependency, LinkedGroup, SubmitLinked
 from cluster.machine.limits.table import SetLimit
@@ -64,7 +64,7 @@ def test_a_few_jobs_with_keys_or_locks_do_not_make_a_forecast_visit_all_jobs() -
         behind = LinkedGroup(JobSpec("send", "etl"), [b"1"], depends_on=(Dependency(500),))
         tell(state, SubmitLinked([behind, LinkedGroup(behind.spec, [b"1"], locks=("db",))]))
         with stopped_clock(), (steps := Steps()).counting():
-            told = forecast(state, PAST, NOW_MS, ForecastParameters(HOUR_MS))
+            told = compute_forecast(state, PAST, NOW_MS, ForecastParameters(HOUR_MS))
         assert {each.queue: each.waiting for each in told.queues}["shut"] == count
         return steps.total
 

@@ -18,7 +18,7 @@ from test_budgets import overruns
 
 from quorate import Scheduler
 from quorate.executors import Tools, executors_for
-from quorate.utils.minimal_thread_pool import JobThreads
+from quorate.utils.minimal_thread_pool import ThreadPool
 from quorate.wire.frames.from_node import Assignment
 from quorate.worker import runner
 from quorate.worker.report_queue import ReportQueue
@@ -109,7 +109,7 @@ async def test_a_job_that_does_not_use_its_context_gets_none(
 
 
 async def test_calls_in_sequence_wake_only_the_thread_that_ran_last() -> None:
-    threads, all_run = JobThreads(), threading.Barrier(GROUP)
+    threads, all_run = ThreadPool(), threading.Barrier(GROUP)
     await asyncio.gather(*(threads.run(lambda: all_run.wait(60)) for _ in range(GROUP)))
     used = set()
     async with asyncio.timeout(60):

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import aiohttp
 import msgspec
 
-from cluster.backup.open_compressed_backup import open_bundle
+from cluster.backup.open_compressed_backup import open_backup_file
 from cluster.backup.restore import restore
 from cluster.node import Node
 from cluster.settings import Settings
@@ -151,7 +151,7 @@ class Cells:
         old = self.nodes[cell]
         await old.stop()
         settings = self.settings(f"{cell}-{free_port()}", **{"http": old.settings.http, **more})
-        with open_bundle(backup) as bundle:
+        with open_backup_file(backup) as bundle:
             restore(bundle, settings, None, 1_000_000)
         node = self.nodes[cell] = await self.start(settings)
         await until(lambda: node.raft.is_leader)

@@ -23,7 +23,7 @@ import pytest
 from chaos.sim.harness import Simulation, run_simulation, shut_down, simulated_cluster
 from cluster.api.errors import ProblemError
 from cluster.cells import directory_replication
-from cluster.cells.directory_replication import SyncAnswer, SyncRequest
+from cluster.cells.directory_replication import SyncRequest, SyncResponse
 from cluster.cells.node_integration import CellRuntime
 from cluster.machine import cells as tables
 from cluster.machine import invariants
@@ -40,7 +40,7 @@ from cluster.machine.shared_value_types import JobSpec
 from quorate.testing.simulation.cluster import Cluster, Quorum
 from quorate.testing.simulation.global_patches import simulated_environment
 from quorate.testing.simulation.node import LazyStorage, SimulatedNode
-from quorate.testing.simulation.replicated_log import Ledger
+from quorate.testing.simulation.replicated_log import SimRaftGroup
 
 ROUNDS = 10
 LOSS = 0.05  # The share of lost requests, and of lost responses.
@@ -80,7 +80,7 @@ class Workload(Simulation):
         cluster.on_built = lambda cell: cell.raft.on_entry(partial(self._check_copy, cell))
 
         def storage() -> LazyStorage:
-            return LazyStorage(Ledger(cast(Any, Quorum(cluster.loop)), self.rng, 1), [])
+            return LazyStorage(SimRaftGroup(cast(Any, Quorum(cluster.loop)), self.rng, 1), [])
 
         names = [HOME, *(f"c{number}" for number in range(2, cells + 1))]
         self.cells = {name: cluster.add_nodes(f"{name}-", 1, storage)[0] for name in names}
@@ -114,7 +114,7 @@ class Workload(Simulation):
         await asyncio.sleep(SETTLE_S)
         for cell in self.cells.values():
             assert directory(cell) == directory(self.home), f"{cell.name} differs"
-            invariants.check(cell.raft.state)
+            invariants.check_invariants(cell.raft.state)
         self.counts["jobs"] = len(self.job_ids)
 
     async def _set_up(self) -> None:
@@ -164,7 +164,7 @@ def simulate(seed: int, cells: int, tenants: int) -> Counter[str]:
     """Runs one seed, and returns what happened. Raises AssertionError for a violation."""
     ask_home = CellRuntime._ask_home
 
-    async def ask_with_losses(runtime: CellRuntime, request: SyncRequest) -> SyncAnswer:
+    async def ask_with_losses(runtime: CellRuntime, request: SyncRequest) -> SyncResponse:
         load.maybe_lose_message()
         answer = await ask_home(runtime, request)
         load.maybe_lose_message()
@@ -193,10 +193,10 @@ def test_a_few_cells_agree_although_every_copy_comes_in_parts(
 
 
 def test_the_simulation_notices_a_home_that_does_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def nobody_behind(self: directory_replication.Publisher) -> list[str]:
+    async def nobody_behind(self: directory_replication.DirectoryPublisher) -> list[str]:
         return []
 
-    monkeypatch.setattr(directory_replication.Publisher, "await_copies", nobody_behind)
+    monkeypatch.setattr(directory_replication.DirectoryPublisher, "await_copies", nobody_behind)
     with pytest.raises(AssertionError, match="lacks a key"):
         simulate(0, cells=5, tenants=100)
 

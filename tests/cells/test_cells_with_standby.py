@@ -13,10 +13,10 @@ import pytest
 from cell_rig import ADMIN, Cells, until
 
 from cluster.cells import split_coordinator
-from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Layout
+from cluster.consensus.members.regions_and_generations import NO_LAYOUT, RegionLayout
 from cluster.consensus.regions import lease
 from cluster.machine import cells as tables
-from cluster.machine.cell_split_table import is_founding, splits
+from cluster.machine.cell_split_table import is_founding_cell, splits
 from cluster.node import Node
 from quorate import Client
 from quorate.cli import main
@@ -45,7 +45,7 @@ async def cells(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
         yield cells
 
 
-def layout_of(node: Node) -> Layout:
+def layout_of(node: Node) -> RegionLayout:
     return node.raft.consensus.members().layout or NO_LAYOUT
 
 
@@ -100,7 +100,7 @@ async def test_a_new_node_founds_its_cell_after_a_failover_of_the_old_cell(
     with monkeypatch.context() as patched:
         patched.setattr(split_coordinator, "write_new_cell", AsyncMock(side_effect=OSError))
         await split(cells, new.raft.node_id)
-        await until(lambda: new.failure and is_founding(standby.raft.state))
+        await until(lambda: new.failure and is_founding_cell(standby.raft.state))
     await cells.nodes["home"].stop()
     answer = await cells.must("standby", "POST", "/v1/cluster/failover", {"to": "us"})
 
@@ -139,10 +139,12 @@ async def test_a_failover_does_not_mistake_the_new_cell_for_the_old_one(
     cells: Cells, monkeypatch: pytest.MonkeyPatch, region: str
 ) -> None:
     standby, new = cells.nodes["standby"], await join(cells, "c2", region)
-    waiting = AsyncMock(side_effect=split_coordinator.WaitError("held in the stage founding"))
-    monkeypatch.setattr(split_coordinator.Splitter, "_await_founding", waiting)
+    waiting = AsyncMock(
+        side_effect=split_coordinator.SplitBlockedError("held in the stage founding")
+    )
+    monkeypatch.setattr(split_coordinator.SplitCoordinator, "_await_founding", waiting)
     await split(cells, new.raft.node_id)
-    await until(lambda: new.raft.is_leader and is_founding(standby.raft.state))
+    await until(lambda: new.raft.is_leader and is_founding_cell(standby.raft.state))
     await cells.nodes["home"].stop()
     async with Client(cells.url("standby"), key=ADMIN) as client:
         assert (await client.fail_over("us"))["failover"]["voters"] == [standby.raft.node_id]

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from cell_rig import Cells, running_cells, until
 
-from cluster.consensus.log.file_system_interface import FILES
+from cluster.consensus.log.file_system_interface import OS_FILES
 from cluster.consensus.snapshots.new_cluster_from_member import SUCCESSOR_FOLDER, adopt_successor
 from cluster.machine import cells as tables
 from cluster.machine.cell_split_table import splits
@@ -178,7 +178,7 @@ def test_an_interrupted_exchange_of_the_log_is_completed(
             (folder / name).write_text(text)
     left = iter(range(syncs))
     with monkeypatch.context() as patch, pytest.raises(StopIteration):
-        patch.setattr(type(FILES), "sync_folder", lambda self, folder: next(left))
+        patch.setattr(type(OS_FILES), "sync_folder", lambda self, folder: next(left))
         adopt_successor(tmp_path)
     adopt_successor(tmp_path)
     assert [(tmp_path / name).read_text() for name in names] == ["new"] * 3

@@ -16,7 +16,7 @@ import cluster.node
 from chaos.live.faults.bit_flips import flip
 from chaos.live.programs import faulty_node
 from cluster.clock import SystemClock
-from cluster.consensus.log.file_system_interface import Open
+from cluster.consensus.log.file_system_interface import OpenMode
 
 
 @pytest.fixture
@@ -26,7 +26,7 @@ def storage(tmp_path: Path) -> faulty_node.HurtStorage:
 
 @contextmanager
 def opened(storage: faulty_node.HurtStorage, path: Path) -> Iterator[int]:
-    descriptor = storage.open(path, Open.REPLACE)
+    descriptor = storage.open(path, OpenMode.REPLACE)
     yield descriptor
     os.close(descriptor)
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster.clock import Guard, GuardedClock, ManualClock, Votes, agreement
+from cluster.clock import ClockJumpGuard, ClockVotes, GuardedClock, ManualClock, agreement
 
 BOUND_MS = 10_000
 HOUR_MS = 3_600_000
@@ -19,7 +19,7 @@ class Bench:
     """A guard with its two clocks. `elapsed_ms` only grows; `jumped_ms` shifts the wall clock."""
 
     def __init__(self) -> None:
-        self.guard = Guard(BOUND_MS)
+        self.guard = ClockJumpGuard(BOUND_MS)
         self.elapsed_ms = 5_000
         self.jumped_ms = 0
         self.now_ms()
@@ -43,7 +43,7 @@ class Bench:
     ) -> None:
         """Reports the peers' clocks as offsets from the true time, sampled `ago_ms` ago."""
         others = tuple(START_MS + off for off in offs_ms)
-        votes = Votes(others, voters, own_votes, self.elapsed_ms - ago_ms)
+        votes = ClockVotes(others, voters, own_votes, self.elapsed_ms - ago_ms)
         self.guard.compare_with_peers(self.wall_ms, self.elapsed_ms, votes)
 
     def kinds(self) -> list[str]:
@@ -227,7 +227,7 @@ def test_a_change_tells_how_far_time_moved() -> None:
 def test_agreement_finds_the_time_of_a_majority(
     own: int, others: tuple[int, ...], voters: int, own_votes: bool, expected: int | None
 ) -> None:
-    assert agreement(own, Votes(others, voters, own_votes), 10) == expected
+    assert agreement(own, ClockVotes(others, voters, own_votes), 10) == expected
 
 
 @given(
@@ -239,7 +239,7 @@ def test_an_agreement_is_near_more_than_half_of_the_voters(
     others: list[int], own: int, own_votes: bool
 ) -> None:
     voters = len(others) + own_votes
-    shared = agreement(own, Votes(tuple(others), voters, own_votes), 10)
+    shared = agreement(own, ClockVotes(tuple(others), voters, own_votes), 10)
     clocks = [*others, own] if own_votes else others
     if shared is not None:
         assert 2 * sum(abs(clock - shared) <= 10 for clock in clocks) > voters

@@ -17,7 +17,7 @@ import pytest
 from conformance_examples import FAR, HOOK_SECRET
 from conformance_site import ENCRYPTED, Caller, Site, require_none, until
 
-from cluster.backup.open_compressed_backup import open_bundle
+from cluster.backup.open_compressed_backup import open_backup_file
 from cluster.backup.restore import restore
 from cluster.machine.event_rules import Rules
 from cluster.machine.resource_types import RESOURCE_TYPES
@@ -318,7 +318,7 @@ async def snapshot_install(site: Site) -> None:
 async def restore_backup(site: Site) -> None:
     path, settings = await site.backup(), site.settings("restored")
     await site.node.stop()
-    with open_bundle(path) as bundle:
+    with open_backup_file(path) as bundle:
         restore(bundle, settings, None, 1_000_000)
     site.node = await site.start(settings)
 

@@ -35,7 +35,7 @@ from input_sweep import (
 )
 from input_values import DEEP, QUICK, Size
 
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api import checkins
 from cluster.api.access import auth_middleware, quota_enforcement
 from cluster.api.jobs.write_route_helpers import propose
@@ -79,9 +79,9 @@ NEVER_ACCEPTED = {
 @pytest.fixture
 def meter(monkeypatch: pytest.MonkeyPatch) -> Meter:
     """Returns the meter, and removes the network, throttling and real time from the sweep."""
-    meter, begin = Meter(LINES_MAX), Slices.__init__
+    meter, begin = Meter(LINES_MAX), TimeSlicer.__init__
     cut_off_network(monkeypatch)
-    monkeypatch.setattr(Slices, "__init__", lambda self, clock: begin(self, meter))
+    monkeypatch.setattr(TimeSlicer, "__init__", lambda self, clock: begin(self, meter))
     monkeypatch.setattr(auth_middleware, "FREE_GUESSES", 10**9)
     monkeypatch.setattr(quota_enforcement, "SUBMISSIONS_MAX", 10**9)
     return meter

@@ -13,7 +13,7 @@ from conformance_site import ENCRYPTED, Caller, Site, require_none
 
 from cluster.machine import invariants
 from cluster.machine.splitting import tenant_removal
-from cluster.machine.splitting.tenant_removal import KEPT_SECTIONS, Removal
+from cluster.machine.splitting.tenant_removal import KEPT_SECTIONS, TenantRemoval
 
 STAYING = "stayingtenant"
 # Besides KEPT, the sections that may name a tenant of the other cell, and why.
@@ -51,7 +51,7 @@ async def split_faults(site: Site) -> list[str]:
     await new.ready()
     faults = []
     for node, other in ((old, ENCRYPTED), (new, STAYING)):
-        invariants.check(node.raft.state)
+        invariants.check_invariants(node.raft.state)
         left = {name for name, rows in site.sections(node).items() if other.encode() in rows}
         faults += [f"section {name} names {other}" for name in sorted(left - NAMES_OTHERS.keys())]
     for caller, lists in zip(callers, before, strict=True):
@@ -70,5 +70,5 @@ async def test_every_resource_is_in_exactly_one_cell_after_a_split(site: Site) -
 async def test_a_planted_table_that_is_not_divided_is_found(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.delitem(tenant_removal.REMOVAL_STEPS, Removal.named_rows)
+    monkeypatch.delitem(tenant_removal.REMOVAL_STEPS, TenantRemoval.named_rows)
     assert f"section hooks names {ENCRYPTED}" in await split_faults(site)

@@ -20,8 +20,8 @@ from conformance_site import ENCRYPTED, Caller, Site, require_none, until
 
 from cluster.machine import invariants
 from cluster.machine.access import tenant_deletion, tenants
-from cluster.machine.base.named_resources import NamedRows
-from cluster.machine.base.tenant_row_quotas import Usage
+from cluster.machine.base.named_resources import NamedTable
+from cluster.machine.base.tenant_row_quotas import TenantUsage
 from cluster.machine.resource_types import RESOURCE_TYPES
 
 TABLES = {
@@ -42,7 +42,7 @@ def _small(module: str, limit: str, share: str) -> dict[str, int]:
     return {f"{MACHINE}.{module}.{limit}": LIMIT, f"{MACHINE}.{module}.{share}": SHARE}
 
 
-# A table of `NamedRows` needs no entry: it is filled by `PUT /v1/SECTION/{name}`.
+# A table of `NamedTable` needs no entry: it is filled by `PUT /v1/SECTION/{name}`.
 FILLED_BY: dict[str, list[Filling]] = {
     "keys": [
         Filling(
@@ -156,7 +156,7 @@ def fillings() -> list[tuple[str, Filling]]:
     found = [(section, each) for section, some in FILLED_BY.items() for each in some]
     for section, table in TABLES.items():
         route = f"PUT /v1/{section}/{{name}}"
-        if issubclass(table, NamedRows) and route in writes() and section not in NOT_FILLED:
+        if issubclass(table, NamedTable) and route in writes() and section not in NOT_FILLED:
             name = f"{table.__module__}.{table.__name__}"
             limits = {f"{name}.rows_max": LIMIT, f"{name}.rows_share": SHARE}
             found.append((section, Filling(route, limits)))
@@ -201,7 +201,7 @@ async def share_faults(
         faults.append("another tenant's row was pushed out")
     if not succeeded(answer := await add(modest)):
         faults.append(f"another tenant was refused: {answer.raw!r}")
-    invariants.check(site.node.raft.state)
+    invariants.check_invariants(site.node.raft.state)
     return faults
 
 
@@ -217,7 +217,7 @@ async def test_a_tenant_that_fills_a_table_takes_nothing_from_another(
 async def test_a_planted_table_without_shares_is_found(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Usage, "of_tenant", lambda self, state, owner: self.total)
+    monkeypatch.setattr(TenantUsage, "of_tenant", lambda self, state, owner: self.total)
     (fault,) = await share_faults(site, "rules", dict(fillings())["rules"], monkeypatch)
     assert fault.startswith("another tenant was refused")
 
@@ -280,7 +280,7 @@ async def deletion_faults(site: Site, tenant: str) -> list[str]:
     await site.admin.must("DELETE", f"/v1/tenants/{tenant}")
     for entry in undos:
         await site.admin.request("POST", f"/v1/undo/{entry['id']}", {})
-    invariants.check(site.node.raft.state)
+    invariants.check_invariants(site.node.raft.state)
     left = {name for name, rows in site.sections().items() if tenant.encode() in rows}
     faults = [f"section {name} names the tenant" for name in sorted(left - OUTLIVES_TENANT.keys())]
     heir = await site.caller(tenant=tenant)

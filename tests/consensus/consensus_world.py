@@ -1,4 +1,4 @@
-"""One real Raft `Core` with a scripted network, disk and clock."""
+"""One real Raft `RaftCore` with a scripted network, disk and clock."""
 
 from __future__ import annotations
 
@@ -10,27 +10,27 @@ import pytest
 from consensus_helpers import ListMachine
 
 from cluster.consensus import ConsensusConfig, Role
-from cluster.consensus.counters import Counters
-from cluster.consensus.log.disk_writer_thread import Batch
-from cluster.consensus.log.file_system_interface import FILES
+from cluster.consensus.counters import RaftCounters
+from cluster.consensus.log.disk_writer_thread import JournalBatch
+from cluster.consensus.log.file_system_interface import OS_FILES
 from cluster.consensus.log.journal import Journal
-from cluster.consensus.log.recovery import Recovered
-from cluster.consensus.network.mesh import Connected, Disconnected, Event, Received
+from cluster.consensus.log.recovery import RecoveredLog
+from cluster.consensus.network.mesh import Connected, Disconnected, MessageReceived, NetworkEvent
 from cluster.consensus.network.message_format import (
-    EMPTY,
+    EMPTY_BLOB,
     Append,
     AppendReply,
     Blob,
-    Message,
     PreVote,
     PreVoteReply,
+    RaftMessage,
     VoteReply,
     encode_entries,
 )
-from cluster.consensus.pysyncobj_adapter import Engine
-from cluster.consensus.pysyncobj_safety_guards import Guards
-from cluster.consensus.raft_protocol import Core
-from cluster.consensus.snapshots.receive_and_install import Installer, SnapshotReceiver
+from cluster.consensus.pysyncobj_adapter import RaftEngine
+from cluster.consensus.pysyncobj_safety_guards import SafetyGuards
+from cluster.consensus.raft_protocol import RaftCore
+from cluster.consensus.snapshots.receive_and_install import SnapshotInstaller, SnapshotReceiver
 from cluster.consensus.snapshots.store import SnapshotStore
 
 CLUSTER = b"c" * 16
@@ -39,15 +39,15 @@ Entry = tuple[bytes, int, int]
 
 class ScriptedNetwork:
     def __init__(self) -> None:
-        self.inbox: deque[Event] = deque()
-        self.sent: list[tuple[str, Message, Blob]] = []
+        self.inbox: deque[NetworkEvent] = deque()
+        self.sent: list[tuple[str, RaftMessage, Blob]] = []
         self.epochs: dict[str, int] = {}
         self.folders: dict[str, str] = {}  # empty: no folder is ever bound
         self.lives: dict[str, str] = {}
         self.told_life = ""
         self.peers: tuple[str, ...] = ()
 
-    def send(self, peer: str, message: Message, blob: Blob = EMPTY) -> bool:
+    def send(self, peer: str, message: RaftMessage, blob: Blob = EMPTY_BLOB) -> bool:
         if not self.epochs.get(peer):
             return False
         self.sent.append((peer, message, blob))
@@ -81,9 +81,9 @@ class ScriptedDisk:
     def __init__(self) -> None:
         self.held = False
         self.is_full = False
-        self.waiting: list[Batch] = []
+        self.waiting: list[JournalBatch] = []
 
-    def write(self, batch: Batch) -> None:
+    def write(self, batch: JournalBatch) -> None:
         self.waiting.append(batch)
 
     def delete_before(self, index: int) -> None: ...
@@ -116,8 +116,8 @@ class World:
         self.network = ScriptedNetwork()
         self.disk = ScriptedDisk()
         self.machine = machine or ListMachine()
-        found = Recovered(entries=list(entries or []), term=term)
-        self.journal = Journal(found, 1, Guards(disabled))
+        found = RecoveredLog(entries=list(entries or []), term=term)
+        self.journal = Journal(found, 1, SafetyGuards(disabled))
         self.journal.attach(self.disk)
         config = ConsensusConfig(
             "a:1",
@@ -128,28 +128,28 @@ class World:
             on_fatal=self.fatal.append,
             **settings,
         )
-        store = SnapshotStore(FILES, folder, CLUSTER)
-        core = self.core = Core(
+        store = SnapshotStore(OS_FILES, folder, CLUSTER)
+        core = self.core = RaftCore(
             config=config,
             machine=self.machine,
             journal=self.journal,
             network=self.network,
-            counters=Counters(),
+            counters=RaftCounters(),
             wake=lambda: None,
             on_role=lambda role, term, leader: None,
             applied=1,
             members=None,
         )
         receiver = SnapshotReceiver(
-            store, lambda job, done: done(job()), core.snapshot_arrived, Guards(disabled)
+            store, lambda job, done: done(job()), core.snapshot_arrived, SafetyGuards(disabled)
         )
-        installer = Installer(
+        installer = SnapshotInstaller(
             core.append_handler, self.machine, receiver, store, core.member_tracker
         )
         core.enable_snapshots(store, installer)
 
     @property
-    def engine(self) -> Engine:
+    def engine(self) -> RaftEngine:
         return self.core.engine
 
     def run(self) -> None:
@@ -173,11 +173,11 @@ class World:
         self.network.inbox.append(Disconnected(peer, epoch))
         self.run()
 
-    def receive(self, peer: str, message: Message, blob: bytes = b"") -> list[Message]:
+    def receive(self, peer: str, message: RaftMessage, blob: bytes = b"") -> list[RaftMessage]:
         """Delivers one message and returns what was sent back to that peer."""
         self.network.sent.clear()
         epoch = self.network.epochs[peer]
-        self.network.inbox.append(Received(peer, epoch, message, blob))
+        self.network.inbox.append(MessageReceived(peer, epoch, message, blob))
         self.run()
         return self.sent_to(peer)
 
@@ -190,11 +190,11 @@ class World:
         commit: int = 1,
         seq: int = 1,
         life: str | None = None,
-    ) -> list[Message]:
+    ) -> list[RaftMessage]:
         message = Append(term, seq, commit, prev[0], prev[1], len(entries), life)
         return self.receive(peer, message, b"".join(encode_entries(list(entries)).parts))
 
-    def sent_to(self, peer: str) -> list[Message]:
+    def sent_to(self, peer: str) -> list[RaftMessage]:
         return [message for to, message, _ in self.network.sent if to == peer]
 
     def pass_time(self, seconds: float) -> None:

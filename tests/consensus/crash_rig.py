@@ -18,18 +18,18 @@ from cluster.consensus.log.data_folder_lock_and_checks import DataFolder
 from cluster.consensus.log.file_system_interface import BufferedWriter
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import read_journal, truncate_and_sync
-from cluster.consensus.log.segments import Batch, SegmentFiles
+from cluster.consensus.log.segments import JournalBatch, SegmentFiles
 from cluster.consensus.members.data_folder_identity import new_identity
 from cluster.consensus.members.member_list import initial_members
 from cluster.consensus.network.message_format import SnapshotChunk
-from cluster.consensus.pysyncobj_safety_guards import Guards
-from cluster.consensus.snapshots.file import SnapshotFile, write_content
+from cluster.consensus.pysyncobj_safety_guards import SafetyGuards
+from cluster.consensus.snapshots.file import SnapshotFile, write_snapshot_file
 from cluster.consensus.snapshots.receive_and_install import (
     SnapshotReceiver,
     VerifiedSnapshot,
     align_journal,
     choose_snapshot,
-    restore,
+    restore_snapshot,
 )
 from cluster.consensus.snapshots.store import SnapshotStore
 
@@ -74,14 +74,14 @@ class Rig:
         store.remove_unfinished()
         truncate_and_sync(storage, folder.journal, found)
         if snapshot is not None:
-            restore(self.machine, store, snapshot)
+            restore_snapshot(self.machine, store, snapshot)
         applied = snapshot.index if snapshot is not None else 1
-        journal = self.journal = Journal(found, applied, Guards())
+        journal = self.journal = Journal(found, applied, SafetyGuards())
         self.files = SegmentFiles(
             storage, folder.journal, CLUSTER, found, SEGMENT_BYTES, fsync=True
         )
         folder.initialize(identity, self.files, journal.segment_preamble())
-        self.batches: list[Batch] = []
+        self.batches: list[JournalBatch] = []
         journal.attach(self)
         align_journal(journal, snapshot)
         self.snapshot = snapshot
@@ -90,7 +90,7 @@ class Rig:
 
     is_full = False
 
-    def write(self, batch: Batch) -> None:
+    def write(self, batch: JournalBatch) -> None:
         self.batches.append(batch)
 
     def delete_before(self, index: int) -> None:
@@ -166,7 +166,7 @@ class Rig:
         temporary = store.folder / "taking.tmp"
         with contextlib.closing(BufferedWriter(store.storage, temporary)) as file:
             chunks = [(4).to_bytes(4, "big") + b"%4d" % number for number in range(60)]
-            write_content(
+            write_snapshot_file(
                 file, cluster=CLUSTER, index=index, term=term, members=MEMBERS, chunks=chunks
             )
             file.finish()

@@ -15,7 +15,7 @@ from consensus_helpers import until
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
-from cluster.consensus.counters import Counters
+from cluster.consensus.counters import RaftCounters
 from cluster.consensus.network.mesh import Mesh
 from cluster.consensus.network.message_format import Hello
 from cluster.consensus.network.peer_connection import GREETING_BYTES, PROOF_BYTES, Handshake
@@ -81,7 +81,7 @@ class FakeCertificates:
 
 def make_mesh(node_id: str, *peers: str, key: bytes = KEY, **settings: Any) -> Mesh:
     config = ConsensusConfig(node_id, node_id, tuple(peers), Path("unused"), **settings)
-    mesh = Mesh(config, key, Counters(), lambda: None)
+    mesh = Mesh(config, key, RaftCounters(), lambda: None)
     mesh.identify(CLUSTER, "folder")
     mesh.set_peers(config.peers)
     return mesh

@@ -21,9 +21,9 @@ from consensus_helpers import ListMachine
 from chaos.sim.raft.network import End, Fabric, Pipe
 from cluster.consensus import Consensus, ConsensusConfig, ProposalOutcome, Role
 from cluster.consensus.io_interfaces import OnDurable, RealHost
-from cluster.consensus.log.disk_writer_thread import Batch, SegmentFiles
-from cluster.consensus.network.message_format import Append, FrameDecoder, Message
-from cluster.consensus.snapshots.file import file_name, write_content
+from cluster.consensus.log.disk_writer_thread import JournalBatch, SegmentFiles
+from cluster.consensus.network.message_format import Append, FrameDecoder, RaftMessage
+from cluster.consensus.snapshots.file import snapshot_file_name, write_snapshot_file
 from quorate.testing.simulation.virtual_time_loop import run_virtual
 
 STEP_S = 0.01
@@ -32,14 +32,14 @@ STEP_S = 0.01
 class NetDisk:
     """A journal folder. While `held` is set, batches stay unwritten and are lost in a crash."""
 
-    def __init__(self, files: SegmentFiles, finished: Callable[[Batch], None]) -> None:
+    def __init__(self, files: SegmentFiles, finished: Callable[[JournalBatch], None]) -> None:
         self.files = files
         self.held = False
         self.is_full = False
-        self.waiting: deque[Batch] = deque()
+        self.waiting: deque[JournalBatch] = deque()
         self._finished = finished
 
-    def write(self, batch: Batch) -> None:
+    def write(self, batch: JournalBatch) -> None:
         self.waiting.append(batch)
 
     def finish(self) -> bool:
@@ -179,9 +179,9 @@ class NetNode(Consensus):
         index = self.core.engine.applied_index
         term = self.journal.term_at(index)
         assert term is not None
-        with (self.snapshots / file_name(index, term)).open("wb") as file:
+        with (self.snapshots / snapshot_file_name(index, term)).open("wb") as file:
             chunks = self.machine.snapshot()
-            write_content(
+            write_snapshot_file(
                 file,
                 cluster=self.end.cluster_id,
                 index=index,
@@ -272,11 +272,11 @@ class Net:
     def pipe(self, pair: str) -> Pipe:
         return next(pipe for pipe in self.fabric.pipes() if pipe.direction == ids_of(pair))
 
-    def waiting(self, pair: str) -> list[Message]:
+    def waiting(self, pair: str) -> list[RaftMessage]:
         frames = b"".join(frame for _, frame in self.pipe(pair).queue)
         return [message for message, _ in FrameDecoder().feed(frames)]
 
-    def inject(self, pair: str, message: Message) -> None:
+    def inject(self, pair: str, message: RaftMessage) -> None:
         """Sends a forged message on the current connection."""
         self.fabric.forge(*ids_of(pair), message)
 
@@ -360,5 +360,5 @@ def ids_of(pair: str) -> tuple[str, str]:
     return f"{pair[0]}:1", f"{pair[1]}:1"
 
 
-def appends_in(messages: Iterable[Message]) -> list[Append]:
+def appends_in(messages: Iterable[RaftMessage]) -> list[Append]:
     return [m for m in messages if isinstance(m, Append)]

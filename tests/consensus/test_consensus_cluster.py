@@ -21,7 +21,7 @@ from cluster.consensus import (
     TransferError,
 )
 from cluster.consensus.log.disk_writer_thread import DiskThread
-from cluster.consensus.network.message_format import EMPTY, Append, Blob, Message
+from cluster.consensus.network.message_format import EMPTY_BLOB, Append, Blob, RaftMessage
 
 
 async def told(node: TestNode, role: tuple[Role, int, str | None]) -> None:
@@ -67,7 +67,7 @@ async def test_the_proposer_resumes_before_the_commit_is_announced_to_followers(
         assert mesh is not None
         send, early = mesh.send, list[int]()
 
-        def watched(peer: str, message: Message, blob: Blob = EMPTY) -> bool:
+        def watched(peer: str, message: RaftMessage, blob: Blob = EMPTY_BLOB) -> bool:
             if isinstance(message, Append) and not message.seq:  # a commit announcement
                 early.extend(i for i in waiting if i <= message.commit_index)
             return send(peer, message, blob)

@@ -19,9 +19,9 @@ from chaos.sim.disk import MemoryStorage, Nothing, PowerCut, Whims
 from cluster.consensus import Consensus, ConsensusConfig, ConsensusStartError, ProposalOutcome
 from cluster.consensus.io_interfaces import RealHost
 from cluster.consensus.log.disk_writer_thread import SegmentFiles
-from cluster.consensus.log.file_system_interface import FILES, make_folders, sync_path
+from cluster.consensus.log.file_system_interface import OS_FILES, make_folders, sync_path
 from cluster.consensus.log.journal import Journal
-from cluster.consensus.log.recovery import Recovered, read_journal, truncate_and_sync
+from cluster.consensus.log.recovery import RecoveredLog, read_journal, truncate_and_sync
 from cluster.consensus.members.member_list import initial_members
 from cluster.consensus.network.message_format import (
     HigherTerm,
@@ -30,8 +30,8 @@ from cluster.consensus.network.message_format import (
     SnapshotChunk,
 )
 from cluster.consensus.pysyncobj_adapter import SEND_BYTES, engine_settings
-from cluster.consensus.pysyncobj_safety_guards import ALL_ON, Guards
-from cluster.consensus.snapshots.file import SnapshotFile, file_name, write_content
+from cluster.consensus.pysyncobj_safety_guards import ALL_ON, SafetyGuards
+from cluster.consensus.snapshots.file import SnapshotFile, snapshot_file_name, write_snapshot_file
 from cluster.consensus.snapshots.forked_child import run_child
 from cluster.consensus.snapshots.receive_and_install import (
     SnapshotReceiver,
@@ -52,7 +52,7 @@ def off(guarded: bool, *names: str) -> frozenset[str]:
 
 
 def open_journal(
-    storage: MemoryStorage, guards: Guards = ALL_ON, segment_bytes: int = 1 << 20
+    storage: MemoryStorage, guards: SafetyGuards = ALL_ON, segment_bytes: int = 1 << 20
 ) -> tuple[Journal, NetDisk]:
     make_folders(storage, FOLDER)
     sync_path(storage, FOLDER)
@@ -132,7 +132,7 @@ def test_b1_a_restart_syncs_the_entries_that_it_recovers(guarded: bool) -> None:
     append(journal, disk, 3)
     append(journal, disk, 2, sync=False)
     storage.kill()
-    journal, _ = open_journal(storage, Guards(off(guarded, "b1_settle")))
+    journal, _ = open_journal(storage, SafetyGuards(off(guarded, "b1_settle")))
     assert journal.durable_index == 6  # it may acknowledge them from here on
     storage.power_loss(Nothing())
     assert (read_journal(storage, FOLDER, CLUSTER).last_index == 6) is guarded
@@ -190,10 +190,10 @@ def test_b3_the_log_is_aligned_with_a_newer_snapshot_at_start(
     if not guarded:
         monkeypatch.setattr(Journal, "trailing_index", lambda journal, *_: journal.first_index)
     net.crash("a")
-    with (tmp_path / "a" / "snapshots" / file_name(9, 2)).open("wb") as file:
+    with (tmp_path / "a" / "snapshots" / snapshot_file_name(9, 2)).open("wb") as file:
         chunks = [(1).to_bytes(4, "big"), b"x"] * 8
         cluster = net["b"].end.cluster_id
-        write_content(file, cluster=cluster, index=9, term=2, members=MEMBERS, chunks=chunks)
+        write_snapshot_file(file, cluster=cluster, index=9, term=2, members=MEMBERS, chunks=chunks)
     a = net.restart("a")
     assert len(a.applied) == 8
     net.hold("ab")
@@ -214,10 +214,10 @@ def test_b5_a_node_without_its_snapshot_does_not_start(
     tmp_path: Path, damage: str, guarded: bool
 ) -> None:
     """PySyncObj logs the error, votes, becomes leader, and never applies anything (d06)."""
-    path = tmp_path / file_name(7, 1)
+    path = tmp_path / snapshot_file_name(7, 1)
     if damage != "missing":
         with path.open("wb") as file:
-            write_content(
+            write_snapshot_file(
                 file, cluster=CLUSTER, index=7, term=1, members=MEMBERS, chunks=[b"state"]
             )
     if damage == "flipped":
@@ -226,9 +226,9 @@ def test_b5_a_node_without_its_snapshot_does_not_start(
         path.write_bytes(data)
     elif damage == "empty":
         path.write_bytes(b"")
-    found = Recovered(base_index=7, base_term=1, term=1)
-    store = SnapshotStore(FILES, tmp_path, CLUSTER)
-    guards = Guards(off(guarded, "b5_refuse_damage"))
+    found = RecoveredLog(base_index=7, base_term=1, term=1)
+    store = SnapshotStore(OS_FILES, tmp_path, CLUSTER)
+    guards = SafetyGuards(off(guarded, "b5_refuse_damage"))
     if guarded:
         with pytest.raises(ConsensusStartError, match=r"damaged|no snapshot"):
             choose_snapshot(store, found, guards)
@@ -250,7 +250,7 @@ def test_b7_a_damaged_entry_is_never_read(guarded: bool) -> None:
         disk.finish()
     path = next(path for path in storage.files() if b"payload 3" in storage.read(path))
     storage.flip_bit(path, storage.read(path).index(b"payload 3"), 5)
-    guards = Guards(off(guarded, "b7_checksums"))
+    guards = SafetyGuards(off(guarded, "b7_checksums"))
     if guarded:
         with pytest.raises(ConsensusStartError, match="corrupt"):
             read_journal(storage, FOLDER, CLUSTER, guards)
@@ -349,9 +349,9 @@ def test_b12_no_entry_is_large_enough_to_be_split_by_the_library(
 class Reception:
     """A snapshot receiver and the snapshots that it has received."""
 
-    def __init__(self, folder: Path, guards: Guards) -> None:
+    def __init__(self, folder: Path, guards: SafetyGuards) -> None:
         folder.mkdir()
-        self.store = SnapshotStore(FILES, folder, CLUSTER)
+        self.store = SnapshotStore(OS_FILES, folder, CLUSTER)
         self.arrived: list[VerifiedSnapshot] = []
         self.receiver = SnapshotReceiver(
             self.store,
@@ -367,7 +367,7 @@ class Reception:
 
 def snapshot_bytes(path: Path) -> bytes:
     with path.open("wb") as file:
-        write_content(
+        write_snapshot_file(
             file,
             cluster=CLUSTER,
             index=7,
@@ -382,7 +382,7 @@ def snapshot_bytes(path: Path) -> bytes:
 def test_b13_a_lost_chunk_leaves_no_hole(tmp_path: Path, guarded: bool) -> None:
     """The connection flaps between two ticks and loses a chunk, but the transfer continues."""
     data = snapshot_bytes(tmp_path / "made")
-    reception = Reception(tmp_path / "in", Guards(off(guarded, "b13_chunk_place")))
+    reception = Reception(tmp_path / "in", SafetyGuards(off(guarded, "b13_chunk_place")))
     assert reception.take(data, 0, 100) == 100
     have = reception.take(data, 200, 100)  # 100 to 200 never came
     assert have == (100 if guarded else 200)
@@ -399,7 +399,7 @@ def test_a5_a_damaged_snapshot_is_never_published(tmp_path: Path, guarded: bool)
     """PySyncObj renames the file over the good snapshot before it checks the content (B5)."""
     data = bytearray(snapshot_bytes(tmp_path / "made"))
     data[80] ^= 4
-    reception = Reception(tmp_path / "in", Guards(off(guarded, "a5_verify_first")))
+    reception = Reception(tmp_path / "in", SafetyGuards(off(guarded, "a5_verify_first")))
     reception.take(bytes(data), 0, len(data))
     assert (reception.store.all() == []) is guarded
     assert (reception.arrived[-1].snapshot is None) is guarded
@@ -455,12 +455,12 @@ def test_c5_a_transfer_outlives_the_next_snapshot(
 
     def publish(index: int) -> SnapshotFile:
         with (tmp_path / "t").open("wb") as file:
-            write_content(
+            write_snapshot_file(
                 file, cluster=CLUSTER, index=index, term=1, members=MEMBERS, chunks=[b"state"]
             )
         return store.publish(tmp_path / "t", index, 1)
 
-    store = SnapshotStore(FILES, tmp_path, CLUSTER)
+    store = SnapshotStore(OS_FILES, tmp_path, CLUSTER)
     snapshotter = Snapshotter(core, world.machine, store, world.disk, RealHost())
     snapshotter.record_newest(publish(10))
     snapshotter._compact()
@@ -483,14 +483,14 @@ def test_c5_the_log_for_a_transfer_grows_with_the_snapshot_and_outlives_the_tran
     world = World(monkeypatch, tmp_path, entries=entries, term=1, **small)
     world.win_election("c:1")
     world.acknowledge("c:1", world.journal.last_index)
-    store = SnapshotStore(FILES, tmp_path, CLUSTER)
+    store = SnapshotStore(OS_FILES, tmp_path, CLUSTER)
     snapshotter = Snapshotter(world.core, world.machine, store, world.disk, RealHost())
     world.core.replicator.snapshots = store
 
     def compact_at(index: int) -> int:
         with (tmp_path / "t").open("wb") as file:
             chunks = [Random(1).randbytes(5_000 if is_large else 5)]
-            write_content(
+            write_snapshot_file(
                 file, cluster=CLUSTER, index=index, term=1, members=MEMBERS, chunks=chunks
             )
         snapshotter.record_newest(store.publish(tmp_path / "t", index, 1))

@@ -17,7 +17,7 @@ from consensus_world import World, command
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from cluster.consensus.members.regions_and_generations import TERM_MAX, Founding
+from cluster.consensus.members.regions_and_generations import TERM_MAX, FailoverRecord
 from cluster.consensus.network.message_format import (
     FRAME_BYTES_MAX,
     HEAD_BYTES_MAX,
@@ -25,21 +25,21 @@ from cluster.consensus.network.message_format import (
     Append,
     AppendReply,
     Blob,
-    Founded,
-    FoundingAsk,
+    FailoverNotice,
+    FailoverVoteRequest,
     FrameDecoder,
     FrameError,
     Hello,
     HigherTerm,
-    Message,
+    MemberStatusReply,
+    MemberStatusRequest,
     Ping,
     PreVote,
     PreVoteReply,
+    RaftMessage,
     RequestVote,
     SnapshotChunk,
     SnapshotReply,
-    Survey,
-    SurveyReply,
     TimeoutNow,
     VoteReply,
     decode_entries,
@@ -57,7 +57,7 @@ from cluster.consensus.raft_protocol import TERM_JUMP_MAX, implausibility_of
 
 KEY = b"k" * 32
 REASONS = {"oversize", "bad_crc", "bad_message", "bad_entries"}
-TYPES: tuple[type[Any], ...] = Message.__args__  # type: ignore[attr-defined]
+TYPES: tuple[type[Any], ...] = RaftMessage.__args__  # type: ignore[attr-defined]
 quick = settings(max_examples=100, deadline=None)
 
 # Includes the values at the integer boundaries.
@@ -77,12 +77,12 @@ def built(kind: type[Any], numbers: st.SearchStrategy[int]) -> st.SearchStrategy
         str | None: st.none() | st.text(max_size=20),
         dict[str, str]: st.dictionaries(st.text(max_size=5), st.text(max_size=5), max_size=3),
     }
-    if kind in (FoundingAsk, Founded):
+    if kind in (FailoverVoteRequest, FailoverNotice):
         founders = st.lists(st.sampled_from(("a:1", "b:1", "c:1"))).map(tuple)
-        founding = st.builds(Founding, st.integers(0, TERM_MAX), founders, numbers, numbers)
+        founding = st.builds(FailoverRecord, st.integers(0, TERM_MAX), founders, numbers, numbers)
         return st.builds(kind, st.lists(founding, max_size=2).map(tuple))
-    if kind is SurveyReply:
-        values[Survey] = built(Survey, numbers)
+    if kind is MemberStatusReply:
+        values[MemberStatusRequest] = built(MemberStatusRequest, numbers)
     fields = msgspec.structs.fields(kind)
     return st.builds(kind, **{field.name: values.get(field.type, numbers) for field in fields})
 
@@ -97,7 +97,7 @@ def frame(head: bytes, blob: bytes = b"") -> bytes:
     return lengths + struct.pack("<II", crc, zlib.crc32(blob)) + head + blob
 
 
-def decode_all(data: bytes, cuts: list[int]) -> list[tuple[Message, bytes]]:
+def decode_all(data: bytes, cuts: list[int]) -> list[tuple[RaftMessage, bytes]]:
     """Feeds the data to a decoder in pieces. Only FrameError may be raised."""
     decoder, found, start = FrameDecoder(), [], 0
     for end in [*sorted(cut % (len(data) + 1) for cut in cuts), len(data)]:
@@ -121,7 +121,7 @@ def test_arbitrary_bytes_are_a_frame_error_or_nothing(data: bytes, cuts: list[in
 @quick
 @given(messages, st.binary(max_size=60), st.lists(st.integers(0, 500), max_size=6))
 def test_every_message_survives_the_wire_at_every_cut(
-    message: Message, blob: bytes, cuts: list[int]
+    message: RaftMessage, blob: bytes, cuts: list[int]
 ) -> None:
     data = encode_frame(message, Blob.of((blob,))) + blob
     assert decode_all(data + data, cuts) == [(message, blob)] * 2
@@ -129,7 +129,7 @@ def test_every_message_survives_the_wire_at_every_cut(
 
 @quick
 @given(messages, st.binary(max_size=40), st.data())
-def test_a_damaged_frame_is_never_a_message(message: Message, blob: bytes, data: Any) -> None:
+def test_a_damaged_frame_is_never_a_message(message: RaftMessage, blob: bytes, data: Any) -> None:
     whole = bytearray(encode_frame(message, Blob.of((blob,))) + blob)
     for _ in range(data.draw(st.integers(1, 3))):
         position = data.draw(st.integers(0, len(whole) - 1))
@@ -370,7 +370,9 @@ def test_a_bogus_commit_index_is_forgotten_when_the_leader_changes(tmp_path: Pat
         (SnapshotChunk(3, 1, 9, 2, 10, 8), 3),
     ],
 )
-def test_d4_a_message_that_contradicts_itself_is_dropped(message: Message, blob_bytes: int) -> None:
+def test_d4_a_message_that_contradicts_itself_is_dropped(
+    message: RaftMessage, blob_bytes: int
+) -> None:
     assert implausibility_of(message, blob_bytes, 3) == "absurd_message"
 
 
@@ -387,5 +389,5 @@ def test_d4_a_message_that_contradicts_itself_is_dropped(message: Message, blob_
         (Ping(), 0),
     ],
 )
-def test_a_plausible_message_is_not_dropped(message: Message, blob_bytes: int) -> None:
+def test_a_plausible_message_is_not_dropped(message: RaftMessage, blob_bytes: int) -> None:
     assert implausibility_of(message, blob_bytes, 3) == ""

@@ -26,8 +26,13 @@ from cluster.consensus.network.message_format import (
     SnapshotReply,
     VoteReply,
 )
-from cluster.consensus.pysyncobj_safety_guards import GUARDS, Guards, first_of_term, plan_append
-from cluster.consensus.snapshots.file import write_content
+from cluster.consensus.pysyncobj_safety_guards import (
+    GUARDS,
+    SafetyGuards,
+    first_of_term,
+    plan_append,
+)
+from cluster.consensus.snapshots.file import write_snapshot_file
 
 MakeWorld = Callable[..., World]
 
@@ -49,7 +54,9 @@ def snapshot_file(folder: Path, index: int, term: int, text: bytes) -> bytes:
     path = folder / "made"
     with path.open("wb") as file:
         chunks = [len(text).to_bytes(4, "big"), text]
-        write_content(file, cluster=CLUSTER, index=index, term=term, members=MEMBERS, chunks=chunks)
+        write_snapshot_file(
+            file, cluster=CLUSTER, index=index, term=term, members=MEMBERS, chunks=chunks
+        )
     return path.read_bytes()
 
 
@@ -395,10 +402,10 @@ def test_an_append_below_the_kept_log_is_taken_as_known(make: MakeWorld) -> None
 
 
 def test_guards_are_known_by_name() -> None:
-    guards = Guards(["a1_chunk_commit"])
+    guards = SafetyGuards(["a1_chunk_commit"])
     assert [name for name in GUARDS if not guards.on(name)] == ["a1_chunk_commit"]
     with pytest.raises(ValueError, match="unknown guards"):
-        Guards(["no such guard"])
+        SafetyGuards(["no such guard"])
 
 
 def test_a_node_that_waits_for_a_snapshot_knows_that_it_is_behind(make: MakeWorld) -> None:

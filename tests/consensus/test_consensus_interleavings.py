@@ -17,7 +17,7 @@ from stepped_simulation import Net, NetNode
 from cluster.consensus import ProposalOutcome, Role
 from cluster.consensus.members.member_list import initial_members
 from cluster.consensus.network.message_format import (
-    EMPTY,
+    EMPTY_BLOB,
     AppendReply,
     Blob,
     PreVoteReply,
@@ -29,7 +29,7 @@ from cluster.consensus.network.message_format import (
     encode_frame,
 )
 from cluster.consensus.replication.replicator import OWN_LAG_ENTRIES_MAX
-from cluster.consensus.snapshots.file import write_content
+from cluster.consensus.snapshots.file import write_snapshot_file
 
 MakeNet = Callable[..., Net]
 guarded_or_not = pytest.mark.parametrize("guarded", [True, False])
@@ -50,7 +50,9 @@ def snapshot_bytes(path: Path, cluster: bytes, index: int, term: int) -> bytes:
     """A snapshot of one entry."""
     with path.open("wb") as file:
         chunks = [(3).to_bytes(4, "big"), b"x:1"]
-        write_content(file, cluster=cluster, index=index, term=term, members=MEMBERS, chunks=chunks)
+        write_snapshot_file(
+            file, cluster=cluster, index=index, term=term, members=MEMBERS, chunks=chunks
+        )
     return path.read_bytes()
 
 
@@ -420,7 +422,7 @@ def test_frames_of_an_earlier_connection_are_dropped(make: MakeNet, guarded: boo
     old = net.pipe("ab")
     net.disconnect("a:1", "b:1")
     net.connect("a:1", "b:1")
-    b.end.take(old.link, encode_frame(RequestVote(3, 9, 2, True), EMPTY))
+    b.end.take(old.link, encode_frame(RequestVote(3, 9, 2, True), EMPTY_BLOB))
     net.flow()
     assert (b.term == 0) is guarded
     assert b.core.counters.dropped["old_connection"] == (1 if guarded else 0)

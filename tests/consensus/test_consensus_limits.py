@@ -19,7 +19,7 @@ from stepped_simulation import Net, appends_in
 from cluster.consensus import Consensus, ConsensusConfig, ProposalOutcome, Role
 from cluster.consensus import pysyncobj_patches as library
 from cluster.consensus.network.message_format import ENTRY_HEAD, Append, encode_entries
-from cluster.consensus.pysyncobj_adapter import Engine
+from cluster.consensus.pysyncobj_adapter import RaftEngine
 
 MakeWorld = Callable[..., World]
 
@@ -168,7 +168,7 @@ def test_e4_the_engine_uses_the_standard_monotonic_clock() -> None:
 
 def test_e4_the_engine_has_no_property_and_replicates_no_method(make: MakeWorld) -> None:
     """PySyncObj's constructor evaluates every property, and numbers replicated methods by name."""
-    assert [name for name, value in vars(Engine).items() if isinstance(value, property)] == []
+    assert [name for name, value in vars(RaftEngine).items() if isinstance(value, property)] == []
     assert make().engine._methodToID == {}
 
 

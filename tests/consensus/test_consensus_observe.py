@@ -13,7 +13,7 @@ from consensus_world import World, command
 
 from cluster.consensus import Consensus
 from cluster.consensus.members.member_list import NO_MEMBERS
-from cluster.consensus.read_only_views import Health, applied_members, health_of, observe_timer
+from cluster.consensus.read_only_views import RaftHealth, applied_members, health_of, observe_timer
 
 MakeWorld = Callable[..., World]
 
@@ -32,7 +32,7 @@ def shell_of(world: World) -> Consensus:
 
 def test_a_node_that_has_not_started_is_healthy(make: MakeWorld) -> None:
     shell = Consensus(make().core.config, ListMachine(), lambda *role: None)
-    assert health_of(shell) == Health()
+    assert health_of(shell) == RaftHealth()
 
 
 def test_a_full_disk_is_reported_until_it_has_space(make: MakeWorld) -> None:

@@ -11,9 +11,9 @@ from consensus_helpers import ListMachine, TestNode, running, until
 
 from cluster.consensus.log import journal as spill_to_disk
 from cluster.consensus.log.journal import Journal
-from cluster.consensus.log.recovery import Recovered
+from cluster.consensus.log.recovery import RecoveredLog
 from cluster.consensus.read_only_views import applied_entries
-from cluster.scratch_files import Scratch, Spilled
+from cluster.scratch_files import ScratchFiles, SpilledBytes
 
 ENTRIES = [random.Random(number).randbytes(1_000) for number in range(60)]
 
@@ -21,7 +21,7 @@ ENTRIES = [random.Random(number).randbytes(1_000) for number in range(60)]
 def spilled(node: TestNode) -> int:
     journal = node.consensus._journal
     assert journal is not None
-    return sum(isinstance(entry[0], Spilled) for entry in journal[:])
+    return sum(isinstance(entry[0], SpilledBytes) for entry in journal[:])
 
 
 async def test_a_slow_follower_and_a_restart_get_the_spilled_entries(
@@ -43,13 +43,13 @@ async def test_a_slow_follower_and_a_restart_get_the_spilled_entries(
         await cluster.commit(*ENTRIES[1:])
         await until(lambda: spilled(leader) > 50)
         assert [bytes(e) for _, e in applied_entries(leader.consensus, before) or ()] == ENTRIES[1:]
-        read = Spilled.__bytes__
+        read = SpilledBytes.__bytes__
 
-        def read_aside(command: Spilled) -> bytes:
+        def read_aside(command: SpilledBytes) -> bytes:
             assert threading.current_thread() is not threading.main_thread()
             return read(command)
 
-        monkeypatch.setattr(Spilled, "__bytes__", read_aside)
+        monkeypatch.setattr(SpilledBytes, "__bytes__", read_aside)
         await cluster.restart(cluster.nodes.index(slow))
         assert await cluster.all_equal() == ENTRIES
         leader.consensus.abort()
@@ -59,12 +59,12 @@ async def test_a_slow_follower_and_a_restart_get_the_spilled_entries(
 
 
 def test_an_entry_that_was_replaced_during_the_write_is_not_brought_back(tmp_path: Path) -> None:
-    journal = Journal(Recovered(), 1)
+    journal = Journal(RecoveredLog(), 1)
     for index in (2, 3):
         journal.add(b"\0" + ENTRIES[index], index, 1)
     old = journal.old_entries(0)
     journal.deleteEntriesFrom(2)
     journal.add(b"\0" + ENTRIES[9], 3, 2)
-    journal.note_spilled(old, Scratch(tmp_path).write([entry[0] for entry in old]))
+    journal.note_spilled(old, ScratchFiles(tmp_path).write([entry[0] for entry in old]))
     assert [entry[0][1:] for entry in journal.entries(2, 1 << 20, 9)] == [ENTRIES[2], ENTRIES[9]]
     assert [entry[1] for entry in journal.old_entries(0)] == [3]

@@ -11,7 +11,7 @@ from consensus_helpers import TestNode, free_addresses, running, until
 
 from cluster.consensus import ConsensusConfig, ConsensusStartError
 from cluster.consensus.log.data_folder_lock_and_checks import DataFolder
-from cluster.consensus.log.file_system_interface import FILES
+from cluster.consensus.log.file_system_interface import OS_FILES
 from cluster.consensus.pysyncobj_patches import SHA256, check_sources
 
 ENTRIES = [b"entry %d" % number for number in range(40)]
@@ -35,12 +35,12 @@ async def test_a_port_in_use_is_named_and_nothing_is_created(tmp_path: Path) -> 
 
 
 def test_a_folder_is_free_at_once_even_if_a_child_still_has_the_descriptor(tmp_path: Path) -> None:
-    folder = DataFolder(FILES, tmp_path, "n:1")
+    folder = DataFolder(OS_FILES, tmp_path, "n:1")
     folder.open()
     copies = [os.dup(number) for number in range(3, 5_000) if is_lock(number, tmp_path)]
     assert copies
     folder.close()
-    DataFolder(FILES, tmp_path, "n:1").open()
+    DataFolder(OS_FILES, tmp_path, "n:1").open()
     for copy in copies:
         os.close(copy)
 

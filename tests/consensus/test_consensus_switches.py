@@ -16,9 +16,9 @@ from consensus_helpers import until
 from consensus_world import World, command
 
 from cluster.consensus import ProposalOutcome, Role, TransferError
-from cluster.consensus.counters import Counters
+from cluster.consensus.counters import RaftCounters
 from cluster.consensus.log.journal import Journal
-from cluster.consensus.log.recovery import Recovered
+from cluster.consensus.log.recovery import RecoveredLog
 from cluster.consensus.network.message_format import (
     Append,
     AppendReply,
@@ -27,7 +27,7 @@ from cluster.consensus.network.message_format import (
     TimeoutNow,
 )
 from cluster.consensus.public_types import ConsensusConfig
-from cluster.consensus.pysyncobj_safety_guards import ALL_ON, GUARDS, Guards
+from cluster.consensus.pysyncobj_safety_guards import ALL_ON, GUARDS, SafetyGuards
 from cluster.consensus.replication.leadership_transfer import choose_target, transfer_leadership
 from cluster.consensus.replication.proposals import Proposals
 from cluster.consensus.replication.replicator import WINDOW_MESSAGES
@@ -148,7 +148,7 @@ def test_a_leader_is_ready_only_with_the_state_it_inherited(make: MakeWorld, gua
 
 @guarded_or_not
 def test_aba_a_removed_entrys_write_counts_for_nothing(guarded: bool) -> None:
-    journal = Journal(Recovered(), 1, Guards(off(guarded, "aba_durable")))
+    journal = Journal(RecoveredLog(), 1, SafetyGuards(off(guarded, "aba_durable")))
     batches = []
 
     class Disk:
@@ -372,8 +372,8 @@ async def test_leadership_goes_to_a_member_that_answers(make: MakeWorld) -> None
 def test_the_library_would_call_back_inside_of_apply() -> None:
     """Shows what the guard `a11_callbacks_outside` prevents, on the proposal queue alone."""
     config = ConsensusConfig("a:1", "a:1", (), Path())
-    for guards, expected in ((ALL_ON, []), (Guards(["a11_callbacks_outside"]), [1])):
-        proposals = Proposals(config, guards, Counters())
+    for guards, expected in ((ALL_ON, []), (SafetyGuards(["a11_callbacks_outside"]), [1])):
+        proposals = Proposals(config, guards, RaftCounters())
         told: list[object] = []
         proposals.submit(b"x", lambda outcome, result, to=told: to.append(result), None)  # type: ignore[misc]
         proposal = proposals.next_queued()

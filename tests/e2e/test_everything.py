@@ -21,7 +21,7 @@ import pytest
 
 from chaos.live.processes import LocalCluster, NodeChild, loopback_places
 from cluster.api.jobs.finished_job_peer_lookup import PEER_LOOKUP_HEADER
-from cluster.backup import open_bundle
+from cluster.backup import open_backup_file
 from cluster.backup.job_history_backup import read_history
 from quorate import Client, JobRequest, Scheduler, Worker
 from tests.e2e.conftest import FLAGS, insist
@@ -112,7 +112,7 @@ async def has_all(cluster: LocalCluster, node: NodeChild, ids: set[str]) -> bool
 
 
 def check_what_is_left(data: Path, ids: set[str]) -> None:
-    with open_bundle(data / "backup.tar") as bundle, bundle.open("history.mp") as file:
+    with open_backup_file(data / "backup.tar") as bundle, bundle.open("history.mp") as file:
         assert ids <= {str(row.job_id) for rows in read_history(file) for row in rows}
     assert list(data.glob("backups/*/full-*"))
     assert list((data.parent / "outputs").iterdir()), "nothing was large"

@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from chaos.live.processes import LocalCluster, NodeChild
-from cluster.backup import open_bundle
-from cluster.consensus.log.durable_position_file import COMMIT_MAGIC, read_mark
-from cluster.consensus.log.file_system_interface import FILES
+from cluster.backup import open_backup_file
+from cluster.consensus.log.durable_position_file import COMMIT_MAGIC, read_durable_mark
+from cluster.consensus.log.file_system_interface import OS_FILES
 from quorate import Client, JobRequest
 from tests.e2e.conftest import FLAGS
 
@@ -29,7 +29,7 @@ async def submit(cluster: LocalCluster, count: int) -> None:
 
 async def has_stored_commit(cluster: LocalCluster, node: NodeChild) -> bool:
     told = await cluster.get("/v1/cluster", node)
-    return read_mark(FILES, node.data / "journal", COMMIT_MAGIC) >= told["commit_index"]
+    return read_durable_mark(OS_FILES, node.data / "journal", COMMIT_MAGIC) >= told["commit_index"]
 
 
 async def test_a_node_keeps_the_entries_that_the_majority_has_lost(tmp_path: Path) -> None:
@@ -69,5 +69,5 @@ async def test_a_node_keeps_the_entries_that_the_majority_has_lost(tmp_path: Pat
         await cluster.get("/livez", good)
         async with Client(good.url) as client:
             await client.backups.save(tmp_path / "saved.tar", consistency="stale")
-    with open_bundle(tmp_path / "saved.tar") as bundle:
+    with open_backup_file(tmp_path / "saved.tar") as bundle:
         assert bundle.manifest.jobs == 1 + JOBS

@@ -15,7 +15,7 @@ from chaos.live.power.library import NoRecorderError, recorder
 from chaos.live.power.oplog import OperationLog
 from chaos.live.processes import Child, LocalCluster, loopback_places
 from quorate import Client, JobRequest
-from quorate.clients.resources.backups import check
+from quorate.clients.resources.backups import verify_backup
 from tests.e2e.conftest import FLAGS, TASKS
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
@@ -66,7 +66,7 @@ async def test_finished_jobs_and_the_backup_outlive_a_loss_of_power(tmp_path: Pa
         disks.follow(record, operations.root)
     for machine in ("n1", "operator"):
         disks.write(machine, after / machine, Unlucky())
-    assert check(after / "operator" / "x.tar")["index"] > 1
+    assert verify_backup(after / "operator" / "x.tar")["index"] > 1
     async with (
         LocalCluster(after, flags=FLAGS, places=places, logs=logs) as cluster,
         Client(cluster.urls) as client,

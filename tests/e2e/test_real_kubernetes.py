@@ -21,7 +21,7 @@ import pytest
 from chaos.live.kubernetes.__main__ import kubectl
 from quorate import RetryLater, attached
 from quorate.contrib.engines import base
-from quorate.contrib.engines.kubernetes.credentials import find_access
+from quorate.contrib.engines.kubernetes.credentials import find_api_credentials
 from quorate.contrib.engines.kubernetes.engine import SUSPENDED, KubernetesApi, KubernetesEngine
 from quorate.contrib.engines.kubernetes.task_payload import KubernetesPayload
 from quorate.contrib.engines.program_output_parser import GAP_NOTICE
@@ -61,7 +61,7 @@ class Run:
             return await start(name, environment)
 
         engine.start = start_named  # type: ignore[method-assign]
-        return asyncio.create_task(base.run(stub, engine, given))
+        return asyncio.create_task(base.run_on_engine(stub, engine, given))
 
     async def until(self, task: asyncio.Task[Any], is_so: Callable[[], Any]) -> None:
         while not is_so():
@@ -86,7 +86,7 @@ class Run:
 
 @pytest.fixture
 async def run() -> AsyncIterator[Run]:
-    api = KubernetesApi(find_access(), NAMESPACE)
+    api = KubernetesApi(find_api_credentials(), NAMESPACE)
     yield Run(api)
     await base.wait_removed()
     await api.close()

@@ -21,12 +21,12 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.actors.proposals.proposer import DISTANT_ENTRIES_IN_FLIGHT_MAX, ENTRIES_IN_FLIGHT_MAX
-from cluster.api.workflows.rebuild_submit_request import request_of
-from cluster.backup.open_compressed_backup import open_bundle
+from cluster.api.workflows.rebuild_submit_request import rebuild_request
+from cluster.backup.open_compressed_backup import open_backup_file
 from cluster.backup.restore import restore
 from cluster.consensus import MembershipError
 from cluster.consensus.members.member_list import after_failover, config_entry
-from cluster.consensus.members.regions_and_generations import Founding, Layout
+from cluster.consensus.members.regions_and_generations import FailoverRecord, RegionLayout
 from cluster.consensus.read_only_views import applied_members, regions_of
 from cluster.consensus.regions import failover, lease, switchover_decisions
 from cluster.consensus.regions.new_generation_election import would_lose_entries
@@ -251,7 +251,7 @@ async def test_a_failover_needs_a_majority_of_the_standby(site: Site) -> None:
 
 def test_the_successor_changes_only_when_it_is_the_primary_or_is_removed() -> None:
     def successor(regions: str, voters: str, before: str, moving_to: str = "") -> str:
-        layout = Layout(tuple((r, r) for r in regions.split()), moving_to, successor=before)
+        layout = RegionLayout(tuple((r, r) for r in regions.split()), moving_to, successor=before)
         return switchover_decisions.with_successor(layout, tuple(voters.split())).successor
 
     assert successor("eu", "eu", "") == ""
@@ -270,7 +270,7 @@ def test_the_tail_of_a_deposed_leader_neither_blocks_a_failover_nor_fences_a_mem
     committed: int,
 ) -> None:
     """The founder's log ends with entry 32 of term 2. The member's log goes on to entry 40."""
-    founding = Founding(10**10, ("us1", "us2"), committed, 32, ((32, 2),))
+    founding = FailoverRecord(10**10, ("us1", "us2"), committed, 32, ((32, 2),))
     deposed, ahead = (Mock(term_at=lambda i, t=term: 1 if i < 32 else t) for term in (1, 2))
     assert not would_lose_entries(deposed, 31, founding)
     assert would_lose_entries(ahead, 31, founding)
@@ -340,7 +340,7 @@ async def test_a_backup_of_a_later_generation_is_restored_and_takes_new_members(
     assert (await site.command("backup", str(file)))[0] == 0
     await asyncio.gather(site.client.close(), standby.stop())
     settings = replace(standby.settings, data=site.folder / "restored", peers=(), join=False)
-    with open_bundle(file) as bundle:
+    with open_backup_file(file) as bundle:
         await asyncio.to_thread(restore, bundle, settings, None, 0)
     site.nodes.clear()
     await site.run(settings)
@@ -456,8 +456,11 @@ async def test_lost_submits_a_tenants_encrypted_workflows(
 def test_a_workflow_that_no_request_describes_is_not_exported() -> None:
     step = StepPlan("a", JobSpec("t"), (b"1",))
     branch = replace(step, id="b", after=(Edge(0, when=Condition("/total", ">", 0)),))
-    assert request_of(SubmitWorkflow("flow", (step, branch)), bytes) is not None
-    assert request_of(SubmitWorkflow("flow", (replace(step, awaited_counts=(3,)),)), bytes) is None
+    assert rebuild_request(SubmitWorkflow("flow", (step, branch)), bytes) is not None
+    assert (
+        rebuild_request(SubmitWorkflow("flow", (replace(step, awaited_counts=(3,)),)), bytes)
+        is None
+    )
 
 
 async def test_a_failover_a_switchover_and_the_lifting_of_an_expired_lease_are_audited(
@@ -553,7 +556,9 @@ async def test_lost_reads_the_folder_of_a_voter_whose_own_founding_failed(site: 
     founders, last = consensus.members().layout.members_in("us"), core.journal.last_index
     core.engine.vote_in(10**10, ahead.settings.advertise)
     core.engine.append(
-        config_entry(after_failover(consensus.members(), Founding(10**10, founders, last, last)))
+        config_entry(
+            after_failover(consensus.members(), FailoverRecord(10**10, founders, last, last))
+        )
     )
     await ahead.stop()
     for node in others:

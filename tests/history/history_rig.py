@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cluster.history import FinishedJob, History
-from cluster.history.job_rows_to_records import FinishedBatch, spec_bytes, spent_of
+from cluster.history.job_rows_to_records import FinishedBatch, job_cost, spec_bytes
 from cluster.machine.effects import Finished
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import Attempt, JobSpec
@@ -58,7 +58,7 @@ def finished(row: FinishedJob) -> Finished:
         row.error_message,
         row.log,
         notes=row.notes,
-        spent=spent_of(row),
+        spent=job_cost(row),
         uses=row.uses,
     )
 

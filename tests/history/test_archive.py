@@ -15,7 +15,7 @@ from cluster.history import FinishedJob, History, HistoryError, PastAttempt, bac
 from cluster.history import pruning_and_merging as upkeep
 from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.job_rows_to_records import FinishedBatch
-from cluster.history.sqlite_store import Store
+from cluster.history.sqlite_store import HistoryDatabase
 from cluster.machine.queue_and_task_controls import QueueSet
 
 DAY_MS = 86_400_000
@@ -45,17 +45,17 @@ class FullDisk:
         self._loop = asyncio.get_running_loop()
         self._refusals: asyncio.Queue[None] = asyncio.Queue()
         self._full = True
-        write = Store.write
+        write = HistoryDatabase.write
 
         def write_or_refuse(
-            store: Store, rows: FinishedBatch, index_last: int, **more: Any
+            store: HistoryDatabase, rows: FinishedBatch, index_last: int, **more: Any
         ) -> None:
             if self._full:
                 self._loop.call_soon_threadsafe(self._refusals.put_nowait, None)
                 raise HistoryError("history cannot be written (database or disk is full)")
             write(store, rows, index_last, **more)
 
-        monkeypatch.setattr(Store, "write", write_or_refuse)
+        monkeypatch.setattr(HistoryDatabase, "write", write_or_refuse)
         monkeypatch.setattr(background_writer, "RETRY_SECONDS", 0.01)
 
     async def noticed(self) -> None:
@@ -105,7 +105,7 @@ async def test_rows_survive_a_restart(path: Path) -> None:
 async def test_flushed_rows_are_in_the_file_before_it_returns(history: History, path: Path) -> None:
     history.add(9, lot([job(1, 9)]))
     await history.flushed(9)
-    other = Store(path)
+    other = HistoryDatabase(path)
     assert other.find(1) == job(1, 9)
     assert other.index_last() == 9
     other.close()

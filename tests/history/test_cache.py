@@ -12,8 +12,8 @@ import pytest
 from history_rig import ended, job
 
 from cluster.history import FinishedJob, PastAttempt
-from cluster.history.record_types import Query
-from cluster.history.sqlite_store import Store
+from cluster.history.record_types import HistoryQuery
+from cluster.history.sqlite_store import HistoryDatabase
 
 JOBS = 300
 NOW_MS = 1_700_000_000_000
@@ -42,7 +42,7 @@ def traced() -> Iterator[None]:
 def test_cached_bytes_is_close_to_the_real_memory_use(
     tmp_path: Path, traced: None, kind: type, rows_per_chunk: int
 ) -> None:
-    rng, store = random.Random(1), Store(tmp_path / "history.sqlite")
+    rng, store = random.Random(1), HistoryDatabase(tmp_path / "history.sqlite")
     for first in range(1, JOBS + 1, rows_per_chunk):
         rows = [kind(rng, number) for number in range(first, first + rows_per_chunk)]
         store.write(ended(rows), first, durable=False)
@@ -61,19 +61,19 @@ def test_cached_bytes_is_close_to_the_real_memory_use(
     store.close()
 
 
-def find_some(store: Store) -> None:
+def find_some(store: HistoryDatabase) -> None:
     for job_id in range(1, JOBS, 20):
         store.find(job_id)
 
 
-def list_all(store: Store) -> None:
+def list_all(store: HistoryDatabase) -> None:
     before_id: int | None = JOBS + 1
     while before_id is not None:
-        _, before_id = store.page(Query(), before_id, 100)
+        _, before_id = store.page(HistoryQuery(), before_id, 100)
 
 
 def test_the_cache_evicts_chunks_to_stay_within_its_limit(tmp_path: Path) -> None:
-    store = Store(tmp_path / "history.sqlite", cache_bytes=100_000)
+    store = HistoryDatabase(tmp_path / "history.sqlite", cache_bytes=100_000)
     rng = random.Random(1)
     rows = [rich(rng, number) for number in range(1, JOBS + 1)]
     for row in rows:

@@ -136,6 +136,6 @@ def test_a_chunk_of_a_release_with_other_fields_is_read() -> None:
     ],
 )
 def test_only_what_shrinks_is_compressed(data: bytes, form: int) -> None:
-    stored_form, blob = chunk_codec.compressed(data)
+    stored_form, blob = chunk_codec.compress_chunk(data)
     assert stored_form == form
     assert len(blob) <= len(data)

@@ -16,15 +16,19 @@ from cluster.history import FinishedJob, History
 from cluster.history.chunks import merging
 from cluster.history.hourly_and_daily_totals import DAY_MS
 from cluster.history.record_types import HistoryDamagedError
-from cluster.history.sqlite_store import Store
+from cluster.history.sqlite_store import HistoryDatabase
 from cluster.history.transfer import file_to_file_copy
-from cluster.history.transfer.file_to_file_copy import decode_copy, read_copies, store_copy
+from cluster.history.transfer.file_to_file_copy import (
+    decode_chunk_copy,
+    read_chunk_copies,
+    store_chunk_copy,
+)
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Store:
+def store(tmp_path: Path) -> HistoryDatabase:
     """A store with forty chunks of five jobs, and one more chunk in which job 7 ends again."""
-    store = Store(tmp_path / "history.sqlite", cache_bytes=0)
+    store = HistoryDatabase(tmp_path / "history.sqlite", cache_bytes=0)
     for n in range(40):
         rows = [job(5 * n + each + 1, n + 1, schedule_id="s") for each in range(5)]
         store.write(ended(rows), n + 1, durable=False)
@@ -32,58 +36,60 @@ def store(tmp_path: Path) -> Store:
     return store
 
 
-def _taken(store: Store, pieces: Iterable[bytes]) -> int:
+def _taken(store: HistoryDatabase, pieces: Iterable[bytes]) -> int:
     count = 0
     for piece in pieces:
-        copy = decode_copy(piece)
+        copy = decode_chunk_copy(piece)
         rows = copy.rows()
-        count += store_copy(store, copy, rows, range(len(rows.ids)))
+        count += store_chunk_copy(store, copy, rows, range(len(rows.ids)))
     return count
 
 
-def _rows(store: Store) -> list[FinishedJob | None]:
+def _rows(store: HistoryDatabase) -> list[FinishedJob | None]:
     return [store.find(job_id) for job_id in range(1, 201)]
 
 
 def test_chunks_merged_during_a_copy_are_copied_once(
-    tmp_path: Path, store: Store, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, store: HistoryDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(file_to_file_copy, "BYTES_MAX", 1)  # a chunk at a time
-    other, last, count = Store(tmp_path / "other.sqlite"), 0, 0
+    other, last, count = HistoryDatabase(tmp_path / "other.sqlite"), 0, 0
     for _ in range(20):
-        found, pieces = read_copies(store, last, 99)
+        found, pieces = read_chunk_copies(store, last, 99)
         assert found is not None
         last, count = found, count + _taken(other, pieces)
-    monkeypatch.setattr(merging, "FIRST", merging.MergePass("merged_to", 16, 2))
-    merger = merging.Merger(Store(tmp_path / "history.sqlite", 0), store, DAY_MS)
+    monkeypatch.setattr(merging, "FIRST_PASS", merging.MergePass("merged_to", 16, 2))
+    merger = merging.ChunkMerger(HistoryDatabase(tmp_path / "history.sqlite", 0), store, DAY_MS)
     for _ in merger.steps():
         pass
     assert merger.chunks_merged
     monkeypatch.undo()
-    left, pieces = read_copies(store, last, 99)
+    left, pieces = read_chunk_copies(store, last, 99)
     assert left is None
     assert count + _taken(other, pieces) == 201
     assert _rows(other) == _rows(store)
     assert len(other.runs("s", None, 1 << 62, 999)) == 200
 
 
-def test_jobs_that_ended_after_the_index_are_not_copied(tmp_path: Path, store: Store) -> None:
-    other = Store(tmp_path / "other.sqlite")
-    assert _taken(other, read_copies(store, 0, 30)[1]) == 150
+def test_jobs_that_ended_after_the_index_are_not_copied(
+    tmp_path: Path, store: HistoryDatabase
+) -> None:
+    other = HistoryDatabase(tmp_path / "other.sqlite")
+    assert _taken(other, read_chunk_copies(store, 0, 30)[1]) == 150
     seven = other.find(7)
     assert seven is not None and seven.status == "completed"
 
 
-def test_a_damaged_chunk_is_not_copied(store: Store) -> None:
+def test_a_damaged_chunk_is_not_copied(store: HistoryDatabase) -> None:
     store.db.execute("UPDATE chunk SET rows = x'00' WHERE id = 3")
     with pytest.raises(HistoryDamagedError) as caught:
-        read_copies(store, 0, 99)
+        read_chunk_copies(store, 0, 99)
     assert caught.value.chunk_id == 3
 
 
 @pytest.mark.parametrize("as_stored", [True, False])
 async def test_a_restored_history_omits_jobs_that_are_live_or_newer_than_the_state(
-    tmp_path: Path, store: Store, as_stored: bool
+    tmp_path: Path, store: HistoryDatabase, as_stored: bool
 ) -> None:
     """Checks both backup formats. Earlier releases read the one with `as_stored=False`."""
     expected = _rows(store)
@@ -99,6 +105,6 @@ async def test_a_restored_history_omits_jobs_that_are_live_or_newer_than_the_sta
     past.finish(99, [])
     past.close()
     await history.close()
-    restored = Store(tmp_path / "restored.sqlite")
+    restored = HistoryDatabase(tmp_path / "restored.sqlite")
     assert _rows(restored) == [*expected[:4], None, *expected[5:150], *[None] * 50]
     restored.close()

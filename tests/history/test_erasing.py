@@ -9,7 +9,7 @@ import pytest
 from history_rig import job, lot, tidy
 
 from cluster.clock import ManualClock
-from cluster.history import FinishedJob, History, PastEvent
+from cluster.history import FinishedJob, History, ScheduleEventRecord
 from cluster.history.hourly_and_daily_totals import DAY_MS
 
 NOW_MS = 1_700_000_000_000
@@ -45,7 +45,8 @@ async def test_erase_removes_only_the_tenants_older_jobs(tmp_path: Path, is_coun
     for rows in (old[:3_000], old[3_000:], new):
         history.add(rows[0].index, lot(rows))
     history.add_schedule_events(
-        9_000, [PastEvent(n, each, NOW_MS, "paused") for n, each in enumerate(SCHEDULES, 1)]
+        9_000,
+        [ScheduleEventRecord(n, each, NOW_MS, "paused") for n, each in enumerate(SCHEDULES, 1)],
     )
     await history.flushed(9_000)
     if is_counted:
@@ -74,7 +75,7 @@ async def test_a_new_cell_keeps_only_its_tenants_jobs_and_later_jobs(tmp_path: P
     for rows in (old, new):
         history.add(rows[0].index, lot(rows))
     names = ("nightly", "red-x.nightly", "red.nightly", "red0.nightly", "blue.nightly")
-    events = [PastEvent(n, each, NOW_MS, "paused") for n, each in enumerate(names, 1)]
+    events = [ScheduleEventRecord(n, each, NOW_MS, "paused") for n, each in enumerate(names, 1)]
     history.add_schedule_events(9_000, events)
     await history.flushed(9_000)
     history.keep_only(("redder", "red"), NOW_MS + DAY_MS)

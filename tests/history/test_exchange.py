@@ -12,10 +12,10 @@ import pytest
 from history_rig import as_dict, job, lot, tidy
 
 from cluster.clock import ManualClock
-from cluster.history import FinishedJob, History, HistoryError, PastAttempt, PastEvent
+from cluster.history import FinishedJob, History, HistoryError, PastAttempt, ScheduleEventRecord
 from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.transfer import send_and_receive_thread as exchanging
-from cluster.history.transfer.gaps import Gap, LogCursor
+from cluster.history.transfer.gaps import HistoryGap, LogCursor
 from cluster.history.transfer.send_and_receive_thread import RangeMissingError
 from cluster.history.transfer.transfer_message import (
     ROWS_MAX,
@@ -24,7 +24,7 @@ from cluster.history.transfer.transfer_message import (
     TransferMessageError,
 )
 from cluster.machine.durable.step_journal import Function, Record
-from cluster.machine.effects import UNDONE
+from cluster.machine.effects import UNDONE_ERROR_TYPE
 from tests import nightly
 
 DAY_MS = 86_400_000
@@ -61,8 +61,10 @@ def some_job(rng: random.Random, job_id: int, index: int) -> FinishedJob:
     return job(job_id, index, status, **fields)
 
 
-def events_of(index: int) -> list[PastEvent]:
-    return [PastEvent(index << 20, "s1", 1_000 + index, "skipped")] if index % 7 == 0 else []
+def events_of(index: int) -> list[ScheduleEventRecord]:
+    return (
+        [ScheduleEventRecord(index << 20, "s1", 1_000 + index, "skipped")] if index % 7 == 0 else []
+    )
 
 
 class Nodes:
@@ -152,7 +154,7 @@ async def test_a_fresh_history_becomes_equal_to_its_peers(nodes: Nodes, seed: in
     target = nodes.history("target")
     await skipped_to(target, ENTRIES + 1)
     assert not target.is_complete
-    assert target.gaps == [Gap(1, 0, ENTRIES + 1, 10_000)]
+    assert target.gaps == [HistoryGap(1, 0, ENTRIES + 1, 10_000)]
     assert await fetch(source, target) >= 3
     assert target.is_complete
     assert await content(target) == await content(source)
@@ -166,7 +168,7 @@ async def test_a_fresh_history_becomes_equal_to_its_peers(nodes: Nodes, seed: in
 async def test_undone_jobs_are_not_counted_after_a_fetch(nodes: Nodes) -> None:
     """This holds although the target learns of the undo before it fetches the cancellation."""
     away = [job(n, 5, "cancelled") for n in range(1, 100)]
-    undone = [job(n, 9, "cancelled", error_type=UNDONE) for n in range(1, 100)]
+    undone = [job(n, 9, "cancelled", error_type=UNDONE_ERROR_TYPE) for n in range(1, 100)]
     last = [job(n, 12) for n in range(1, 60)]
     source = await nodes.full("source", {5: away, 9: undone, 12: last})
     target = nodes.history("target")
@@ -387,7 +389,7 @@ async def test_a_history_with_a_destroyed_file_fetches_all_entries_up_to_its_sna
     target = nodes.history("target")
     target.skip_to(200, 9_999)  # the node's own snapshot
     await fed(target, {index: rows for index, rows in entries.items() if index > 200})
-    assert target.gaps == [Gap(1, 0, 200, 9_999)]
+    assert target.gaps == [HistoryGap(1, 0, 200, 9_999)]
     await fetch(source, target)
     assert await content(target) == await content(source)
     assert len(list(nodes.path("target").parent.glob("history.sqlite.damaged-*"))) == 1

@@ -7,11 +7,11 @@ from pathlib import Path
 from history_rig import ended, job
 
 from cluster.history.chunks.chunk_codec import Chunk
-from cluster.history.record_types import Query
-from cluster.history.sqlite_store import Store
+from cluster.history.record_types import HistoryQuery
+from cluster.history.sqlite_store import HistoryDatabase
 
 
-class Counting(Store):
+class Counting(HistoryDatabase):
     reads = 0
 
     def chunk(self, chunk_id: int) -> Chunk:
@@ -24,7 +24,7 @@ def test_jobs_that_ended_several_times_cause_no_extra_reads(tmp_path: Path) -> N
     store = Counting(tmp_path / "history.sqlite", cache_bytes=0)
     for index in (1, 2, 3):
         store.write(ended([job(job_id, index) for job_id in range(1, 101)]), index, durable=False)
-    rows, _ = store.page(Query(), 1_000, 500)
+    rows, _ = store.page(HistoryQuery(), 1_000, 500)
     store.close()
     assert [(row.job_id, row.index) for row in rows] == [(i, 3) for i in range(100, 0, -1)]
     assert store.reads == 3

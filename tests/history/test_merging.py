@@ -16,10 +16,10 @@ from cluster.history import FinishedJob, History, PastAttempt
 from cluster.history.chunks import merging
 from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.chunks.inserts import BAND_BITS, ChunkInserter
-from cluster.history.chunks.merging import Merger
-from cluster.history.pruning_and_merging import Maintenance
-from cluster.history.record_types import HistoryError, Query
-from cluster.history.sqlite_store import Store
+from cluster.history.chunks.merging import ChunkMerger
+from cluster.history.pruning_and_merging import HistoryMaintenance
+from cluster.history.record_types import HistoryError, HistoryQuery
+from cluster.history.sqlite_store import HistoryDatabase
 from cluster.history.transfer import transfer_message as cutting
 from cluster.history.transfer.transfer_message import TransferCodec
 
@@ -31,7 +31,7 @@ STRETCH = 64  # chunks
 
 @pytest.fixture(autouse=True)
 def short_stretches(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(merging, "FIRST", merging.FIRST._replace(chunks_max=STRETCH))
+    monkeypatch.setattr(merging, "FIRST_PASS", merging.FIRST_PASS._replace(chunks_max=STRETCH))
 
 
 @pytest.fixture
@@ -40,8 +40,8 @@ def path(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def store(path: Path) -> Iterator[Store]:
-    opened = Store(path)
+def store(path: Path) -> Iterator[HistoryDatabase]:
+    opened = HistoryDatabase(path)
     yield opened
     opened.close()
 
@@ -57,7 +57,7 @@ def some_job(rng: random.Random, job_id: int, index: int, every_ms: int) -> Fini
 
 
 def at_an_ordinary_pace(
-    store: Store, jobs: int, seed: int = 1, every_ms: int = 300, reach: int = 50
+    store: HistoryDatabase, jobs: int, seed: int = 1, every_ms: int = 300, reach: int = 50
 ) -> list[FinishedJob]:
     """Writes jobs one at a time, some twice. Returns each job's last row, highest id first."""
     rng = random.Random(seed)
@@ -71,12 +71,12 @@ def at_an_ordinary_pace(
     return [found[job_id] for job_id in sorted(found, reverse=True)]
 
 
-def chunks(store: Store) -> int:
+def chunks(store: HistoryDatabase) -> int:
     (count,) = store.db.execute("SELECT count(*) FROM chunk").fetchone()
     return int(count)
 
 
-def listed(store: Store, query: Query = Query()) -> list[FinishedJob]:  # noqa: B008
+def listed(store: HistoryDatabase, query: HistoryQuery = HistoryQuery()) -> list[FinishedJob]:  # noqa: B008
     rows, before_id = list[FinishedJob](), ID_MAX
     while before_id is not None:
         page, before_id = store.page(query, before_id, 500)
@@ -84,9 +84,9 @@ def listed(store: Store, query: Query = Query()) -> list[FinishedJob]:  # noqa: 
     return rows
 
 
-def merge(path: Path, store: Store, span_ms: int = HOUR_MS) -> Merger:
-    reader = Store(path, cache_bytes=0)
-    merger = Merger(reader, store, span_ms)
+def merge(path: Path, store: HistoryDatabase, span_ms: int = HOUR_MS) -> ChunkMerger:
+    reader = HistoryDatabase(path, cache_bytes=0)
+    merger = ChunkMerger(reader, store, span_ms)
     for _ in merger.steps():
         pass
     reader.close()
@@ -95,7 +95,7 @@ def merge(path: Path, store: Store, span_ms: int = HOUR_MS) -> Merger:
 
 @pytest.mark.parametrize("seed", range(3))
 def test_many_small_chunks_become_a_few_with_the_same_rows(
-    path: Path, store: Store, seed: int
+    path: Path, store: HistoryDatabase, seed: int
 ) -> None:
     expected = at_an_ordinary_pace(store, 3 * STRETCH + 9, seed)
     ends = store.db.execute("SELECT sum(jobs) FROM chunk").fetchone()
@@ -107,22 +107,26 @@ def test_many_small_chunks_become_a_few_with_the_same_rows(
     assert [row.job_id for row in store.runs("s", None, ID_MAX, 9999)] == [
         row.job_id for row in expected if row.schedule_id
     ]
-    for query in (Query("failed"), Query(tag="t1"), Query(queue="mail", status="completed")):
+    for query in (
+        HistoryQuery("failed"),
+        HistoryQuery(tag="t1"),
+        HistoryQuery(queue="mail", status="completed"),
+    ):
         wanted = [r for r in expected if query.accepts(r.status, r.queue, r.name, r.tags)]
         assert listed(store, query) == wanted
 
 
 def test_merged_chunks_are_not_read_or_merged_again(
-    path: Path, store: Store, monkeypatch: pytest.MonkeyPatch
+    path: Path, store: HistoryDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     at_an_ordinary_pace(store, 2 * STRETCH)
     assert merge(path, store).chunks_merged >= 2 * STRETCH - 10
-    monkeypatch.setattr(Merger, "_merge", None)
+    monkeypatch.setattr(ChunkMerger, "_merge", None)
     assert merge(path, store).chunks_merged == 0
 
 
 def test_jobs_of_many_bands_are_merged_by_the_second_pass(
-    path: Path, store: Store, monkeypatch: pytest.MonkeyPatch
+    path: Path, store: HistoryDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(merging, "STRETCH_ROWS", 4 * STRETCH)
     rng = random.Random(1)
@@ -135,7 +139,7 @@ def test_jobs_of_many_bands_are_merged_by_the_second_pass(
     assert listed(store) == sorted(rows, key=lambda row: -row.job_id)
 
 
-def test_a_merged_chunk_spans_a_limited_time(path: Path, store: Store) -> None:
+def test_a_merged_chunk_spans_a_limited_time(path: Path, store: HistoryDatabase) -> None:
     """Otherwise one younger job would keep all the old jobs of its chunk from being pruned."""
     at_an_ordinary_pace(store, 200, every_ms=HOUR_MS // 20)
     merge(path, store, span_ms=HOUR_MS)
@@ -145,7 +149,7 @@ def test_a_merged_chunk_spans_a_limited_time(path: Path, store: Store) -> None:
     assert min(left) >= NOW_MS + 4 * HOUR_MS
 
 
-def test_the_size_of_a_merged_chunk_is_limited(path: Path, store: Store) -> None:
+def test_the_size_of_a_merged_chunk_is_limited(path: Path, store: HistoryDatabase) -> None:
     payload = bytes(145_000)  # It compresses to almost nothing. Seven fit into a chunk.
     rows = [job(n, n, finished_ms=NOW_MS, payload=payload) for n in range(1, STRETCH + 1)]
     for row in rows:
@@ -156,7 +160,7 @@ def test_the_size_of_a_merged_chunk_is_limited(path: Path, store: Store) -> None
 
 
 def test_a_failed_merge_leaves_the_old_chunks(
-    path: Path, store: Store, monkeypatch: pytest.MonkeyPatch
+    path: Path, store: HistoryDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expected = at_an_ordinary_pace(store, STRETCH)
     before = chunks(store)
@@ -175,10 +179,12 @@ def test_a_failed_merge_leaves_the_old_chunks(
     assert chunks(store) < before // 4
 
 
-def test_a_chunk_pruned_during_a_merge_is_not_brought_back(path: Path, store: Store) -> None:
+def test_a_chunk_pruned_during_a_merge_is_not_brought_back(
+    path: Path, store: HistoryDatabase
+) -> None:
     at_an_ordinary_pace(store, STRETCH, every_ms=1000)
-    reader = Store(path, cache_bytes=0)
-    steps = Merger(reader, store, HOUR_MS).steps()
+    reader = HistoryDatabase(path, cache_bytes=0)
+    steps = ChunkMerger(reader, store, HOUR_MS).steps()
     for _ in range(2):
         next(steps)  # some are read, none is replaced yet
     assert chunks(store) == STRETCH
@@ -189,9 +195,11 @@ def test_a_chunk_pruned_during_a_merge_is_not_brought_back(path: Path, store: St
     reader.close()
 
 
-def test_a_reader_finds_a_job_whose_chunk_is_merged_meanwhile(path: Path, store: Store) -> None:
+def test_a_reader_finds_a_job_whose_chunk_is_merged_meanwhile(
+    path: Path, store: HistoryDatabase
+) -> None:
     expected = at_an_ordinary_pace(store, STRETCH)
-    reader = Store(path)
+    reader = HistoryDatabase(path)
     read, merged = reader.chunk, list[int]()
 
     def read_late(chunk_id: int) -> Chunk:
@@ -235,7 +243,9 @@ async def test_a_peer_goes_on_fetching_while_chunks_are_merged(
         await history.close()
 
 
-def test_a_damaged_chunk_is_left_for_its_readers_to_find(path: Path, store: Store) -> None:
+def test_a_damaged_chunk_is_left_for_its_readers_to_find(
+    path: Path, store: HistoryDatabase
+) -> None:
     at_an_ordinary_pace(store, STRETCH)
     store.db.execute("UPDATE chunk SET rows = x'00' WHERE id = 7")
     merge(path, store)
@@ -244,7 +254,9 @@ def test_a_damaged_chunk_is_left_for_its_readers_to_find(path: Path, store: Stor
         listed(store)
 
 
-def test_a_power_failure_at_any_moment_loses_nothing(tmp_path: Path, store: Store) -> None:
+def test_a_power_failure_at_any_moment_loses_nothing(
+    tmp_path: Path, store: HistoryDatabase
+) -> None:
     """Any prefix of the unsynced write-ahead log may survive, so the test opens each prefix."""
     expected = at_an_ordinary_pace(store, STRETCH)
     store.write(ended([]), STRETCH, durable=True, complete_to=STRETCH)
@@ -262,7 +274,7 @@ def test_a_power_failure_at_any_moment_loses_nothing(tmp_path: Path, store: Stor
         left = tmp_path / "after" / path.name
         shutil.copy(path, left)
         left.with_name(log.name).write_bytes(written[: 32 + frame * (page_bytes + 24)])
-        after = Store(left)
+        after = HistoryDatabase(left)
         assert listed(after) == expected
         assert after.write_progress()[:2] == (STRETCH, STRETCH)
         counts.add(chunks(after))
@@ -270,10 +282,10 @@ def test_a_power_failure_at_any_moment_loses_nothing(tmp_path: Path, store: Stor
     assert len(counts) >= 2  # before and after a replacement
 
 
-def test_pruning_goes_in_growing_steps_and_then_rests(path: Path, store: Store) -> None:
+def test_pruning_goes_in_growing_steps_and_then_rests(path: Path, store: HistoryDatabase) -> None:
     clock = ManualClock(NOW_MS)
     at_an_ordinary_pace(store, 100)
-    upkeep = Maintenance(path, store, HOUR_MS, clock)
+    upkeep = HistoryMaintenance(path, store, HOUR_MS, clock)
     clock.advance(2 * HOUR_MS)
     assert upkeep.step() > 0
     assert upkeep.stats()["pruned_chunks"] == 16

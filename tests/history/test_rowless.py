@@ -17,7 +17,7 @@ from cluster.machine.commands import (
     RegisterWorker,
     SubmitJobs,
 )
-from cluster.machine.effects import Ended as Lot
+from cluster.machine.effects import EndedJobs as Lot
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 

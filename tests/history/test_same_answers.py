@@ -17,8 +17,8 @@ from cluster.history.background_writer import WriteBuffer
 from cluster.history.chunks import inverted_index as postings
 from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.hourly_and_daily_totals import TotalsAggregator
-from cluster.history.record_types import Query
-from cluster.history.sqlite_store import Store
+from cluster.history.record_types import HistoryQuery
+from cluster.history.sqlite_store import HistoryDatabase
 from cluster.machine.jobs.description_and_metadata import Notes, Search
 from cluster.machine.queue_and_task_controls import QueueSet
 from tests import nightly
@@ -30,17 +30,17 @@ NAMES, QUEUES, TAGS, SCHEDULES = (
     ("s", "t"),
 )
 QUERIES = [
-    Query(*values)
+    HistoryQuery(*values)
     for values in product((None, *STATUSES), (None, "mail"), (None, "send"), (None, "eu", "e"))
 ] + [
-    Query(status, notes=Search.of(metadata, words))
+    HistoryQuery(status, notes=Search.of(metadata, words))
     for status, metadata, words in product(
         (None, "failed"), ((), (("order", "4"),), (("order", "4"), ("a", ""))), ((), ("may",))
     )
     if metadata or words
 ]
 QUERIES += [
-    Query(status, queues=QueueSet(frozenset(names), beginnings))
+    HistoryQuery(status, queues=QueueSet(frozenset(names), beginnings))
     for status, names, beginnings in product(
         (None, "failed"), ((), ("mail",)), ((), ("red.",), ("red.mail.",), ("red.m", "d"))
     )
@@ -108,20 +108,20 @@ def latest(rows: Sequence[FinishedJob]) -> list[FinishedJob]:
     return [by_id[job_id] for job_id in sorted(by_id, reverse=True)]
 
 
-def matching(rows: Sequence[FinishedJob], query: Query) -> list[FinishedJob]:
+def matching(rows: Sequence[FinishedJob], query: HistoryQuery) -> list[FinishedJob]:
     return [
         row for row in rows if query.accepts(row.status, row.queue, row.name, row.tags, row.notes)
     ]
 
 
-def pages(store: Store, query: Query, limit: int) -> Iterator[FinishedJob]:
+def pages(store: HistoryDatabase, query: HistoryQuery, limit: int) -> Iterator[FinishedJob]:
     before_id: int | None = 1 << 62
     while before_id is not None:
         rows, before_id = store.page(query, before_id, limit)
         yield from rows
 
 
-def count(store: Store) -> None:
+def count(store: HistoryDatabase) -> None:
     """Updates the totals and the search index, as the background maintenance does."""
     for counted in TotalsAggregator(store.db, store.chunk).steps():
         if counted is not None:
@@ -130,7 +130,7 @@ def count(store: Store) -> None:
         postings.write_postings(store.db, *found)
 
 
-def check(store: Store, expected: list[FinishedJob]) -> None:
+def check(store: HistoryDatabase, expected: list[FinishedJob]) -> None:
     for row in expected:
         assert store.find(row.job_id) == row
     for query in QUERIES:
@@ -150,7 +150,9 @@ def test_queries_of_the_file_match_a_plain_list_of_rows(
     expected = latest(rows)
     cut = len(rows) * share // 100
     with TemporaryDirectory() as folder:
-        at_once, in_two = (Store(Path(folder) / name) for name in ("a.sqlite", "b.sqlite"))
+        at_once, in_two = (
+            HistoryDatabase(Path(folder) / name) for name in ("a.sqlite", "b.sqlite")
+        )
         at_once.write(ended(rows), 9, durable=False)
         check(at_once, expected)
         count(at_once)
@@ -178,7 +180,7 @@ def test_queries_of_the_buffer_match_a_plain_list_of_rows(
     for query in QUERIES:
         assert list(buffer.newest(query, 1 << 62)) == matching(expected, query)
     below = [row for row in expected if row.job_id < before_id]
-    assert list(buffer.newest(Query(), before_id)) == below
+    assert list(buffer.newest(HistoryQuery(), before_id)) == below
     for schedule_id, nominal_ms in product(SCHEDULES, (None, 5)):
         found = {row.job_id: row for row in buffer.runs(schedule_id, nominal_ms, before_id)}
         of_it = [row for row in below if row.schedule_id == schedule_id]

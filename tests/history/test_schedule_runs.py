@@ -9,9 +9,9 @@ import pytest
 from history_rig import ended, job, lot
 
 from cluster.clock import ManualClock
-from cluster.history import FinishedJob, History, PastEvent
+from cluster.history import FinishedJob, History, ScheduleEventRecord
 from cluster.history.record_types import HistoryError
-from cluster.history.sqlite_store import Store
+from cluster.history.sqlite_store import HistoryDatabase
 
 MINUTE_MS = 60_000
 
@@ -33,8 +33,12 @@ def run(job_id: int, schedule_id: str = "a", minute: int = 0, **more: Any) -> Fi
     return job(job_id, schedule_id=schedule_id, nominal_ms=minute * MINUTE_MS, **fields)
 
 
-def event(seq: int, schedule_id: str = "a", at_ms: int = 5, kind: str = "skipped") -> PastEvent:
-    return PastEvent(seq, schedule_id, at_ms, kind, MINUTE_MS, 2 * MINUTE_MS, 2, "overlap")
+def event(
+    seq: int, schedule_id: str = "a", at_ms: int = 5, kind: str = "skipped"
+) -> ScheduleEventRecord:
+    return ScheduleEventRecord(
+        seq, schedule_id, at_ms, kind, MINUTE_MS, 2 * MINUTE_MS, 2, "overlap"
+    )
 
 
 async def ids(history: History, *asked: object) -> list[int]:
@@ -88,7 +92,7 @@ async def test_events_are_listed_newest_first_and_a_replay_adds_none(path: Path)
 
 
 def test_old_runs_and_events_are_pruned_with_their_chunks(path: Path) -> None:
-    store = Store(path)
+    store = HistoryDatabase(path)
     store.write(ended([run(1, finished_ms=10)]), 1, durable=False, events=[event(1, at_ms=10)])
     store.write(ended([run(2, finished_ms=90)]), 2, durable=False, events=[event(2, at_ms=90)])
     assert store.prune(50, 16) == (1, 1)
@@ -107,7 +111,7 @@ async def test_events_alone_are_pruned_too(path: Path) -> None:
     history.add_schedule_events(2, [event(3, at_ms=960)])
     await history.flushed(2)
     await history.close()
-    store = Store(path)
+    store = HistoryDatabase(path)
     store.prune(900, 16)
     assert [each.seq for each in store.events("a", 99, 9)] == [3, 2]
     store.close()
@@ -122,7 +126,7 @@ async def test_events_alone_are_pruned_too(path: Path) -> None:
     ],
 )
 def test_a_file_that_is_too_old_is_left_alone(path: Path, older: str) -> None:
-    store = Store(path)
+    store = HistoryDatabase(path)
     store.write(ended([run(1, "")]), 1, durable=True)
     store.close()
     with sqlite3.connect(path) as db:
@@ -130,5 +134,5 @@ def test_a_file_that_is_too_old_is_left_alone(path: Path, older: str) -> None:
     db.close()
     before = path.read_bytes()
     with pytest.raises(HistoryError, match="before feature level 4"):
-        Store(path)
+        HistoryDatabase(path)
     assert path.read_bytes() == before

@@ -8,10 +8,10 @@ import pytest
 from history_rig import ended, job
 
 from cluster.history.chunks import chunk_signatures_for_search
-from cluster.history.chunks.merging import Merger
+from cluster.history.chunks.merging import ChunkMerger
 from cluster.history.hourly_and_daily_totals import DAY_MS
-from cluster.history.record_types import Query
-from cluster.history.sqlite_store import Store
+from cluster.history.record_types import HistoryQuery
+from cluster.history.sqlite_store import HistoryDatabase
 from cluster.machine.jobs.description_and_metadata import Notes, Search
 from cluster.machine.queue_and_task_controls import QueueSet
 
@@ -20,10 +20,10 @@ OF_RED = QueueSet(beginnings=("red.",))
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Store:
+def store(tmp_path: Path) -> HistoryDatabase:
     """Each chunk has a failed job, a job in the queue `mail` and a job with the tag `eu`. Only the
     first chunk has one job with all three properties."""
-    store = Store(tmp_path / "history.sqlite", cache_bytes=0)
+    store = HistoryDatabase(tmp_path / "history.sqlite", cache_bytes=0)
     for n in range(CHUNKS):
         first = (n + 1) << 12
         rows = [job(first, n, "failed"), job(first + 1, n, queue="mail")]
@@ -31,18 +31,19 @@ def store(tmp_path: Path) -> Store:
         if not n:
             rows.append(job(first + 3, n, "failed", queue="mail", tags=("eu",), name="rare"))
         store.write(ended(rows), n, durable=False)
-    for _ in Merger(store, store, DAY_MS).steps():
+    for _ in ChunkMerger(store, store, DAY_MS).steps():
         pass
     return store
 
 
 @pytest.mark.parametrize(
     "query",
-    [Query("failed", "mail"), Query("failed", tag="eu"), Query(None, "mail", None, "eu"),
-     Query("failed", "mail", "rare", "eu"), Query("completed", "mail", None, "eu")],
+    [HistoryQuery("failed", "mail"), HistoryQuery("failed", tag="eu"),
+     HistoryQuery(None, "mail", None, "eu"),
+     HistoryQuery("failed", "mail", "rare", "eu"), HistoryQuery("completed", "mail", None, "eu")],
 )  # fmt: skip
 def test_chunks_where_no_single_job_matches_all_filters_are_not_read(
-    store: Store, query: Query, monkeypatch: pytest.MonkeyPatch
+    store: HistoryDatabase, query: HistoryQuery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     read: list[int] = []
     chunk = store.chunk
@@ -53,18 +54,18 @@ def test_chunks_where_no_single_job_matches_all_filters_are_not_read(
 
 
 def test_other_tenants_chunks_are_not_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    store = Store(tmp_path / "history.sqlite", cache_bytes=0)
+    store = HistoryDatabase(tmp_path / "history.sqlite", cache_bytes=0)
     for n in range(CHUNKS):
         whose = "blue" if n else "red"
         store.write(ended([job(n + 1 << 12, n, queue=f"{whose}.mail")]), n, durable=False)
     read: list[int] = []
     chunk = store.chunk
     monkeypatch.setattr(store, "chunk", lambda chunk_id: read.append(chunk_id) or chunk(chunk_id))
-    found, _ = store.page(Query(queues=OF_RED), 1 << 62, 100)
+    found, _ = store.page(HistoryQuery(queues=OF_RED), 1 << 62, 100)
     assert ([row.job_id for row in found], read) == ([1 << 12], [1])
 
 
-def test_signatures_are_pruned_with_their_chunks(store: Store) -> None:
+def test_signatures_are_pruned_with_their_chunks(store: HistoryDatabase) -> None:
     store.prune(1, CHUNKS - 1)
     assert store.db.execute("SELECT count(*) FROM signature").fetchone() == (1,)
 
@@ -72,7 +73,7 @@ def test_signatures_are_pruned_with_their_chunks(store: Store) -> None:
 def test_a_chunk_with_too_many_distinct_labels_has_no_signature() -> None:
     names = [f"task-{n}" for n in range(chunk_signatures_for_search.BYTES_MAX)]
     columns = ["completed"] * len(names), ["default"] * len(names), names, [()] * len(names)
-    assert chunk_signatures_for_search.of(*columns) is None
+    assert chunk_signatures_for_search.compute(*columns) is None
 
 
 @pytest.mark.parametrize(
@@ -83,7 +84,7 @@ def test_a_search_by_notes_reads_the_chunks_that_have_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, wanted: Search
 ) -> None:
     """The search also covers chunks that are not indexed yet, and skips those without notes."""
-    store = Store(tmp_path / "history.sqlite", cache_bytes=0)
+    store = HistoryDatabase(tmp_path / "history.sqlite", cache_bytes=0)
     for n in range(CHUNKS):
         said = "Seven, of 7" if n == 7 else "others"
         text = Notes(said, {"order": str(n)}).text if n % 2 else b""
@@ -91,33 +92,41 @@ def test_a_search_by_notes_reads_the_chunks_that_have_them(
     read: list[int] = []
     chunk = store.chunk
     monkeypatch.setattr(store, "chunk", lambda chunk_id: read.append(chunk_id) or chunk(chunk_id))
-    found, _ = store.page(Query(notes=wanted), 1 << 62, 100)
+    found, _ = store.page(HistoryQuery(notes=wanted), 1 << 62, 100)
     assert ([row.job_id for row in found], read) == ([8 << 12], [8])
     store.prune(1, CHUNKS)
     assert store.db.execute("SELECT count(*) FROM noted").fetchone() == (0,)
 
 
 def test_the_index_alone_answers_a_search_without_matches(
-    store: Store, monkeypatch: pytest.MonkeyPatch
+    store: HistoryDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The search examines no chunk, but still finds a chunk that is written later."""
     asked: list[str] = []
     read = store._read
     monkeypatch.setattr(store, "_read", lambda sql, args=(): asked.append(sql) or read(sql, args))
-    for query in (Query(name="none"), Query("cancelled"), Query(queues=OF_RED)):
+    for query in (
+        HistoryQuery(name="none"),
+        HistoryQuery("cancelled"),
+        HistoryQuery(queues=OF_RED),
+    ):
         asked.clear()
         assert store.page(query, 1 << 62, 9) == ([], None)
         assert not [sql for sql in asked if "first_id" in sql]
     store.write(ended([job(7, 99, "cancelled", name="none", queue="red.mail")]), 99, durable=False)
-    for query in (Query(name="none"), Query("cancelled"), Query(queues=OF_RED)):
+    for query in (
+        HistoryQuery(name="none"),
+        HistoryQuery("cancelled"),
+        HistoryQuery(queues=OF_RED),
+    ):
         assert [row.job_id for row in store.page(query, 1 << 62, 9)[0]] == [7]
 
 
-def test_the_index_drops_pruned_chunks(store: Store) -> None:
+def test_the_index_drops_pruned_chunks(store: HistoryDatabase) -> None:
     """The next pass of the merger removes them."""
     for n in range(40, 80):
         store.write(ended([job(n + 1 << 12, n, finished_ms=9)]), n, durable=False)
     store.prune(5, 99)
-    for _ in Merger(store, store, DAY_MS).steps():
+    for _ in ChunkMerger(store, store, DAY_MS).steps():
         pass
     assert store.db.execute("SELECT min(block) FROM posting").fetchone() == (41 >> 5,)

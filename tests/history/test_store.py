@@ -11,9 +11,9 @@ from history_rig import ended, job, lot
 
 from cluster.history import History, HistoryError
 from cluster.history.chunks.inserts import BAND_BITS, CHUNK_BYTES_MAX
-from cluster.history.record_types import PastEvent, Query
-from cluster.history.sqlite_store import Store
-from cluster.history.transfer.gaps import Gap
+from cluster.history.record_types import HistoryQuery, ScheduleEventRecord
+from cluster.history.sqlite_store import HistoryDatabase
+from cluster.history.transfer.gaps import HistoryGap
 
 BAND = 1 << BAND_BITS
 
@@ -38,7 +38,7 @@ async def test_large_rows_are_split_into_several_chunks(path: Path) -> None:
 
 
 def test_chunks_are_bounded_and_keep_to_their_band(path: Path) -> None:
-    store = Store(path)
+    store = HistoryDatabase(path)
     rows = [job(n) for n in range(BAND - 10, 2 * BAND + 20)]
     store.write(ended(rows), 1, durable=False)
     with sqlite3.connect(path) as db:
@@ -49,7 +49,7 @@ def test_chunks_are_bounded_and_keep_to_their_band(path: Path) -> None:
         (1, BAND, 2 * BAND - 1),
         (2, 2 * BAND, 2 * BAND + 19),
     ]
-    assert store.page(Query(), BAND, 3)[0] == [job(BAND - 1), job(BAND - 2), job(BAND - 3)]
+    assert store.page(HistoryQuery(), BAND, 3)[0] == [job(BAND - 1), job(BAND - 2), job(BAND - 3)]
     store.close()
 
 
@@ -69,7 +69,7 @@ def rot(path: Path, change: str, table: str = "chunk") -> None:
 
 
 def of_the_future(path: Path) -> None:
-    Store(path).close()
+    HistoryDatabase(path).close()
     db = sqlite3.connect(path)
     db.execute("PRAGMA user_version = 99")
     db.close()
@@ -101,7 +101,7 @@ async def test_a_damaged_schedule_event_raises_instead_of_being_omitted(
 ) -> None:
     """Unlike a damaged chunk, a damaged event cannot be set aside and recorded as a gap."""
     history = History.open(path, 0)
-    history.add_schedule_events(1, [PastEvent(1, "s", 1, "paused")])
+    history.add_schedule_events(1, [ScheduleEventRecord(1, "s", 1, "paused")])
     await history.flushed(1)
     rot(path, "event = x'00'", "schedule_event")
     for _ in range(3):
@@ -122,12 +122,12 @@ async def test_a_damaged_chunk_is_set_aside_and_its_range_becomes_a_gap(path: Pa
     rot(path, "rows = x'00' WHERE first_index = 6")
     assert [row.job_id for row in await history.list()] == [3 * BAND, 1]
     assert await history.lookup(2 * BAND) is None
-    assert list(history.gaps) == [Gap(6, 0, 6, 6)]
+    assert list(history.gaps) == [HistoryGap(6, 0, 6, 6)]
     assert (history.stats()["chunks_damaged"], told) == (1, [1])
     assert [each.read_bytes() for each in path.parent.glob("*.damaged-chunk-*")] == [b"\0"]
     await history.close()
     history = History.open(path, 0)
-    assert list(history.gaps) == [Gap(6, 0, 6, 6)]
+    assert list(history.gaps) == [HistoryGap(6, 0, 6, 6)]
     await history.close()
 
 
@@ -141,12 +141,12 @@ async def test_a_replay_works_despite_a_damaged_chunk(path: Path) -> None:
     history.add(5, lot([job(1, 5)]))
     await history.flushed(5)
     assert await history.lookup(1) == job(1, 5)
-    assert list(history.gaps) == [Gap(5, 0, 5, 0)]
+    assert list(history.gaps) == [HistoryGap(5, 0, 5, 0)]
     await history.close()
 
 
 def test_a_write_that_meets_a_full_disk_leaves_nothing_half_done(path: Path) -> None:
-    store = Store(path)
+    store = HistoryDatabase(path)
     (pages,) = store._db.execute("PRAGMA page_count").fetchone()
     store._db.execute(f"PRAGMA max_page_count = {pages + 2}")
     noise = random.Random(1).randbytes(50_000)
@@ -163,7 +163,7 @@ def test_a_write_that_meets_a_full_disk_leaves_nothing_half_done(path: Path) -> 
 
 def test_a_durable_write_writes_even_where_nothing_changes(path: Path) -> None:
     """SQLite skips the sync for an empty commit, which would leave earlier writes unsynced."""
-    store = Store(path)
+    store = HistoryDatabase(path)
     log = path.with_name(path.name + "-wal")
     store.write(ended([job(1)]), 1, durable=False, complete_to=1)
     for _ in range(3):
@@ -174,13 +174,13 @@ def test_a_durable_write_writes_even_where_nothing_changes(path: Path) -> None:
 
 
 def test_a_file_without_a_count_of_syncs_gets_one(path: Path) -> None:
-    store = Store(path)
+    store = HistoryDatabase(path)
     store.write(ended([job(1, 3)]), 3, durable=True, complete_to=3)
     store.close()
     with sqlite3.connect(path) as db:
         db.execute("ALTER TABLE progress DROP COLUMN syncs")
     db.close()
-    store = Store(path)
+    store = HistoryDatabase(path)
     store.write(ended([job(2, 4)]), 4, durable=True, complete_to=4)
     assert [store.find(1), store.find(2)] == [job(1, 3), job(2, 4)]
     assert store.write_progress()[:2] == (4, 4)
@@ -193,14 +193,14 @@ def test_only_the_owner_can_read_the_file_and_its_side_files(path: Path) -> None
 
     umask = os.umask(0o022)
     try:
-        store = Store(path)
+        store = HistoryDatabase(path)
         store.write(ended([job(1)]), 1, durable=False)
         assert modes() == {"": 0o600, "-wal": 0o600, "-shm": 0o600}
         aside = path.with_name(path.name + ".damaged-1")
         aside.touch()
         for each in path.parent.iterdir():
             each.chmod(0o644)  # as an earlier release left them
-        Store(path).close()
+        HistoryDatabase(path).close()
         assert modes() == {"": 0o600, "-wal": 0o600, "-shm": 0o600, ".damaged-1": 0o600}
         store.close()
     finally:

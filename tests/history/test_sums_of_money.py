@@ -11,10 +11,10 @@ from test_totals import NOW_MS
 from cluster.api.access.principals import ANYBODY
 from cluster.api.nodes.outcome_and_cost_report import ReportQuery, _notes, _rows, _visible_totals
 from cluster.history import FinishedJob, hourly_and_daily_totals
-from cluster.history.chunks.merging import Merger
-from cluster.history.hourly_and_daily_totals import DAY_MS, Key, Total
-from cluster.history.sqlite_store import Store
-from cluster.machine.workers.attempt_cost import rate_of
+from cluster.history.chunks.merging import ChunkMerger
+from cluster.history.hourly_and_daily_totals import DAY_MS, JobTotals, TotalsKey
+from cluster.history.sqlite_store import HistoryDatabase
+from cluster.machine.workers.attempt_cost import price_of
 from quorate.wire.outcome_and_cost_report import By
 
 TENANTS = ("red", "blue")
@@ -23,8 +23,8 @@ TENANTS = ("red", "blue")
 def _rows_of_jobs(count: int) -> list[FinishedJob]:
     """Every seventh job has no price, and every twelfth has a failed earlier attempt."""
     rng, made = random.Random(3), list[FinishedJob]()
-    steady = rate_of({"price": "0.37/h"}, 7)
-    cheap = rate_of({"price": "0.11/h", "price.regular": "0.37/h", "preemptible": "true"}, 7)
+    steady = price_of({"price": "0.37/h"}, 7)
+    cheap = price_of({"price": "0.11/h", "price.regular": "0.37/h", "preemptible": "true"}, 7)
     assert steady is not None and cheap is not None
     for job_id in range(1, count + 1):
         took_ms = rng.randrange(5, 40)
@@ -44,15 +44,15 @@ def _rows_of_jobs(count: int) -> list[FinishedJob]:
 
 
 def test_all_sums_agree(tmp_path: Path) -> None:
-    store = Store(tmp_path / "history.sqlite")
+    store = HistoryDatabase(tmp_path / "history.sqlite")
     rows = _rows_of_jobs(3_000)
     for start in range(0, len(rows), 50):
         store.write(ended(rows[start : start + 50]), start + 50, durable=False)
-    for _ in Merger(Store(tmp_path / "history.sqlite", 0), store, DAY_MS).steps():
+    for _ in ChunkMerger(HistoryDatabase(tmp_path / "history.sqlite", 0), store, DAY_MS).steps():
         pass
     found = hourly_and_daily_totals.read(store.db, DAY_MS, 0, "task")
 
-    def asked(by: By, found: dict[Key, Total]) -> tuple[int, ...]:
+    def asked(by: By, found: dict[TotalsKey, JobTotals]) -> tuple[int, ...]:
         answer = _rows(found, ReportQuery(by=by), {*TENANTS})
         fields = ("priced", "cost_micros", "waste_micros", "saved_preemptible_micros")
         return tuple(sum(getattr(row, field) for row in answer) for field in fields)

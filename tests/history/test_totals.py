@@ -12,32 +12,32 @@ from msgspec.structs import replace
 from cluster.clock import ManualClock
 from cluster.history import FinishedJob, History, PastAttempt, hourly_and_daily_totals
 from cluster.history.chunks import merging
-from cluster.history.chunks.merging import Merger
+from cluster.history.chunks.merging import ChunkMerger
 from cluster.history.hourly_and_daily_totals import (
     DAY_MS,
     DUE_STEP_MS,
     HOUR_MS,
-    Key,
+    JobTotals,
     RetryTotals,
-    Total,
     TotalsAggregator,
+    TotalsKey,
 )
 from cluster.history.pruning_and_merging import (
     FAST_PAUSE_FACTOR,
     MERGE_PAUSE_FACTOR,
     PRUNE_PAUSE_FACTOR,
-    Maintenance,
+    HistoryMaintenance,
 )
-from cluster.history.record_types import Query
-from cluster.history.sqlite_store import Store
-from cluster.machine.effects import UNDONE
+from cluster.history.record_types import HistoryQuery
+from cluster.history.sqlite_store import HistoryDatabase
+from cluster.machine.effects import UNDONE_ERROR_TYPE
 
 NOW_MS = 40 * DAY_MS
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Store:
-    return Store(tmp_path / "history.sqlite")
+def store(tmp_path: Path) -> HistoryDatabase:
+    return HistoryDatabase(tmp_path / "history.sqlite")
 
 
 def _rows(first: int, count: int, seed: int = 0) -> list[FinishedJob]:
@@ -53,18 +53,20 @@ def _rows(first: int, count: int, seed: int = 0) -> list[FinishedJob]:
     ]  # fmt: skip
 
 
-def _work(merger: Merger) -> None:
+def _work(merger: ChunkMerger) -> None:
     for _ in merger.steps():
         pass
 
 
-def _sums(store: Store, kind: str = "task", span_ms: int = DAY_MS) -> dict[Key, Total]:
+def _sums(
+    store: HistoryDatabase, kind: str = "task", span_ms: int = DAY_MS
+) -> dict[TotalsKey, JobTotals]:
     return hourly_and_daily_totals.read(store.db, span_ms, 0, kind)
 
 
 @pytest.mark.parametrize("is_replay", [False, True])
 def test_each_end_of_a_job_is_counted_however_soon_it_came_back(
-    store: Store, is_replay: bool
+    store: HistoryDatabase, is_replay: bool
 ) -> None:
     """Nodes batch their writes differently, but must get the same counts."""
     ends = [job(i, i, "failed") for i in (1, 2, 3)] + [job(i, i + 3, "cancelled") for i in (2, 3)]
@@ -74,21 +76,21 @@ def test_each_end_of_a_job_is_counted_however_soon_it_came_back(
     for _ in range(1 + is_replay):
         once = ended(ends)
         store.write(store.without_stored(once) if is_replay else once, 8, durable=False)
-    _work(Merger(store, store, DAY_MS))
+    _work(ChunkMerger(store, store, DAY_MS))
     assert {key.status: total.jobs for key, total in _sums(store).items()} == {
         "failed": 3, "cancelled": 2, "completed": 2,
     }  # fmt: skip
-    rows, _ = store.page(Query(), 9, 9)
+    rows, _ = store.page(HistoryQuery(), 9, 9)
     assert [(row.job_id, row.status) for row in rows] == [
         (4, "completed"), (3, "completed"), (2, "cancelled"), (1, "failed"),
     ]  # fmt: skip
 
 
 def test_totals_match_the_jobs(
-    tmp_path: Path, store: Store, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, store: HistoryDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(merging, "FIRST", merging.MergePass("merged_to", 16, 2))
-    merger = Merger(Store(tmp_path / "history.sqlite", 0), store, DAY_MS)
+    monkeypatch.setattr(merging, "FIRST_PASS", merging.MergePass("merged_to", 16, 2))
+    merger = ChunkMerger(HistoryDatabase(tmp_path / "history.sqlite", 0), store, DAY_MS)
     rows = _rows(1, 300)
     for start in range(0, 300, 3):  # small chunks, which are merged along the way
         store.write(ended(rows[start : start + 3]), start + 3, durable=False)
@@ -110,7 +112,9 @@ def test_totals_match_the_jobs(
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_totals_from_recent_chunks_match_those_from_the_file(store: Store, seed: int) -> None:
+def test_totals_from_recent_chunks_match_those_from_the_file(
+    store: HistoryDatabase, seed: int
+) -> None:
     rng = random.Random(seed)
     for first in range(1, 1000, 100):  # Chunks of dissimilar jobs are not kept in memory.
         like = rng.random() < 0.7
@@ -128,8 +132,10 @@ def test_totals_from_recent_chunks_match_those_from_the_file(store: Store, seed:
     assert not len(store.recent_chunks)
 
 
-def test_uncounted_ms_reports_jobs_that_are_not_in_the_totals(tmp_path: Path, store: Store) -> None:
-    merger = Merger(Store(tmp_path / "history.sqlite", 0), store, DAY_MS)
+def test_uncounted_ms_reports_jobs_that_are_not_in_the_totals(
+    tmp_path: Path, store: HistoryDatabase
+) -> None:
+    merger = ChunkMerger(HistoryDatabase(tmp_path / "history.sqlite", 0), store, DAY_MS)
     assert hourly_and_daily_totals.uncounted_ms(store.db) == 0
     store.write(ended(_rows(1, 50)), 50, durable=False)
     assert hourly_and_daily_totals.uncounted_ms(store.db) >= NOW_MS
@@ -137,10 +143,12 @@ def test_uncounted_ms_reports_jobs_that_are_not_in_the_totals(tmp_path: Path, st
     assert hourly_and_daily_totals.uncounted_ms(store.db) == 0
 
 
-def test_speed_up_shortens_the_pauses_of_the_maintenance(tmp_path: Path, store: Store) -> None:
+def test_speed_up_shortens_the_pauses_of_the_maintenance(
+    tmp_path: Path, store: HistoryDatabase
+) -> None:
     for start in range(1, 50, 5):  # a chunk each
         store.write(ended(_rows(start, 5)), start + 5, durable=False)
-    upkeep = Maintenance(tmp_path / "history.sqlite", store, 0, ManualClock(NOW_MS))
+    upkeep = HistoryMaintenance(tmp_path / "history.sqlite", store, 0, ManualClock(NOW_MS))
     assert upkeep.step() == PRUNE_PAUSE_FACTOR
     assert upkeep.step() == MERGE_PAUSE_FACTOR
     upkeep.speed_up()
@@ -148,21 +156,23 @@ def test_speed_up_shortens_the_pauses_of_the_maintenance(tmp_path: Path, store: 
     upkeep.close()
 
 
-def test_duration_quantiles_are_accurate_to_ten_percent(store: Store) -> None:
-    total = Total(spread=hourly_and_daily_totals.histogram_of([10, 20, 1_000]), longest_ms=1_000)
-    total.add(Total(spread=hourly_and_daily_totals.histogram_of([10, 1_000]), longest_ms=1_000))
+def test_duration_quantiles_are_accurate_to_ten_percent(store: HistoryDatabase) -> None:
+    total = JobTotals(
+        spread=hourly_and_daily_totals.histogram_of([10, 20, 1_000]), longest_ms=1_000
+    )
+    total.add(JobTotals(spread=hourly_and_daily_totals.histogram_of([10, 1_000]), longest_ms=1_000))
     assert total.quantile_ms(0.5) == pytest.approx(20, rel=0.1)
     assert total.quantile_ms(1) == pytest.approx(1_000, rel=0.1)
-    assert Total().quantile_ms(0.5) is None
+    assert JobTotals().quantile_ms(0.5) is None
 
 
 def test_totals_rule_out_a_search_for_an_unseen_pair_of_queue_and_name(
-    tmp_path: Path, store: Store
+    tmp_path: Path, store: HistoryDatabase
 ) -> None:
-    merger = Merger(Store(tmp_path / "history.sqlite", 0), store, DAY_MS)
+    merger = ChunkMerger(HistoryDatabase(tmp_path / "history.sqlite", 0), store, DAY_MS)
     store.write(ended(_rows(1, 50)), 50, durable=False)
     _work(merger)
-    wanted = Query(queue="mail", name="z")
+    wanted = HistoryQuery(queue="mail", name="z")
     assert hourly_and_daily_totals.no_match_up_to(store.db, "mail", "a") == 0
     assert (
         hourly_and_daily_totals.no_match_up_to(store.db, "mail", "z") == 1
@@ -175,7 +185,7 @@ def test_totals_rule_out_a_search_for_an_unseen_pair_of_queue_and_name(
 
 async def test_a_file_without_sums_gets_them(tmp_path: Path) -> None:
     path = tmp_path / "history.sqlite"
-    before = Store(path)
+    before = HistoryDatabase(path)
     before.write(ended(_rows(1, 50)), 50, durable=True)
     before.db.execute("DROP TABLE total")
     before.db.execute("DROP TABLE counted")
@@ -188,31 +198,33 @@ async def test_a_file_without_sums_gets_them(tmp_path: Path) -> None:
     await history.close()
 
 
-def test_names_are_bounded(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_names_are_bounded(store: HistoryDatabase, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(hourly_and_daily_totals, "NAMES_MAX", 3)
-    sums = {(NOW_MS, Key("task", "q", f"n{n}", "completed")): Total(1) for n in range(9)}
+    sums = {(NOW_MS, TotalsKey("task", "q", f"n{n}", "completed")): JobTotals(1) for n in range(9)}
     hourly_and_daily_totals.write_totals(store.db, 0, 1, sums, [])
     hourly_and_daily_totals.write_totals(store.db, 0, 1, sums, [])  # a repeat changes nothing
     found = _sums(store)
     assert len(found) == 4
-    assert found[Key("task", "", "", "completed")].jobs == 6
+    assert found[TotalsKey("task", "", "", "completed")].jobs == 6
 
 
 def test_jobs_beyond_the_limit_of_names_still_count_for_their_tenant(
-    store: Store, monkeypatch: pytest.MonkeyPatch
+    store: HistoryDatabase, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hourly_and_daily_totals, "NAMES_MAX", 2)
     queues = ("a", "a", "red.x", "red.x", "blue.x", "green.x")
-    keys = [Key("task", queue, f"n{n}", "completed") for n, queue in enumerate(queues)]
+    keys = [TotalsKey("task", queue, f"n{n}", "completed") for n, queue in enumerate(queues)]
     hourly_and_daily_totals.write_totals(
-        store.db, 0, 1, {(NOW_MS, key): Total(1) for key in keys}, []
+        store.db, 0, 1, {(NOW_MS, key): JobTotals(1) for key in keys}, []
     )
     found = {key[1:3]: total.jobs for key, total in _sums(store).items()}
     assert found == {("a", "n0"): 1, ("a", "n1"): 1, ("red.", ""): 2, ("blue.", ""): 1, ("", ""): 1}
 
 
 @pytest.mark.parametrize("at_once", [False, True])
-def test_attempts_before_a_manual_retry_are_counted_once(store: Store, at_once: bool) -> None:
+def test_attempts_before_a_manual_retry_are_counted_once(
+    store: HistoryDatabase, at_once: bool
+) -> None:
     tried = [
         PastAttempt(n, 1, NOW_MS + 1_000 * n, NOW_MS + 1_000 * n + 100 * n, "failed")
         for n in range(1, 4)
@@ -230,7 +242,7 @@ def test_attempts_before_a_manual_retry_are_counted_once(store: Store, at_once: 
     ]  # fmt: skip
     for each in [ends] if at_once else [ends[:1], ends[1:]]:
         store.write(ended(each), each[-1].index, durable=False)
-    _work(Merger(store, store, DAY_MS))
+    _work(ChunkMerger(store, store, DAY_MS))
     found = {key.status: total.busy_ms for key, total in _sums(store).items()}
     assert found == {"failed": 100 + 200, "completed": 300 + 400}
 
@@ -241,7 +253,10 @@ def test_undone_ends_do_not_count_in_the_totals(tmp_path: Path, seed: int) -> No
     rng = random.Random(seed)
     failed = PastAttempt(1, 1, NOW_MS + 10, NOW_MS + 30, "failed")
     tried = {"attempts": (failed,), "attempt": 1, "failures": 1, "started_ms": NOW_MS + 10}
-    names = {"failed": UNDONE, "completed": ""}  # A user's error may also be named UNDONE.
+    names = {
+        "failed": UNDONE_ERROR_TYPE,
+        "completed": "",
+    }  # A user's error may also be named UNDONE.
     first = [replace(row, error_type=names[row.status]) for row in _rows(1, 50, seed)]
     first += [replace(row, job_id=row.job_id + 50, **tried) for row in first]
     last = [replace(row, index=300 + row.job_id) for row in first]
@@ -252,11 +267,11 @@ def test_undone_ends_do_not_count_in_the_totals(tmp_path: Path, seed: int) -> No
         )
         for row in first
     ]  # fmt: skip
-    undone = [replace(row, index=200, error_type=UNDONE) for row in away]
+    undone = [replace(row, index=200, error_type=UNDONE_ERROR_TYPE) for row in away]
     found = []
     for name, rows in (("a", last), ("b", [*away, *undone, *last])):
-        store = Store(tmp_path / name)
-        merger = Merger(store, store, DAY_MS)
+        store = HistoryDatabase(tmp_path / name)
+        merger = ChunkMerger(store, store, DAY_MS)
         at = 0
         while at < len(rows):
             part = rows[at : at + rng.randrange(1, 150)]
@@ -272,8 +287,8 @@ def test_undone_ends_do_not_count_in_the_totals(tmp_path: Path, seed: int) -> No
         assert {key: total for key, total in other.items() if total.jobs or total.ran} == one
 
 
-def test_totals_record_due_times_and_retries(tmp_path: Path, store: Store) -> None:
-    merger = Merger(Store(tmp_path / "history.sqlite", 0), store, DAY_MS)
+def test_totals_record_due_times_and_retries(tmp_path: Path, store: HistoryDatabase) -> None:
+    merger = ChunkMerger(HistoryDatabase(tmp_path / "history.sqlite", 0), store, DAY_MS)
     first = PastAttempt(1, 1, NOW_MS + 1_000, NOW_MS + 3_000, "failed")
     common = {"name": "a", "queue": "mail", "started_ms": NOW_MS + 9_000, "attempt": 2}
     rows = [

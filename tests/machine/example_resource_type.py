@@ -5,12 +5,18 @@ from __future__ import annotations
 from msgspec import Struct
 
 from cluster.machine.base.feature_levels import LEVEL_9
-from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_resource_type
+from cluster.machine.base.named_resources import (
+    Delete,
+    NamedTable,
+    Put,
+    ResourceName,
+    named_resource_type,
+)
 from cluster.schedule_timing_types import Count, Ms
 
 
 class Snippet(Struct, array_like=True, frozen=True, gc=False):
-    name: Name
+    name: ResourceName
     text: str
     version: Count = 0
     changed_ms: Ms = 0
@@ -24,7 +30,7 @@ class DeleteSnippet(Delete, frozen=True, tag=131):
     """Delete a snippet."""
 
 
-class Snippets(NamedRows[Snippet]):
+class Snippets(NamedTable[Snippet]):
     section = "snippets"
     row = Snippet
     rows_max, rows_share = 3, 1

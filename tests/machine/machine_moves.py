@@ -47,7 +47,7 @@ from cluster.machine.alerts.table import (
 )
 from cluster.machine.audit import trail
 from cluster.machine.base.feature_levels import LEVEL_12
-from cluster.machine.checkins import Checkin, DeleteCheckin, HearCheckin, PutCheckin, Signal
+from cluster.machine.checkins import Checkin, CheckinSignal, DeleteCheckin, HearCheckin, PutCheckin
 from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.event_rules import DeleteRule, PutRule, Rule
 from cluster.machine.feature_level_support import LEVEL_7
@@ -78,8 +78,8 @@ from cluster.machine.task_declarations import (
 )
 from cluster.machine.upgrade_restore_clock_commands import BeginFencedLife, BeginGeneration
 from cluster.machine.workers.job_requirements import Wants
-from cluster.schedule_timing_types import Plan, Trigger
-from quorate.wire.parsing.app_release_label import RELEASE
+from cluster.schedule_timing_types import TimingPlan, Trigger
+from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 
 BASE_MS = 1_000
 KEYS = ("", "a", "b", "c")
@@ -405,7 +405,7 @@ def _key_jobs(m: Move) -> c.Command:
         values = [[CUSTOMERS[(m.b + n) % 2] for n in range(m.c)]] * 2
         return KeyColumns(("customer", "payer")[: 1 + m.a % 2], values[: 1 + m.a % 2])
     one, other = (JobKey("customer", name) for name in CUSTOMERS)
-    requires = (("zone", "3"),) if m.b % 4 == 0 else ((RELEASE, "4f2c"),) * (m.a % 4 == 0)
+    requires = (("zone", "3"),) if m.b % 4 == 0 else ((RELEASE_LABEL, "4f2c"),) * (m.a % 4 == 0)
     wants = Wants((("gpu", 1 + m.a % 3),), requires)
     sets = [KeySet((one,)), KeySet((other,), wants), KeySet((JobKey("api", "x", m.a), one))]
     return KeyJobs(sets, [(m.d + n) % 4 for n in range(m.c)])
@@ -497,10 +497,12 @@ def _checkin(state: State, m: Move) -> c.Command:
     name = "ab"[m.a % 2]
     if m.c % 4 == 0:
         every = Trigger("", 60_000 + m.d)
-        return PutCheckin(Checkin(name, "x", Plan((every,)), m.b, m.d, due_ms=later(state, m.d)))
+        return PutCheckin(
+            Checkin(name, "x", TimingPlan((every,)), m.b, m.d, due_ms=later(state, m.d))
+        )
     if m.c % 4 == 1 and m.d % 2:
         return DeleteCheckin(name, m.d % 3)
-    signal: Signal = ("start", "success", "failure")[m.b % 3]
+    signal: CheckinSignal = ("start", "success", "failure")[m.b % 3]
     return HearCheckin(name, signal, later(state, m.d), "text" * (m.d % 2))
 
 

@@ -32,7 +32,7 @@ def written(finished: Sequence[Finished]) -> list[FinishedJob]:
     if not len(ended):
         return []
     rows = Chunk.decode(
-        *chunk_codec.compressed(chunk_codec.encode(ended.values(0, len(ended)), len(ended)))
+        *chunk_codec.compress_chunk(chunk_codec.encode(ended.values(0, len(ended)), len(ended)))
     )
     return [*map(rows.row, range(len(ended)))]
 
@@ -77,7 +77,7 @@ def live(script: Script) -> tuple[State, list[bytes]]:
         encoded = encode_batch(batch_of(state, step, moves))
         log.append(encoded)
         book(state, encoded)
-        invariants.check(state)
+        invariants.check_invariants(state)
     return state, log
 
 
@@ -95,7 +95,7 @@ def goes_on_from_snapshots(log: Sequence[bytes], restart_at: set[int]) -> State:
         if position in restart_at:
             dumped = dump(state)
             twin = snapshot.load([dumped])
-            invariants.check(twin)
+            invariants.check_invariants(twin)
             assert dump(twin) == dumped
         results, effects = book(state, encoded)
         twin_results, twin_effects = book(twin, encoded)

@@ -26,12 +26,12 @@ from cluster.machine.shared_value_types import OVERLAPS
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitDatedWorkflow
-from cluster.schedule_timing_types import Missed, Plan, Trigger
+from cluster.schedule_timing_types import MissedRange, TimingPlan, Trigger
 from quorate.wire.schedule_logical_time import LogicalTime
 
 CALENDARS = ("de", "us")
-PLAIN = Plan((Trigger("* * * * *"),))
-HOLIDAYS = Plan((Trigger("* * * * *"),), calendars=("de",), on_holiday="skip")
+PLAIN = TimingPlan((Trigger("* * * * *"),))
+HOLIDAYS = TimingPlan((Trigger("* * * * *"),), calendars=("de",), on_holiday="skip")
 
 
 def _schedule_id(state: State, choice: int) -> str:
@@ -96,9 +96,9 @@ def _expected(state: State, schedule_id: str, choice: int) -> int:
     return (0, 0, row.version if row is not None else 1, 9)[choice % 4]
 
 
-def _missed(state: State, m: Move) -> list[Missed]:
+def _missed(state: State, m: Move) -> list[MissedRange]:
     first_ms = max(state.now_ms - 50 * m.c, 0)
-    return [Missed(("paused", "merged", "bound")[m.b % 3], first_ms, first_ms + m.d, 1 + m.d)]
+    return [MissedRange(("paused", "merged", "bound")[m.b % 3], first_ms, first_ms + m.d, 1 + m.d)]
 
 
 def _resume(state: State, m: Move) -> c.Command:

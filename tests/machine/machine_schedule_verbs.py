@@ -10,7 +10,7 @@ from cluster.machine import views
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec
-from cluster.schedule_timing_types import Missed, Plan, Trigger
+from cluster.schedule_timing_types import MissedRange, TimingPlan, Trigger
 
 
 def _numbers(args: Args, name: str) -> list[int]:
@@ -23,12 +23,12 @@ def _numbers(args: Args, name: str) -> list[int]:
     return [int(number) for number in text.split(",") if number]
 
 
-def _missed(args: Args) -> list[Missed]:
+def _missed(args: Args) -> list[MissedRange]:
     """`missed=too_old:1000:9000:9`"""
     found = []
     for text in args.text("missed").split():
         reason, first, last, count = text.split(":")
-        found.append(Missed(reason, int(first), int(last), int(count)))
+        found.append(MissedRange(reason, int(first), int(last), int(count)))
     return found
 
 
@@ -48,7 +48,8 @@ def schedule(story: Story, args: Args) -> str:
         c.PutSchedule(
             args.text("id"), spec, b"{}", "", 0, args.number("next"), bool(args.number("replace")),
             args.number("expires_after"), args.number("ends_after"),
-            Plan((Trigger("* * * * *"),), calendars=calendars), args.text("overlap", "allow_all"),
+            TimingPlan((Trigger("* * * * *"),), calendars=calendars),
+            args.text("overlap", "allow_all"),
             args.number("max"), args.number("nominal"), bool(args.number("paused")),
             args.text("note"), args.number("version"), args.text("reason"),
         )
@@ -225,4 +226,6 @@ def runs(story: Story, args: Args) -> str:
 
 @verb
 def missed(story: Story, args: Args) -> str:
-    return " ".join(f"{k}={v}" for k, v in sorted(views.missed(story.state).items())) or "none"
+    return (
+        " ".join(f"{k}={v}" for k, v in sorted(views.missed_counts(story.state).items())) or "none"
+    )

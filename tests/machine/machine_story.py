@@ -17,15 +17,15 @@ from cluster.machine.apply import apply
 from cluster.machine.command_results import (
     AssignedIds,
     BackfillStarted,
-    Delivered,
     Done,
-    Fired,
-    Locked,
-    PerJob,
+    EventDelivered,
+    LockResult,
+    PerJobCodes,
     Registered,
     Rejected,
     Result,
-    Scheduled,
+    ScheduleFired,
+    ScheduleSaved,
     Settled,
     Submitted,
 )
@@ -56,7 +56,7 @@ class Story:
         return "\n".join(lines + list(show_effects(effects))) or "ok"
 
     def check(self) -> None:
-        invariants.check(self.state)
+        invariants.check_invariants(self.state)
         dumped = b"".join(snapshot.dump(self.state))
         assert b"".join(snapshot.dump(snapshot.load([dumped]))) == dumped
 
@@ -146,20 +146,20 @@ def show_result(result: Result) -> str:
             return shown + (" (replayed)" if replayed else "")
         case Settled(refused):
             return f"refused {_ids(refused)}" if refused else "settled"
-        case PerJob(codes):
+        case PerJobCodes(codes):
             return " ".join(Rejected(code).name if code else "ok" for code in codes)
-        case Scheduled(schedule_id):
+        case ScheduleSaved(schedule_id):
             return f"schedule {schedule_id}"
-        case Fired(job_id):
+        case ScheduleFired(job_id):
             return f"fired {job_id}"
         case BackfillStarted(backfill_id):
             return f"backfill {backfill_id}"
         case Registered(worker_id):
             return f"worker w{worker_id}"
-        case Locked(owner, fence, expires_ms, ticket):
+        case LockResult(owner, fence, expires_ms, ticket):
             waits = f", ticket {ticket}" if ticket else ""
             return f"{owner} has it until {expires_ms}, fence {fence or 'not told'}{waits}"
-        case Delivered(count):
+        case EventDelivered(count):
             return f"{count} steps had waited"
         case AssignedIds(job_ids):
             return f"got {_ids(job_ids)}"

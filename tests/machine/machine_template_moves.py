@@ -6,7 +6,7 @@ from machine_values import QUEUES, Move, pick
 
 from cluster.machine import commands as c
 from cluster.machine.jobs.commands import HoldJobs, Remade, RemakeJobs
-from cluster.machine.jobs.edit_pending_jobs import version_of
+from cluster.machine.jobs.edit_pending_jobs import job_version
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
@@ -33,7 +33,7 @@ def remake(state: State, m: Move) -> c.Command:
         row = state.tables.jobs.get(job_id)
         if row is None and (dead := state.tables.dead.get(job_id)) is not None:
             row = dead.job
-        before = version_of(state, row) if row is not None and m.d % 5 else 1
+        before = job_version(state, row) if row is not None and m.d % 5 else 1
         keys = KeySet((JobKey("customer", f"c{m.a % 2 + 1}"),)) if m.a % 3 == 1 else None
         payload = b"new" if m.c % 2 else None
         key = ("", "a", "b", "c")[m.a % 4]

@@ -8,7 +8,7 @@ from machine_replicas import book, dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.command_results import Numbered, Undone
+from cluster.machine.command_results import CreatedId, UndoResult
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
@@ -20,7 +20,7 @@ def tell(state: State, *commands: c.Command, later_ms: int = 1) -> list[Any]:
     """Applies a batch and returns its results. Checks the invariants and a snapshot round trip."""
     batch = c.Batch(state.epoch or 1, state.now_ms + later_ms, [*commands], state.setbacks)
     results, _ = book(state, c.encode_batch(batch))
-    invariants.check(state)
+    invariants.check_invariants(state)
     assert dump(snapshot.load([dump(state)])) == dump(state)
     return results
 
@@ -33,7 +33,7 @@ def begun() -> State:
 
 def opened(state: State) -> int:
     (result,) = tell(state, BeginUndo("cancel", "ann"))
-    assert isinstance(result, Numbered)
+    assert isinstance(result, CreatedId)
     return result.number
 
 
@@ -48,7 +48,7 @@ def undo_all(state: State, undo_id: int, *completed: int) -> dict[int, int]:
         pages = state.tables.undo_log.restorable_pages(undo_id)
         for page in pages:
             (result,) = tell(state, Undo(undo_id, page.number, [*completed]), later_ms=0)
-            assert isinstance(result, Undone)
+            assert isinstance(result, UndoResult)
             codes.update(zip(result.job_ids, result.codes, strict=True))
     assert all(codes[job_id] for job_id in warned), "a dry run names jobs that come back"
     return codes

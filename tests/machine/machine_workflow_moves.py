@@ -14,7 +14,7 @@ from cluster.machine.published_event_table import MakeRoomForEvent, PublishEvent
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import (
-    ITEM,
+    MAP_ITEM_REF,
     CancelWorkflow,
     Edge,
     MarkStep,
@@ -50,14 +50,14 @@ def workflow(state: State, m: Move) -> c.Command:
     undo = Callback(spec_of(m.d), queue_timeout_ms=(0, 900)[m.c % 2])
     first = StepPlan("a", spec_of(m.a), (b"1",), undo=undo if m.b % 2 else None)
     items = StepPlan(
-        "b", spec_of(m.b), (b"", b""), (ITEM,), (Edge(0, ENDS[m.c % 3]),),
+        "b", spec_of(m.b), (b"", b""), (MAP_ITEM_REF,), (Edge(0, ENDS[m.c % 3]),),
         items=(b"[]", b"[1]", b"[1,2,3]")[m.d % 3], max_parallel=m.b % 3, awaited_counts=(1,),
         undo=undo if m.c % 2 else None,
         needs=(None, Needs(("a",)), Needs((), KeySet((JobKey("k", "v"),)), NOTES))[m.a % 3],
     )  # fmt: skip
     edges = Edge(0, ENDS[m.b % 3]), Edge(1, ENDS[m.d % 3], m.a % 2)
     last = StepPlan("c", spec_of(m.c), (b"", b""), (outcome_ref(1),), edges, m.b % 3, undo=undo)
-    each = StepPlan("d", spec_of(m.d), (b"", b""), (ITEM,), (Edge(2),), each=0)
+    each = StepPlan("d", spec_of(m.d), (b"", b""), (MAP_ITEM_REF,), (Edge(2),), each=0)
     key = ("", "", "night")[m.c % 3]
     wait = Wait(("", "paid", "paid")[m.c % 3], (900, 5_000, 0)[m.d % 3] or 2_500 * (m.c % 3 == 0),
                 takes=m.a % 4 == 0)  # fmt: skip

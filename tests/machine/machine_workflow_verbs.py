@@ -11,7 +11,7 @@ from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
 from cluster.machine.published_event_table import SendEvent
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.workflows.commands import (
-    ITEM,
+    MAP_ITEM_REF,
     CancelWorkflow,
     Edge,
     PauseWorkflow,
@@ -41,7 +41,7 @@ def plan_of(word: str, names: list[str]) -> StepPlan:
         on = source[-1] if source[-1] in "!?" else ""
         edges.append(Edge(names.index(source.rstrip("!?")), EDGES[on], int(at_least or 0)))  # type: ignore[arg-type]
     told = [] if name.endswith("+") else [outcome_ref(edge.step) for edge in edges]
-    inputs: tuple[int, ...] = (ITEM,) if each else tuple(told)
+    inputs: tuple[int, ...] = (MAP_ITEM_REF,) if each else tuple(told)
     source_step = names.index(each) if each and not each.startswith("[") else None
     if source_step is not None:
         edges.append(Edge(source_step))

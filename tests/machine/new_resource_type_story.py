@@ -7,9 +7,9 @@ from typing import Any, cast
 
 import msgspec
 
-from cluster.actors.payloads.command_encryption import Sealer
-from cluster.actors.payloads.encryption_envelopes import Envelopes
-from cluster.api.errors import refusal
+from cluster.actors.payloads.command_encryption import PayloadSealer
+from cluster.actors.payloads.encryption_envelopes import TenantCipher
+from cluster.api.errors import problem_from_rejection
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.access.tenants import DropTenant
@@ -66,7 +66,7 @@ def main() -> None:
     assert names(state, "red.", "red.a") == ["red.b"]
 
     twin = snapshot.load(snapshot.dump(state))
-    invariants.check(twin)
+    invariants.check_invariants(twin)
     assert [*twin.tables[Snippets].rows()] == [*state.tables[Snippets].rows()]
     for each in (state, twin):
         assert told(each, DropTenant("red"), DeleteSnippet("b", 1)) == [
@@ -80,14 +80,16 @@ def main() -> None:
         assert row is not None and row.version == 3  # The version of a deleted row is not reused.
     assert twin.digest == state.digest
 
-    problem = refusal(Rejected.UNKNOWN, about=DeleteSnippet("b"))
+    problem = problem_from_rejection(Rejected.UNKNOWN, about=DeleteSnippet("b"))
     assert (problem.code, problem.detail) == ("unknown_snippet", "no snippet has this name")
 
     keys: Any = SimpleNamespace(
         owner_of=lambda name: name.partition(".")[0],
-        cipher_for_sealing=lambda queue: Envelopes("red", b"k" * 64) if queue == "red." else None,
+        cipher_for_sealing=lambda queue: (
+            TenantCipher("red", b"k" * 64) if queue == "red." else None
+        ),
     )
-    sealer = Sealer(cast(Any, SimpleNamespace(state=state, feature_level=state.level)))
+    sealer = PayloadSealer(cast(Any, SimpleNamespace(state=state, feature_level=state.level)))
     sealer.data_keys = keys
     closed: Any = sealer.command(PutSnippet(Snippet("red.a", "hi"), 7))
     assert (closed.row.name, closed.expected_version) == ("red.a", 7)

@@ -33,7 +33,7 @@ from cluster.machine.workflows.commands import CancelWorkflow, StepPlan, SubmitW
 def tell(state: State, *commands: Any, after_ms: int = 1) -> list[Any]:
     batch = c.Batch(1, state.now_ms + after_ms, [*commands], state.setbacks)
     results, _ = book(state, c.encode_batch(batch))
-    invariants.check(state)
+    invariants.check_invariants(state)
     return results
 
 

@@ -13,7 +13,7 @@ from machine_undo import begun, opened, tell, undo_all
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot, views
 from cluster.machine.apply import apply
-from cluster.machine.command_results import PerJob, Rejected
+from cluster.machine.command_results import PerJobCodes, Rejected
 from cluster.machine.effects import ready_rows
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
@@ -94,7 +94,7 @@ class Story:
         for lot in (effects.jobs_finished, effects.jobs_undone):
             self.without_rows += len(getattr(lot, "lazy_runs", ()))
             self.seen.append(written(lot))
-        invariants.check(state)
+        invariants.check_invariants(state)
         jobs = [views.job(state, job_id) for job_id in sorted(state.tables.jobs)]
         ready = sorted(job.id for job in ready_rows(effects))
         self.seen += [results, state.digest, jobs, ready, len(effects.jobs_withdrawn)]
@@ -173,7 +173,7 @@ def test_an_undone_purge_restores_the_jobs_into_blocks() -> None:
 def test_a_job_that_is_named_twice_is_cancelled_once() -> None:
     state, ids = _submitted()
     (result,) = tell(state, c.CancelJobs([*ids[10:30], ids[10]], "purged"))
-    assert isinstance(result, PerJob)
+    assert isinstance(result, PerJobCodes)
     assert result.codes.count(0) == 20
 
 
@@ -184,7 +184,7 @@ def test_cancelling_with_only_pending_leaves_running_jobs_alone(only_pending: bo
     (result,) = tell(state, c.CancelJobs(ids, "purged", undo_id, only_pending))
     left = {2, 3} if only_pending else set[int]()
     codes = {job_id: int(Rejected.NOT_READY) if job_id in left else 0 for job_id in ids}
-    assert result == PerJob([*codes.values()])
+    assert result == PerJobCodes([*codes.values()])
     assert set(state.tables.jobs) == left
     assert state.tables.undo_log.entries[undo_id].jobs == len(ids) - len(left)
 

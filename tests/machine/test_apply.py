@@ -24,7 +24,7 @@ MAIL = JobSpec("mail")
 
 def tell(state: State, *commands: c.Command, now_ms: int = 1_000) -> tuple[list[Result], Effects]:
     answer = apply(state, c.decode_batch(c.encode_batch(c.Batch(1, now_ms, list(commands)))))
-    invariants.check(state)
+    invariants.check_invariants(state)
     return answer
 
 
@@ -118,7 +118,7 @@ def test_unique_task_and_queue_names_do_not_leak_memory() -> None:
     assert len(state.tables.queues) == names
     for n in range(names):
         tell_quietly(state, c.CancelJobs([n + 1]))
-    invariants.check(state)
+    invariants.check_invariants(state)
     assert not state.tables.specs
     assert len(state.tables.queues) == QUEUES_IDLE_MAX
     # A queue that was forgotten counts anew.
@@ -142,7 +142,7 @@ def test_the_queue_that_is_idle_for_longest_is_forgotten_first() -> None:
         tell_quietly(each, submit(spec=JobSpec("task", "queue0")), c.CancelJobs([next_id]))
         tell_quietly(each, submit(spec=JobSpec("task", "new")), c.CancelJobs([next_id + 1]))
         tell_quietly(each, submit(spec=JobSpec("task", "newer")), c.CancelJobs([next_id + 2]))
-        invariants.check(each)
+        invariants.check_invariants(each)
         names = each.tables.queues.keys()
         assert names.isdisjoint({"early1", "early2"})
         assert {"early0", "queue0", "queue1", "new", "newer"} <= names

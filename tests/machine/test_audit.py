@@ -12,8 +12,8 @@ from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.access.api_keys import AddKey, Key
 from cluster.machine.audit import trail
-from cluster.machine.audit.trail import AuditShares, Entry, NoteAct, Signed, tenant_in
-from cluster.machine.command_results import DONE, PerJob, Rejected
+from cluster.machine.audit.trail import AuditShares, Entry, NoteAct, Signed, signature_tenant
+from cluster.machine.command_results import DONE, PerJobCodes, Rejected
 from cluster.machine.feature_level_support import LEVEL_6, LEVEL_9, LEVEL_10, LEVEL_11
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
@@ -22,7 +22,7 @@ from cluster.machine.state import State
 def tell(state: State, *commands: Any) -> list[Any]:
     batch = c.Batch(1, state.now_ms + 1, [*commands], state.setbacks)
     results, _ = book(state, c.encode_batch(batch))
-    invariants.check(state)
+    invariants.check_invariants(state)
     return results
 
 
@@ -86,7 +86,7 @@ def test_rejected_and_unsignable_commands_leave_no_entry() -> None:
         AddKey(Key("k", b"x" * 32, "viewer")),
     ]
     assert tell(state, *map(by_ann, refused)) == [
-        Rejected.UNKNOWN_CALENDAR, PerJob([Rejected.UNKNOWN_JOB]), Rejected.UNKNOWN_WORKER,
+        Rejected.UNKNOWN_CALENDAR, PerJobCodes([Rejected.UNKNOWN_JOB]), Rejected.UNKNOWN_WORKER,
         Rejected.UNKNOWN_KEY,
     ]  # fmt: skip
     for foreign in (c.CompleteJobs(0, [1], [1]), by_ann(c.CancelJobs([1]))):
@@ -108,7 +108,7 @@ def test_each_tenant_keeps_its_newest_entries_whatever_others_do(
     tell(state, *(NoteAct("red. (x) (red.k3)", "act", f"{n}") for n in range(9)))
     again = snapshot.load([dump(state)])
     for each in (state, again):
-        kept = [(tenant_in(e.by), e.target) for e in each.tables[AuditShares].rows()]
+        kept = [(signature_tenant(e.by), e.target) for e in each.tables[AuditShares].rows()]
         assert kept == [("", ""), ("blue", ""), ("red", "4"), ("red", "5")]
         assert [e.target for e in each.tables.audit.rows()] == ["6", "7", "8"]
 

@@ -42,7 +42,7 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def tell(state: State, *commands: c.Command, now_ms: int = 1_000) -> Effects:
     _, effects = book(state, encode_batch(c.Batch(1, now_ms, list(commands))))
-    invariants.check(state)
+    invariants.check_invariants(state)
     return effects
 
 
@@ -109,7 +109,7 @@ def test_a_machine_without_blocks_has_the_same_results_and_views(
             assert facts(state, told) == expected
             assert state.digest == without.digest
             assert shown(state) == shown(without)
-            invariants.check(state)
+            invariants.check_invariants(state)
         loaded = snapshot.load([dump(loaded)])
     assert not without.tables.jobs.blocks
     assert dump(loaded) == dump(with_blocks)
@@ -128,7 +128,7 @@ def test_golden_logs_and_snapshots_lead_to_the_same_with_blocks(
         state = snapshot.load([(GOLDEN / f"{name}.snapshot").read_bytes()])
         for entry in entries_of(name):
             book(state, entry)
-            invariants.check(state)
+            invariants.check_invariants(state)
         states.append(state)
     assert states[0].digest == states[1].digest
     assert shown(states[0]) == shown(states[1])
@@ -195,7 +195,7 @@ def test_jobs_leave_a_block_in_one_run_also_when_the_newest_come_first(
     state = State()
     tell(state, submit(500, at_ms=5_000))
     wanted = JobFilter("pending")
-    ids = views.job_ids(state, wanted, 0, 100)
+    ids = views.list_job_ids(state, wanted, 0, 100)
     assert views.still_matching(state, ids or [], wanted) == [*range(500, 400, -1)]
     assert not list(state.tables.jobs.all_rows())
     rows = state.mutable_jobs(ids or [])

@@ -15,7 +15,7 @@ from cluster.machine import invariants
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
 from cluster.machine.limits.circuit_breakers import Breaker
-from cluster.machine.limits.table import Subject
+from cluster.machine.limits.table import LimitSubject
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 
@@ -30,10 +30,10 @@ MOVES = [n for n, maker in enumerate(KINDS) if maker.__name__ in NAMES]
 def belongs(state: State, row: Breaker, job: Job) -> bool:
     if not row.value:
         return job.spec_row.spec.name == row.name
-    return Subject("key", row.name, row.value) in dict(state.tables.job_keys.asks(job.id))
+    return LimitSubject("key", row.name, row.value) in dict(state.tables.job_keys.asks(job.id))
 
 
-def check(state: State, started: list[Job], open_before: dict[Subject, Breaker]) -> int:
+def check(state: State, started: list[Job], open_before: dict[LimitSubject, Breaker]) -> int:
     """Checks the breakers that stayed open during a batch. Returns how many probes started."""
     table, tries = state.tables.breakers, 0
     for job_id in table.probes:
@@ -67,5 +67,5 @@ def test_an_open_breaker_allows_one_probe_at_a_time(part: int) -> None:
                 _, effects = book(state, c.encode_batch(one))
                 still = [job for job in effects.jobs_assigned if job.state == lifecycle.RUNNING]
                 tries += check(state, still, before)
-        invariants.check(state)
+        invariants.check_invariants(state)
     assert tries > SEEDS // 4  # Otherwise the test has exercised too little.

@@ -23,7 +23,7 @@ LATER_MS = 5_000
 def tell(state: State, *commands: Any, after_ms: int = 1) -> list[Any]:
     batch = c.Batch(1, state.now_ms + after_ms, [*commands], state.setbacks)
     results, _ = book(state, c.encode_batch(batch))
-    invariants.check(state)
+    invariants.check_invariants(state)
     return results
 
 

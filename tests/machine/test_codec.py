@@ -57,7 +57,7 @@ def test_one_bad_command_is_refused_alone(why: str) -> None:
     ]  # fmt: skip
     assert not effects.jobs_ready
     assert not state.tables.jobs
-    invariants.check(state)
+    invariants.check_invariants(state)
 
 
 def test_text_that_is_no_utf_8_is_refused_alone() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from machine_replicas import dump
 
-from cluster.history.job_rows_to_records import record_of
+from cluster.history.job_rows_to_records import to_history_record
 from cluster.history.record_types import FinishedJob
 from cluster.machine import commands as c
 from cluster.machine import invariants
@@ -55,11 +55,11 @@ def book(*commands: c.Command) -> tuple[list[Result], list[FinishedJob], bytes]:
     for at_ms, each in before:
         apply(state, c.Batch(1, at_ms, each))
     results, effects = apply(state, c.Batch(1, 9_000, [*commands]))
-    invariants.check(state)
+    invariants.check_invariants(state)
     ended = effects.jobs_finished
     runs = [[likeness(first)] * count for first, count in ended.similar_runs()]
     assert [each for run in runs for each in run] == [*map(likeness, ended)]
-    return results, [record_of(each, 1) for each in effects.jobs_finished], dump(state)
+    return results, [to_history_record(each, 1) for each in effects.jobs_finished], dump(state)
 
 
 @pytest.mark.parametrize("name", COMMANDS)

@@ -12,7 +12,7 @@ from cluster.machine import commands as c
 from cluster.machine import invariants, published_event_table, snapshot
 from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
 from cluster.machine.access.tenants import DropTenant
-from cluster.machine.command_results import Delivered, DeliveredBefore, Rejected
+from cluster.machine.command_results import EventAlreadyDelivered, EventDelivered, Rejected
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Close, Wait
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
@@ -43,9 +43,9 @@ class Cluster:
         return results
 
     def restart(self) -> None:
-        invariants.check(self.state)
+        invariants.check_invariants(self.state)
         self.state = snapshot.load([dump(self.state)])
-        invariants.check(self.state)
+        invariants.check_invariants(self.state)
 
     def function(self, queue: str = "default") -> int:
         spec = JobSpec("work", queue, max_retries=0, timeout_ms=1_000 * DAY_MS)
@@ -136,7 +136,7 @@ def test_a_flood_of_one_tenant_takes_nothing_from_another(cluster: Cluster) -> N
     answers = [cluster.send(f"red.noise:{n % 5}", n, size=1_000) for n in range(100)]
     assert answers[-1] is Rejected.BACKLOGS_FULL
     for number in range(2, 9):
-        assert isinstance(cluster.send("blue.paid", number, size=1_000), Delivered)
+        assert isinstance(cluster.send("blue.paid", number, size=1_000), EventDelivered)
     assert cluster.drain(blue, "blue.paid") == [*range(1, 9)]
 
 
@@ -149,7 +149,7 @@ def test_each_tenant_has_a_share_of_the_last_events(
         answers = [cluster.send(f"{prefix}e{n}") for n in range(6)]
         assert answers[accepted:] == [Rejected.FULL] * (6 - accepted)
         assert Rejected.FULL not in answers[:accepted]
-    assert isinstance(cluster.send("red.e0"), Delivered), "it replaces an event"
+    assert isinstance(cluster.send("red.e0"), EventDelivered), "it replaces an event"
     cluster.tell(DropTenant("red"))
     assert b"red." not in dump(cluster.state)
 
@@ -165,7 +165,7 @@ def test_the_sender_is_refused_while_a_reader_is_behind(cluster: Cluster) -> Non
     cluster.restart()
     assert cluster.send("mail", size=1_000) is Rejected.BACKLOG_FULL, "the ttl does not matter"
     assert cluster.drain(job, "mail") == [*range(1, accepted + 1)]
-    assert isinstance(cluster.send("mail", 99, size=1_000), Delivered)
+    assert isinstance(cluster.send("mail", 99, size=1_000), EventDelivered)
     assert cluster.drain(job, "mail") == [99]
 
 
@@ -179,7 +179,7 @@ def test_a_sleeping_function_does_not_block_events_that_nobody_asks_for(
     cluster.send("paid:1", 2, 1_000)
     for number in range(300):
         ttl_ms = DAY_MS if names < 1_000 else 10_000
-        assert isinstance(cluster.send(f"click:{number % names}", 0, ttl_ms, 1_000), Delivered)
+        assert isinstance(cluster.send(f"click:{number % names}", 0, ttl_ms, 1_000), EventDelivered)
         cluster.tell(after_ms=1_000)
     assert cluster.state.tables[Backlogs].usage.total <= retention.BYTES_MAX
     assert cluster.drain(job, "paid:1") == [1, 2]
@@ -190,7 +190,7 @@ def test_a_sleeping_function_does_not_block_events_that_others_receive(cluster: 
     cluster.function()
     reader = cluster.function()
     for number in range(200):
-        assert isinstance(cluster.send(f"chat:{number % 7}", number, size=1_000), Delivered)
+        assert isinstance(cluster.send(f"chat:{number % 7}", number, size=1_000), EventDelivered)
         assert cluster.ask(reader, f"chat:{number % 7}") == number
 
 
@@ -200,14 +200,14 @@ def test_a_dead_letter_blocks_no_sender(cluster: Cluster) -> None:
     cluster.send("mail")
     cluster.ask(job, "mail")
     cluster.tell(c.FailJobs(1, [c.JobFailure(job, 1, "E", "", 0)]))
-    assert all(isinstance(cluster.send("mail", size=1_000), Delivered) for _ in range(50))
+    assert all(isinstance(cluster.send("mail", size=1_000), EventDelivered) for _ in range(50))
 
 
 @pytest.mark.usefixtures("small")
 def test_a_function_gets_events_lost_until_it_is_retried(cluster: Cluster) -> None:
     job = cluster.function()
     for number in range(50):
-        assert isinstance(cluster.send("tick", number, size=1_000), Delivered)
+        assert isinstance(cluster.send("tick", number, size=1_000), EventDelivered)
     later = cluster.function()
     assert [cluster.ask(job, "tick") for _ in range(2)] == [Rejected.EVENTS_LOST] * 2
     assert cluster.ask(later, "tick") is None
@@ -223,7 +223,7 @@ def test_a_repeated_event_takes_effect_once_also_after_a_restart(cluster: Cluste
     first, second = cluster.tell(event, event)
     cluster.restart()
     third, other = cluster.tell(event, PublishEvent("paid", b"5", DAY_MS, "key", 2, 60_000))
-    assert second == third == DeliveredBefore(first.count, first.expires_ms, [7])
+    assert second == third == EventAlreadyDelivered(first.count, first.expires_ms, [7])
     assert other is Rejected.KEY_MISMATCH
     assert cluster.drain(job, "paid") == [100]
     cluster.tell(after_ms=62_000)
@@ -284,7 +284,7 @@ def test_a_restarted_replica_decides_the_same_and_no_gap_is_silent(seed: int) ->
                 assert overdue_at[expected] <= steady.state.now_ms, "skipped during its ttl"
         else:
             answer = both("send", name, number, rng.choice((1_000, 10 * DAY_MS)), 2_000)
-            if isinstance(answer, Delivered):
+            if isinstance(answer, EventDelivered):
                 overdue_at[number] = answer.expires_ms
                 for names in owed.values():
                     names.setdefault(name, []).append(number)

@@ -20,7 +20,7 @@ from cluster.machine.jobs.links.commands import AssignNext
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo.log import BeginUndo, Undo
-from cluster.machine.workflows.commands import ITEM, Edge, StepPlan, SubmitWorkflow
+from cluster.machine.workflows.commands import MAP_ITEM_REF, Edge, StepPlan, SubmitWorkflow
 
 
 class Pair:
@@ -42,7 +42,7 @@ class Pair:
         assert outcome(effects) == outcome(plain)
         assert self.fast.digest == self.plain.digest
         assert contents(self.fast) == contents(self.plain)
-        invariants.check(self.plain)
+        invariants.check_invariants(self.plain)
         return results
 
 
@@ -61,7 +61,9 @@ def test_any_log_has_the_same_outcome(script: Script) -> None:
 
 
 def test_the_items_of_a_large_map_step_are_left_to_the_dispatcher_both_ways() -> None:
-    each = StepPlan("each", JobSpec("work"), (b"", b""), (ITEM,), (Edge(0, "success"),), each=0)
+    each = StepPlan(
+        "each", JobSpec("work"), (b"", b""), (MAP_ITEM_REF,), (Edge(0, "success"),), each=0
+    )
     for count, assigned in ((7, [3, 4]), (8, [])):
         pair = Pair()
         find = StepPlan("find", JobSpec("find"), (b"1",))

@@ -10,7 +10,7 @@ from machine_replicas import book, dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.command_results import PerJob, Rejected, Result
+from cluster.machine.command_results import PerJobCodes, Rejected, Result
 from cluster.machine.durable.step_journal import (
     COMPLETED,
     ENDED,
@@ -31,7 +31,7 @@ from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_11
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import Remade, RemakeJobs
 from cluster.machine.jobs.dead_letters import RetryFunctions
-from cluster.machine.jobs.edit_pending_jobs import version_of
+from cluster.machine.jobs.edit_pending_jobs import job_version
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
@@ -56,7 +56,7 @@ class Cluster:
         (result,), effects = book(self.state, encoded)
         book(twin, encoded)
         assert dump(twin) == dump(self.state)
-        invariants.check(self.state)
+        invariants.check_invariants(self.state)
         return result, effects
 
     def start(self, *job_ids: int) -> None:
@@ -75,14 +75,14 @@ class Cluster:
             [LinkedGroup(spec, [name.encode()], **group)], undo=callback,  # type: ignore[arg-type]
         )  # fmt: skip
         result, _ = self.tell(AdvanceFunctions(1, [move]))
-        assert isinstance(result, PerJob)
+        assert isinstance(result, PerJobCodes)
         assert self.tell(AdvanceFunctions(1, [move]))[0] == result  # as if the response was lost
         return result.codes[0]
 
     def say(self, kind: Any, *fields: Any) -> None:
         self.number += 1
         move = kind(1, self.attempt, self.number, *fields)
-        assert self.tell(AdvanceFunctions(1, [move]))[0] == PerJob([0])
+        assert self.tell(AdvanceFunctions(1, [move]))[0] == PerJobCodes([0])
 
     def save(self, *steps: tuple[str, int, int]) -> None:
         """Saves steps, given as name, kind, and the number of steps that ended before it began."""
@@ -92,7 +92,7 @@ class Cluster:
     def retry(self, **fields: Any) -> int:
         kind = RetryFunctions if "failed_steps" in fields else c.RetryJobs
         result, _ = self.tell(kind([1], **fields))
-        assert isinstance(result, PerJob)
+        assert isinstance(result, PerJobCodes)
         return result.codes[0]
 
     def names(self) -> list[bytes]:
@@ -360,9 +360,9 @@ def test_a_retry_after_a_compensation_needs_a_choice(
     cluster.save(*SAGA, ("mail", FAILED, 3))
     cluster.fail(1)
     assert cluster.retry() == Rejected.STEPS_FOLLOWED
-    version = version_of(cluster.state, cluster.state.tables.dead[1].job)
+    version = job_version(cluster.state, cluster.state.tables.dead[1].job)
     remake = RemakeJobs([Remade(1, version, 0)], [CALLER])
-    assert cluster.tell(remake)[0] == PerJob([Rejected.STEPS_FOLLOWED])
+    assert cluster.tell(remake)[0] == PerJobCodes([Rejected.STEPS_FOLLOWED])
     assert not cluster.retry(**choice)
     assert cluster.names() == kept
 
@@ -412,7 +412,7 @@ def test_the_payload_of_a_started_function_is_fixed_from_level_12_on(level: int)
     cluster = Cluster(level)
     cluster.save(("charge", COMPLETED, 0))
     cluster.say(Leave, 0, 1 << 40)
-    version = version_of(cluster.state, cluster.state.tables.jobs[1])
+    version = job_version(cluster.state, cluster.state.tables.jobs[1])
     cluster.tell(RemakeJobs([Remade(1, version, 0, b"2")], [CALLER]))
     result, _ = cluster.tell(c.ChangeJob(1, c.JobChanges(b"3")))
     assert (result == Rejected.NOT_READY) == (level > LEVEL_11)

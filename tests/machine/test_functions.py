@@ -16,7 +16,7 @@ from machine_replicas import dump
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
-from cluster.machine.command_results import NONE_REFUSED, PerJob, Rejected, Submitted
+from cluster.machine.command_results import NONE_REFUSED, PerJobCodes, Rejected, Submitted
 from cluster.machine.durable import step_journal as records
 from cluster.machine.durable import table
 from cluster.machine.durable.step_journal import (
@@ -30,7 +30,7 @@ from cluster.machine.durable.step_journal import (
 )
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.worker_gone import is_suspect
+from cluster.machine.jobs.ending.worker_gone import is_crash_suspect
 from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_IN_STRICT_ORDER
 from cluster.machine.published_event_table import SendEvent
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
@@ -181,7 +181,7 @@ class Life:
             if self.rng.random() < 0.3:
                 self.send()
             (answer,) = self.tell(command)
-        assert isinstance(answer, PerJob)
+        assert isinstance(answer, PerJobCodes)
         if job.state != lifecycle.RUNNING:
             return
         for move, code in zip(moves, answer.codes, strict=True):
@@ -190,7 +190,7 @@ class Life:
                 assert move.record.name not in program.saved, "booked twice"
                 program.saved[move.record.name] = move.record.value
         if not answer.codes[0]:
-            assert not is_suspect(job) or job.attempt == self.row(job.id).attempt
+            assert not is_crash_suspect(job) or job.attempt == self.row(job.id).attempt
 
     def leave(self, job: Job, program: Program, row: Function, ended: dict[bytes, Record]) -> None:
         """Usually suspends the function, which has only waits left."""
@@ -205,7 +205,7 @@ class Life:
         run_at_ms = min(due, default=self.state.now_ms + FAR_MS)
         who = job.id, job.attempt, program.number
         (answer,) = self.tell(AdvanceFunctions(0, [Leave(*who, known, run_at_ms)]))
-        assert isinstance(answer, PerJob)
+        assert isinstance(answer, PerJobCodes)
         news = len(self.row(job.id).records) > len(ended)
         assert answer.codes == [Rejected.NOT_READY if news else 0]
 
@@ -231,7 +231,7 @@ class Life:
             for job in tables.jobs.values()
             if job.state == lifecycle.RUNNING and self.row(job.id).attempt == job.attempt
         }
-        suspects = {i for i in moved if is_suspect(tables.jobs[i])}
+        suspects = {i for i in moved if is_crash_suspect(tables.jobs[i])}
         self.tell(c.RemoveWorker(next(iter(tables.workers)), True, "gone"))
         self.tell(c.RegisterWorker(WORKER))
         for job_id, failures in moved.items():
@@ -239,7 +239,7 @@ class Life:
                 assert tables.dead[job_id].error_type == "deadline", f"{job_id} has died of a loss"
                 continue
             assert job.failures == failures, f"{job_id}: the loss of its worker used up a retry"
-            assert job_id in suspects or not is_suspect(job), f"{job_id} came further"
+            assert job_id in suspects or not is_crash_suspect(job), f"{job_id} came further"
 
     def decide(self) -> None:
         """Cancels, retries or purges a job, as an operator does."""
@@ -333,7 +333,7 @@ def test_functions_keep_their_saved_steps(part: int, monkeypatch: pytest.MonkeyP
                 life.step()
                 life.check()
                 if step % 10 == 0:
-                    invariants.check(life.state)
+                    invariants.check_invariants(life.state)
             except AssertionError as error:
                 raise AssertionError(f"seed {seed}, step {step}: {error}") from error
         monkeypatch.setattr(table, "BYTES_MAX", 1 << 30)

@@ -108,7 +108,7 @@ from cluster.machine.workflows.commands import (
     SubmitWorkflow,
 )
 from cluster.machine.workflows.output_conditions import Condition
-from cluster.schedule_timing_types import Missed, Plan, Span, Trigger, Window
+from cluster.schedule_timing_types import MissedRange, TimeSpan, TimingPlan, Trigger, Window
 from quorate.wire.schedule_logical_time import LogicalTime
 
 GOLDEN = Path(__file__).parent / "golden"
@@ -118,14 +118,14 @@ SPEC = JobSpec("mail", "slow", 2, 7, RetrySpec("fixed", 5, 6, False), 9_000, ("a
 ONE_STEP = StepPlan("a", SPEC, (b"1",))
 LOGICAL = LogicalTime(2, 1, "Europe/Berlin", "s")
 WORKER = WorkerSpec("host", 3, ("q",), ("t",), {"zone": "1"}, 7_000, "10.0.0.1", "poll")
-PLAN = Plan(
+PLAN = TimingPlan(
     (Trigger("0 3 * * *"), Trigger("", 60_000, 5), Trigger("", 0, 0, (1, 2))),
     (Trigger("0 3 1 * *"),), "Europe/Berlin", "skip", "both", True, ("de",), "next",
-    (Window(1, 2, (0, 6)),), "skip", (Span(3, 4),), (Window(5, 6),), 7, 8, 9, "all", 10, 11,
+    (Window(1, 2, (0, 6)),), "skip", (TimeSpan(3, 4),), (Window(5, 6),), 7, 8, 9, "all", 10, 11,
 )  # fmt: skip
 CELL = cells.Cell("c2", 1, ("https://c2:8000",), "home", 3)
 KEY = Key("k1", b"d" * 32, "admin", "ann", ("q",), True, 3, 4, "k0", b"o" * 32, 5, "red")
-MISSED = Missed("too_old", 1, 2, 3)
+MISSED = MissedRange("too_old", 1, 2, 3)
 SAMPLES: list[Command] = [
     c.SubmitJobs(
         [
@@ -431,7 +431,7 @@ def test_a_golden_snapshot_is_read(name: str) -> None:
     assert f"{state.digest:08x}" == end["digest"]
     assert len(state.tables.jobs) == end["jobs"] > 0
     assert len(state.tables.dead) == end["dead"] > 0
-    invariants.check(state)
+    invariants.check_invariants(state)
 
 
 def test_a_golden_snapshot_is_written_back_unchanged() -> None:

@@ -22,7 +22,7 @@ from cluster.machine.workflows.commands import (
     StepPlan,
     SubmitWorkflow,
 )
-from cluster.schedule_timing_types import Plan, Trigger
+from cluster.schedule_timing_types import TimingPlan, Trigger
 
 SPEC = JobSpec("write")
 LOCKED = c.SubmitLinked([LinkedGroup(SPEC, [b""], locks=("db",))])
@@ -52,7 +52,7 @@ ENDS: dict[str, c.Command] = {
 def tell(state: State, *commands: c.Command) -> State:
     """Applies a batch, and returns the state as loaded from a snapshot."""
     book(state, c.encode_batch(c.Batch(1, state.now_ms + 1, [*commands], state.setbacks)))
-    invariants.check(state)
+    invariants.check_invariants(state)
     return snapshot.load([dump(state)])
 
 
@@ -140,7 +140,7 @@ def test_a_retried_workflow_waits_for_its_cancelled_attempts() -> None:
 )
 def test_the_next_run_of_a_schedule_waits_as_its_policy_says(overlap: str, begins: bool) -> None:
     put = c.PutSchedule(
-        "s", SPEC, b"", "", 0, 1 << 50, plan=Plan((Trigger("* * * * *"),)), overlap=overlap,
+        "s", SPEC, b"", "", 0, 1 << 50, plan=TimingPlan((Trigger("* * * * *"),)), overlap=overlap,
         next_nominal_ms=1 << 50,
     )  # fmt: skip
     state = tell(begun(), put, c.TriggerSchedule("s"))

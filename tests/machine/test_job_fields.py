@@ -11,15 +11,15 @@ from typing import Any, get_args, get_origin
 import msgspec
 from machine_replicas import book, dump
 
-from cluster.backup.restore import detach
-from cluster.history.job_rows_to_records import finished_of, record_of
+from cluster.backup.restore import prepare_restored_state
+from cluster.history.job_rows_to_records import from_history_record, to_history_record
 from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
 from cluster.machine.feature_level_support import LEVEL_5
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec, changed_spec
 from cluster.machine.state import State
-from cluster.schedule_timing_types import Plan, Trigger
+from cluster.schedule_timing_types import TimingPlan, Trigger
 
 
 def other_than(default: Any, kind: Any) -> Any:
@@ -59,7 +59,7 @@ def test_every_field_of_the_test_spec_differs_from_its_default() -> None:
 
 def test_every_field_survives_a_death_a_trigger_and_a_snapshot() -> None:
     state = State()
-    plan = Plan((Trigger("0 3 * * *"),))
+    plan = TimingPlan((Trigger("0 3 * * *"),))
     put = c.PutSchedule("s", SPEC, b"", "", 0, 99_999, plan=plan, next_nominal_ms=99_999)
     tell(state, c.RaiseLevel(LEVEL_5), c.RegisterWorker(WORKER), put)
     tell(state, c.SubmitJobs([c.JobGroup(SPEC, [b"{}"])]), c.TriggerSchedule("s"))
@@ -86,7 +86,7 @@ def test_every_field_survives_the_history_and_a_restore() -> None:
     batch = c.Batch(1, state.now_ms + 1, [c.CompleteJobs(1, [1], [1])])
     _, effects = apply(state, batch)
     (finished,) = effects.jobs_finished
-    assert finished_of(record_of(finished, 9)).job.spec_row.spec == SPEC
+    assert from_history_record(to_history_record(finished, 9)).job.spec_row.spec == SPEC
     restored = snapshot.load([dump(state)])
-    detach(restored)
+    prepare_restored_state(restored)
     assert restored.tables.jobs[2].spec_row.spec == SPEC

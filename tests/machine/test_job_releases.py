@@ -7,7 +7,7 @@ import pytest
 from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.apply import apply
-from cluster.machine.command_results import PerJob, Rejected
+from cluster.machine.command_results import PerJobCodes, Rejected
 from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Leave, Record, Save, Wait
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.commands import ExpireOfRelease
@@ -15,7 +15,7 @@ from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workers.job_requirements import release_of, with_release
-from quorate.wire.parsing.app_release_label import RELEASE
+from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 
 KEY = JobKey("customer", "a")
 
@@ -26,7 +26,7 @@ class Cluster:
     def __init__(self) -> None:
         self.state, self.now_ms = State(), 1_000
         self.state.level = HIGHEST_LEVEL
-        worker = WorkerSpec("host", 9, ("*",), ("t",), {RELEASE: "4f2c"})
+        worker = WorkerSpec("host", 9, ("*",), ("t",), {RELEASE_LABEL: "4f2c"})
         wants = with_release(None, "4f2c")
         self.tell(
             c.RegisterWorker(worker),
@@ -38,7 +38,7 @@ class Cluster:
     def tell(self, *commands: c.Command) -> list[object]:
         self.now_ms += 1
         results, _ = apply(self.state, c.Batch(1, self.now_ms, list(commands)))
-        invariants.check(self.state)
+        invariants.check_invariants(self.state)
         return list(results)
 
     def releases(self) -> list[str]:
@@ -67,7 +67,7 @@ def test_only_jobs_that_still_wait_for_the_release_expire() -> None:
     (other,) = cluster.tell(ExpireOfRelease("3a1b", [1], "nobody came"))
     (result,) = cluster.tell(ExpireOfRelease("4f2c", [1, 3, 9], "nobody came"))
     refused = int(Rejected.NOT_READY)
-    assert (other, result) == (PerJob([refused]), PerJob([0, refused, refused]))
+    assert (other, result) == (PerJobCodes([refused]), PerJobCodes([0, refused, refused]))
     assert cluster.state.tables.dead[1].error_message == "nobody came"
     cluster.tell(c.RetryJobs([1]))
     assert cluster.releases()[0] == "4f2c"

@@ -26,7 +26,7 @@ from cluster.machine.jobs.storage.slices import PACK_FACTOR, Slice
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.machine.workers.attempt_cost import PRICE
+from cluster.machine.workers.attempt_cost import PRICE_LABEL
 from tests import nightly
 
 EXAMPLES = int(os.environ.get("MACHINE_EXAMPLES", nightly.size(60, 150)))
@@ -69,7 +69,7 @@ def test_random_commands_have_the_same_outcome_with_slices(
     for step, moves in script:
         tell(encode_batch(batch_of(model, step, moves)))
     assert dump(state) == dump(model)
-    invariants.check(state)
+    invariants.check_invariants(state)
 
 
 def _command(chance: random.Random, model: State) -> c.Command:
@@ -136,7 +136,7 @@ def test_slices_behave_like_rows_whenever_they_are_accessed(
     began = ended = in_turn = 0  # without rows
     tell = _both(monkeypatch, 8, state, model)
     has_prices = seed % 4 == 3
-    prices = [{PRICE: f"{n}/h"} if has_prices and n > 1 else {} for n in WORKERS]
+    prices = [{PRICE_LABEL: f"{n}/h"} if has_prices and n > 1 else {} for n in WORKERS]
     specs = [WorkerSpec("host", 400, ("*",), ("mail",), labels=price) for price in prices]
     raised = [c.RaiseLevel(HIGHEST_LEVEL)] * has_prices
     tell(encode_batch(c.Batch(1, 1_000, [*raised, *map(c.RegisterWorker, specs)])))
@@ -158,7 +158,7 @@ def test_slices_behave_like_rows_whenever_they_are_accessed(
             assert facts(effects) == facts(expected)
         if step % 50 == 0:
             assert dump(state) == dump(model)
-            invariants.check(state)
+            invariants.check_invariants(state)
         if step == 100:
             state = snapshot.load([dump(state)])
             tell = _both(monkeypatch, 8, state, model)

@@ -25,7 +25,7 @@ def submitted(jobs: int, keyed: KeyCommand) -> State:
     state, group = State(), c.JobGroup(JobSpec("mail"), [b"{}"] * jobs)
     book(state, c.encode_batch(c.Batch(1, 5, [c.RaiseLevel(HIGHEST_LEVEL)])))
     book(state, c.encode_batch(c.Batch(1, 5, [c.SubmitJobs([group]), keyed])))
-    invariants.check(state)
+    invariants.check_invariants(state)
     return state
 
 

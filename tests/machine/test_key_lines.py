@@ -231,7 +231,7 @@ def test_jobs_of_one_key_run_one_after_the_other(part: int) -> None:
             try:
                 life.check()
                 if step % 10 == 0:
-                    invariants.check(life.state)
+                    invariants.check_invariants(life.state)
             except AssertionError as error:
                 raise AssertionError(f"seed {seed}, step {step}: {error}") from None
         life.come_to_an_end()

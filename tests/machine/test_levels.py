@@ -22,7 +22,7 @@ from cluster.machine.feature_level_support import (
     LEVEL_4,
     LevelSupport,
 )
-from cluster.machine.limits.table import Subject
+from cluster.machine.limits.table import LimitSubject
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
@@ -137,7 +137,7 @@ def test_a_new_cluster_of_this_level_and_one_from_a_snapshot_hold_the_same_limit
     state.level = HIGHEST_LEVEL
     for limit in (c.SetLimit("key", "api", "", 1), c.SetLimit("key", "api", "x", weight=2)):
         book(state, c.encode_batch(c.Batch(1, 1, [limit])))
-    subject = Subject("key", "api", "x")
+    subject = LimitSubject("key", "api", "x")
     for each in (state, snapshot.load([dump(state)])):
         found = each.tables.limits.of_key(subject)
         assert found is not None and (found.concurrency, found.weight) == (1, 2)

@@ -17,7 +17,7 @@ from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_7
 from cluster.machine.jobs import lifecycle
-from cluster.machine.limits.table import DEBT_MAX_NS, MS_NS, Limit, Rate, Subject, rate_of
+from cluster.machine.limits.table import DEBT_MAX_NS, MS_NS, Limit, LimitSubject, Rate, rate_of
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 
@@ -33,25 +33,29 @@ MOVES = [  # the moves that start and end jobs, and a few others
 ]  # fmt: skip
 
 
-def subjects_of(state: State, job: Job) -> list[Subject]:
+def subjects_of(state: State, job: Job) -> list[LimitSubject]:
     spec, keys = job.spec_row.spec, state.tables.job_keys.of(job.id)
-    return [Subject("queue", spec.queue), Subject("task", spec.name), *(k.subject for k in keys)]
+    return [
+        LimitSubject("queue", spec.queue),
+        LimitSubject("task", spec.name),
+        *(k.subject for k in keys),
+    ]
 
 
-def limits_of(state: State) -> dict[Subject, Limit]:
+def limits_of(state: State) -> dict[LimitSubject, Limit]:
     """Returns the limits by subject. A limit for all values of a key applies to each value."""
-    found: dict[Subject, Limit] = {}
+    found: dict[LimitSubject, Limit] = {}
     for limit in state.tables.limits.rows():
         if limit.kind != "key":
             found[limit.subject] = limit
     for name in CUSTOMERS:
-        subject = Subject("key", "customer", name)
+        subject = LimitSubject("key", "customer", name)
         if (limit := state.tables.limits.of_key(subject)) is not None:
             found[subject] = limit
     return found
 
 
-def running(state: State) -> Counter[Subject]:
+def running(state: State) -> Counter[LimitSubject]:
     """Counts the running jobs from scratch, independently of the state's counters."""
     return Counter(
         subject
@@ -66,7 +70,7 @@ class Witness:
 
     def __init__(self) -> None:
         self.state = State()
-        self.starts: dict[Subject, list[int]] = defaultdict(list)
+        self.starts: dict[LimitSubject, list[int]] = defaultdict(list)
         self.limited = 0
 
     def book(self, commands: list[c.Command], step: int) -> None:
@@ -88,7 +92,7 @@ class Witness:
         for subject, limit in limits_of(state).items():
             self.check_rate(subject, limit)
 
-    def check_rate(self, subject: Subject, limit: Limit) -> None:
+    def check_rate(self, subject: LimitSubject, limit: Limit) -> None:
         rate, starts = limit.rate, self.starts[subject]
         if rate.count:
             recent = [at for at in starts if at > self.state.now_ms - rate.period_ms]
@@ -107,7 +111,7 @@ def test_no_limit_is_ever_exceeded(part: int) -> None:
             step = rng.randint(0, 9)
             for commands in apart(batch_of(witness.state, step, [move]).commands):
                 witness.book(commands, step)
-        invariants.check(witness.state)
+        invariants.check_invariants(witness.state)
         limited += witness.limited
     assert limited > SEEDS  # Otherwise the limits were hardly reached.
 
@@ -173,7 +177,7 @@ class Starter:
     """One rate-limited subject, which starts as many jobs as its limit allows."""
 
     def __init__(self, *subject: str) -> None:
-        self.state, self.subject = State(), Subject(*subject)  # type: ignore[arg-type]
+        self.state, self.subject = State(), LimitSubject(*subject)  # type: ignore[arg-type]
         self.now_ms = 0
         self.starts: list[int] = []
         self.tell(c.RaiseLevel(HIGHEST_LEVEL))
@@ -212,7 +216,7 @@ def test_a_new_rate_counts_from_now_on(subject: tuple[str, ...], is_deleted: boo
     starter = Starter(*subject)
     starter.limit(rate_of(1, HOUR_MS, 0))
     if subject == ("key", "api"):
-        starter.subject = Subject("key", "api", "any")  # a value that the limit covers
+        starter.subject = LimitSubject("key", "api", "any")  # a value that the limit covers
     said = subject[2] if len(subject) > 2 else ""
     assert [starter.start(), starter.start(60_000)] == [1, 0]
     if is_deleted:

@@ -8,17 +8,17 @@ from typing import Any
 import pytest
 from machine_replicas import book, dump
 
-from cluster.backup.restore import detach
+from cluster.backup.restore import prepare_restored_state
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.command_results import (
     DONE,
-    PerJob,
+    PerJobCodes,
     Registered,
     Rejected,
+    ScheduleVersioned,
     Settled,
     Submitted,
-    Versioned,
 )
 from cluster.machine.durable.questions import AnswerQuestion, Question
 from cluster.machine.durable.step_journal import (
@@ -47,7 +47,7 @@ MINUTE_MS, YEAR_MS = 60_000, 365 * 86_400_000
 
 def tell(state: State, *commands: Any) -> list[Any]:
     results, _ = book(state, c.encode_batch(c.Batch(1, state.now_ms + 1, [*commands])))
-    invariants.check(state)
+    invariants.check_invariants(state)
     return results
 
 
@@ -79,7 +79,7 @@ def backup() -> bytes:
 
 def restored(life: str, clock_ms: int = 0, of: bytes | None = None, level_max: int = 0) -> State:
     state = snapshot.load([of or backup()])
-    detach(state, level_max=level_max)
+    prepare_restored_state(state, level_max=level_max)
     state = snapshot.load([dump(state)])  # as a restore writes it to disk
     assert tell(state, *initial_commands(state, life, (), clock_ms)) == [DONE]
     return snapshot.load([dump(state)])
@@ -139,7 +139,7 @@ def test_a_restore_does_not_kill_a_job_that_had_lost_a_worker_before() -> None:
     state = snapshot.load([backup()])
     tell(state, c.RaiseLevel(LEVEL_5), c.AssignJobs(1, [3]), c.RemoveWorker(1, True, "silent"))
     assigned(state, 3)
-    assert detach(state) == (1, [])
+    assert prepare_restored_state(state) == (1, [])
     assert state.tables.jobs[3].failures == 2
 
 
@@ -159,7 +159,7 @@ def test_functions_work_with_the_largest_numbers_of_an_incarnation() -> None:
             Await(job_id, attempt, 5, Wait(wait + 4, b'"left"')),
             Close(job_id, attempt, 6, wait + 4),
         ]
-        assert tell(state, AdvanceFunctions(worker_id, [*moves])) == [PerJob([0] * len(moves))]
+        assert tell(state, AdvanceFunctions(worker_id, [*moves])) == [PerJobCodes([0] * len(moves))]
         state = snapshot.load([dump(state)])
         question = state.tables.functions.by_job[job_id].waits[0].question
         assert tell(state, AnswerQuestion(question, b"true", "ann")) == [DONE]
@@ -179,7 +179,7 @@ def test_an_incarnation_begins_only_once() -> None:
 )
 def test_a_restored_cluster_respects_the_maximum_feature_level(level_max: int, level: int) -> None:
     state = snapshot.load([backup()])
-    detach(state, level_max=level_max)
+    prepare_restored_state(state, level_max=level_max)
     assert (state.level, state.awaits_incarnation) == (level, level >= LEVEL_5)
 
 
@@ -195,7 +195,7 @@ def test_a_deleted_schedules_version_does_not_match_its_successor() -> None:
     state = State()
     tell(state, c.RaiseLevel(LEVEL_5), put(b"mine"), put(b"mine, changed"), c.DeleteSchedule("s"))
     (made,) = tell(state, put(b"somebody else's"))
-    assert made == Versioned("s", 3)
+    assert made == ScheduleVersioned("s", 3)
     assert tell(state, put(b"mine", 1), put(b"mine", 2)) == [Rejected.STALE_VERSION] * 2
     assert snapshot.load([dump(state)]).first_version == 3
     tell(state, calendar("de"), calendar("de"), c.DeleteCalendar("de"), calendar("de"))

@@ -26,7 +26,7 @@ ANN = KeySet((JobKey("customer", "ann"),))
 
 def tell(state: State, *commands: Command) -> None:
     book(state, c.encode_batch(c.Batch(1, 5, list(commands))))
-    invariants.check(state)
+    invariants.check_invariants(state)
 
 
 def with_lock(*, size: int, level: int = LEVEL_8) -> State:

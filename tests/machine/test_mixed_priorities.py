@@ -30,7 +30,7 @@ def after(command: c.Command) -> tuple[State, ReadyQueues]:
     state.level = HIGHEST_LEVEL
     (result,), effects = apply(state, c.Batch(1, NOW_MS, [command]))
     assert result == Submitted(1, len(PAYLOADS))
-    invariants.check(state)
+    invariants.check_invariants(state)
     ready.feed(effects)
     return state, ready
 

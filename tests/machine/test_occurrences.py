@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from cluster.machine import invariants
 from cluster.machine.apply import apply
-from cluster.machine.command_results import Rejected, Result, Scheduled
+from cluster.machine.command_results import Rejected, Result, ScheduleSaved
 from cluster.machine.commands import (
     Batch,
     Command,
@@ -22,17 +22,17 @@ from cluster.machine.feature_level_support import BASE_LEVEL, HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
-from cluster.schedule_timing_types import Missed, Plan, Trigger
+from cluster.schedule_timing_types import MissedRange, TimingPlan, Trigger
 
-PLAN = Plan((Trigger(every_ms=1_000),))
-OTHER = Plan((Trigger(every_ms=2_000),))
+PLAN = TimingPlan((Trigger(every_ms=1_000),))
+OTHER = TimingPlan((Trigger(every_ms=2_000),))
 
 
 def book(state: State, now_ms: int, *commands: Command) -> tuple[list[Result], Effects]:
     return apply(state, Batch(1, now_ms, list(commands)))
 
 
-def put(next_ms: int, plan: Plan = PLAN, replace: bool = False) -> PutSchedule:
+def put(next_ms: int, plan: TimingPlan = PLAN, replace: bool = False) -> PutSchedule:
     return PutSchedule(
         "s", JobSpec("work"), b"", "", 0, next_ms, replace, plan=plan, next_nominal_ms=next_ms
     )
@@ -72,21 +72,24 @@ def test_a_changed_plan_starts_now_and_records_the_due_run_as_skipped() -> None:
 
 def test_a_definition_without_nominal_times_does_not_plan_what_has_run() -> None:
     again = replace(put(4_900, OTHER, replace=True), next_nominal_ms=0)
-    for level, answer in ((HIGHEST_LEVEL, [Rejected.STALE_FIRE]), (BASE_LEVEL, [Scheduled("s")])):
+    for level, answer in (
+        (HIGHEST_LEVEL, [Rejected.STALE_FIRE]),
+        (BASE_LEVEL, [ScheduleSaved("s")]),
+    ):
         state, _ = planned()
         book(state, 5_000, FireSchedule("s", 5_000, 9_000, 0, 9_000))
         state.level = level
         assert book(state, 5_000, again)[0] == answer  # Old levels must keep their old result.
-        invariants.check(state)
+        invariants.check_invariants(state)
         book(state, 5_000, RaiseLevel(HIGHEST_LEVEL))
-        invariants.check(state)
+        invariants.check_invariants(state)
 
 
 def test_a_resume_accounts_for_the_missed_occurrences_that_it_records() -> None:
     state, row = planned()
     book(state, 5_000, FireSchedule("s", 5_000, 6_000, 0, 6_000))
     book(state, 5_500, PauseSchedule("s"))
-    missed = [Missed("paused", 6_000, 8_000, 3)]
+    missed = [MissedRange("paused", 6_000, 8_000, 3)]
     assert book(state, 8_900, ResumeSchedule("s", 8_000, 8_000, missed))[0] == [Rejected.STALE_FIRE]
     book(state, 8_950, ResumeSchedule("s", 9_000, 9_000, missed))
     assert row.accounted_ms == 8_000

@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from cluster.machine.base import dict_with_sorted_index
-from cluster.machine.base.dict_with_sorted_index import PaginatedDict, Search, names_after
+from cluster.machine.base.dict_with_sorted_index import PaginatedDict, YieldingSearch, names_after
 from tests import nightly
 
 
-def run(search: Search[Any], between: Any = lambda: None) -> Any:
+def run(search: YieldingSearch[Any], between: Any = lambda: None) -> Any:
     while True:
         try:
             next(search)

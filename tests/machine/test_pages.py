@@ -1,4 +1,5 @@
-"""Tests `Pages`, which splits job rows over small dicts so that no resize stalls the event loop."""
+"""Tests `PagedJobMap`, which splits job rows over small dicts so that no resize stalls the event
+loop."""
 
 from __future__ import annotations
 
@@ -9,9 +10,9 @@ from cluster.machine import snapshot
 from cluster.machine.apply import apply
 from cluster.machine.command_results import NONE_REFUSED
 from cluster.machine.commands import AssignJobs, CompleteJobs
-from cluster.machine.invariants import check
+from cluster.machine.invariants import check_invariants
 from cluster.machine.jobs.storage.rows import Job, QueueRow, SpecRow
-from cluster.machine.jobs.storage.sharded_id_dict import PAGE_BITS, Pages
+from cluster.machine.jobs.storage.sharded_id_dict import PAGE_BITS, PagedJobMap
 
 PAGE = 1 << PAGE_BITS
 KIND = SpecRow(replay.SPEC, QueueRow("default"), ("default", "noop"))
@@ -22,7 +23,7 @@ def _row(job_id: int) -> Job:
 
 
 def test_pages_behave_like_a_dict() -> None:
-    pages, model, chance = Pages(), dict[int, Job](), random.Random(7)
+    pages, model, chance = PagedJobMap(), dict[int, Job](), random.Random(7)
     for _ in range(2_000):
         first = chance.randrange(4 * PAGE)
         ids = range(first, first + chance.randrange(1, 40))
@@ -50,7 +51,7 @@ def test_pages_behave_like_a_dict() -> None:
 
 
 def test_a_million_rows_are_stored_in_dicts_of_bounded_size() -> None:
-    pages = Pages()
+    pages = PagedJobMap()
     row = _row(0)
     for first in range(0, 1_000_000, 1_000):
         pages.put_run(range(first, first + 1_000), [row] * 1_000)
@@ -65,8 +66,8 @@ def test_jobs_across_a_page_boundary_are_assigned_and_completed_together() -> No
     rows = state.tables.jobs.rows_of(ids)
     assert [row.id for row in rows] == ids
     assert state.tables.jobs.all_running_on(replay.WORKER_ID, rows[:300])
-    check(snapshot.load(snapshot.dump(state)))
+    check_invariants(snapshot.load(snapshot.dump(state)))
     done = CompleteJobs(replay.WORKER_ID, ids, [1] * len(ids))
     assert apply(state, replay.entry(done))[0] == [NONE_REFUSED]
     assert not state.tables.jobs.rows_of(ids)
-    check(state)
+    check_invariants(state)

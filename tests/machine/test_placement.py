@@ -60,7 +60,7 @@ def test_nothing_is_oversubscribed(part: int) -> None:
                 one = c.Batch(1, batch.now_ms, commands, state.setbacks)
                 _, effects = book(state, c.encode_batch(one))
                 placed += check(state, [job.id for job in effects.jobs_assigned])
-        invariants.check(state)
+        invariants.check_invariants(state)
     assert placed  # Otherwise the test has checked nothing.
 
 

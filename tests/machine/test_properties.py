@@ -19,7 +19,7 @@ from machine_replicas import (
 )
 from machine_values import NUMBER_MAX, Move
 
-from cluster.history.job_rows_to_records import record_of
+from cluster.history.job_rows_to_records import to_history_record
 from cluster.machine import invariants
 from cluster.machine.commands import Batch, decode_batch, encode_batch
 from cluster.machine.state import State
@@ -55,9 +55,9 @@ def test_rows_of_ended_jobs_never_change_again(script: Script) -> None:
     state, ended = State(), []
     for index, encoded in enumerate(log):
         _, effects = book(state, encoded)
-        ended += [(each, index, record_of(each, index)) for each in effects.jobs_finished]
+        ended += [(each, index, to_history_record(each, index)) for each in effects.jobs_finished]
     for finished, index, record in ended:
-        assert record_of(finished, index) == record
+        assert to_history_record(finished, index) == record
 
 
 @hunt
@@ -72,7 +72,7 @@ def test_a_replica_restored_from_a_snapshot_goes_on_as_the_others(
     far = encode_batch(Batch(9, state.now_ms + 10**9, [], state.setbacks))
     for replica in (state, twin):
         book(replica, far)
-        invariants.check(replica)
+        invariants.check_invariants(replica)
     assert dump(twin) == dump(state)
     assert twin.digest == state.digest
 
@@ -98,7 +98,7 @@ def test_damaged_entries_are_refused_and_never_raise(
             continue
         results, _ = book(state, entry)
         assert len(results) == len(decode_batch(entry).commands)
-        invariants.check(state)
+        invariants.check_invariants(state)
     dump(state)
 
 

@@ -11,7 +11,7 @@ from machine_replicas import book, dump
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.audit.trail import Signed
-from cluster.machine.command_results import DONE, PerJob, Rejected
+from cluster.machine.command_results import DONE, PerJobCodes, Rejected
 from cluster.machine.durable import questions as table
 from cluster.machine.durable import table as functions
 from cluster.machine.durable.questions import AnswerQuestion, Question, TellQuestion, questions
@@ -37,7 +37,7 @@ FOR_MS = 60_000
 def tell(state: State, *commands: Any, after_ms: int = 1) -> list[Any]:
     batch = c.Batch(1, state.now_ms + after_ms, [*commands], state.setbacks)
     results, _ = book(state, c.encode_batch(batch))
-    invariants.check(state)
+    invariants.check_invariants(state)
     return results
 
 
@@ -61,7 +61,7 @@ def ask(state: State, job_id: int = 1, number: int = 1, attempt: int = 1) -> int
     wait = Wait(number, b'"q%d"' % number, state.now_ms + FOR_MS)
     move = Await(job_id, attempt, number, wait, ASKED)
     (result,) = tell(state, AdvanceFunctions(0, [move]))
-    assert isinstance(result, PerJob)
+    assert isinstance(result, PerJobCodes)
     return result.codes[0]
 
 

@@ -8,7 +8,7 @@ from machine_replicas import book, dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, queue_and_task_controls, snapshot
-from cluster.machine.access.tenant_task_names import qualified_name
+from cluster.machine.access.tenant_task_names import qualified_task_name
 from cluster.machine.command_results import DONE, NONE_REFUSED, AssignedIds, Rejected, Settled
 from cluster.machine.feature_level_support import LEVEL_5, LEVEL_9
 from cluster.machine.queue_and_task_controls import Control
@@ -21,7 +21,7 @@ WORKER = WorkerSpec("w", 99, ("*",), ("mail", "report"))
 def tell(state: State, *commands: Any) -> list[Any]:
     batch = c.Batch(1, state.now_ms + 1, [*commands], state.setbacks)
     results, _ = book(state, c.encode_batch(batch))
-    invariants.check(state)
+    invariants.check_invariants(state)
     return results
 
 
@@ -89,21 +89,27 @@ def test_names_are_bounded(monkeypatch: Any) -> None:
 
 def test_a_control_of_a_tenants_task_affects_only_that_tenants_jobs() -> None:
     state = raised()
-    tell(state, c.RaiseLevel(LEVEL_9), c.SetControl("task", qualified_name("red", "mail"), True))
+    tell(
+        state, c.RaiseLevel(LEVEL_9), c.SetControl("task", qualified_task_name("red", "mail"), True)
+    )
     tell(state, *(submit(queue, "mail", 2) for queue in ("red.a", "blue.a", "redder", "q")))
     assert tell(state, c.AssignJobs(1, [*range(1, 9)])) == [Settled([1, 2])]
     again = snapshot.load([dump(state)])
     for each in (state, again):
-        tell(each, c.SetControl("task", qualified_name("red", "mail"), False))
-        tell(each, c.SetLimit("task", qualified_name("red", "mail"), concurrency=1))
+        tell(each, c.SetControl("task", qualified_task_name("red", "mail"), False))
+        tell(each, c.SetLimit("task", qualified_task_name("red", "mail"), concurrency=1))
         assert tell(each, c.AssignJobs(1, [1, 2])) == [Settled([2])]
-        assert each.tables.tenants_running == {qualified_name("red", "mail"): 1}
+        assert each.tables.tenants_running == {qualified_task_name("red", "mail"): 1}
         tell(each, c.CompleteJobs(1, [1], [1]), c.AssignJobs(1, [2]))
-        assert each.tables.tenants_running == {qualified_name("red", "mail"): 1}
+        assert each.tables.tenants_running == {qualified_task_name("red", "mail"): 1}
     assert state.digest == again.digest
 
 
 def test_a_control_of_a_tenants_task_has_no_effect_below_its_level() -> None:
     state = raised()
-    tell(state, c.SetControl("task", qualified_name("red", "mail"), True), submit("red.a", "mail"))
+    tell(
+        state,
+        c.SetControl("task", qualified_task_name("red", "mail"), True),
+        submit("red.a", "mail"),
+    )
     assert tell(state, c.AssignJobs(1, [1])) == [NONE_REFUSED]

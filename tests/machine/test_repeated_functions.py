@@ -48,7 +48,7 @@ class Cluster:
     def tell(self, *commands: Any, after_ms: int = 1) -> Effects:
         batch = c.Batch(1, self.state.now_ms + after_ms, [*commands], self.state.setbacks)
         _, effects = book(self.state, c.encode_batch(batch))
-        invariants.check(self.state)
+        invariants.check_invariants(self.state)
         return effects
 
     def say(self, kind: Any, *fields: Any) -> None:

@@ -15,9 +15,9 @@ from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.schedule_timing_types import Plan, Trigger
+from cluster.schedule_timing_types import TimingPlan, Trigger
 
-PLAN = Plan((Trigger("* * * * *"),))
+PLAN = TimingPlan((Trigger("* * * * *"),))
 LINKS = Callback(JobSpec("thank")), Callback(JobSpec("alert"), b'{"to":"ann",')
 ENDS = {
     "completed": (c.CompleteJobs(1, [1], [1], [b"7"]), "thank"),
@@ -29,7 +29,7 @@ ENDS = {
 
 def tell(state: State, *commands: c.Command, now_ms: int = 0) -> None:
     apply(state, c.Batch(1, max(now_ms, state.now_ms), [*commands]))
-    invariants.check(state)
+    invariants.check_invariants(state)
 
 
 def put(*links: Callback | Needs | None, replace: bool = False) -> c.PutSchedule:

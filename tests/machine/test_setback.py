@@ -20,7 +20,7 @@ from cluster.machine.state import State
 from cluster.machine.tables import Job, ScheduleRow
 from cluster.machine.time.replicated_timers import OVERDUE_GRACE_MS
 from cluster.machine.time.state_timestamp_correction import split_off_early_runs
-from cluster.schedule_timing_types import Missed, Plan, Trigger
+from cluster.schedule_timing_types import MissedRange, TimingPlan, Trigger
 
 numbers = st.integers(0, NUMBER_MAX)
 moves = st.builds(Move, st.integers(0, len(KINDS) - 1), numbers, numbers, numbers, numbers)
@@ -36,12 +36,12 @@ def play(parts: list[tuple[Script, int]]) -> tuple[State, list[bytes]]:
         for step, some in script:
             log.append(c.encode_batch(batch_of(state, step, some)))
             book(state, log[-1])
-            invariants.check(state)
+            invariants.check_invariants(state)
         back = c.SetTimeBack(max(state.now_ms - back_ms, 1), state.setbacks)
         now = c.Batch(state.epoch, state.now_ms, [back], state.setbacks)
         log.append(c.encode_batch(now))
         book(state, log[-1])
-        invariants.check(state)
+        invariants.check_invariants(state)
     return state, log
 
 
@@ -77,7 +77,7 @@ class Cluster:
     def does(self, *commands: c.Command) -> list[Result]:
         batch = c.Batch(1, self.now_ms, list(commands), self.state.setbacks)
         results, self.effects = book(self.state, c.encode_batch(batch))
-        invariants.check(self.state)
+        invariants.check_invariants(self.state)
         return results
 
     def submits(self, *, count: int = 1, **fields: int) -> int:
@@ -182,7 +182,7 @@ NIGHT_MS = RIGHT_MS + HOUR_MS
 
 
 def nightly(cluster: Cluster, overlap: str = "allow_all") -> ScheduleRow:
-    plan = Plan((Trigger(every_ms=DAY_MS, anchor_ms=NIGHT_MS),))
+    plan = TimingPlan((Trigger(every_ms=DAY_MS, anchor_ms=NIGHT_MS),))
     cluster.does(
         c.PutSchedule(
             "n",
@@ -204,7 +204,7 @@ def test_a_schedule_resumes_from_where_the_clock_jumped() -> None:
     cluster = Cluster()
     row = nightly(cluster)
     cluster.leaps()
-    merged = [Missed("merged", NIGHT_MS, NIGHT_MS + DAY_MS, 2)]
+    merged = [MissedRange("merged", NIGHT_MS, NIGHT_MS + DAY_MS, 2)]
     third_ms, next_ms = NIGHT_MS + 2 * DAY_MS, NIGHT_MS + 3 * DAY_MS
     fire = c.FireSchedule("n", NIGHT_MS, next_ms, 0, next_ms, [], [third_ms], merged)
     cluster.does(fire)
@@ -304,7 +304,7 @@ def test_an_interval_defined_during_the_jump_has_its_anchor_corrected() -> None:
     cluster = Cluster()
     cluster.leaps()
     named_ms = (WRONG_MS + HOUR_MS) // 1000 * 1000
-    plan = Plan(
+    plan = TimingPlan(
         (Trigger(every_ms=HOUR_MS, anchor_ms=WRONG_MS), Trigger(every_ms=5, anchor_ms=named_ms))
     )
     next_ms = WRONG_MS + HOUR_MS

@@ -17,8 +17,8 @@ from msgspec.structs import astuple, replace
 
 from cluster.history import hourly_and_daily_totals
 from cluster.history.job_rows_to_records import EntryRows, FinishedBatch, rows_of_entry
-from cluster.history.record_types import Query
-from cluster.history.sqlite_store import Store
+from cluster.history.record_types import HistoryQuery
+from cluster.history.sqlite_store import HistoryDatabase
 from cluster.machine import commands as c
 from cluster.machine import views
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
@@ -39,7 +39,7 @@ class Node:
     """A state machine with its history, which it writes after a random number of entries."""
 
     def __init__(self, path: Path, seed: int = 0) -> None:
-        self.state, self.store = State(), Store(path)
+        self.state, self.store = State(), HistoryDatabase(path)
         self._index, self._lots, self._rng = 0, list[EntryRows](), random.Random(seed)
         worker = WorkerSpec("w", 99, ("*",), ())
         self.apply([c.RaiseLevel(HIGHEST_LEVEL), c.RegisterWorker(worker)], 1)
@@ -66,7 +66,7 @@ class Node:
         state, store = self.state, self.store
         jobs: dict[int, Any] = {i: views.job(state, i) for i in range(1, state.next_job_id)}
         past = {i: store.find(i) for i, view in jobs.items() if view is None}
-        listed, _ = store.page(Query(), state.next_job_id, 10_000)
+        listed, _ = store.page(HistoryQuery(), state.next_job_id, 10_000)
         counts = Counter[tuple[str, str]]()
         for step in hourly_and_daily_totals.TotalsAggregator(store.db, store.chunk).steps():
             for (_, key), total in step[2].items() if step else ():

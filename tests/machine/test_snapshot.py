@@ -114,7 +114,7 @@ def test_chunks_may_be_cut_anywhere(sizes: list[int]) -> None:
         chunks.append(data[at : at + size])
         at += size
     restored = snapshot.load([b"", *chunks, b""])
-    invariants.check(restored)
+    invariants.check_invariants(restored)
     assert dump(restored) == data
 
 
@@ -259,6 +259,6 @@ def test_ten_thousand_jobs_survive_with_order_and_counts() -> None:
         apply(state, c.Batch(1, 1_000 + n, [c.SubmitJobs([group])]))
     apply(state, c.Batch(1, 2_000, [c.CancelJobs(list(range(1, 9_000, 3)))]))
     restored = snapshot.load([dump(state)])
-    invariants.check(restored)
+    invariants.check_invariants(restored)
     assert list(restored.tables.jobs) == list(state.tables.jobs)
     assert dump(restored) == dump(state)

@@ -14,8 +14,8 @@ from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo.log import BeginUndo, Undo
-from cluster.machine.workers.attempt_cost import Spent, Use, rate_of
-from quorate.wire.parsing.worker_price_label import micros_of, price_text
+from cluster.machine.workers.attempt_cost import Spent, Use, price_of
+from quorate.wire.parsing.worker_price_label import format_price, parse_price_micros
 
 HOUR_MS = 3_600_000
 PRICED = {"price": "0.12/h", "price.regular": "0.3/h", "preemptible": "true"}
@@ -31,7 +31,7 @@ ENDS: dict[str, tuple[c.Command, bool]] = {
 def tell(state: State, at_ms: int, *commands: c.Command) -> tuple[State, list[Finished]]:
     """Applies the commands. Returns the state, reloaded from a snapshot, and the finished jobs."""
     _, effects = apply.apply(state, c.Batch(1, at_ms, [*commands], state.setbacks))
-    invariants.check(state)
+    invariants.check_invariants(state)
     return snapshot.load([dump(state)]), effects.jobs_finished
 
 
@@ -169,9 +169,9 @@ def test_no_spending_is_recorded_at_an_older_feature_level() -> None:
 
 def test_prices() -> None:
     for text in ("0.12/h", "3/h", "0.000001/h", "10000/h"):
-        assert price_text(micros_of(text) or 0) == text
+        assert format_price(parse_price_micros(text) or 0) == text
     for text in ("", "0.12", "-1/h", "1.0000001/h", "10001/h", "1 /h", "0,12/h", "١/h"):
-        assert micros_of(text) is None
-    rate = rate_of({"price": "0.12/h"}, 16)
+        assert parse_price_micros(text) is None
+    rate = price_of({"price": "0.12/h"}, 16)
     assert rate is not None and rate.spent(10).paid == 20_833  # a fiftieth of a millionth
     assert rate.spent(-5).paid == 0

@@ -32,11 +32,11 @@ from cluster.machine.cell_split_table import (
     splits,
 )
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.machine.effects import KINDS, Effects
+from cluster.machine.effects import EFFECT_KINDS, Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.splitting.cross_tenant_references import find_crossings
-from cluster.machine.splitting.reducers import found_cell
+from cluster.machine.splitting.cross_tenant_references import find_split_blockers
+from cluster.machine.splitting.reducers import initialize_new_cell
 from cluster.machine.splitting.tenant_removal import (
     KEPT_SECTIONS,
     REMOVAL_STEPS,
@@ -151,12 +151,12 @@ class Run:
     def work(self, tenant: str, batches: int) -> None:
         """Run random commands that see only this tenant's part of the state."""
         own = clone(self.state)
-        if any(run_to_end(find_crossings(own, [each])) for each in (MOVED, STAYING)):
+        if any(run_to_end(find_split_blockers(own, [each])) for each in (MOVED, STAYING)):
             return  # A random command has connected two parts, so there is no such view.
         run_to_end(
             keep_only_tenants(own, [tenant]) if tenant else remove_tenants(own, [MOVED, STAYING])
         )
-        invariants.check(own)
+        invariants.check_invariants(own)
         for _ in range(batches):
             numbers = (self.rng.randint(0, NUMBER_MAX) for _ in range(4))
             move = Move(self.rng.choice(MAKERS), *numbers)
@@ -191,7 +191,7 @@ def work_in(state: State) -> Counter[Any]:
 
 def ends_after(state: State, now_ms: int, below_id: int) -> Counter[Any]:
     _, effects = apply(state, c.Batch(state.epoch, now_ms, [], state.setbacks))
-    invariants.check(state)
+    invariants.check_invariants(state)
     ended = [each for each in effects.jobs_finished if each.job.id < below_id]
     found = Counter[Any]((each.job.id, each.job.state, each.error_type) for each in ended)
     return found + Counter(effects.schedules_due)
@@ -199,7 +199,7 @@ def ends_after(state: State, now_ms: int, below_id: int) -> Counter[Any]:
 
 def check_division(twin: State, old: State, new: State) -> None:
     for state in (old, new):
-        invariants.check(state)
+        invariants.check_invariants(state)
         assert cells.cell_of(state, MOVED) == "c2" and cells.cell_of(state, STAYING) == "home"
     assert (cells.own_cell(old), cells.own_cell(new)) == ("home", "c2")
     assert work_in(old) + work_in(new) == work_in(twin), "work was lost or doubled"
@@ -235,18 +235,18 @@ def run_seed(seed: int) -> str:
     if results != [DONE]:
         is_restored = run.state.first_id_after_restore != life
         assert results == [Rejected.NOT_READY if is_restored else Rejected.IN_USE]
-        assert is_restored or run_to_end(find_crossings(twin, [MOVED]))
+        assert is_restored or run_to_end(find_split_blockers(twin, [MOVED]))
         assert work_in(run.state) == work_in(twin) and cells.cell_of(run.state, MOVED) == "home"
         assert not any(replica.state.is_split_off for replica in run.new)
         return "refused"
-    assert [kind for kind in KINDS if getattr(effects, kind)] == ["cells_changed"]
+    assert [kind for kind in EFFECT_KINDS if getattr(effects, kind)] == ["cells_changed"]
     for stale in (in_flight, repeat):
         assert run.append(stale)[0] == [Rejected.STALE_EPOCH]
         run.fault(may_elect=False)  # A new leader extends locks, so the twin would differ.
     assert run.commit(cut, CancelSplit("c2"))[0] == [Rejected.UNKNOWN, Rejected.FINISHED]
     assert run.commit(EndSplit(1))[0] == [DONE] and splits(run.state).current is None
     for replica in run.new:
-        found_cell(replica.state)
+        initialize_new_cell(replica.state)
     assert work_in(run.new[0].state) == work_in(run.new[1].state)
     assert work_in(run.old[0].state) == work_in(run.old[1].state)
     restored = [cells.CopyDirectory((), (cells.Placement(MOVED, "c2"),)), DropMoved((MOVED,))]

@@ -11,9 +11,9 @@ from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.apply import TIMERS_PER_YIELD, apply, apply_batch_in_steps
 from cluster.machine.base.incremental_entry_decoding import LARGE_BYTES, decode_in_steps
-from cluster.machine.base.yielding_generators import Steps
-from cluster.machine.command_results import PerJob, Rejected, Result, Submitted
-from cluster.machine.effects import JOBS_PER_DELIVERY, Effects, Listeners
+from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.command_results import PerJobCodes, Rejected, Result, Submitted
+from cluster.machine.effects import JOBS_PER_DELIVERY, Effects, EffectSubscribers
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import LETTERS_PER_YIELD
@@ -25,7 +25,7 @@ from cluster.machine.locks import LOCKS_PER_YIELD, AcquireLock
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import (
-    ITEM,
+    MAP_ITEM_REF,
     CancelWorkflow,
     Edge,
     RetryWorkflow,
@@ -48,12 +48,12 @@ ALIKE = c.SubmitJobs([c.JobGroup(SPEC, [b"{}"] * COUNT, expires_at_ms=9_000)])
 
 def steps_of(state: State, batch: c.Batch) -> Iterator[tuple[list[Result], Effects] | None]:
     """Yields None each time that the state machine yields, and finally the result of `apply`."""
-    work: Steps[tuple[list[Result], Effects]] = apply_batch_in_steps(state, batch)
+    work: Yielding[tuple[list[Result], Effects]] = apply_batch_in_steps(state, batch)
     while True:
         try:
             next(work)
         except StopIteration as done:
-            invariants.check(state)
+            invariants.check_invariants(state)
             yield done.value
             return
         yield None
@@ -123,7 +123,7 @@ def test_cancelling_thousands_of_jobs_yields() -> None:
 
 
 def test_thousands_of_finished_jobs_reach_listeners_in_parts_with_yields() -> None:
-    state, listeners, count = State(), Listeners(), 2 * JOBS_PER_DELIVERY + 1
+    state, listeners, count = State(), EffectSubscribers(), 2 * JOBS_PER_DELIVERY + 1
     listeners.add(print, ())
     listeners.add(repr, ("jobs_finished", "jobs_ready"), in_parts=True)
     apply(state, c.Batch(1, 1_000, [c.SubmitJobs([c.JobGroup(SPEC, [b""] * count)])]))
@@ -177,7 +177,7 @@ def test_retrying_or_purging_thousands_of_dead_letters_yields(
     *turns, answer = steps_of(state, c.Batch(1, 9_000, [kind([*range(1, COUNT + 1)])]))
     assert len(turns) == COUNT // LETTERS_PER_YIELD - 1
     assert answer is not None
-    assert answer[0] == [PerJob([0] * COUNT)]
+    assert answer[0] == [PerJobCodes([0] * COUNT)]
     assert not state.tables.dead
 
 
@@ -200,7 +200,7 @@ def test_advancing_thousands_of_workflows_yields(first: StepPlan) -> None:
 def test_a_workflow_of_many_steps_and_items_yields() -> None:
     state = State()
     items = b"[%b]" % b",".join([b"1"] * 100)
-    steps = [StepPlan(f"s{n}", SPEC, (b"", b""), (ITEM,), items=items) for n in range(200)]
+    steps = [StepPlan(f"s{n}", SPEC, (b"", b""), (MAP_ITEM_REF,), items=items) for n in range(200)]
     apply(state, c.Batch(1, 1_000, [c.RaiseLevel(HIGHEST_LEVEL)]))
     for command in (SubmitWorkflow("fan", tuple(steps)), CancelWorkflow(1), RetryWorkflow(1)):
         *turns, answer = steps_of(state, c.Batch(1, 1_000, [command]))

@@ -14,7 +14,7 @@ from machine_replicas import live
 from machine_undo import begun, opened, tell, undo_all
 from machine_values import NUMBER_MAX, Move
 
-from cluster.history.job_rows_to_records import record_of
+from cluster.history.job_rows_to_records import to_history_record
 from cluster.machine import commands as c
 from cluster.machine import views
 from cluster.machine.command_results import Rejected
@@ -27,7 +27,7 @@ from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.undo.log import BYTES_MAX, RETENTION_MS, Undo
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
-from cluster.schedule_timing_types import Plan, Trigger
+from cluster.schedule_timing_types import TimingPlan, Trigger
 from tests import nightly
 
 FOLLOWING = ("callbacks", "workflows")
@@ -108,7 +108,7 @@ def test_undo_effects_describe_how_the_jobs_had_finished(monkeypatch: pytest.Mon
         return results, effects
 
     def ends(finished: Iterable[Finished]) -> dict[int, Any]:
-        rows = [record_of(each, 0) for each in finished]
+        rows = [to_history_record(each, 0) for each in finished]
         return {
             row.job_id: (
                 row.status, row.queue, row.name, row.tags, row.finished_ms, row.created_ms,
@@ -246,7 +246,9 @@ def test_a_replay_can_be_undone_only_after_later_actions_on_its_jobs() -> None:
 
 def test_undo_restores_a_deleted_schedule() -> None:
     state = begun()
-    tell(state, c.PutSchedule("s", SPEC, b"p", "", 0, 5_000, plan=Plan((Trigger("", 5_000),))))
+    tell(
+        state, c.PutSchedule("s", SPEC, b"p", "", 0, 5_000, plan=TimingPlan((Trigger("", 5_000),)))
+    )
     undo_id = opened(state)
     tell(state, c.DeleteSchedule("s", 0, undo_id))
     assert not state.tables.schedules

@@ -25,7 +25,7 @@ def test_one_command_raises_only_the_nearest_dependencies(monkeypatch: pytest.Mo
             for p, i in chain
         ]
         book(state, c.encode_batch(c.Batch(1, 5, [c.SubmitLinked(groups)])))
-        invariants.check(state)
+        invariants.check_invariants(state)
 
     book(state, c.encode_batch(c.Batch(1, 5, [c.RaiseLevel(HIGHEST_LEVEL)])))
     for before in range(5):

@@ -79,9 +79,14 @@ def test_pages_are_the_newest_jobs_that_match(
     assert found == obvious(state, wanted, before_id, limit)
     kinds = views.MatchingSpecs(state, wanted)
     assert run_to_end(views.job_ids_in_steps(state, wanted, before_id, limit, kinds)) == found
-    assert views.job_ids(state, wanted, before_id, limit, kinds, scan_limit=probes) in (None, found)
+    assert views.list_job_ids(state, wanted, before_id, limit, kinds, scan_limit=probes) in (
+        None,
+        found,
+    )
     monkeypatch.setattr(dead_listing, "JOBS_PER_YIELD", probes)
-    failures = [each.id for part in views.failures(state, wanted, before_id) for each in part]
+    failures = [
+        each.id for part in views.scan_dead_letters(state, wanted, before_id) for each in part
+    ]
     kind = replace(wanted, status="")
     every = [view.id for view in views.dead_jobs(state, kind, before_id, 1_000)]
     assert failures == every

@@ -16,7 +16,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import (
-    ITEM,
+    MAP_ITEM_REF,
     Edge,
     RetryWorkflow,
     StepPlan,
@@ -87,7 +87,7 @@ def test_a_condition_chooses_the_branch_and_survives_a_snapshot(value: int) -> N
     skipped = next(step for step in flow.steps if step.state == lifecycle.SKIPPED)
     assert skipped.reason == f"step check did not return {'> 1' if value else '<= 0'}"
     assert flow.state == lifecycle.COMPLETED
-    invariants.check(state)
+    invariants.check_invariants(state)
 
 
 REFERENCE = b'{"$stored":"s3://outputs/2-1-ab.json","bytes":6291456}'
@@ -125,7 +125,7 @@ def test_a_condition_on_a_large_output_that_the_cluster_does_not_have_fails_its_
     assert flow.steps[3].state == lifecycle.FAILED
     # Values next to the reference can still be compared.
     assert flow.steps[4].state == (lifecycle.COMPLETED if is_whole else lifecycle.FAILED)
-    invariants.check(state)
+    invariants.check_invariants(state)
 
 
 def pass_time(state: State, ms: int) -> None:
@@ -137,7 +137,7 @@ def late() -> tuple[State, Workflow]:
     state = raised()
     spec = JobSpec("each", max_retries=0)
     steps = (
-        StepPlan("each", spec, (b"", b""), (ITEM,), items=b"[1,2,3,4]", max_parallel=2),
+        StepPlan("each", spec, (b"", b""), (MAP_ITEM_REF,), items=b"[1,2,3,4]", max_parallel=2),
         StepPlan("event", JobSpec("wait_for"), (b"",), wait=Wait("paid")),
         StepPlan("next", JobSpec("next"), (b"1",), (), (Edge(0),)),
         StepPlan("alert", JobSpec("alert"), (b"1",), (), (Edge(0, "failure"), Edge(1, "ended"))),
@@ -159,7 +159,7 @@ def test_a_timeout_fails_unfinished_steps_and_runs_the_clean_up() -> None:
     assert "3 of 4 items failed, the first by the workflow took longer" in flow.steps[0].reason
     run(state, set(), random.Random(1))
     assert (flow.state, flow.steps[3].state) == (lifecycle.FAILED, lifecycle.COMPLETED)
-    invariants.check(state)
+    invariants.check_invariants(state)
 
 
 def test_a_retry_restarts_the_timeout() -> None:
@@ -176,7 +176,7 @@ def test_a_retry_restarts_the_timeout() -> None:
     assert [flow.steps[place].state for place in (0, 1, 2)] == [20, lifecycle.RUNNING, 20]
     pass_time(state, 2_000)
     assert flow.steps[1].state == lifecycle.FAILED
-    invariants.check(state)
+    invariants.check_invariants(state)
 
 
 def test_copies_of_a_large_output_are_limited_in_total_size() -> None:
@@ -190,7 +190,7 @@ def test_copies_of_a_large_output_are_limited_in_total_size() -> None:
     ends = [step.state for step in flow.steps[1:]]
     assert ends == [lifecycle.RUNNING] * 16 + [lifecycle.FAILED] * 24
     assert flow.steps[-1].reason.startswith("the steps that begin with it are given over 67108864")
-    invariants.check(state)
+    invariants.check_invariants(state)
 
 
 def test_skipped_steps_name_the_failed_step_instead_of_the_condition() -> None:
@@ -231,4 +231,4 @@ def test_retrying_a_dead_letter_restarts_the_timeout_of_its_workflow() -> None:
     assert flow.deadline_ms == state.now_ms + 60_000
     run(state, set(), random.Random(1))
     assert flow.steps[2].state == lifecycle.COMPLETED
-    invariants.check(state)
+    invariants.check_invariants(state)

@@ -13,7 +13,7 @@ from test_workflows import raised, random_plans, tell
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_7
 from cluster.machine.jobs import lifecycle
@@ -32,7 +32,7 @@ from cluster.machine.workflows.commands import (
     Wait,
 )
 from cluster.machine.workflows.dag_index import Graph
-from cluster.machine.workflows.step_readiness import Verdict
+from cluster.machine.workflows.step_readiness import StepVerdict
 from cluster.machine.workflows.table import Workflow
 from tests import nightly
 
@@ -41,7 +41,7 @@ advance = advancing.advance
 
 def look_at_all(
     state: State, flow: Workflow, effects: Effects, moved: int | None = None
-) -> Steps[None]:
+) -> Yielding[None]:
     return advance(state, flow, effects)
 
 
@@ -97,13 +97,13 @@ def test_evaluating_only_successors_equals_evaluating_all_steps(
             tell(twin, *commands)
         assert dump(state) == dump(twin)
         commands = move(state, rng)
-    invariants.check(state)
+    invariants.check_invariants(state)
 
 
 def test_each_step_of_a_long_chain_is_evaluated_once(monkeypatch: pytest.MonkeyPatch) -> None:
     looked_at: list[str] = []
 
-    def judge(level: int, flow: Workflow, graph: Graph, place: int) -> tuple[Verdict, str]:
+    def judge(level: int, flow: Workflow, graph: Graph, place: int) -> tuple[StepVerdict, str]:
         looked_at.append(flow.plans[place].id)
         return judging.judge_with_nesting(level, flow, graph, place)
 
@@ -153,7 +153,7 @@ def test_a_node_restored_from_a_snapshot_does_not_diverge(seed: int) -> None:
             tell(member, *commands)
             until_ms = member.now_ms + passes
             book(member, c.encode_batch(c.Batch(1, until_ms, [], member.setbacks)))
-        invariants.check(members[0])
+        invariants.check_invariants(members[0])
         if count == 20:
             members.append(snapshot.load([dump(members[0])]))
         commands = move(members[0], rng)

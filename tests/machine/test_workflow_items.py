@@ -18,7 +18,7 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workflows import advancing as items
 from cluster.machine.workflows.commands import (
-    ITEM,
+    MAP_ITEM_REF,
     CancelWorkflow,
     Edge,
     RetryWorkflow,
@@ -62,7 +62,7 @@ def payloads(level: int, plan: StepPlan, output: bytes, restores_at: int) -> lis
     while ids := ready(state):
         given |= {job_id: state.tables.jobs[job_id].payload for job_id in ids}
         complete(state, ids[:2])
-        invariants.check(state)
+        invariants.check_invariants(state)
         if len(given) > restores_at:
             dumped = dump(state)
             state = snapshot.load([dumped])
@@ -80,10 +80,14 @@ def test_each_item_is_given_to_a_job_as_it_stands_in_the_list(
     monkeypatch.setattr(items, "READ_AT_ONCE", rng.choice((1, 2, 7, 1_000)))
     values = rng.choices(VALUES, k=rng.randint(0, 40))
     output = written(values, rng)
-    inputs = tuple(rng.choices((ITEM, ITEM, ITEM, 0, outcome_ref(0)), k=rng.randint(0, 3)))
+    inputs = tuple(
+        rng.choices(
+            (MAP_ITEM_REF, MAP_ITEM_REF, MAP_ITEM_REF, 0, outcome_ref(0)), k=rng.randint(0, 3)
+        )
+    )
     texts = (b"[0,", *(b"," for _ in inputs[1:]), b"]") if inputs else (b"1",)
     if rng.random() < 0.4:
-        texts, inputs = (b"", b""), (ITEM,)
+        texts, inputs = (b"", b""), (MAP_ITEM_REF,)
     own = b"" if rng.random() < 0.5 else output
     plan = StepPlan(
         "each", JobSpec("each"), texts, inputs, (Edge(0),), each=None if own else 0, items=own,
@@ -92,7 +96,7 @@ def test_each_item_is_given_to_a_job_as_it_stands_in_the_list(
     found = payloads(LEVEL_7, plan, output, rng.randint(0, 40))
     assert found == payloads(LEVEL_7 - 1, plan, output, 0)
     assert len(found) == len(values)
-    if inputs == (ITEM,) and texts == (b"", b""):
+    if inputs == (MAP_ITEM_REF,) and texts == (b"", b""):
         assert list(map(msgspec.json.decode, found)) == values
 
 
@@ -106,13 +110,13 @@ def test_each_item_is_given_to_a_job_as_it_stands_in_the_list(
 def test_a_large_output_that_the_cluster_does_not_have_is_no_list(level: int, reason: str) -> None:
     state = State()
     tell(state, c.RaiseLevel(level), c.RegisterWorker(WorkerSpec("w", 99, ("*",), ())))
-    each = StepPlan("each", JobSpec("each"), (b"", b""), (ITEM,), (Edge(0),), each=0)
+    each = StepPlan("each", JobSpec("each"), (b"", b""), (MAP_ITEM_REF,), (Edge(0),), each=0)
     tell(state, SubmitWorkflow("flow", (FIND, each)))
     complete(state, [2], b'{"$stored":"s3://outputs/2-1-ab.json","bytes":6291456}')
     (flow,) = state.tables.workflows.by_id.values()
     assert flow.steps[1].state == flow.state == lifecycle.FAILED
     assert flow.steps[1].reason.startswith(reason)
-    invariants.check(state)
+    invariants.check_invariants(state)
 
 
 def test_a_waiting_item_takes_about_as_much_space_as_a_waiting_job(
@@ -126,7 +130,7 @@ def test_a_waiting_item_takes_about_as_much_space_as_a_waiting_job(
     tell(state, SubmitJobs([JobGroup(JobSpec("plain"), texts)]))
     plain = len(dump(state)) - empty
     state = raised()
-    each = StepPlan("each", JobSpec("each"), (b"", b""), (ITEM,), (Edge(0),), each=0)
+    each = StepPlan("each", JobSpec("each"), (b"", b""), (MAP_ITEM_REF,), (Edge(0),), each=0)
     tell(state, SubmitWorkflow("flow", (FIND, each)))
     complete(state, [2], b"[%b]" % b",".join(texts))
     (flow,) = state.tables.workflows.by_id.values()
@@ -137,20 +141,20 @@ def test_a_waiting_item_takes_about_as_much_space_as_a_waiting_job(
 def test_a_retry_after_a_cancel_runs_failed_items_before_the_rest() -> None:
     state = raised()
     each = StepPlan(
-        "each", JobSpec("each", max_retries=0), (b"", b""), (ITEM,), items=b"[1, 2, 3, 4, 5, 6]",
-        max_parallel=2,
+        "each", JobSpec("each", max_retries=0), (b"", b""), (MAP_ITEM_REF,),
+        items=b"[1, 2, 3, 4, 5, 6]", max_parallel=2,
     )  # fmt: skip
     tell(state, SubmitWorkflow("flow", (each,)))
     tell(state, c.AssignJobs(1, [2, 3]), c.FailJobs(1, [c.JobFailure(2, 1, "E", "broken", 0)]))
     tell(state, c.CompleteJobs(1, [3], [1]), CancelWorkflow(1, "enough"))
     state = snapshot.load([dump(state)])
-    invariants.check(state)
+    invariants.check_invariants(state)
     tell(state, RetryWorkflow(1))
     given = []
     while ids := ready(state):
         given += [state.tables.jobs[job_id].payload for job_id in ids[:1]]
         complete(state, ids[:1])
-        invariants.check(state)
+        invariants.check_invariants(state)
     (flow,) = state.tables.workflows.by_id.values()
     assert given == [b"1", b"3", b"4", b"5", b"6"]
     assert (flow.state, flow.steps[0].completed) == (lifecycle.COMPLETED, 6)
@@ -160,7 +164,12 @@ def test_the_stored_format_of_a_partly_read_list_is_stable() -> None:
     """Every later release must be able to read this snapshot format."""
     state = raised()
     each = StepPlan(
-        "each", JobSpec("each"), (b"<", b">"), (ITEM,), items=b"[1, 20, 3, 40, 5]", max_parallel=1
+        "each",
+        JobSpec("each"),
+        (b"<", b">"),
+        (MAP_ITEM_REF,),
+        items=b"[1, 20, 3, 40, 5]",
+        max_parallel=1,
     )
     tell(state, SubmitWorkflow("flow", (each,)))
     (flow,) = state.tables.workflows.by_id.values()
@@ -174,7 +183,7 @@ def test_items_outlive_the_output_that_they_come_from() -> None:
     broken = StepPlan("broken", JobSpec("broken", max_retries=0), (b"1",))
     find = StepPlan("find", JobSpec("find"), (b"1",), (), (Edge(0, "failure"),))
     each = StepPlan(
-        "each", JobSpec("each"), (b"<", b">"), (ITEM,), (Edge(1),), each=1, max_parallel=1
+        "each", JobSpec("each"), (b"<", b">"), (MAP_ITEM_REF,), (Edge(1),), each=1, max_parallel=1
     )
     tell(state, SubmitWorkflow("flow", (broken, find, each)))
     tell(state, c.AssignJobs(1, [2]), c.FailJobs(1, [c.JobFailure(2, 1, "E", "broken", 0)]))
@@ -186,7 +195,7 @@ def test_items_outlive_the_output_that_they_come_from() -> None:
     while ids := [i for i in ready(state) if state.tables.jobs[i].spec_row.spec.name == "each"]:
         given += [state.tables.jobs[job_id].payload for job_id in ids]
         complete(state, ids)
-        invariants.check(state)
+        invariants.check_invariants(state)
     assert given == [b"<10>", b"<11>", b"<12>"]
 
 
@@ -194,7 +203,7 @@ def test_a_step_that_began_below_the_level_goes_on_above_it() -> None:
     state = State()
     tell(state, c.RaiseLevel(LEVEL_7 - 1), c.RegisterWorker(WorkerSpec("w", 99, ("*",), ())))
     each = StepPlan(
-        "each", JobSpec("each"), (b"", b""), (ITEM,), items=b"[1, 2, 3]", max_parallel=1
+        "each", JobSpec("each"), (b"", b""), (MAP_ITEM_REF,), items=b"[1, 2, 3]", max_parallel=1
     )
     tell(state, SubmitWorkflow("flow", (each,)))
     (flow,) = state.tables.workflows.by_id.values()

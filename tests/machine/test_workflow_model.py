@@ -58,7 +58,7 @@ def test_a_workflow_ends_as_its_definition_says(seed: int) -> None:
     wanted = [name for name, count in done.items() for _ in range(count)]
     assert sorted(undone) == sorted(wanted if end == "failed" else [])
     assert all(name == "undo" for name, _ in order[len(order) - len(undone) :])
-    invariants.check(state)
+    invariants.check_invariants(state)
 
     state = snapshot.load([dump(state)])
     tell(state, RetryWorkflow(flow.id))
@@ -70,4 +70,4 @@ def test_a_workflow_ends_as_its_definition_says(seed: int) -> None:
         roots = {plan.id for plan in graph if not plan.after}
         assert not {step for _, step in again} & first & roots
     assert not [name for name, _ in again if name == "undo"]
-    invariants.check(state)
+    invariants.check_invariants(state)

@@ -16,7 +16,7 @@ from cluster.machine.published_event_table import SendEvent
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import (
-    ITEM,
+    MAP_ITEM_REF,
     Edge,
     MarkStep,
     PauseWorkflow,
@@ -54,7 +54,7 @@ def test_a_workflow_finishes_whatever_is_cleared_and_marked(seed: int) -> None:
     tell(state, SubmitWorkflow("flow", plans_of(rng)))
     for _ in range(40):
         tell(state, *(by_hand if rng.random() < 0.5 else move)(state, rng))
-        invariants.check(state)
+        invariants.check_invariants(state)
     restored = snapshot.load(snapshot.dump(state))
     for each in (state, restored):
         for _ in range(40):
@@ -81,7 +81,9 @@ def test_the_new_job_waits_until_the_old_attempt_has_stopped() -> None:
 def test_a_running_map_step_keeps_its_items_when_only_its_source_is_cleared() -> None:
     state, items = raised(), [b"%d" % n for n in range(1_002)]
     source = StepPlan("a", JobSpec("a"), (b"1",))
-    each = StepPlan("b", JobSpec("b"), (b"", b""), (ITEM,), (Edge(0),), each=0, max_parallel=1)
+    each = StepPlan(
+        "b", JobSpec("b"), (b"", b""), (MAP_ITEM_REF,), (Edge(0),), each=0, max_parallel=1
+    )
     tell(state, SubmitWorkflow("flow", (source, each)))
     finish_jobs(state, b"[%b]" % b",".join(items))
     tell(state, RerunSteps((1,), ("a",), downstream=False))

@@ -57,7 +57,7 @@ def test_old_workflows_continue_by_the_new_rules_on_all_nodes() -> None:
             pass_time(member, 61_000)
         flows = member.tables.workflows.by_id
         assert [flows[n].state for n in (5, 7)] == [lifecycle.FAILED, lifecycle.COMPLETED]
-        invariants.check(member)
+        invariants.check_invariants(member)
         for _ in range(3):
             pass_time(member, DAY_MS)
         assert len(member.tables.uniques) == 1  # the key of the running workflow

@@ -17,7 +17,7 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workflows import advancing, table
 from cluster.machine.workflows.commands import (
-    ITEM,
+    MAP_ITEM_REF,
     CancelWorkflow,
     Edge,
     RetryWorkflow,
@@ -49,7 +49,7 @@ def random_plans(rng: random.Random) -> tuple[StepPlan, ...]:
         plans.append(
             StepPlan(
                 f"s{place}", JobSpec(f"s{place}", max_retries=0),
-                (b"", b"") if is_group else (b"1",), (ITEM,) if is_group else (),
+                (b"", b"") if is_group else (b"1",), (MAP_ITEM_REF,) if is_group else (),
                 edges, rng.randint(0, len(edges)), items=items if is_group else b"",
                 max_parallel=rng.randint(0, 3),
             )
@@ -73,7 +73,7 @@ def run(state: State, fails: set[str], rng: random.Random) -> None:
 def test_thousands_of_items_are_created_a_few_blocks_at_a_time() -> None:
     state = raised()
     items = b"[%b]" % b",".join(b"%d" % n for n in range(30_000))
-    each = StepPlan("each", JobSpec("each"), (b"", b""), (ITEM,), items=items)
+    each = StepPlan("each", JobSpec("each"), (b"", b""), (MAP_ITEM_REF,), items=items)
     last = StepPlan("last", JobSpec("last"), (b"1",), (), (Edge(0, "ended"),))
     tell(state, SubmitWorkflow("flow", (each, last)))
     assert len(state.tables.jobs) == advancing.UNFINISHED_ITEMS_MAX
@@ -93,14 +93,14 @@ def test_thousands_of_items_are_created_a_few_blocks_at_a_time() -> None:
 def test_a_cancelled_workflow_ends_its_jobs_and_may_go_on_later() -> None:
     state = raised()
     each = StepPlan(
-        "each", JobSpec("each"), (b"", b""), (ITEM,), items=b"[1,2,3,4,5]", max_parallel=2
+        "each", JobSpec("each"), (b"", b""), (MAP_ITEM_REF,), items=b"[1,2,3,4,5]", max_parallel=2
     )
     tell(state, SubmitWorkflow("flow", (each,)))
     tell(state, c.AssignJobs(1, [2, 3]), c.CompleteJobs(1, [2], [1]))
     tell(state, CancelWorkflow(1, "enough"))
     (flow,) = state.tables.workflows.by_id.values()
     assert (flow.state, flow.steps[0].completed, len(state.tables.jobs)) == (22, 1, 0)
-    invariants.check(state)
+    invariants.check_invariants(state)
     tell(state, RetryWorkflow(1))
     assert not state.tables.jobs  # no item starts while the old attempt is still stopping
     tell(state, c.ReleaseJobs(1, [3], [1]))
@@ -123,7 +123,7 @@ def test_a_failed_step_of_a_compensated_workflow_cannot_be_retried_alone() -> No
     run(state, set(), random.Random(1))
     (flow,) = state.tables.workflows.by_id.values()
     assert (flow.state, len(state.tables.dead)) == (lifecycle.COMPLETED, 0)
-    invariants.check(state)
+    invariants.check_invariants(state)
 
 
 @pytest.mark.parametrize(
@@ -155,20 +155,20 @@ def test_the_oldest_finished_workflows_are_pruned(monkeypatch: pytest.MonkeyPatc
         run(state, {"s"}, random.Random(1))
     assert [flow.name for flow in state.tables.workflows.by_id.values()] == ["b", "c"]
     tell(state, c.PurgeDead(list(state.tables.dead)))
-    invariants.check(state)
+    invariants.check_invariants(state)
 
 
 def test_a_retry_leaves_no_locks_or_limit_keys_of_failed_jobs_behind() -> None:
     state = raised()
     needs = Needs(("db",), KeySet((JobKey("customer", "c1"),)))
     spec = JobSpec("s", max_retries=0)
-    each = StepPlan("each", spec, (b"", b""), (ITEM,), items=b"[1,2,3]", needs=needs)
+    each = StepPlan("each", spec, (b"", b""), (MAP_ITEM_REF,), items=b"[1,2,3]", needs=needs)
     one = StepPlan("one", spec, (b"1",), needs=needs)
     tell(state, SubmitWorkflow("flow", (each, one)))
     for fails in ({"s"}, set[str]()):
         while ready := [job.id for job in state.tables.jobs.values() if job.state == 1]:
             tell(state, c.AssignJobs(1, ready[:1]))
-            invariants.check(state)
+            invariants.check_invariants(state)
             end = c.FailJobs(1, [c.JobFailure(ready[0], 1, "E", "broken", 0)])
             tell(state, end if fails else c.CompleteJobs(1, ready[:1], [1]))
         if fails:

@@ -7,18 +7,18 @@ from msgspec.structs import replace
 from cluster.machine import commands as c
 from cluster.machine import snapshot, views
 from cluster.machine.apply import apply
-from cluster.machine.invariants import check
+from cluster.machine.invariants import check_invariants
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
 
 def book(state: State, *commands: c.Command) -> None:
     apply(state, c.Batch(1, state.now_ms + 1, list(commands)))
-    check(state)
+    check_invariants(state)
 
 
 def counts(state: State) -> tuple[int, int]:
-    return views.active_workers(state), views.slots(state)
+    return views.active_worker_count(state), views.total_slots(state)
 
 
 def is_offered(state: State, job_id: int) -> bool:
@@ -38,7 +38,7 @@ def test_counts_follow_workers_through_snapshots() -> None:
     book(state, c.UpdateWorker(1, WorkerSpec("both", 4, ("mail",), ("work",))))
     assert counts(state) == (2, 12)
     loaded = snapshot.load(snapshot.dump(state))
-    check(loaded)
+    check_invariants(loaded)
     book(loaded, c.RemoveWorker(1), c.RemoveWorker(1))
     book(loaded, c.RemoveWorker(2), c.RemoveWorker(3))
     assert counts(loaded) == (0, 0)

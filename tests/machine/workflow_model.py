@@ -11,7 +11,7 @@ from typing import Any
 
 from msgspec import json
 
-from cluster.api.workflows.validate_and_plan_steps import plans_of
+from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.workflows.commands import StepPlan
 from cluster.settings import Settings
@@ -49,7 +49,7 @@ def random_steps(rng: random.Random, depth: int = 0) -> list[Step]:
 
 def plans(steps: list[Step]) -> tuple[StepPlan, ...]:
     request = json.decode(json.encode({"name": "flow", "steps": steps}), type=WorkflowRequest)
-    return run_to_end(plans_of(request, Settings()))
+    return run_to_end(build_step_plans(request, Settings()))
 
 
 def ends_of(steps: list[Step], fails: set[str], prefix: str = "", begins: bool = True) -> Ends:

@@ -11,7 +11,7 @@ from past_rig import START_MS, keep, limited, signed, submitted
 
 from cluster.insight.replay.__main__ import main
 from cluster.insight.replay.bisect import ACTIONS_MAX
-from cluster.machine.access.tenant_task_names import qualified_name
+from cluster.machine.access.tenant_task_names import qualified_task_name
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.commands import CancelJobs
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns
@@ -22,12 +22,12 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.templates import StoreTemplate
 from cluster.machine.undo.log import BeginUndo, Undo
 from cluster.machine.workers.table import RegisterWorker, RemoveWorker
-from cluster.schedule_timing_types import Plan, Trigger
+from cluster.schedule_timing_types import TimingPlan, Trigger
 from quorate.cli import main as command_line
 from quorate.cli.bisect_and_incident import show_bisect
 from quorate.clients.client import Client
 from quorate.testing import local_node
-from quorate.wire.parsing.app_release_label import RELEASE
+from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 
 pytestmark = pytest.mark.usefixtures("forked")
 
@@ -117,7 +117,7 @@ def test_a_release_without_a_task_is_told_once_and_hides_no_person(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """However many workers it has."""
-    new = WorkerSpec("w", 4, ("mail",), ("sent",), {RELEASE: "v2"})
+    new = WorkerSpec("w", 4, ("mail",), ("sent",), {RELEASE_LABEL: "v2"})
     story = [*enumerate([limited("ann", 5), *[RegisterWorker(new)] * 20, submitted(30)])]
     removed = [(100 + n, RemoveWorker(n, lost=True)) for n in range(2, 20)]
     keep(tmp_path, [*story, *removed, (600, submitted(1))])
@@ -162,8 +162,8 @@ def test_whatever_holds_back_the_jobs_of_a_queue_is_named(
     """A pause of their task stops them as well as one of the queue does."""
     settings = [
         SetControl("task", "send", True), SetControl("task", "bake", True),
-        SetLimit("task", qualified_name("red", "send"), concurrency=1),
-        SetLimit("task", qualified_name("blue", "send"), concurrency=1),
+        SetLimit("task", qualified_task_name("red", "send"), concurrency=1),
+        SetLimit("task", qualified_task_name("blue", "send"), concurrency=1),
         SetLimit("tenant", "red", concurrency=2), SetLimit("tenant", "blue", concurrency=2),
         SetLimit("key", "red.customer", concurrency=3), SetLimit("key", "red.api", concurrency=3),
         SetLimit("key", "red.customer", "c1", 4), SetLimit("key", "red.customer", "c2", 4),
@@ -211,7 +211,7 @@ def test_rates_are_told_as_people_write_them(
 def test_runs_of_a_schedule_are_no_stranger_s(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    plan = Plan((Trigger("", 1_000),))
+    plan = TimingPlan((Trigger("", 1_000),))
     schedule = PutSchedule("nightly", JobSpec("send", "mail"), b"1", "", 0, 0, plan=plan)
     keep(tmp_path, [*enumerate([schedule, *[TriggerSchedule("nightly")] * 3])])
     _, found = asked(capsys, "--until", "waiting(mail) > 2", str(tmp_path))

@@ -11,7 +11,7 @@ import pytest
 from past_rig import START_MS, keep, limited, signed, submitted
 
 from cluster.insight.replay.__main__ import main
-from cluster.insight.replay.anonymize_log import Masks
+from cluster.insight.replay.anonymize_log import Pseudonymizer
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec
@@ -114,7 +114,7 @@ def test_what_is_no_incident_is_told(tmp_path: Path) -> None:
 
 
 def test_masks_keep_lengths_equality_and_json() -> None:
-    masks = Masks()
+    masks = Pseudonymizer()
     value = b'{"a b":[1,"x\\n",-12.5,true],"c":"\xc3\xa9"}'
     first = masks.data(value)
     assert len(first) == len(value) and first != value
@@ -129,6 +129,6 @@ def test_masks_keep_lengths_equality_and_json() -> None:
 
 
 def test_jobs_still_belong_to_their_template() -> None:
-    masks = Masks()
+    masks = Pseudonymizer()
     name = masks.text("report")
     assert name != "report" and masks.text("template:report@3") == f"template:{name}@3"

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from cluster.insight.replay.anonymize_log import Masks
+from cluster.insight.replay.anonymize_log import NUMERIC_FIELDS, UNMASKED_TYPE_FIELDS, Pseudonymizer
 from cluster.insight.replay.incident_file import MaskedState
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
@@ -47,7 +47,7 @@ def shape(value: Any) -> Any:
 @pytest.mark.parametrize("begin", [0, 20])
 def test_what_commands_answer_stays_the_same(name: str, begin: int) -> None:
     for batches in lives(name):
-        state, masks = State(), Masks()
+        state, masks = State(), Pseudonymizer()
         for batch in batches:
             masks.learn_tenants(batch)
         for batch in batches[:begin]:
@@ -64,14 +64,24 @@ def test_what_commands_answer_stays_the_same(name: str, begin: int) -> None:
 
 
 def test_payloads_that_are_alike_are_masked_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    words, made = list[bytes](), Masks._pseudonym
+    words, made = list[bytes](), Pseudonymizer._pseudonym
 
-    def counted(masks: Masks, word: bytes, turn: int) -> bytes:
+    def counted(masks: Pseudonymizer, word: bytes, turn: int) -> bytes:
         words.append(word)
         return made(masks, word, turn)
 
-    monkeypatch.setattr(Masks, "_pseudonym", counted)
+    monkeypatch.setattr(Pseudonymizer, "_pseudonym", counted)
     secret, other = b"secretsecretsecret", b"anotherotherother"
-    masked = Masks().of([secret] * 1_000 + [other])
+    masked = Pseudonymizer().of([secret] * 1_000 + [other])
     assert words == [secret, other]
     assert [len(set(masked)), len(masked)] == [2, 1_001]
+
+
+def test_the_exempt_fields_belong_to_existing_types() -> None:
+    """The exemptions name their types as strings, which a rename of a class would miss."""
+    fields, pending = set[tuple[str, str]](), [msgspec.Struct]
+    while pending:
+        for kind in pending.pop().__subclasses__():
+            fields |= {(kind.__name__, name) for name in kind.__struct_fields__}
+            pending.append(kind)
+    assert {*UNMASKED_TYPE_FIELDS, *NUMERIC_FIELDS} - fields == set()

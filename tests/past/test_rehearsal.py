@@ -29,12 +29,12 @@ from cluster.machine.limits.table import set_limit
 from cluster.machine.state import State
 from quorate.cli import main as quorate
 from quorate.cli import upgrade_rehearsal
-from quorate.cli.rehearsal_log_streaming import follow
+from quorate.cli.rehearsal_log_streaming import follow_in_rounds
 from quorate.clients.client import Client
 from quorate.clients.resources.backups import Backups
 from quorate.errors import Conflict
 from quorate.testing import local_node
-from quorate.wire.archived_log_format import MAGIC, record
+from quorate.wire.archived_log_format import MAGIC, encode_record
 from tests.backup.backup_rig import write_backup
 
 pytestmark = pytest.mark.usefixtures("forked")
@@ -133,7 +133,7 @@ async def test_where_digests_differ_a_state_is_fetched_to_tell_the_fields(
         told = {"good": False, "differs": {"index": 1}, "states": 1, "fields": []}
         return 1, told | {"is_short": False}
 
-    monkeypatch.setattr(upgrade_rehearsal, "answer", answer)
+    monkeypatch.setattr(upgrade_rehearsal, "run_and_capture", answer)
     async with local_node() as url:
         assert await asyncio.to_thread(quorate, ["rehearse", "--nodes", url, "--json"]) == 1
     assert [len(each) for each in asked] == [0, 1]
@@ -200,7 +200,7 @@ def test_a_digest_that_nobody_knows_any_more_is_not_compared(
 ) -> None:
     keep(tmp_path, STORY)
     (file,) = tmp_path.glob("*.kept")
-    entries = [record(index, 0, entry) for index, _, entry in read_entries(file)]
+    entries = [encode_record(index, 0, entry) for index, _, entry in read_entries(file)]
     file.write_bytes(MAGIC + b"".join(entries))
     code, told = rehearsed(capsys, tmp_path)
     assert (code, told["entries"], told["compared"]) == (1, 3, 0)
@@ -214,7 +214,7 @@ async def test_the_log_is_followed_while_it_grows(tmp_path: Path) -> None:
         return False
 
     async with local_node() as url, Client(url) as client:
-        following = asyncio.create_task(follow(client, 0.01, tmp_path, judge))
+        following = asyncio.create_task(follow_in_rounds(client, 0.01, tmp_path, judge))
         while not following.done():
             await client.submit("send", {}, queue="mail")
         await following
@@ -235,7 +235,7 @@ async def test_following_goes_on_where_the_first_pass_has_ended(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     """The cluster does not wait while its past is applied, which takes minutes for a large one."""
-    answer, meanwhile = upgrade_rehearsal.answer, list[int]()
+    answer, meanwhile = upgrade_rehearsal.run_and_capture, list[int]()
     async with local_node() as url, Client(url) as client:
 
         async def work() -> None:
@@ -248,7 +248,7 @@ async def test_following_goes_on_where_the_first_pass_has_ended(
             return answer(*arguments)
 
         loop = asyncio.get_running_loop()
-        monkeypatch.setattr(upgrade_rehearsal, "answer", slow)
+        monkeypatch.setattr(upgrade_rehearsal, "run_and_capture", slow)
         await client.submit("send")
         words = ["rehearse", "--for", "0.01s", "--nodes", url, "--json"]
         assert await asyncio.to_thread(quorate, words) == 0

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import random
 
-from cluster.policy.load_shedding import STAGE_ENTER_S, STAGE_EXIT_S, Overload
+from cluster.policy.load_shedding import STAGE_ENTER_S, STAGE_EXIT_S, LoadShedder
 
 
-def stages(overload: Overload, waits: list[float], start_s: float = 0.0) -> list[int]:
+def stages(overload: LoadShedder, waits: list[float], start_s: float = 0.0) -> list[int]:
     """Reports one wait time per second, and returns the stage after each report."""
     found = []
     for second, waited_s in enumerate(waits):
@@ -17,11 +17,11 @@ def stages(overload: Overload, waits: list[float], start_s: float = 0.0) -> list
 
 
 def test_a_burst_changes_nothing() -> None:
-    assert set(stages(Overload(1.0), [9.0, 9.0, 0.0] * 20)) == {0}
+    assert set(stages(LoadShedder(1.0), [9.0, 9.0, 0.0] * 20)) == {0}
 
 
 def test_stages_rise_and_fall_one_at_a_time() -> None:
-    overload = Overload(1.0)
+    overload = LoadShedder(1.0)
     found = stages(overload, [5.0] * 12)
     assert found == [0, 0, 0, 1, 1, 1, 2, 2, 2, 3, 3, 3]
     assert overload.retry_after_s == 10
@@ -29,14 +29,14 @@ def test_stages_rise_and_fall_one_at_a_time() -> None:
 
 
 def test_the_stage_is_stable_between_the_thresholds() -> None:
-    overload = Overload(1.0)
+    overload = LoadShedder(1.0)
     stages(overload, [1.5] * 5)
     rng = random.Random(1)
     assert set(stages(overload, [rng.uniform(0.6, 1.9) for _ in range(99)], 5)) == {1}
 
 
 def test_an_operator_can_force_a_stage() -> None:
-    overload = Overload(0.0)
+    overload = LoadShedder(0.0)
     assert stages(overload, [99.0] * 9) == [0] * 9
     overload.forced = 2
     assert overload.stage == 2

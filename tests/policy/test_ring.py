@@ -7,19 +7,19 @@ from collections import Counter
 
 import pytest
 
-from cluster.policy.dispatch.hash_ring import Ring
+from cluster.policy.dispatch.hash_ring import HashRing
 
 KEYS = [f"c{n}" for n in range(2_000)]
 
 
-def ring_of(workers: list[int]) -> Ring:
-    ring = Ring()
+def ring_of(workers: list[int]) -> HashRing:
+    ring = HashRing()
     for worker_id in workers:
         ring.add(worker_id)
     return ring
 
 
-def homes(ring: Ring) -> dict[str, int]:
+def homes(ring: HashRing) -> dict[str, int]:
     return {key: ring.nearest(key)[0][1] for key in KEYS}
 
 
@@ -53,4 +53,4 @@ def test_keys_are_spread_evenly(seed: int) -> None:
 
 def test_the_join_order_does_not_matter_and_an_empty_ring_has_no_workers() -> None:
     assert homes(ring_of([3, 1, 2])) == homes(ring_of([1, 2, 3]))
-    assert Ring().nearest("c1") == []
+    assert HashRing().nearest("c1") == []

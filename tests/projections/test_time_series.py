@@ -5,7 +5,7 @@ import pytest
 from cluster.machine.effects import new_effects
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
-from cluster.projections.time_series import MINUTES, STEPS, Point, Ring, TimeSeries
+from cluster.projections.time_series import MINUTES, STEPS, Point, PointRingBuffer, TimeSeries
 
 T0 = 1_800_000_000_000  # the start of both a step and a minute
 
@@ -95,7 +95,7 @@ def test_a_snapshot_or_setback_leaves_a_gap(replica, state, series, how):
 
 
 def test_backfill_replaces_missing_steps_and_the_partial_first_step():
-    ring = Ring(10_000, 6)
+    ring = PointRingBuffer(10_000, 6)
     ring.add(100_000, Point(submitted=1))  # this node started during step 10
     ring.add(110_000, Point(submitted=9))
     ring.backfill(11, [None, Point(submitted=8), Point(submitted=7), Point(submitted=99)])

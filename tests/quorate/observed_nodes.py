@@ -37,7 +37,7 @@ from quorate import Handle, Scheduler, Worker
 from quorate.testing.simulation import cluster as simulated_cluster
 from quorate.testing.simulation.network import Line
 from quorate.testing.simulation.node import MemoryHistory, SimulatedNode
-from quorate.testing.simulation.process_task_tracking import Process
+from quorate.testing.simulation.process_task_tracking import SimulatedProcess
 from quorate.testing.simulation.time_and_fault_control import World, simulate
 from quorate.testing.simulation.worker import SimulatedWorker
 from tests.scripted_node import ScriptedNode
@@ -271,7 +271,9 @@ class ObservedWorker(SimulatedWorker):
 
     task: asyncio.Task[None]  # It runs the worker.
 
-    def __init__(self, world: World, process: Process, app: Scheduler, **options: Any) -> None:
+    def __init__(
+        self, world: World, process: SimulatedProcess, app: Scheduler, **options: Any
+    ) -> None:
         Worker.__init__(self, app, **options)
         self.process, self._thread_scheduler = process, world.cluster.turns
 
@@ -361,7 +363,7 @@ class ObservedCluster(Observer):
 
     def new_worker(self, **options: Any) -> ObservedWorker:
         """Creates a worker of `app`, and does not start it."""
-        process = Process(f"worker{len(self._workers) + 1}")
+        process = SimulatedProcess(f"worker{len(self._workers) + 1}")
         return ObservedWorker(self.world, process, self.app, **options)
 
     def spawn_worker(self, **options: Any) -> ObservedWorker:

@@ -8,15 +8,15 @@ import ssl
 import pytest
 
 from quorate import Client
-from quorate.clients.connection.addresses import GENERATION_SECONDS, MEMBERS_MAX, Addresses
+from quorate.clients.connection.addresses import GENERATION_SECONDS, MEMBERS_MAX, NodeAddresses
 from quorate.errors import Unavailable
 
 A, B, C, D = (f"http://10.0.0.{n}:8000" for n in range(1, 5))
 
 
-def learned(configured: list[str], named: dict[str, str | None], teller: str = A) -> Addresses:
+def learned(configured: list[str], named: dict[str, str | None], teller: str = A) -> NodeAddresses:
     """Returns the addresses after every named member has answered."""
-    addresses = Addresses(configured)
+    addresses = NodeAddresses(configured)
     addresses.learn(named.items(), teller)
     for member_id, url in addresses.unproven(0.0):
         addresses.prove(member_id, url)
@@ -24,7 +24,7 @@ def learned(configured: list[str], named: dict[str, str | None], teller: str = A
 
 
 def test_a_member_is_used_once_it_has_answered_and_forgotten_when_it_leaves() -> None:
-    addresses = Addresses([A, B])
+    addresses = NodeAddresses([A, B])
     addresses.learn({"a": A, "b": B, "c": C}.items(), A)
     assert (addresses.nodes, addresses.unproven(0.0)) == ([A, B], [("c", C)])
     addresses.prove("c", "http://somewhere.else:1")
@@ -73,7 +73,7 @@ def test_an_answer_that_names_nobody_changes_nothing() -> None:
     ],
 )
 def test_an_address_that_cannot_be_a_members_is_passed_over(told: str, teller: str) -> None:
-    addresses = Addresses([teller])
+    addresses = NodeAddresses([teller])
     addresses.learn([("x", told)], teller)
     assert addresses.unproven(0.0) == []
 
@@ -86,7 +86,7 @@ def test_a_cluster_on_this_machine_may_name_loopback_addresses() -> None:
 
 
 def test_what_an_answer_can_make_a_client_remember_is_bounded() -> None:
-    addresses = Addresses([A])
+    addresses = NodeAddresses([A])
     for start in range(0, 10_000, 1_000):
         told = [(str(n), f"http://10.1.{n >> 8}.{n & 255}:1") for n in range(start, start + 1_000)]
         addresses.learn(told, A)
@@ -124,7 +124,7 @@ def test_a_client_with_several_configured_members_follows_the_leader_to_new_ones
 
 
 def test_failing_nodes_are_tried_in_turn() -> None:
-    addresses = Addresses([A, B, C])
+    addresses = NodeAddresses([A, B, C])
     asked = []
     for second in range(6):
         node = addresses.in_turn(float(second))[0]
@@ -148,9 +148,9 @@ async def test_an_http_url_for_an_https_server_gets_a_clear_error(
     assert refused.value.message == f"http://{place} speaks https: write https://{place}"
 
 
-def after_a_failover() -> Addresses:
+def after_a_failover() -> NodeAddresses:
     """A was the primary and B its standby. B has reported generation 1."""
-    addresses = Addresses([A, B])
+    addresses = NodeAddresses([A, B])
     assert addresses.learn_of_generation(0, [("a", A), ("b", B)], A, 0.0)
     assert addresses.learn_of_generation(1, [("b", B)], B, 1.0)
     return addresses

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from quorate.aliases import MERGED, MOVED, SHORT_NAMES, current_name, stored_name
+from quorate.aliases import MERGED, MOVED, RENAMED, SHORT_NAMES, current_name, stored_name
 
 ROOT = Path(__file__).parents[2]
 RELEASED = Path(__file__).with_name("released_modules.txt").read_text().split()
@@ -19,7 +19,7 @@ IMPORT_ALL = """
 import sys
 from importlib import import_module
 from importlib.util import find_spec
-from quorate.aliases import current_name
+from quorate.aliases import RENAMED, current_name
 
 names = sys.argv[1:]
 if find_spec("django") and (find_spec("django.tasks") or find_spec("django_tasks")):
@@ -40,6 +40,9 @@ for name in names:
         continue  # An optional package is not installed.
     assert module is sys.modules[current_name(name)], name
     assert module.__spec__.name == module.__name__ == current_name(name), name
+    for pair in RENAMED.get(module.__name__, "").split() if name != module.__name__ else ():
+        old, new = pair.split("=")
+        assert getattr(module, old) is getattr(module, new), (name, pair)
     parent, _, last = name.rpartition(".")
     if parent:
         assert hasattr(__import__(parent, fromlist=[last]), last), name
@@ -56,6 +59,12 @@ def python(*arguments: str) -> str:
 def test_every_released_path_gives_the_module_itself() -> None:
     assert len(RELEASED) > 400
     python("-c", IMPORT_ALL, *RELEASED)
+
+
+def test_every_module_with_old_names_has_an_old_path() -> None:
+    moved = {current_name(name) for name in RELEASED if current_name(name) != name}
+    assert RENAMED.keys() - moved == {"quorate.cli.options"}
+    python("-c", "from quorate.cli.options import leaf")
 
 
 def test_a_moved_module_can_be_imported_from_its_old_package() -> None:
@@ -80,12 +89,12 @@ def test_a_pickle_with_an_old_name_loads() -> None:
 
 
 def test_stored_names_are_the_released_ones() -> None:
-    from quorate.application.durable.exception_field_encoding import class_at, place_of
+    from quorate.application.durable.exception_field_encoding import lookup_class, place_of
     from quorate.celery.exceptions import Ignore
     from quorate.contrib.celery.states_beyond_job_status import error_fields, error_from
 
     assert place_of(Ignore) == "quorate.celery.exceptions:Ignore"
-    assert class_at("quorate.celery.exceptions:Ignore") is Ignore
+    assert lookup_class("quorate.celery.exceptions:Ignore") is Ignore
     fields = error_fields(Ignore())
     assert fields["module"] == "quorate.celery.exceptions"
     assert type(error_from(fields)) is Ignore

@@ -14,7 +14,11 @@ import pytest
 from msgspec import Meta
 
 from quorate.application.durable.questions import _schema_of
-from quorate.wire.question_answer_validation import Misfit, misfit, unknown_part
+from quorate.wire.question_answer_validation import (
+    SchemaViolation,
+    find_schema_violation,
+    unsupported_feature,
+)
 
 
 class Way(enum.Enum):
@@ -57,7 +61,7 @@ def schema(kind: Any) -> Any:
 def test_a_mismatch_is_reported_with_its_json_pointer(
     kind: Any, value: Any, place: str | None, text: str
 ) -> None:
-    found = misfit(schema(kind), value)
+    found = find_schema_violation(schema(kind), value)
     assert (found and found.pointer) == place
     assert text in (found.text if found else "")
 
@@ -69,11 +73,11 @@ def test_types_of_pydantic() -> None:
         sum: Decimal
         count: int = pydantic.Field(default=1, ge=1)
 
-    assert misfit(schema(Order), {"sum": "1.50"}) is None
-    assert misfit(schema(Order), {"sum": "1.50", "count": 0}) == Misfit(
+    assert find_schema_violation(schema(Order), {"sum": "1.50"}) is None
+    assert find_schema_violation(schema(Order), {"sum": "1.50", "count": 0}) == SchemaViolation(
         "/count", "expected a number of at least 1, not 0"
     )
-    assert misfit(schema(Order | None), None) is None
+    assert find_schema_violation(schema(Order | None), None) is None
 
 
 @pytest.mark.parametrize("kind", [bytes, datetime, Annotated[str, Meta(pattern="^a")]])
@@ -90,13 +94,13 @@ def test_types_that_cannot_be_validated_are_refused(kind: Any) -> None:
     ],
 )  # fmt: skip
 def test_invalid_schemas_are_detected(given: Any) -> None:
-    assert unknown_part(given)
+    assert unsupported_feature(given)
 
 
 def test_validation_gives_up_on_an_endlessly_recursive_schema() -> None:
     for endless in ({"$ref": "#"}, {"anyOf": [{"$ref": "#"}, {"$ref": "#"}]}):
-        assert unknown_part(endless) == ""
-        assert "nested too deeply" in str(misfit(endless, 1))
+        assert unsupported_feature(endless) == ""
+        assert "nested too deeply" in str(find_schema_violation(endless, 1))
 
 
 MANY = list(range(5_000))
@@ -121,11 +125,11 @@ def test_a_long_schema_and_a_long_answer_do_not_multiply(part: Any, item: Any) -
         lines += 1
         return count
 
-    assert misfit(schema, [item]) is None
+    assert find_schema_violation(schema, [item]) is None
     before = sys.gettrace()
     sys.settrace(count)
     try:
-        found = misfit(schema, [item] * 50_000)
+        found = find_schema_violation(schema, [item] * 50_000)
     finally:
         sys.settrace(before)
     assert found is not None
@@ -137,8 +141,8 @@ def test_a_long_schema_and_a_long_answer_do_not_multiply(part: Any, item: Any) -
     "schema", [{"required": [[]]}, {"format": []}, {"$ref": "#/$defs/a", "$defs": []}]
 )
 def test_parts_of_the_wrong_shape_are_refused(schema: Any) -> None:
-    assert unknown_part(schema)
+    assert unsupported_feature(schema)
 
 
 def test_an_answer_to_a_stored_schema_of_the_wrong_shape_is_refused() -> None:
-    assert misfit({"required": [[]]}, {}) is not None
+    assert find_schema_violation({"required": [[]]}, {}) is not None

@@ -9,7 +9,7 @@ import pytest
 from test_cli import Ended, run
 
 from quorate import Client
-from quorate.cli.calendar_files import CalendarRefused, Wanted, read_calendar
+from quorate.cli.calendar_files import CalendarOptions, CalendarRefused, read_calendar
 from quorate.testing import local_node
 
 pytest.importorskip("recurring_ical_events", reason="what reads ICS files is not installed")
@@ -35,7 +35,7 @@ END:VTIMEZONE
 def days(text: str | bytes, **wanted: object) -> dict[str, str]:
     """Returns the label of each imported day. The current year is 2026, and is left out."""
     raw = text.encode() if isinstance(text, str) else text
-    found = read_calendar(raw, Wanted(**wanted), 2026).days  # type: ignore[arg-type]
+    found = read_calendar(raw, CalendarOptions(**wanted), 2026).days  # type: ignore[arg-type]
     return {f"{day}".removeprefix("2026-"): label for day, label in found.items()}
 
 

@@ -17,7 +17,7 @@ from typing import Any, ClassVar
 import pytest
 
 from cluster.policy import timing
-from cluster.schedule_timing_types import Plan, Trigger
+from cluster.schedule_timing_types import TimingPlan, Trigger
 
 Show = Callable[[Any], None]
 
@@ -286,7 +286,7 @@ def test_a_crontab_means_the_same_times(fields: dict[str, Any]) -> None:
     from quorate.celery.schedules import crontab, timing_of
 
     options = timing_of(crontab(**fields), "UTC")
-    plan = Plan((Trigger(options["schedule"]),))
+    plan = TimingPlan((Trigger(options["schedule"]),))
     chance = random.Random(7)
     for _ in range(10):
         now = datetime(2026, 1, 1, tzinfo=UTC) + timedelta(minutes=chance.randrange(525_600))

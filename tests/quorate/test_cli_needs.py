@@ -9,7 +9,7 @@ import pytest
 from quorate import Client
 from quorate.cli import main
 from quorate.cli.command_line import build_parser
-from quorate.cli.jobs.job_options import needs_of
+from quorate.cli.jobs.job_options import needs_from_args
 from quorate.cli.options import UsageError
 from quorate.testing import local_node
 
@@ -51,7 +51,7 @@ def test_two_values_for_the_same_label_are_refused(
 ) -> None:
     def parsed(*flags: str) -> object:
         args = build_parser().parse_args(["submit", "t", *flags])
-        return needs_of(args)["avoids"]
+        return needs_from_args(args)["avoids"]
 
     with pytest.raises(UsageError, match="--avoid has two values for zone"):
         parsed("--avoid", "zone=eu", "--avoid", "zone=us")

@@ -18,7 +18,7 @@ from msgspec.structs import fields
 from quorate import Client
 from quorate.cli import command_helpers as irreversible
 from quorate.cli import main
-from quorate.cli.schedules.definition_file import ANSWERED
+from quorate.cli.schedules.definition_file import READ_ONLY_FIELDS
 from quorate.testing import local_node
 from quorate.wire.schedules import ScheduleRequest, ScheduleView
 
@@ -262,7 +262,7 @@ def test_answered_lists_exactly_the_response_only_fields_of_a_schedule() -> None
     answered, asked = (
         {field.encode_name for field in fields(kind)} for kind in (ScheduleView, ScheduleRequest)
     )
-    assert answered - asked == ANSWERED
+    assert answered - asked == READ_ONLY_FIELDS
 
 
 async def test_schedules_that_were_listed_can_be_applied(cli: Cli, tmp_path: Path) -> None:

@@ -10,8 +10,8 @@ import pytest
 from observed_nodes import ObservedNode
 
 from quorate import Client, ClientClosed, OutcomeUnknown, Unavailable
-from quorate.clients.connection.event_loop_local import PerLoop
-from quorate.clients.submission_batching import Submitter
+from quorate.clients.connection.event_loop_local import LoopLocal
+from quorate.clients.submission_batching import BatchingSubmitter
 from quorate.clients.transport import Response, Transport, _Failure
 from quorate.clients.wait_for_many import LONG_POLLS_MAX
 from quorate.testing.simulation.virtual_time_loop import run_virtual
@@ -46,7 +46,7 @@ async def test_eight_threads_with_a_loop_each_share_a_client(
 def test_the_next_loop_retires_the_resources_of_a_closed_loop() -> None:
     retired: list[int] = []
     numbers = iter(range(10))
-    owned = PerLoop(lambda: next(numbers), retired.append)
+    owned = LoopLocal(lambda: next(numbers), retired.append)
 
     async def use() -> int:
         assert owned.get() == owned.get()
@@ -132,7 +132,7 @@ def test_queued_submissions_retry_as_long_as_a_single_one(
     async def run() -> list[float]:
         client = Client("http://127.0.0.1:1", retry_seconds=10)
         transport = client.transport = Silence(10, try_seconds=try_seconds)
-        client._submitters = PerLoop(lambda: Submitter(transport))
+        client._submitters = LoopLocal(lambda: BatchingSubmitter(transport))
         return await asyncio.gather(*(submit(client, n / 4) for n in range(40)))
 
     seconds = run_virtual(run())

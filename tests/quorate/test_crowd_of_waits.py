@@ -47,7 +47,7 @@ async def test_a_free_long_poll_goes_to_the_newest_job(monkeypatch: pytest.Monke
     """In a recursion the newest job ends first, because each job waits for a later one."""
     monkeypatch.setattr(waiting, "LONG_POLLS_MAX", 1)
     cluster = Cluster()
-    waiter = waiting.Waiter(cluster)
+    waiter = waiting.JobWaiter(cluster)
     first = asyncio.create_task(waiter.wait("1", 0.01))
     await cluster.until_held("1")
     waits = {n: asyncio.create_task(waiter.wait(n, 60)) for n in ("2", "4", "5", "3")}
@@ -69,7 +69,7 @@ async def test_a_free_long_poll_goes_to_the_newest_job(monkeypatch: pytest.Monke
 async def test_a_cancelled_waiter_passes_its_long_poll_on(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waiting, "LONG_POLLS_MAX", 1)
     cluster = Cluster()
-    waiter = waiting.Waiter(cluster)
+    waiter = waiting.JobWaiter(cluster)
     first, second, third = (asyncio.create_task(waiter.wait(n, 60)) for n in ("1", "2", "3"))
     await cluster.until_held("1")
     first.cancel()

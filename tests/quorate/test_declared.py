@@ -10,8 +10,8 @@ import pytest
 from quorate import Scheduler
 from quorate.application import declaration_sync as declared
 from quorate.testing import local_node
-from quorate.utils.source_change_detection import Sources
-from quorate.worker.served_tasks_and_queues import queues_of
+from quorate.utils.source_change_detection import SourceWatcher
+from quorate.worker.served_tasks_and_queues import default_queues
 
 
 def release(url: str, *names: str, name: str = "shop:app") -> Scheduler:
@@ -46,7 +46,7 @@ def test_changes_of_python_files_are_seen(tmp_path: Path) -> None:
     (tmp_path / ".venv").mkdir()
     code = tmp_path / "shop" / "tasks.py"
     code.write_text("one")
-    sources = Sources(tmp_path)
+    sources = SourceWatcher(tmp_path)
     assert sources.changed() is None
     (tmp_path / ".venv" / "x.py").write_text("")
     (tmp_path / "notes.txt").write_text("")
@@ -63,4 +63,4 @@ def test_workers_serve_the_queues_that_schedules_and_templates_name() -> None:
     task = app.task("t")(lambda: None)
     app.cron("0 3 * * *", queue="night")(task)
     app.template(queue="reports")(task)
-    assert queues_of(app) == ["default", "night", "reports"]
+    assert default_queues(app) == ["default", "night", "reports"]

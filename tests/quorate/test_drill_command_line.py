@@ -19,13 +19,15 @@ from quorate.cli import main
 from quorate.contrib.drill import cli as drill
 from quorate.contrib.drill import runner as engine
 from quorate.contrib.drill.drill_context import DrillContext, Options
-from quorate.contrib.drill.report import FAIL, PASS, Report
+from quorate.contrib.drill.report import FAIL, PASS, DrillReport
 
 Began = Callable[[DrillContext], None]
 
 
-def ended(verdict: str = PASS) -> Report:
-    return Report(drill="backup", id="drill-1", summary="", began="2026-12-01", verdict=verdict)
+def ended(verdict: str = PASS) -> DrillReport:
+    return DrillReport(
+        drill="backup", id="drill-1", summary="", began="2026-12-01", verdict=verdict
+    )
 
 
 @pytest.fixture
@@ -37,11 +39,11 @@ def hangup() -> Iterator[None]:
 
 
 async def run_drill(monkeypatch: pytest.MonkeyPatch, body: Callable[[Began], Any]) -> None:
-    async def run(kind: Any, client: Any, options: Any, say: Any, began: Began) -> Report:
+    async def run(kind: Any, client: Any, options: Any, say: Any, began: Began) -> DrillReport:
         await body(began)
         return ended()
 
-    monkeypatch.setattr(engine, "run", run)
+    monkeypatch.setattr(engine, "execute_drill", run)
     await drill._run(cast(Client, None), "backup", Options())
 
 
@@ -100,12 +102,12 @@ def test_the_exit_code_is_the_verdict_also_when_nobody_reads(verdict: str, code:
 def test_a_report_that_cannot_be_written_is_still_shown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    async def run(*_: object) -> Report:
+    async def run(*_: object) -> DrillReport:
         tmp_path.joinpath("reports").rmdir()
         tmp_path.joinpath("reports").touch()
         return ended()
 
-    monkeypatch.setattr(engine, "run", run)
+    monkeypatch.setattr(engine, "execute_drill", run)
     nobody = ["--nodes", "http://127.0.0.1:1"]
     assert main(["drill", "backup", "--report", str(tmp_path / "reports"), *nobody]) == 1
     told = capsys.readouterr()

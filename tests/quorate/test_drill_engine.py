@@ -11,11 +11,16 @@ from quorate import Client, Conflict, JobRequest
 from quorate.contrib.drill import cleanup as cleaning
 from quorate.contrib.drill.base import Drill
 from quorate.contrib.drill.drill_context import DrillContext, Options
-from quorate.contrib.drill.pass_criteria import holds
-from quorate.contrib.drill.report import ABORTED, FAIL, PASS, Report
-from quorate.contrib.drill.runner import run
-from quorate.contrib.drill.running_drill_marker import TAG, announce, end_all, running_markers
-from quorate.contrib.drill.step import DrillError, Step
+from quorate.contrib.drill.pass_criteria import values_equal
+from quorate.contrib.drill.report import ABORTED, FAIL, PASS, DrillReport
+from quorate.contrib.drill.runner import execute_drill
+from quorate.contrib.drill.running_drill_marker import (
+    TAG,
+    abort_all_drills,
+    running_markers,
+    submit_marker_job,
+)
+from quorate.contrib.drill.step import DrillError, DrillStep
 from quorate.testing import local_node
 
 
@@ -33,12 +38,12 @@ class Toy(Drill):
     at_fault: Callable[[Toy], None] = staticmethod(lambda toy: None)
     hangs = False
 
-    def steps(self) -> Sequence[Step]:
+    def steps(self) -> Sequence[DrillStep]:
         return (
-            Step("baseline", "fill", self.begin),
-            Step("fault", "break", self.fault),
-            Step("validation", "judge", self.check),
-            Step("failback", "mend", self.mend),
+            DrillStep("baseline", "fill", self.begin),
+            DrillStep("fault", "break", self.fault),
+            DrillStep("validation", "judge", self.check),
+            DrillStep("failback", "mend", self.mend),
         )
 
     async def begin(self) -> str:
@@ -53,14 +58,14 @@ class Toy(Drill):
             await asyncio.Event().wait()
 
     async def check(self) -> None:
-        self.context.judge(holds("judged", 1, 1))
+        self.context.judge(values_equal("judged", 1, 1))
 
     async def mend(self) -> None:
-        self.context.judge(holds("mended", 1, 1))
+        self.context.judge(values_equal("mended", 1, 1))
 
 
-async def play(client: Client, kind: type[Drill], minutes: float = 30) -> Report:
-    return await run(kind, client, Options(minutes=minutes), lambda text: None)
+async def play(client: Client, kind: type[Drill], minutes: float = 30) -> DrillReport:
+    return await execute_drill(kind, client, Options(minutes=minutes), lambda text: None)
 
 
 async def left(client: Client) -> tuple[int, int, int]:
@@ -69,7 +74,7 @@ async def left(client: Client) -> tuple[int, int, int]:
     return stats["jobs_by_status"]["pending"], len(await running_markers(client)), len(schedules)
 
 
-def outcomes(report: Report) -> list[str]:
+def outcomes(report: DrillReport) -> list[str]:
     return [step.outcome for step in report.steps]
 
 
@@ -157,8 +162,8 @@ async def test_a_drill_that_cannot_be_made_is_not_announced(client: Client) -> N
 
 async def test_a_drill_says_when_there_was_little_to_compare(client: Client) -> None:
     class Looking(Toy):
-        def steps(self) -> Sequence[Step]:
-            return (Step("baseline", "look", self.record_baseline), *super().steps())
+        def steps(self) -> Sequence[DrillStep]:
+            return (DrillStep("baseline", "look", self.record_baseline), *super().steps())
 
     told = (await play(client, Looking)).notes
     assert told == [
@@ -180,14 +185,14 @@ async def test_another_client_can_see_and_end_a_drill(client: Client) -> None:
     assert announcement.tags == [TAG]
     with pytest.raises(DrillError, match="another drill is running"):
         await play(client, Toy)
-    assert await end_all(client) == {"queues": [announcement.queue]}
+    assert await abort_all_drills(client) == {"queues": [announcement.queue]}
     report = await drill
     assert (report.verdict, report.steps[1].detail) == (
         ABORTED,
         "the job that marks the drill as running was cancelled",
     )
     assert await left(client) == (0, 0, 0)
-    assert await end_all(client) == {"queues": []}
+    assert await abort_all_drills(client) == {"queues": []}
 
 
 async def test_a_forgotten_drill_ends_when_its_time_is_up(client: Client) -> None:
@@ -207,19 +212,19 @@ async def test_the_jobs_of_a_killed_drill_are_cancelled(client: Client) -> None:
     job_ids = (await context).test_jobs.all_ids
     live = [await client.jobs.get(job_id) for job_id in job_ids]
     assert all(job.expires_at is not None for job in live)  # They expire even without a cleanup.
-    await end_all(client)
+    await abort_all_drills(client)
     assert [(await client.jobs.get(job_id)).status for job_id in job_ids] == ["cancelled"] * 3
     await drill
 
 
 async def expires(client: Client, queue: str) -> None:
     """Creates the marker job of an abandoned drill, and waits until it has expired."""
-    job_id = await announce(client, "toy", queue, minutes=0.001)
+    job_id = await submit_marker_job(client, "toy", queue, minutes=0.001)
     assert (await client.jobs.get(job_id, wait=20)).status == "failed"
 
 
 async def is_cancelled(client: Client, queue: str) -> None:
-    await client.jobs.cancel(await announce(client, "toy", queue, minutes=30))
+    await client.jobs.cancel(await submit_marker_job(client, "toy", queue, minutes=30))
 
 
 async def expires_and_is_purged(client: Client, queue: str) -> None:
@@ -238,16 +243,16 @@ async def test_what_a_killed_drill_left_is_found_without_its_announcement(
     await client.submit("drill.quick", queue=queue, delay=3600)
     await goes(client, queue)
     assert await running_markers(client) == []
-    assert await end_all(client) == {"queues": [queue]}
+    assert await abort_all_drills(client) == {"queues": [queue]}
     assert await left(client) == (1, 0, 1)
     assert (await client.stats())["dead_letters"] == 0
     assert (await theirs.status()) == "pending"
-    assert await end_all(client) == {"queues": []}
+    assert await abort_all_drills(client) == {"queues": []}
 
 
 async def test_an_expired_marker_job_is_enough_to_find_a_drill(client: Client) -> None:
     await expires(client, "drill-0a1b2c3d")
-    assert await end_all(client) == {"queues": ["drill-0a1b2c3d"]}
+    assert await abort_all_drills(client) == {"queues": ["drill-0a1b2c3d"]}
     assert (await client.stats())["dead_letters"] == 0
 
 
@@ -261,8 +266,8 @@ async def test_dead_letters_that_remain_are_reported(
     handles = await client.submit_many(many)
     await client.jobs.get(handles[-1].id, wait=20)
     monkeypatch.setattr(cleaning, "ROUNDS_MAX", 1)
-    assert await cleaning.clean(client, "q") == ["7 jobs dead in queue q"]
-    assert await cleaning.clean(client, "q") == []
+    assert await cleaning.clean_up_queue(client, "q") == ["7 jobs dead in queue q"]
+    assert await cleaning.clean_up_queue(client, "q") == []
 
 
 async def test_a_key_that_is_taken_is_a_conflict_also_in_a_batch(client: Client) -> None:

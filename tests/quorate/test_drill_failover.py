@@ -17,9 +17,9 @@ from quorate.contrib.drill import kill_and_restart_leader as command
 from quorate.contrib.drill import leader_failover
 from quorate.contrib.drill.background_load import longest_gap
 from quorate.contrib.drill.drill_context import DrillContext, Options
-from quorate.contrib.drill.kill_and_restart_leader import Command, parse
-from quorate.contrib.drill.leader_failover import Failover, check_majority
-from quorate.contrib.drill.report import Report
+from quorate.contrib.drill.kill_and_restart_leader import OperatorCommand, parse_command_line
+from quorate.contrib.drill.leader_failover import LeaderFailoverDrill, check_majority
+from quorate.contrib.drill.report import DrillReport
 from quorate.contrib.drill.step import DrillError
 from quorate.contrib.drill.worker_attempt_log import Run
 from quorate.contrib.drill.worker_pool import WorkerPool
@@ -48,7 +48,7 @@ class Cluster:
         self.leads.write_text(to)
 
 
-Make = Callable[..., Failover]
+Make = Callable[..., LeaderFailoverDrill]
 
 
 @pytest.fixture
@@ -62,19 +62,19 @@ def make(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> M
     `tmp_path`."""
     monkeypatch.setattr(leader_failover, "WATCH_SECONDS", 0.0)
 
-    def made(kill: str, start: str) -> Failover:
+    def made(kill: str, start: str) -> LeaderFailoverDrill:
         scripts = [("sh", "-c", f"cd {tmp_path}; {script}", "sh") for script in (kill, start)]
         options = Options(kill_command=scripts[0], start_command=scripts[1])
-        report = Report(drill="failover", id="drill-1", summary="", began="")
+        report = DrillReport(drill="failover", id="drill-1", summary="", began="")
         client = cast(Client, cluster)
-        return Failover(
+        return LeaderFailoverDrill(
             DrillContext(client, options, "drill-1", tmp_path, report, lambda text: None)
         )
 
     return made
 
 
-def judged(drill: Failover) -> list[tuple[str, bool]]:
+def judged(drill: LeaderFailoverDrill) -> list[tuple[str, bool]]:
     return [(c.found, c.passed) for c in drill.context.report.criteria]
 
 
@@ -248,7 +248,7 @@ async def test_a_worker_is_known_before_the_next_one_is_started(
 
 async def test_ctrl_c_and_a_lost_terminal_do_not_reach_a_command(tmp_path: Path) -> None:
     script = f"kill -INT $$; kill -HUP $$; touch {tmp_path / 'done'}"
-    await Command(parse(f"sh -c '{script}'"), tmp_path / "log").done()
+    await OperatorCommand(parse_command_line(f"sh -c '{script}'"), tmp_path / "log").done()
     assert (tmp_path / "done").exists()
 
 

@@ -14,12 +14,12 @@ import pytest
 from quorate import Client, JobRequest
 from quorate.contrib.drill import backup_and_disaster_recovery
 from quorate.contrib.drill import backup_and_disaster_recovery as dr
-from quorate.contrib.drill.background_load import Ack
+from quorate.contrib.drill.background_load import AckedSubmission
 from quorate.contrib.drill.backup_and_disaster_recovery import RestoreDrill
 from quorate.contrib.drill.drill_context import DrillContext, Options
-from quorate.contrib.drill.report import FAIL, PASS, Report
-from quorate.contrib.drill.runner import run
-from quorate.contrib.drill.step import DrillError, Step
+from quorate.contrib.drill.report import FAIL, PASS, DrillReport
+from quorate.contrib.drill.runner import execute_drill
+from quorate.contrib.drill.step import DrillError, DrillStep
 from quorate.testing import local_node
 
 pytestmark = pytest.mark.usefixtures("forked")
@@ -30,16 +30,16 @@ class Saving(RestoreDrill):
 
     name = "saving"
 
-    def steps(self) -> Sequence[Step]:
+    def steps(self) -> Sequence[DrillStep]:
         return (
-            Step("baseline", "look", self.record_baseline),
-            Step("fault", "take a backup", self.take),
-            Step("recovery", "read the file", self.check_file),
+            DrillStep("baseline", "look", self.record_baseline),
+            DrillStep("fault", "take a backup", self.take),
+            DrillStep("recovery", "read the file", self.check_file),
         )
 
 
-async def save(client: Client) -> Report:
-    return await run(Saving, client, Options(), lambda text: None)
+async def save(client: Client) -> DrillReport:
+    return await execute_drill(Saving, client, Options(), lambda text: None)
 
 
 def test_a_restored_cluster_does_not_fill_the_disk(
@@ -56,17 +56,22 @@ async def test_the_disaster_is_timed_after_the_kept_log_is_frozen(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stood_still: list[float] = []
-    monkeypatch.setattr(dr, "freeze", lambda folder, into: stood_still.append(time.monotonic()))
+    monkeypatch.setattr(
+        dr, "capture_backup", lambda folder, into: stood_still.append(time.monotonic())
+    )
     client = cast(Client, SimpleNamespace(transport=SimpleNamespace(nodes=[])))
-    report = Report(drill="dr", id="drill-1", summary="", began="")
+    report = DrillReport(drill="dr", id="drill-1", summary="", began="")
     options = Options(kept_log=tmp_path / "theirs")
-    drill = dr.DisasterRecovery(
+    drill = dr.DisasterRecoveryDrill(
         DrillContext(client, options, "drill-1", tmp_path, report, lambda text: None)
     )
     await drill.lose()
     assert drill.kept == tmp_path / "kept"
     assert drill.lost_at >= stood_still[0]
-    drill.load.acks = [Ack(drill.lost_at - 1, "1"), Ack(drill.lost_at + 1, "2")]
+    drill.load.acks = [
+        AckedSubmission(drill.lost_at - 1, "1"),
+        AckedSubmission(drill.lost_at + 1, "2"),
+    ]
     assert [ack.job_id for ack in drill.accepted] == ["1"]  # Job 2 came after the disaster.
 
 
@@ -89,13 +94,13 @@ async def test_a_backup_of_a_busy_cluster_is_good() -> None:
 async def test_a_backup_from_before_the_drill_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     async with local_node() as url, Client(url) as client:
         assert (await save(client)).verdict == PASS  # An idle cluster passes too.
-        offline = backup_and_disaster_recovery.offline
+        offline = backup_and_disaster_recovery.run_backup_tool
 
         async def older(*arguments: str) -> dict[str, Any]:
             told = await offline(*arguments)
             return {**told, "index": told["index"] - 100}
 
-        monkeypatch.setattr(backup_and_disaster_recovery, "offline", older)
+        monkeypatch.setattr(backup_and_disaster_recovery, "run_backup_tool", older)
         report = await save(client)
         assert report.verdict == FAIL
         assert [c.name for c in report.criteria if not c.passed] == ["log index of the file"]

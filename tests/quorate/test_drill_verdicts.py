@@ -18,15 +18,15 @@ from quorate.contrib.drill.report import (
     ABORTED,
     FAIL,
     PASS,
-    Report,
-    StepRecord,
-    markdown,
+    DrillReport,
+    DrillStepResult,
+    format_markdown,
     verdict,
-    write,
+    write_report,
 )
-from quorate.contrib.drill.restored_cluster import freeze, newest_backup
+from quorate.contrib.drill.restored_cluster import capture_backup, newest_backup
 from quorate.contrib.drill.step import DrillError
-from quorate.contrib.drill.submit_and_sample_jobs import Counts
+from quorate.contrib.drill.submit_and_sample_jobs import ClusterJobCounts
 
 
 def job(status: str = "pending", **fields: Any) -> dict[str, Any]:
@@ -51,10 +51,10 @@ def without(job_id: str) -> dict[str, dict[str, Any]]:
 
 
 def test_unchanged_jobs_pass() -> None:
-    assert compare.unchanged(JOBS, JOBS) == []
+    assert compare.strict_differences(JOBS, JOBS) == []
     assert compare.unexpected_changes(JOBS, JOBS) == []
     later = doctored("3", reason="no_worker", next_run=None)
-    assert compare.unchanged(JOBS, later) == []
+    assert compare.strict_differences(JOBS, later) == []
 
 
 @pytest.mark.parametrize(
@@ -69,7 +69,7 @@ def test_unchanged_jobs_pass() -> None:
     ],
 )
 def test_any_field_that_differs_is_reported(after: dict[str, Any], told: str) -> None:
-    assert compare.unchanged(JOBS, after) == [told]
+    assert compare.strict_differences(JOBS, after) == [told]
 
 
 def test_jobs_of_other_users_may_advance_but_not_regress() -> None:
@@ -114,16 +114,16 @@ def failed(*judged: Criterion) -> list[str]:
 
 
 def test_counts() -> None:
-    before = compare.by_status(JOBS.values())
+    before = compare.count_by_status(JOBS.values())
     assert failed(pass_criteria.same_counts("a", before, {**before, "skipped": 0})) == []
     assert failed(pass_criteria.same_counts("a", before, {**before, "pending": 2})) == ["a"]
     assert failed(pass_criteria.at_least("b", 7, 7), pass_criteria.at_least("c", 7, 6)) == ["c"]
 
 
-def counts(live: int, dead: int, **totals: int) -> Counts:
+def counts(live: int, dead: int, **totals: int) -> ClusterJobCounts:
     """The numbers of a cluster in which nothing was ever cancelled or skipped."""
     none = dict.fromkeys(("submitted", "completed", "failed", "cancelled", "skipped", "revived"), 0)
-    return Counts({"pending": live, "running": 0}, {**none, **totals}, dead, 1)
+    return ClusterJobCounts({"pending": live, "running": 0}, {**none, **totals}, dead, 1)
 
 
 LIVE, DEAD = "live jobs of the cluster, restored", "dead letters of the cluster, restored"
@@ -169,10 +169,10 @@ def test_success_must_be_above_its_share() -> None:
 
 
 def test_times_and_gaps() -> None:
-    assert pass_criteria.within("RTO", 119.9, 120).passed
-    assert not pass_criteria.within("RTO", 120.0, 120).passed
-    assert pass_criteria.within("RTO", None, 120).found == "did not happen in that time"
-    assert not pass_criteria.within("RTO", None, 120).passed
+    assert pass_criteria.duration_within("RTO", 119.9, 120).passed
+    assert not pass_criteria.duration_within("RTO", 120.0, 120).passed
+    assert pass_criteria.duration_within("RTO", None, 120).found == "did not happen in that time"
+    assert not pass_criteria.duration_within("RTO", None, 120).passed
     assert longest_gap([0, 1, 2, 5, 6], since=2.5, until=6) == 3
     assert longest_gap([0, 1], since=2, until=9) == 8  # it began before the fault was made
     assert longest_gap([], since=2, until=9) == 7
@@ -209,12 +209,12 @@ def test_a_job_ends_once() -> None:
     assert not pass_criteria.ended_once("ends", {"1": open_end}).passed
 
 
-def step(outcome: str = "done") -> StepRecord:
-    return StepRecord("fault", "kill | it", outcome, 0.25)
+def step(outcome: str = "done") -> DrillStepResult:
+    return DrillStepResult("fault", "kill | it", outcome, 0.25)
 
 
 def test_a_drill_passes_only_if_all_steps_and_criteria_pass() -> None:
-    good, bad = pass_criteria.holds("a", 1, 1), pass_criteria.holds("b", 1, 2)
+    good, bad = pass_criteria.values_equal("a", 1, 1), pass_criteria.values_equal("b", 1, 2)
     assert verdict([good], [step()]) == PASS
     assert verdict([good, bad], [step()]) == FAIL
     assert verdict([good], [step(), step("failed")]) == FAIL
@@ -226,7 +226,7 @@ def test_a_drill_passes_only_if_all_steps_and_criteria_pass() -> None:
 
 
 def test_a_report_is_written_as_markdown_and_json(tmp_path: Path) -> None:
-    report = Report(
+    report = DrillReport(
         drill="failover",
         id="drill-0a1b",
         summary="The leader goes.",
@@ -237,16 +237,16 @@ def test_a_report_is_written_as_markdown_and_json(tmp_path: Path) -> None:
         rpo_seconds=1.5,
         steps=[step()],
         criteria=[
-            pass_criteria.within("RTO", 0.31, 120),
+            pass_criteria.duration_within("RTO", 0.31, 120),
             pass_criteria.nothing_lost("RPO", ["1"], []),
         ],
     )
-    text = markdown(report)
+    text = format_markdown(report)
     assert "| RTO | less than 2 min | 310 ms | PASS |" in text
     assert "| RPO | all 1 acknowledged jobs | 1 of 1 missing: 1 | FAIL |" in text
     assert "* RPO 2 acknowledged jobs lost, 1.50 s of work" in text
     assert "| fault | kill \\| it | 250 ms | done |" in text
-    page, data = write(report, tmp_path / "new")
+    page, data = write_report(report, tmp_path / "new")
     assert page.name == "2026-11-21-failover-0a1b.md"
     assert page.read_text() == text
     assert json.loads(data.read_bytes())["criteria"][1]["passed"] is False
@@ -261,7 +261,7 @@ def test_the_newest_backup_is_chosen_and_its_log_is_frozen(tmp_path: Path) -> No
         (kept / f"full-{index:020d}-{1:014d}.tar").write_text(str(index))
     log = kept / log_name(13, "a")
     log.write_text("before")
-    freeze(kept, frozen)
+    capture_backup(kept, frozen)
     log.write_text("before and after")
     assert newest_backup(frozen).read_text() == "12"
     assert (frozen / log.name).read_text() == "before"
@@ -290,7 +290,7 @@ def test_a_drill_takes_only_what_it_restores_and_copies_only_what_grows(
         os.utime(kept / name, (0, 0))
     if is_far:
         monkeypatch.setattr(os, "link", refuse)
-    freeze(kept, frozen)
+    capture_backup(kept, frozen)
     assert sorted(path.name for path in frozen.iterdir()) == sorted([fulls[1], *settled, *growing])
     shared = [path.name for path in frozen.iterdir() if path.samefile(kept / path.name)]
     assert sorted(shared) == sorted([fulls[1], *settled])

@@ -9,7 +9,7 @@ import pytest
 from quorate import Context, NotFound, Scheduler, Worker
 from quorate.clients.resources.job_progress_stream import _Deduplicator
 from quorate.testing import local_node
-from quorate.wire.parsing.log_tail_diff import added
+from quorate.wire.parsing.log_tail_diff import appended_text
 
 
 async def test_lines_and_progress_come_while_the_job_runs() -> None:
@@ -61,5 +61,5 @@ def test_a_new_connection_repeats_nothing() -> None:
 
 def test_what_was_added_is_found_when_the_beginning_is_gone() -> None:
     before = "".join(f"line {number}\n" for number in range(1_000))
-    assert added(before, before[2_000:] + "new") == "new"
-    assert added("", "x") == added("other", "x") == "x"
+    assert appended_text(before, before[2_000:] + "new") == "new"
+    assert appended_text("", "x") == appended_text("other", "x") == "x"

@@ -97,18 +97,18 @@ NOON = dt.datetime(2026, 1, 2, 12, tzinfo=dt.UTC)
     ],
 )
 def test_a_value_of_a_subclass_is_written_as_the_plain_one(value: object, text: str) -> None:
-    assert payloads.encode(value).decode() == text
+    assert payloads.encode_payload(value).decode() == text
     assert payloads.encode_result([value, None]).decode() == f"[{text},null]"
 
 
 def test_what_has_no_json_form_is_refused() -> None:
     for value in (object(), {1: [object()]}, Ratio("nan"), [None, Ratio("inf")]):
         with pytest.raises(PayloadInvalid, match="cannot be converted to JSON"):
-            payloads.encode(value)
+            payloads.encode_payload(value)
     with pytest.raises(PayloadInvalid, match="a generator cannot be written as JSON"):
-        payloads.encode(n for n in "ab")
+        payloads.encode_payload(n for n in "ab")
     with pytest.raises(PayloadInvalid, match="SecretStr"):  # Its text is only asterisks.
-        payloads.encode({"password": pydantic.SecretStr("secret")})
+        payloads.encode_payload({"password": pydantic.SecretStr("secret")})
 
 
 def test_options_may_be_such_values_too() -> None:
@@ -217,7 +217,7 @@ def test_a_masked_pydantic_secret_is_logged_once(caplog: pytest.LogCaptureFixtur
 
     for _ in range(2):
         assert (
-            payloads.encode([Login(password=pydantic.SecretStr("secret"))])
+            payloads.encode_payload([Login(password=pydantic.SecretStr("secret"))])
             == b'[{"password":"**********"}]'
         )
     (message,) = caplog.messages

@@ -22,12 +22,12 @@ from msgspec import Raw
 from cluster.api.workers import frame_codec
 from quorate import Client, Context, JobRequest, Scheduler, Worker
 from quorate.application import telemetry_observers as watchers
-from quorate.clients.texts.log_masking import hide_in, hide_in_records
-from quorate.clients.texts.secret_masking import Mask
+from quorate.clients.texts.log_masking import mask_secrets, register_log_mask
+from quorate.clients.texts.secret_masking import SecretMask
 from quorate.integrations.logging import JobFields, job_fields
 from quorate.testing import ContextStub, eager, local_node, run_task
 from quorate.wire.frames.from_node import Assignment, HomogeneousJobs
-from quorate.wire.parsing.trace_context_in_payload import split_origin, with_origin
+from quorate.wire.parsing.trace_context_in_payload import split_traceparent, with_traceparent
 
 pytestmark = pytest.mark.usefixtures("forked")
 
@@ -44,10 +44,10 @@ def nobody_else() -> Iterator[None]:
 
 @pytest.mark.parametrize("payload", [b"null", b"null ", b"7", b'{\t \t"a": 1}', b'"\\t        "'])
 def test_a_trace_travels_behind_any_payload(payload: bytes) -> None:
-    told = with_origin(payload, PARENT)
-    assert split_origin(told) == (payload, PARENT)
+    told = with_traceparent(payload, PARENT)
+    assert split_traceparent(told) == (payload, PARENT)
     assert json.loads(told) == json.loads(payload)
-    assert split_origin(payload) == (payload, "")
+    assert split_traceparent(payload) == (payload, "")
 
 
 @pytest.fixture(scope="module")
@@ -104,13 +104,13 @@ def test_sentry_hears_once_of_a_job_that_failed_for_good(
 
 
 def test_error_trackers_get_no_secrets() -> None:
-    mask = Mask(["correct-horse-battery"])
-    hide_in_records(mask)
+    mask = SecretMask(["correct-horse-battery"])
+    register_log_mask(mask)
     loop: list[Any] = ["correct-horse-battery"]
     loop.append(loop)
     frame = {"lineno": 3, "vars": {"key": "correct-horse-battery", "loop": loop, "n": 1}}
     event = {"exception": [{"value": "no correct-horse-battery", "frames": [frame]}], "tags": {}}
-    hidden = hide_in(event)
+    hidden = mask_secrets(event)
     assert "horse" not in repr(hidden)
     assert hidden["exception"][0]["frames"][0]["vars"]["n"] == 1
     assert hidden["exception"][0]["value"].startswith("no ")
@@ -270,7 +270,7 @@ async def test_nodes_that_refuse_a_trace_take_the_jobs(quorate_node: str) -> Non
 
 
 def test_workers_that_do_not_ask_get_payloads_as_they_were_given() -> None:
-    told = with_origin(b"null", PARENT)
+    told = with_traceparent(b"null", PARENT)
     group = HomogeneousJobs("t", "q", 0, 0, [1, 2], [1, 1], [told, b"7"])
     row = Assignment(3, 1, "t", "q", told)
     (plain,), (alone,) = frame_codec.without_trace_context([group], [row])

@@ -14,8 +14,8 @@ import pytest
 from observed_nodes import ObservedCluster, ObservedNode, StartWorker, simulation
 
 from quorate import Context, Scheduler
-from quorate.clients.texts import print_any_text
-from quorate.clients.texts.logging_setup import JsonLines
+from quorate.clients.texts import make_stdout_lenient
+from quorate.clients.texts.logging_setup import JsonLogFormatter
 
 app_log = logging.getLogger("shop.mail")
 
@@ -133,7 +133,7 @@ def test_json_lines_have_utc_times_the_given_fields_and_the_exception() -> None:
             extra={"job_id": "7", "of": object},
         )
     record.created = 0.25
-    line = json.loads(JsonLines().format(record))
+    line = json.loads(JsonLogFormatter().format(record))
     assert line["time"] == "1970-01-01T00:00:00.250Z"
     assert "failed twice" in line["message"]
     assert "7" in line["job_id"]
@@ -145,7 +145,7 @@ def test_a_worker_prints_any_text(encoding: str, monkeypatch: pytest.MonkeyPatch
     """File names may not be valid UTF-8, and containers often use an ASCII locale."""
     written = io.BytesIO()
     monkeypatch.setattr("sys.stdout", io.TextIOWrapper(written, encoding=encoding))
-    print_any_text()
+    make_stdout_lenient()
     print("caf\udce9", flush=True)
     assert written.getvalue() == b"caf\\udce9\n"
 

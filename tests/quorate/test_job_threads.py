@@ -1,4 +1,4 @@
-"""Tests that `JobThreads` uses one thread per concurrent function and reuses its threads."""
+"""Tests that `ThreadPool` uses one thread per concurrent function and reuses its threads."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import threading
 
 import pytest
 
-from quorate.utils.minimal_thread_pool import JobThread, JobThreads
+from quorate.utils.minimal_thread_pool import JobThread, ThreadPool
 
 
 async def test_there_are_as_many_threads_as_functions_at_a_time() -> None:
-    threads, seen = JobThreads(), set[int]()
+    threads, seen = ThreadPool(), set[int]()
 
     async def one_after_the_other() -> None:
         for _ in range(2_000):
@@ -23,14 +23,14 @@ async def test_there_are_as_many_threads_as_functions_at_a_time() -> None:
 
 
 async def test_no_function_waits_for_another_one() -> None:
-    threads, all_run = JobThreads(), threading.Barrier(50)
+    threads, all_run = ThreadPool(), threading.Barrier(50)
     for _ in range(20):  # First the threads are new, later they are idle or about to become idle.
         await asyncio.gather(*(threads.run(lambda: all_run.wait(60)) for _ in range(50)))
     threads.close()
 
 
 async def test_whatever_a_function_raises_is_its_outcome_and_costs_no_thread() -> None:
-    threads = JobThreads()
+    threads = ThreadPool()
 
     def leaves() -> None:
         raise OSError(threading.get_ident())
@@ -43,7 +43,7 @@ async def test_whatever_a_function_raises_is_its_outcome_and_costs_no_thread() -
 
 async def test_a_function_whose_end_nobody_awaits_does_no_harm() -> None:
     others = {*threading.enumerate()}  # Earlier tests may have left threads that never end.
-    threads, may_end = JobThreads(), threading.Event()
+    threads, may_end = ThreadPool(), threading.Event()
     given_up = threads.run(may_end.wait)
     given_up.cancel()
     threads.close()

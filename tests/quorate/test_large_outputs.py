@@ -30,7 +30,7 @@ from quorate import (
 )
 from quorate.clients.large_outputs import (
     STORED_BYTES_MAX,
-    LargeOutputs,
+    LargeOutputStore,
     OutputElsewhere,
     OutputMissing,
     OutputRefused,
@@ -39,7 +39,7 @@ from quorate.clients.payloads import decoder_for
 from quorate.clients.resources.workflows import ItemCounts
 from quorate.clients.sync import SyncClient
 from quorate.testing import local_node
-from quorate.worker.large_output_store import StoreOutage
+from quorate.worker.large_output_store import StoreCircuitBreaker
 
 pytestmark = pytest.mark.usefixtures("forked")
 
@@ -327,7 +327,7 @@ async def test_a_job_that_cannot_wait_for_the_store_is_deferred(
     flaky: type[Flaky], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorate.worker.large_output_store.HOLD_SECONDS", 0.0)
-    outage, outputs = StoreOutage(), LargeOutputs("flaky://outputs")
+    outage, outputs = StoreCircuitBreaker(), LargeOutputStore("flaky://outputs")
     flaky.fail(1, ConnectionError("no route"))
     with pytest.raises(RetryLater, match="no route"):
         await outage.write(lambda: outputs.put(7, 1, b"1"))
@@ -338,13 +338,13 @@ async def test_a_job_that_cannot_wait_for_the_store_is_deferred(
 NAME = f"7-1-{'ab' * 16}.json"
 
 
-def written(outputs: LargeOutputs, value: Any) -> str:
+def written(outputs: LargeOutputStore, value: Any) -> str:
     """Stores `value`, and returns the reference to it."""
     return outputs.put(7, 1, json.dumps(value).encode()).decode()
 
 
 def test_references_anywhere_are_replaced_and_all_else_stays_as_it_is(tmp_path: Path) -> None:
-    outputs = LargeOutputs(f"file://{tmp_path}/a b/")
+    outputs = LargeOutputStore(f"file://{tmp_path}/a b/")
     first, second = written(outputs, [1, {"$stored": "as it is"}]), written(outputs, "two")
     escaped = first.replace("/", "\\/").replace(",", " ,\n")
     text = f'{{"a":[{first}, {second},1.10000000000000000001],"{{\\"$stored\\":": {escaped}}}'
@@ -384,7 +384,7 @@ def test_references_to_anything_but_the_stores_outputs_are_refused(
         raise AssertionError("something was accessed")
 
     monkeypatch.setattr(fsspec, "url_to_fs", asked)
-    outputs = LargeOutputs("memory://outputs")
+    outputs = LargeOutputStore("memory://outputs")
     for bad in ({"$stored": address, "bytes": 3}, {"bytes": 3, "$stored": address}):
         with pytest.raises(OutputRefused):
             outputs.fill(json.dumps({"a": [bad]}).encode())
@@ -419,7 +419,7 @@ def test_decoding_a_large_value_waits_for_no_garbage_collection() -> None:
 
 
 def test_a_reference_that_lies_about_the_size_is_refused(tmp_path: Path) -> None:
-    outputs = LargeOutputs(f"file://{tmp_path}")
+    outputs = LargeOutputStore(f"file://{tmp_path}")
     right = json.loads(written(outputs, "four"))
     for references in ([{**right, "bytes": 1}], [right, {**right, "bytes": 1}]):
         with pytest.raises(OutputMissing, match="has 6 bytes, and not the 1"):
@@ -473,7 +473,7 @@ def test_a_missing_library_gives_an_install_hint(monkeypatch: pytest.MonkeyPatch
         Worker(large_outputs="s3://bucket/outputs")
     reference = {"$stored": f"s3://bucket/outputs/{NAME}", "bytes": 3}
     with pytest.raises(QuorateError, match=r"pip install 'quorate\[stores\]'"):
-        LargeOutputs("s3://bucket/outputs").fill(json.dumps(reference).encode())
+        LargeOutputStore("s3://bucket/outputs").fill(json.dumps(reference).encode())
 
 
 async def test_a_worker_tries_its_store_when_it_starts(

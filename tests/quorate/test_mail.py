@@ -11,7 +11,7 @@ import pytest
 
 from quorate.wire.outgoing import AddressRules, mail
 from quorate.wire.outgoing.mail import Delivery, MailNotSent, message
-from quorate.wire.parsing.substitute_secrets_in_urls import MailAddress
+from quorate.wire.parsing.substitute_secrets_in_urls import SmtpServer
 from tests.outside.mail_server import CLOSE, SILENCE, mail_server
 
 ANN, BOB = "ann@d.example", "bob@d.example"
@@ -22,7 +22,7 @@ def delivery(
 ) -> Delivery:
     text = message("a@b.example", [ANN, BOB], "broken\nBcc: x@y.example", "a\n.\nb \u00e4", "id7")
     allowed = AddressRules.parse(rules)
-    server = MailAddress.parse(f"{url}:{port}")
+    server = SmtpServer.parse(f"{url}:{port}")
     return Delivery(server, "a@b.example", [ANN, BOB], text, allowed, taken)
 
 

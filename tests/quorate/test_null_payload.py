@@ -17,7 +17,11 @@ from quorate.cli.command_line import build_parser
 from quorate.cli.jobs import submit
 from quorate.cli.schedules import flags
 from quorate.testing import local_node, run_task
-from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL, mark_explicit_null
+from quorate.wire.parsing.flags_encoded_as_whitespace import (
+    EXPLICIT_NULL,
+    NO_PAYLOAD,
+    mark_explicit_null,
+)
 
 MODULE = """
 from quorate import Scheduler
@@ -31,8 +35,11 @@ def shown(x: int | None = 5) -> int | None:
 
 
 def test_only_an_explicit_null_is_marked() -> None:
-    assert (mark_explicit_null(b"null"), mark_explicit_null(b'"null"')) == (NULL, b'"null"')
-    assert json.loads(NULL) is json.loads(ABSENT) is None
+    assert (mark_explicit_null(b"null"), mark_explicit_null(b'"null"')) == (
+        EXPLICIT_NULL,
+        b'"null"',
+    )
+    assert json.loads(EXPLICIT_NULL) is json.loads(NO_PAYLOAD) is None
 
 
 async def test_null_is_none_if_the_annotation_allows_none() -> None:

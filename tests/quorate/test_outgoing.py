@@ -17,7 +17,7 @@ from aiohttp import web
 from aiohttp.abc import AbstractResolver, ResolveResult
 
 from quorate import Worker
-from quorate.clients.payloads import FilledPayload
+from quorate.clients.payloads import PayloadWithSecrets
 from quorate.executors import Tools
 from quorate.executors.http import Http, HttpRefused
 from quorate.testing import ContextStub
@@ -294,7 +294,7 @@ async def test_a_secret_in_an_address_may_have_any_character() -> None:
     async with serving(back) as site:
         url = f"http://me:secret://key@127.0.0.1:{site.port}/?t=secret://key"
         stored = msgspec.json.encode({"url": url})
-        payload = FilledPayload(
+        payload = PayloadWithSecrets(
             stored.replace(b"secret://key", word.encode()), stored, {"key": word}
         )
         output = await Http(tools := Tools(1)).start(payload, lambda: ContextStub("7", attempt=1))

@@ -1,4 +1,5 @@
-"""Tests that `OwnFolder` removes its temporary folder, and those left by killed processes."""
+"""Tests that `LockedTempFolder` removes its temporary folder, and those left by killed
+processes."""
 
 from __future__ import annotations
 
@@ -6,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from quorate.wire.self_cleaning_temp_folders import OwnFolder
+from quorate.wire.self_cleaning_temp_folders import LockedTempFolder
 
 HOLDS = """
 import sys
@@ -30,10 +31,10 @@ def test_the_next_folder_removes_what_a_killed_process_has_left(tmp_path: Path) 
     ) as holder:
         assert holder.stdout is not None
         held = Path(holder.stdout.readline().strip())
-        with OwnFolder("own-", within=tmp_path) as folder:
+        with LockedTempFolder("own-", within=tmp_path) as folder:
             assert {*tmp_path.iterdir()} == {others, held, folder}
         holder.kill()
     assert (held / "log.tar").exists()
-    with OwnFolder("own-", within=tmp_path) as folder:
+    with LockedTempFolder("own-", within=tmp_path) as folder:
         assert {*tmp_path.iterdir()} == {others, folder}
     assert [*tmp_path.iterdir()] == [others]

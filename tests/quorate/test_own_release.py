@@ -11,7 +11,7 @@ from quorate.clients import app_release
 from quorate.clients.job_request_builder import JobRequest
 from quorate.clients.schedule_options import schedule_fields
 from quorate.errors import TaskDefinitionError
-from quorate.wire.parsing.app_release_label import RELEASE
+from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 from quorate.worker import Worker
 
 app = Scheduler("http://127.0.0.1:1")
@@ -37,13 +37,13 @@ def release(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_a_job_requires_the_release_of_its_submitter() -> None:
-    both = {"zone": "eu", RELEASE: "4f2c"}
+    both = {"zone": "eu", RELEASE_LABEL: "4f2c"}
     assert pay.job("ann").requires == both
     assert app._request(("pay", {"who": "ann"})).requires == both
     assert pay.with_options(release="any").job("ann").requires == {"zone": "eu"}
-    assert pay.with_options(release="3a1b").job("ann").requires == {**both, RELEASE: "3a1b"}
+    assert pay.with_options(release="3a1b").job("ann").requires == {**both, RELEASE_LABEL: "3a1b"}
     assert thank.job().requires is None
-    assert thank.with_options(release="same").job().requires == {RELEASE: "4f2c"}
+    assert thank.with_options(release="same").job().requires == {RELEASE_LABEL: "4f2c"}
 
 
 def test_compensations_and_schedules_are_not_pinned_to_a_release() -> None:
@@ -61,8 +61,8 @@ def test_the_release_may_come_from_the_platform_or_be_missing(
 ) -> None:
     monkeypatch.setenv("QUORATE_RELEASE", "")
     monkeypatch.setenv("RENDER_GIT_COMMIT", "5d3e")
-    assert pay.job("ann").requires == {"zone": "eu", RELEASE: "5d3e"}
-    assert Worker(app).labels == {RELEASE: "5d3e"}
+    assert pay.job("ann").requires == {"zone": "eu", RELEASE_LABEL: "5d3e"}
+    assert Worker(app).labels == {RELEASE_LABEL: "5d3e"}
     monkeypatch.delenv("RENDER_GIT_COMMIT")
     with caplog.at_level(logging.WARNING, "quorate"):
         assert [pay.job("ann").requires for _ in range(2)] == [{"zone": "eu"}] * 2
@@ -77,7 +77,7 @@ def test_the_release_may_come_from_the_platform_or_be_missing(
 def test_a_worker_and_its_companions_carry_the_release_label() -> None:
     worker = Worker(app, release="3a1b", labels={"zone": "eu"}, built_in_queues={"command": ["o"]})
     for each in (worker, *worker.beside):
-        assert each.labels == {RELEASE: "3a1b", "zone": "eu"}
+        assert each.labels == {RELEASE_LABEL: "3a1b", "zone": "eu"}
     for name in ("same", "any", " a", "a" * 129):
         with pytest.raises(ValueError, match="as 4f2c"):
             Worker(app, release=name)

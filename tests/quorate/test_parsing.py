@@ -6,8 +6,8 @@ from __future__ import annotations
 import pytest
 
 from quorate.clients.durations import to_rfc3339, to_seconds
-from quorate.wire.parsing.booleans import parse_switch
-from quorate.wire.parsing.env_value_cleanup import bare
+from quorate.wire.parsing.booleans import parse_boolean
+from quorate.wire.parsing.env_value_cleanup import strip_quotes
 from quorate.wire.parsing.sizes import parse_size
 from quorate.wire.parsing.text_encodings import decode_text
 
@@ -89,11 +89,11 @@ def test_an_ambiguous_or_invalid_time_is_refused(text: str, reason: str) -> None
 
 
 def test_switches_know_one_list_of_words() -> None:
-    assert all(map(parse_switch, ("y", "YES", " on\r", "1", "True", "enabled")))
-    assert not any(map(parse_switch, ("n", "No", "off", "0", "false", "disabled")))
+    assert all(map(parse_boolean, ("y", "YES", " on\r", "1", "True", "enabled")))
+    assert not any(map(parse_boolean, ("n", "No", "off", "0", "false", "disabled")))
     for word in ("", "maybe", "2", "ja"):
         with pytest.raises(ValueError, match="neither yes nor no"):
-            parse_switch(word)
+            parse_boolean(word)
 
 
 def test_sizes_say_whether_a_kilobyte_is_1000_or_1024() -> None:
@@ -107,10 +107,10 @@ def test_sizes_say_whether_a_kilobyte_is_1000_or_1024() -> None:
 
 def test_environment_values_lose_surrounding_quotes_and_whitespace() -> None:
     texts = ('"data/n1"', "data/n1\r", " 'data/n1' ", '"data/n1"\r', "data/n1")
-    assert {bare(text) for text in texts} == {"data/n1"}
-    assert bare('""') == ""
+    assert {strip_quotes(text) for text in texts} == {"data/n1"}
+    assert strip_quotes('""') == ""
     for kept in ("", '"', "it's", "\"a'", '"/a b/kill" "n1"'):
-        assert bare(kept) == kept
+        assert strip_quotes(kept) == kept
 
 
 @pytest.mark.parametrize(

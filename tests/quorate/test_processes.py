@@ -197,7 +197,9 @@ def test_a_process_exits_silently_when_its_worker_is_gone() -> None:
     assert Process(own)._read() is None
     own, other = socket.socketpair()
     with own, other:
-        other.sendall(wire.framed(wire.Begin([], "", sys.path, 20, False, False, {}, [])))
+        other.sendall(
+            wire.encode_frame(wire.Initialize([], "", sys.path, 20, False, False, {}, []))
+        )
         other.close()
         argv = [sys.executable, "-c", PROGRAM, str(own.fileno())]
         ended = subprocess.run(

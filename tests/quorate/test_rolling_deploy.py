@@ -10,7 +10,7 @@ import pytest
 from quorate import Scheduler
 from quorate.cli import main
 from quorate.testing import local_node
-from quorate.wire.parsing.app_release_label import RELEASE
+from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 from quorate.worker import Worker
 
 
@@ -78,7 +78,7 @@ async def test_a_retry_may_ask_for_a_release(capsys: pytest.CaptureFixture[str])
             assert await asyncio.to_thread(main, retry) == 0
             shown = (await app.client.jobs.get(job.id)).placement
             assert shown is not None
-            assert shown["requires"] == {RELEASE: "5d3e"}
+            assert shown["requires"] == {RELEASE_LABEL: "5d3e"}
             retry[2:3] = ["--queue", "default"]
             assert await asyncio.to_thread(main, retry) == 2
             assert "--release works only when you retry jobs by id" in capsys.readouterr().err

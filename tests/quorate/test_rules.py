@@ -11,15 +11,15 @@ from msgspec import UNSET, Raw, Struct, UnsetType
 from openapi_schema_validator import OAS31Validator
 
 from quorate.wire.cross_field_rules import (
-    Rule,
-    Rules,
-    alone,
-    any_given,
+    FieldRule,
+    FieldRules,
+    at_least_one,
     exactly_one,
-    fits,
-    needs,
+    excludes_others,
+    matches_pattern,
+    nested_rules,
     not_both,
-    within,
+    only_with,
 )
 
 
@@ -40,13 +40,13 @@ VALUES: dict[str, tuple[Any, ...]] = {
 }
 RULES = {
     "exactly_one": exactly_one("number", "text", "payload", "switch"),
-    "any_given": any_given("text", "payload", "switch"),
+    "any_given": at_least_one("text", "payload", "switch"),
     "not_both": not_both("number", "payload"),
     "not_both, a switch": not_both("text", "switch"),
-    "needs": needs("number", "text"),
-    "needs, a switch": needs("switch", "payload"),
-    "needs it to be on": needs("payload", "switch"),
-    "alone": alone("text", "number", message="leave this out"),
+    "needs": only_with("number", "text"),
+    "needs, a switch": only_with("switch", "payload"),
+    "needs it to be on": only_with("payload", "switch"),
+    "alone": excludes_others("text", "number", message="leave this out"),
 }
 
 
@@ -57,12 +57,12 @@ def bodies() -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("rule", RULES.values(), ids=RULES)
-def test_the_check_refuses_what_the_schema_refuses(rule: Rule) -> None:
-    (schema,) = Rules(rule).schemas(Said)
+def test_the_check_refuses_what_the_schema_refuses(rule: FieldRule) -> None:
+    (schema,) = FieldRules(rule).schemas(Said)
     validator, refused, judged = OAS31Validator(schema), 0, bodies()
     for body in judged:
         said = msgspec.json.decode(msgspec.json.encode(body), type=Said)
-        broken = Rules(rule).broken(said)
+        broken = FieldRules(rule).broken(said)
         assert validator.is_valid(body) == (broken is None), body
         refused += broken is not None
     assert 0 < refused < len(judged)
@@ -78,19 +78,21 @@ def test_refusals_point_to_a_field_and_say_what_to_do() -> None:
         "/text",
         "give exactly one of number and text",
     )
-    assert any_given("number", "text").broken(Said()) == (
+    assert at_least_one("number", "text").broken(Said()) == (
         "",
         "name at least one of number, text",
     )
     assert not_both("text", "number").broken(given) == ("/text", "give text or number, not both")
-    assert needs("number", "switch").broken(given) == (
+    assert only_with("number", "switch").broken(given) == (
         "/number",
         "this field can only be used together with `switch`",
     )
 
 
 class Whole(Struct):
-    RULES = Rules(within("part"), within("parts"), fits("name", "^[a-z]+$", "letters."))
+    RULES = FieldRules(
+        nested_rules("part"), nested_rules("parts"), matches_pattern("name", "^[a-z]+$", "letters.")
+    )
 
     name: str | None = None
     part: Part | None = None
@@ -98,7 +100,7 @@ class Whole(Struct):
 
 
 class Part(Struct):
-    RULES = Rules(not_both("a", "b"))
+    RULES = FieldRules(not_both("a", "b"))
 
     a: int | None = None
     b: int | None = None

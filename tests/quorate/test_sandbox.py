@@ -104,7 +104,7 @@ def _kernel_abi() -> int:
 
 ABI = _kernel_abi()
 needs_landlock = pytest.mark.skipif(
-    not (ABI and sandbox.knows_system_calls()), reason="needs Landlock on x86-64 or ARM64"
+    not (ABI and sandbox.supports_seccomp()), reason="needs Landlock on x86-64 or ARM64"
 )
 
 
@@ -215,7 +215,7 @@ def test_each_access_fails_with_every_mechanism(
     world.hand_over()
     python = world.python()
     assert len(json.loads(world.run(*world.probe(python)).stdout)) == ACCESSES
-    env = {f"{sandbox.DEFERRED}TMPDIR": policy["folder"]}
+    env = {f"{sandbox.DEFERRED_ENV_PREFIX}TMPDIR": policy["folder"]}
     env |= {name: os.environ[name] for name in ("LD_LIBRARY_PATH",) if name in os.environ}
     for namespaces, abi in ((False, ABI), (False, 1), (True, min(ABI, 8)), (True, ABI)):
         text = json.dumps({**policy, "namespaces": namespaces, "abi": abi})

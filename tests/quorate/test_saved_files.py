@@ -16,7 +16,7 @@ from observed_nodes import ObservedNode
 
 from quorate.cli import main
 from quorate.clients.schedule_options import schedule_fields
-from quorate.clients.transport import node_list
+from quorate.clients.transport import parse_node_urls
 
 Cli = Callable[..., Awaitable[tuple[int, str]]]
 ONE = '[[schedules]]\nid = "b1"\nname = "t"\nschedule = "0 9 * * *"\ntags = ["für"]\n'
@@ -208,7 +208,7 @@ async def test_flags_take_every_spelling_of_times_and_durations(
 
 def test_addresses_in_a_variable_may_be_quoted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("QUORATE_NODES", '"http://n1:8000,n2:8000"\r')
-    assert node_list(None) == ["http://n1:8000", "http://n2:8000"]
+    assert parse_node_urls(None) == ["http://n1:8000", "http://n2:8000"]
 
 
 @pytest.mark.parametrize(
@@ -231,7 +231,7 @@ def test_addresses_in_a_variable_may_be_quoted(monkeypatch: pytest.MonkeyPatch) 
 def test_an_invalid_node_address_is_refused(nodes: str) -> None:
     """Otherwise a worker would retry the address forever."""
     with pytest.raises(ValueError, match="is not a valid node address: write it like http"):
-        node_list(f"http://n0:8000,{nodes}")
+        parse_node_urls(f"http://n0:8000,{nodes}")
 
 
 def test_addresses_have_many_forms() -> None:
@@ -241,7 +241,7 @@ def test_addresses_have_many_forms() -> None:
         "http://[::1]:80",
         "http://[fe80::1%2]",
     ):
-        assert node_list(f" {url}/ ") == [url]
+        assert parse_node_urls(f" {url}/ ") == [url]
 
 
 async def test_a_payload_given_as_at_file_gets_a_hint(cli: Cli) -> None:

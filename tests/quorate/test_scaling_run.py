@@ -15,19 +15,19 @@ import pytest
 
 from quorate.cli import main
 from quorate.cli.cluster import autoscaler as actuator_module
-from quorate.cli.cluster.autoscaler import Actuator, Bounds, Command, Size
+from quorate.cli.cluster.autoscaler import PoolResizer, PoolSize, ResizeCommand, ScalingLimits
 from quorate.cli.cluster.scaling import COLUMNS
 from quorate.cli.options import UsageError
 from quorate.cli.output import print_rows
 from quorate.errors import Conflict, NotFound
-from quorate.wire.parsing.pool_minimum_schedule import parse_minimums
+from quorate.wire.parsing.pool_minimum_schedule import parse_pool_minimums
 from quorate.wire.scaling import PoolView, ReleasedView
 
 SCRIPT = Path(__file__).parents[2] / "config" / "kubernetes" / "scale.sh"
 
 
-def sizes(bounds: Bounds, *wanted: tuple[float, int], present: int = 0) -> list[int]:
-    size, found = Size(bounds, present, 0.0), []
+def sizes(bounds: ScalingLimits, *wanted: tuple[float, int], present: int = 0) -> list[int]:
+    size, found = PoolSize(bounds, present, 0.0), []
     for at_s, count in wanted:
         size.requested = size.next(count, at_s)
         found.append(size.requested)
@@ -45,7 +45,7 @@ def test_the_reason_column_is_not_truncated(
 
 
 def test_a_pool_grows_at_once_and_shrinks_after_a_calm_time() -> None:
-    calm = Bounds(calm_seconds=600)
+    calm = ScalingLimits(calm_seconds=600)
     assert sizes(calm, (0, 5), (300, 2), (599, 1), (601, 1), (900, 1), (901, 1)) == [
         5, 5, 5, 2, 1, 1,
     ]  # fmt: skip
@@ -54,19 +54,27 @@ def test_a_pool_grows_at_once_and_shrinks_after_a_calm_time() -> None:
 
 
 def test_a_pool_keeps_to_its_bounds_and_steps() -> None:
-    assert sizes(Bounds(2, 10, 4, 0), (0, 99), (1, 99), (2, 99), (3, 0), (4, 0)) == [4, 8, 10, 6, 2]
+    assert sizes(ScalingLimits(2, 10, 4, 0), (0, 99), (1, 99), (2, 99), (3, 0), (4, 0)) == [
+        4,
+        8,
+        10,
+        6,
+        2,
+    ]
 
 
 @pytest.mark.parametrize("name", ["a b", "$(touch x); 'q", "{workers}", "--all"])
 def test_names_stay_one_argument(name: str) -> None:
-    words = Command("./scale.sh --pool={pool} {workers}").words({"pool": name, "workers": "3"})
+    words = ResizeCommand("./scale.sh --pool={pool} {workers}").words(
+        {"pool": name, "workers": "3"}
+    )
     assert words == ["./scale.sh", f"--pool={name}", "3"]
 
 
 @pytest.mark.parametrize("text", ["", "a 'b", "a {count}"])
 def test_a_command_that_makes_no_sense_is_refused(text: str) -> None:
     with pytest.raises(UsageError, match="--command"):
-        Command(text)
+        ResizeCommand(text)
 
 
 class Cluster:
@@ -108,17 +116,17 @@ class Cluster:
         return True
 
 
-def actuator(cluster: Cluster, bounds: Bounds, command: Any = None) -> Actuator:
-    return Actuator(cluster.client, command or cluster, bounds, every_seconds=60)
+def actuator(cluster: Cluster, bounds: ScalingLimits, command: Any = None) -> PoolResizer:
+    return PoolResizer(cluster.client, command or cluster, bounds, every_seconds=60)
 
 
 async def test_the_second_actuator_of_a_pool_stands_by(capfd: Any) -> None:
     """The second actuator started when the pool was large, and would keep it large for a while."""
     cluster = Cluster(2, 2)
-    first = actuator(cluster, Bounds(calm_seconds=0))
+    first = actuator(cluster, ScalingLimits(calm_seconds=0))
     await first.poll()
     cluster.workers = 9
-    second = actuator(cluster, Bounds(calm_seconds=600))
+    second = actuator(cluster, ScalingLimits(calm_seconds=600))
     for _ in range(3):
         await second.poll()
         await first.poll()
@@ -133,7 +141,7 @@ async def test_a_new_actuator_passes_on_workers_that_were_already_released() -> 
     """The previous actuator stopped after it released a worker and before it ran the command."""
     cluster = Cluster(3, 3)
     cluster.leaving = ["pod-7"]
-    one = actuator(cluster, Bounds())
+    one = actuator(cluster, ScalingLimits())
     await one.poll()
     await one.poll()
     assert (cluster.told, cluster.leaving) == ([3], [])
@@ -141,7 +149,7 @@ async def test_a_new_actuator_passes_on_workers_that_were_already_released() -> 
 
 async def test_a_pool_is_unchanged_while_its_name_is_ambiguous_or_unknown() -> None:
     cluster = Cluster(3, 3)
-    one = Actuator(cluster.client, cast(Any, cluster), Bounds(calm_seconds=0), ["gpu"])
+    one = PoolResizer(cluster.client, cast(Any, cluster), ScalingLimits(calm_seconds=0), ["gpu"])
     await one.poll()
     for error in (Conflict("several are called gpu"), NotFound("forgotten")):
         cluster.client.scaling.get = AsyncMock(side_effect=error)
@@ -164,7 +172,7 @@ async def test_a_command_that_hangs_holds_up_its_own_pool_only(
 
     cluster.client.scaling.get = get
     command: Any = SimpleNamespace(run=run)
-    one = Actuator(cluster.client, command, Bounds(), every_seconds=0.01)
+    one = PoolResizer(cluster.client, command, ScalingLimits(), every_seconds=0.01)
     monkeypatch.setattr(actuator_module, "REPEAT_SECONDS", 0)
     await one.poll()
     await one.poll()
@@ -183,8 +191,8 @@ async def test_pods_that_leave_go_first_also_after_a_failure(
     kubectl.chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
     cluster = Cluster(5, 3)
-    command = Command(f"'{SCRIPT}' {{workers}} {{released}}")
-    one = actuator(cluster, Bounds(calm_seconds=0), command)
+    command = ResizeCommand(f"'{SCRIPT}' {{workers}} {{released}}")
+    one = actuator(cluster, ScalingLimits(calm_seconds=0), command)
     broken.touch()
     await one.poll()
     broken.unlink()
@@ -201,7 +209,7 @@ async def test_pods_that_leave_go_first_also_after_a_failure(
 
 async def test_a_minimum_by_time_of_day_grows_an_idle_pool() -> None:
     cluster = Cluster(workers=0, wanted=1)
-    await actuator(cluster, Bounds(minimums=parse_minimums(["00:00-24:00=4"]))).poll()
+    await actuator(cluster, ScalingLimits(minimums=parse_pool_minimums(["00:00-24:00=4"]))).poll()
     assert cluster.told == [4]
 
 
@@ -221,7 +229,7 @@ async def test_a_minimum_by_time_of_day_grows_an_idle_pool() -> None:
 def test_minimums_follow_local_time(time: str, lead_seconds: int, workers: int) -> None:
     texts = ["Mon-Fri 8:00-18:00=5", "sun-mon,fri 12:00-13:00=9; fri 22:00-02:00=2"]
     now = datetime.fromisoformat(f"{time}Z")
-    assert parse_minimums(texts, "Europe/Berlin").at(now, lead_seconds) == workers
+    assert parse_pool_minimums(texts, "Europe/Berlin").at(now, lead_seconds) == workers
 
 
 @pytest.mark.parametrize(

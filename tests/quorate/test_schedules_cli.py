@@ -15,7 +15,7 @@ from observed_nodes import ObservedNode
 
 from cluster.actors.services_for_api import AttemptError
 from quorate.cli import main
-from quorate.cli.schedules.commands import strip, when
+from quorate.cli.schedules.commands import format_recent_runs, format_trigger
 
 Cli = Callable[..., Awaitable[tuple[int, str]]]
 
@@ -247,10 +247,13 @@ async def test_a_list_shows_triggers_and_how_the_last_runs_went(
 
 
 def test_table_cells_for_triggers_and_recent_runs() -> None:
-    assert when({"schedule": "0 9 * * *", "timezone": "Europe/Berlin"}) == "0 9 * * * Europe/Berlin"
-    assert when({"at": ["a", "b", "c"]}) == "a +2"
-    assert when({"any_of": [], "explanation": "now and then"}) == "now and then"
-    assert strip({"recent": [], "running": 0}) is None
+    assert (
+        format_trigger({"schedule": "0 9 * * *", "timezone": "Europe/Berlin"})
+        == "0 9 * * * Europe/Berlin"
+    )
+    assert format_trigger({"at": ["a", "b", "c"]}) == "a +2"
+    assert format_trigger({"any_of": [], "explanation": "now and then"}) == "now and then"
+    assert format_recent_runs({"recent": [], "running": 0}) is None
 
 
 async def test_a_workflow_comes_from_a_template_or_a_file(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from yarl import URL
 
-from quorate.wire.parsing.substitute_secrets_in_urls import MailAddress, filled_url
+from quorate.wire.parsing.substitute_secrets_in_urls import SmtpServer, fill_secrets_in_url
 
 HARD = "a/b#c?d@e:f+g h&i=j"
 SECRETS = {
@@ -31,19 +31,21 @@ SECRETS = {
     ],
 )
 def test_a_password_of_mail_may_have_any_character(text: str, expected: object) -> None:
-    assert MailAddress.parse(text, SECRETS.__getitem__) == expected
+    assert SmtpServer.parse(text, SECRETS.__getitem__) == expected
 
 
 @pytest.mark.parametrize("text", ["smtp://me:word/x", "smtp://me:x@", "http://word", "word"])
 def test_an_error_repeats_nothing_of_the_address(text: str) -> None:
     with pytest.raises(ValueError, match="has to look like") as refused:
-        MailAddress.parse(text, SECRETS.__getitem__)
+        SmtpServer.parse(text, SECRETS.__getitem__)
     assert "word" not in str(refused.value).replace("user:password", "")
 
 
 def test_an_address_of_http_keeps_its_parts() -> None:
     url = URL(
-        filled_url("https://me:secret://hard@a.example/x?t=secret://hard&u=1", SECRETS.__getitem__)
+        fill_secrets_in_url(
+            "https://me:secret://hard@a.example/x?t=secret://hard&u=1", SECRETS.__getitem__
+        )
     )
     assert (url.host, url.path, url.user, url.password) == ("a.example", "/x", "me", HARD)
     assert dict(url.query) == {"t": HARD, "u": "1"}
@@ -59,4 +61,4 @@ def test_an_address_of_http_keeps_its_parts() -> None:
     ],
 )
 def test_urls_paths_and_escaped_secrets_are_inserted_unchanged(text: str, expected: str) -> None:
-    assert filled_url(text, SECRETS.__getitem__) == expected
+    assert fill_secrets_in_url(text, SECRETS.__getitem__) == expected

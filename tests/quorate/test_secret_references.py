@@ -21,7 +21,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from msgspec import Raw
 
-from cluster.actors.payloads.encryption_envelopes import TEXT, Envelopes
+from cluster.actors.payloads.encryption_envelopes import TEXT, TenantCipher
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.jobs.ending.outcome_json_for_dependents import escape_for_payload
 from quorate import BeginAgain, Context, JobFailed, Scheduler, Secret, Worker
@@ -124,10 +124,10 @@ async def test_deliveries_and_events_stay_text_also_in_clones_and_workflows() ->
 def seal_without_quoting(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes the node encrypt outputs, events and errors as earlier releases did."""
 
-    def text(self: Envelopes, text: str) -> str:
+    def text(self: TenantCipher, text: str) -> str:
         return text and self._envelope(TEXT, json.dumps(text)[1:-1].encode()).decode()
 
-    monkeypatch.setattr(Envelopes, "text", text)
+    monkeypatch.setattr(TenantCipher, "text", text)
     for module in (
         "cluster.actors.payloads.command_encryption",
         "cluster.api.workflows.send_event_route",
@@ -345,16 +345,16 @@ VALUES = st.recursive(
 @example({"secret://asecret://b": ""}, False)
 def test_quoting_keeps_the_value_and_leaves_no_reference(value: Any, escapes: bool) -> None:
     text = json.dumps(value).replace("/", "\\/" if escapes else "/").encode()
-    assert not references.explicit_in(text)
-    quoted = references.quoted(text)
-    assert (json.loads(quoted), references.named_in(quoted)) == (value, set())
-    edited = references.respelled(text, quoted)
-    assert (json.loads(edited), references.named_in(edited)) == (value, set())
+    assert not references.explicit_secret_names(text)
+    quoted = references.escape_secret_refs(text)
+    assert (json.loads(quoted), references.secret_names_in(quoted)) == (value, set())
+    edited = references.restore_secret_escapes(text, quoted)
+    assert (json.loads(edited), references.secret_names_in(edited)) == (value, set())
 
 
 def test_each_line_of_a_batch_is_resolved_by_itself() -> None:
     lines = [{"payload": markers.reference("a", MARKER)}, {"payload": "secret://a"}]
-    body = markers.resolved("\n".join(map(json.dumps, lines)).encode(), MARKER)
+    body = markers.resolved_request("\n".join(map(json.dumps, lines)).encode(), MARKER)
     assert body == b'{"payload":"secret:\\//a"}\n{"payload": "secret://a"}'
 
 

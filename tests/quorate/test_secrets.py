@@ -19,10 +19,10 @@ from aiohttp.test_utils import TestServer
 from left_on_disk import pieces
 
 from quorate import Client, Context, JobFailed, Scheduler, Worker
-from quorate.application.attempts.log_and_print_capture import PrintedLines, keep_records
-from quorate.clients.texts.log_masking import hide_in_records
-from quorate.clients.texts.logging_setup import JsonLines
-from quorate.clients.texts.secret_masking import HIDDEN, SECRETS_MAX, Mask
+from quorate.application.attempts.log_and_print_capture import StdoutTee, capture_logs
+from quorate.clients.texts.log_masking import register_log_mask
+from quorate.clients.texts.logging_setup import JsonLogFormatter
+from quorate.clients.texts.secret_masking import HIDDEN, SECRETS_MAX, SecretMask
 from quorate.errors import QuorateError, ValidationError
 from quorate.testing import local_node
 
@@ -157,30 +157,30 @@ async def test_tenants_have_secrets_of_their_own() -> None:
 
 
 def test_what_a_process_logs_as_json_and_prints_is_masked() -> None:
-    keep_records()
-    mask = Mask(["12345678"])
-    hide_in_records(mask)
+    capture_logs()
+    mask = SecretMask(["12345678"])
+    register_log_mask(mask)
     record = logging.getLogger("x").makeRecord(
         "x", logging.INFO, "file", 1, "%s", ("a 12345678",), None, extra={"user": 12345678}
     )
-    line = json.loads(JsonLines().format(record))
+    line = json.loads(JsonLogFormatter().format(record))
     assert (line["message"], line["user"]) == (f"a {HIDDEN}", HIDDEN)
     stream = io.StringIO()
-    print("b 12345678", file=PrintedLines(stream))
+    print("b 12345678", file=StdoutTee(stream))
     assert stream.getvalue() == f"b {HIDDEN}\n"
     del mask
-    print("b 12345678", file=PrintedLines(stream))
+    print("b 12345678", file=StdoutTee(stream))
     assert stream.getvalue().endswith("b 12345678\n")
 
 
 def test_a_mask_hides_escaped_and_partial_forms_of_a_secret() -> None:
-    mask = Mask(['pass"word/1 2', "-----BEGIN-----\nMIIEvQIBADANBg\nkqhkiG9w0\n"])
+    mask = SecretMask(['pass"word/1 2', "-----BEGIN-----\nMIIEvQIBADANBg\nkqhkiG9w0\n"])
     text = 'a pass"word/1 2 b pass\\"word/1 2 c pass%22word/1%202 d pass%22word%2F1+2 e kqhkiG9w0'
     assert mask(text) == f"a {HIDDEN} b {HIDDEN} c {HIDDEN} d {HIDDEN} e {HIDDEN}"
     assert mask('cut in the middle: pass"word') == f"cut in the middle: {HIDDEN}"
     assert mask("ANBg\n") == "ANBg\n"
     assert mask("word/1 2 was cut") == f"{HIDDEN} was cut"
-    assert Mask(["12345678"]).json(b'{"12345678":[123456789,true,"x"]}') == (
+    assert SecretMask(["12345678"]).json(b'{"12345678":[123456789,true,"x"]}') == (
         b'{"(hidden)":["(hidden)",true,"x"]}'
     )
     assert mask.json(b'{"a": 1e5}') == b'{"a": 1e5}'
@@ -208,7 +208,7 @@ ACCOUNT = json.dumps(
     ],
 )
 def test_secrets_are_hidden_in_the_forms_that_programs_give_them(secret: str, text: str) -> None:
-    shown = Mask([secret])(text)
+    shown = SecretMask([secret])(text)
     assert HIDDEN in shown
     for each in ("w\\u00f6rt", "w\\xc3", "b&gt;", "aHVudGVy", "dW50ZXIy", "a2V5", "MIIE", "12345"):
         assert each not in shown
@@ -226,7 +226,7 @@ def test_secrets_are_hidden_in_the_forms_that_programs_give_them(secret: str, te
 def test_secrets_are_hidden_in_json_of_any_language_and_in_json_in_json(written: str) -> None:
     secret = 'k/xä<&>+"1234'
     assert json.loads(f'"{written}"') == secret
-    mask = Mask([secret])
+    mask = SecretMask([secret])
     assert mask(written) == HIDDEN
     assert mask(json.dumps({"message": written})) == json.dumps({"message": HIDDEN})
 
@@ -234,12 +234,12 @@ def test_secrets_are_hidden_in_json_of_any_language_and_in_json_in_json(written:
 def test_public_fields_of_a_json_secret_are_not_masked() -> None:
     told = json.dumps({"type": "service_account", "token_uri": "https://issuer.example/token"})
     text = "a service_account asks https://issuer.example/token"
-    assert Mask([told])(text) == text
+    assert SecretMask([told])(text) == text
 
 
 def test_a_full_mask_forgets_the_oldest_secrets_and_prefers_the_longest_match() -> None:
     keys = [f"sk_live_{n:04}" for n in range(SECRETS_MAX + 200)]
-    mask = Mask()
+    mask = SecretMask()
     for key in keys:
         mask.add([key])
         assert mask(f"a {key} b") == f"a {HIDDEN} b"

@@ -24,7 +24,7 @@ from quorate.cli import main
 from quorate.cli.command_line import COMMANDS, Simple
 from quorate.clients import client as client_module
 from quorate.clients.client import Client
-from quorate.clients.resources.base import Named
+from quorate.clients.resources.base import CrudResource
 from quorate.errors import ValidationError
 from quorate.wire.base import Answer, Request
 
@@ -46,7 +46,7 @@ class GadgetRequest(Request, kw_only=True):
     version: int = 1
 
 
-class Gadgets(Named[GadgetView]):
+class Gadgets(CrudResource[GadgetView]):
     path, view, request = "gadgets", GadgetView, GadgetRequest
 
 
@@ -171,7 +171,7 @@ def test_type_checkers_find_the_names_that_a_module_gives_to_types() -> None:
 def test_type_checkers_see_the_fields_of_a_request() -> None:
     tree = make_sync_types.ast.parse(inspect.getsource(GadgetRequest)).body[0]
     base, named = make_sync_types.source_of(
-        "Named", make_sync_types.Source("quorate.clients.resources.base")
+        "CrudResource", make_sync_types.Source("quorate.clients.resources.base")
     )
     method = make_sync_types.methods_of(base, named, {"V": "GadgetView"})["set"]
     method.takes_fields_of(base, tree)

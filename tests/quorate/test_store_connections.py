@@ -10,7 +10,7 @@ import fsspec
 import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
-from quorate.clients.large_outputs import LargeOutputs
+from quorate.clients.large_outputs import LargeOutputStore
 
 
 class Store(MemoryFileSystem):  # type: ignore[misc]
@@ -59,7 +59,7 @@ class Watched:
 def test_a_thread_that_waits_for_a_new_connection_shares_it(
     store: type[Store], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    outputs, lock = LargeOutputs("counted://outputs"), Watched()
+    outputs, lock = LargeOutputStore("counted://outputs"), Watched()
     monkeypatch.setattr(outputs, "_opening", lock)
     is_slow, may_end = threading.Event(), threading.Event()
     slow = threading.Thread(target=outputs.put, args=(2, 1, b"slow"), daemon=True)

@@ -14,7 +14,7 @@ from quorate.errors import QuorateError
 from quorate.testing import local_node
 from quorate.wire.parsing.job_fields import TaskOptions
 from quorate.worker import task_declarations
-from quorate.worker.task_declarations import Declarer, options_of
+from quorate.worker.task_declarations import TaskDeclarer, declarable_options
 
 
 def release_with(**options: Any) -> Scheduler:
@@ -71,7 +71,7 @@ def test_functions_and_releases_are_not_declared(monkeypatch: pytest.MonkeyPatch
     @app.task(release="same", keys={"api": "a", "customer": lambda who: who}, on_failure=alert)
     def charge(who: str) -> None: ...
 
-    options = options_of(charge)
+    options = declarable_options(charge)
     assert (options.keys, options.requires) == ({"api": "a"}, None)
     assert options.on_failure is not None
     assert (options.on_failure.priority, options.on_failure.requires) == ("high", None)
@@ -93,7 +93,7 @@ async def test_a_worker_declares_after_an_upgrade_and_fills_gaps_after_a_restore
     monkeypatch.setattr(TaskNames, "declare", after_upgrade)
     async with local_node() as url, Client(url) as client, asyncio.timeout(60):
         tasks = release_with(max_retries=20).tasks
-        declarer = Declarer(tasks, ["default"], None, lambda: Client(url))
+        declarer = TaskDeclarer(tasks, ["default"], None, lambda: Client(url))
         running = asyncio.create_task(declarer.run())
         declarer.registered("w1")
         assert await calls.get() is True

@@ -45,8 +45,8 @@ def scheduler() -> Scheduler:
 def test_a_float_that_json_does_not_know_is_refused(value: object) -> None:
     with pytest.raises(PayloadInvalid, match="JSON cannot represent the number"):
         job_request("task", value, {})
-    assert payloads.encode([None, 1.5, 0xCB7FF0]) == b"[null,1.5,13336560]"
-    assert payloads.encode([None, msgspec.Raw(b'{"a":null}')]) == b'[null,{"a":null}]'
+    assert payloads.encode_payload([None, 1.5, 0xCB7FF0]) == b"[null,1.5,13336560]"
+    assert payloads.encode_payload([None, msgspec.Raw(b'{"a":null}')]) == b'[null,{"a":null}]'
 
 
 @pytest.mark.parametrize("kind", [Struct, Data, Typed, Model, dict[str, int]])

@@ -12,7 +12,7 @@ import pytest
 from quorate import Context, EndedJob, PayloadInvalid, RetryLater, Scheduler, Task
 from quorate.application.context import CURRENT
 from quorate.testing import ContextStub
-from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, mark_explicit_null
+from quorate.wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD, mark_explicit_null
 
 
 class Order(msgspec.Struct):
@@ -33,7 +33,7 @@ def _task(function: Callable[..., Any]) -> Task[Any]:
 
 def _sent(task: Task[Any], *args: Any, **named: Any) -> bytes:
     payload = task.job(*args, **named).payload
-    return ABSENT if payload is msgspec.UNSET else mark_explicit_null(bytes(payload))
+    return NO_PAYLOAD if payload is msgspec.UNSET else mark_explicit_null(bytes(payload))
 
 
 def _read(task: Task[Any], raw: bytes) -> dict[str, Any]:

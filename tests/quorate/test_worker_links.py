@@ -23,14 +23,14 @@ def app(cluster: ObservedCluster) -> Scheduler:
 
 
 def test_frames_of_a_later_release_are_read() -> None:
-    assert frame_decoding.decode(pack(["weather", 1, {}])) is None
-    assert frame_decoding.decode(pack(["ack", 3, [], "new field"])) == from_node.Ack(3)
-    assert frame_decoding.decode(pack(["jobs", [[1, 2, "a"]]])) == from_node.Jobs(
+    assert frame_decoding.decode_frame(pack(["weather", 1, {}])) is None
+    assert frame_decoding.decode_frame(pack(["ack", 3, [], "new field"])) == from_node.Ack(3)
+    assert frame_decoding.decode_frame(pack(["jobs", [[1, 2, "a"]]])) == from_node.Jobs(
         [from_node.Assignment(1, 2, "a")]
     )
     for bad in (pack(["jobs", 3]), pack(3), b"\xc1", b""):
         with pytest.raises(msgspec.MsgspecError):
-            frame_decoding.decode(bad)
+            frame_decoding.decode_frame(bad)
 
 
 async def test_results_gather_and_stay_held_until_acknowledged() -> None:

@@ -48,7 +48,9 @@ def test_the_price_holds_in_its_hours(
     labels = Worker(nodes="http://127.0.0.1:22999", **CHEAP, off_peak=hours).labels
     for hour in (0, 5, 6, 21, 22, 23):
         monkeypatch.setattr(resources, "time_of_day", lambda hour=hour: time(hour))
-        assert resources.labels_now(labels)["price"] == ("3600/h" if hour in cheap else "7200/h")
+        assert resources.current_labels(labels)["price"] == (
+            "3600/h" if hour in cheap else "7200/h"
+        )
 
 
 @pytest.mark.usefixtures("no_pauses")

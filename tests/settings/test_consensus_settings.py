@@ -19,6 +19,6 @@ MIB = 1 << 20
 def test_the_log_in_memory_leaves_room_for_jobs(
     monkeypatch: pytest.MonkeyPatch, limit_mb: int, journal: int, trailing: int
 ) -> None:
-    monkeypatch.setattr("cluster.vitals.memory.bound_of", lambda mb: MemoryLimit(mb * MIB))
+    monkeypatch.setattr("cluster.vitals.memory.effective_limit", lambda mb: MemoryLimit(mb * MIB))
     config = consensus_config(Settings(memory_limit_mb=limit_mb), LevelSupport(2), lambda why: None)
     assert (config.snapshot_journal_bytes, config.trailing_bytes) == (journal, trailing)

@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from cluster.backup import BackupError
-from cluster.backup.object_store import Store
+from cluster.backup.object_store import ObjectStoreFolder
 from cluster.main import CredentialMaskingFormatter
-from cluster.settings import Settings, SettingsError, without_credentials
-from quorate.clients.texts.secret_masking import masked
+from cluster.settings import Settings, SettingsError, mask_url_credentials
+from quorate.clients.texts.secret_masking import mask_urls
 
 
 @pytest.mark.parametrize(
@@ -32,7 +32,7 @@ from quorate.clients.texts.secret_masking import masked
     ],
 )  # fmt: skip
 def test_what_is_secret_in_an_address_is_hidden(text: str, shown: str) -> None:
-    assert without_credentials(text) == masked(text) == shown
+    assert mask_url_credentials(text) == mask_urls(text) == shown
 
 
 @pytest.mark.parametrize(
@@ -47,7 +47,7 @@ def test_what_is_secret_in_an_address_is_hidden(text: str, shown: str) -> None:
     ],
 )
 def test_what_is_not_secret_stays(text: str) -> None:
-    assert without_credentials(text) == masked(text) == text
+    assert mask_url_credentials(text) == mask_urls(text) == text
 
 
 ADDRESS = "http://alice:PASSWORD@host/b?sig=SIGNED"
@@ -84,7 +84,7 @@ def test_settings_errors_mask_credentials(argv: list[str]) -> None:
 
 def test_backup_errors_mask_credentials() -> None:
     with pytest.raises(BackupError, match="host") as caught:
-        Store(ADDRESS.replace("http", "nosuch"))
+        ObjectStoreFolder(ADDRESS.replace("http", "nosuch"))
     assert "PASSWORD" not in str(caught.value) and "SIGNED" not in str(caught.value)
 
 
@@ -99,4 +99,4 @@ def test_log_lines_of_libraries_mask_credentials() -> None:
 def test_masking_takes_linear_time() -> None:
     """Any client can get such a line logged, and a quadratic search would take minutes."""
     line = "://a:b," * 100_000
-    assert without_credentials(line) == line
+    assert mask_url_credentials(line) == line

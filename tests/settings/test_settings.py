@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from cluster.settings import HIDDEN, Settings, SettingsError, is_loopback, parse_address
-from cluster.settings.file_env_and_flags import CONFIG_VARIABLE, is_secret, variable_of
+from cluster.settings.file_env_and_flags import CONFIG_VARIABLE, env_var_of, is_secret
 from quorate.cli.command_line import build_parser
 
 CONFIG = Path(__file__).parents[2] / "config"
@@ -238,7 +238,7 @@ def variables_of(parser: argparse.ArgumentParser) -> Iterator[str]:
 
 
 def test_a_node_ignores_the_variables_of_the_cli() -> None:
-    others = {*variables_of(build_parser())} - {*map(variable_of, Settings.__struct_fields__)}
+    others = {*variables_of(build_parser())} - {*map(env_var_of, Settings.__struct_fields__)}
     assert len(others) > 100
     assert load(**dict.fromkeys(others - {CONFIG_VARIABLE}, "1")) == Settings()
 

@@ -11,13 +11,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from cluster.actors.dispatch.assignment_delivery import Delivery
-from cluster.actors.dispatch.assignment_wire_format import Assigned
+from cluster.actors.dispatch.assignment_delivery import AssignmentSender
+from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
 from cluster.actors.dispatch.queues.ready_queues import Lane, ReadyQueues
 from cluster.actors.schedules import launch_fast_path, scheduler
-from cluster.actors.schedules.fire_time_calculator import Planner
+from cluster.actors.schedules.fire_time_calculator import FireTimeCalculator
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.workers.failure_detector import FailureDetector
 from cluster.actors.workers.registry import WorkerRegistry
@@ -65,7 +65,7 @@ def no_attempt_fence(patch: pytest.MonkeyPatch) -> None:
 
 def ignore_request_keys(patch: pytest.MonkeyPatch) -> None:
     """A repeated submission creates its jobs again."""
-    patch.setattr(unique_and_idempotency_keys, "find_request", lambda state, command: None)
+    patch.setattr(unique_and_idempotency_keys, "find_prior_result", lambda state, command: None)
 
 
 def forget_what_was_taken(patch: pytest.MonkeyPatch) -> None:
@@ -127,14 +127,14 @@ def assign_new_jobs_twice(patch: pytest.MonkeyPatch) -> None:
             row = self._raft.state.tables.jobs.get(job_id)
             if row is not None and session.sink is not None:
                 again = msgspec.structs.replace(row, attempt=row.attempt + 1)
-                session.sink.send_jobs(Assigned([again]))
+                session.sink.send_jobs(AssignedJobs([again]))
 
     patch.setattr(ImmediateDispatch, "deliver_assigned", settle)
 
 
 def push_what_was_cancelled(patch: pytest.MonkeyPatch) -> None:
     """A job that was cancelled between assignment and push is sent all the same."""
-    patch.setattr(Delivery, "_still_assigned", lambda self, session, jobs: jobs)
+    patch.setattr(AssignmentSender, "_still_assigned", lambda self, session, jobs: jobs)
 
 
 def keep_missing_assignments(patch: pytest.MonkeyPatch) -> None:
@@ -170,7 +170,7 @@ def forget_due_schedules(patch: pytest.MonkeyPatch) -> None:
 
 def forget_what_was_missed(patch: pytest.MonkeyPatch) -> None:
     """Missed occurrences are not recorded."""
-    original = scheduler.command_of
+    original = scheduler.fire_command
 
     def command(*arguments: Any) -> FireSchedule:
         return msgspec.structs.replace(original(*arguments), missed=[])
@@ -181,7 +181,7 @@ def forget_what_was_missed(patch: pytest.MonkeyPatch) -> None:
 
 def launch_the_oldest_only(patch: pytest.MonkeyPatch) -> None:
     """Only the first of several occurrences in one command is launched."""
-    original = scheduler.command_of
+    original = scheduler.fire_command
 
     def command(*arguments: Any) -> FireSchedule:
         made = original(*arguments)
@@ -193,7 +193,7 @@ def launch_the_oldest_only(patch: pytest.MonkeyPatch) -> None:
 
 def forget_what_is_late(patch: pytest.MonkeyPatch) -> None:
     """Late occurrences are not queued for catch-up after an outage."""
-    patch.setattr(fire_and_replan, "add_late", lambda *_: None)
+    patch.setattr(fire_and_replan, "queue_catchup", lambda *_: None)
 
 
 def let_runs_overlap(patch: pytest.MonkeyPatch) -> None:
@@ -208,12 +208,12 @@ def run_once_too_often(patch: pytest.MonkeyPatch) -> None:
 
 def skip_what_a_pause_missed(patch: pytest.MonkeyPatch) -> None:
     """A resumed schedule does not record the occurrences that its pause skipped."""
-    original = Planner.resume
+    original = FireTimeCalculator.resume
 
-    async def resume(self: Planner, *arguments: Any) -> Any:
+    async def resume(self: FireTimeCalculator, *arguments: Any) -> Any:
         return (await original(self, *arguments))._replace(missed=[])
 
-    patch.setattr(Planner, "resume", resume)
+    patch.setattr(FireTimeCalculator, "resume", resume)
 
 
 def lose_half_a_backfill(patch: pytest.MonkeyPatch) -> None:

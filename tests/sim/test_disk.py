@@ -10,11 +10,11 @@ import pytest
 
 from chaos.sim.disk import Everything, MemoryStorage, Nothing, PowerCut, Whims
 from cluster.consensus.log.file_system_interface import (
-    Open,
-    is_full,
+    OpenMode,
+    is_disk_full,
     make_folders,
     sync_path,
-    write_file,
+    write_atomically,
 )
 
 FOLDER = Path("/node/data")
@@ -29,7 +29,7 @@ def disk(**settings: int) -> MemoryStorage:
 
 
 def written(storage: MemoryStorage, data: bytes, *, name: bool = True, sync: bool = True) -> int:
-    descriptor = storage.open(FILE, Open.CREATE)
+    descriptor = storage.open(FILE, OpenMode.CREATE)
     storage.write_at(descriptor, [data], 0)
     if sync:
         storage.sync_data(descriptor)
@@ -74,7 +74,7 @@ def test_an_unsynced_folder_is_lost_with_its_contents() -> None:
     storage = disk()
     inner = FOLDER / "inner"
     storage.make_folder(inner)
-    write_file(storage, inner / "f", b"durable in a folder that is not")
+    write_atomically(storage, inner / "f", b"durable in a folder that is not")
     storage.power_loss(Nothing())
     assert storage.list_names(FOLDER) == []
 
@@ -124,11 +124,11 @@ def test_a_small_file_is_replaced_whole_or_not_at_all() -> None:
     for cut_at in range(12):
         for seed in range(20):
             storage = disk()
-            write_file(storage, FILE, b"old content")
+            write_atomically(storage, FILE, b"old content")
             start = storage.operations
             pull_the_plug(storage, start + cut_at)
             try:
-                write_file(storage, FILE, b"new")
+                write_atomically(storage, FILE, b"new")
                 is_done = True
             except PowerCut:
                 is_done = False
@@ -182,7 +182,7 @@ def test_a_full_disk_writes_what_fits_and_raises() -> None:
     descriptor = written(storage, b"123456")
     with pytest.raises(OSError, match="space") as caught:
         storage.write_at(descriptor, [b"78", b"90!"], 6)
-    assert is_full(caught.value)
+    assert is_disk_full(caught.value)
     assert storage.read(FILE) == b"1234567890"
     assert storage.free_bytes(FOLDER) == 0
     storage.write_at(descriptor, [b"654321"], 0)  # no growth, no need for space

@@ -8,37 +8,37 @@ from chaos.sim.disk import MemoryStorage
 from chaos.sim.raft.durable_log import DurableLog, needed_bytes
 from cluster.consensus.log import binary_format
 from cluster.consensus.log.file_system_interface import make_folders, sync_path
-from cluster.consensus.log.recovery import Recovered, read_journal
-from cluster.consensus.log.segments import Batch, SegmentFiles
+from cluster.consensus.log.recovery import RecoveredLog, read_journal
+from cluster.consensus.log.segments import JournalBatch, SegmentFiles
 
 FOLDER = Path("/n1/journal")
 CLUSTER = b"c" * 16
 OPENING = [
-    b"".join(binary_format.hard_state(0, None)),
-    *binary_format.record(binary_format.BASE, 1, 0),
+    b"".join(binary_format.encode_hard_state(0, None)),
+    *binary_format.encode_record(binary_format.BASE, 1, 0),
 ]
 
 
 def journal(storage: MemoryStorage, *, fsync: bool = True) -> SegmentFiles:
     make_folders(storage, FOLDER)
     sync_path(storage, FOLDER)
-    files = SegmentFiles(storage, FOLDER, CLUSTER, Recovered(), 10_000, fsync=fsync)
+    files = SegmentFiles(storage, FOLDER, CLUSTER, RecoveredLog(), 10_000, fsync=fsync)
     files.begin(OPENING)
     return files
 
 
-def batch(*parts: list[bytes]) -> Batch:
-    return Batch(1, 1, [piece for part in parts for piece in part], OPENING)
+def batch(*parts: list[bytes]) -> JournalBatch:
+    return JournalBatch(1, 1, [piece for part in parts for piece in part], OPENING)
 
 
 def entry(index: int, term: int) -> list[bytes]:
-    return binary_format.record(binary_format.ENTRY, index, term, b"\x00work")
+    return binary_format.encode_record(binary_format.ENTRY, index, term, b"\x00work")
 
 
 def test_the_durable_log_starts_with_synced_records_only() -> None:
     storage = MemoryStorage()
     files = journal(storage)
-    files.append(batch(binary_format.hard_state(3, "n2"), entry(2, 3)))
+    files.append(batch(binary_format.encode_hard_state(3, "n2"), entry(2, 3)))
     files.sync()
     files.append(batch(entry(3, 3)))
     files.write()
@@ -51,10 +51,10 @@ def test_the_durable_log_follows_truncations_and_resets() -> None:
     storage = MemoryStorage()
     journal(storage)
     durable_log = DurableLog(storage, FOLDER, CLUSTER)
-    durable_log.synced([*entry(2, 1), *entry(3, 1), *binary_format.hard_state(2, None)])
-    durable_log.synced([*binary_format.record(binary_format.TRUNCATE, 3, 1), *entry(3, 2)])
+    durable_log.synced([*entry(2, 1), *entry(3, 1), *binary_format.encode_hard_state(2, None)])
+    durable_log.synced([*binary_format.encode_record(binary_format.TRUNCATE, 3, 1), *entry(3, 2)])
     assert (durable_log.terms, durable_log.term) == ([0, 1, 2], 2)
-    durable_log.synced([*binary_format.record(binary_format.RESET, 9, 2), *entry(10, 2)])
+    durable_log.synced([*binary_format.encode_record(binary_format.RESET, 9, 2), *entry(10, 2)])
     assert (durable_log.first, durable_log.last, durable_log.term_at(9)) == (9, 10, 2)
 
 
@@ -72,7 +72,7 @@ def test_corruption_of_any_needed_byte_is_detected() -> None:
     storage = MemoryStorage()
     files = journal(storage)
     for index in (2, 3):
-        files.append(batch(binary_format.hard_state(1, None), entry(index, 1)))
+        files.append(batch(binary_format.encode_hard_state(1, None), entry(index, 1)))
         files.sync()
     path = FOLDER / "0000000000000001.seg"
     for position in needed_bytes(storage, path):

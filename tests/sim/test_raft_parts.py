@@ -12,7 +12,7 @@ from chaos.linearizable import IMPOSSIBLE, Operation
 from chaos.sim.raft.clients import step
 from chaos.sim.raft.loop import BEING, NodeLoop
 from chaos.sim.raft.network import End, Fabric
-from cluster.consensus.network.mesh import Connected, Disconnected, Received
+from cluster.consensus.network.mesh import Connected, Disconnected, MessageReceived
 from cluster.consensus.network.message_format import HigherTerm
 
 
@@ -67,7 +67,7 @@ class Pair:
     def terms(self) -> list[int]:
         """Returns the terms of the messages that the second end received, in order."""
         inbox = self.ends[1].inbox
-        return [event.message.term for event in inbox if isinstance(event, Received)]
+        return [event.message.term for event in inbox if isinstance(event, MessageReceived)]
 
 
 def test_a_cut_holds_frames_and_delivers_them_in_order() -> None:
@@ -79,7 +79,7 @@ def test_a_cut_holds_frames_and_delivers_them_in_order() -> None:
     assert pair.terms() == []
     pair.ends[1].send("a:1", HigherTerm(9))
     run_for(pair.loop, 0.1)
-    assert any(isinstance(event, Received) for event in pair.ends[0].inbox)  # one way only
+    assert any(isinstance(event, MessageReceived) for event in pair.ends[0].inbox)  # one way only
     pair.fabric.heal("a:1", "b:1")
     run_for(pair.loop, 0.1)
     assert pair.terms() == [1, 2, 3]

@@ -60,11 +60,11 @@ def test_a_distant_learner_catches_up_although_its_snapshot_takes_long() -> None
 
 
 MUTANTS = {
-    "the leader ignores the lease's end": (lease.Lease, "enforce", lambda self: None, "R1"),
-    "the standby does not wait": (lease.Lease, "wait_s", lambda self: 0.0, "R1"),
+    "the leader ignores the lease's end": (lease.StandbyLease, "enforce", lambda self: None, "R1"),
+    "the standby does not wait": (lease.StandbyLease, "wait_s", lambda self: 0.0, "R1"),
     "no numbers are skipped": (raft_state, "failover_command", lambda *_: RaiseLevel(12), "R2"),
     "the cut is reported too late": (
-        new_generation_election.Founding,
+        new_generation_election.FailoverRecord,
         "inherits",
         lambda *_: True,
         "R3",

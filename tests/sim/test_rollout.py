@@ -51,8 +51,8 @@ def raise_without_asking(patch: pytest.MonkeyPatch) -> None:
 
 def go_on_whatever_the_level(patch: pytest.MonkeyPatch) -> None:
     """An old release joins a cluster whose feature level it does not support."""
-    patch.setattr("cluster.raft_state.refusal", lambda level, highest: "")
-    patch.setattr("cluster.machine.snapshot.refusal", lambda level, highest: "")
+    patch.setattr("cluster.raft_state.unsupported_level_reason", lambda level, highest: "")
+    patch.setattr("cluster.machine.snapshot.unsupported_level_reason", lambda level, highest: "")
 
 
 # Each mutant with its expected failure, and a first seed that finds it quickly.

@@ -53,7 +53,7 @@ MUTANTS = {
     "the new cell reuses ids": (cells, "become_cell", become_with_old_ids, "ended twice"),
     "the new cell loses the history": (History, "keep_only", erase_everything, "NotFound"),
     "the new nodes are removed too early": (
-        split_coordinator.Splitter,
+        split_coordinator.SplitCoordinator,
         "_await_founding",
         wait_for_nothing,
         "exits",

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from cluster.vitals import Vitals, file_descriptors, malloc_tuning, memory
-from cluster.vitals.memory import MemoryLimit, bound_of, rss_bytes, used_bytes
+from cluster.vitals.memory import MemoryLimit, effective_limit, rss_bytes, used_bytes
 from cluster.vitals.vitals import ResourceUsage
 from tests.own_process import in_own_process
 
@@ -31,7 +31,7 @@ def groups(tmp_path: Path, membership: str, files: dict[str, str]) -> tuple[Path
 
 def test_the_setting_comes_first(tmp_path: Path) -> None:
     proc, cgroups = groups(tmp_path, "0::/a", {"a/memory.max": f"{GIB}\n"})
-    assert bound_of(100, proc, cgroups) == MemoryLimit(100 << 20, "memory_limit_mb")
+    assert effective_limit(100, proc, cgroups) == MemoryLimit(100 << 20, "memory_limit_mb")
 
 
 def test_the_tightest_of_nested_cgroups_counts(tmp_path: Path) -> None:
@@ -41,14 +41,14 @@ def test_the_tightest_of_nested_cgroups_counts(tmp_path: Path) -> None:
         "a/memory.stat": "file 5000\nanon 700\nslab 3\n",
         "memory.max": f"{4 * GIB}\n",
     }
-    bound = bound_of(0, *groups(tmp_path, "0::/a/b\n", files))
+    bound = effective_limit(0, *groups(tmp_path, "0::/a/b\n", files))
     assert (bound.limit, bound.source) == (GIB, str(tmp_path / "cgroup" / "a"))
     assert used_bytes(bound) == 700
 
 
 def test_in_a_container_the_own_group_may_look_like_the_root(tmp_path: Path) -> None:
     files = {"memory.max": f"{2 * GIB}\n", "memory.stat": "anon 9\n"}
-    bound = bound_of(0, *groups(tmp_path, "0::/docker/abc\n", files))
+    bound = effective_limit(0, *groups(tmp_path, "0::/docker/abc\n", files))
     assert (bound.limit, used_bytes(bound)) == (2 * GIB, 9)
 
 
@@ -59,7 +59,7 @@ def test_cgroups_v1_is_understood(tmp_path: Path) -> None:
         "memory/box/memory.stat": "rss 1\ntotal_rss 12\n",
         "memory/memory.limit_in_bytes": "9223372036854771712\n",
     }
-    bound = bound_of(0, *groups(tmp_path, membership, files))
+    bound = effective_limit(0, *groups(tmp_path, membership, files))
     assert (bound.limit, used_bytes(bound)) == (GIB, 12)
 
 
@@ -71,7 +71,7 @@ def test_cgroups_v1_is_understood(tmp_path: Path) -> None:
 def test_without_a_limit_there_is_none(
     tmp_path: Path, files: dict[str, str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    bound = bound_of(0, *groups(tmp_path, "4:memory:/\n0::/\n", files))
+    bound = effective_limit(0, *groups(tmp_path, "4:memory:/\n0::/\n", files))
     assert bound.limit == 0
     resident = rss_bytes()  # A second reading may differ.
     monkeypatch.setattr(memory, "rss_bytes", lambda: resident)

@@ -12,21 +12,21 @@ import pytest
 
 from cluster.vitals import event_loop_watchdog
 from cluster.vitals import throttle_background_threads as pace
-from cluster.vitals.event_loop_watchdog import PERIODIC_CHECK_S, LoopWatch
+from cluster.vitals.event_loop_watchdog import PERIODIC_CHECK_S, LoopWatchdog
 
 WARN_MS = 500
 WARN_S = WARN_MS / 1000
 
 
 class Watched:
-    """A `LoopWatch` on a manual clock. The test takes the place of its thread."""
+    """A `LoopWatchdog` on a manual clock. The test takes the place of its thread."""
 
     def __init__(self, exit_s: float = 0.0) -> None:
         self.now_s = 100.0
         self.late_ms: list[int] = []
         self.stuck: list[str] = []
         self.chores = 0
-        self.watch = LoopWatch(
+        self.watch = LoopWatchdog(
             self.late_ms.append, WARN_MS, exit_s, self.stuck.append, self._chore, self._clock
         )
         self.watch._run = lambda: None  # type: ignore[method-assign]
@@ -163,7 +163,7 @@ async def test_the_thread_sees_where_a_real_loop_stands(caplog: pytest.LogCaptur
     listener = Listener()
     logger.addHandler(listener)
     now_s = [100.0]  # With a real clock, a busy machine could stall the loop in another place.
-    watch = LoopWatch(lambda late_ms: None, 20, 0.0, None, clock=lambda: now_s[0])
+    watch = LoopWatchdog(lambda late_ms: None, 20, 0.0, None, clock=lambda: now_s[0])
 
     def block_the_loop() -> None:
         now_s[0] += 0.025
@@ -186,7 +186,7 @@ def stand_still_until(seen: threading.Event) -> None:
 
 async def test_a_zero_threshold_disables_the_watch(caplog: pytest.LogCaptureFixture) -> None:
     done = threading.Event()
-    watch = LoopWatch(lambda late_ms: None, 0, 1.0, lambda why: None, done.set)
+    watch = LoopWatchdog(lambda late_ms: None, 0, 1.0, lambda why: None, done.set)
     watch.start()
     try:
         stand_still_until(done)

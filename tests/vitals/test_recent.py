@@ -7,11 +7,11 @@ import logging
 
 from cluster.vitals import Vitals
 from cluster.vitals.event_loop_watchdog import task_stacks, thread_stacks
-from cluster.vitals.vitals import LINE_CHARACTERS_MAX, RecentLines
+from cluster.vitals.vitals import LINE_CHARACTERS_MAX, RecentLogHandler
 
 
 def test_the_last_lines_are_kept_and_no_more() -> None:
-    recent = RecentLines(lines_max=3)
+    recent = RecentLogHandler(lines_max=3)
     logger = logging.Logger("quorate.test")
     logger.addHandler(recent)
     for number in range(10):

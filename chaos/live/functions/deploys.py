@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from chaos.live.processes import LocalCluster
-from quorate.children import stop_all
+from quorate.children import stop_children
 
 APP = "chaos.live.programs.function_tasks:app"
 TAKEN = ("reserve", "notify", "pack", "ship")
@@ -60,7 +60,7 @@ async def play(orders: int, seed: int, folder: Path) -> int:
         await cluster.until(waiting, "all orders to wait", 300)
         old, began_s = list(cluster.workers), time.monotonic()
         await workers(2)
-        await stop_all(old)
+        await stop_children(old)
         paid = iter(rng.sample(range(orders), orders))
 
         async def send() -> None:

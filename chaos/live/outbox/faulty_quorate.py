@@ -19,7 +19,7 @@ from uuid import uuid4
 import quorate.outbox.claims as claims_module
 import quorate.outbox.relay as relay_module
 from quorate.cli import main
-from quorate.outbox.claims import Claim, Claims
+from quorate.outbox.claims import ClaimedBatch, RowClaimer
 from quorate.outbox.table import TABLE
 
 ORDERS_VARIABLE = "QUORATE_OUTBOX_ORDERS"
@@ -50,10 +50,10 @@ def come_to(step: str, after_s: float = 0.0) -> None:
 
 
 def watch_steps() -> None:
-    turn, take_over, do = Claims.turn, Claims.take_over, Claims._execute
+    turn, take_over, do = RowClaimer.turn, RowClaimer.take_over, RowClaimer._execute
     hand_over = relay_module.hand_over
 
-    def watched_turn(self: Claims, outcome: Any, *rest: Any) -> Claim | None:
+    def watched_turn(self: RowClaimer, outcome: Any, *rest: Any) -> ClaimedBatch | None:
         if outcome is not None:
             come_to("submitted")
         claim = turn(self, outcome, *rest)
@@ -63,13 +63,13 @@ def watch_steps() -> None:
             come_to("claimed")
         return claim
 
-    def watched_take_over(self: Claims) -> Claim | None:
+    def watched_take_over(self: RowClaimer) -> ClaimedBatch | None:
         claim = take_over(self)
         if claim is not None:
             come_to("taken over")
         return claim
 
-    def watched_do(self: Claims, statement: str, *values: Any) -> int:
+    def watched_do(self: RowClaimer, statement: str, *values: Any) -> int:
         count = do(self, statement, *values)
         if count and statement.startswith("DELETE"):
             come_to("deleting")
@@ -81,29 +81,29 @@ def watch_steps() -> None:
         come_to("submitting", SENDING_S)
         return await hand_over(*arguments)
 
-    Claims.turn = watched_turn  # type: ignore[method-assign]
-    Claims.take_over = watched_take_over  # type: ignore[method-assign]
-    Claims._execute = watched_do  # type: ignore[method-assign]
+    RowClaimer.turn = watched_turn  # type: ignore[method-assign]
+    RowClaimer.take_over = watched_take_over  # type: ignore[method-assign]
+    RowClaimer._execute = watched_do  # type: ignore[method-assign]
     relay_module.hand_over = watched_hand_over
 
 
 def deletes_first() -> None:
     """Mutant: rows are deleted before the cluster has their jobs."""
-    claim = Claims._claim
+    claim = RowClaimer._claim
 
-    def claim_and_delete(self: Claims, batch: str, *rest: Any) -> Any:
+    def claim_and_delete(self: RowClaimer, batch: str, *rest: Any) -> Any:
         claimed = claim(self, batch, *rest)
         self._execute(f"DELETE FROM {TABLE} WHERE batch = {self._dialect.mark}", batch)
         return claimed
 
-    Claims._claim = claim_and_delete  # type: ignore[method-assign]
+    RowClaimer._claim = claim_and_delete  # type: ignore[method-assign]
 
 
 def new_names() -> None:
     """Mutant: a relay that takes over a batch submits it under a new batch id."""
-    take_over = Claims.take_over
+    take_over = RowClaimer.take_over
 
-    def rename(self: Claims) -> Claim | None:
+    def rename(self: RowClaimer) -> ClaimedBatch | None:
         claim = take_over(self)
         if claim is None:
             return None
@@ -111,7 +111,7 @@ def new_names() -> None:
         self._execute(f"UPDATE {TABLE} SET batch = {mark} WHERE batch = {mark}", batch, claim.batch)
         return claim._replace(batch=batch)
 
-    Claims.take_over = rename  # type: ignore[method-assign]
+    RowClaimer.take_over = rename  # type: ignore[method-assign]
 
 
 MUTANTS: dict[str, Callable[[], None]] = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from chaos.live.outbox.plan import NOTES
 from quorate import Context, Scheduler
-from quorate.drill.journal import note
+from quorate.drill.journal import log_attempt_event
 
 app = Scheduler()
 
@@ -12,6 +12,6 @@ app = Scheduler()
 @app.task()
 async def ship(order: int, part: int, remark: str, ctx: Context) -> str:
     job = (ctx.job_id, ctx.attempt)
-    note("begin", *job)
-    note("end", *job, f"{order}.{part} {NOTES.index(remark)}")
+    log_attempt_event("begin", *job)
+    log_attempt_event("end", *job, f"{order}.{part} {NOTES.index(remark)}")
     return "shipped"

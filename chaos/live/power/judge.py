@@ -15,7 +15,7 @@ from chaos.live.power.fork_server import ForkServer
 from chaos.live.power.told import Operations
 from chaos.live.processes import LocalCluster
 from quorate import QuorateError
-from quorate.resources.backups import check
+from quorate.resources.backups import verify_backup
 
 PATIENCE_S = 30.0  # nodes may fetch from each other what they lack
 ALONE_S = 1.0
@@ -86,7 +86,7 @@ def backup_faults(operations: Operations, folder: Path) -> Iterator[str]:
     """Checks that every backup that the command reported exists and is intact."""
     for name, (_, index) in operations.backups.items():
         try:
-            found = check(folder / name)["index"]
+            found = verify_backup(folder / name)["index"]
         except (QuorateError, OSError) as error:
             yield f"backup {name} was reported: {error}"
         else:

@@ -13,15 +13,15 @@ import sys
 from pathlib import Path
 
 from quorate.cli import main
-from quorate.large_outputs import LargeOutputs
+from quorate.large_outputs import LargeOutputStore
 
 DEATHS_VARIABLE = "QUORATE_DEATHS"
 CHANCE = 0.3
 
-_put = LargeOutputs.put
+_put = LargeOutputStore.put
 
 
-def put(self: LargeOutputs, job_id: int, attempt: int, output: bytes, mark: str = "") -> bytes:
+def put(self: LargeOutputStore, job_id: int, attempt: int, output: bytes, mark: str = "") -> bytes:
     reference = _put(self, job_id, attempt, output, mark)
     if random.random() < CHANCE:
         for death in Path(os.environ[DEATHS_VARIABLE]).iterdir():
@@ -31,5 +31,5 @@ def put(self: LargeOutputs, job_id: int, attempt: int, output: bytes, mark: str 
 
 
 if __name__ == "__main__":
-    LargeOutputs.put = put  # type: ignore[method-assign]
+    LargeOutputStore.put = put  # type: ignore[method-assign]
     sys.exit(main(["worker", *sys.argv[1:]]))

@@ -21,7 +21,7 @@ import cluster.node
 from chaos.live.programs.mutants import MUTANT_VARIABLE, MUTANTS
 from cluster.clock import SystemClock
 from cluster.consensus.io_interfaces import RealHost
-from cluster.consensus.log.file_system_interface import FileStorage
+from cluster.consensus.log.file_system_interface import OsFileSystem
 from cluster.main import main
 from cluster.settings import Settings
 
@@ -46,7 +46,7 @@ def shift_clock(file: Path) -> None:
     cluster.node.host_id = lambda: str(file)
 
 
-class HurtStorage(FileStorage):
+class HurtStorage(OsFileSystem):
     """File storage that injects the fault named in the control file."""
 
     def __init__(self, file: Path) -> None:

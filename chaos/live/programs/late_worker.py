@@ -19,7 +19,7 @@ from typing import Any
 import aiohttp
 
 from chaos.live.programs.tasks import WORK_S
-from quorate.drill.journal import note
+from quorate.drill.journal import log_attempt_event
 
 LATE_S = (4.0, 4.5, 5.0, 5.5)  # past the TTL, while another worker runs the next attempt
 WAIT_S = 1.0
@@ -49,9 +49,9 @@ class Latecomer:
                 await asyncio.gather(*works)
 
     async def _work(self, job_id: str, attempt: int) -> None:
-        note("begin", job_id, attempt)
+        log_attempt_event("begin", job_id, attempt)
         await asyncio.sleep(LATE_S[int(job_id) % len(LATE_S)] if attempt == 1 else WORK_S)
-        note("end", job_id, attempt, "completes")
+        log_attempt_event("end", job_id, attempt, "completes")
         done = {"attempt": attempt, "output": f"by {attempt}"}
         await self._insist("PUT", f"/v1/jobs/{job_id}/complete", done)
 

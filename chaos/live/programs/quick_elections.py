@@ -17,21 +17,21 @@ import runpy
 import sys
 
 from cluster.api.http import forwarding
-from cluster.consensus.pysyncobj_adapter import Engine
+from cluster.consensus.pysyncobj_adapter import RaftEngine
 from cluster.consensus.pysyncobj_patches import now, uniform
 
 SHORTEST_S, LONGEST_S = 0.3, 0.6
 
 
 def shorten_elections() -> None:
-    tick = Engine.tick
+    tick = RaftEngine.tick
 
-    def tick_and_shorten(engine: Engine) -> None:
+    def tick_and_shorten(engine: RaftEngine) -> None:
         tick(engine)
         if engine.leader() is None and engine.deadline > now() + LONGEST_S:
             engine.deadline = now() + uniform(SHORTEST_S, LONGEST_S)
 
-    Engine.tick = tick_and_shorten  # type: ignore[method-assign,assignment]
+    RaftEngine.tick = tick_and_shorten  # type: ignore[method-assign,assignment]
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from quorate import Context, Scheduler
-from quorate.drill.journal import note
+from quorate.drill.journal import log_attempt_event
 
 app = Scheduler()
 WORK_S = 0.005
@@ -17,13 +17,13 @@ LINGER_AGAIN_S = 4.0
 async def _run(ctx: Context, seconds: float, fails: bool = False) -> str:
     """The output names the attempt, so that a result can be traced to the run that made it."""
     run = (ctx.job_id, ctx.attempt)
-    note("begin", *run)
+    log_attempt_event("begin", *run)
     try:
         await asyncio.sleep(seconds)
     except asyncio.CancelledError:
-        note("end", *run, "stopped")
+        log_attempt_event("end", *run, "stopped")
         raise
-    note("end", *run, "fails" if fails else "completes")
+    log_attempt_event("end", *run, "fails" if fails else "completes")
     if fails:
         raise ConnectionError(f"attempt {ctx.attempt} fails")
     return f"by {ctx.attempt}"

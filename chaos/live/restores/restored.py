@@ -17,11 +17,11 @@ import msgspec
 
 from chaos.live.clients.traffic import schedule_content
 from chaos.live.judge.seen import Seen, SeenJob
-from cluster.api.schedules.render import schedule_answer
+from cluster.api.schedules.render import render_schedule
 from cluster.backup.__main__ import main
-from cluster.consensus import read_copy
-from cluster.history.record_types import Query
-from cluster.history.sqlite_store import Store
+from cluster.consensus import read_snapshot_copy
+from cluster.history.record_types import HistoryQuery
+from cluster.history.sqlite_store import HistoryDatabase
 from cluster.machine import calendars, snapshot, views
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.jobs import lifecycle
@@ -84,13 +84,13 @@ def read(data: Path) -> Seen:
     """Reads the state that a node would start with. Do not start a node on the folder later."""
     (file,) = (path for path in (data / "snapshots").iterdir() if path.is_file())
     with file.open("rb") as opened:
-        state = snapshot.load(read_copy(opened)[3])
+        state = snapshot.load(read_snapshot_copy(opened)[3])
     seen = _seen(state)
-    store = Store(data / "history.sqlite")
+    store = HistoryDatabase(data / "history.sqlite")
     try:
         before_id: int | None = EVERYTHING
         while before_id is not None:
-            rows, before_id = store.page(Query(), before_id, 500)
+            rows, before_id = store.page(HistoryQuery(), before_id, 500)
             for row in rows:
                 seen.jobs.setdefault(
                     str(row.job_id),
@@ -115,7 +115,7 @@ def _seen(state: State) -> Seen:
             view.schedule_id, view.unique_key,
         )  # fmt: skip
     for schedule in views.schedules(state, "", EVERYTHING):
-        answer = msgspec.json.decode(msgspec.json.encode(schedule_answer(schedule)))
+        answer = msgspec.json.decode(msgspec.json.encode(render_schedule(schedule)))
         seen.schedules[schedule.id] = (schedule_content(answer), schedule.version)
     for calendar in run_to_end(calendars.calendars(state, "", EVERYTHING)):
         days = [datetime.fromtimestamp(day * 86_400, UTC).date().isoformat()

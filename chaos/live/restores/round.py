@@ -24,7 +24,7 @@ from chaos.live.restores.restored import Case, Outcome, forget, read, restore
 from chaos.live.restores.rules import Base, Scene, alike, apart, judge
 from chaos.live.restores.second import come_back, restore_all
 from chaos.live.restores.witness import Truth, fulls, truth
-from cluster.backup import open_bundle
+from cluster.backup import open_backup_file
 from cluster.backup.restore import load_state
 
 NODE = ["--listen", "127.0.0.1:7001", "--http", "127.0.0.1:8001"]
@@ -70,7 +70,7 @@ class Court:
 
     def base(self, backup: Path) -> Base:
         if backup not in self._bases:
-            with open_bundle(backup) as bundle:
+            with open_backup_file(backup) as bundle:
                 manifest, state = bundle.manifest, load_state(bundle)[0]
             is_whole = manifest.has_history and not manifest.history_lacks
             self._bases[backup] = Base(manifest.index, state.now_ms, is_whole)

@@ -17,7 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from cluster.backup import open_bundle
+from cluster.backup import open_backup_file
 from cluster.backup.restore import load_state
 from cluster.machine.apply import apply
 from cluster.machine.commands import decode_batch
@@ -109,7 +109,7 @@ def truth(folders: Iterable[Path]) -> Truth:
                     told.conflicts.append(f"two nodes kept different entries {index}: {path.name}")
     position, indexes = 0, sorted(log)
     for path in sorted(backups, key=lambda path: path.name):
-        with open_bundle(path) as bundle:
+        with open_backup_file(path) as bundle:
             if position >= bundle.manifest.index:
                 continue
             state, position, _ = load_state(bundle)

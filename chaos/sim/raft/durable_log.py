@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 
 from cluster.consensus import ConsensusStartError
 from cluster.consensus.log import binary_format
-from cluster.consensus.log.recovery import SUFFIX, read_journal
+from cluster.consensus.log.recovery import SEGMENT_SUFFIX, read_journal
 
 if TYPE_CHECKING:
     from chaos.sim.disk import MemoryStorage
@@ -47,7 +47,7 @@ class DurableLog:
     def synced(self, parts: Sequence[bytes]) -> None:
         """Replay a batch that is reported as durable, unless the journal has unsynced bytes."""
         for path in self._storage.files():
-            if path.suffix == SUFFIX and self._storage.unsynced_bytes(path):
+            if path.suffix == SEGMENT_SUFFIX and self._storage.unsynced_bytes(path):
                 return
         for kind, a, b, payload in binary_format.records_in(memoryview(b"".join(parts))):
             self._replay(kind, a, b, payload)
@@ -68,10 +68,10 @@ def needed_bytes(storage: MemoryStorage, path: Path) -> range:
     batch of the newest journal file, where damage looks like a write torn by a power loss."""
     data = storage.read(path)
     header = binary_format.SegmentHeader.decode(data)
-    if path.suffix != SUFFIX or header is None:
+    if path.suffix != SEGMENT_SUFFIX or header is None:
         return range(len(data))
     begin, end = 0, binary_format.SEGMENT_HEADER.size
     while (batch := binary_format.batch_at(memoryview(data), end, header.nonce)) is not None:
         begin, end = end, end + binary_format.BATCH_HEADER.size + len(batch[1])
-    newest = max(name for name in storage.files() if name.suffix == SUFFIX)
+    newest = max(name for name in storage.files() if name.suffix == SEGMENT_SUFFIX)
     return range(begin if path == newest else end)

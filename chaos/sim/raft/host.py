@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, TypeVar
 
 from chaos.sim.raft.durable_log import DurableLog
 from chaos.sim.raft.network import End, Fabric
-from cluster.consensus.counters import Counters
+from cluster.consensus.counters import RaftCounters
 from cluster.consensus.io_interfaces import OnDurable
 from cluster.consensus.log.data_folder_lock_and_checks import JOURNAL_FOLDER
 from cluster.consensus.log.disk_writer_thread import GroupCommit, is_small
-from cluster.consensus.log.segments import Batch, SegmentFiles
+from cluster.consensus.log.segments import JournalBatch, SegmentFiles
 from cluster.consensus.public_types import ConsensusConfig, SnapshotError
 from cluster.consensus.snapshots.forked_child import BackgroundWork
 from cluster.consensus.snapshots.receive_and_install import VerifiedSnapshot
@@ -73,8 +73,8 @@ class SimDisk:
         self._on_durable = on_durable
         self._on_error = on_error
         self._loop = asyncio.get_running_loop()
-        self._queue: deque[Batch | int] = deque()
-        self._taken: list[Batch | int] = []
+        self._queue: deque[JournalBatch | int] = deque()
+        self._taken: list[JournalBatch | int] = []
         self._is_busy = False
         self._closed = False
         self.is_flushed = False  # Whether it was closed cleanly with all data synced.
@@ -83,7 +83,7 @@ class SimDisk:
     def is_full(self) -> bool:
         return self._commit.is_full
 
-    def write(self, batch: Batch) -> None:
+    def write(self, batch: JournalBatch) -> None:
         is_free = not (self._is_busy or self._closed or self._pace.hangs or self._pace.fails)
         if is_free and self._pace.at_once and not self.is_full and is_small(batch):
             self._write_here(batch)
@@ -91,7 +91,7 @@ class SimDisk:
         self._queue.append(batch)
         self._begin()
 
-    def _write_here(self, batch: Batch) -> None:
+    def _write_here(self, batch: JournalBatch) -> None:
         self._queue.append(batch)
         self._is_busy = True
         self._gather()
@@ -135,7 +135,7 @@ class SimDisk:
         self._queue.clear()
         self._taken += tasks
         for task in tasks:
-            if isinstance(task, Batch):
+            if isinstance(task, JournalBatch):
                 self._gathered.append(list(task.parts))
                 self._commit.add(task)
 
@@ -241,7 +241,7 @@ class SimHost:
         self,
         config: ConsensusConfig,
         key: bytes,
-        counters: Counters,
+        counters: RaftCounters,
         wake: Callable[[], None],
     ) -> End:
         self.end = End(self._fabric, self._life, wake, config.meta)

@@ -25,13 +25,13 @@ from typing import TYPE_CHECKING
 
 from chaos.sim.raft.protocol_checks import ProtocolChecks
 from cluster.consensus import Role
-from cluster.consensus.inspection_for_tests import Probe, StateKey
+from cluster.consensus.inspection_for_tests import RaftProbe, StateKey
 from cluster.consensus.members.member_list import config_of
 from cluster.consensus.network.message_format import (
     AppendReply,
-    Message,
     PreVote,
     PreVoteReply,
+    RaftMessage,
     RequestVote,
     VoteReply,
 )
@@ -76,7 +76,7 @@ class Shadow:
         position = index - self.first
         return self.terms[position] if 0 <= position < len(self.terms) else None
 
-    def note_vote(self, probe: Probe) -> None:
+    def note_vote(self, probe: RaftProbe) -> None:
         """Track the newest durable vote, and the votes that are not yet durable."""
         term, vote = probe.state_key()[:2]
         if self.votes[-1][1:] != (term, vote):
@@ -117,7 +117,7 @@ class Invariants:
 
     # Messages ------------------------------------------------------------------------------
 
-    def on_sent(self, life: Life, peer: str, message: Message) -> None:
+    def on_sent(self, life: Life, peer: str, message: RaftMessage) -> None:
         self.protocol_checks.on_sent(life, peer, message)
         if isinstance(message, AppendReply):
             if message.success:
@@ -137,7 +137,7 @@ class Invariants:
             self._wanted[life.id, life.node.lives, message.round] = message.term
             self._needed(life)
 
-    def on_taken(self, life: Life, peer: str, epoch: int, message: Message) -> None:
+    def on_taken(self, life: Life, peer: str, epoch: int, message: RaftMessage) -> None:
         """Record a received message. A vote counts only when it arrives."""
         self.protocol_checks.on_taken(life, peer, epoch, message)
         if isinstance(message, VoteReply):
@@ -250,7 +250,7 @@ class Invariants:
         if before is None or mark[3] > before[3]:
             self._committed(life, shadow, probe, before[3] if before else 1, mark[3])
 
-    def _recovered(self, life: Life, shadow: Shadow, probe: Probe) -> None:
+    def _recovered(self, life: Life, shadow: Shadow, probe: RaftProbe) -> None:
         """Check that a restart preserved everything that was durable or promised to others."""
         term, vote = probe.state_key()[:2]
         _, durable_term, durable_vote = shadow.votes[0]
@@ -281,13 +281,13 @@ class Invariants:
         self.leaders = {led: by for led, by in self.leaders.items() if led <= term}
         self._known = {key: entry for key, entry in self._known.items() if key[0] <= last}
 
-    def _follow_trim(self, shadow: Shadow, probe: Probe) -> None:
+    def _follow_trim(self, shadow: Shadow, probe: RaftProbe) -> None:
         drop = probe.first_index - shadow.first
         if drop > 0:
             del shadow.terms[:drop]
             shadow.first += drop
 
-    def _compare_log(self, life: Life, shadow: Shadow, probe: Probe) -> None:
+    def _compare_log(self, life: Life, shadow: Shadow, probe: RaftProbe) -> None:
         """Find the truncated and appended entries, and check I7 (log matching)."""
         first, last = probe.first_index, probe.last_index
         same = min(shadow.last, last)
@@ -313,7 +313,7 @@ class Invariants:
             if configuration is not None and probe.state_key()[:3:2] == (own, Role.LEADER):
                 self.protocol_checks.check_change(life, probe, index, configuration)
 
-    def _check_cut(self, life: Life, shadow: Shadow, probe: Probe, keeps: int) -> None:
+    def _check_cut(self, life: Life, shadow: Shadow, probe: RaftProbe, keeps: int) -> None:
         """Check that a follower does not drop an entry in the term in which it acknowledged it."""
         in_term, index, term = shadow.promise
         if keeps >= index or probe.first_index >= index or probe.term_at(index) == term:
@@ -337,7 +337,7 @@ class Invariants:
                 )
 
     def _check_calm(
-        self, life: Life, shadow: Shadow, probe: Probe, before: StateKey | None, mark: StateKey
+        self, life: Life, shadow: Shadow, probe: RaftProbe, before: StateKey | None, mark: StateKey
     ) -> None:
         """Check that a node with a live leader grants no vote, except by pre-vote or transfer."""
         candidate = mark[1]
@@ -356,7 +356,7 @@ class Invariants:
     # Leaders -------------------------------------------------------------------------------
 
     def _check_leader(
-        self, life: Life, shadow: Shadow, probe: Probe, before: StateKey | None
+        self, life: Life, shadow: Shadow, probe: RaftProbe, before: StateKey | None
     ) -> None:
         term = shadow.term
         if before is None or before[2] is not Role.LEADER or before[0] != term:
@@ -385,7 +385,7 @@ class Invariants:
                     f"ends at {other.durable} with term {other.term_at(other.durable)}"
                 )
 
-    def _elected(self, life: Life, shadow: Shadow, probe: Probe, term: int) -> None:
+    def _elected(self, life: Life, shadow: Shadow, probe: RaftProbe, term: int) -> None:
         self._world.trace(f"{life.id} leads term {term}, log ends at {shadow.last}")
         known = self.leaders.setdefault(term, (life.id, life))
         if known[1] is not life:
@@ -406,7 +406,7 @@ class Invariants:
 
     # Commits -------------------------------------------------------------------------------
 
-    def _committed(self, life: Life, shadow: Shadow, probe: Probe, low: int, high: int) -> None:
+    def _committed(self, life: Life, shadow: Shadow, probe: RaftProbe, low: int, high: int) -> None:
         """I2: nodes never disagree about a committed entry."""
         voters = probe.voters
         for index in range(max(low + 1, probe.first_index + 1), high + 1):

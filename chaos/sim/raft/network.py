@@ -14,14 +14,20 @@ from random import Random
 from typing import TYPE_CHECKING, Protocol
 
 from cluster.consensus.members.refused_connection_messages import REPORTED_REASONS
-from cluster.consensus.network.mesh import Connected, Disconnected, Event, Received, Refused
+from cluster.consensus.network.mesh import (
+    Connected,
+    Disconnected,
+    MessageReceived,
+    NetworkEvent,
+    RefusedByPeer,
+)
 from cluster.consensus.network.message_format import (
-    EMPTY,
-    PROTOCOL,
+    EMPTY_BLOB,
+    PROTOCOL_VERSION,
     Blob,
     FrameDecoder,
     Hello,
-    Message,
+    RaftMessage,
     encode_frame,
 )
 
@@ -38,8 +44,8 @@ class Watcher(Protocol):
     """Observes sent and received messages. A promise counts from when it is sent, even if it never
     arrives. `epoch` identifies the connection on which a message arrived."""
 
-    def on_sent(self, life: Life, peer: str, message: Message) -> None: ...
-    def on_taken(self, life: Life, peer: str, epoch: int, message: Message) -> None: ...
+    def on_sent(self, life: Life, peer: str, message: RaftMessage) -> None: ...
+    def on_taken(self, life: Life, peer: str, epoch: int, message: RaftMessage) -> None: ...
 
 
 class Pipe:
@@ -117,7 +123,7 @@ class End:
         self, fabric: Fabric, life: Life, wake: Callable[[], None], meta: dict[str, str]
     ) -> None:
         self.life = life
-        self.inbox: deque[Event] = deque()
+        self.inbox: deque[NetworkEvent] = deque()
         self._fabric = fabric
         self._wake = wake
         self._own_meta = meta
@@ -132,7 +138,7 @@ class End:
         self.reason_to_refuse: Callable[[str, str, str | None], str] = (
             lambda node_id, folder_id, life: ""
         )
-        self.note: Callable[[Received], bool] = lambda event: False
+        self.note: Callable[[MessageReceived], bool] = lambda event: False
         self.arrived = wake
 
     # Called by consensus -----------------------------------------------------------------------
@@ -164,7 +170,7 @@ class End:
         self.is_open = False
         self._fabric.leave(self)
 
-    def send(self, peer: str, message: Message, blob: Blob = EMPTY) -> bool:
+    def send(self, peer: str, message: RaftMessage, blob: Blob = EMPTY_BLOB) -> bool:
         link = self._links.get(peer)
         if link is None or not self.is_open:
             return False
@@ -204,7 +210,7 @@ class End:
 
     def _hello(self) -> Hello:
         return Hello(
-            PROTOCOL, self.cluster_id, self.life.id, self.folder_id, b"", {}, self.own_life
+            PROTOCOL_VERSION, self.cluster_id, self.life.id, self.folder_id, b"", {}, self.own_life
         )
 
     def set_peers(self, peers: tuple[str, ...]) -> None:
@@ -223,7 +229,7 @@ class End:
 
     def refused(self, peer: str, reason: str) -> None:
         if self.is_open:
-            self.inbox.append(Refused(peer, reason))
+            self.inbox.append(RefusedByPeer(peer, reason))
             self.wake()
 
     def meta(self, peer: str) -> dict[str, str]:
@@ -286,7 +292,7 @@ class End:
             self._fabric.watcher.on_taken(self.life, peer, epoch, message)
             copies = 2 if self._fabric.repeats() else 1
             for _ in range(copies):
-                event = Received(peer, epoch, message, blob)
+                event = MessageReceived(peer, epoch, message, blob)
                 if self.inbox or not self.note(event):
                     self.inbox.append(event)
         if self.inbox and self.is_open:
@@ -421,11 +427,11 @@ class Fabric:
             self.cuts.pop((source, target))
             self.heal(source, target)
 
-    def forge(self, source: str, target: str, message: Message) -> None:
+    def forge(self, source: str, target: str, message: RaftMessage) -> None:
         """Deliver a message that `source` never sent, if the two nodes are connected."""
         link = self._links.get((min(source, target), max(source, target)))
         if link is not None and not link.gone:
-            link.pipes[source].push(encode_frame(message, EMPTY))
+            link.pipes[source].push(encode_frame(message, EMPTY_BLOB))
 
     def reset_between(self, first: str, second: str) -> None:
         link = self._links.get((min(first, second), max(first, second)))

@@ -19,8 +19,8 @@ from chaos.sim.raft.durable_log import needed_bytes
 from chaos.sim.raft.host import NOBODY, Pace, SimHost
 from chaos.sim.raft.loop import BEING
 from cluster.consensus import Consensus, ConsensusConfig, ConsensusStartError
-from cluster.consensus.inspection_for_tests import Probe
-from cluster.machine.base.yielding_generators import Steps
+from cluster.consensus.inspection_for_tests import RaftProbe
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.effects import Effects
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
@@ -143,7 +143,7 @@ class Machine:
 class Busy(RaftState):
     """The real `RaftState`, but applying can be slow, and raises on a poisoned entry."""
 
-    def apply_in_steps(self, entry: bytes, index: int) -> Steps[object]:
+    def apply_in_steps(self, entry: bytes, index: int) -> Yielding[object]:
         life = BEING.get()
         assert isinstance(life, Life) and life.raft is self, "a node runs in another one's name"
         if POISON in entry:
@@ -167,7 +167,7 @@ class Life:
         self.resumed_s = 0.0
         self.is_started = False
         self.is_stopping = False
-        self.probe: Probe | None = None
+        self.probe: RaftProbe | None = None
         self.context = contextvars.copy_context()
         self.context.run(BEING.set, self)
         self.host = SimHost(self, machine.world.fabric)
@@ -224,7 +224,7 @@ class Life:
         if self.is_over:
             return
         if self.probe is None:
-            self.probe = Probe.of_node(self.consensus)
+            self.probe = RaftProbe.of_node(self.consensus)
         self.node.world.moved(self)
         if self.node.clock.spent_s and not self.is_busy:
             self._work_off()

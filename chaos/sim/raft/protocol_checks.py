@@ -15,9 +15,9 @@ from cluster.consensus.network.message_format import (
     Append,
     AppendReply,
     HigherTerm,
-    Message,
     PreVote,
     PreVoteReply,
+    RaftMessage,
     RequestVote,
     SnapshotChunk,
     SnapshotReply,
@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from chaos.sim.raft.invariants import Shadow
     from chaos.sim.raft.node import Life
     from chaos.sim.raft.world import World
-    from cluster.consensus.inspection_for_tests import Probe
+    from cluster.consensus.inspection_for_tests import RaftProbe
 
 REST_S = 0.25  # a little less than the shortest election timeout
 NEARLY_ENTRIES = 300  # A new member may get its vote when it lags by at most this many entries.
@@ -65,7 +65,7 @@ class ProtocolChecks:
 
     # Received messages -----------------------------------------------------------------------
 
-    def on_taken(self, life: Life, peer: str, epoch: int, message: Message) -> None:
+    def on_taken(self, life: Life, peer: str, epoch: int, message: RaftMessage) -> None:
         manners, probe = self._of(life), life.probe
         if (question := _question(message)) is not None:
             manners.asked[peer, question] = epoch
@@ -95,7 +95,7 @@ class ProtocolChecks:
 
     # Sent messages ---------------------------------------------------------------------------
 
-    def on_sent(self, life: Life, peer: str, message: Message) -> None:
+    def on_sent(self, life: Life, peer: str, message: RaftMessage) -> None:
         manners = self._of(life)
         if (answered := _answered(message)) is not None:
             asked_on = manners.asked.get((peer, answered))
@@ -144,7 +144,7 @@ class ProtocolChecks:
 
     # Node state ------------------------------------------------------------------------------
 
-    def look(self, life: Life, probe: Probe) -> None:
+    def look(self, life: Life, probe: RaftProbe) -> None:
         manners = self._of(life)
         if probe.state_key()[2] is Role.LEADER:
             manners.led_at = life.clock.monotonic()
@@ -153,7 +153,7 @@ class ProtocolChecks:
         if (manners.owes or manners.told) and life.host.has_read_all and not probe.is_halted:
             self._check_terms(manners, probe)
 
-    def _check_terms(self, manners: Manners, probe: Probe) -> None:
+    def _check_terms(self, manners: Manners, probe: RaftProbe) -> None:
         """C3: a node corrects a peer that sends a stale term, and adopts a higher term."""
         life = manners.life
         for peer, (epoch, term) in manners.told.items():
@@ -169,7 +169,7 @@ class ProtocolChecks:
                 self._fail(f"{life.id} does not tell {peer} that term {term} is over")
         manners.owes.clear()
 
-    def check_suffix(self, life: Life, probe: Probe) -> None:
+    def check_suffix(self, life: Life, probe: RaftProbe) -> None:
         """A5: if the log holds a snapshot's last entry, installing the snapshot keeps all later
         entries. This does not apply across a restart, which may lose entries that were not durable.
         """
@@ -181,13 +181,13 @@ class ProtocolChecks:
 
     # Leaders ---------------------------------------------------------------------------------
 
-    def _check_ready(self, life: Life, probe: Probe) -> None:
+    def _check_ready(self, life: Life, probe: RaftProbe) -> None:
         """Check that a leader is ready only after it has applied an entry of its own term."""
         term, applied = probe.state_key()[0], probe.state_key()[4]
         if life.consensus.is_leader_ready and probe.term_at(applied) != term:
             self._fail(f"{life.id} is ready to lead term {term} with an applied index of {applied}")
 
-    def check_change(self, life: Life, probe: Probe, index: int, members: MemberList) -> None:
+    def check_change(self, life: Life, probe: RaftProbe, index: int, members: MemberList) -> None:
         """A7: check the preconditions of the membership change that a leader appends at `index`."""
         term, commit = probe.state_key()[0], probe.state_key()[3]
         if probe.term_at(commit) != term:
@@ -202,7 +202,7 @@ class ProtocolChecks:
         self._world.fail(reason)
 
 
-def _question(message: Message) -> Question | None:
+def _question(message: RaftMessage) -> Question | None:
     match message:
         case Append():
             return ("append", message.term, message.seq)
@@ -216,7 +216,7 @@ def _question(message: Message) -> Question | None:
             return None
 
 
-def _answered(message: Message) -> Question | None:
+def _answered(message: RaftMessage) -> Question | None:
     """Return the request that a message answers. The notice that a snapshot is installed does not
     count as an answer, because it may be sent on a later connection than the chunks used."""
     match message:

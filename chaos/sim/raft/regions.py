@@ -29,9 +29,9 @@ from chaos.sim.raft.loop import NodeLoop
 from chaos.sim.raft.node import Life, Machine
 from chaos.sim.raft.world import Report, Shape, World, live_in
 from cluster.consensus import ConsensusError, MembershipError, ProposalOutcome, Role
-from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Layout, generation_of
-from cluster.consensus.network.message_format import Message
-from cluster.machine.command_results import Locked
+from cluster.consensus.members.regions_and_generations import NO_LAYOUT, RegionLayout, generation_of
+from cluster.consensus.network.message_format import RaftMessage
+from cluster.machine.command_results import LockResult
 from cluster.machine.commands import RaiseLevel
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.locks import AcquireLock
@@ -109,11 +109,11 @@ class RegionWorld(World):
 
     # Node events ---------------------------------------------------------------------------
 
-    def on_sent(self, life: Life, peer: str, message: Message) -> None:
+    def on_sent(self, life: Life, peer: str, message: RaftMessage) -> None:
         if not self.has_failed_over:
             self.invariants.on_sent(life, peer, message)
 
-    def on_taken(self, life: Life, peer: str, epoch: int, message: Message) -> None:
+    def on_taken(self, life: Life, peer: str, epoch: int, message: RaftMessage) -> None:
         if not self.has_failed_over:
             self.invariants.on_taken(life, peer, epoch, message)
 
@@ -153,7 +153,7 @@ class RegionWorld(World):
         term, index = life.raft.epoch, life.probe.last_index + life.probe.core.proposals.queued + 1
 
         def ended(outcome: ProposalOutcome, results: Any) -> None:
-            if outcome is ProposalOutcome.APPLIED and isinstance(results[0], Locked):
+            if outcome is ProposalOutcome.APPLIED and isinstance(results[0], LockResult):
                 at = _index_of(life, name, index)
                 self._acknowledged(
                     Write(name, term, at, results[0].fence, life.raft.state.next_job_id)
@@ -490,7 +490,7 @@ class RivalWorld(RegionWorld):
         self.counters["lost"] = sum(write.name not in locks for write in self.writes)
 
 
-def _layout(life: Life) -> Layout:
+def _layout(life: Life) -> RegionLayout:
     return life.consensus.members().layout or NO_LAYOUT
 
 

@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from cluster.consensus import MembershipError
-from cluster.consensus.network.message_format import AppendReply, Message, VoteReply
+from cluster.consensus.network.message_format import AppendReply, RaftMessage, VoteReply
 
 if TYPE_CHECKING:
     from chaos.sim.raft.node import Life, Machine
@@ -62,7 +62,7 @@ class Repair:
         machine.kill()
         machine.replace_disk()
 
-    def on_sent(self, life: Life, message: Message) -> None:
+    def on_sent(self, life: Life, message: RaftMessage) -> None:
         """A7: a node that lost its disk must not vote or acknowledge entries."""
         speaks = isinstance(message, AppendReply) and message.success
         if self.is_lost(life.node) and (speaks or isinstance(message, VoteReply)):

@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from cluster.consensus import Role
-from cluster.consensus.inspection_for_tests import Probe, StateKey
-from cluster.consensus.network.message_format import Append, Message, SnapshotChunk
-from cluster.consensus.snapshots.file import NAME, SnapshotFileError, validate
+from cluster.consensus.inspection_for_tests import RaftProbe, StateKey
+from cluster.consensus.network.message_format import Append, RaftMessage, SnapshotChunk
+from cluster.consensus.snapshots.file import SNAPSHOT_PATTERN, SnapshotFileError, validate_snapshot
 
 if TYPE_CHECKING:
     from chaos.sim.raft.node import Life
@@ -60,7 +60,7 @@ class ResourceChecks:
 
     # Messages from a leader ----------------------------------------------------------------
 
-    def on_sent(self, life: Life, peer: str, message: Message) -> None:
+    def on_sent(self, life: Life, peer: str, message: RaftMessage) -> None:
         if not isinstance(message, Append | SnapshotChunk) or life.probe is None:
             return
         assert life.host.end is not None
@@ -102,14 +102,14 @@ class ResourceChecks:
 
     def named(self, life: Life, path: Path) -> None:
         """A5: a snapshot file is complete and synced when it gets its final name."""
-        match = NAME.fullmatch(path.name)
+        match = SNAPSHOT_PATTERN.fullmatch(path.name)
         if match is None or life.host.end is None:
             return
         storage = life.node.storage
         if storage.unsynced_bytes(path):
             self._world.fail(f"{life.id} names {path.name} before it is on the disk")
         try:
-            validate(storage, path, life.host.end.cluster_id, int(match[1]), int(match[2]))
+            validate_snapshot(storage, path, life.host.end.cluster_id, int(match[1]), int(match[2]))
         except SnapshotFileError as error:
             self._world.fail(f"{life.id} names {path.name}, which is damaged: {error}")
 
@@ -135,7 +135,7 @@ class ResourceChecks:
                 self._check_tail(life, probe, before)
             seen.first = probe.first_index
 
-    def _check_disk(self, life: Life, probe: Probe, mark: StateKey) -> None:
+    def _check_disk(self, life: Life, probe: RaftProbe, mark: StateKey) -> None:
         """B1, ABA: the disk really holds everything that the node considers durable."""
         durable_log = life.host.durable_log
         if durable_log is None or (durable_log.damage and life.node.rot):
@@ -157,7 +157,7 @@ class ResourceChecks:
                 )
 
     def _check_space(
-        self, life: Life, probe: Probe, seen: Watched, before: StateKey | None
+        self, life: Life, probe: RaftProbe, seen: Watched, before: StateKey | None
     ) -> None:
         """B8: a node whose disk is full accepts no more entries."""
         disk = life.host.disk
@@ -176,7 +176,7 @@ class ResourceChecks:
                 f"{life.id} takes entry {probe.last_index}, its disk is full since {since_s:.3f} s"
             )
 
-    def _check_tail(self, life: Life, probe: Probe, before: StateKey) -> None:
+    def _check_tail(self, life: Life, probe: RaftProbe, before: StateKey) -> None:
         """C5: compaction keeps some entries before the snapshot, for slightly lagging followers."""
         config = life.node.config
         newest = life.consensus.status().get("snapshot_index", 0)

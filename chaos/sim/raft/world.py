@@ -26,7 +26,7 @@ from chaos.sim.raft.node import Life, Machine, config_of
 from chaos.sim.raft.repair import Repair
 from chaos.sim.raft.resource_checks import ResourceChecks
 from chaos.sim.raft.scripts import Scripts
-from cluster.consensus.network.message_format import Message
+from cluster.consensus.network.message_format import RaftMessage
 from cluster.consensus.pysyncobj_patches import set_clock_and_randomness
 from quorate.testing.simulation.loop import StuckError
 
@@ -93,7 +93,9 @@ class World(Simulation):
         self.rng = Random(seed)
         self._owned: list[asyncio.Task[Any]] = []
         self.counters: dict[str, int] = {}
-        self.eavesdroppers: list[Callable[[Life, str, Message], None]] = []  # Called before sends.
+        self.eavesdroppers: list[
+            Callable[[Life, str, RaftMessage], None]
+        ] = []  # Called before sends.
         rng = self.rng
         self.shape = shape
         count = shape.members or rng.choice((1, 3, 3, 3, 3, 5, 5, 5))
@@ -152,7 +154,7 @@ class World(Simulation):
 
     # Events --------------------------------------------------------------------------------
 
-    def on_sent(self, life: Life, peer: str, message: Message) -> None:
+    def on_sent(self, life: Life, peer: str, message: RaftMessage) -> None:
         if self.echo:
             self.trace(f"  {life.id} > {peer} {message}")
         self.repair.on_sent(life, message)
@@ -161,7 +163,7 @@ class World(Simulation):
         for overhear in list(self.eavesdroppers):
             overhear(life, peer, message)
 
-    def on_taken(self, life: Life, peer: str, epoch: int, message: Message) -> None:
+    def on_taken(self, life: Life, peer: str, epoch: int, message: RaftMessage) -> None:
         self.invariants.on_taken(life, peer, epoch, message)
 
     def moved(self, life: Life) -> None:

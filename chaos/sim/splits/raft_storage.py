@@ -30,22 +30,22 @@ from chaos.sim.raft.host import Pace, SimAside, SimDisk
 from cluster.api.http import fast_connection as served
 from cluster.clock import Clock
 from cluster.consensus import Consensus, ConsensusConfig
-from cluster.consensus.counters import Counters
+from cluster.consensus.counters import RaftCounters
 from cluster.consensus.io_interfaces import OnDurable
-from cluster.consensus.log.file_system_interface import FileStorage, Open
+from cluster.consensus.log.file_system_interface import OpenMode, OsFileSystem
 from cluster.consensus.log.segments import SegmentFiles
 from cluster.consensus.network.listener import split_address
 from cluster.consensus.network.mesh import Mesh
-from cluster.consensus.network.peer_connection import Link
+from cluster.consensus.network.peer_connection import PeerLink
 from cluster.consensus.pysyncobj_patches import set_clock_and_randomness
 from cluster.history import History
 from cluster.history.background_writer import BATCH_WAIT_SECONDS
-from cluster.history.pruning_and_merging import Maintenance
+from cluster.history.pruning_and_merging import HistoryMaintenance
 from cluster.machine.feature_level_support import LevelSupport
 from cluster.raft_state import RaftState
 from cluster.vitals import Vitals
 from quorate.clients.connection import fast_connection as dialed
-from quorate.testing.simulation.monkeypatching import replace
+from quorate.testing.simulation.monkeypatching import patch_attribute
 from quorate.testing.simulation.node import SimulatedNode, Storage
 from quorate.testing.simulation.patch_running_loop import SimulatedLoop
 from quorate.testing.simulation.process_task_tracking import PROCESS
@@ -61,17 +61,17 @@ _scrypt = functools.cache(hashlib.scrypt)  # Every start derives the same key, w
 
 def patch_nodes(stack: ExitStack, world: World) -> None:
     """Replace what a node has no argument for, until `stack` closes."""
-    sync_folder = FileStorage.sync_folder
+    sync_folder = OsFileSystem.sync_folder
 
-    def sync_and_report(storage: FileStorage, folder: Path) -> None:
+    def sync_and_report(storage: OsFileSystem, folder: Path) -> None:
         sync_folder(storage, folder)
         world.folder_synced(PROCESS.get())
 
-    replace(stack, FileStorage, "sync_folder", sync_and_report)
-    replace(stack, cluster.node, "require_free_address", lambda address, flag: None)
-    replace(stack, Vitals, "watch", lambda self: None)
-    replace(stack, Maintenance, "start", lambda self: None)
-    replace(stack, hashlib, "scrypt", _scrypt)
+    patch_attribute(stack, OsFileSystem, "sync_folder", sync_and_report)
+    patch_attribute(stack, cluster.node, "require_free_address", lambda address, flag: None)
+    patch_attribute(stack, Vitals, "watch", lambda self: None)
+    patch_attribute(stack, HistoryMaintenance, "start", lambda self: None)
+    patch_attribute(stack, hashlib, "scrypt", _scrypt)
     virtual = SimpleNamespace(monotonic=time.monotonic, random=random.random, token=os.urandom)
     stack.callback(set_clock_and_randomness, set_clock_and_randomness(virtual))
     _order_sets(stack)
@@ -89,9 +89,9 @@ def _order_sets(stack: ExitStack) -> None:
             number = self._serial = next(numbers)
         return number
 
-    replace(stack, asyncio, "Task", type("Task", (asyncio.Task,), {"__hash__": serial}))
-    for kind in (Link, ResponseHandler, served.FastConnection, dialed.FastClientConnection):
-        replace(stack, kind, "__hash__", serial)
+    patch_attribute(stack, asyncio, "Task", type("Task", (asyncio.Task,), {"__hash__": serial}))
+    for kind in (PeerLink, ResponseHandler, served.FastConnection, dialed.FastClientConnection):
+        patch_attribute(stack, kind, "__hash__", serial)
 
 
 class MemoryMesh(Mesh):
@@ -105,19 +105,19 @@ class MemoryMesh(Mesh):
         listening = loop.network.listen(self._accept, *split_address(self._config.listen))
         self._listener.release = functools.cache(listening.close)  # type: ignore[method-assign]
 
-    def _accept(self) -> Link:
-        link = Link(self, self._key, None)
+    def _accept(self) -> PeerLink:
+        link = PeerLink(self, self._key, None)
         self._pending.add(link, "")
         return link
 
 
-class OpenFiles(FileStorage):
+class OpenFiles(OsFileSystem):
     """Remembers its descriptors, so that a crash closes them."""
 
     def __init__(self) -> None:
         self._descriptors: set[int] = set()
 
-    def open(self, path: Path, how: Open) -> int:
+    def open(self, path: Path, how: OpenMode) -> int:
         self._descriptors.add(descriptor := super().open(path, how))
         return descriptor
 
@@ -144,7 +144,7 @@ class MemoryHost:
         self.pace = pace
 
     def open_network(
-        self, config: ConsensusConfig, key: bytes, counters: Counters, wake: Callable[[], None]
+        self, config: ConsensusConfig, key: bytes, counters: RaftCounters, wake: Callable[[], None]
     ) -> Mesh:
         return MemoryMesh(config, key, counters, wake)
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from quorate import Context, Scheduler
 from quorate.clients.job_request_builder import job_request
 from quorate.errors import Conflict
-from quorate.testing.simulation.process_task_tracking import Process
+from quorate.testing.simulation.process_task_tracking import SimulatedProcess
 from quorate.testing.simulation.worker import SimulatedWorker
 
 if TYPE_CHECKING:
@@ -31,7 +31,10 @@ class Tenant:
         self.world, self.name = world, name
         self.app = Scheduler(world.home_urls, key=key, retry_seconds=PATIENCE_S)
         self.client = self.app.client
-        self.process, self.worker = Process(f"client-{name}"), Process(f"worker-{name}")
+        self.process, self.worker = (
+            SimulatedProcess(f"client-{name}"),
+            SimulatedProcess(f"worker-{name}"),
+        )
         self.acknowledged: dict[str, str] = {}  # The id of each job, by its label.
         self._started: defaultdict[str, list[tuple[str, int]]] = defaultdict(list)
         self._rng, self._numbers = Random(world.rng.random()), count()

@@ -38,7 +38,7 @@ from quorate.testing.simulation import patch_running_loop
 from quorate.testing.simulation.cluster import Cluster
 from quorate.testing.simulation.global_patches import simulated_environment
 from quorate.testing.simulation.patch_running_loop import SimulatedLoop
-from quorate.testing.simulation.process_task_tracking import PROCESS, Process
+from quorate.testing.simulation.process_task_tracking import PROCESS, SimulatedProcess
 
 START_MS = 1_800_000_000_000
 ADMIN = "qrt_0_" + "a" * 64
@@ -98,7 +98,7 @@ class World(Simulation):
         self.new = self._cell("new", rng.choice((1, 3)), joins=self.source)
         self.home_urls = [node.url for node in self.home]
         self.tenants: list[Tenant] = []
-        self._operator, self._command = Process("operator"), Process("command")
+        self._operator, self._command = SimulatedProcess("operator"), SimulatedProcess("command")
         self._plan = [(rng.choice(STEPS), rng.choice(FAULTS)) for _ in range(rng.randint(1, 4))]
         self._cancel_step = rng.choice(STEPS[1:5]) if rng.random() < CANCEL_SHARE else ""
         self._cancelling: asyncio.Task[bool] | None = None
@@ -230,7 +230,7 @@ class World(Simulation):
                 most = max(most, learners)
             await asyncio.sleep(0.005)
 
-    def folder_synced(self, process: Process | None) -> None:
+    def folder_synced(self, process: SimulatedProcess | None) -> None:
         for node in self.new:
             if node in self._founding and node.process is process:
                 self._syncs_left -= 1
@@ -325,7 +325,7 @@ class World(Simulation):
     async def _split(self) -> None:
         """Rerun the command until it completes, unless the split has been cancelled."""
         while self._cancelling is None or not await self._cancelling:
-            process = self._command = Process("command")
+            process = self._command = SimulatedProcess("command")
             command = process.spawn(self._command_line())
             self._reach("asked")
             await self.until("the command", lambda: process.is_dead or command.done())  # noqa: B023
@@ -384,7 +384,7 @@ class World(Simulation):
         for node in dict.fromkeys(each for nodes in cells.values() for each in nodes):
             assert node.storage.is_serving() and node.storage.history is not None
             await node.raft.between_entries()
-            invariants.check(node.raft.state)
+            invariants.check_invariants(node.raft.state)
             node.process.context.copy().run(node.storage.history.maintain)
         await asyncio.gather(*(each.process.spawn(each.check_jobs()) for each in self.tenants))
         for name, nodes in cells.items():

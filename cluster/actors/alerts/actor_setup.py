@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cluster.actors.actor import Actor
 from cluster.actors.alerts.evaluator import AlertEvaluator
-from cluster.actors.alerts.notification_sender import MAIL_SECONDS, Sender
+from cluster.actors.alerts.notification_sender import MAIL_SECONDS, NotificationSender
 from cluster.actors.alerts.notification_worker import Notifier
 from cluster.actors.alerts.question_notifier import QuestionNotifier
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
@@ -15,7 +15,7 @@ from cluster.actors.workers.registry import WorkerRegistry
 from cluster.clock import Clock
 from cluster.encryption_at_rest import Encryption
 from cluster.history.background_writer import History
-from cluster.projections.outcome_counts_for_alerts import Outcomes
+from cluster.projections.outcome_counts_for_alerts import OutcomeTracker
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
 from quorate.wire.outgoing import AddressRules
@@ -27,12 +27,12 @@ def build_sender(
     clock: Clock,
     data_keys: DataKeys,
     mail_seconds: float = MAIL_SECONDS,
-) -> Sender:
+) -> NotificationSender:
     rules = AddressRules.parse(settings.alerts_to)
-    return Sender(raft, clock, Encryption.of(settings), data_keys, rules, mail_seconds)
+    return NotificationSender(raft, clock, Encryption.of(settings), data_keys, rules, mail_seconds)
 
 
-def alert_duties(
+def build_alert_actors(
     settings: Settings,
     raft: RaftState,
     proposer: Proposer,
@@ -43,7 +43,7 @@ def alert_duties(
     history: History,
 ) -> list[Actor]:
     """Return the leader's alert actors, and start counting job outcomes on this node."""
-    outcomes = Outcomes(lambda: raft.state)
+    outcomes = OutcomeTracker(lambda: raft.state)
     raft.on_effects(lambda effects, _: outcomes.feed(effects), *outcomes.feeds_on)
     sender = build_sender(settings, raft, clock, proposer.sealer.data_keys)
     return [

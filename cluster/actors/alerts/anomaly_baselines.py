@@ -18,15 +18,15 @@ from cluster.history.hourly_and_daily_totals import (
     DAY_MS,
     HOUR_MS,
     EncodedTotals,
-    Total,
+    JobTotals,
     read_encoded,
 )
 from cluster.history.record_types import HistoryError
-from cluster.projections.outcome_counts_for_alerts import Subject, subjects_of
+from cluster.projections.outcome_counts_for_alerts import AlertSubject, subjects_of
 
 if TYPE_CHECKING:
     from cluster.history.background_writer import History
-    from cluster.history.sqlite_store import Store
+    from cluster.history.sqlite_store import HistoryDatabase
 
 log = logging.getLogger("quorate.alerts")
 
@@ -85,7 +85,7 @@ class Baseline(NamedTuple):
         return failed / expected if failed > expected + DEVIATIONS * math.sqrt(expected) else 0.0
 
 
-def read_buckets(store: Store, now_ms: int) -> list[EncodedTotals]:
+def read_buckets(store: HistoryDatabase, now_ms: int) -> list[EncodedTotals]:
     """Read the history's job totals for the baselines: daily totals up to the start of yesterday,
     and from there the totals of whole hours that ended at least an hour ago.
     """
@@ -98,22 +98,24 @@ def read_buckets(store: Store, now_ms: int) -> list[EncodedTotals]:
     ]
 
 
-def baselines_of(buckets: Iterable[EncodedTotals]) -> dict[Subject, Baseline]:
+def baselines_of(buckets: Iterable[EncodedTotals]) -> dict[AlertSubject, Baseline]:
     """Compute the baseline of each queue, each task and all jobs from daily and hourly totals."""
-    lanes = defaultdict[tuple[str, str, str], Total](Total)
+    lanes = defaultdict[tuple[str, str, str], JobTotals](JobTotals)
     for bucket in buckets:
         for (queue, task, status), total in bucket.sums():
             if task and status in ("completed", "failed"):
                 total.due = None  # Arrival times are not needed, and are slow to add up.
                 lanes[queue, task, status].add(total)
-    sums = defaultdict[Subject, tuple[Total, Total]](lambda: (Total(), Total()))
+    sums = defaultdict[AlertSubject, tuple[JobTotals, JobTotals]](
+        lambda: (JobTotals(), JobTotals())
+    )
     for (queue, task, status), total in lanes.items():
         for subject in subjects_of(queue, task):
             sums[subject][status == "failed"].add(total)
     return {subject: _baseline(*totals) for subject, totals in sums.items()}
 
 
-def _baseline(completed: Total, failed: Total) -> Baseline:
+def _baseline(completed: JobTotals, failed: JobTotals) -> Baseline:
     # Like the recent run times, the usual ones cover only the successful attempt of each job.
     busy_ms = completed.busy_ms - (completed.tries.busy_ms if completed.tries else 0)
     return Baseline(
@@ -129,10 +131,10 @@ class Baselines:
 
     def __init__(self, history: History) -> None:
         self._history = history
-        self._cached: Mapping[Subject, Baseline] | None = None
+        self._cached: Mapping[AlertSubject, Baseline] | None = None
         self._read_ms = self._valid_ms = 0
 
-    async def get(self, now_ms: int) -> Mapping[Subject, Baseline] | None:
+    async def get(self, now_ms: int) -> Mapping[AlertSubject, Baseline] | None:
         """Return the baselines by subject, or None if the history could never be read."""
         if not 0 <= now_ms - self._read_ms < self._valid_ms:
             self._read_ms, self._valid_ms = now_ms, RETRY_MS

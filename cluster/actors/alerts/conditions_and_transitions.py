@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from cluster.machine.alerts.table import Alert, Incident, Move
+from cluster.machine.alerts.table import Alert, AlertTransition, Incident
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.projections.outcome_counts_for_alerts import TENANT_TASK
 
@@ -20,7 +20,7 @@ def describe_scope(scope: str) -> str:
     return "task" if scope == TENANT_TASK else scope
 
 
-class Watch(NamedTuple):
+class AlertMetric(NamedTuple):
     """A metric that alerts can watch.
 
     `least` and `most` bound the valid thresholds. If `floor` is set, the alert fires below the
@@ -40,33 +40,33 @@ class Watch(NamedTuple):
     needs_baseline: bool = False  # Whether the metric is compared with the history.
 
 
-WATCHES: dict[str, Watch] = {
-    "failures": Watch(("schedule", "task", "queue"), 1, 1_000_000, is_subject_optional=False,
+WATCHES: dict[str, AlertMetric] = {
+    "failures": AlertMetric(("schedule", "task", "queue"), 1, 1_000_000, is_subject_optional=False,
     ),
-    "failure_rate": Watch(("task", "queue"), 0.000_001, 1, window_ms=600_000,
+    "failure_rate": AlertMetric(("task", "queue"), 0.000_001, 1, window_ms=600_000,
     ),
-    "slowdown": Watch(("task",), 1.1, 1_000_000, window_ms=600_000, is_subject_optional=False,
+    "slowdown": AlertMetric(("task",), 1.1, 1_000_000, window_ms=600_000, is_subject_optional=False,
         level=LEVEL_12, needs_baseline=True,
     ),
-    "failure_spike": Watch(("task", "queue"), 1.1, 1_000, window_ms=600_000,
+    "failure_spike": AlertMetric(("task", "queue"), 1.1, 1_000, window_ms=600_000,
         level=LEVEL_12, needs_baseline=True,
     ),
-    "workers_lost": Watch(("task", "queue"), 0.000_001, 1, window_ms=600_000, each=False,
+    "workers_lost": AlertMetric(("task", "queue"), 0.000_001, 1, window_ms=600_000, each=False,
         level=LEVEL_12,
     ),
-    "waiting": Watch(("queue",), 1),
-    "oldest": Watch(("queue",), 1),
-    "workers": Watch(("task", "queue"), 1, floor=True, each=False,
+    "waiting": AlertMetric(("queue",), 1),
+    "oldest": AlertMetric(("queue",), 1),
+    "workers": AlertMetric(("task", "queue"), 1, floor=True, each=False,
     ),
-    "utilisation": Watch((), 0.01, 1),
-    "undos": Watch((), 1),
-    "checkins": Watch(("checkin",), 1),
-    "silence": Watch(("schedule", "task", "queue"), 1, each=False, is_subject_optional=False,
+    "utilisation": AlertMetric((), 0.01, 1),
+    "undos": AlertMetric((), 1),
+    "checkins": AlertMetric(("checkin",), 1),
+    "silence": AlertMetric(("schedule", "task", "queue"), 1, each=False, is_subject_optional=False,
     ),
 }  # fmt: skip
 
 
-class Reading(NamedTuple):
+class MetricReading(NamedTuple):
     """A measured value and a sentence that describes it."""
 
     value: float
@@ -85,7 +85,7 @@ def is_wildcard(subject: str) -> bool:
     return subject == WILDCARD or subject.endswith(f".{WILDCARD}")
 
 
-def is_threshold_reached(alert: Alert, reading: Reading) -> bool:
+def is_threshold_reached(alert: Alert, reading: MetricReading) -> bool:
     if WATCHES[alert.watch].floor:
         return reading.value < alert.limit
     return reading.value >= alert.limit
@@ -93,7 +93,7 @@ def is_threshold_reached(alert: Alert, reading: Reading) -> bool:
 
 def next_transition(
     alert: Alert, incident: Incident | None, *, reached: bool, clear_for_ms: int, now_ms: int
-) -> Move | None:
+) -> AlertTransition | None:
     """Return the incident's next transition, or None if nothing changes. `clear_for_ms` is how long
     the threshold has not been reached."""
     if not reached:

@@ -24,23 +24,29 @@ from cluster.actors.alerts.conditions_and_transitions import (
 )
 from cluster.actors.alerts.incident_commands import (
     PlannedTransition,
-    escalation_of,
+    escalation_command,
     transition_commands,
 )
-from cluster.actors.alerts.watched_values import Measures, success_record_interval_ms
+from cluster.actors.alerts.watched_values import AlertMeasurements, success_record_interval_ms
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
 from cluster.machine import views
-from cluster.machine.alerts.table import Alert, Incident, NoteSuccess, escalations, responses
+from cluster.machine.alerts.table import (
+    Alert,
+    Incident,
+    NoteSuccess,
+    escalations,
+    incident_responses,
+)
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.checkins import HearCheckin, checkins
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
 from cluster.policy.next_expected_checkin import expected_ms
-from cluster.projections.outcome_counts_for_alerts import Outcomes
+from cluster.projections.outcome_counts_for_alerts import OutcomeTracker
 from cluster.raft_state import RaftState
 
 if TYPE_CHECKING:
@@ -83,7 +89,7 @@ class Rankings:
     rankings for one round of evaluation, so each subject is measured once however many alerts watch
     it."""
 
-    def __init__(self, measures: Measures, slices: Slices) -> None:
+    def __init__(self, measures: AlertMeasurements, slices: TimeSlicer) -> None:
         self._measures = measures
         self._slices = slices
         self._cache: dict[tuple[str, str, int, bool], Ranking] = {}
@@ -108,7 +114,7 @@ async def defer_unreported_checkins(raft: RaftState, proposer: Proposer, clock: 
     """Propose a new due time for each check-in that could not report because the cluster was
     down. Raises the same errors as `Proposer.propose`, and the next call handles the remaining
     check-ins."""
-    state, slices = raft.state, Slices(clock)
+    state, slices = raft.state, TimeSlicer(clock)
     now_ms, days = max(clock.now_ms(), state.now_ms), views.calendar_days(state)
     unreported = [row for row in checkins(state).rows() if row.unheard]
     for start in range(0, len(unreported), CHECKINS_PER_BATCH):
@@ -129,7 +135,7 @@ class AlertEvaluator(Actor):
         proposer: Proposer,
         clock: Clock,
         ready: ReadyQueues,
-        outcomes: Outcomes,
+        outcomes: OutcomeTracker,
         history: History | None = None,
     ) -> None:
         super().__init__()
@@ -166,9 +172,9 @@ class AlertEvaluator(Actor):
 
     async def evaluate(self) -> None:
         """Evaluate every alert once."""
-        now_ms, slices = self._now_ms(), Slices(self._clock)
+        now_ms, slices = self._now_ms(), TimeSlicer(self._clock)
         previous_round_ms, self._evaluated_ms = self._evaluated_ms - OVERLAP_MS, now_ms
-        measures = Measures(
+        measures = AlertMeasurements(
             self._raft.state, self._ready, self._outcomes, now_ms, previous_round_ms
         )
         measures.led_since_ms = self._led_since_ms
@@ -230,12 +236,12 @@ class AlertEvaluator(Actor):
             row = state.tables.incidents.find(alert.name, subject)
             if row is None or not row.fired_ms or row.id in self._clear_since_ms:
                 continue
-            response = responses(state).of(row.id)
+            response = incident_responses(state).of(row.id)
             is_unanswered = not (response.acknowledged_ms or response.escalated_ms)
             if is_unanswered and now_ms - row.fired_ms >= escalation.after_ms:
                 due.setdefault(row.key or row.id, row)
         if due:
-            commands = [escalation_of(state, row, escalation) for row in due.values()]
+            commands = [escalation_command(state, row, escalation) for row in due.values()]
             await self._proposer.propose_all(commands)
 
     def _incident_allowance(self, alert: Alert) -> int:
@@ -260,7 +266,7 @@ class AlertEvaluator(Actor):
         )
 
     def _evaluate_subject(
-        self, alert: Alert, subject: str, measures: Measures
+        self, alert: Alert, subject: str, measures: AlertMeasurements
     ) -> list[PlannedTransition]:
         """Measure one subject of an alert, such as a queue, and return the state change that its
         incident needs, as a list of at most one.
@@ -284,7 +290,7 @@ class AlertEvaluator(Actor):
         move = next_transition(
             alert, incident, reached=reached, clear_for_ms=clear_for_ms, now_ms=now_ms
         )
-        table = responses(self._raft.state)
+        table = incident_responses(self._raft.state)
         if move == "reminder" and incident is not None and table.of(incident.id).acknowledged_ms:
             return []
         return [] if move is None else [PlannedTransition(subject, incident, move, reading.text)]

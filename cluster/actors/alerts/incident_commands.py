@@ -16,10 +16,10 @@ from cluster.actors.alerts.watched_values import NOTIFY, QUEUE
 from cluster.machine.alerts.table import (
     AcknowledgeIncident,
     Alert,
+    AlertTransition,
     EscalateIncident,
     Escalation,
     Incident,
-    Move,
     MoveIncident,
 )
 from cluster.machine.feature_level_support import LEVEL_9
@@ -27,7 +27,7 @@ from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.shared_value_types import PRIORITY_MIN, JobSpec, RetrySpec
 from cluster.machine.state import State
 
-MESSAGE = JobSpec(
+NOTIFICATION_SPEC = JobSpec(
     NOTIFY,
     QUEUE,
     PRIORITY_MIN,  # the most urgent one
@@ -37,7 +37,7 @@ MESSAGE = JobSpec(
     timeout_ms=14_400_000,
 )
 PAGING_KINDS: tuple[str, ...] = ("pagerduty",)  # The kinds of channels that page people.
-KINDS = ("webhook", "slack", "email", *PAGING_KINDS)
+CHANNEL_KINDS = ("webhook", "slack", "email", *PAGING_KINDS)
 NOTIFIED_CHANNELS_MAX = 100  # Channels per incident.
 # Above SEPARATE_MESSAGES_MAX simultaneous messages of one alert, one summary names up to NAMED_MAX
 # subjects.
@@ -52,7 +52,7 @@ class PlannedTransition(NamedTuple):
 
     subject: str
     incident: Incident | None
-    to: Move
+    to: AlertTransition
     text: str
 
 
@@ -62,7 +62,7 @@ def transition_commands(
     """Build the commands for incidents that make the same transition. If there are many, one
     summary message covers them all."""
     announced, key = _to_announce(state, transitions), ""
-    kinds = {transition.subject: KINDS for transition in announced}
+    kinds = {transition.subject: CHANNEL_KINDS for transition in announced}
     texts = {
         transition.subject: f"{transition.text}{_group_suffix(state, transition)}"
         for transition in announced
@@ -80,7 +80,7 @@ def transition_commands(
             if first.to == "over"
             else {}
         )
-        kinds[first.subject] = KINDS
+        kinds[first.subject] = CHANNEL_KINDS
         key = new_key()
     return [
         _transition_command(
@@ -111,14 +111,14 @@ def deletion_commands(state: State, alert: Alert) -> list[MoveIncident]:
     ]
 
 
-def acknowledgement(state: State, row: Incident, by: str) -> AcknowledgeIncident:
+def acknowledge_command(state: State, row: Incident, by: str) -> AcknowledgeIncident:
     """Build the command that acknowledges an incident and reports that to its channels."""
     return AcknowledgeIncident(
         row.alert, row.id, by, _notification_jobs(state, row, "acknowledged", row.notified)
     )
 
 
-def escalation_of(state: State, row: Incident, escalation: Escalation) -> EscalateIncident:
+def escalation_command(state: State, row: Incident, escalation: Escalation) -> EscalateIncident:
     """Build the command that escalates an incident."""
     messages = _notification_jobs(state, row, "escalated", escalation.notify)
     return EscalateIncident(row.id, escalation.notify, messages)
@@ -131,7 +131,7 @@ def _notification_jobs(
     fields = {"alert": row.alert, "subject": row.subject, "event": event, "text": row.text}
     names = [name for name in channels if name in state.tables.channels.by_name]
     payloads = [_encode({"channel": name, **fields}) for name in names]
-    return JobGroup(MESSAGE, payloads) if payloads else None
+    return JobGroup(NOTIFICATION_SPEC, payloads) if payloads else None
 
 
 def new_key() -> str:
@@ -197,7 +197,9 @@ def _transition_command(
             "event": transition.to,
             "text": transition.text,
         }
-        messages = JobGroup(MESSAGE, [_encode({"channel": name, **fields}) for name in names])
+        messages = JobGroup(
+            NOTIFICATION_SPEC, [_encode({"channel": name, **fields}) for name in names]
+        )
     move_count, text = (
         0 if incident is None else incident.moves,
         transition.text[:TEXT_CHARACTERS_MAX],

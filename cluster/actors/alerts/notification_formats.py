@@ -34,7 +34,7 @@ PAGERDUTY_ACTIONS = {"acknowledged": "acknowledge", "over": "resolve"}  # Other 
 _encode = msgspec.json.encode
 
 
-class Message(NamedTuple):
+class IncidentMessage(NamedTuple):
     """A notification about an incident. Retries keep the same `id`, so a receiver can drop
     duplicates."""
 
@@ -101,8 +101,8 @@ class Message(NamedTuple):
             alert.scope or "subject": incident.subject or None,
             "text": incident.text,
             "note": alert.note or None,
-            "began_at": iso(incident.began_ms),
-            "over_at": iso(incident.over_ms) if incident.over_ms else None,
+            "began_at": iso_timestamp(incident.began_ms),
+            "over_at": iso_timestamp(incident.over_ms) if incident.over_ms else None,
             "acknowledged_by": self.response.acknowledged_by or None,
             "cluster": self.cluster,
         }
@@ -115,12 +115,13 @@ class Message(NamedTuple):
             lines.append(f"Nobody has acknowledged incident {self.incident.id}.")
         if self.alert.note:
             lines.append(self.alert.note)
-        lines.append(f"since {iso(self.incident.began_ms)}, {self.page_url}")
+        lines.append(f"since {iso_timestamp(self.incident.began_ms)}, {self.page_url}")
         return "\n".join(lines)
 
 
-class Sendable(Protocol):
-    """A notification that can be sent to a channel. PagerDuty channels take only `Message`."""
+class ChannelMessage(Protocol):
+    """A notification that can be sent to a channel. PagerDuty channels take only
+    `IncidentMessage`."""
 
     @property
     def id(self) -> str: ...
@@ -136,31 +137,37 @@ class Sendable(Protocol):
     def data(self) -> dict[str, Any]: ...
 
 
-class Request(NamedTuple):
+class OutgoingRequest(NamedTuple):
     url: str
     headers: dict[str, str]
     body: bytes
 
 
-def iso(epoch_ms: int) -> str:
+def iso_timestamp(epoch_ms: int) -> str:
     return datetime.fromtimestamp(epoch_ms / 1000, UTC).isoformat(timespec="seconds")
 
 
-def request_of(channel: Channel, message: Sendable, now_ms: int) -> Request:
+def build_channel_request(
+    channel: Channel, message: ChannelMessage, now_ms: int
+) -> OutgoingRequest:
     """Build the HTTP request for a Slack, PagerDuty or webhook channel."""
     if channel.kind == "slack":
         url, data = _slack(channel, message)
-    elif channel.kind == "pagerduty" and isinstance(message, Message):
+    elif channel.kind == "pagerduty" and isinstance(message, IncidentMessage):
         url, data = _pagerduty(channel, message)
     else:
         return _webhook(channel, message, now_ms)
-    return Request(url, {"Content-Type": "application/json"}, _encode(data))
+    return OutgoingRequest(url, {"Content-Type": "application/json"}, _encode(data))
 
 
-def _webhook(channel: Channel, message: Sendable, now_ms: int) -> Request:
+def _webhook(channel: Channel, message: ChannelMessage, now_ms: int) -> OutgoingRequest:
     """Build a signed request in the format of standardwebhooks.com."""
     body = _encode(
-        {"type": message.kind, "timestamp": iso(message.at_ms or now_ms), "data": message.data}
+        {
+            "type": message.kind,
+            "timestamp": iso_timestamp(message.at_ms or now_ms),
+            "data": message.data,
+        }
     )
     seconds = str(now_ms // 1000)
     headers = {
@@ -175,10 +182,10 @@ def _webhook(channel: Channel, message: Sendable, now_ms: int) -> Request:
         ]
         signatures = [f"v1,{base64.b64encode(digest).decode()}" for digest in digests]
         headers["webhook-signature"] = " ".join(signatures)
-    return Request(channel.url, headers, body)
+    return OutgoingRequest(channel.url, headers, body)
 
 
-def library_key(secret: str) -> bytes:
+def decode_webhook_secret(secret: str) -> bytes:
     """Decode a secret as Standard Webhooks libraries do: base64 with optional padding and an
     optional `whsec_` prefix. Return empty bytes for a secret that most libraries reject."""
     text = secret.removeprefix(SECRET_PREFIX)
@@ -191,14 +198,14 @@ def library_key(secret: str) -> bytes:
 def _signing_keys(secret: str) -> list[bytes]:
     """Return the signing keys. The secret's raw text may be a second key, for receivers that were
     written for earlier releases."""
-    library = library_key(secret)
+    library = decode_webhook_secret(secret)
     is_padded = (
         secret.startswith(SECRET_PREFIX) and len(secret.removeprefix(SECRET_PREFIX)) % 4 == 0
     )
     return [key for key in (library, b"" if library and is_padded else secret.encode()) if key]
 
 
-def _slack(channel: Channel, message: Sendable) -> tuple[str, Any]:
+def _slack(channel: Channel, message: ChannelMessage) -> tuple[str, Any]:
     """Build a Slack message. Mattermost, Rocket.Chat and Discord (with /slack appended to the URL)
     accept the same format."""
     text = message.text
@@ -207,7 +214,7 @@ def _slack(channel: Channel, message: Sendable) -> tuple[str, Any]:
     return channel.url, {"text": text, "mrkdwn": False}
 
 
-def _pagerduty(channel: Channel, message: Message) -> tuple[str, Any]:
+def _pagerduty(channel: Channel, message: IncidentMessage) -> tuple[str, Any]:
     event: dict[str, Any] = {
         "routing_key": channel.secret,
         "event_action": PAGERDUTY_ACTIONS.get(message.event, "trigger"),

@@ -10,14 +10,14 @@ from urllib.parse import unquote, urlsplit
 
 from cluster.actors.alerts.notification_formats import (
     SECRET_NOT_BASE64,
-    Message,
-    Sendable,
-    library_key,
-    request_of,
+    ChannelMessage,
+    IncidentMessage,
+    build_channel_request,
+    decode_webhook_secret,
 )
 from cluster.actors.daemon_threads import run_in_daemon_thread
 from cluster.actors.payloads.command_encryption import decrypted_row
-from cluster.actors.payloads.tenant_key_cache import DataKeys, KeyMissing
+from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
 from cluster.clock import Clock
 from cluster.encryption_at_rest import CannotEncrypt, Encryption
 from cluster.machine.access.secrets import Secrets
@@ -25,7 +25,11 @@ from cluster.machine.alerts.channels import Channel
 from cluster.raft_state import RaftState
 from quorate.wire.outgoing import AddressRules, NotAllowed, NotAnswered, Outgoing
 from quorate.wire.parsing.retry_after import retry_after_seconds
-from quorate.wire.parsing.substitute_secrets_in_urls import MailAddress, filled, filled_url
+from quorate.wire.parsing.substitute_secrets_in_urls import (
+    SmtpServer,
+    fill_secrets_in_text,
+    fill_secrets_in_url,
+)
 from quorate.wire.parsing.url_credential_masking import HIDDEN
 
 HTTP_TIMEOUT_S = 20.0
@@ -37,7 +41,7 @@ TOKEN_CHARACTERS = 16  # A URL segment of this length is treated as a secret.
 WAIT_SECONDS_MAX = 300  # Caps the receiver's Retry-After, because alerts are urgent.
 
 
-class NotSent(Exception):
+class NotDeliveredError(Exception):
     """A notification was not delivered.
 
     `is_final` means that a retry would fail too. `delivered_to` lists the recipients who did
@@ -58,7 +62,7 @@ class NotSent(Exception):
         self.retry_after_s = after_s
 
 
-class Sender:
+class NotificationSender:
     def __init__(
         self,
         raft: RaftState,
@@ -79,41 +83,44 @@ class Sender:
     async def close(self) -> None:
         await self._outgoing.close()
 
-    async def test(self, channel: Channel, notification: Message) -> str:
+    async def test(self, channel: Channel, notification: IncidentMessage) -> str:
         """Send a test message. On PagerDuty, also resolve the incident that the test opens."""
         response_text = await self.send(channel, notification)
         if channel.kind == "pagerduty":
             try:
                 await self.send(channel, notification._replace(event="over"))
-            except NotSent as error:
+            except NotDeliveredError as error:
                 return (
                     f"{response_text}; resolve the test incident in PagerDuty yourself, because "
                     f"resolving it failed: {error}"
                 )
-        secret = filled(self._decrypted(channel).secret, self._secret)
-        is_secret_valid = channel.kind != "webhook" or not secret or library_key(secret)
+        secret = fill_secrets_in_text(self._decrypted(channel).secret, self._secret)
+        is_secret_valid = channel.kind != "webhook" or not secret or decode_webhook_secret(secret)
         return response_text if is_secret_valid else f"{response_text}; but {SECRET_NOT_BASE64}"
 
     async def send(
-        self, channel: Channel, notification: Sendable, delivered_to: Sequence[str] = ()
+        self, channel: Channel, notification: ChannelMessage, delivered_to: Sequence[str] = ()
     ) -> str:
         """Send a message and return a short description of the response. `delivered_to` lists
         recipients to skip. Raises NotSent, whose text contains no secrets."""
         channel = self._decrypted(channel)
         if channel.kind == "email":
             return await self._mail(channel, notification, delivered_to)
-        url, secret = filled_url(channel.url, self._secret), filled(channel.secret, self._secret)
+        url, secret = (
+            fill_secrets_in_url(channel.url, self._secret),
+            fill_secrets_in_text(channel.secret, self._secret),
+        )
         resolved_channel = Channel(channel.name, channel.kind, url, secret)
-        request = request_of(resolved_channel, notification, self._clock.now_ms())
+        request = build_channel_request(resolved_channel, notification, self._clock.now_ms())
         try:
             response = await self._outgoing.send(
                 "POST", request.url, data=request.body, headers=request.headers,
                 seconds=HTTP_TIMEOUT_S, bytes_max=RESPONSE_BYTES_MAX,
             )  # fmt: skip
         except NotAllowed as error:
-            raise NotSent(str(error)) from None
+            raise NotDeliveredError(str(error)) from None
         except NotAnswered as error:
-            raise NotSent(f"the request got no response: {error}") from None
+            raise NotDeliveredError(f"the request got no response: {error}") from None
         if 200 <= response.status < 300:
             return f"the receiver answered with HTTP status {response.status}"
         response_text = " ".join(
@@ -124,17 +131,17 @@ class Sender:
         after_s = retry_after_seconds(response.headers.get("Retry-After"))
         if after_s is not None:
             after_s = min(after_s, WAIT_SECONDS_MAX)
-        raise NotSent(text, response.status == GONE, after_s=after_s)
+        raise NotDeliveredError(text, response.status == GONE, after_s=after_s)
 
     async def _mail(
-        self, channel: Channel, notification: Sendable, delivered_to: Sequence[str]
+        self, channel: Channel, notification: ChannelMessage, delivered_to: Sequence[str]
     ) -> str:
         from quorate.wire.outgoing.mail import Delivery, MailNotSent, message
 
         try:
-            server = MailAddress.parse(channel.url, self._secret)
+            server = SmtpServer.parse(channel.url, self._secret)
         except ValueError as error:
-            raise NotSent(f"the mail server cannot be used: {error}") from None
+            raise NotDeliveredError(f"the mail server cannot be used: {error}") from None
         mail = message(
             channel.sender,
             channel.receivers,
@@ -149,10 +156,10 @@ class Sender:
             async with asyncio.timeout(self._mail_seconds):
                 await run_in_daemon_thread(delivery.run)
         except MailNotSent as error:
-            raise NotSent(str(error), error.is_final, taken=delivery.taken) from None
+            raise NotDeliveredError(str(error), error.is_final, taken=delivery.taken) from None
         except TimeoutError:
             text = f"the mail server did not finish within {self._mail_seconds:.0f} s"
-            raise NotSent(text, taken=delivery.taken) from None
+            raise NotDeliveredError(text, taken=delivery.taken) from None
         finally:
             delivery.give_up()
         return "the mail server accepted the message"
@@ -160,17 +167,19 @@ class Sender:
     def _decrypted(self, channel: Channel) -> Channel:
         try:
             return decrypted_channel(self._data_keys, channel)
-        except KeyMissing as error:
-            raise NotSent(str(error)) from None
+        except DataKeyMissing as error:
+            raise NotDeliveredError(str(error)) from None
 
     def _secret(self, name: str) -> str:
         row = self._raft.state.tables[Secrets].find(name)
         if row is None:
-            raise NotSent(f"there is no secret {name!r}: create it with `quorate secrets set`")
+            raise NotDeliveredError(
+                f"there is no secret {name!r}: create it with `quorate secrets set`"
+            )
         try:
             return self._encryption.open(row.box, f"secret {name}").decode()
         except CannotEncrypt as error:
-            raise NotSent(str(error)) from None
+            raise NotDeliveredError(str(error)) from None
 
 
 def decrypted_channel(data_keys: DataKeys, channel: Channel) -> Channel:

@@ -20,17 +20,17 @@ from msgspec.structs import replace
 
 from cluster.actors.actor import Actor
 from cluster.actors.alerts.conditions_and_transitions import describe_scope
-from cluster.actors.alerts.notification_formats import Message, Sendable
-from cluster.actors.alerts.notification_sender import NotSent, Sender
-from cluster.actors.alerts.question_notifier import QUESTION_EVENT, message_of
+from cluster.actors.alerts.notification_formats import ChannelMessage, IncidentMessage
+from cluster.actors.alerts.notification_sender import NotDeliveredError, NotificationSender
+from cluster.actors.alerts.question_notifier import QUESTION_EVENT, question_message
 from cluster.actors.alerts.watched_values import NOTIFY, QUEUE
-from cluster.actors.payloads.tenant_key_cache import KeyMissing
+from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services_for_api import AttemptError, NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.workers.long_polls import PollingWorkers
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.machine.alerts.channels import Channel, NoteDelivery
-from cluster.machine.alerts.table import Alert, responses
+from cluster.machine.alerts.table import Alert, incident_responses
 from cluster.machine.durable.questions import questions
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_9
@@ -41,8 +41,8 @@ from quorate.wire.frames.from_node import Assignment
 
 LANE_MAX = 10  # Messages per lane. Further messages are deferred.
 
-Deliver = Callable[[Assignment], Awaitable[NotSent | None]]
-Defer = Callable[[Sequence[Assignment], NotSent | None], Awaitable[None]]
+Deliver = Callable[[Assignment], Awaitable[NotDeliveredError | None]]
+Defer = Callable[[Sequence[Assignment], NotDeliveredError | None], Awaitable[None]]
 
 SLOTS = 100
 WAIT_S = 2.0
@@ -54,7 +54,7 @@ WORKER = WorkerSpec("notifications", SLOTS, (QUEUE,), (NOTIFY,), protocol="poll"
 log = logging.getLogger("quorate.alerts")
 
 
-class Lanes:
+class ChannelSendQueues:
     """One FIFO send queue (lane) per channel, so that a slow server delays no other channel and
     each channel's messages arrive in order.
 
@@ -115,7 +115,7 @@ class _Delivery(NamedTuple):
     nothing is sent, and `delivery_result` becomes the job's result."""
 
     channel: Channel
-    message: Sendable
+    message: ChannelMessage
     delivery_result: str = ""
 
 
@@ -128,7 +128,7 @@ class Notifier(Actor):
         proposer: Proposer,
         registry: WorkerRegistry,
         polls: PollingWorkers,
-        sender: Sender,
+        sender: NotificationSender,
         dashboard_url: str = "",
     ) -> None:
         """Set up the notification worker. `dashboard_url` is the base URL for links. If it is
@@ -183,13 +183,13 @@ class Notifier(Actor):
     async def _deliver_all(self, worker_id: int) -> bool:
         """Deliver messages until none is left. Return True if the worker received no job at all."""
 
-        async def deliver(job: Assignment) -> NotSent | None:
+        async def deliver(job: Assignment) -> NotDeliveredError | None:
             return await self._deliver(worker_id, job)
 
-        async def defer(jobs: Sequence[Assignment], error: NotSent | None) -> None:
+        async def defer(jobs: Sequence[Assignment], error: NotDeliveredError | None) -> None:
             await self._registry.fail(worker_id, [_failure(job, error) for job in jobs])
 
-        lanes, is_blocked = Lanes(deliver, defer), True
+        lanes, is_blocked = ChannelSendQueues(deliver, defer), True
         try:
             while (jobs := await self._polls.poll(worker_id, SLOTS - lanes.jobs, WAIT_S)) or (
                 lanes.jobs
@@ -203,12 +203,12 @@ class Notifier(Actor):
             lanes.close()
         return is_blocked
 
-    async def _deliver(self, worker_id: int, job: Assignment) -> NotSent | None:
+    async def _deliver(self, worker_id: int, job: Assignment) -> NotDeliveredError | None:
         """Send one message and record the outcome. Return the error if it was not delivered."""
         try:
             delivery = self._build_delivery(job)
             delivery_result = delivery.delivery_result or await self._send(job, delivery)
-        except NotSent as error:
+        except NotDeliveredError as error:
             log.warning("an alert was not delivered (job %d): %s", job.job_id, error)
             if error.delivered_to:
                 state = msgspec.json.encode(error.delivered_to)
@@ -224,7 +224,7 @@ class Notifier(Actor):
             delivery_result = await self._sender.send(
                 delivery.channel, delivery.message, _delivered_recipients(job)
             )
-        except NotSent as error:
+        except NotDeliveredError as error:
             await self._record_delivery(delivery.channel, str(error))
             raise
         await self._record_delivery(delivery.channel, "")
@@ -232,7 +232,7 @@ class Notifier(Actor):
 
     async def _record_delivery(self, channel: Channel, error: str) -> None:
         if self._raft.feature_level >= LEVEL_9:
-            await self._proposer.propose(delivery_note(channel, error))
+            await self._proposer.propose(delivery_command(channel, error))
 
     @property
     def _base_url(self) -> str:
@@ -242,21 +242,21 @@ class Notifier(Actor):
         """Build the message for a job that announces a durable function's question."""
         row = questions(self._raft.state).find(_payload(job).question)
         if row is None or row.message != job.job_id:
-            raise NotSent(
+            raise NotDeliveredError(
                 "this notification does not belong to any question of a job, so it is not sent",
                 True,
             )
         channel = self._raft.state.tables.channels.find(row.to)
         if channel is None or channel.kind == "pagerduty":
-            raise NotSent(
+            raise NotDeliveredError(
                 f"the channel {row.to!r} does not exist or cannot be used for questions", True
             )
         try:
-            notification = message_of(
+            notification = question_message(
                 row, job.job_id, self._base_url, self._proposer.sealer.data_keys
             )
-        except KeyMissing as error:
-            raise NotSent(str(error)) from None
+        except DataKeyMissing as error:
+            raise NotDeliveredError(str(error)) from None
         return _Delivery(
             channel,
             notification,
@@ -278,17 +278,19 @@ class Notifier(Actor):
             return self._build_question_delivery(job)
         incident = next((row for row in tables.incidents.rows() if job.job_id in row.job_ids), None)
         if incident is None:
-            raise NotSent("this notification does not belong to any alert, so it is not sent", True)
+            raise NotDeliveredError(
+                "this notification does not belong to any alert, so it is not sent", True
+            )
         payload = _payload(job)
         channel = tables.channels.by_name.get(payload.channel)
         if channel is None:
-            raise NotSent(f"the channel {payload.channel!r} no longer exists", True)
+            raise NotDeliveredError(f"the channel {payload.channel!r} no longer exists", True)
         alert = tables.alerts.by_name.get(incident.alert) or Alert(incident.alert, "", 0)
         prefix = self._tenant_prefix(channel)
         scope = describe_scope(alert.scope)
         alert = replace(alert, name=alert.name.removeprefix(prefix), scope=scope)
-        response = responses(self._raft.state).of(incident.id)
-        notification = Message(
+        response = incident_responses(self._raft.state).of(incident.id)
+        notification = IncidentMessage(
             f"msg_{incident.key}_{job.job_id}" if incident.key else f"msg_{job.job_id}",
             payload.event,
             alert,
@@ -325,7 +327,7 @@ def _delivered_recipients(job: Assignment) -> list[str]:
         return []
 
 
-def delivery_note(channel: Channel, error: str) -> NoteDelivery:
+def delivery_command(channel: Channel, error: str) -> NoteDelivery:
     return NoteDelivery(channel.name, channel.changed_ms, error[:ERROR_CHARACTERS_MAX])
 
 
@@ -337,7 +339,7 @@ def _payload(job: Assignment) -> _Payload:
         return _Payload("", "")
 
 
-def _failure(job: Assignment, error: NotSent | None) -> AttemptError:
+def _failure(job: Assignment, error: NotDeliveredError | None) -> AttemptError:
     """Build the failure report for a job. `error` is None if the channel's lane was full."""
     if error is None:
         return AttemptError(

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from cluster.actors.actor import Actor
-from cluster.actors.alerts.incident_commands import MESSAGE
-from cluster.actors.alerts.notification_formats import iso
+from cluster.actors.alerts.incident_commands import NOTIFICATION_SPEC
+from cluster.actors.alerts.notification_formats import iso_timestamp
 from cluster.actors.payloads.tenant_key_cache import DataKeys
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
@@ -72,7 +72,9 @@ class QuestionNotifier(Actor):
         payload = msgspec.json.encode(
             {"channel": row.to, "event": QUESTION_EVENT, "question": row.id}
         )
-        return TellQuestion(row.id, row.notifications, next_ms, JobGroup(MESSAGE, [payload]))
+        return TellQuestion(
+            row.id, row.notifications, next_ms, JobGroup(NOTIFICATION_SPEC, [payload])
+        )
 
 
 # -- question messages -----------------------------------------------------------------------------
@@ -82,8 +84,8 @@ QUESTION_EVENT = "question"  # The `event` in the payload of a question's notifi
 
 
 class QuestionMessage(NamedTuple):
-    """The notification for a question, with the same interface as `Message`. Opening the link
-    changes nothing, because mail scanners open links too."""
+    """The notification for a question, with the same interface as `IncidentMessage`. Opening the
+    link changes nothing, because mail scanners open links too."""
 
     id: str
     question: str
@@ -103,7 +105,7 @@ class QuestionMessage(NamedTuple):
 
     @property
     def text(self) -> str:
-        until = f", until {iso(self.due_ms)}" if self.due_ms else ""
+        until = f", until {iso_timestamp(self.due_ms)}" if self.due_ms else ""
         answer = f"Answer here{until}: {self.link}"
         return "\n\n".join(filter(None, (self.title, self.note, answer)))
 
@@ -118,11 +120,13 @@ class QuestionMessage(NamedTuple):
             "text": self.question,
             "note": self.note or None,
             "link": self.link,
-            "due_at": iso(self.due_ms) if self.due_ms else None,
+            "due_at": iso_timestamp(self.due_ms) if self.due_ms else None,
         }
 
 
-def message_of(row: Question, job_id: int, cluster: str, data_keys: DataKeys) -> QuestionMessage:
+def question_message(
+    row: Question, job_id: int, cluster: str, data_keys: DataKeys
+) -> QuestionMessage:
     """Build the notification for a question. Raises KeyMissing if the question is encrypted with a
     key that this node lacks."""
     text, note, secret = row.text, row.note, row.secret

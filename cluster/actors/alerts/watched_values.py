@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from cluster.actors.alerts.conditions_and_transitions import Reading
+from cluster.actors.alerts.conditions_and_transitions import MetricReading
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.payloads.encryption_envelopes import MARK
 from cluster.machine import views
@@ -18,7 +18,7 @@ from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
 from cluster.machine.schedules.recent_history import outcomes
 from cluster.machine.state import State
 from cluster.machine.tables import QueueRow
-from cluster.projections.outcome_counts_for_alerts import Outcomes, Subject
+from cluster.projections.outcome_counts_for_alerts import AlertSubject, OutcomeTracker
 
 if TYPE_CHECKING:
     from cluster.actors.alerts.anomaly_baselines import Baseline
@@ -35,12 +35,17 @@ REPORT_GRACE_MS = 30_000  # After a failover, check-in clients retry within this
 UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"))
 
 
-class Measures:
+class AlertMeasurements:
     """The measurements for one round of alert evaluation. Values that several alerts need are
     computed once. `previous_round_ms` is the time of the previous round."""
 
     def __init__(
-        self, state: State, ready: ReadyQueues, ended: Outcomes, now_ms: int, previous_round_ms: int
+        self,
+        state: State,
+        ready: ReadyQueues,
+        ended: OutcomeTracker,
+        now_ms: int,
+        previous_round_ms: int,
     ) -> None:
         self._state = state
         self._ready = ready
@@ -48,7 +53,9 @@ class Measures:
         self._now_ms = now_ms
         self._previous_round_ms = previous_round_ms
         self.led_since_ms = -REPORT_GRACE_MS
-        self.baselines: Mapping[Subject, Baseline] | None = None  # None while they are unknown.
+        self.baselines: Mapping[AlertSubject, Baseline] | None = (
+            None  # None while they are unknown.
+        )
 
     def names(self, alert: Alert) -> list[str]:
         """Return the names of all subjects that a wildcard alert could match."""
@@ -67,9 +74,9 @@ class Measures:
         """All queues except the notification queue, whose jobs would trigger further alerts."""
         return {name: row for name, row in self._state.tables.queues.items() if name != QUEUE}
 
-    def read(self, alert: Alert, subject: str) -> Reading | None:
+    def read(self, alert: Alert, subject: str) -> MetricReading | None:
         """Measure the alert's value for one subject. Return None if the value is unknown."""
-        reading: Reading | None = getattr(self, f"_{alert.watch}")(alert, subject)
+        reading: MetricReading | None = getattr(self, f"_{alert.watch}")(alert, subject)
         return reading
 
     def succeeded_ms(self, alert: Alert) -> int:
@@ -82,7 +89,7 @@ class Measures:
             (at_ms for _, status, _, at_ms in ended if status == lifecycle.COMPLETED), default=0
         )
 
-    def _failures(self, alert: Alert, subject: str) -> Reading | None:
+    def _failures(self, alert: Alert, subject: str) -> MetricReading | None:
         if alert.scope == "schedule":
             return self._failed_runs(subject)
         record = self._outcomes.find((alert.scope, subject))
@@ -92,13 +99,13 @@ class Measures:
         # streak since the last round, unless the alert requires the condition to last.
         streak = record.row if alert.for_ms else record.longest_streak(self._previous_round_ms)
         if not streak:
-            return Reading(0, "the last job succeeded")
-        return Reading(streak, f"{_jobs(streak)} failed without a success in between")
+            return MetricReading(0, "the last job succeeded")
+        return MetricReading(streak, f"{_jobs(streak)} failed without a success in between")
 
-    def _failed_runs(self, schedule_id: str) -> Reading | None:
+    def _failed_runs(self, schedule_id: str) -> MetricReading | None:
         row = self._state.tables.schedules.get(schedule_id)
         if row is None:
-            return Reading(0, "the schedule no longer exists")
+            return MetricReading(0, "the schedule no longer exists")
         if row.recent is None:
             return None
         failed: list[int] = []  # newest first
@@ -108,9 +115,11 @@ class Measures:
             if status == lifecycle.FAILED:
                 failed.append(job_id)
         if not failed:
-            return Reading(0, "the last run succeeded")
+            return MetricReading(0, "the last run succeeded")
         runs = "run" if len(failed) == 1 else f"{len(failed)} runs"
-        return Reading(len(failed), f"the last {runs} failed{self._describe_failure(failed[0])}")
+        return MetricReading(
+            len(failed), f"the last {runs} failed{self._describe_failure(failed[0])}"
+        )
 
     def _describe_failure(self, job_id: int) -> str:
         """Describe a job's failure. The error is left out if the dead letter no longer exists."""
@@ -122,21 +131,21 @@ class Measures:
             else f" (job {job_id})"
         )
 
-    def _failure_rate(self, alert: Alert, subject: str) -> Reading:
+    def _failure_rate(self, alert: Alert, subject: str) -> MetricReading:
         record = self._outcomes.find((alert.scope, subject))
         completed, failed = record.counts_since(self._now_ms - alert.window_ms)
         ended = completed + failed
         rate = failed / ended if ended >= RATE_JOBS_MIN else 0.0
-        return Reading(
+        return MetricReading(
             rate, f"{failed} of {ended} jobs failed in {format_duration(alert.window_ms / 1000)}"
         )
 
-    def _slowdown(self, alert: Alert, subject: str) -> Reading | None:
+    def _slowdown(self, alert: Alert, subject: str) -> MetricReading | None:
         if self.baselines is None:
             return None
         baseline = self.baselines.get((alert.scope, subject))
         if baseline is None or not baseline.knows_run_time:
-            return Reading(0, "too few jobs have completed to know the usual run time")
+            return MetricReading(0, "too few jobs have completed to know the usual run time")
         record, from_ms = (
             self._outcomes.find((alert.scope, subject)),
             self._now_ms - alert.window_ms,
@@ -144,29 +153,29 @@ class Measures:
         (completed, _), busy_ms = record.counts_since(from_ms), record.busy_ms_since(from_ms)
         window = format_duration(alert.window_ms / 1000)
         if not completed:
-            return Reading(0, f"no job has completed in the last {window}")
-        return Reading(
+            return MetricReading(0, f"no job has completed in the last {window}")
+        return MetricReading(
             baseline.slowdown(completed, busy_ms),
             f"{_jobs(completed)} in the last {window} ran for {_run_time(busy_ms / completed)} on "
             f"average; the usual run time is {_run_time(baseline.mean_ms)}",
         )
 
-    def _failure_spike(self, alert: Alert, subject: str) -> Reading | None:
+    def _failure_spike(self, alert: Alert, subject: str) -> MetricReading | None:
         if self.baselines is None:
             return None
         baseline = self.baselines.get((alert.scope, subject))
         if baseline is None or not baseline.knows_failure_rate:
-            return Reading(0, "too few jobs have finished to know the usual failure rate")
+            return MetricReading(0, "too few jobs have finished to know the usual failure rate")
         record = self._outcomes.find((alert.scope, subject))
         completed, failed = record.counts_since(self._now_ms - alert.window_ms)
-        return Reading(
+        return MetricReading(
             baseline.failure_spike(completed, failed),
             f"{failed} of {completed + failed} jobs failed in "
             f"{format_duration(alert.window_ms / 1000)}; "
             f"usually {baseline.failure_rate * 100:.1f} % fail",
         )
 
-    def _workers_lost(self, alert: Alert, subject: str) -> Reading:
+    def _workers_lost(self, alert: Alert, subject: str) -> MetricReading:
         """Measure the fraction of workers that were lost during the alert's window.
 
         At the time of each loss, compute which fraction of the workers of that time has been lost
@@ -187,7 +196,7 @@ class Measures:
         ]
         lost_ms = sorted(left_ms for left_ms, each in departures if each.is_lost)
         if not lost_ms:
-            return Reading(0, f"no worker was lost in the last {window}")
+            return MetricReading(0, f"no worker was lost in the last {window}")
         left_ms = sorted(at_ms for at_ms, _ in departures)
         lost_joined_ms = sorted(each.registered_ms for _, each in departures if each.is_lost)
         joined_ms = [each.registered_ms for _, each in departures]
@@ -203,7 +212,9 @@ class Measures:
             for at_ms in dict.fromkeys(lost_ms)
         )
         lost, workers = max(counts, key=lambda count: count[0] / count[1])
-        return Reading(lost / workers, f"lost {lost} of {workers} workers in the last {window}")
+        return MetricReading(
+            lost / workers, f"lost {lost} of {workers} workers in the last {window}"
+        )
 
     @cached_property
     def _registered_ms(self) -> dict[tuple[tuple[str, ...], tuple[str, ...]], list[int]]:
@@ -213,12 +224,14 @@ class Measures:
             found.setdefault((row.spec.queues, row.spec.tasks), []).append(row.registered_ms)
         return found
 
-    def _waiting(self, alert: Alert, subject: str) -> Reading:
+    def _waiting(self, alert: Alert, subject: str) -> MetricReading:
         if subject:
             count = views.queue(self._state, subject).ready
         else:
             count = sum(queue.ready for queue in self._queues.values())
-        return Reading(count, f"{_jobs(count)} {'waits' if count == 1 else 'wait'} for a worker")
+        return MetricReading(
+            count, f"{_jobs(count)} {'waits' if count == 1 else 'wait'} for a worker"
+        )
 
     @cached_property
     def due_ms(self) -> dict[str, int]:
@@ -226,28 +239,28 @@ class Measures:
         a caller may compute it in a thread and assign it."""
         return self._ready.oldest()()
 
-    def _oldest(self, alert: Alert, subject: str) -> Reading:
+    def _oldest(self, alert: Alert, subject: str) -> MetricReading:
         others = (at_ms for name, at_ms in self.due_ms.items() if name != QUEUE)
         due_ms = self.due_ms.get(subject) if subject else min(others, default=None)
         seconds = 0.0 if due_ms is None else max(self._now_ms - due_ms, 0) / 1000
-        return Reading(
+        return MetricReading(
             seconds, f"the oldest job that is due has waited for {format_duration(seconds)}"
         )
 
-    def _workers(self, alert: Alert, subject: str) -> Reading:
+    def _workers(self, alert: Alert, subject: str) -> MetricReading:
         pools = self._state.tables.workers.totals
         queue = subject if alert.scope == "queue" else ""
         count = pools.serving_count(queue, subject if alert.scope == "task" else "")
         if not alert.scope:
             count -= pools.serving_count("", NOTIFY)
         connected_text = "1 worker is connected" if count == 1 else f"{count} workers are connected"
-        return Reading(count, f"{connected_text}, but at least {alert.limit:g} should be")
+        return MetricReading(count, f"{connected_text}, but at least {alert.limit:g} should be")
 
-    def _utilisation(self, alert: Alert, subject: str) -> Reading:
-        slots = views.slots(self._state) - self._notifier_slots
+    def _utilisation(self, alert: Alert, subject: str) -> MetricReading:
+        slots = views.total_slots(self._state) - self._notifier_slots
         running = sum(queue.running for queue in self._queues.values())
         utilisation = running / slots if slots else 0.0
-        return Reading(utilisation, f"{running} of {slots} slots are taken")
+        return MetricReading(utilisation, f"{running} of {slots} slots are taken")
 
     @cached_property
     def _notifier_slots(self) -> int:
@@ -257,7 +270,7 @@ class Measures:
         rows = self._state.tables.workers.values()
         return sum(row.spec.slots for row in rows if row.spec.tasks == (NOTIFY,))
 
-    def _undos(self, alert: Alert, subject: str) -> Reading:
+    def _undos(self, alert: Alert, subject: str) -> MetricReading:
         """Count the workflows with a failed undo whose dead letter was not yet retried or
         deleted."""
         tables = self._state.tables
@@ -268,25 +281,25 @@ class Measures:
             if any(i in tables.dead for step in flow.steps for i in (step.undo_id, *step.undo_bad))
         ]
         if not rows:
-            return Reading(0, "all failed workflows have been undone")
+            return MetricReading(0, "all failed workflows have been undone")
         last, count = rows[-1], len(rows)
         text = "1 workflow is" if count == 1 else f"{count} workflows are"
-        return Reading(
+        return MetricReading(
             count, f"{text} not completely undone; the latest is {last.id} ({last.name})"
         )
 
-    def _checkins(self, alert: Alert, subject: str) -> Reading | None:
+    def _checkins(self, alert: Alert, subject: str) -> MetricReading | None:
         """Measure whether one check-in is unhealthy or, without a subject, how many are."""
         table = checkins(self._state)
         if subject:
             row = table.find(subject)
             if row is None:
-                return Reading(0, "the check-in no longer exists")
+                return MetricReading(0, "the check-in no longer exists")
             is_unhealthy = row.condition(self._now_ms) in PROBLEM_CONDITIONS
             return (
                 None
                 if self._may_retry_soon(row)
-                else Reading(is_unhealthy, describe_checkin(row, self._now_ms))
+                else MetricReading(is_unhealthy, describe_checkin(row, self._now_ms))
             )
         if any(map(self._may_retry_soon, table.rows())):
             return None
@@ -295,7 +308,7 @@ class Measures:
         ]
         text = "1 check-in is" if len(unhealthy) == 1 else f"{len(unhealthy)} check-ins are"
         names = f": {', '.join(unhealthy[:NAMED_MAX])}" if unhealthy else ""
-        return Reading(len(unhealthy), f"{text} late, failed or running for too long{names}")
+        return MetricReading(len(unhealthy), f"{text} late, failed or running for too long{names}")
 
     def _may_retry_soon(self, row: Checkin) -> bool:
         """Return whether the check-in may be late only because there was no leader. In that case
@@ -304,14 +317,14 @@ class Measures:
             return False
         return row.condition(self._now_ms) in ("late", "overrunning")
 
-    def _silence(self, alert: Alert, subject: str) -> Reading:
+    def _silence(self, alert: Alert, subject: str) -> MetricReading:
         last_ms = self.succeeded_ms(alert)
         # The replicated time is coarse, so the success may have been slightly later.
         if last_ms < alert.succeeded_ms:
             last_ms = alert.succeeded_ms + success_record_interval_ms(alert)
         last_ms = last_ms or alert.changed_ms
         seconds = max(self._now_ms - last_ms, 0) / 1000
-        return Reading(seconds, f"no job has succeeded for {format_duration(seconds)}")
+        return MetricReading(seconds, f"no job has succeeded for {format_duration(seconds)}")
 
 
 def success_record_interval_ms(alert: Alert) -> int:

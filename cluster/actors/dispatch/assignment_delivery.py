@@ -7,12 +7,12 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any
 
-from cluster.actors.dispatch.assignment_wire_format import Assigned, AssignedTogether
+from cluster.actors.dispatch.assignment_wire_format import AssignedColumns, AssignedJobs
 from cluster.actors.payloads.command_encryption import AWAITS_KEY
 from cluster.actors.payloads.tenant_key_cache import DataKeys
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services_for_api import AttemptError, NotLeader, OutcomeUnknown, Overloaded
-from cluster.actors.workers.registry import WorkerRegistry, cancelled_since
+from cluster.actors.workers.registry import WorkerRegistry, cancelled_before_send
 from cluster.actors.workers.session import Session
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.failed_attempts import is_stopping
@@ -25,7 +25,7 @@ RETRY_S = 0.01  # The pause after a rejected proposal, which prevents a busy loo
 RUNNING = lifecycle.RUNNING
 
 
-class Delivery:
+class AssignmentSender:
     """Delivers assigned jobs. `spawn` runs follow-up work in a task, and `wake_dispatcher` is
     called when credit was not used."""
 
@@ -66,7 +66,7 @@ class Delivery:
         self.sent_total += len(sendable)
         data_keys = self._proposer.sealer.data_keys
         tables, decryptor = self._raft.state.tables, data_keys if data_keys.is_on else None
-        assigned = Assigned(
+        assigned = AssignedJobs(
             sendable, tables.checkpoints, decryptor, tables.functions, have_extras=have_extras
         )
         session.sink.send_jobs(assigned)  # The sink is usually a `WorkerConnection`.
@@ -82,7 +82,7 @@ class Delivery:
         if session.sink is None or not is_current:
             return False
         self.sent_total += count
-        session.sink.send_jobs(AssignedTogether(started))
+        session.sink.send_jobs(AssignedColumns(started))
         return True
 
     def _sendable_jobs(self, session: Session, jobs: Sequence[Job]) -> tuple[Sequence[Job], bool]:
@@ -128,7 +128,7 @@ class Delivery:
         find_row = state.tables.jobs.row
         rows = [find_row(job.id) for job in rows_of(jobs, state) if job.state == lifecycle.SKIPPED]
         now = [now for now in rows if now and now.state == RUNNING and now.worker_id == worker_id]
-        return now + cancelled_since(state, ids_of(jobs))
+        return now + cancelled_before_send(state, ids_of(jobs))
 
     async def _postpone(self, worker_id: int, jobs: Sequence[Job]) -> None:
         errors = [

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 HOMOGENEOUS_MIN = 4  # Smaller groups are not worth a header.
 
 
-class Assigned:
+class AssignedJobs:
     """Converts jobs that were just assigned to a worker into the form in which they are sent. The
     jobs are live rows of the state, so convert them before the next entry is applied.
     """
@@ -105,7 +105,7 @@ class Assigned:
         return self._data_keys.decrypt(text, self._data_keys.owner_of(queue))
 
 
-class AssignedTogether(Assigned):
+class AssignedColumns(AssignedJobs):
     """Converts newly assigned jobs that are already stored as columns, and avoids building rows."""
 
     def __init__(self, started: StartedJobs) -> None:
@@ -113,7 +113,7 @@ class AssignedTogether(Assigned):
         self._started = started
 
     def rows(self) -> list[Assignment]:
-        return Assigned(self._started.rows(), have_extras=False).rows()
+        return AssignedJobs(self._started.rows(), have_extras=False).rows()
 
     def columns(self) -> tuple[list[HomogeneousJobs], list[Assignment]]:
         groups, ungrouped = self._started.columns(HOMOGENEOUS_MIN)
@@ -122,7 +122,7 @@ class AssignedTogether(Assigned):
             spec = spec_row.spec
             header = spec.name, spec.queue, spec.timeout_ms, spec.max_retries
             homogeneous.append(HomogeneousJobs(*header, ids, attempts, payloads))
-        return homogeneous, Assigned(ungrouped, have_extras=False).rows() if ungrouped else []
+        return homogeneous, AssignedJobs(ungrouped, have_extras=False).rows() if ungrouped else []
 
 
 def _by_spec(jobs: Sequence[Job]) -> tuple[list[tuple[SpecRow, list[Job]]], list[Job]]:

@@ -29,8 +29,8 @@ from cluster.actors.dispatch.spot_worker_rebalancing import PreemptionCosts
 from cluster.actors.workers.session import Session
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.tables import Job
-from cluster.policy.dispatch.hash_ring import Ring
-from quorate.wire.parsing.worker_price_label import PREEMPTIBLE
+from cluster.policy.dispatch.hash_ring import HashRing
+from quorate.wire.parsing.worker_price_label import PREEMPTIBLE_LABEL
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
@@ -49,7 +49,7 @@ ANY = "*"
 
 LaneKey = tuple[str, str]
 # A heap entry. It starts with an upper bound of the pool's best credit, negated.
-PoolHeapEntry = tuple[int, int, "Pool"]
+PoolHeapEntry = tuple[int, int, "DispatchPool"]
 
 
 class PoolGroup:
@@ -61,28 +61,28 @@ class PoolGroup:
         self.tasks = tasks
         self.is_last = is_deprioritised
         self.is_preemptible = is_preemptible
-        self.pools: dict[Pool, None] = {}
+        self.pools: dict[DispatchPool, None] = {}
         self.free = self.members = 0
         self._heap: list[PoolHeapEntry] = []  # a heap
         self._entry_by_pool: dict[
-            Pool, PoolHeapEntry
+            DispatchPool, PoolHeapEntry
         ] = {}  # Each pool's current heap entry. Others are stale.
         self._tie_breakers = count()  # Breaks ties, because pools are not comparable.
 
-    def add(self, pool: Pool) -> None:
+    def add(self, pool: DispatchPool) -> None:
         self.pools[pool] = None
         self.free += pool.size
         self.members += pool.members
         if (first := pool.best_worker()) is not None:
             self.raise_credit(pool, first.credit)
 
-    def remove(self, pool: Pool) -> None:
+    def remove(self, pool: DispatchPool) -> None:
         del self.pools[pool]
         self.free -= pool.size
         self.members -= pool.members
         self._entry_by_pool.pop(pool, None)
 
-    def raise_credit(self, pool: Pool, credit: int) -> None:
+    def raise_credit(self, pool: DispatchPool, credit: int) -> None:
         """Record that a worker of this pool now has `credit`."""
         current_entry = self._entry_by_pool.get(pool)
         if current_entry is not None and -current_entry[0] >= credit:
@@ -122,20 +122,22 @@ class PoolGroup:
 class PoolIndex:
     """An index of all pools, used when there are more than MANY_POOLS."""
 
-    def __init__(self, pools: Iterable[Pool]) -> None:
+    def __init__(self, pools: Iterable[DispatchPool]) -> None:
         # By queue, then by (tasks, is_last, is_preemptible).
         self._groups: dict[str, dict[tuple[frozenset[str], bool, bool], PoolGroup]] = {}
         self._serving: dict[LaneKey, list[PoolGroup]] = {}
         # Invariant: if a worker could take a job, the job's lane is in `news` or the worker's pool
         # is in `_freed_pools`.
         self.news: dict[AnyLane, None] = {}
-        self._freed_pools: dict[Pool, None] = {}
-        self._wildcard_pools: dict[Pool, None] = {}  # Pools that offer `*` are always checked.
+        self._freed_pools: dict[DispatchPool, None] = {}
+        self._wildcard_pools: dict[
+            DispatchPool, None
+        ] = {}  # Pools that offer `*` are always checked.
         self._version = -1  # The version of the ready queues.
         for pool in pools:
             self.add(pool)
 
-    def add(self, pool: Pool) -> None:
+    def add(self, pool: DispatchPool) -> None:
         group_key = pool.task_names, pool.is_last, pool.is_preemptible
         for queue in (ANY,) if pool.any_queue else dict.fromkeys(pool.queues):
             groups = self._groups.setdefault(queue, {})
@@ -150,7 +152,7 @@ class PoolIndex:
         pool.discard_cached_lanes()
         self._freed_pools[pool] = None
 
-    def remove(self, pool: Pool) -> None:
+    def remove(self, pool: DispatchPool) -> None:
         group_key = pool.task_names, pool.is_last, pool.is_preemptible
         for queue in (ANY,) if pool.any_queue else dict.fromkeys(pool.queues):
             groups = self._groups[queue]
@@ -172,14 +174,14 @@ class PoolIndex:
         for name in names:
             self._serving.pop((queue, name), None)
 
-    def on_worker_available(self, pool: Pool, credit: int) -> None:
+    def on_worker_available(self, pool: DispatchPool, credit: int) -> None:
         """Record that a worker with `credit` was added to the pool's available workers."""
         for group in pool.groups:
             group.free += 1
             group.raise_credit(pool, credit)
         self._freed_pools[pool] = None
 
-    def on_worker_unavailable(self, pool: Pool) -> None:
+    def on_worker_unavailable(self, pool: DispatchPool) -> None:
         """Record that a worker was removed from the pool's available workers."""
         for group in pool.groups:
             group.free -= 1
@@ -204,14 +206,14 @@ class PoolIndex:
 
     def candidate_pools(
         self, ready: ReadyQueues, pools_max: int, *, is_last: bool
-    ) -> list[tuple[Pool, LaneHeaps]]:
+    ) -> list[tuple[DispatchPool, LaneHeaps]]:
         """Return pools that may get a job now, each with its lanes. The list may be incomplete, but
         it is empty only if there is no such pool."""
         if self._version != ready.version:
             self._version = ready.version
             ready.subscribe(self)
         ready.publish_changes()
-        candidates: dict[Pool, None] = {}
+        candidates: dict[DispatchPool, None] = {}
         for lane in [*self.news]:
             groups = [group for group in self.serving(lane.key) if group.free]
             if not groups or is_empty(lane) or not ready.may_start(*lane.key):
@@ -248,7 +250,7 @@ def _may_start(ready: ReadyQueues, lane: AnyLane) -> bool:
     return head is not None and head[0] < held_from and ready.startable_count(lane) > 0
 
 
-def pools_with_most_credit(groups: Sequence[PoolGroup], wanted: int) -> list[Pool]:
+def pools_with_most_credit(groups: Sequence[PoolGroup], wanted: int) -> list[DispatchPool]:
     """Return up to `wanted` pools that together hold the `wanted` workers with the most credit."""
     if len(groups) == 1:
         return [pool for _, _, pool in groups[0].best_pool_entries(wanted)]
@@ -258,17 +260,17 @@ def pools_with_most_credit(groups: Sequence[PoolGroup], wanted: int) -> list[Poo
 
 # -- available worker index ------------------------------------------------------------------------
 
-Offer = tuple[tuple[str, ...], tuple[str, ...], bool, bool]
-Kind = TypeVar("Kind", "Pool", PoolGroup)
+PoolSignature = tuple[tuple[str, ...], tuple[str, ...], bool, bool]
+PoolOrGroup = TypeVar("PoolOrGroup", "DispatchPool", PoolGroup)
 
 
-class Pool:
+class DispatchPool:
     """Workers that offer the same queues and tasks. `members` counts all of them, and `size` counts
     those with credit."""
 
     def __init__(
         self,
-        capacity: Capacity,
+        capacity: DispatchPools,
         queues: tuple[str, ...],
         tasks: tuple[str, ...],
         is_deprioritised: bool,
@@ -281,7 +283,7 @@ class Pool:
         self.is_preemptible = is_preemptible
         self.members = 0
         self.size = 0
-        self.ring: Ring | None = None  # The hash ring for sticky routing, built on first use.
+        self.ring: HashRing | None = None  # The hash ring for sticky routing, built on first use.
         # OrderedDict, because a plain dict is slow to find its first entry after many deletions.
         self._by_credit: dict[int, OrderedDict[Session, None]] = {}
         self._credits: list[int] = []  # a heap of the keys, negated
@@ -355,12 +357,12 @@ class Pool:
         self._served_lanes = None
 
 
-class Capacity:
+class DispatchPools:
     """All worker pools of this leader. `state` is used to find jobs that others depend on."""
 
     def __init__(self, state: Callable[[], State] | None = None) -> None:
-        self._pools: dict[Offer, Pool] = {}
-        self._serving: dict[tuple[str, str], list[Pool]] = {}
+        self._pools: dict[PoolSignature, DispatchPool] = {}
+        self._serving: dict[tuple[str, str], list[DispatchPool]] = {}
         self.pool_index: PoolIndex | None = None  # Created once there are many pools.
         self._deprioritised_pools = self._preemptible_pools = 0  # Numbers of pools.
         self.has_deprioritised = False  # Whether any pool is deprioritised.
@@ -373,11 +375,11 @@ class Capacity:
         """Make the worker eligible for the queues and tasks in `spec`."""
         if self.news is not None:
             self.news[session] = None
-        is_preemptible = spec.labels.get(PREEMPTIBLE) == "true"
+        is_preemptible = spec.labels.get(PREEMPTIBLE_LABEL) == "true"
         offer = (spec.queues, spec.tasks, session.is_last, is_preemptible)
         pool = self._pools.get(offer)
         if pool is None:
-            pool = self._pools[offer] = Pool(self, *offer)
+            pool = self._pools[offer] = DispatchPool(self, *offer)
             self._on_pool_changed(pool, 1)
         if session.pool is pool:
             return
@@ -401,7 +403,7 @@ class Capacity:
             del self._pools[offer]
             self._on_pool_changed(pool, -1)
 
-    def _on_pool_changed(self, changed: Pool, delta: int) -> None:
+    def _on_pool_changed(self, changed: DispatchPool, delta: int) -> None:
         """Update the indexes after a pool was added (`delta` is 1) or removed (-1)."""
         self._serving.clear()
         if self.pool_index is None and len(self._pools) > MANY_POOLS:
@@ -421,7 +423,7 @@ class Capacity:
         self._pools, self._serving, self.has_deprioritised, self.is_mixed = {}, {}, False, False
         self.pool_index, self._deprioritised_pools, self._preemptible_pools = None, 0, 0
 
-    def pools(self, *, is_last: bool = False) -> Iterator[Pool]:
+    def pools(self, *, is_last: bool = False) -> Iterator[DispatchPool]:
         """Yield the pools that have a worker with credit."""
         return (pool for pool in self._pools.values() if pool.size and pool.is_last is is_last)
 
@@ -446,7 +448,7 @@ class Capacity:
         found: list[tuple[int, int]] = []
         for pool in _prefer_normal(self._pools_serving(lane)):
             if pool.ring is None:
-                pool.ring = Ring()
+                pool.ring = HashRing()
                 for session in sessions:
                     if session.pool is pool:
                         pool.ring.add(session.worker_id)
@@ -496,7 +498,7 @@ class Capacity:
 
     def _free_pools(
         self, lane: tuple[str, str], wanted: int, is_preemptible: bool | None = None
-    ) -> tuple[list[Pool], int]:
+    ) -> tuple[list[DispatchPool], int]:
         """Return pools that include the lane's `wanted` workers with the most credit, and the
         number of workers with credit. Deprioritised pools count only if there are no others."""
         if self.pool_index is not None:
@@ -519,7 +521,7 @@ class Capacity:
     ) -> list[Recipient]:  # fmt: skip
         pools, free_workers = self._free_pools(lane, min(count, recipients_max), is_preemptible)
         recipients: list[Recipient] = []
-        removed: list[tuple[Session, Pool]] = []
+        removed: list[tuple[Session, DispatchPool]] = []
         try:
             while count and free_workers and len(recipients) < recipients_max:
                 session, pool = _worker_with_most_credit(pools)
@@ -543,7 +545,7 @@ class Capacity:
         pools = self._pools_serving(lane.key)
         return sum(pool.size for pool in pools if pool.is_last is is_last)
 
-    def _pools_serving(self, lane: tuple[str, str]) -> list[Pool]:
+    def _pools_serving(self, lane: tuple[str, str]) -> list[DispatchPool]:
         pools = self._serving.get(lane)
         if pools is None:
             if len(self._serving) >= CACHED_LANES_MAX:
@@ -564,22 +566,22 @@ class Recipient(NamedTuple):
     share: int
 
 
-class Share(NamedTuple):
+class WorkerShare(NamedTuple):
     """Jobs that were taken from the ready queues for a worker, and deducted from its credit."""
 
     session: Session
     jobs: Sequence[Job]
 
 
-def _prefer_normal(pools: list[Kind]) -> list[Kind]:
+def _prefer_normal(pools: list[PoolOrGroup]) -> list[PoolOrGroup]:
     """Filter out deprioritised pools or groups, unless there are no others."""
     return [pool for pool in pools if not pool.is_last] or pools
 
 
-def _worker_with_most_credit(pools: list[Pool]) -> tuple[Session, Pool]:
+def _worker_with_most_credit(pools: list[DispatchPool]) -> tuple[Session, DispatchPool]:
     """Return the worker with the most credit, and its pool. At least one worker must have
     credit."""
-    best: tuple[Session, Pool] | None = None
+    best: tuple[Session, DispatchPool] | None = None
     for pool in pools:
         first = pool.best_worker()
         if first is not None and (best is None or first.credit > best[0].credit):

@@ -13,8 +13,8 @@ from itertools import chain
 from typing import Any
 
 from cluster.actors.actor import Actor
-from cluster.actors.dispatch.assignment_delivery import RETRY_S, Delivery
-from cluster.actors.dispatch.available_worker_index import Share
+from cluster.actors.dispatch.assignment_delivery import RETRY_S, AssignmentSender
+from cluster.actors.dispatch.available_worker_index import WorkerShare
 from cluster.actors.dispatch.divide_jobs_among_workers import LIMITED_AT_ONCE, divide_jobs
 from cluster.actors.dispatch.placement import Placement
 from cluster.actors.dispatch.poison_job_quarantine import Quarantine
@@ -72,12 +72,12 @@ class Dispatcher(Actor):
         self._in_flight = 0  # Unanswered assignments and follow-up tasks.
         self._jobs_in_flight = 0
         # Results not yet processed.
-        self._queued_results: deque[tuple[list[Share], Result]] = deque()
+        self._queued_results: deque[tuple[list[WorkerShare], Result]] = deque()
         self._tasks: set[asyncio.Task[None]] = set()
         self._is_throttled = (
             False  # A round ended early because too many assignments were in flight.
         )
-        self.delivery = Delivery(raft, proposer, registry, self._spawn, self._wake_later)
+        self.delivery = AssignmentSender(raft, proposer, registry, self._spawn, self._wake_later)
         raft.on_effects(
             self._on_effects, "jobs_ready", "workers_changed", "controls_changed",
             "limits_changed", "places_freed", "jobs_finished", "jobs_retrying",
@@ -238,7 +238,7 @@ class Dispatcher(Actor):
 
     # -- assigning -------------------------------------------------------------------------------
 
-    def _assign(self, shares: list[Share]) -> bool:
+    def _assign(self, shares: list[WorkerShare]) -> bool:
         """Propose the assignments. Return False if the proposer rejected them at once."""
         callback = _AssignmentCallback(self, shares)
         self._in_flight += len(shares)
@@ -250,7 +250,7 @@ class Dispatcher(Actor):
             return False
         return True
 
-    def on_assignment_result(self, shares: list[Share], result: Result) -> None:
+    def on_assignment_result(self, shares: list[WorkerShare], result: Result) -> None:
         """Handle an assignment's result. With many jobs in flight, spread the work over several
         turns of the event loop."""
         if self._jobs_in_flight <= DELIVERED_AT_ONCE and not self._queued_results:
@@ -270,7 +270,7 @@ class Dispatcher(Actor):
         if self._queued_results:
             asyncio.get_running_loop().call_soon(self._deliver_queued_results)
 
-    def _deliver_shares(self, shares: list[Share], result: Result) -> None:
+    def _deliver_shares(self, shares: list[WorkerShare], result: Result) -> None:
         self._clear_in_flight(shares)
         if not isinstance(result, Settled):
             self._requeue(shares)
@@ -281,7 +281,7 @@ class Dispatcher(Actor):
                 self.delivery.deliver(session, jobs, len(jobs))
         self._count_finished(len(shares), _jobs_in(shares))
 
-    def on_assignment_failed(self, shares: list[Share], error: Exception) -> None:
+    def on_assignment_failed(self, shares: list[WorkerShare], error: Exception) -> None:
         """Handle an assignment that failed. This node may still be the leader, for example if it is
         only overloaded."""
         if isinstance(error, OutcomeUnknown):
@@ -291,27 +291,27 @@ class Dispatcher(Actor):
             self._requeue(shares)
         self._count_finished(len(shares), _jobs_in(shares))
 
-    def _clear_in_flight(self, shares: list[Share]) -> None:
+    def _clear_in_flight(self, shares: list[WorkerShare]) -> None:
         for _, jobs in shares:
             job_ids = ids_of(jobs)
             self._ready.clear_in_flight(job_ids)
             self._placement.clear_in_flight(job_ids)
             self._quarantine.clear_in_flight(job_ids)
 
-    def _requeue(self, shares: list[Share]) -> None:
+    def _requeue(self, shares: list[WorkerShare]) -> None:
         """Put the jobs back after a failed assignment, so that any worker can take them."""
         for session, jobs in reversed(shares):
             self._ready.requeue(rows_of(jobs, self._raft.state))
             session.refund(len(jobs))
         self._wake_later()
 
-    def _requeue_refused(self, shares: list[Share], refused: set[int]) -> None:
-        """Return refused jobs to their queues. `Delivery.deliver` refunds their credit."""
+    def _requeue_refused(self, shares: list[WorkerShare], refused: set[int]) -> None:
+        """Return refused jobs to their queues. `AssignmentSender.deliver` refunds their credit."""
         for _, jobs in reversed(shares):
             refused_jobs = [job for job in rows_of(jobs, self._raft.state) if job.id in refused]
             self._ready.requeue([*filter(self._is_live, refused_jobs)])
 
-    async def _resolve_unknown(self, shares: list[Share]) -> None:
+    async def _resolve_unknown(self, shares: list[WorkerShare]) -> None:
         """Resolve an assignment with an unknown outcome.
 
         While this node leads, any later commit makes the outcome visible in the state. Otherwise
@@ -347,7 +347,7 @@ class _AssignmentCallback:
 
     __slots__ = ("_dispatcher", "_shares")
 
-    def __init__(self, dispatcher: Dispatcher, shares: list[Share]) -> None:
+    def __init__(self, dispatcher: Dispatcher, shares: list[WorkerShare]) -> None:
         self._dispatcher = dispatcher
         self._shares = shares
 
@@ -358,9 +358,9 @@ class _AssignmentCallback:
         self._dispatcher.on_assignment_failed(self._shares, error)
 
 
-def _bundles(shares: list[Share], jobs_max: int) -> Iterator[list[Share]]:
+def _bundles(shares: list[WorkerShare], jobs_max: int) -> Iterator[list[WorkerShare]]:
     """Group shares into commands of up to `jobs_max` jobs. A larger share gets its own command."""
-    bundle: list[Share] = []
+    bundle: list[WorkerShare] = []
     count = 0
     for share in shares:
         count += len(share.jobs)
@@ -372,11 +372,11 @@ def _bundles(shares: list[Share], jobs_max: int) -> Iterator[list[Share]]:
         yield bundle
 
 
-def _jobs_in(shares: list[Share]) -> int:
+def _jobs_in(shares: list[WorkerShare]) -> int:
     return sum(len(jobs) for _, jobs in shares)
 
 
-def _command(shares: list[Share]) -> Command:
+def _command(shares: list[WorkerShare]) -> Command:
     if len(shares) == 1:
         session, jobs = shares[0]
         return AssignJobs(session.worker_id, ids_of(jobs))

@@ -6,7 +6,12 @@ from collections.abc import Iterator, Sequence
 from heapq import heapify, heappop, heappush
 from operator import attrgetter
 
-from cluster.actors.dispatch.available_worker_index import Capacity, Pool, Recipient, Share
+from cluster.actors.dispatch.available_worker_index import (
+    DispatchPool,
+    DispatchPools,
+    Recipient,
+    WorkerShare,
+)
 from cluster.actors.dispatch.queues.lane_heaps import AnyLane
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.dispatch.spot_worker_rebalancing import PreemptibleRebalancer
@@ -20,11 +25,11 @@ LIMITED_AT_ONCE = 1_000  # Jobs per pass while limits must be checked for each.
 
 class _WorkerPass:
     """Hands out ready jobs in one pass over the workers with credit. Each worker gets at most one
-    batch of jobs (a `Share`).
+    batch of jobs (a `WorkerShare`).
     """
 
     def __init__(
-        self, capacity: Capacity, ready: ReadyQueues, shares_max: int, *, is_last: bool = False
+        self, capacity: DispatchPools, ready: ReadyQueues, shares_max: int, *, is_last: bool = False
     ) -> None:
         self._capacity = capacity
         self._ready = ready
@@ -41,12 +46,12 @@ class _WorkerPass:
         self._workers_left: dict[
             AnyLane, int
         ] = {}  # By lane, the workers that still get a share of it.
-        self._served_workers: list[tuple[Session, Pool]] = []
+        self._served_workers: list[tuple[Session, DispatchPool]] = []
         self._jobs_taken = 0  # jobs
         self._shares_max = shares_max
         self._taken_max = TAKEN_AT_ONCE if ready.headroom is None else LIMITED_AT_ONCE
 
-    def shares(self, jobs_max: int) -> list[Share]:
+    def shares(self, jobs_max: int) -> list[WorkerShare]:
         if not self._pools:
             return []
         heads = [  # Most credit first. The pool's index breaks ties.
@@ -55,7 +60,7 @@ class _WorkerPass:
             if (first := pool.best_worker()) is not None
         ]
         heapify(heads)
-        shares: list[Share] = []
+        shares: list[WorkerShare] = []
         try:
             while heads and len(shares) < self._shares_max and self._jobs_taken < self._taken_max:
                 _, pool_position = heappop(heads)
@@ -129,7 +134,7 @@ class _WorkerPass:
         return -(-ready_count // free_workers)
 
 
-def _distribute(recipients: list[Recipient], jobs: Sequence[Job]) -> Iterator[Share]:
+def _distribute(recipients: list[Recipient], jobs: Sequence[Job]) -> Iterator[WorkerShare]:
     """Split `jobs` among the workers in order, and deduct their credit."""
     offset = 0
     if len(jobs) < BULK_ASSIGN_MIN * len(recipients):
@@ -139,7 +144,7 @@ def _distribute(recipients: list[Recipient], jobs: Sequence[Job]) -> Iterator[Sh
         offset += share
         if worker_jobs:
             session.credit -= len(worker_jobs)
-            yield Share(session, worker_jobs)
+            yield WorkerShare(session, worker_jobs)
 
 
 def _reduce_evenly(recipients: list[Recipient], count: int) -> list[Recipient]:
@@ -152,8 +157,8 @@ def _reduce_evenly(recipients: list[Recipient], count: int) -> list[Recipient]:
 
 
 def divide_jobs(
-    capacity: Capacity, ready: ReadyQueues, jobs_max: int, shares_max: int
-) -> list[Share]:
+    capacity: DispatchPools, ready: ReadyQueues, jobs_max: int, shares_max: int
+) -> list[WorkerShare]:
     """Divide ready jobs among the workers, most credit first, and return each worker's share. A
     share has at most `jobs_max` jobs. An empty result means that no worker can take any waiting
     job.
@@ -165,6 +170,8 @@ def divide_jobs(
         capacity.preemption_costs.reload_if_due()
         jobs_by_worker = PreemptibleRebalancer(capacity, ready.sticky).rebalance(shares)
         return (
-            shares if jobs_by_worker is None else [Share(*each) for each in jobs_by_worker.items()]
+            shares
+            if jobs_by_worker is None
+            else [WorkerShare(*each) for each in jobs_by_worker.items()]
         )
     return shares

@@ -15,8 +15,8 @@ from cluster.actors.dispatch.dispatcher import ASSIGN_JOBS_MAX, Dispatcher
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.proposals.proposer import Proposal, Proposer
 from cluster.actors.services_for_api import OutcomeUnknown
-from cluster.actors.workers.completion_merging import Report
-from cluster.actors.workers.registry import WorkerRegistry, cancelled_since
+from cluster.actors.workers.completion_merging import CompletionReport
+from cluster.actors.workers.registry import WorkerRegistry, cancelled_before_send
 from cluster.actors.workers.session import Session
 from cluster.machine.command_results import AssignedIds, Result
 from cluster.machine.commands import AssignNew, AssignRun, AssignSubmitted, JobGroup, MixedGroup
@@ -136,7 +136,7 @@ class ImmediateDispatch:
             for recipient in recipients
         ]
 
-    def assign_successors(self, reports: Sequence[Report]) -> list[Proposal]:
+    def assign_successors(self, reports: Sequence[CompletionReport]) -> list[Proposal]:
         """Do what `assign_groups` does, for jobs that the reported completions may make ready. They
         go to the worker that ran the preceding job, if it has credit."""
         watched = self._raft.state.tables.watched
@@ -204,7 +204,7 @@ class ImmediateDispatch:
         found = state.tables.jobs.rows_of(job_ids)
         if len(found) < len(job_ids):
             # A job that was cancelled meanwhile is no longer live, but it still has to be released.
-            found += cancelled_since(state, job_ids)
+            found += cancelled_before_send(state, job_ids)
         # Skip jobs that were assigned again since. After a restore, a first attempt may exceed 1.
         rows = [row for row in found if row.attempt == state.first_attempt(row.id)]
         delivery.deliver(session, rows, reserved)

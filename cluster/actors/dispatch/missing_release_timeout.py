@@ -16,10 +16,10 @@ from cluster.actors.dispatch.queues.lanes import Lane
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
-from cluster.machine.command_results import PerJob
-from cluster.machine.feature_level_support import is_known
+from cluster.machine.command_results import PerJobCodes
+from cluster.machine.feature_level_support import is_allowed_at_level
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import ExpireOfRelease
 from cluster.machine.workers.job_requirements import RequirementChecker, release_of, with_release
@@ -29,10 +29,10 @@ CHECKS_PER_WAIT = 60  # Checks per waiting period.
 CHECK_INTERVAL_S_MIN = 0.25
 JOBS_AT_ONCE = 1_000
 
-Kind = tuple[str, str, str]  # (queue, task, release)
+QueueTaskRelease = tuple[str, str, str]  # (queue, task, release)
 
 
-class ReleaseWatch(Actor):
+class MissingReleaseMonitor(Actor):
     """Expires jobs after their release has had no worker for `wait_s` seconds."""
 
     name = "releases"
@@ -46,7 +46,9 @@ class ReleaseWatch(Actor):
         self._clock = clock
         self._ready = ready
         self._wait_s = wait_s
-        self._missing_since_ms: dict[Kind, int] = {}  # Since when the release has had no worker.
+        self._missing_since_ms: dict[
+            QueueTaskRelease, int
+        ] = {}  # Since when the release has had no worker.
 
     async def on_start(self) -> None:
         self._missing_since_ms.clear()
@@ -56,7 +58,9 @@ class ReleaseWatch(Actor):
         self._call_in(max(self._wait_s / CHECKS_PER_WAIT, CHECK_INTERVAL_S_MIN), self.tell, "check")
 
     async def receive(self, message: Any) -> None:
-        if self._ready.has_placed and is_known(ExpireOfRelease, self._raft.feature_level):
+        if self._ready.has_placed and is_allowed_at_level(
+            ExpireOfRelease, self._raft.feature_level
+        ):
             await self._check()
         else:
             self._missing_since_ms.clear()
@@ -64,7 +68,7 @@ class ReleaseWatch(Actor):
 
     async def _check(self) -> None:
         slices, previously_missing, now_ms = (
-            Slices(self._clock),
+            TimeSlicer(self._clock),
             self._missing_since_ms,
             self._clock.monotonic_ms(),
         )
@@ -97,7 +101,7 @@ class ReleaseWatch(Actor):
                 result = await self._proposer.propose(ExpireOfRelease(release, job_ids, message))
             except (NotLeader, OutcomeUnknown, Overloaded):
                 return  # The next check finds these jobs again.
-            if not isinstance(result, PerJob) or 0 not in result.codes:
+            if not isinstance(result, PerJobCodes) or 0 not in result.codes:
                 return
 
 

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from sortedcontainers import SortedList
 
-from cluster.actors.dispatch.available_worker_index import Pool, Share
+from cluster.actors.dispatch.available_worker_index import DispatchPool, WorkerShare
 from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 from cluster.actors.dispatch.queues.lane_heaps import (
     DEFAULT_GROUP,
@@ -45,7 +45,7 @@ from cluster.machine.workers.job_requirements import (
     offered_amount,
     preferences_met,
 )
-from cluster.policy.dispatch.hash_ring import RING_SIZE, Ring
+from cluster.policy.dispatch.hash_ring import RING_SIZE, HashRing
 from cluster.raft_state import RaftState
 from cluster.schedule_timing_types import COUNT_MAX
 
@@ -135,14 +135,14 @@ class Placement:
                 self._in_flight_resources.reserve(*assignment, -1)
                 self._settled_workers.add(assignment[0])
 
-    def place_jobs(self, jobs_max: int) -> list[Share]:
+    def place_jobs(self, jobs_max: int) -> list[WorkerShare]:
         """Match ready jobs that require labels or resources to workers, and return each worker's
         share. If there is no share and `has_more_work` is False, no job can be placed.
         """
         self._budget, self.has_more_work = CHECKS_AT_ONCE, False
         self._unmet_demands.clear()
         self._collect_changes()
-        shares: list[Share] = []
+        shares: list[WorkerShare] = []
         for _, lane, candidates in sorted(self._startable_lanes(), key=itemgetter(0)):
             if self._budget <= 0:
                 self.has_more_work = True
@@ -390,8 +390,10 @@ class Placement:
             self._unmet_demands[demand_key] = wants.resources
         return found
 
-    def _serve(self, lane: KeyedLane, candidates: CandidateSessions, jobs_max: int) -> list[Share]:
-        wants, shares = lane.wants, list[Share]()
+    def _serve(
+        self, lane: KeyedLane, candidates: CandidateSessions, jobs_max: int
+    ) -> list[WorkerShare]:
+        wants, shares = lane.wants, list[WorkerShare]()
         assert wants is not None
         if lane.queue in self._ready.sticky:
             return self._serve_by_key(
@@ -412,7 +414,7 @@ class Placement:
             workers_by_score[score] -= 1
             placed_max = min(self._jobs_that_fit(session, wants), even_share)
             if jobs := self._take(lane, session, suitable, placed_max, jobs_max):
-                shares.append(Share(session, jobs))
+                shares.append(WorkerShare(session, jobs))
         return shares
 
     def _take(
@@ -482,11 +484,11 @@ class Placement:
 
     def _serve_by_key(
         self, lane: KeyedLane, wants: Wants, eligible: list[Session], jobs_max: int
-    ) -> list[Share]:
+    ) -> list[WorkerShare]:
         """Assign the jobs of a queue with sticky routing. Among equally preferred workers, each job
         goes to the one that is nearest to its key on the hash ring.
         """
-        ring, jobs_by_worker = Ring(), dict[Session, list[Job]]()
+        ring, jobs_by_worker = HashRing(), dict[Session, list[Job]]()
         score_of, _ = self._scoring(lane, wants)
         scores = {session: score_of(session) for session in eligible}
         for session in eligible:
@@ -508,7 +510,7 @@ class Placement:
                 break
             jobs_max -= len(jobs)
             jobs_by_worker.setdefault(session, []).extend(jobs)
-        return [Share(session, jobs) for session, jobs in jobs_by_worker.items()]
+        return [WorkerShare(session, jobs) for session, jobs in jobs_by_worker.items()]
 
     def _jobs_that_fit(self, session: Session, wants: Wants) -> int:
         """Return how many jobs with these requirements fit into the worker's free resources."""
@@ -586,7 +588,7 @@ class ParkedLanes:
             del self._lanes[lane.key]
 
     def matching(
-        self, pool: Pool, labels: Mapping[str, str], after: ParkedEntry | None
+        self, pool: DispatchPool, labels: Mapping[str, str], after: ParkedEntry | None
     ) -> Iterator[ParkedEntry]:
         """Yield the lanes after `after` that may fit a worker with this pool and these labels."""
         found: list[Any] = []
@@ -613,7 +615,7 @@ MISSES_MAX, RESERVATION_RETRY_MS = (
 )  # After MISSES_MAX failed reservations, pause for RESERVATION_RETRY_MS.
 
 
-class Reservation(NamedTuple):
+class WorkerReservation(NamedTuple):
     """A worker's reservation for a job that needs many resources: the job's lane, and the latest
     time at which the worker is free.
     """
@@ -634,7 +636,7 @@ class ReservedWorkers:
         self._raft = raft
         self._registry = registry
         self._may_start = may_start
-        self._reservations: dict[int, Reservation] = {}
+        self._reservations: dict[int, WorkerReservation] = {}
         self._queued: dict[KeyedLane, None] = {}  # The lanes in the heap below.
         # By the time at which each qualifies.
         self._due_heap: list[tuple[int, int, KeyedLane]] = []
@@ -726,5 +728,5 @@ class ReservedWorkers:
             if best is None or free_ms < best[0]:
                 best = free_ms, worker_id
         if best is not None:
-            self._reservations[best[1]] = Reservation(lane, best[0])
+            self._reservations[best[1]] = WorkerReservation(lane, best[0])
         return best is not None

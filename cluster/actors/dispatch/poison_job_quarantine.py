@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from cluster.actors.dispatch.available_worker_index import Share
+from cluster.actors.dispatch.available_worker_index import WorkerShare
 from cluster.actors.dispatch.placement import Placement
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.workers.registry import WorkerRegistry
@@ -24,12 +24,12 @@ from cluster.actors.workers.session import Session
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.worker_gone import (
     could_have_crashed_worker,
-    is_suspect,
+    is_crash_suspect,
     longest_lost_attempt_ms,
     lost_workers,
     was_lost_before,
 )
-from cluster.machine.jobs.storage.waiting_job_ranges import with_extra
+from cluster.machine.jobs.storage.waiting_job_ranges import jobs_with_extra
 from cluster.machine.tables import Job, JobEntry, single_jobs
 from cluster.machine.workers.job_requirements import meets_requirements
 from cluster.raft_state import RaftState
@@ -118,10 +118,10 @@ class Quarantine:
         """
         for _ in range(min(len(self._lost_jobs), SCANNED_AT_ONCE)):
             job = self._lost_jobs.popleft()
-            if job.extra is not None and is_suspect(job):
+            if job.extra is not None and is_crash_suspect(job):
                 self._waiting[job.id] = job
 
-    def separate_suspects(self, shares: list[Share]) -> list[Share]:
+    def separate_suspects(self, shares: list[WorkerShare]) -> list[WorkerShare]:
         """Return the planned assignments (shares) that contain no job suspected of crashing
         workers. Hold the suspects back, and requeue the other jobs of their shares. If such a
         share's worker is idle, reserve it for the suspect.
@@ -130,9 +130,9 @@ class Quarantine:
             return shares
         safe_shares = []
         for session, jobs in shares:
-            held_back = {job.id: job for job in with_extra(jobs) if self._should_hold(job)}
+            held_back = {job.id: job for job in jobs_with_extra(jobs) if self._should_hold(job)}
             if not held_back:
-                safe_shares.append(Share(session, jobs))
+                safe_shares.append(WorkerShare(session, jobs))
                 continue
             rest = [job for job in jobs if job.id not in held_back]
             self._placement.clear_in_flight([job.id for job in jobs])
@@ -159,9 +159,9 @@ class Quarantine:
         if job.id in self._exempt:
             self._exempt.discard(job.id)
             return False
-        return is_suspect(job)
+        return is_crash_suspect(job)
 
-    def start_trials(self) -> list[Share]:
+    def start_trials(self) -> list[WorkerShare]:
         """Release the workers whose trial of a suspected poison job is over, reserve workers for
         waiting suspects, and return the assignments of the suspects that start now.
         """
@@ -180,7 +180,7 @@ class Quarantine:
                     self._mark_harmless(trial.job)
         self._reserve_workers()
         return [
-            Share(session, [trial.job])
+            WorkerShare(session, [trial.job])
             for session, trial in list(self._trials.items())
             if not trial.has_begun and self._try_start_trial(session, trial)
         ]

@@ -21,10 +21,10 @@ from cluster.policy.dispatch.spot_worker_preference import (
     overtake_window_ms,
     prefers_preemptible,
 )
-from quorate.wire.parsing.worker_price_label import PREEMPTIBLE
+from quorate.wire.parsing.worker_price_label import PREEMPTIBLE_LABEL
 
 if TYPE_CHECKING:
-    from cluster.actors.dispatch.available_worker_index import Capacity
+    from cluster.actors.dispatch.available_worker_index import DispatchPools
     from cluster.actors.workers.session import Session
     from cluster.machine.state import State
 
@@ -33,7 +33,7 @@ SWAP_CANDIDATES_MAX = 8  # Swap partners that are tried per job.
 LaneKey = tuple[str, str]
 
 
-class RunTimes(Protocol):
+class RunTimeSource(Protocol):
     def known_s(self, queue: str, name: str) -> float | None: ...
     def reload_if_due(self) -> object:
         """Refresh the run times in the background if they are out of date."""
@@ -45,7 +45,7 @@ class PreemptionCosts:
 
     def __init__(self, state: Callable[[], State] | None) -> None:
         self._state = state
-        self.run_times: RunTimes | None = None
+        self.run_times: RunTimeSource | None = None
 
     def reload_if_due(self) -> None:
         if self.run_times is not None:
@@ -68,9 +68,12 @@ class PreemptionCosts:
         precedence.
         """
         self.reload_if_due()
-        if (PREEMPTIBLE, "false") in wants.prefers:
+        if (PREEMPTIBLE_LABEL, "false") in wants.prefers:
             return False  # Stable workers lack the label, so label matching would not find them.
-        if any(name == PREEMPTIBLE for name, _ in (*wants.requires, *wants.avoids, *wants.prefers)):
+        if any(
+            name == PREEMPTIBLE_LABEL
+            for name, _ in (*wants.requires, *wants.avoids, *wants.prefers)
+        ):
             return None
         return prefers_preemptible(self.cost_of(job))
 
@@ -101,7 +104,7 @@ class PreemptionCosts:
 class PreemptibleRebalancer:
     """One pass that rearranges shares between preemptible and stable workers."""
 
-    def __init__(self, capacity: Capacity, sticky: Container[str]) -> None:
+    def __init__(self, capacity: DispatchPools, sticky: Container[str]) -> None:
         """Set up the rebalancer. Jobs of `sticky` queues have a home worker, and are never
         moved."""
         self._capacity = capacity

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from cluster.actors.dispatch.available_worker_index import Share
+from cluster.actors.dispatch.available_worker_index import WorkerShare
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
@@ -56,7 +56,7 @@ class StickyRouter:
         found = self._registry.capacity.nearest_workers(lane, value, sessions.values())
         return [sessions[worker_id] for worker_id in found]
 
-    def route_to_home_workers(self, shares: Sequence[Share]) -> list[Share]:
+    def route_to_home_workers(self, shares: Sequence[WorkerShare]) -> list[WorkerShare]:
         """Rearrange the shares so that jobs go to their home workers. The job count stays the
         same."""
         lanes: dict[LaneKey, list[tuple[Session, Job]]] = {}
@@ -71,7 +71,7 @@ class StickyRouter:
             for session, job in self._reassign_lane(lane, assignments):
                 jobs_by_worker.setdefault(session, []).append(job)
                 self._overtaken_since.pop(job.id, None)
-        return [Share(session, jobs) for session, jobs in jobs_by_worker.items()]
+        return [WorkerShare(session, jobs) for session, jobs in jobs_by_worker.items()]
 
     def _reassign_lane(
         self, lane: LaneKey, assignments: Sequence[tuple[Session, Job]]

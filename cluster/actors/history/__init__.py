@@ -1,5 +1,5 @@
 """Keeps this node's history of finished jobs complete.
 
 The history is not replicated through the log. `HistoryRecorder` writes the jobs that finish in
-entries that this node applies. `Fetcher` fills gaps from other members. `RemovalCheck` checks that
-removing a member loses no history."""
+entries that this node applies. `HistoryGapFetcher` fills gaps from other members. `RemovalCheck`
+checks that removing a member loses no history."""

@@ -61,7 +61,7 @@ class ReportedGaps(NamedTuple):
     members: frozenset[str]
 
 
-class Source(Protocol):
+class PeerHistorySource(Protocol):
     """The client for requests to other members. Methods may raise PeerRequestError, and the caller
     sets the timeouts."""
 
@@ -75,7 +75,7 @@ class Source(Protocol):
         """Close the connections. The next request reopens them."""
 
 
-class Fetcher(Actor):
+class HistoryGapFetcher(Actor):
     """The actor that fetches missing history. `bytes_per_second=0` disables fetching."""
 
     name = "fetcher"
@@ -84,7 +84,7 @@ class Fetcher(Actor):
         self,
         raft: RaftState,
         history: History,
-        source: Source,
+        source: PeerHistorySource,
         secret: str | None,
         bytes_per_second: float,
     ) -> None:

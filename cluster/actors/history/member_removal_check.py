@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from typing import NamedTuple
 
-from cluster.actors.history.gap_fetcher import Fetcher, MemberHistory, PeerRequestError
+from cluster.actors.history.gap_fetcher import HistoryGapFetcher, MemberHistory, PeerRequestError
 from cluster.consensus import PeerStatus
 from cluster.history import History, HistoryError
 from cluster.history.transfer.fsynced_history_range import durable_range
@@ -42,7 +42,7 @@ class HistoryAtRisk(NamedTuple):
 class RemovalCheck:
     """Compares the histories of all members. Runs on the leader, which may itself be leaving."""
 
-    def __init__(self, raft: RaftState, history: History, fetcher: Fetcher) -> None:
+    def __init__(self, raft: RaftState, history: History, fetcher: HistoryGapFetcher) -> None:
         self._raft = raft
         self._history = history
         self._fetcher = fetcher

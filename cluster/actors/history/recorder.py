@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 
-from cluster.history import History, HistoryError, PastEvent
+from cluster.history import History, HistoryError, ScheduleEventRecord
 from cluster.history.job_rows_to_records import rows_of_entry
 from cluster.history.schedule_runs import SEQ_BITS
 from cluster.machine import views
@@ -132,7 +132,7 @@ class HistoryRecorder:
     def _record_events(self, reported: list[tuple[str, ScheduleEvent]], index: int) -> None:
         """Record schedule events. Launches are skipped, because the jobs themselves record them."""
         events = [
-            PastEvent(
+            ScheduleEventRecord(
                 index << SEQ_BITS | position, schedule_id, event.at_ms, event.kind,
                 event.nominal_ms, event.last_ms, event.count, event.reason, event.job_id,
             )

@@ -4,8 +4,8 @@ The package also holds diagnostics that change no state: divergence checks, warn
 leader, and the log stream for `quorate rehearse`.
 
 `BackupScheduler` runs on every node, but only the leader writes full backups. `DeadLetterPruner`,
-`DeadStepPruner` and `Upgrader` run on the leader, and change the state only by proposing commands.
-The main diagnostics are `DivergenceCheck`, `LeaderWatch` and `LogFeed`.
+`DeadStepPruner` and `FeatureLevelUpgrader` run on the leader, and change the state only by
+proposing commands. The main diagnostics are `DivergenceCheck`, `LeaderMonitor` and `LogFeed`.
 """
 
 from __future__ import annotations

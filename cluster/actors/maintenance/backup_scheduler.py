@@ -27,21 +27,21 @@ from cluster.backup.layout_and_retention import (
     OwnedFolder,
     decode_owner,
     encode_owner,
-    ownership_refusal,
+    ownership_conflict,
 )
 from cluster.backup.log_archive import LogArchiveWriter, last_archived
 from cluster.backup.node_interface import BackupSource
-from cluster.backup.object_store import BackupUploader, Store, describe_error
-from cluster.backup.take_backup import take, write_file
+from cluster.backup.object_store import BackupUploader, ObjectStoreFolder, describe_error
+from cluster.backup.take_backup import create_backup, write_file
 from cluster.backup.writable_check import describe_with_fix
 from cluster.clock import Clock
 from cluster.consensus import ReadError
 from cluster.consensus.members.regions_and_generations import generation_of
-from cluster.consensus_settings import backup_name
+from cluster.consensus_settings import backup_folder_name
 from cluster.history.transfer.gaps import complete_ranges, subtract_ranges
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
-from cluster.settings import Settings, without_credentials
+from cluster.settings import Settings, mask_url_credentials
 
 log = logging.getLogger("quorate.keeper")
 
@@ -53,7 +53,7 @@ FOLDER_HUNG_S = 30.0  # A folder that has not responded for this long counts as 
 UPLOAD_LATE_S = 3_600.0  # An upload to the store that takes longer counts as late.
 WAITING_BYTES_MAX = 64 << 20  # Log entries buffered while the folder is unwritable.
 
-Entry = tuple[int, int, bytes]
+ArchiveEntry = tuple[int, int, bytes]
 
 
 CLAIM_READ_TIMEOUT_MS = 2_000
@@ -94,7 +94,7 @@ class BackupScheduler(Actor):
         self._source = source
         self._policy = policy
         self._clock = clock
-        self._entries: list[Entry] = []
+        self._entries: list[ArchiveEntry] = []
         self._entries_bytes = 0
         self._folder: BackupFolder | None = None
         self._log_archive: LogArchiveWriter | None = None
@@ -193,7 +193,7 @@ class BackupScheduler(Actor):
             ),
             (
                 max(0.0, sending_s - max(UPLOAD_LATE_S, 2 * policy.store_every_s)),
-                f"an upload to {without_credentials(policy.store)} has been running for "
+                f"an upload to {mask_url_credentials(policy.store)} has been running for "
                 f"{sending_s:.0f} s without finishing: check whether the store responds",
             ),
         ]
@@ -266,12 +266,14 @@ class BackupScheduler(Actor):
 
     def _backup_folder(self) -> BackupFolder | None:
         if self._folder is None and self._raft.consensus.cluster_id:
-            self._folder = BackupFolder(self._policy.folder, backup_name(self._raft.consensus))
+            self._folder = BackupFolder(
+                self._policy.folder, backup_folder_name(self._raft.consensus)
+            )
         return self._folder
 
     def _is_superseded(self, backup_folder: BackupFolder) -> bool:
         """Return whether a failover has started a new generation, which has another folder."""
-        return backup_folder.folder.name != backup_name(self._raft.consensus)
+        return backup_folder.folder.name != backup_folder_name(self._raft.consensus)
 
     async def _leave_folder(self) -> None:
         """Start afresh in the new generation's folder. The leader writes a full backup at once."""
@@ -485,7 +487,7 @@ class BackupScheduler(Actor):
     async def _back_up(self, backup_folder: BackupFolder) -> None:
         now_ms, policy = self._clock.now_ms(), self._policy
         await run_in_daemon_thread(backup_folder.prepare)
-        backup = await take(
+        backup = await create_backup(
             self._source, self._raft.state, now_ms, with_history=policy.with_history
         )
         index = backup.manifest.index
@@ -517,7 +519,7 @@ class BackupScheduler(Actor):
         except Exception as error:  # Each storage library raises its own exceptions.
             self._is_connected = False
             self.counts["store_failures"] += 1
-            store = without_credentials(self._policy.store)
+            store = mask_url_credentials(self._policy.store)
             self._problems.record(
                 "sending",
                 f"backups cannot be uploaded to {store}: {describe_error(error)}; check the "
@@ -530,7 +532,7 @@ class BackupScheduler(Actor):
         if self._copies is None or not self._is_connected:
             address = f"{self._policy.store.rstrip('/')}/{backup_folder.folder.name}"
             # This blocks if the host is down.
-            store = await run_in_daemon_thread(lambda: Store(address))
+            store = await run_in_daemon_thread(lambda: ObjectStoreFolder(address))
             self._copies = self._copies or BackupUploader(store)
             self._copies.store = store
             self._is_connected = True
@@ -599,7 +601,7 @@ class DestinationClaim:
         return not refusal
 
     def _refusal_reason(self, status: _FolderStatus) -> str:
-        return ownership_refusal(
+        return ownership_conflict(
             status.mark, status.last_index, self._local_owner(), self._raft.applied_index
         )
 

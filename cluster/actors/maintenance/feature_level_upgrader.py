@@ -64,7 +64,7 @@ class LevelSupport(NamedTuple):
         return reasons
 
 
-class Upgrader(Actor):
+class FeatureLevelUpgrader(Actor):
     """The actor that raises the feature level. It waits `delay_s` after all members support the
     level, and until then each node can still be rolled back."""
 

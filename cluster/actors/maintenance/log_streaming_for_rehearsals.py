@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Self
 
 from cluster.consensus.read_only_views import applied_entries
-from quorate.wire.archived_log_format import record, synced
+from quorate.wire.archived_log_format import encode_record, encode_sync_marker
 
 if TYPE_CHECKING:
     from cluster.raft_state import RaftState
@@ -59,7 +59,7 @@ class LogFeed:
 
     def _buffer_entry(self, index: int, digest: int, entry: bytes) -> None:
         if not self.is_cut_off:
-            self._new_records.append(record(index, digest, entry))
+            self._new_records.append(encode_record(index, digest, entry))
             self._new_bytes += len(self._new_records[-1])
             self._has_new_data.set()
             if self._new_bytes > WAITING_BYTES_MAX:
@@ -84,11 +84,11 @@ class LogFeed:
         while size < READ_BYTES_TARGET and (self._past_entries or self._new_records):
             if self._past_entries:
                 index, entry = self._past_entries.popleft()
-                records.append(record(index, 0, bytes(entry)))
+                records.append(encode_record(index, 0, bytes(entry)))
             else:
                 records.append(self._new_records.popleft())
                 self._new_bytes -= len(records[-1])
             size += len(records[-1])
         if not (self._past_entries or self._new_records or self.is_cut_off):
-            records.append(synced(self._raft.applied_index))
+            records.append(encode_sync_marker(self._raft.applied_index))
         return b"".join(records)

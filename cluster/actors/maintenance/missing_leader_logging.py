@@ -20,7 +20,7 @@ REPEAT_WARNING_S = 60.0
 STALL_SHARE = 0.6  # A fraction of the minimum election timeout. Heartbeats are sent at a quarter.
 
 
-class LeaderWatch:
+class LeaderMonitor:
     """Watches leadership on the event loop that calls `start()`. `stall_seconds()` returns the
     length of that loop's latest stall. `election_min_ms` is the minimum election timeout."""
 

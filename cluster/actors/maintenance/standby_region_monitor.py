@@ -23,13 +23,13 @@ from cluster.raft_state import RaftState
 from cluster.settings import Settings
 
 if TYPE_CHECKING:
-    from cluster.consensus.regions.region_coordinator import Regions
+    from cluster.consensus.regions.region_coordinator import RegionCoordinator
 
 CHECK_S = 1.0
 NAMED_MAX = 3
 
 
-class RegionWatch(Actor):
+class RegionMonitor(Actor):
     """Runs as an actor only on nodes that have a region. The reports work on every node."""
 
     name = "regions"
@@ -80,7 +80,7 @@ class RegionWatch(Actor):
 
     # -- reports ---------------------------------------------------------------------------------
 
-    def _regions_if_leader(self) -> Regions | None:
+    def _regions_if_leader(self) -> RegionCoordinator | None:
         consensus = self._raft.consensus
         return regions_of(consensus) if consensus.role is Role.LEADER else None
 

@@ -16,8 +16,8 @@ from msgspec.structs import replace
 
 from cluster.actors.payloads.encryption_envelopes import (
     MARK,
-    DiscardingEnvelopes,
-    Envelopes,
+    DiscardingCipher,
+    TenantCipher,
     escape_plaintext,
 )
 from cluster.actors.payloads.tenant_key_cache import DataKeys, TenantsMixed, tenant_of
@@ -63,8 +63,8 @@ from cluster.machine.workflows.commands import (
 )
 from cluster.machine.workflows.output_conditions import Condition
 from cluster.machine.workflows.views import is_mapped_over
-from quorate.wire.parsing.fast_byte_search import any_has
-from quorate.wire.parsing.stored_secret_references import quoted
+from quorate.wire.parsing.fast_byte_search import any_contains
+from quorate.wire.parsing.stored_secret_references import escape_secret_refs
 
 if TYPE_CHECKING:
     from cluster.machine.tables import Tables
@@ -77,7 +77,7 @@ AWAITS_KEY = "the leader lacks the encryption key of this job's tenant: see the 
 Failures = TypeVar("Failures", c.FailJobs, c.FailByOutage)
 Group = TypeVar("Group", bound=JobGroup)
 Row = TypeVar("Row", bound=Struct)
-DISCARDING_ENVELOPES = DiscardingEnvelopes()
+DISCARDING_ENVELOPES = DiscardingCipher()
 SEALED_FIELDS = {
     command: fields
     for resource_type in RESOURCE_TYPES
@@ -101,7 +101,7 @@ ROWS_SEALED = {
 _encode, _decode = msgspec.json.encode, msgspec.json.decode
 
 
-class Sealer:
+class PayloadSealer:
     """Encrypts the payloads in commands before the leader proposes them."""
 
     def __init__(self, raft: RaftState, settings: Settings | None = None) -> None:
@@ -121,7 +121,7 @@ class Sealer:
     def group(self, group: Group) -> Group:
         """Encrypt a group's payloads and follow-up jobs with its queue's key. Raises KeyMissing."""
         envelopes = self.data_keys.cipher_for_sealing(group.spec.queue)
-        if envelopes is not None or any_has(group.payloads, MARK):
+        if envelopes is not None or any_contains(group.payloads, MARK):
             group = replace(
                 group, payloads=[_seal_value(envelopes, each) for each in group.payloads]
             )
@@ -195,7 +195,7 @@ class Sealer:
         return replace(command, moves=moves)
 
     def _move(
-        self, move: JournalOperation | Begin, envelopes: Envelopes | None
+        self, move: JournalOperation | Begin, envelopes: TenantCipher | None
     ) -> JournalOperation | Begin:
         if isinstance(move, Leave | Close | Begin):
             return move
@@ -305,8 +305,8 @@ class Sealer:
             return replace(command, output=b"")
         envelopes = self.data_keys.cipher_for_sealing(plans[step_index].spec.queue)
         if envelopes is not None and any(plan.each == step_index for plan in plans):
-            return replace(command, output=envelopes.items(quoted(command.output)))
-        output = command.output if envelopes is None else quoted(command.output)
+            return replace(command, output=envelopes.items(escape_secret_refs(command.output)))
+        output = command.output if envelopes is None else escape_secret_refs(command.output)
         return replace(command, output=_seal_value(envelopes, output))
 
     def _step(self, step: StepPlan) -> StepPlan:
@@ -364,7 +364,7 @@ class Sealer:
                 )
 
     def _encrypt_question(
-        self, envelopes: Envelopes | None, question: Question | None
+        self, envelopes: TenantCipher | None, question: Question | None
     ) -> Question | None:
         if question is None:
             return None
@@ -421,16 +421,16 @@ class Sealer:
     def _queues(self, command: c.RetryJobs) -> list[str]:
         return [*{queue for job_id in command.job_ids if (queue := self._queue(job_id))}]
 
-    def _envelopes_of_job(self, job_id: int) -> Envelopes | None:
+    def _envelopes_of_job(self, job_id: int) -> TenantCipher | None:
         queue = self._queue(job_id)
         return DISCARDING_ENVELOPES if queue is None else self.data_keys.cipher_for_sealing(queue)
 
     def _output(
-        self, job_id: int, envelopes: Envelopes | None, output: bytes | None
+        self, job_id: int, envelopes: TenantCipher | None, output: bytes | None
     ) -> bytes | None:
         if envelopes is None or output is None:
             return output and escape_plaintext(output)
-        output = quoted(output)  # Below level 12, the machine passes it on unmarked.
+        output = escape_secret_refs(output)  # Below level 12, the machine passes it on unmarked.
         return (
             envelopes.items(output)
             if is_mapped_over(self._raft.state, job_id)
@@ -438,15 +438,15 @@ class Sealer:
         )
 
 
-def _seal_value(envelopes: Envelopes | None, text: bytes) -> bytes:
+def _seal_value(envelopes: TenantCipher | None, text: bytes) -> bytes:
     return escape_plaintext(text) if envelopes is None else envelopes.value(text)
 
 
-def _seal_text(envelopes: Envelopes | None, text: str) -> str:
+def _seal_text(envelopes: TenantCipher | None, text: str) -> str:
     return text if envelopes is None else envelopes.text(text)
 
 
-def _seal_field(envelopes: Envelopes | None, content: Any) -> Any:
+def _seal_field(envelopes: TenantCipher | None, content: Any) -> Any:
     if isinstance(content, tuple):
         return tuple(_seal_field(envelopes, each) for each in content)
     if isinstance(content, str):
@@ -491,32 +491,32 @@ def queues_in(definition: bytes) -> list[str]:
     return [job.queue for job in jobs]
 
 
-_SEAL_METHODS: dict[type, Callable[[Sealer, Any], Any]] = {
-    c.SubmitJobs: Sealer._groups,
-    c.SubmitMixed: Sealer._groups,
-    SubmitLinked: Sealer._groups,
-    SubmitDated: Sealer._groups,
-    c.CompleteJobs: Sealer._completed,
-    c.CompleteMany: Sealer._completed,
-    c.FailJobs: Sealer._failed,
-    c.FailByOutage: Sealer._failed,
-    c.PostponeJobs: Sealer._postponed,
-    SaveCheckpoints: Sealer._checkpoints,
-    AdvanceFunctions: Sealer._functions,
-    AnswerQuestion: Sealer._answer,
-    SendMessage: Sealer._message,
-    c.PutSchedule: Sealer._schedule,
-    c.PutLinkedSchedule: Sealer._linked_schedule,
-    PutOpenSchedule: Sealer._linked_schedule,
-    PutPipelineSchedule: Sealer._pipeline_schedule,
-    TriggerDatedSchedule: Sealer._trigger,
-    c.TriggerSchedule: Sealer._trigger,
-    c.RetryJobs: Sealer._retry,
-    RetryFunctions: Sealer._retry,
-    ChangeJob: Sealer._change,
-    RemakeJobs: Sealer._encrypt_redefined,
-    SubmitWorkflow: Sealer._workflow,
-    SubmitDatedWorkflow: Sealer._workflow,
-    MarkStep: Sealer._mark_step,
-    **dict.fromkeys(SEALED_FIELDS, Sealer._seal_declared_fields),
+_SEAL_METHODS: dict[type, Callable[[PayloadSealer, Any], Any]] = {
+    c.SubmitJobs: PayloadSealer._groups,
+    c.SubmitMixed: PayloadSealer._groups,
+    SubmitLinked: PayloadSealer._groups,
+    SubmitDated: PayloadSealer._groups,
+    c.CompleteJobs: PayloadSealer._completed,
+    c.CompleteMany: PayloadSealer._completed,
+    c.FailJobs: PayloadSealer._failed,
+    c.FailByOutage: PayloadSealer._failed,
+    c.PostponeJobs: PayloadSealer._postponed,
+    SaveCheckpoints: PayloadSealer._checkpoints,
+    AdvanceFunctions: PayloadSealer._functions,
+    AnswerQuestion: PayloadSealer._answer,
+    SendMessage: PayloadSealer._message,
+    c.PutSchedule: PayloadSealer._schedule,
+    c.PutLinkedSchedule: PayloadSealer._linked_schedule,
+    PutOpenSchedule: PayloadSealer._linked_schedule,
+    PutPipelineSchedule: PayloadSealer._pipeline_schedule,
+    TriggerDatedSchedule: PayloadSealer._trigger,
+    c.TriggerSchedule: PayloadSealer._trigger,
+    c.RetryJobs: PayloadSealer._retry,
+    RetryFunctions: PayloadSealer._retry,
+    ChangeJob: PayloadSealer._change,
+    RemakeJobs: PayloadSealer._encrypt_redefined,
+    SubmitWorkflow: PayloadSealer._workflow,
+    SubmitDatedWorkflow: PayloadSealer._workflow,
+    MarkStep: PayloadSealer._mark_step,
+    **dict.fromkeys(SEALED_FIELDS, PayloadSealer._seal_declared_fields),
 }

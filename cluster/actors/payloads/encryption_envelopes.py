@@ -10,8 +10,9 @@ User text may look like an envelope. Such text is either encrypted as it is, or 
 `escape_plaintext`.
 
 An output or event that the state machine passes to another job must not refer to secrets. The state
-machine marks its envelope by escaping the first colon (`as_data`), and `decrypt_envelopes` quotes
-the contents. This also covers envelopes from releases that did not quote before they encrypted."""
+machine marks its envelope by escaping the first colon, and
+`decrypt_envelopes` quotes the contents. This also covers envelopes from releases that did not quote
+before they encrypted."""
 
 from __future__ import annotations
 
@@ -23,9 +24,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL
-from quorate.wire.parsing.stored_secret_references import quoted
-from quorate.wire.schedule_logical_time import with_placeholders_quoted
+from quorate.wire.parsing.flags_encoded_as_whitespace import EXPLICIT_NULL, NO_PAYLOAD
+from quorate.wire.parsing.stored_secret_references import escape_secret_refs
+from quorate.wire.schedule_logical_time import quote_placeholders
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESSIV
@@ -51,10 +52,10 @@ _encode = msgspec.json.Encoder().encode
 _decode_text = msgspec.json.Decoder(str).decode
 
 # Returns a tenant's cipher, or None if its key was deleted. Its exceptions propagate.
-CipherLookup = Callable[[str], "Envelopes | None"]
+CipherLookup = Callable[[str], "TenantCipher | None"]
 
 
-class Envelopes:
+class TenantCipher:
     """Encrypts and decrypts for one tenant."""
 
     def __init__(self, tenant: str, key: bytes) -> None:
@@ -66,7 +67,11 @@ class Envelopes:
 
     def value(self, text: bytes) -> bytes:
         """Encrypt a whole payload or output. Empty and null values stay unencrypted."""
-        return text if text in (b"", ABSENT, NULL) else b'"%b"' % self._envelope(VALUE, text)
+        return (
+            text
+            if text in (b"", NO_PAYLOAD, EXPLICIT_NULL)
+            else b'"%b"' % self._envelope(VALUE, text)
+        )
 
     def items(self, text: bytes) -> bytes:
         """Encrypt like `value`, but each item of a list separately, so that a workflow can iterate
@@ -94,7 +99,9 @@ class Envelopes:
     def text(self, text: str) -> str:
         """Encrypt a plain text, such as an error message. The result can be embedded in a longer
         text."""
-        return self._envelope(TEXT, quoted(_encode(text)[1:-1])).decode() if text else text
+        return (
+            self._envelope(TEXT, escape_secret_refs(_encode(text)[1:-1])).decode() if text else text
+        )
 
     def digest(self, text: str) -> str:
         """Return a keyed hash of a text. The synthetic IV of AES-SIV is such a hash."""
@@ -117,7 +124,7 @@ class Envelopes:
             return None
 
 
-class DiscardingEnvelopes(Envelopes):
+class DiscardingCipher(TenantCipher):
     """Discards data instead of encrypting it. It is used for jobs that have ended, whose tenant is
     no longer known, and whose reports the state machine ignores anyway."""
 
@@ -125,10 +132,10 @@ class DiscardingEnvelopes(Envelopes):
         pass
 
     def value(self, text: bytes) -> bytes:
-        return ABSENT
+        return NO_PAYLOAD
 
     def items(self, text: bytes) -> bytes:
-        return ABSENT
+        return NO_PAYLOAD
 
     def text(self, text: str) -> str:
         return ""
@@ -160,14 +167,14 @@ def decrypt_envelopes(text: bytes, find: CipherLookup) -> bytes:
         elif kind == OPENING and text[envelope_match.end() + 3 : envelope_match.end() + 4] == b"}":
             plain, after = plain.removesuffix(b","), after - 1  # No field was added.
         elif is_data or kind == TEXT:
-            plain = with_placeholders_quoted(quoted(plain))
+            plain = quote_placeholders(escape_secret_refs(plain))
         parts += (text[offset : envelope_match.start() - before], escape_plaintext(plain))
         offset = envelope_match.end() + after
     parts.append(text[offset:])
     return b"".join(parts)
 
 
-def opened_text(text: str, find: CipherLookup) -> str:
+def decrypt_text_envelopes(text: str, find: CipherLookup) -> str:
     """Decrypt all envelopes in a plain text, such as an error message."""
     if "qbox-" not in text:
         return text

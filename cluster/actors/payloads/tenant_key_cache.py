@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 from cluster.actors.payloads.encryption_envelopes import (
     KEY_BYTES,
     CipherLookup,
-    Envelopes,
+    TenantCipher,
     decrypt_envelopes,
-    opened_text,
+    decrypt_text_envelopes,
 )
 from cluster.actors.services_for_api import Overloaded
 from cluster.encryption_at_rest import CannotEncrypt, Encryption, TenantKeys
@@ -25,7 +25,7 @@ RETRY_S = 5
 NO_TENANT = "default"  # The owner of names without a tenant prefix.
 
 
-class KeyMissing(Overloaded):
+class DataKeyMissing(Overloaded):
     """This node lacks a tenant's encryption key. Nothing was changed, and no data is lost."""
 
     def __init__(self, advice: str) -> None:
@@ -54,7 +54,7 @@ class DataKeys:
     def __init__(self, raft: RaftState, keys: TenantKeys) -> None:
         self._raft = raft
         self._keys = keys
-        self._cache: dict[str, tuple[PayloadKey, Envelopes]] = {}
+        self._cache: dict[str, tuple[PayloadKey, TenantCipher]] = {}
         # (API key version, tenants with API keys)
         self._tenants: tuple[object, set[str]] = None, set()
 
@@ -65,7 +65,7 @@ class DataKeys:
     def wrapping_key(self, tenant: str) -> Encryption:
         return self._keys.find(tenant)
 
-    def find(self, tenant: str) -> Envelopes | None:
+    def find(self, tenant: str) -> TenantCipher | None:
         """Return a tenant's cipher for decrypting, or None if it has no data key. Raises
         KeyMissing."""
         row = self._raft.state.tables.payload_keys.find(tenant)
@@ -77,7 +77,7 @@ class DataKeys:
             cached = self._cache[tenant] = row, self._unwrapped(row)
         return cached[1]
 
-    def cipher_for_sealing(self, name: str) -> Envelopes | None:
+    def cipher_for_sealing(self, name: str) -> TenantCipher | None:
         """Return the cipher for new data in this queue or event, or None if that is not encrypted.
         Raises KeyMissing."""
         tenant = tenant_of(name)
@@ -99,7 +99,7 @@ class DataKeys:
         so."""
         try:
             self.find(tenant_of(name))
-        except KeyMissing as error:
+        except DataKeyMissing as error:
             log.error(
                 "jobs of queue %s wait, because their payloads cannot be decrypted: %s", name, error
             )
@@ -112,26 +112,26 @@ class DataKeys:
         return decrypt_envelopes(text, self._key_finder(tenant))
 
     def decrypt_text(self, text: str, tenant: str = "") -> str:
-        return opened_text(text, self._key_finder(tenant))
+        return decrypt_text_envelopes(text, self._key_finder(tenant))
 
     def _key_finder(self, tenant: str) -> CipherLookup:
         return self.find if not tenant else lambda name: self.find(name) if name == tenant else None
 
-    def _unwrapped(self, row: PayloadKey) -> Envelopes:
+    def _unwrapped(self, row: PayloadKey) -> TenantCipher:
         tenant, wrapping = row.tenant, self._keys.find(row.tenant)
         missing_key_message = (
             f"this node lacks the key that the payloads of {tenant} are encrypted with: add its "
             f"line `{tenant}=...` to encryption_key_file, as other nodes have it"
         )
         if not wrapping.is_on:
-            raise KeyMissing(missing_key_message)
+            raise DataKeyMissing(missing_key_message)
         try:
             key = wrapping.open(row.box, associated_data_of(tenant))
-            return Envelopes(tenant, key[:KEY_BYTES])
+            return TenantCipher(tenant, key[:KEY_BYTES])
         except ImportError:
             message = "this node lacks the package cryptography: install quorate[secrets]"
-            raise KeyMissing(message) from None
+            raise DataKeyMissing(message) from None
         except CannotEncrypt as error:
-            raise KeyMissing(
+            raise DataKeyMissing(
                 str(error) if "package" in str(error) else missing_key_message
             ) from None

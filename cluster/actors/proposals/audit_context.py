@@ -24,7 +24,7 @@ DEFINITION: ContextVar[bytes] = ContextVar("definition", default=b"")
 _encode = msgspec.msgpack.Encoder().encode
 
 
-def signed(command: Command) -> Command:
+def with_audit_identity(command: Command) -> Command:
     """Wrap the command with the caller's identity, if it is a command that is audited."""
     signer = SIGNER.get()
     if not signer or type(command) not in AUDITED:
@@ -33,7 +33,7 @@ def signed(command: Command) -> Command:
 
 
 @contextmanager
-def replacing(definition: Callable[[], bytes], level: int) -> Iterator[None]:
+def audit_old_definition(definition: Callable[[], bytes], level: int) -> Iterator[None]:
     """Attach the old `definition` to the audit entry of a command that deletes or replaces it."""
     is_kept = SIGNER.get() and level >= LEVEL_9
     token = DEFINITION.set(definition() if is_kept else b"")

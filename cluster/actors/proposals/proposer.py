@@ -19,8 +19,8 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from cluster.actors.payloads.command_encryption import Sealer
-from cluster.actors.proposals.audit_context import SIGNER, signed
+from cluster.actors.payloads.command_encryption import PayloadSealer
+from cluster.actors.proposals.audit_context import SIGNER, with_audit_identity
 from cluster.actors.services_for_api import (
     DiskFull,
     LevelTooLow,
@@ -32,7 +32,7 @@ from cluster.consensus import BUSY, DISK_FULL, ProposalOutcome
 from cluster.machine.command_results import Rejected, Result
 from cluster.machine.commands import Command, SubmitJobs
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, level_needed
-from cluster.policy.load_shedding import STAGES, Overload
+from cluster.policy.load_shedding import STAGES, LoadShedder
 from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.proposer")
@@ -112,11 +112,11 @@ class Proposer:
     """Batches commands into log entries, and passes each result to its caller."""
 
     def __init__(
-        self, raft: RaftState, overload_wait_s: float = 0.0, sealer: Sealer | None = None
+        self, raft: RaftState, overload_wait_s: float = 0.0, sealer: PayloadSealer | None = None
     ) -> None:
         self._raft = raft
-        self.sealer = sealer or Sealer(raft)
-        self.overload = Overload(overload_wait_s)
+        self.sealer = sealer or PayloadSealer(raft)
+        self.overload = LoadShedder(overload_wait_s)
         self._queue: deque[QueuedCommands] = deque()
         self._queue_bytes = 0
         self._in_flight = 0
@@ -153,7 +153,7 @@ class Proposer:
         if self.sealer.is_on:
             commands = [*map(self.sealer.command, commands)]
         if SIGNER.get():
-            commands = [*map(signed, commands)]
+            commands = [*map(with_audit_identity, commands)]
         callback: FutureCallback[Result] = FutureCallback()
         deadline, last = asyncio.get_running_loop().time() + QUEUE_WAIT_S, commands[-1]
         for command in commands:

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 
-class Quota(NamedTuple):
+class QuotaDemand(NamedTuple):
     """A request's demand on one quota. `room` returns the free capacity according to the state, and
     raises an exception if that is less than `wanted`."""
 
@@ -29,7 +29,7 @@ class QuotaReservations:
         self._released = asyncio.Event()
 
     @asynccontextmanager
-    async def reserved(self, quotas: Sequence[Quota]) -> AsyncIterator[None]:
+    async def reserved(self, quotas: Sequence[QuotaDemand]) -> AsyncIterator[None]:
         """Wait for the quotas and reserve them for the block. A caller that already holds a
         reservation must not use this, because it could wait for itself."""
         while not self.try_reserve(quotas):
@@ -40,14 +40,14 @@ class QuotaReservations:
         finally:
             self.end(quotas)
 
-    def has_room(self, quotas: Sequence[Quota]) -> bool:
+    def has_room(self, quotas: Sequence[QuotaDemand]) -> bool:
         """Return whether the quotas fit in addition to the current reservations."""
         for name, wanted, room in quotas:  # noqa: SIM110  (a generator would cost every job)
             if room() < self._counts.get(name, 0) + wanted:
                 return False
         return True
 
-    def try_reserve(self, quotas: Sequence[Quota]) -> bool:
+    def try_reserve(self, quotas: Sequence[QuotaDemand]) -> bool:
         """Reserve the quotas if they all fit, and return whether they did."""
         if not self.has_room(quotas):
             return False
@@ -55,7 +55,7 @@ class QuotaReservations:
             self._counts[name] = self._counts.get(name, 0) + wanted
         return True
 
-    def end(self, quotas: Sequence[Quota]) -> None:
+    def end(self, quotas: Sequence[QuotaDemand]) -> None:
         """Release a reservation."""
         for name, wanted, _ in quotas:
             if still_reserved := self._counts.pop(name, 0) - wanted:

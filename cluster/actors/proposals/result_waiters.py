@@ -12,19 +12,19 @@ from cluster.machine.workflows.views import is_over
 from cluster.raft_state import RaftState
 
 
-class Watcher(Protocol):
+class FutureLike(Protocol):
     """A future, or an object with the same two methods."""
 
     def done(self) -> bool: ...
     def set_result(self, result: None, /) -> None: ...
 
 
-class Waiters:
+class ResultWaiters:
     """Futures by job id, resolved from effects. Costs nothing while nobody waits."""
 
     def __init__(self, raft: RaftState) -> None:
         self._raft = raft
-        self._watchers: dict[int, set[Watcher]] = {}
+        self._watchers: dict[int, set[FutureLike]] = {}
         raft.on_effects(self._on_effects, "jobs_finished", "others_ended")
         raft.on_restored(self._on_restored)
 
@@ -35,12 +35,12 @@ class Waiters:
             job_id, timeout_s
         )
 
-    def watch(self, job_id: int, watcher: Watcher) -> None:
+    def watch(self, job_id: int, watcher: FutureLike) -> None:
         """Notify `watcher` once when this unfinished job ends. Unlike `finished`, this needs no
         task."""
         self._watchers.setdefault(job_id, set()).add(watcher)
 
-    def unwatch(self, job_id: int, watcher: Watcher) -> None:
+    def unwatch(self, job_id: int, watcher: FutureLike) -> None:
         waiting = self._watchers.get(job_id)
         if waiting is not None:
             waiting.discard(watcher)

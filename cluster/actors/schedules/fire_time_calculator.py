@@ -11,27 +11,27 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from cluster.actors.services_for_api import NotLeader
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
 from cluster.machine import views
 from cluster.policy.timing import (
     Calendars,
     Occurrence,
-    Omitted,
-    check,
+    OmittedInstant,
     interval_start,
     may_omit,
     next_occurrence,
+    validate_plan,
     walk_in_steps,
 )
-from cluster.policy.timing.catchup import Decision, skip_paused_occurrences
+from cluster.policy.timing.catchup import CatchupDecision, skip_paused_occurrences
 from cluster.raft_state import RaftState
-from cluster.schedule_timing_types import Plan
+from cluster.schedule_timing_types import TimingPlan
 
 STEPS_MAX = 200_000  # The most search steps for one request.
 
 
-class Planner:
+class FireTimeCalculator:
     """Answers questions about a schedule's occurrences. All times are epoch milliseconds."""
 
     def __init__(self, raft: RaftState, clock: Clock) -> None:
@@ -50,8 +50,8 @@ class Planner:
         return max(self._clock.now_ms(), self._raft.state.now_ms)
 
     async def plan_put(
-        self, plan: Plan, schedule_id: str, now_ms: int
-    ) -> tuple[Plan, Occurrence | None]:
+        self, plan: TimingPlan, schedule_id: str, now_ms: int
+    ) -> tuple[TimingPlan, Occurrence | None]:
         """Validate a plan. Return the form to store, and its first occurrence after `now_ms`.
 
         A plan with exceptions or windows can take seconds to check, so that runs in a thread.
@@ -67,12 +67,12 @@ class Planner:
                 )
 
     async def preview(
-        self, plan: Plan, schedule_id: str, after_ms: int, count: int, omitted: bool = False
-    ) -> tuple[list[Occurrence | Omitted], bool]:
+        self, plan: TimingPlan, schedule_id: str, after_ms: int, count: int, omitted: bool = False
+    ) -> tuple[list[Occurrence | OmittedInstant], bool]:
         """Return the next `count` occurrences after a given time, and whether there are no more.
         With `omitted`, occurrences that the plan's exceptions take out are listed and counted as
         well."""
-        slices, found = Slices(self._clock), list[Occurrence | Omitted]()
+        slices, found = TimeSlicer(self._clock), list[Occurrence | OmittedInstant]()
         upcoming = walk_in_steps(
             plan, schedule_id, after_ms, self.calendars, skip_omitted=not omitted
         )
@@ -85,11 +85,11 @@ class Planner:
         return found, True
 
     async def nominals(
-        self, plan: Plan, schedule_id: str, from_ms: int, until_ms: int, count_max: int
+        self, plan: TimingPlan, schedule_id: str, from_ms: int, until_ms: int, count_max: int
     ) -> tuple[list[int], bool]:
         """Return up to `count_max` occurrences in [from_ms, until_ms), and whether these are
         all."""
-        slices, found = Slices(self._clock), list[int]()
+        slices, found = TimeSlicer(self._clock), list[int]()
         upcoming = walk_in_steps(plan, schedule_id, from_ms - 1, self.calendars)
         for steps, occurrence in enumerate(upcoming):
             if occurrence is not None and occurrence.nominal_ms >= until_ms:
@@ -101,20 +101,20 @@ class Planner:
             await slices.step()
         return found, True
 
-    async def interval_start(self, plan: Plan, schedule_id: str, nominal_ms: int) -> int:
+    async def interval_start(self, plan: TimingPlan, schedule_id: str, nominal_ms: int) -> int:
         """Return the start of the data interval of a run at this time."""
         work = interval_start(plan, schedule_id, nominal_ms, self.calendars)
-        return await Slices(self._clock).run(work)
+        return await TimeSlicer(self._clock).run(work)
 
     async def resume(
-        self, plan: Plan, schedule_id: str, accounted_ms: int, now_ms: int
-    ) -> Decision:
+        self, plan: TimingPlan, schedule_id: str, accounted_ms: int, now_ms: int
+    ) -> CatchupDecision:
         """Return the occurrences that a pause skipped since `accounted_ms` (none if that is 0), and
         the next occurrence. Raises NotLeader if the time was set back meanwhile."""
         since_ms = accounted_ms or now_ms
         work = skip_paused_occurrences(plan, schedule_id, since_ms, now_ms, self.calendars)
         with self._unless_time_set_back():
-            return await Slices(self._clock).run(work)
+            return await TimeSlicer(self._clock).run(work)
 
     @contextmanager
     def _unless_time_set_back(self) -> Iterator[None]:
@@ -127,7 +127,7 @@ class Planner:
 
 
 def _validate_plan(
-    plan: Plan, schedule_id: str, now_ms: int, calendars: Calendars
-) -> tuple[Plan, Occurrence | None]:
-    checked = check(plan, schedule_id, now_ms, calendars)
+    plan: TimingPlan, schedule_id: str, now_ms: int, calendars: Calendars
+) -> tuple[TimingPlan, Occurrence | None]:
+    checked = validate_plan(plan, schedule_id, now_ms, calendars)
     return checked, next_occurrence(checked, schedule_id, now_ms, calendars)

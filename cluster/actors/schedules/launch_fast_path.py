@@ -9,11 +9,11 @@ from __future__ import annotations
 
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
 from cluster.actors.proposals.proposer import Proposal, Proposer
-from cluster.actors.schedules.scheduler import command_of, decision_of
+from cluster.actors.schedules.scheduler import decide_launches, fire_command
 from cluster.actors.services_for_api import NotLeader, Overloaded
 from cluster.clock import Clock
 from cluster.machine.tables import ScheduleRow
-from cluster.policy.timing.catchup import COUNTED_MAX, Decision
+from cluster.policy.timing.catchup import COUNTED_MAX, CatchupDecision
 from cluster.raft_state import RaftState
 
 TOGETHER_MAX = 32
@@ -49,7 +49,7 @@ class FastPathLauncher:
             decision = self._decided(row, now_ms)
             if decision is None:
                 continue
-            proposals: list[Proposal] = [(command_of(row, decision, ""), None)]
+            proposals: list[Proposal] = [(fire_command(row, decision, ""), None)]
             if len(decision.launches) == 1 and not decision.late and self._may_start_now(row):
                 proposals += self._immediate.assign_scheduled_run(row.id, row.spec)
             try:
@@ -60,13 +60,13 @@ class FastPathLauncher:
                         callback.on_failed(error)
                 return
 
-    def _decided(self, row: ScheduleRow, now_ms: int) -> Decision | None:
-        work = decision_of(self._raft.state, row, now_ms, COUNTED_MAX)
+    def _decided(self, row: ScheduleRow, now_ms: int) -> CatchupDecision | None:
+        work = decide_launches(self._raft.state, row, now_ms, COUNTED_MAX)
         try:
             for _ in range(STEPS_MAX):
                 next(work)
         except StopIteration as done:
-            decision: Decision = done.value
+            decision: CatchupDecision = done.value
             return decision
         except (ValueError, ArithmeticError, LookupError):
             pass  # The scheduler hits the same error and logs it.

@@ -17,14 +17,20 @@ from typing import Any
 from cluster.actors.actor import Actor
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
 from cluster.machine import views
 from cluster.machine.command_results import Result
 from cluster.machine.commands import ReplanSchedule, SetReleases
 from cluster.machine.effects import Effects
 from cluster.machine.tables import ScheduleRow
-from cluster.policy.timing import RELEASES, Calendars, Occurrence, TimingError, search
+from cluster.policy.timing import (
+    TIMING_VERSIONS,
+    Calendars,
+    Occurrence,
+    TimingError,
+    search_in_steps,
+)
 from cluster.policy.timing.tzdata_and_calendar_versions import InputVersions, VersionChange
 from cluster.raft_state import RaftState
 
@@ -44,7 +50,7 @@ class Replanner(Actor):
     name = "replanner"
 
     def __init__(
-        self, raft: RaftState, proposer: Proposer, clock: Clock, releases: str = RELEASES
+        self, raft: RaftState, proposer: Proposer, clock: Clock, releases: str = TIMING_VERSIONS
     ) -> None:
         super().__init__()
         self._raft = raft
@@ -115,7 +121,7 @@ class Replanner(Actor):
 
     async def _replan_after_setback(self) -> None:
         """Recompute the next occurrence of schedules that had advanced with the wrong time."""
-        state, slices, replanned = self._raft.state, Slices(self._clock), 0
+        state, slices, replanned = self._raft.state, TimeSlicer(self._clock), 0
         for schedule_id in list(state.needs_replan):
             row = state.tables.schedules.get(schedule_id)
             if row is None or schedule_id not in state.needs_replan:
@@ -145,7 +151,7 @@ class Replanner(Actor):
 
     async def _replan_all(self, change: VersionChange) -> int:
         """Replan all schedules that the change affects, and return their number."""
-        slices, scanned, due = Slices(self._clock), 0, list[str]()
+        slices, scanned, due = TimeSlicer(self._clock), 0, list[str]()
         for schedule_id in self._affected_ids(change):
             await slices.step()
             row = self._row(schedule_id)
@@ -182,7 +188,7 @@ class Replanner(Actor):
         row = self._raft.state.tables.schedules.get(schedule_id)
         return row if row is not None and row.next_fire_ms else None
 
-    async def _replan(self, row: ScheduleRow, change: VersionChange, slices: Slices) -> bool:
+    async def _replan(self, row: ScheduleRow, change: VersionChange, slices: TimeSlicer) -> bool:
         """Replan one schedule. Return False if it is due or has changed, and must be tried
         again."""
         if row.id in self._raft.state.due_schedules:
@@ -211,9 +217,9 @@ class Replanner(Actor):
         return True
 
     async def _next_occurrence(
-        self, row: ScheduleRow, calendars: Calendars, slices: Slices
+        self, row: ScheduleRow, calendars: Calendars, slices: TimeSlicer
     ) -> Occurrence | None:
-        return await slices.run(search(row.plan, row.id, row.accounted_ms, calendars))
+        return await slices.run(search_in_steps(row.plan, row.id, row.accounted_ms, calendars))
 
     async def _propose(self, command: ReplanSchedule) -> None:
         self._in_flight.append(self._proposer.propose(command))

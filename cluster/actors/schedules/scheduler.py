@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 from cluster.actors.actor import Actor
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
 from cluster.machine import views
 from cluster.machine.access import views as access_views
@@ -34,9 +34,9 @@ from cluster.machine.schedules.commands import FireDatedSchedule
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
 from cluster.policy.timing import interval_start
-from cluster.policy.timing.catchup import COUNTED_MAX, Decision, decide
+from cluster.policy.timing.catchup import COUNTED_MAX, CatchupDecision, decide_catchup
 from cluster.raft_state import RaftState
-from cluster.schedule_timing_types import Missed
+from cluster.schedule_timing_types import MissedRange
 
 log = logging.getLogger("quorate.scheduler")
 
@@ -59,7 +59,7 @@ class PendingDecision(NamedTuple):
     schedule_id: str
     version: int
     fire_ms: int
-    work: Generator[None, None, Decision]
+    work: Generator[None, None, CatchupDecision]
 
 
 class Scheduler(Actor):
@@ -108,7 +108,7 @@ class Scheduler(Actor):
     # -- deciding --------------------------------------------------------------------------------
 
     async def receive(self, message: Any) -> None:
-        slices = Slices(self._clock)
+        slices = TimeSlicer(self._clock)
         while self._due or self._slow_decisions or self._batch:
             if len(self._batch) >= BATCH_MAX or (self._batch and not self._due):
                 await self._propose()
@@ -124,7 +124,7 @@ class Scheduler(Actor):
             return None
         waiting = len(self._due) + len(self._slow_decisions) + 1
         counted_max = min(max(STEPS_SHARED // waiting, STEPS_MIN), COUNTED_MAX)
-        work = decision_of(self._raft.state, row, self._now_ms(), counted_max)
+        work = decide_launches(self._raft.state, row, self._now_ms(), counted_max)
         return PendingDecision(row.id, row.version, row.next_fire_ms, work)
 
     def _due_row(self, schedule_id: str) -> ScheduleRow | None:
@@ -137,7 +137,7 @@ class Scheduler(Actor):
     def _now_ms(self) -> int:
         return max(self._clock.now_ms(), self._raft.state.now_ms)
 
-    async def _continue_decision(self, pending: PendingDecision, slices: Slices) -> None:
+    async def _continue_decision(self, pending: PendingDecision, slices: TimeSlicer) -> None:
         try:
             for _ in range(TURN_STEPS):
                 next(pending.work)
@@ -159,14 +159,16 @@ class Scheduler(Actor):
 
     # -- launching -------------------------------------------------------------------------------
 
-    def _launch(self, pending: PendingDecision, decision: Decision | None, end_reason: str) -> None:
+    def _launch(
+        self, pending: PendingDecision, decision: CatchupDecision | None, end_reason: str
+    ) -> None:
         row = self._due_row(pending.schedule_id)
         if row is None:
             return
         if (row.version, row.next_fire_ms) != (pending.version, pending.fire_ms):
             self._enqueue((row.id,))  # it changed meanwhile, and is due again
             return
-        self._batch[row.id] = command_of(row, decision, end_reason)
+        self._batch[row.id] = fire_command(row, decision, end_reason)
 
     async def _propose(self) -> None:
         """Propose the decided launches together."""
@@ -192,19 +194,19 @@ class Scheduler(Actor):
             self._enqueue_later(still_due)
 
 
-def decision_of(
+def decide_launches(
     state: State, row: ScheduleRow, now_ms: int, counted_max: int
-) -> Generator[None, None, Decision]:
+) -> Generator[None, None, CatchupDecision]:
     """Decide which due occurrences are launched or missed. If the tenant is at its job quota, they
     are all missed."""
     nearest = (row.next_nominal_ms, row.next_fire_ms)
     days = views.calendar_days(state)
-    decision = yield from decide(
+    decision = yield from decide_catchup(
         row.plan, row.id, nearest, now_ms, days, row.accounted_ms, counted_max
     )
     launches = [*decision.late, *decision.launches]
     if launches and _is_at_quota(state, row.spec.queue):
-        missed = Missed(QUOTA_REASON, min(launches), max(launches), len(launches))
+        missed = MissedRange(QUOTA_REASON, min(launches), max(launches), len(launches))
         return decision._replace(launches=[], late=[], missed=[*decision.missed, missed])
     if state.level < LEVEL_12:
         return decision
@@ -221,10 +223,12 @@ def _is_at_quota(state: State, queue: str) -> bool:
     do not count each other, so the quota can be exceeded slightly."""
     tenant, dot, _ = queue.partition(".")
     jobs_max = state.tables.tenants.find(tenant).jobs_max if dot else 0
-    return jobs_max > 0 and access_views.pending(state, tenant) >= jobs_max
+    return jobs_max > 0 and access_views.tenant_pending_count(state, tenant) >= jobs_max
 
 
-def command_of(row: ScheduleRow, decision: Decision | None, end_reason: str) -> FireSchedule:
+def fire_command(
+    row: ScheduleRow, decision: CatchupDecision | None, end_reason: str
+) -> FireSchedule:
     if decision is None:
         return FireSchedule(row.id, row.next_fire_ms, 0, version=row.version, ended=end_reason)
     next_occurrence = decision.next

@@ -16,7 +16,7 @@ import msgspec
 
 from cluster.actors.actor import Actor
 from cluster.actors.maintenance.divergence_check import DivergenceCheck
-from cluster.clock import Change, GuardedClock, Reading, Trust, Votes
+from cluster.clock import ClockEvent, ClockReading, ClockTrust, ClockVotes, GuardedClock
 from cluster.consensus import PeerStatus
 from cluster.consensus_settings import api_url
 from cluster.raft_state import RaftState
@@ -54,10 +54,10 @@ class ClockAnswer(msgspec.Struct, frozen=True, kw_only=True):
     marks: dict[str, int] = {}  # see `DivergenceCheck`
 
     @property
-    def how_trusted(self) -> Trust:
-        if self.trust in list(Trust):
-            return Trust(self.trust)
-        return Trust.JUMPED if self.refused else Trust.STEADY
+    def how_trusted(self) -> ClockTrust:
+        if self.trust in list(ClockTrust):
+            return ClockTrust(self.trust)
+        return ClockTrust.JUMPED if self.refused else ClockTrust.STEADY
 
 
 @dataclass
@@ -117,7 +117,7 @@ class PeerClocks:
 
     def votes(
         self, node_id: str, voters: tuple[str, ...], elapsed_ms: int, since_ms: int = 0
-    ) -> Votes:
+    ) -> ClockVotes:
         """Return the voters' recent clock readings that were requested at `since_ms` or later.
         Nodes on one host share a clock, so only their latest sample counts."""
         hosts = {self._host_of(peer_id, node_id) for peer_id in voters}
@@ -130,7 +130,7 @@ class PeerClocks:
             and sample.taken_ms - sample.round_trip_ms >= since_ms
         }
         fresh.pop(own_host, None)
-        return Votes(
+        return ClockVotes(
             tuple(sample.base_ms for sample in fresh.values()),
             len(hosts),
             own_host in hosts,
@@ -183,7 +183,7 @@ class PeerClockError(Exception):
     """Another node's clock could not be read."""
 
 
-class ClockWatch(Actor):
+class ClockSkewMonitor(Actor):
     """The actor that samples other members' clocks. `ask(base_url)` returns a node's reading or
     raises PeerClockError. This node reports `releases`, `version` and `host` to the others."""
 
@@ -371,7 +371,7 @@ class ClockWatch(Actor):
             "quorate_members_differing": self.divergence_check.diverged_count,
         }
 
-    def read(self) -> Reading:
+    def read(self) -> ClockReading:
         return self._clock.read()
 
     @property
@@ -405,7 +405,7 @@ class ClockWatch(Actor):
         """Return whether the wall clock is steady and agrees with every known member's clock."""
         if (
             self.clock_status not in ("majority", "alone")
-            or self._clock.trust() is not Trust.STEADY
+            or self._clock.trust() is not ClockTrust.STEADY
         ):
             return False
         return all(abs(skew_s) * 1000 <= self.bound_ms for skew_s in self.skews_s().values())
@@ -464,7 +464,7 @@ def _cluster_ahead_message(ahead_ms: int) -> str:
     )
 
 
-def _describe_change(change: Change) -> str:
+def _describe_change(change: ClockEvent) -> str:
     if change.kind == "refused":
         return (
             f"the wall clock jumped by {_seconds(change.off_ms)}: this node ignores the "

@@ -13,13 +13,13 @@ from typing import Any, NamedTuple
 from cluster.actors.actor import Actor
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
-from cluster.actors.time.clock_skew_monitor import ClockWatch
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time.clock_skew_monitor import ClockSkewMonitor
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
 from cluster.machine.command_results import DONE
 from cluster.machine.commands import SetTimeBack
 from cluster.machine.feature_level_support import LEVEL_5
-from cluster.machine.time.correct_one_timestamp import Shift
+from cluster.machine.time.correct_one_timestamp import ClockCorrection
 from cluster.machine.time.forward_jump_records import jump_spanning
 from cluster.machine.time.state_timestamp_correction import due_time_correction
 from cluster.raft_state import RaftState
@@ -31,7 +31,7 @@ AHEAD_MS_MIN = 60_000  # A smaller difference is simply waited out.
 WRONG_MS_MAX = 3_600_000  # If the time was wrong for longer, an operator must decide.
 
 
-class Setback(NamedTuple):
+class SetbackImpact(NamedTuple):
     """The effect of setting the time back by `ahead_ms`, which is 0 if the time is right.
 
     `since_ms` is when the time went wrong, or 0 if unknown. `jobs_waiting_again` became due only
@@ -54,7 +54,7 @@ class TimeCorrector(Actor):
     name = "timecorrector"
 
     def __init__(
-        self, raft: RaftState, proposer: Proposer, clocks: ClockWatch, clock: Clock
+        self, raft: RaftState, proposer: Proposer, clocks: ClockSkewMonitor, clock: Clock
     ) -> None:
         super().__init__()
         self._raft = raft
@@ -89,7 +89,7 @@ class TimeCorrector(Actor):
 
     # -- by hand ---------------------------------------------------------------------------------
 
-    async def correct(self, *, is_dry_run: bool = False) -> Setback:
+    async def correct(self, *, is_dry_run: bool = False) -> SetbackImpact:
         """Accept this node's wall clock, and set the replicated time back to it if that is ahead.
         `is_dry_run` only reports the effect. Raises the same errors as `Proposer.propose`."""
         if not is_dry_run:
@@ -98,15 +98,15 @@ class TimeCorrector(Actor):
         jump = jump_spanning(state.forward_jumps, to_ms)
         ahead_ms = state.now_ms - to_ms
         if ahead_ms <= self._clocks.bound_ms:
-            return Setback(state.now_ms, to_ms, 0, 0)
+            return SetbackImpact(state.now_ms, to_ms, 0, 0)
         since_ms = jump[0] if jump is not None else 0
-        setback = Setback(state.now_ms, to_ms, ahead_ms, since_ms)
+        setback = SetbackImpact(state.now_ms, to_ms, ahead_ms, since_ms)
         setback = await self._survey(setback)
         return setback if is_dry_run else setback._replace(is_done=await self._set_back(to_ms))
 
-    async def _survey(self, setback: Setback) -> Setback:
-        state, slices = self._raft.state, Slices(self._clock)
-        shift, jobs = Shift(setback.from_ms, setback.to_ms), state.tables.jobs
+    async def _survey(self, setback: SetbackImpact) -> SetbackImpact:
+        state, slices = self._raft.state, TimeSlicer(self._clock)
+        shift, jobs = ClockCorrection(setback.from_ms, setback.to_ms), state.tables.jobs
         waiting_again = moved = 0
         for entry in list(jobs.entries()):
             correction = due_time_correction(entry, shift)

@@ -13,7 +13,7 @@ from itertools import accumulate, chain
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
 from cluster.actors.services_for_api import Overloaded
-from cluster.machine.command_results import PerJob, Rejected, Result, Settled
+from cluster.machine.command_results import PerJobCodes, Rejected, Result, Settled
 from cluster.machine.commands import Command, CompleteJobs, CompleteMany
 from cluster.machine.feature_level_support import COMMAND_LEVELS
 
@@ -43,7 +43,7 @@ class ReportCallback(Protocol):
         OutcomeUnknown it may be."""
 
 
-class Report(NamedTuple):
+class CompletionReport(NamedTuple):
     """The successes that one worker reported, and the caller that waits for the answer."""
 
     worker_id: int
@@ -76,14 +76,16 @@ class CompletionBatcher:
         self.failures: dict[int, int] = {}
         # Returns commands to append after these completions, in the same log entry.
         # `ImmediateDispatch` sets it to its `assign_successors`.
-        self.successor_assignments: Callable[[Sequence[Report]], list[Proposal]] = lambda _: []
+        self.successor_assignments: Callable[[Sequence[CompletionReport]], list[Proposal]] = (
+            lambda _: []
+        )
 
     @property
     def supports_merging(self) -> bool:
         """Whether the feature level allows one command for the successes of several workers."""
         return self._raft.feature_level >= COMPLETE_MANY_LEVEL
 
-    def add(self, report: Report) -> None:
+    def add(self, report: CompletionReport) -> None:
         """Queue a report. Raises NotLeader or Overloaded at once if it cannot be queued."""
         if (report.outputs or report.logs) and self._proposer.sealer.is_on:
             sealed = self._proposer.sealer.columns(report.job_ids, report.outputs, report.logs)
@@ -108,7 +110,7 @@ class CompletionBatcher:
         if self._open_merged is merged:
             self._open_merged = None
 
-    def propose_separately(self, reports: Sequence[Report]) -> None:
+    def propose_separately(self, reports: Sequence[CompletionReport]) -> None:
         """Propose a separate command for each report, so that an invalid one cannot fail the
         others."""
         for report in reports:
@@ -126,12 +128,12 @@ class _MergedCompletions:
 
     def __init__(self, owner: CompletionBatcher) -> None:
         self._owner = owner
-        self._reports: list[Report] = []
+        self._reports: list[CompletionReport] = []
         self._has_assignments = False  # Whether assignments follow in the same entry.
         self._jobs = 0
         self._bytes = 0
 
-    def add(self, report: Report) -> None:
+    def add(self, report: CompletionReport) -> None:
         self._reports.append(report)
         self._jobs += len(report.job_ids)
         if report.outputs is not None or report.logs is not None:
@@ -165,7 +167,7 @@ class _MergedCompletions:
         elif isinstance(result, Settled):
             for report in reports:
                 report.callback.on_applied([])
-        elif isinstance(result, PerJob):
+        elif isinstance(result, PerJobCodes):
             self._answer_reports(result.codes)
         else:
             self._owner.propose_separately(reports)
@@ -194,7 +196,7 @@ class _SingleReport:
 
     __slots__ = ("_report",)
 
-    def __init__(self, report: Report) -> None:
+    def __init__(self, report: CompletionReport) -> None:
         self._report = report
 
     def on_applied(self, result: Result) -> None:
@@ -204,11 +206,11 @@ class _SingleReport:
         self._report.callback.on_failed(error)
 
 
-def _size(report: Report) -> int:
+def _size(report: CompletionReport) -> int:
     return sum(map(len, filter(None, chain(report.outputs or (), report.logs or ()))))
 
 
-def _completion_command(reports: Sequence[Report]) -> Command:
+def _completion_command(reports: Sequence[CompletionReport]) -> Command:
     if len(reports) == 1:
         return reports[0].command()
     jobs = [report.job_ids for report in reports]

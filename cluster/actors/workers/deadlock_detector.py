@@ -15,7 +15,7 @@ from itertools import chain, islice
 from typing import NamedTuple
 
 from cluster.actors.workers.deadlock_resource_holders import WaitingResourceHolders
-from cluster.actors.workers.live_progress_and_logs import Awaited, LiveJobOutput
+from cluster.actors.workers.live_progress_and_logs import AwaitedJobOrLock, LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
@@ -24,7 +24,7 @@ from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workflows.table import Workflow
 from cluster.policy.dispatch import ExhaustedResource, exhausted_resources
-from cluster.projections.gate_facts_from_job_view import facts_of
+from cluster.projections.gate_facts_from_job_view import gate_inputs_of
 
 LENT_MAX = 1_000  # The most slots of waiting jobs that a worker lends to other jobs.
 SCANNED_MAX = 20_000  # The search gives up on a larger wait-for graph.
@@ -47,10 +47,10 @@ class PermitRequest(NamedTuple):
 
 # A node of the wait-for graph: a job or workflow id, a lock, a slot for a (queue, task) pair,
 # capacity at a gate, or a workflow step.
-WaitTarget = Awaited | PermitRequest | tuple[str, str] | ExhaustedResource | StepJobs
+WaitTarget = AwaitedJobOrLock | PermitRequest | tuple[str, str] | ExhaustedResource | StepJobs
 # Every inner list must be satisfied, each by any one of its items.
-Needs = Sequence[Sequence[WaitTarget]]
-NOT_BLOCKED: Needs = ()
+WaitConditions = Sequence[Sequence[WaitTarget]]
+NOT_BLOCKED: WaitConditions = ()
 
 
 class DeadlockSearch:
@@ -65,9 +65,9 @@ class DeadlockSearch:
         self._slot_holders = live.slot_holders
         self._waiting_holders = live.waiting
         # A cache, because thousands of similar jobs may wait at the same gates.
-        self._gate_cache: dict[tuple[tuple[str, str], KeyRow | None], Needs] = {}
+        self._gate_cache: dict[tuple[tuple[str, str], KeyRow | None], WaitConditions] = {}
 
-    def find_cycle(self, waiter: int, wanted: Awaited) -> list[WaitTarget]:
+    def find_cycle(self, waiter: int, wanted: AwaitedJobOrLock) -> list[WaitTarget]:
         """Return the cycle from `wanted` back to the job `waiter`, or an empty list if there is
         none.
 
@@ -99,11 +99,13 @@ class DeadlockSearch:
         job = self._tables.jobs.get(job_id) if isinstance(job_id, int) else None
         return isinstance(step, StepJobs) and job is not None and job.state == lifecycle.RUNNING
 
-    def _stuck_nodes(self, waiter: int, wanted: Awaited) -> dict[WaitTarget, Needs]:
+    def _stuck_nodes(
+        self, waiter: int, wanted: AwaitedJobOrLock
+    ) -> dict[WaitTarget, WaitConditions]:
         """Return the nodes of the wait-for graph that could never proceed if the job `waiter`
         waited only for `wanted`, each with what it waits for.
         """
-        needs: dict[WaitTarget, Needs] = {waiter: [[wanted]]}
+        needs: dict[WaitTarget, WaitConditions] = {waiter: [[wanted]]}
         # The number of each node's needs that are not yet known to be met.
         unmet_counts = Counter[WaitTarget]({waiter: 1})
         dependents_of: dict[WaitTarget, list[tuple[WaitTarget, int]]] = {wanted: [(waiter, 0)]}
@@ -135,7 +137,9 @@ class DeadlockSearch:
                         unblocked.append(need[0])
         return needs
 
-    def _lock_holders(self, node: str | PermitRequest, waiter: int, wanted: Awaited) -> Needs:
+    def _lock_holders(
+        self, node: str | PermitRequest, waiter: int, wanted: AwaitedJobOrLock
+    ) -> WaitConditions:
         """Return the jobs that hold the lock, or NOT_BLOCKED if a holder may release it without
         ending.
 
@@ -158,7 +162,7 @@ class DeadlockSearch:
             holders.append(job_id)
         return [holders]
 
-    def _needs(self, node: int | tuple[str, str] | ExhaustedResource | StepJobs) -> Needs:
+    def _needs(self, node: int | tuple[str, str] | ExhaustedResource | StepJobs) -> WaitConditions:
         if isinstance(node, ExhaustedResource):
             return self._one_of(node.jobs)
         if isinstance(node, StepJobs):
@@ -179,7 +183,7 @@ class DeadlockSearch:
             return self._call_needs(job)
         return self._gate_needs(job) if job.state == lifecycle.READY else NOT_BLOCKED
 
-    def _call_needs(self, job: Job) -> Needs:
+    def _call_needs(self, job: Job) -> WaitConditions:
         """Return what a suspended durable function waits for: any one of the jobs that it called.
         Return NOT_BLOCKED if something else, such as a timer, can resume it.
         """
@@ -189,19 +193,20 @@ class DeadlockSearch:
         sleeps = row is not None and any(each.at_ms > self._state.now_ms for each in row.records)
         return [called] if called and all(called) and not sleeps else NOT_BLOCKED
 
-    def _gate_needs(self, job: Job) -> Needs:
+    def _gate_needs(self, job: Job) -> WaitConditions:
         """Return what a ready job waits for: a slot, and capacity at each gate that blocks it."""
         cache_key = job.spec_row.lane, self._tables.job_keys.jobs.get(job.id)
         if cache_key not in self._gate_cache:
             view = views.job(self._state, job.id)
             assert view is not None
             exhausted = exhausted_resources(
-                facts_of(view), WaitingResourceHolders(self._state, self._waiting_holders, job)
+                gate_inputs_of(view),
+                WaitingResourceHolders(self._state, self._waiting_holders, job),
             )
             self._gate_cache[cache_key] = [[job.spec_row.lane], *([each] for each in exhausted)]
         return self._gate_cache[cache_key]
 
-    def _workflow_needs(self, row: Workflow) -> Needs:
+    def _workflow_needs(self, row: Workflow) -> WaitConditions:
         """Return what a workflow waits for: any one of its running steps. A step that waits for an
         event is never stuck.
         """
@@ -240,7 +245,7 @@ class DeadlockSearch:
         else:
             yield from ([other] for other in self._tables.dependents.open_dependencies(job.id))
 
-    def _slot_needs(self, lane: tuple[str, str]) -> Needs:
+    def _slot_needs(self, lane: tuple[str, str]) -> WaitConditions:
         """Return the jobs that occupy a lane's slots, if no worker can lend out another slot. Jobs
         that run in processes never lend their slots, so those slots are treated like a gate's
         capacity."""
@@ -263,7 +268,7 @@ class DeadlockSearch:
             self._one_of(holders) if is_lent else [[ExhaustedResource("slot", "", tuple(holders))]]
         )
 
-    def _one_of(self, waiting: Sequence[int]) -> Needs:
+    def _one_of(self, waiting: Sequence[int]) -> WaitConditions:
         """Return a wait that ends when any one of these waiting jobs ends. As a shortcut, return
         NOT_BLOCKED if one of them waits for a job that is making progress.
         """

@@ -10,8 +10,8 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping
 
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.assignment_limit_checks import Demand, demands, key_demands
-from cluster.machine.limits.table import MS_NS, Subject
+from cluster.machine.jobs.assignment_limit_checks import LimitCheck, key_limit_checks, limit_checks
+from cluster.machine.limits.table import MS_NS, LimitSubject
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workers.job_requirements import meets_requirements
@@ -25,8 +25,8 @@ class WaitingHolders:
     def __init__(self, awaited: Mapping[int, object]) -> None:
         self._awaited = awaited
         # An int is the id of the worker whose resources the job uses.
-        self._held_by_job: dict[int, tuple[Subject | int, ...]] = {}
-        self._holders: defaultdict[Subject | int, dict[int, None]] = defaultdict(dict)
+        self._held_by_job: dict[int, tuple[LimitSubject | int, ...]] = {}
+        self._holders: defaultdict[LimitSubject | int, dict[int, None]] = defaultdict(dict)
 
     def forget(self) -> None:
         """Clear the index, because the limits have changed."""
@@ -36,7 +36,7 @@ class WaitingHolders:
     def __contains__(self, job_id: int) -> bool:
         return job_id in self._awaited
 
-    def holders_of(self, state: State, resource: Subject | int) -> tuple[int, ...]:
+    def holders_of(self, state: State, resource: LimitSubject | int) -> tuple[int, ...]:
         if self._held_by_job.keys() != self._awaited.keys():
             self._refresh(state)
         return tuple(self._holders.get(resource, ()))
@@ -50,17 +50,19 @@ class WaitingHolders:
         for job_id in self._awaited.keys() - self._held_by_job.keys():
             job = state.tables.jobs.get(job_id)
             if job is not None and job.state == lifecycle.RUNNING:
-                held: dict[Subject | int, None] = {job.worker_id: None}
+                held: dict[LimitSubject | int, None] = {job.worker_id: None}
                 held.update((demand.subject, None) for demand in _demands(state, job))
                 self._held_by_job[job_id] = tuple(held)
                 for resource in held:
                     self._holders[resource][job_id] = None
 
 
-def _demands(state: State, job: Job) -> list[Demand]:
+def _demands(state: State, job: Job) -> list[LimitCheck]:
     """Return all limits that apply to this job."""
     tables = state.tables
-    return demands(tables, job.spec_row.lane) + key_demands(tables, tables.job_keys.asks(job.id))
+    return limit_checks(tables, job.spec_row.lane) + key_limit_checks(
+        tables, tables.job_keys.asks(job.id)
+    )
 
 
 class WaitingResourceHolders:

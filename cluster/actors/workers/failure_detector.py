@@ -15,7 +15,7 @@ from typing import Any
 from cluster.actors.actor import Actor
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services_for_api import AttemptError, NotLeader, OutcomeUnknown, Overloaded
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.clock import Clock
@@ -89,7 +89,7 @@ class FailureDetector(Actor):
         workers = self._raft.state.tables.workers
         if len(self._registry.sessions) >= len(workers):
             return
-        slices = Slices(self._clock)
+        slices = TimeSlicer(self._clock)
         for worker_id in list(workers):
             if worker_id in workers and worker_id not in self._registry.sessions:
                 now_ms = self._clock.monotonic_ms()
@@ -98,7 +98,7 @@ class FailureDetector(Actor):
 
     async def _find_overdue(self) -> None:
         """Find attempts whose timer fired, but which the previous leader did not get to fail."""
-        tables, slices = self._raft.state.tables, Slices(self._clock)
+        tables, slices = self._raft.state.tables, TimeSlicer(self._clock)
         for worker_id in list(tables.workers):
             worker = tables.workers.get(worker_id)
             for job_id in list(worker.running) if worker is not None else ():

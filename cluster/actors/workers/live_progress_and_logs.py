@@ -13,7 +13,7 @@ from cluster.actors.workers.stream_chunks import StreamBuffers
 from cluster.machine.effects import Effects
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
-from quorate.wire.parsing.text_encodings import DROPPED
+from quorate.wire.parsing.text_encodings import TRUNCATION_NOTICE
 
 LOG_CHARS_MAX = 16_384  # per attempt
 LOGS_CHARS_MAX = 64 << 20  # For all jobs. Above this, the oldest logs are dropped.
@@ -22,14 +22,14 @@ JOBS_MAX = 100_000
 AWAITED_MAX = 100  # Limits the waits per job, and the locks recorded per wait.
 
 Progress = tuple[float | None, str | None]
-Awaited = int | str  # A job id or a lock name.
+AwaitedJobOrLock = int | str  # A job id or a lock name.
 
 
 def _log_tail(text: str) -> str:
     """Truncate a log to its last LOG_CHARS_MAX characters, with a first line that marks the cut."""
     if len(text) <= LOG_CHARS_MAX:
         return text
-    return f"{DROPPED}\n{text[len(DROPPED) + 1 - LOG_CHARS_MAX :]}"
+    return f"{TRUNCATION_NOTICE}\n{text[len(TRUNCATION_NOTICE) + 1 - LOG_CHARS_MAX :]}"
 
 
 class LiveJobOutput:
@@ -45,7 +45,7 @@ class LiveJobOutput:
         self._estimates: dict[int, tuple[float, int, int]] = {}
         self._logs: dict[int, list[tuple[int, str]]] = {}
         self._logs_chars = 0
-        self.awaited: dict[int, dict[Awaited, Sequence[str]]] = {}
+        self.awaited: dict[int, dict[AwaitedJobOrLock, Sequence[str]]] = {}
         self.slot_holders = set[int]()
         self.waiting = WaitingHolders(self.awaited)
         self.streams = StreamBuffers(raft)
@@ -84,7 +84,7 @@ class LiveJobOutput:
     def set_awaited(
         self,
         job_id: int,
-        awaited: Awaited,
+        awaited: AwaitedJobOrLock,
         lock_owners: Sequence[str] = (),
         *,
         is_over: bool,

@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import Callable
 from typing import NamedTuple
 
-from cluster.actors.dispatch.assignment_wire_format import Assigned
+from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.actors.services_for_api import NotLeader
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.actors.workers.registry import Attempts, WorkerRegistry, asked_to_stop
 from cluster.actors.workers.session import Session
 from cluster.clock import Clock
@@ -46,7 +46,7 @@ class PollSink:
         self.is_new_leader = False
         self._arrived = asyncio.Event()
 
-    def send_jobs(self, jobs: Assigned) -> None:
+    def send_jobs(self, jobs: AssignedJobs) -> None:
         self.jobs += jobs.rows()
         self._arrived.set()
 
@@ -191,7 +191,7 @@ class PollingWorkers:
         functions = self._raft.state.tables.functions
         lost = [(i, a) for i, a in running if held.get(i) != a and not functions.is_suspended(i, a)]
         to_cancel = lost + sink.cancelled
-        stop_requested, slices = set[tuple[int, int]](), Slices(self._clock)
+        stop_requested, slices = set[tuple[int, int]](), TimeSlicer(self._clock)
         for part in asked_to_stop(self._raft.state, worker_id):
             stop_requested.update(part)
             await slices.step()

@@ -1,9 +1,9 @@
 """The leader's registry of workers, which handles registration, results and credit.
 
 It turns workers' reports into commands. Retries are decided here, because the log carries only
-decisions. The registry knows nothing of sockets, and sends to each worker through a `Sink`. It also
-detects workers that are lost together (`Outages`), and deprioritises workers that keep failing
-(`Deprioritiser`).
+decisions. The registry knows nothing of sockets, and sends to each worker through a `WorkerSink`.
+It also detects workers that are lost together (`OutageDetector`), and deprioritises workers that
+keep failing (`Deprioritiser`).
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from cluster.actors.dispatch.available_worker_index import Capacity
+from cluster.actors.dispatch.available_worker_index import DispatchPools
 from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
 from cluster.actors.proposals.proposer import FutureCallback, Proposer
 from cluster.actors.services_for_api import (
@@ -24,12 +24,12 @@ from cluster.actors.services_for_api import (
     NotLeader,
     OutcomeUnknown,
     Overloaded,
-    Sink,
+    WorkerSink,
 )
-from cluster.actors.workers.completion_merging import CompletionBatcher, Report
+from cluster.actors.workers.completion_merging import CompletionBatcher, CompletionReport
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.retry_decisions import FailurePolicy
-from cluster.actors.workers.session import NO_USAGE, Session, Usage
+from cluster.actors.workers.session import NO_USAGE, CpuAndMemory, Session
 from cluster.clock import Clock
 from cluster.consensus import ReadError
 from cluster.machine.command_results import Registered, Rejected, Result, Settled
@@ -53,7 +53,7 @@ from cluster.raft_state import RaftState
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
 
-    from cluster.projections.metrics import Writer
+    from cluster.projections.metrics import MetricCollector
 
 
 USAGE_SERIES_MAX = 1_000  # workers whose CPU and memory use is exported as metrics
@@ -95,7 +95,7 @@ class WorkerRegistry:
         """Set up the worker registry. `rng` generates retry jitter. Simulations pass a seeded
         generator."""
         self.sessions: dict[int, Session] = {}
-        self.capacity = Capacity(lambda: raft.state)
+        self.capacity = DispatchPools(lambda: raft.state)
         self.completions = CompletionBatcher(raft, proposer)
         self._raft = raft
         self._proposer = proposer
@@ -103,11 +103,11 @@ class WorkerRegistry:
         self._live = live
         self._grace_ms = reconnect_grace_ms
         self._deprioritiser = Deprioritiser(self.completions.failures, self.update_eligibility)
-        self.outages = Outages(reconnect_grace_ms)
+        self.outages = OutageDetector(reconnect_grace_ms)
         self._failure_policy = FailurePolicy(raft, self._now_ms, rng or random.Random())
         self._wake: Callable[[], None] = lambda: None
         self._schedule_liveness_check: Callable[[Session], None] = lambda session: None
-        self._to_redirect: list[Sink] = []
+        self._to_redirect: list[WorkerSink] = []
         raft.on_leadership(self._on_leadership)
         raft.on_leader(lambda leader: self._redirect_workers() if leader is not None else None)
         raft.on_effects(
@@ -125,7 +125,7 @@ class WorkerRegistry:
     # -- registration ----------------------------------------------------------------------------
 
     async def register(
-        self, spec: WorkerSpec, known_id: int, running: Attempts, sink: Sink
+        self, spec: WorkerSpec, known_id: int, running: Attempts, sink: WorkerSink
     ) -> tuple[int, Attempts]:
         """Register or reconnect a worker. Return its id, and the attempts in `running` that it no
         longer owns."""
@@ -186,7 +186,7 @@ class WorkerRegistry:
     def held_attempts(self, worker_id: int) -> dict[int, int]:
         """Return the worker's attempts in the state as `{job id: attempt}`. This includes cancelled
         jobs that have not stopped yet."""
-        return held_by(self._raft.state, worker_id)
+        return attempts_held_by(self._raft.state, worker_id)
 
     def _require_leader(self) -> None:
         if not self._raft.is_leader:
@@ -272,17 +272,17 @@ class WorkerRegistry:
             "jobs_overrunning": sum(len(session.overrunning) for session in sessions),
         }
 
-    def report_usage(self, worker_id: int, usage: Usage) -> None:
+    def report_usage(self, worker_id: int, usage: CpuAndMemory) -> None:
         """Record the CPU and memory use that a worker has reported."""
         if (session := self.sessions.get(worker_id)) is not None:
             session.usage = usage
 
-    def usage(self, worker_id: int) -> Usage:
+    def usage(self, worker_id: int) -> CpuAndMemory:
         """Return the CPU and memory use of a connected worker."""
         session = self.sessions.get(worker_id)
         return NO_USAGE if session is None or session.sink is None else session.usage
 
-    def usage_metrics(self) -> Writer:
+    def usage_metrics(self) -> MetricCollector:
         """Return a writer for the CPU and memory use of the first USAGE_SERIES_MAX workers."""
         workers = self._raft.state.tables.workers
         reporting = (
@@ -331,13 +331,13 @@ class WorkerRegistry:
         self.sessions[session.worker_id] = session
         self._schedule_liveness_check(session)
 
-    def connect(self, session: Session, sink: Sink) -> None:
+    def connect(self, session: Session, sink: WorkerSink) -> None:
         """Attach the sink through which messages are sent to this worker."""
         session.sink = sink
         session.connected_ms = self._clock.monotonic_ms()
         self.update_eligibility(session)
 
-    def disconnected(self, worker_id: int, sink: Sink) -> None:
+    def disconnected(self, worker_id: int, sink: WorkerSink) -> None:
         """Record a broken connection, and start the worker's grace period for reconnecting."""
         session = self.sessions.get(worker_id)
         if session is not None and session.sink is sink:
@@ -394,7 +394,9 @@ class WorkerRegistry:
     ) -> list[int]:
         """Commit successes. Return the ids of the jobs whose attempts were stale."""
         callback = FutureCallback[list[int]]()
-        self.completions.add(Report(worker_id, job_ids, attempts, outputs, logs, callback))
+        self.completions.add(
+            CompletionReport(worker_id, job_ids, attempts, outputs, logs, callback)
+        )
         return await callback.future
 
     async def fail(self, worker_id: int, errors: Sequence[AttemptError]) -> list[int]:
@@ -542,7 +544,7 @@ class WorkerRegistry:
             self.capacity.admit(session, row.spec)
 
 
-class Outages:
+class OutageDetector:
     """Detects workers that were lost at the same time. A job can crash only its own worker, so such
     a loss is not blamed on any job."""
 
@@ -637,14 +639,14 @@ def _send_wakeups(registry: WorkerRegistry, effects: Effects, index: int) -> Non
 # Finds the attempts that were asked to stop and have not ended yet.
 
 
-def cancelled_since(state: State, assigned: Sequence[int]) -> list[Job]:
+def cancelled_before_send(state: State, assigned: Sequence[int]) -> list[Job]:
     """Return those of the newly assigned jobs that were cancelled before they were sent. They still
     hold their slots and limits."""
     stopping = state.tables.stopping.by_job
     return [stopping[job_id].letter.job for job_id in assigned if job_id in stopping]
 
 
-def held_by(state: State, worker_id: int) -> dict[int, int]:
+def attempts_held_by(state: State, worker_id: int) -> dict[int, int]:
     """Return the worker's attempts in the state as `{job id: attempt}`, including cancelled
     ones."""
     row = state.tables.workers.get(worker_id)

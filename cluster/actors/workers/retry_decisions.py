@@ -25,9 +25,13 @@ from cluster.machine.commands import (
 from cluster.machine.durable.cleanup_on_cancel import has_clean_up
 from cluster.machine.feature_level_support import COMMAND_LEVELS, LEVEL_7, LEVEL_9
 from cluster.machine.jobs.ending.failed_attempts import DEADLINE_TEXT
-from cluster.machine.jobs.ending.worker_gone import could_have_crashed_worker, loss, was_lost_before
+from cluster.machine.jobs.ending.worker_gone import (
+    could_have_crashed_worker,
+    was_lost_before,
+    worker_lost_failure,
+)
 from cluster.machine.tables import Job
-from cluster.policy.outage_error_detection import means_outage
+from cluster.policy.outage_error_detection import is_outage_error
 from cluster.policy.retry_backoff import retry_delay_ms
 from cluster.raft_state import RaftState
 
@@ -56,7 +60,7 @@ class FailurePolicy:
         for error in errors:
             if error.postpones and may_postpone:
                 postponements.append(_postponement(error, now_ms))
-            elif has_breakers and error.retryable and means_outage(error.error_type):
+            elif has_breakers and error.retryable and is_outage_error(error.error_type):
                 outages.append(self._failure(error, now_ms))
             else:
                 failures.append(self._failure(error, now_ms))
@@ -99,7 +103,7 @@ class FailurePolicy:
             failed_individually |= lost_before
         log_chars_max = LOST_LOGS_CHARS_MAX // max(len(log_texts), 1)
         failures = [
-            loss(
+            worker_lost_failure(
                 state, job, reason, log_texts.get(job.id, "")[-log_chars_max:],
                 is_shared=is_shared and suspect_ids != [job.id],
             )

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from cluster.actors.services_for_api import Sink
+from cluster.actors.services_for_api import WorkerSink
 
 if TYPE_CHECKING:
-    from cluster.actors.dispatch.available_worker_index import Pool
+    from cluster.actors.dispatch.available_worker_index import DispatchPool
 
-Usage = tuple[float | None, int | None]  # CPU cores and bytes of memory; None is unknown.
-NO_USAGE: Usage = (None, None)
+CpuAndMemory = tuple[float | None, int | None]  # CPU cores and bytes of memory; None is unknown.
+NO_USAGE: CpuAndMemory = (None, None)
 
 
 class Session:
@@ -41,11 +41,11 @@ class Session:
         "worker_id",
     )
 
-    def __init__(self, worker_id: int, sink: Sink | None, now_ms: int, grace_ms: int) -> None:
+    def __init__(self, worker_id: int, sink: WorkerSink | None, now_ms: int, grace_ms: int) -> None:
         self.worker_id = worker_id
         self.sink = sink
         self._credit = 0
-        self.pool: Pool | None = None  # see `set_pool`
+        self.pool: DispatchPool | None = None  # see `set_pool`
         self.draining = False
         self.seen_ms = now_ms
         self.disconnected_at_ms = now_ms if sink is None else 0
@@ -62,7 +62,7 @@ class Session:
         # How long the worker's interpreter was blocked at the watchdog's last report. It is 0 again
         # once the worker itself has been heard from.
         self.blocked_seconds = 0.0
-        self.usage: Usage = NO_USAGE  # The worker's last report.
+        self.usage: CpuAndMemory = NO_USAGE  # The worker's last report.
 
     @property
     def is_closed(self) -> bool:
@@ -83,7 +83,7 @@ class Session:
                 pool.capacity.news[self] = None
         self._credit = credit
 
-    def set_pool(self, pool: Pool | None) -> None:
+    def set_pool(self, pool: DispatchPool | None) -> None:
         """Move the session to `pool`, where the dispatcher finds it. None removes it from its
         pool."""
         if self.pool is not None:

@@ -18,7 +18,7 @@ from contextlib import contextmanager
 import msgspec
 from msgspec import DecodeError, Raw, Struct, json
 
-from cluster.actors.payloads.tenant_key_cache import DataKeys, KeyMissing
+from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
 from cluster.machine.durable.step_journal import COMPLETED, FAILED, Function
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.lifecycle import RUNNING
@@ -31,7 +31,7 @@ JOB_BYTES_MAX = 1 << 20
 ALL_BYTES_MAX = 256 << 20  # Above this, the oldest jobs lose their chunks.
 JOBS_MAX = 100_000
 RETENTION_S = 60.0  # after the end of the job
-CHUNK_BYTES, PART_BYTES = 48, 300  # The memory overhead per chunk and per `Part`.
+CHUNK_BYTES, PART_BYTES = 48, 300  # The memory overhead per chunk and per `StreamSegment`.
 SEND_BYTES = 64 << 10  # Sent to a reader at a time.
 WAKE_INTERVAL_S = 0.005  # The minimum interval between wake-ups of readers.
 WAKE_INTERVAL_PER_READER_S = 50e-6  # The interval per reader, which limits readers to half a core.
@@ -39,15 +39,15 @@ ENDS_MAX = 1_000  # Attempts per job whose chunk counts are recorded.
 YOUNG_S = 15.0  # For this long after an election, workers may still be resending chunks.
 
 ChunkPosition = tuple[int, int]  # (attempt, chunk number). (2, 0) is just before attempt 2.
-START = (0, 0)
+STREAM_START = (0, 0)
 # A job id, or (job id, worker id, attempt) for a finished job, where the sender cannot be verified.
-Key = int | tuple[int, int, int]
+StreamKey = int | tuple[int, int, int]
 
 _decode_many = msgspec.json.Decoder(list[Raw]).decode
 _encode = msgspec.json.encode
 
 
-class Part(Struct):
+class StreamSegment(Struct):
     """A run of consecutive output chunks that one step of a job has streamed to readers.
 
     If `restarts` is set, the part has no chunks and marks that the step starts again. Readers are
@@ -76,16 +76,20 @@ class BufferedStream:
     """The buffered stream of one job."""
 
     def __init__(self, *, is_complete: bool) -> None:
-        self.last = START
+        self.last = STREAM_START
         self.completed_attempt = 0  # The latest attempt whose stream is complete.
         self.size = 0
         self.is_complete = is_complete  # Whether this leader has seen the stream from its start.
         self.attempt = 0  # The latest attempt that has streamed while it was running.
         self.streamed: dict[bytes, int] = {}  # Its steps; see `interrupted_steps`.
-        self._parts: list[Part] = []
+        self._parts: list[StreamSegment] = []
         self._steps: set[bytes] = set()  # The steps with chunks that no restart has voided.
         self._last_numbers: dict[int, int] = {}  # the last number of each attempt
-        self._cached_range: tuple[ChunkPosition, bytes, ChunkPosition] = (START, b"", START)
+        self._cached_range: tuple[ChunkPosition, bytes, ChunkPosition] = (
+            STREAM_START,
+            b"",
+            STREAM_START,
+        )
         self._text = b""
 
     def add(self, item: PiecesItem, interrupted: Sequence[bytes] = ()) -> None:
@@ -127,7 +131,7 @@ class BufferedStream:
             part.texts += texts
             self.size += sum(map(len, texts)) + CHUNK_BYTES * len(texts)
         else:
-            part = Part(item.attempt, number, step, texts, item.restarts, interrupted)
+            part = StreamSegment(item.attempt, number, step, texts, item.restarts, interrupted)
             self._parts.append(part)
             self.size += part.size
         self.last = part.last
@@ -175,7 +179,7 @@ class BufferedStream:
             attempt, first = part.attempt, part.first
             skipped = max(position[1] + 1 - first, 0) if attempt == position[0] else 0
             if not self._follows(position, (attempt, first + skipped)):
-                is_known = attempt == position[0] or (attempt == 1 and position == START)
+                is_known = attempt == position[0] or (attempt == 1 and position == STREAM_START)
                 missing = first - position[1] - 1 if is_known else None
                 id_ = b"p%d.%d%b" % (attempt, first - 1, id_suffix)
                 events += _event(b"gap", id_, b'{"pieces":%b}' % _encode(missing))
@@ -208,7 +212,7 @@ class BufferedStream:
         (attempt, number), (next_attempt, next_number) = position, following
         if attempt == next_attempt or next_number != 1:
             return attempt == next_attempt and next_number == number + 1
-        if position == START:
+        if position == STREAM_START:
             return next_attempt == min(self._last_numbers)
         return number == 0 or self._last_numbers.get(attempt) == number
 
@@ -227,7 +231,7 @@ class StreamBuffers:
 
     def __init__(self, raft: RaftState) -> None:
         self._raft = raft
-        self._streams: dict[Key, BufferedStream] = {}
+        self._streams: dict[StreamKey, BufferedStream] = {}
         self._chunk_counts: dict[
             int, dict[int, int]
         ] = {}  # By job and attempt, how many pieces it sent.
@@ -252,7 +256,7 @@ class StreamBuffers:
         valid JSON."""
         jobs = self._raft.state.tables.jobs
         for item in items:
-            key: Key = item.job_id
+            key: StreamKey = item.job_id
             job = jobs.get(item.job_id)
             if item.is_last:
                 self.note_end(item.job_id, item.attempt, item.number - 1)
@@ -311,7 +315,7 @@ class StreamBuffers:
         stream = self._streams.get(job_id)
         return 1 if stream is None else stream.last_chunk_number(attempt) + 1
 
-    def _begin(self, key: Key) -> BufferedStream:
+    def _begin(self, key: StreamKey) -> BufferedStream:
         if len(self._streams) >= JOBS_MAX:
             self._forget(next(iter(self._streams)))
         job = self._raft.state.tables.jobs.get(key) if isinstance(key, int) else None
@@ -329,7 +333,7 @@ class StreamBuffers:
             if self._size <= ALL_BYTES_MAX * 15 // 16:
                 return
 
-    def _forget(self, key: Key) -> None:
+    def _forget(self, key: StreamKey) -> None:
         if (stream := self._streams.pop(key, None)) is not None:
             self._size -= stream.size
 
@@ -380,10 +384,10 @@ class StreamBuffers:
 
     # -- following the state ---------------------------------------------------------------------
 
-    def _schedule_expiry(self, key: Key) -> None:
+    def _schedule_expiry(self, key: StreamKey) -> None:
         asyncio.get_running_loop().call_later(RETENTION_S, self._forget_ended, key)
 
-    def _forget_ended(self, key: Key) -> None:
+    def _forget_ended(self, key: StreamKey) -> None:
         if key not in self._raft.state.tables.jobs:  # Otherwise the job was retried.
             self._forget(key)
 
@@ -450,7 +454,7 @@ def interrupted_steps(
     if data_keys is not None and data_keys.is_on:
         try:
             ended = {data_keys.decrypt(name) for name in ended}
-        except KeyMissing:
+        except DataKeyMissing:
             return []
     ended = set(map(_canonical, ended))
     names = {

@@ -11,15 +11,15 @@ from cluster.api.access.auth_middleware import access_state
 from cluster.api.access.principals import (
     PRINCIPAL,
     SECRET_BYTES,
-    Secret,
+    ApiKeySecret,
     new_key_id,
     new_secret,
-    prefix_of,
+    prefix_for_tenant,
 )
 from cluster.api.access.role_permissions import ADMIN, ADMIN_TENANT, OPEN, SEES_PAYLOADS
-from cluster.api.access.tenant_name_prefixes import require_tenant
-from cluster.api.endpoint_framework import Call, Empty, Query, Routes
-from cluster.api.errors import ProblemError, refusal, require_level
+from cluster.api.access.tenant_name_prefixes import reject_reserved_tenant
+from cluster.api.endpoint_framework import ApiRequest, Empty, Query, Routes
+from cluster.api.errors import ProblemError, problem_from_rejection, require_level
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.request_to_job_groups import to_ms
@@ -66,15 +66,17 @@ def _fields(services: Services, row: Key) -> dict[str, object]:
     }
 
 
-def new_key_answer(services: Services, key_id: str, secret: Secret) -> FurtherKey:
+def new_key_answer(services: Services, key_id: str, secret: ApiKeySecret) -> FurtherKey:
     row = views.keys(services.raft.state).find(key_id)
     if row is None:
-        raise refusal(Rejected.UNKNOWN_KEY)  # The key was revoked right after its creation.
+        raise problem_from_rejection(
+            Rejected.UNKNOWN_KEY
+        )  # The key was revoked right after its creation.
     return FurtherKey(**_fields(services, row), key=secret.text)  # type: ignore[arg-type]
 
 
 def _queues_without_prefix(row: Key) -> tuple[str, ...]:
-    prefix = prefix_of(row.tenant)
+    prefix = prefix_for_tenant(row.tenant)
     return tuple(queue.removeprefix(prefix) for queue in row.queues if queue != f"{prefix}*")
 
 
@@ -87,7 +89,7 @@ def _caller_manages(row: Key) -> bool:
 def _require_key(services: Services, key_id: str) -> Key:
     row = views.keys(services.raft.state).find(key_id)
     if row is None or not _caller_manages(row):
-        raise refusal(Rejected.UNKNOWN_KEY)
+        raise problem_from_rejection(Rejected.UNKNOWN_KEY)
     return row
 
 
@@ -105,7 +107,7 @@ def require_access_control(services: Services) -> None:
     "Show whether access control is on, and describe the caller's key",
     need=OPEN._replace(identifies_caller=True),
 )
-async def get_access(call: Call[None, Query]) -> AccessView:
+async def get_access(call: ApiRequest[None, Query]) -> AccessView:
     services = call.services
     state = access_state(call.request, services)
     activation, row = views.access_activation(state), views.keys(state).find(PRINCIPAL.get().id)
@@ -141,7 +143,7 @@ def _already_enabled_error() -> ProblemError:
     status=201,
     problems=("conflict", "feature_level"),
 )
-async def init_access(call: Call[InitRequest, Query]) -> NewKey:
+async def init_access(call: ApiRequest[InitRequest, Query]) -> NewKey:
     """Connected workers keep running. Give them keys before the grace period ends."""
     services, request = call.services, call.body
     state = services.raft.state
@@ -189,14 +191,14 @@ def _workers_without_key(services: Services) -> tuple[str, ...]:
     body_optional=True,
     problems=("conflict",),
 )
-async def close_access(call: Call[Empty, Query]) -> AccessView:
+async def close_access(call: ApiRequest[Empty, Query]) -> AccessView:
     require_access_control(call.services)
     await propose(call.services, EndGrace())
     return await get_access(call)  # type: ignore[arg-type]  # it reads no body
 
 
 @routes.add("GET", "/v1/keys", "List the keys, without their secrets", need=ADMIN_TENANT)
-async def list_keys(call: Call[None, Query]) -> Items[KeyView]:
+async def list_keys(call: ApiRequest[None, Query]) -> Items[KeyView]:
     services = call.services
     visible = filter(_caller_manages, views.keys(services.raft.state).rows())
     rows = sorted(visible, key=lambda row: row.created_ms)
@@ -212,7 +214,7 @@ def _tenant(request: KeyRequest) -> str:
             "/tenant",
             f"you can only create keys for your tenant {caller_tenant}: leave this field out",
         )
-    require_tenant(requested, "/tenant")
+    reject_reserved_tenant(requested, "/tenant")
     return caller_tenant or requested
 
 
@@ -225,7 +227,7 @@ def _tenant(request: KeyRequest) -> str:
     status=201,
     problems=("conflict",),
 )
-async def create_key(call: Call[KeyRequest, Query]) -> FurtherKey:
+async def create_key(call: ApiRequest[KeyRequest, Query]) -> FurtherKey:
     services, request = call.services, call.body
     require_access_control(services)
     if request.role == "admin" and request.queues:
@@ -242,7 +244,7 @@ async def create_key(call: Call[KeyRequest, Query]) -> FurtherKey:
         secret.digest,
         request.role,
         check_label(request.name, "/name"),
-        tuple(prefix_of(tenant) + queue for queue in queues),
+        tuple(prefix_for_tenant(tenant) + queue for queue in queues),
         SEES_PAYLOADS[request.role] if request.payloads is None else request.payloads,
         0 if expires_s is None else services.clock.now_ms() + to_ms(expires_s),
         made_by=PRINCIPAL.get().label,
@@ -260,7 +262,7 @@ async def create_key(call: Call[KeyRequest, Query]) -> FurtherKey:
     needs_idempotency=True,
     problems=("conflict",),
 )
-async def rotate_key(call: Call[RotateRequest, Query]) -> FurtherKey:
+async def rotate_key(call: ApiRequest[RotateRequest, Query]) -> FurtherKey:
     services = call.services
     row, now_ms = _require_key(services, call.path("key_id")), services.clock.now_ms()
     key_id, until_ms = row.id, now_ms + to_ms(call.body.overlap_seconds)
@@ -284,7 +286,7 @@ async def rotate_key(call: Call[RotateRequest, Query]) -> FurtherKey:
     need=ADMIN_TENANT,
     problems=("conflict",),
 )
-async def revoke_key(call: Call[None, Query]) -> None:
+async def revoke_key(call: ApiRequest[None, Query]) -> None:
     await propose(call.services, RevokeKey(_require_key(call.services, call.path("key_id")).id))
     # All workers are connected to this node, the leader.
     for connection in list(call.request.app[CONNECTIONS]):

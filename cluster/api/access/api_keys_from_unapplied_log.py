@@ -73,7 +73,7 @@ class _Access(msgspec.Struct):
     enabled: bool
 
 
-class Change(NamedTuple):
+class AccessLogEntry(NamedTuple):
     """An access command, with the index and the time of its log entry."""
 
     at_index: int
@@ -86,10 +86,10 @@ _decode_tag = msgspec.msgpack.Decoder(_Tagged).decode
 
 def changes_in(
     entries: Sequence[tuple[int, SupportsBytes]], epoch: int
-) -> tuple[list[Change], int]:
+) -> tuple[list[AccessLogEntry], int]:
     """Returns the access commands in these entries, and the epoch after them. Like the state
     machine, it skips entries that are malformed or come from a deposed leader."""
-    found: list[Change] = []
+    found: list[AccessLogEntry] = []
     for index, entry in entries:
         try:
             batch = decode_raw_batch(bytes(entry))
@@ -98,7 +98,8 @@ def changes_in(
         if batch.epoch >= epoch:
             epoch = batch.epoch
             found += (
-                Change(index, batch.now_ms, each) for each in _access_commands(batch.commands)
+                AccessLogEntry(index, batch.now_ms, each)
+                for each in _access_commands(batch.commands)
             )
     return found, epoch
 
@@ -117,7 +118,7 @@ def _access_commands(commands: list[msgspec.Raw]) -> Iterator[object]:
             yield command
 
 
-def with_changes(applied: State, changes: Sequence[Change]) -> State:
+def with_changes(applied: State, changes: Sequence[AccessLogEntry]) -> State:
     """Returns a state that has only the access tables of `applied`, with `changes` applied."""
     state = State()
     state.level, state.now_ms = HIGHEST_LEVEL, applied.now_ms
@@ -146,7 +147,7 @@ class _UntilCurrent:
 
     @property
     def state(self) -> State:
-        if self._provisional is not None and log_views.is_current(self._raft.consensus):
+        if self._provisional is not None and log_views.is_replica_current(self._raft.consensus):
             self._provisional = None
         return self._provisional or self._raft.state
 
@@ -177,7 +178,7 @@ class UnappliedKeys:
         self._raft = services.raft
         self._applied = applied
         self._search_lock = asyncio.Lock()
-        self._changes: list[Change] = []
+        self._changes: list[AccessLogEntry] = []
         self._searched = 0, 0  # The index and the term of the last entry that was searched.
         self._epoch = 0
         self._provisional: tuple[object, State] | None = None  # With what it was built from.
@@ -196,7 +197,7 @@ class UnappliedKeys:
             return None
         applied = self._raft.state
         opened = api_keys.OpenAccess(self.first_key, secrets.token_bytes(SECRET_BYTES))
-        provisional = with_changes(applied, [Change(0, applied.now_ms, opened)])
+        provisional = with_changes(applied, [AccessLogEntry(0, applied.now_ms, opened)])
         return self._applied.with_state(_WhileEmpty(self._raft, provisional))
 
     async def keyring(self) -> Keyring:
@@ -205,7 +206,10 @@ class UnappliedKeys:
         raft, applied = self._raft, self._raft.state
         has_leader = raft.leader_id != raft.node_id and log_views.has_leader_contact(raft.consensus)
         if self.recovery_key is not None and not has_leader:
-            changes = [*changes, Change(0, applied.now_ms, api_keys.AddKey(self.recovery_key))]
+            changes = [
+                *changes,
+                AccessLogEntry(0, applied.now_ms, api_keys.AddKey(self.recovery_key)),
+            ]
         if not changes:
             return self._applied
         source = views.keys(applied).cache_token, views.access_activation(applied), changes
@@ -213,7 +217,7 @@ class UnappliedKeys:
             self._provisional = source, with_changes(applied, changes)
         return self._applied.with_state(_UntilCurrent(raft, self._provisional[1]))
 
-    async def _unapplied_changes(self) -> list[Change]:
+    async def _unapplied_changes(self) -> list[AccessLogEntry]:
         """Returns the access commands after the applied index. Each entry is searched only once,
         unless the log is truncated."""
         consensus = self._raft.consensus
@@ -263,7 +267,7 @@ class UnappliedKeys:
         answers = await _query_members(session, log_views.connected_peers(self._raft.consensus))
         _require_all_off(answers)
         if (await self.keyring()).is_on:
-            raise keys_changed()
+            raise keys_changed_error()
 
     async def _recent_answers(
         self, session: aiohttp.ClientSession, members: Mapping[str, Mapping[str, str]]
@@ -324,7 +328,7 @@ def _access_unknown_error(why: str) -> ProblemError:
     )
 
 
-def keys_changed() -> ProblemError:
+def keys_changed_error() -> ProblemError:
     return ProblemError(
         "not_ready",
         "this node learned of a change to the API keys while the request waited. Nothing was "

@@ -13,19 +13,19 @@ from msgspec.structs import replace
 
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import PRINCIPAL, prefix_of
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.api.access.role_permissions import OPERATE_TENANT
 from cluster.api.access.tenant_name_prefixes import without_tenant
-from cluster.api.endpoint_framework import Call, Routes
+from cluster.api.endpoint_framework import ApiRequest, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.lookup_and_listing import cursor_of, parse_cursor
+from cluster.api.jobs.lookup_and_listing import make_cursor, parse_cursor
 from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.access.api_keys import Keys
-from cluster.machine.audit.trail import NULL, Entry, tenant_in
+from cluster.machine.audit.trail import JSON_NULL, Entry, signature_tenant
 from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.state import State
 from quorate.wire.base import JsonValue, Time
@@ -81,7 +81,7 @@ def _entry_response(services: Services, entry: Entry, *, in_chain: bool = True) 
 
 
 @routes.add("GET", "/v1/audit", "Show who changed what, newest first", need=OPERATE_TENANT)
-async def get_audit(call: Call[None, AuditQuery]) -> AuditAnswer:
+async def get_audit(call: ApiRequest[None, AuditQuery]) -> AuditAnswer:
     """The log holds the newest 10,000 changes since access control was enabled. A tenant's key sees
     only the changes made with that tenant's keys or to that tenant's resources."""
     limit, cursor = call.query.limit, call.query.cursor
@@ -106,7 +106,7 @@ async def get_audit(call: Call[None, AuditQuery]) -> AuditAnswer:
         found = views.audit(call.services.raft.state).newest(before, limit + 1)
     shown = [_entry_response(call.services, entry) for entry in found[:limit]]
     more = len(found) > limit
-    return AuditAnswer(shown, cursor_of(b"i%d" % found[limit - 1].number) if more else None)
+    return AuditAnswer(shown, make_cursor(b"i%d" % found[limit - 1].number) if more else None)
 
 
 # -- tenant audit filter ---------------------------------------------------------------------------
@@ -136,7 +136,7 @@ class TenantEntryMatcher:
     """Recognizes the audit entries of one tenant."""
 
     def __init__(self, tenant: str, keys: Keys) -> None:
-        self._tenant, self._prefix, self._bytes = tenant, prefix_of(tenant), tenant.encode()
+        self._tenant, self._prefix, self._bytes = tenant, prefix_for_tenant(tenant), tenant.encode()
         # Nodes of earlier releases sign without the tenant.
         self._keys = {f"{key.id})" for key in keys.rows() if key.tenant == tenant}
         self._resource_pattern = re.compile(f"^({RESOURCE_PATTERN}) {re.escape(self._prefix)}")
@@ -200,7 +200,7 @@ class TenantEntryMatcher:
 def without_prefix(definition: bytes) -> bytes:
     """Removes the caller's tenant prefix from the id and queue of a definition and its follow-up
     jobs."""
-    if not PRINCIPAL.get().prefix or definition == NULL:
+    if not PRINCIPAL.get().prefix or definition == JSON_NULL:
         return definition
     fields = _fields_of(definition)
     for name in fields.keys() & {"id", "queue"}:
@@ -210,7 +210,7 @@ def without_prefix(definition: bytes) -> bytes:
     return msgspec.json.encode(fields)
 
 
-def newest_first(state: State) -> Iterator[Entry]:
+def audit_entries(state: State) -> Iterator[Entry]:
     """Yields the audit log, newest first, and then the older entries that are kept per tenant."""
     yield from list(views.audit(state).rows())[::-1]
     yield from list(access_views.audit_shares(state).rows())[::-1]
@@ -219,13 +219,13 @@ def newest_first(state: State) -> Iterator[Entry]:
 async def signed_page(services: Services, tenant: str, limit: int, before: int) -> list[Entry]:
     """Returns up to `limit` entries made with a tenant's keys, with numbers below `before`. The
     tenant "" selects keys without a tenant, and `before=0` starts at the newest entry."""
-    found, slices = list[Entry](), Slices(services.clock)
-    for position, entry in enumerate(newest_first(services.raft.state)):
+    found, slices = list[Entry](), TimeSlicer(services.clock)
+    for position, entry in enumerate(audit_entries(services.raft.state)):
         if position % SCAN_BATCH == 0:
             await slices.step()
         if len(found) >= limit:
             break
-        if (not before or entry.number < before) and tenant_in(entry.by) == tenant:
+        if (not before or entry.number < before) and signature_tenant(entry.by) == tenant:
             found.append(entry)
     return found
 
@@ -234,7 +234,7 @@ async def tenant_page(
     services: Services, tenant: str, limit: int, cursor: str
 ) -> tuple[list[Entry], str | None]:
     """Returns a page of the tenant's entries, newest first, and the cursor of the next page."""
-    state, slices = services.raft.state, Slices(services.clock)
+    state, slices = services.raft.state, TimeSlicer(services.clock)
     matcher, activation = (
         TenantEntryMatcher(tenant, views.keys(state)),
         views.access_activation(state),
@@ -247,7 +247,7 @@ async def tenant_page(
 
     cursor_mark = parse_cursor(cursor, b"e", bytes) if cursor else b""
     found: list[Entry] = []
-    for position, entry in enumerate(newest_first(state)):
+    for position, entry in enumerate(audit_entries(state)):
         if position % SCAN_BATCH == 0:
             await slices.step()
         # Older entries belong to a deleted tenant with the same name.
@@ -259,5 +259,5 @@ async def tenant_page(
             found.append(entry)
         elif mark_of(entry) == cursor_mark:
             cursor_mark = b""
-    next_cursor = cursor_of(b"e" + mark_of(found[limit - 1])) if len(found) > limit else None
+    next_cursor = make_cursor(b"e" + mark_of(found[limit - 1])) if len(found) > limit else None
     return [matcher.without_prefix(entry) for entry in found[:limit]], next_cursor

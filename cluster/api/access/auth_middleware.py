@@ -19,7 +19,7 @@ from aiohttp.typedefs import Handler
 
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
-from cluster.api.access.api_keys_from_unapplied_log import UnappliedKeys, keys_changed
+from cluster.api.access.api_keys_from_unapplied_log import UnappliedKeys, keys_changed_error
 from cluster.api.access.payload_redaction import without_payloads
 from cluster.api.access.principals import (
     ANYBODY,
@@ -27,17 +27,17 @@ from cluster.api.access.principals import (
     UNAUTHENTICATED,
     Keyring,
     Principal,
-    credential_in,
+    request_api_key,
 )
-from cluster.api.access.queue_scope import require_schedule
+from cluster.api.access.queue_scope import require_schedule_access
 from cluster.api.access.quota_enforcement import SubmissionQuotas
-from cluster.api.access.role_permissions import Need
+from cluster.api.access.role_permissions import RequiredPermission
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import Endpoint, EndpointHandler
 from cluster.api.errors import ProblemError
 from cluster.api.http.consistency import read_barrier
 from cluster.api.http.forwarding import SESSION
-from cluster.consensus.read_only_views import is_current
+from cluster.consensus.read_only_views import is_replica_current
 from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.jobs import lifecycle
@@ -93,8 +93,8 @@ class WrongKeyThrottle:
             self._waiting -= 1
 
 
-class Guard:
-    """The middleware that checks a request's key against the route's `Need` and sets
+class AuthMiddleware:
+    """The middleware that checks a request's key against the route's `RequiredPermission` and sets
     `PRINCIPAL`."""
 
     def __init__(self, services: Services, keyring: Keyring, submissions: SubmissionQuotas) -> None:
@@ -137,7 +137,7 @@ class Guard:
             size = len(await request.read()) if size is None else size
             self._submissions.count(self._services, principal, size)
         if principal.queues and (schedule_id := request.match_info.get("schedule_id")):
-            require_schedule(self._services, with_tenant(schedule_id))
+            require_schedule_access(self._services, with_tenant(schedule_id))
         # A worker's actions are recorded in its jobs, so they are not audited.
         is_work = need.rights == ("work",) or ("work" in need.rights and principal.role == "worker")
         SIGNER.set("" if is_work else principal.signature)
@@ -146,7 +146,7 @@ class Guard:
         elif not is_long_lived(endpoint_handler.endpoint):
             response = await handler(request)
         else:
-            with close_when_key_ends(keyring, credential_in(request.headers), need, request):
+            with close_when_key_ends(keyring, request_api_key(request.headers), need, request):
                 response = await handler(request)
         if not principal.sees_payloads and not need.is_open:
             return await without_payloads(response)
@@ -157,7 +157,7 @@ class Guard:
         not_ready if the cluster may have keys that this node has not received."""
         if (first := self.unapplied.first_keyring(endpoint)) is not None:
             return first
-        if request.method != "POST" and is_current(self._services.raft.consensus):
+        if request.method != "POST" and is_replica_current(self._services.raft.consensus):
             return self._keyring
         keyring = await self.unapplied.keyring()
         if keyring.is_on or endpoint.need.is_open:
@@ -165,7 +165,7 @@ class Guard:
         try:
             await self.unapplied.require_known_off(request.app[SESSION], endpoint)
         except ProblemError:
-            if credential_in(request.headers) and self._services.raft.leader_id is not None:
+            if request_api_key(request.headers) and self._services.raft.leader_id is not None:
                 with suppress(ProblemError):
                     await read_barrier(self._services)  # The keys may be on their way.
             if not (keyring := await self.unapplied.keyring()).is_on:
@@ -185,7 +185,7 @@ class Guard:
             if self.unapplied.holds_nothing() or response.prepared:
                 return response
             if (await self._latest_keys(request, endpoint)).is_on:
-                raise keys_changed()
+                raise keys_changed_error()
             return response
 
         return checked
@@ -203,9 +203,11 @@ class Guard:
         if not principal.may(need):
             await self._refuse(request, principal, need)
         if principal != PRINCIPAL.get():
-            raise keys_changed()
+            raise keys_changed_error()
 
-    async def _refuse(self, request: web.Request, principal: Principal, need: Need) -> NoReturn:
+    async def _refuse(
+        self, request: web.Request, principal: Principal, need: RequiredPermission
+    ) -> NoReturn:
         if principal == UNAUTHENTICATED and "work" in need.rights:
             # Workers of earlier releases retry immediately and forever.
             await self._keyless_throttle.record_failure(request.remote or "")
@@ -221,8 +223,10 @@ class Guard:
                 await self._wrong_key_throttle.record_failure(request.remote or "")
             raise
 
-    async def _identify(self, request: web.Request, need: Need, keyring: Keyring) -> Principal:
-        credential = credential_in(request.headers)
+    async def _identify(
+        self, request: web.Request, need: RequiredPermission, keyring: Keyring
+    ) -> Principal:
+        credential = request_api_key(request.headers)
         if not credential:
             has_ended = need.reports and self._is_for_grace_period_job(request)
             return keyring.guest(or_ended=has_ended)
@@ -286,7 +290,7 @@ class Guard:
         )
 
 
-GUARD = web.AppKey("guard", Guard)
+AUTH_MIDDLEWARE = web.AppKey("guard", AuthMiddleware)
 
 
 def access_state(request: web.Request, services: Services) -> State:
@@ -319,7 +323,7 @@ def _until_keys_are_on(
         return handler
 
     async def watched(request: web.Request) -> web.StreamResponse:
-        with close_when_key_ends(keyring, credential_in(request.headers), need, request):
+        with close_when_key_ends(keyring, request_api_key(request.headers), need, request):
             return await handler(request)
 
     return watched
@@ -335,7 +339,7 @@ def _unauthorized(detail: str) -> ProblemError:
     return ProblemError("unauthorized", detail, headers={"WWW-Authenticate": "Bearer"})
 
 
-def _refusal(principal: Principal, need: Need) -> ProblemError:
+def _refusal(principal: Principal, need: RequiredPermission) -> ProblemError:
     if principal == UNAUTHENTICATED:
         return _unauthorized(
             "this cluster requires an API key: set QUORATE_KEY, or send the key as "
@@ -377,7 +381,7 @@ def is_long_lived(endpoint: Endpoint) -> bool:
 
 @contextmanager
 def close_when_key_ends(
-    keyring: Keyring, credential: str, need: Need, request: web.Request
+    keyring: Keyring, credential: str, need: RequiredPermission, request: web.Request
 ) -> Iterator[None]:
     """Closes the request's connection as soon as its key no longer permits the request. The client
     learns the reason when it retries."""

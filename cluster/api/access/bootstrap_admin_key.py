@@ -11,7 +11,7 @@ from pathlib import Path
 
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
-from cluster.api.access.principals import KEY_PREFIX, SECRET_BYTES, digest_of
+from cluster.api.access.principals import KEY_PREFIX, SECRET_BYTES, hash_secret
 from cluster.machine import views
 from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
 from cluster.machine.command_results import Rejected
@@ -42,7 +42,7 @@ def read_first_key(path: Path, name: str = FIRST_KEY_SETTING) -> Key:
         raise NodeStartError(
             f"{name} = '{path}' holds no key: make one with {KEYGEN_COMMANDS[name]}"
         )
-    return Key(found[1], digest_of(found[2]), "admin", name, sees_payloads=True)
+    return Key(found[1], hash_secret(found[2]), "admin", name, sees_payloads=True)
 
 
 async def add_recovery_key(services: Services, key: Key) -> None:

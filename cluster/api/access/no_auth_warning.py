@@ -22,7 +22,7 @@ def access_warnings(services: Services) -> list[str]:
     return [] if is_on or is_loopback(services.settings.http) else [ACCESS_OFF_WARNING]
 
 
-async def log_notice(services: Services) -> None:
+async def log_no_auth_notice(services: Services) -> None:
     """Logs that access control is off, once the node has joined the cluster and knows its state."""
     await services.raft.joined()
     if access_warnings(services):

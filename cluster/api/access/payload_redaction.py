@@ -43,10 +43,10 @@ def _redact_body(body: bytes) -> bytes:
         document = msgspec.json.decode(body)
     except msgspec.DecodeError:
         document = decode_any_numbers(body)
-    return msgspec.json.encode(hidden(document))
+    return msgspec.json.encode(redact_payloads(document))
 
 
-def hidden(value: Any) -> Any:
+def redact_payloads(value: Any) -> Any:
     """Returns a JSON value with all payloads and outputs replaced by null.
 
     It uses loops, because a comprehension would take a second stack frame for each level.
@@ -54,7 +54,7 @@ def hidden(value: Any) -> Any:
     if isinstance(value, list):
         items = []
         for inner in value:
-            items.append(hidden(inner))
+            items.append(redact_payloads(inner))
         return items
     if not isinstance(value, dict):
         return value
@@ -65,7 +65,7 @@ def hidden(value: Any) -> Any:
         is_hidden = name in HIDDEN_FIELDS or (
             name in USER_DATA_FIELDS and _holds_user_data(name, inner)
         )
-        fields[name] = None if is_hidden else hidden(inner)
+        fields[name] = None if is_hidden else redact_payloads(inner)
     if "backfill_id" in value and "interval_end" in value and "steps" in value:
         fields["steps"] = value["steps"]  # These are statuses, and a step may be named `output`.
     if isinstance(workflow := value.get("workflow"), str) and workflow.startswith(MARK.decode()):
@@ -85,7 +85,7 @@ def _holds_user_data(name: str, value: Any) -> bool:
     return isinstance(value, list) or (name == "command" and isinstance(value, str))
 
 
-def sees_choices() -> bool:
+def may_see_choices() -> bool:
     """Returns whether the caller may see the choices of template parameters. Submitters need
     them."""
     principal = PRINCIPAL.get()
@@ -94,7 +94,7 @@ def sees_choices() -> bool:
 
 def redacted_parameter(parameter: dict[str, Any]) -> dict[str, Any]:
     """Returns a template parameter with its suggested values replaced by null."""
-    names = ("default", "example") if sees_choices() else ("default", "example", "choices")
+    names = ("default", "example") if may_see_choices() else ("default", "example", "choices")
     return {name: None if name in names else value for name, value in parameter.items()}
 
 
@@ -105,20 +105,20 @@ def redacted_parameter(parameter: dict[str, Any]) -> dict[str, Any]:
 # Operators are exempt, because they must find the cause of a failure.
 
 
-def sees_errors() -> bool:
+def may_see_errors() -> bool:
     principal = PRINCIPAL.get()
     return principal.sees_payloads or "operate" in principal.rights
 
 
 def visible_error(text: str) -> str:
     """Returns the error message, or "" if the caller may not see it."""
-    return text if sees_errors() else ""
+    return text if may_see_errors() else ""
 
 
 def visible_cause(text: str) -> str:
     """Removes the error message from a reason if the caller may not see it. For example, `step a
     failed: OSError: no photo 7` becomes `step a failed: OSError`."""
-    if sees_errors():
+    if may_see_errors():
         return text
     subject, failed, error_text = text.partition(" failed: ")
     if not failed:

@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.role_permissions import ROLES, Need, Right
+from cluster.api.access.role_permissions import ROLES, AccessRight, RequiredPermission
 from cluster.machine import cells, views
 from cluster.machine.access.api_keys import Key
 from cluster.machine.access.role_types import Role
@@ -38,7 +38,7 @@ class Principal(NamedTuple):
     id: str
     name: str
     role: str
-    rights: frozenset[Right]
+    rights: frozenset[AccessRight]
     sees_payloads: bool = True
     queues: frozenset[str] = frozenset()
     until_ms: int = FOR_EVER_MS
@@ -67,7 +67,7 @@ class Principal(NamedTuple):
         names = frozenset(queue for queue in self.queues if not queue.endswith("*"))
         return QueueSet(names, self.beginnings) if self.queues else None
 
-    def may(self, need: Need) -> bool:
+    def may(self, need: RequiredPermission) -> bool:
         return (
             not self.rights.isdisjoint(need.rights)
             and (self.sees_payloads or not need.payloads)
@@ -87,37 +87,37 @@ UNAUTHENTICATED = Principal("", "", "", frozenset())
 PRINCIPAL: ContextVar[Principal] = ContextVar("who", default=ANYBODY)
 
 
-class Secret(NamedTuple):
+class ApiKeySecret(NamedTuple):
     """A new key's secret: the text that its owner gets once, and the digest that is stored."""
 
     text: str
     digest: bytes
 
 
-def new_secret(key_id: str) -> Secret:
+def new_secret(key_id: str) -> ApiKeySecret:
     secret = secrets.token_hex(SECRET_BYTES)
-    return Secret(f"{KEY_PREFIX}{key_id}_{secret}", digest_of(secret))
+    return ApiKeySecret(f"{KEY_PREFIX}{key_id}_{secret}", hash_secret(secret))
 
 
-def prefix_of(tenant: str) -> str:
+def prefix_for_tenant(tenant: str) -> str:
     return f"{tenant}." if tenant else ""
 
 
-def signature_of(key: Key) -> str:
+def audit_name_of(key: Key) -> str:
     """Returns the name under which the audit log records this key."""
-    return f"{key.name} ({prefix_of(key.tenant)}{key.id})"
+    return f"{key.name} ({prefix_for_tenant(key.tenant)}{key.id})"
 
 
 def new_key_id() -> str:
     return secrets.token_hex(6)
 
 
-def digest_of(secret: str) -> bytes:
+def hash_secret(secret: str) -> bytes:
     """Hashes a key's secret. A fast hash is enough, because 256 random bits cannot be guessed."""
     return hashlib.sha256(secret.encode()).digest()
 
 
-def credential_in(headers: Mapping[str, str]) -> str:
+def request_api_key(headers: Mapping[str, str]) -> str:
     """Returns the request's API key, or "" if it has none. Other values of Authorization are
     ignored, because they may be meant for a proxy."""
     scheme, _, rest = headers.get("Authorization", "").partition(" ")
@@ -265,8 +265,8 @@ class Keyring:
         queue_prefixes = tuple(queue[:-1] for queue in row.queues if queue.endswith("*"))
         principal = Principal(
             row.id, row.name, role, ROLES[role], row.sees_payloads, frozenset(row.queues), until_ms,
-            queue_prefixes, row.tenant, prefix_of(row.tenant), f"{row.name} ({row.id})",
-            signature_of(row), f"{row.name} of {row.tenant}" if row.is_session else row.id,
+            queue_prefixes, row.tenant, prefix_for_tenant(row.tenant), f"{row.name} ({row.id})",
+            audit_name_of(row), f"{row.name} of {row.tenant}" if row.is_session else row.id,
         )  # fmt: skip
         state = self._raft.state
         if cells.identity(state) is None:
@@ -292,7 +292,7 @@ def _until_ms(row: Key, credential: str) -> int:
     head, _, secret = credential.rpartition("_")
     if head != f"{KEY_PREFIX}{row.id}":
         return 0
-    digest, ends_ms = digest_of(secret), row.expires_ms or FOR_EVER_MS
+    digest, ends_ms = hash_secret(secret), row.expires_ms or FOR_EVER_MS
     if hmac.compare_digest(digest, row.digest):
         return ends_ms
     if row.old_digest and hmac.compare_digest(digest, row.old_digest):

@@ -1,6 +1,7 @@
 """Confines a queue-scoped key to its own queues, as if no other queues existed.
 
-A route's `Need` in `role_permissions` decides whether such a key may use the route at all.
+A route's `RequiredPermission` in `role_permissions` decides whether such a key may use the route at
+all.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ ANY = "*"
 SCOPE_SEPARATOR = "\x1f"  # A separator that cannot occur in a queue name.
 
 
-def queue_problem(queue: str) -> ProblemError | None:
+def queue_access_error(queue: str) -> ProblemError | None:
     """Returns the error to raise if the caller may not use this queue, and otherwise None."""
     principal = PRINCIPAL.get()
     if principal.sees(queue):
@@ -49,17 +50,18 @@ def queue_problem(queue: str) -> ProblemError | None:
     return ProblemError("forbidden", detail)
 
 
-def require_queue(queue: str) -> None:
+def require_queue_access(queue: str) -> None:
     """Raises ProblemError if the caller may not use this queue."""
-    problem = queue_problem(queue)
+    problem = queue_access_error(queue)
     if problem is not None:
         raise problem
 
 
 def require_queue_filter(queue: str) -> None:
-    """Checks the queue filter of a list like `require_queue`. An empty filter is always allowed."""
+    """Checks the queue filter of a list like `require_queue_access`. An empty filter is always
+    allowed."""
     if queue:
-        require_queue(queue)
+        require_queue_access(queue)
 
 
 def restrict_to_visible(job_filter: JobFilter) -> JobFilter:
@@ -86,7 +88,7 @@ def served_queues(queues: Sequence[str]) -> tuple[str, ...]:
         return tuple(sorted(principal.queues))
     stored_names = tuple(map(with_tenant, queues))
     for queue in stored_names:
-        require_queue(queue)
+        require_queue_access(queue)
     return stored_names
 
 
@@ -97,7 +99,7 @@ def require_this_cell(services: Services, queues: Sequence[str]) -> None:
             raise problem
 
 
-def sees_worker(services: Services, worker_id: int) -> bool:
+def may_see_worker(services: Services, worker_id: int) -> bool:
     """Returns whether the worker exists and serves only queues that the caller may use."""
     view = views.worker(services.raft.state, worker_id)
     return view is not None and all(map(PRINCIPAL.get().sees, view.spec.queues))
@@ -153,7 +155,7 @@ def key_as_given(stored: str) -> str:
     return without_tenant(stored).rpartition(SCOPE_SEPARATOR)[2]
 
 
-def require_schedule(services: Services, schedule_id: str) -> None:
+def require_schedule_access(services: Services, schedule_id: str) -> None:
     """Raises ProblemError if the schedule, or a step of its workflow, is in a queue that the caller
     may not use."""
     view = views.schedule(services.raft.state, schedule_id)

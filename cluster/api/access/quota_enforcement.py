@@ -10,9 +10,9 @@ from contextlib import asynccontextmanager
 from aiohttp import web
 
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
-from cluster.actors.proposals.quota_reservations import Quota
+from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import PRINCIPAL, Principal, prefix_of
+from cluster.api.access.principals import PRINCIPAL, Principal, prefix_for_tenant
 from cluster.api.errors import ProblemError
 from cluster.machine import views
 from cluster.machine.access import views as access_views
@@ -26,13 +26,13 @@ SHARED_MAX = 50  # The most alerts, and the most channels, per tenant.
 TRIGGER_RESOURCES_MAX = 500  # The most check-ins, hooks or rules (each) per tenant.
 
 
-def pending(services: Services, tenant: str) -> int:
+def count_pending_jobs(services: Services, tenant: str) -> int:
     """Counts the pending jobs in all queues of a tenant."""
-    return access_views.pending(services.raft.state, tenant)
+    return access_views.tenant_pending_count(services.raft.state, tenant)
 
 
 def count_schedules(services: Services, tenant: str) -> int:
-    return views.schedules_named(services.raft.state, prefix_of(tenant))
+    return views.schedule_count_under(services.raft.state, prefix_for_tenant(tenant))
 
 
 def _quota_error(
@@ -45,13 +45,13 @@ def _quota_error(
     )
 
 
-def jobs_quota(services: Services, principal: Principal, count: int) -> Quota | None:
+def jobs_quota(services: Services, principal: Principal, count: int) -> QuotaDemand | None:
     """Returns the quota check for `count` more pending jobs, or None if the tenant has no such
     quota."""
     maximum = views.tenant(services.raft.state, principal.tenant).jobs_max
 
     def room() -> int:
-        if (pending_count := pending(services, principal.tenant)) + count > maximum:
+        if (pending_count := count_pending_jobs(services, principal.tenant)) + count > maximum:
             raise _quota_error(
                 "jobs",
                 maximum,
@@ -60,7 +60,7 @@ def jobs_quota(services: Services, principal: Principal, count: int) -> Quota | 
             )
         return maximum - pending_count
 
-    return Quota(f"jobs {principal.tenant}", count, room) if maximum else None
+    return QuotaDemand(f"jobs {principal.tenant}", count, room) if maximum else None
 
 
 @asynccontextmanager
@@ -79,7 +79,7 @@ async def reserve_schedule_quota(services: Services) -> AsyncIterator[None]:
     if not maximum:
         yield
         return
-    async with services.quota_reservations.reserved([Quota(f"schedules {tenant}", 1, room)]):
+    async with services.quota_reservations.reserved([QuotaDemand(f"schedules {tenant}", 1, room)]):
         yield
 
 

@@ -27,13 +27,13 @@ def decrypt_payload(services: Services, payload: bytes) -> bytes:
     return data_keys.decrypt(payload, PRINCIPAL.get().tenant) if data_keys.is_on else payload
 
 
-def plain_text(services: Services, text: str) -> str:
+def decrypted_text(services: Services, text: str) -> str:
     """Returns the decrypted form of a text, such as an error message."""
     data_keys = services.data_keys
     return data_keys.decrypt_text(text, PRINCIPAL.get().tenant) if data_keys.is_on else text
 
 
-class Decryption:
+class DecryptionMiddleware:
     """The middleware that decrypts JSON responses."""
 
     def __init__(self, data_keys: DataKeys) -> None:

@@ -1,4 +1,5 @@
-"""The rights of each role, and the permission requirements (`Need`) that routes declare."""
+"""The rights of each role, and the permission requirements (`RequiredPermission`) that routes
+declare."""
 
 from __future__ import annotations
 
@@ -6,9 +7,9 @@ from typing import Literal, NamedTuple
 
 from cluster.machine.access.role_types import Role
 
-Right = Literal["open", "read", "payloads", "submit", "work", "operate", "admin", "node"]
+AccessRight = Literal["open", "read", "payloads", "submit", "work", "operate", "admin", "node"]
 
-ROLES: dict[Role, frozenset[Right]] = {
+ROLES: dict[Role, frozenset[AccessRight]] = {
     "viewer": frozenset(("read",)),
     "submitter": frozenset(("read", "submit")),
     "worker": frozenset(("read", "submit", "work")),
@@ -21,7 +22,7 @@ SEES_PAYLOADS: dict[Role, bool] = {
 }  # fmt: skip
 
 
-class Need(NamedTuple):
+class RequiredPermission(NamedTuple):
     """The permissions that a route requires. The key must have one of `rights`.
 
     * `payloads`: the key must also be allowed to see payloads.
@@ -30,7 +31,7 @@ class Need(NamedTuple):
     * `allows_expired`: expired keys are allowed, so that an expiry does not lose a running job.
     """
 
-    rights: tuple[Right, ...]
+    rights: tuple[AccessRight, ...]
     payloads: bool = False
     by_queue: bool = False
     allows_expired: bool = False
@@ -58,26 +59,28 @@ class Need(NamedTuple):
         return f"Needs a key of role {' or '.join(roles)}{also}."
 
 
-OPEN = Need(("open",), by_queue=True)
-READ = Need(("read",))
-READ_QUEUE = Need(("read",), by_queue=True)
-READ_PAYLOADS = Need(("read",), payloads=True)
-READ_QUEUE_PAYLOADS = Need(("read",), payloads=True, by_queue=True)
-SUBMIT = Need(("submit",))
-SUBMIT_QUEUE = Need(("submit",), by_queue=True)
-SUBMIT_JOBS = Need(("submit",), by_queue=True, submits=True)
-WORK = Need(("work",), by_queue=True)
-FINISH = Need(("work",), by_queue=True, allows_expired=True)
+OPEN = RequiredPermission(("open",), by_queue=True)
+READ = RequiredPermission(("read",))
+READ_QUEUE = RequiredPermission(("read",), by_queue=True)
+READ_PAYLOADS = RequiredPermission(("read",), payloads=True)
+READ_QUEUE_PAYLOADS = RequiredPermission(("read",), payloads=True, by_queue=True)
+SUBMIT = RequiredPermission(("submit",))
+SUBMIT_QUEUE = RequiredPermission(("submit",), by_queue=True)
+SUBMIT_JOBS = RequiredPermission(("submit",), by_queue=True, submits=True)
+WORK = RequiredPermission(("work",), by_queue=True)
+FINISH = RequiredPermission(("work",), by_queue=True, allows_expired=True)
 REPORT = FINISH._replace(reports=True)
-LEAVE = Need(("work", "operate"), by_queue=True, allows_expired=True)
-OPERATE = Need(("operate",))
-READ_TENANT = Need(("read",), by_tenant=True)
-OPERATE_TENANT = Need(("operate",), by_tenant=True)
+LEAVE = RequiredPermission(("work", "operate"), by_queue=True, allows_expired=True)
+OPERATE = RequiredPermission(("operate",))
+READ_TENANT = RequiredPermission(("read",), by_tenant=True)
+OPERATE_TENANT = RequiredPermission(("operate",), by_tenant=True)
 # Workers send the definitions that their code declares.
-DEFINE_TENANT = Need(("operate", "work"), by_tenant=True)
+DEFINE_TENANT = RequiredPermission(("operate", "work"), by_tenant=True)
 # Like DEFINE_TENANT, within the key's queues.
-DEFINE_QUEUE = Need(("operate", "work"), by_queue=True)
-OPERATE_QUEUE = Need(("operate",), by_queue=True)
-ADMIN = Need(("admin",))
-ADMIN_TENANT = Need(("admin",), by_queue=True)
-NODE = Need(("node",), payloads=True)  # History chunks are not JSON and cannot be redacted.
+DEFINE_QUEUE = RequiredPermission(("operate", "work"), by_queue=True)
+OPERATE_QUEUE = RequiredPermission(("operate",), by_queue=True)
+ADMIN = RequiredPermission(("admin",))
+ADMIN_TENANT = RequiredPermission(("admin",), by_queue=True)
+NODE = RequiredPermission(
+    ("node",), payloads=True
+)  # History chunks are not JSON and cannot be redacted.

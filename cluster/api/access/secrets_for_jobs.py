@@ -1,8 +1,8 @@
 """/v1/secrets: values that jobs refer to by name, and that only their workers get.
 
-A worker asks for the secrets of a job when the job starts, and `granted_names` decides which it
-gets. `quorate.wire.parsing.stored_secret_references` explains how a payload tells references from
-users' text.
+A worker asks for the secrets of a job when the job starts, and `granted_secret_names` decides which
+it gets. `quorate.wire.parsing.stored_secret_references` explains how a payload tells references
+from users' text.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ from aiohttp import web
 from msgspec import UNSET, Raw, Struct
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import PRINCIPAL, prefix_of
+from cluster.api.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import ADMIN_TENANT, FINISH
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.endpoint_framework import Call, Query, Routes
-from cluster.api.errors import ProblemError, refusal, require_level
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
+from cluster.api.errors import ProblemError, problem_from_rejection, require_level
 from cluster.api.http.cross_site_protection import scheme_of
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup_and_listing import parse_job_id
@@ -36,7 +36,7 @@ from cluster.machine.access.secrets import (
     SecretName,
     Secrets,
     SetSecret,
-    tasks_of,
+    tasks_bound_to,
 )
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.command_results import Rejected
@@ -48,10 +48,10 @@ from quorate.wire.parsing import secret_references_in_requests as markers
 from quorate.wire.parsing.stored_secret_references import (
     SECRET_BYTES_MAX,
     SECRET_CHARACTERS_MIN,
-    explicit_in,
-    filled,
-    mentioned_in,
-    named_in,
+    explicit_secret_names,
+    fill_secrets,
+    mentioned_secret_names,
+    secret_names_in,
 )
 from quorate.wire.secrets import (
     ALL_TASKS,
@@ -68,7 +68,7 @@ routes = Routes("access", {"name": SecretName})
 
 
 def _answer(services: Services, row: Secret) -> SecretView:
-    name, tasks = without_tenant(row.name), tasks_of(services.raft.state, row.name)
+    name, tasks = without_tenant(row.name), tasks_bound_to(services.raft.state, row.name)
     if tasks is not None:
         return SecretView(name, time_field(row.changed_ms), list(tasks))
     warning = _warning(name) if _expands_text_references(services) else None
@@ -87,7 +87,7 @@ def _sealed(request: web.Request, name: str, value: str) -> bytes:
         raise ProblemError("encryption_unavailable", str(error)) from None
 
 
-def _name(call: Call[SecretRequest, Query] | Call[None, Query]) -> str:
+def _name(call: ApiRequest[SecretRequest, Query] | ApiRequest[None, Query]) -> str:
     """Returns the stored name of the requested secret, with the tenant's prefix."""
     name = call.path("name")
     if PRINCIPAL.get().tenant and "." in name:
@@ -115,7 +115,7 @@ def _require_secure_request(request: web.Request) -> None:
 
 
 @routes.add("GET", "/v1/secrets", "List the secrets, without their values", need=ADMIN_TENANT)
-async def list_secrets(call: Call[None, Query]) -> Items[SecretView]:
+async def list_secrets(call: ApiRequest[None, Query]) -> Items[SecretView]:
     prefix = PRINCIPAL.get().prefix
     rows = list(access_views.secrets(call.services.raft.state).rows())
     answers = (_answer(call.services, row) for row in rows if row.name.startswith(prefix))
@@ -129,7 +129,7 @@ async def list_secrets(call: Call[None, Query]) -> Items[SecretView]:
     need=ADMIN_TENANT,
     problems=("encryption_unavailable", "https_required", "feature_level", "unknown_secret"),
 )
-async def put_secret(call: Call[SecretRequest, Query]) -> SecretView:
+async def put_secret(call: ApiRequest[SecretRequest, Query]) -> SecretView:
     """Jobs that start afterwards get the new value. A request without `tasks` keeps the binding."""
     name, value, tasks = _name(call), call.body.value, call.body.tasks
     box = b"" if value is UNSET else _sealed(call.request, name, value)
@@ -142,7 +142,9 @@ async def put_secret(call: Call[SecretRequest, Query]) -> SecretView:
         await propose(call.services, SetSecret(name, box))
     row = access_views.secrets(call.services.raft.state).find(name)
     if row is None:
-        raise refusal(Rejected.UNKNOWN_SECRET)  # The secret was deleted in the meantime.
+        raise problem_from_rejection(
+            Rejected.UNKNOWN_SECRET
+        )  # The secret was deleted in the meantime.
     return _answer(call.services, row)
 
 
@@ -153,7 +155,7 @@ async def put_secret(call: Call[SecretRequest, Query]) -> SecretView:
     need=ADMIN_TENANT,
     problems=("unknown_secret",),
 )
-async def delete_secret(call: Call[None, Query]) -> None:
+async def delete_secret(call: ApiRequest[None, Query]) -> None:
     await propose(call.services, SetSecret(_name(call)))
 
 
@@ -170,17 +172,17 @@ async def delete_secret(call: Call[None, Query]) -> None:
         "conflict",
     ),
 )
-async def job_secrets(call: Call[JobSecretsRequest, Query]) -> JobSecretsAnswer:
+async def job_secrets(call: ApiRequest[JobSecretsRequest, Query]) -> JobSecretsAnswer:
     """The worker that runs the job calls this, and masks the values in everything it reports."""
     state, encryption = call.services.raft.state, call.request.app[ENCRYPTION]
     view = views.job(state, parse_job_id(call.path("job_id")))
     if view is None or not PRINCIPAL.get().sees(view.spec.queue):
-        raise refusal(Rejected.UNKNOWN_JOB)
+        raise problem_from_rejection(Rejected.UNKNOWN_JOB)
     if view.state != lifecycle.RUNNING or view.attempt != call.body.attempt:
-        raise refusal(Rejected.STALE_ATTEMPT)
+        raise problem_from_rejection(Rejected.STALE_ATTEMPT)
     payload, prefix = decrypt_payload(call.services, view.payload), _prefix_for(view.spec.queue)
-    granted = granted_names(call.services, view.spec, payload)
-    if refused := explicit_in(payload) - granted:
+    granted = granted_secret_names(call.services, view.spec, payload)
+    if refused := explicit_secret_names(payload) - granted:
         raise ProblemError(
             "unknown_secret",
             f"the secret {min(refused)!r} is bound to other tasks than "
@@ -197,13 +199,13 @@ async def job_secrets(call: Call[JobSecretsRequest, Query]) -> JobSecretsAnswer:
     )
 
 
-def granted_names(services: Services, spec: JobSpec, payload: bytes) -> set[str]:
+def granted_secret_names(services: Services, spec: JobSpec, payload: bytes) -> set[str]:
     """Returns the names in the payload that are expanded for a job of this task. The job fails if
     one of them is not the name of a secret."""
     state, prefix = services.raft.state, _prefix_for(spec.queue)
-    names = explicit_in(payload)
+    names = explicit_secret_names(payload)
     if not names and _expands_text_references(services):
-        names = named_in(payload)
+        names = secret_names_in(payload)
         unknown = {
             name for name in names if access_views.secrets(state).find(prefix + name) is None
         }
@@ -218,7 +220,7 @@ def _expands_text_references(services: Services) -> bool:
 
 
 def _may_use(state: State, name: str, task: str) -> bool:
-    tasks = tasks_of(state, name)
+    tasks = tasks_bound_to(state, name)
     return tasks is None or task in tasks
 
 
@@ -248,7 +250,7 @@ def _require_safe_url(payload: bytes, granted: set[str]) -> None:
         url = bytes(msgspec.json.decode(payload, type=_Address).url)
     except msgspec.DecodeError:
         return
-    if names := mentioned_in(filled(url, dict.fromkeys(granted, b""))) & granted:
+    if names := mentioned_secret_names(fill_secrets(url, dict.fromkeys(granted, b""))) & granted:
         raise ProblemError(
             "conflict",
             f"the URL of this `http` job contains the text secret://{min(names)} as plain data, "
@@ -267,7 +269,7 @@ def secret_warnings(services: Services) -> list[str]:
     names = [
         without_tenant(row.name)
         for row in access_views.secrets(state).page(principal.prefix, "", Secrets.rows_max)
-        if tasks_of(state, row.name) is None
+        if tasks_bound_to(state, row.name) is None
     ]
     if not names:
         return []
@@ -311,4 +313,4 @@ def _prefix_for(queue: str) -> str:
     """Returns the prefix of the queue's tenant. A job gets only that tenant's secrets, regardless
     of who submitted it."""
     tenant = TENANT.match(queue)
-    return prefix_of(tenant[1]) if tenant else ""
+    return prefix_for_tenant(tenant[1]) if tenant else ""

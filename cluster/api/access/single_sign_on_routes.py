@@ -26,12 +26,12 @@ from cluster.api.access.oidc_token_verification import (
     require_secure_url,
     unauthorized_error,
 )
-from cluster.api.access.principals import new_key_id, new_secret, prefix_of, signature_of
+from cluster.api.access.principals import audit_name_of, new_key_id, new_secret, prefix_for_tenant
 from cluster.api.access.role_permissions import ADMIN, OPEN, SEES_PAYLOADS
 from cluster.api.access.secrets_for_jobs import secret_value
-from cluster.api.access.tenant_name_prefixes import require_tenant
-from cluster.api.endpoint_framework import Call, Query, Routes
-from cluster.api.errors import ProblemError, refusal
+from cluster.api.access.tenant_name_prefixes import reject_reserved_tenant
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
+from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.http.cross_site_protection import scheme_of
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import to_ms
@@ -114,7 +114,7 @@ def _answer(row: SignOn) -> SignOnAnswer:
 def _require_sign_on(services: Services, name: str) -> SignOn:
     row = views.sign_ons(services.raft.state).find(name)
     if row is None:
-        raise refusal(Rejected.UNKNOWN_SIGN_ON)
+        raise problem_from_rejection(Rejected.UNKNOWN_SIGN_ON)
     return row
 
 
@@ -124,7 +124,7 @@ def _require_sign_on(services: Services, name: str) -> SignOn:
     "List the OpenID Connect issuers that users and programs can sign on with",
     need=ADMIN,
 )
-async def list_sign_ons(call: Call[None, Query]) -> SignOnsAnswer:
+async def list_sign_ons(call: ApiRequest[None, Query]) -> SignOnsAnswer:
     rows = sorted(views.sign_ons(call.services.raft.state).rows(), key=lambda row: row.name)
     return SignOnsAnswer([_answer(row) for row in rows])
 
@@ -137,11 +137,11 @@ async def list_sign_ons(call: Call[None, Query]) -> SignOnsAnswer:
     path_parameters={"name": SignOnName},
     problems=("issuer_unavailable", "feature_level"),
 )
-async def put_sign_on(call: Call[SignOnRequest, Query]) -> SignOnAnswer:
+async def put_sign_on(call: ApiRequest[SignOnRequest, Query]) -> SignOnAnswer:
     """The cluster contacts the issuer first, so a wrong URL changes nothing."""
     request = call.body
     for number, grant in enumerate(request.grants):
-        require_tenant(grant.tenant or "", f"/grants/{number}/tenant")
+        reject_reserved_tenant(grant.tenant or "", f"/grants/{number}/tenant")
     require_secure_url(request.issuer)
     row = SignOn(
         call.path("name"),
@@ -164,7 +164,7 @@ async def put_sign_on(call: Call[SignOnRequest, Query]) -> SignOnAnswer:
     need=ADMIN,
     problems=("unknown_sign_on",),
 )
-async def delete_sign_on(call: Call[None, Query]) -> None:
+async def delete_sign_on(call: ApiRequest[None, Query]) -> None:
     await propose(
         call.services, SetSignOn(SignOn(_require_sign_on(call.services, call.path("name")).name))
     )
@@ -178,7 +178,7 @@ async def delete_sign_on(call: Call[None, Query]) -> None:
     status=201,
     problems=("unauthorized", "forbidden", "issuer_unavailable"),
 )
-async def login(call: Call[LoginRequest, Query]) -> FurtherKey:
+async def login(call: ApiRequest[LoginRequest, Query]) -> FurtherKey:
     unverified = _unverified_claims(call.body.token)
     audience = unverified.get("aud")
     audiences = audience if isinstance(audience, list) else [audience]
@@ -204,7 +204,7 @@ async def login(call: Call[LoginRequest, Query]) -> FurtherKey:
     local=True,
     problems=("unknown_sign_on", "issuer_unavailable"),
 )
-async def start(call: Call[None, StartQuery]) -> web.Response:
+async def start(call: ApiRequest[None, StartQuery]) -> web.Response:
     request, row = call.request, _require_sign_on(call.services, call.query.sign_on)
     metadata = await call.singleton(Issuers).metadata_of(row)
     scheme = scheme_of(request)
@@ -250,7 +250,7 @@ async def start(call: Call[None, StartQuery]) -> web.Response:
     status=302,
     problems=("bad_request", "unauthorized", "forbidden", "issuer_unavailable"),
 )
-async def come_back(call: Call[None, ReturnQuery]) -> web.Response:
+async def come_back(call: ApiRequest[None, ReturnQuery]) -> web.Response:
     query, attempt = call.query, _attempt_from_cookie(call.request)
     if query.error:
         detail = f"{query.error:.100}: {query.error_description:.300}"
@@ -276,7 +276,7 @@ async def come_back(call: Call[None, ReturnQuery]) -> web.Response:
 
 
 async def _create_session_key(
-    call: Call[Any, Any], row: SignOn, token: str, nonce: str | None
+    call: ApiRequest[Any, Any], row: SignOn, token: str, nonce: str | None
 ) -> FurtherKey:
     """Verifies the token and creates a session key for its owner. Raises ProblemError."""
     services = call.services
@@ -299,14 +299,14 @@ async def _create_session_key(
         secret.digest,
         grant.role,
         name,
-        (prefix_of(grant.tenant) + "*",) if grant.tenant else (),
+        (prefix_for_tenant(grant.tenant) + "*",) if grant.tenant else (),
         SEES_PAYLOADS[grant.role],
         now_ms + row.session_ms,
         made_by=f"sign-on {row.name}",
         tenant=grant.tenant,
         is_session=True,
     )
-    SIGNER.set(signature_of(key))
+    SIGNER.set(audit_name_of(key))
     await propose(services, AddKey(key))
     return new_key_answer(services, key_id, secret)
 

@@ -10,11 +10,11 @@ from cluster.actors.payloads.encryption_envelopes import KEY_BYTES
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT, associated_data_of, tenant_of
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
-from cluster.api.access.principals import prefix_of
-from cluster.api.access.quota_enforcement import count_schedules, pending
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.principals import prefix_for_tenant
+from cluster.api.access.quota_enforcement import count_pending_jobs, count_schedules
 from cluster.api.access.role_permissions import ADMIN
-from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.jobs.write_route_helpers import propose, propose_in_parts
 from cluster.api.workers.stream_websocket import CONNECTIONS
@@ -43,7 +43,7 @@ NAMED_MAX = 20  # The most queues or schedules that the error for a blocked dele
     need=ADMIN,
     problems=("encryption_unavailable", "feature_level", "conflict"),
 )
-async def put_encryption(call: Call[EncryptionRequest, Query]) -> EncryptionAnswer:
+async def put_encryption(call: ApiRequest[EncryptionRequest, Query]) -> EncryptionAnswer:
     """The tenant's data key is itself encrypted with a key from the nodes' `encryption_key_file`.
     To rotate that key, add a new line for the tenant above the old line and repeat this request."""
     services, name, enabled = call.services, call.path("name"), call.body.enabled
@@ -91,8 +91,8 @@ def _wrapped_data_key(services: Services, tenant: str, box: bytes) -> bytes:
 async def _count_unfinished_workflows(services: Services, tenant: str) -> int:
     """Counts the tenant's unfinished workflows. A workflow that waits for an event may have no
     job."""
-    prefix, count = prefix_of(tenant), 0
-    slices = Slices(services.clock)
+    prefix, count = prefix_for_tenant(tenant), 0
+    slices = TimeSlicer(services.clock)
     for view in workflow_views.workflows(services.raft.state, 0, "", ""):
         await slices.step()
         if view is not None and not view.ended_ms:
@@ -103,7 +103,7 @@ async def _count_unfinished_workflows(services: Services, tenant: str) -> int:
 def _busy_queues_text(services: Services, tenant: str) -> str:
     """Names the tenant's queues that have jobs. Job lists may not show these jobs once the tenant's
     key has been destroyed."""
-    prefix = prefix_of(tenant)
+    prefix = prefix_for_tenant(tenant)
     return _names_text(
         sorted(
             queue.name
@@ -115,7 +115,7 @@ def _busy_queues_text(services: Services, tenant: str) -> str:
 
 
 def _schedules_text(services: Services, tenant: str) -> str:
-    prefix = prefix_of(tenant)
+    prefix = prefix_for_tenant(tenant)
     found = views.schedules(services.raft.state, prefix, NAMED_MAX)
     return _names_text(view.id for view in found if view.id.startswith(prefix))
 
@@ -128,9 +128,12 @@ def _names_text(names: Iterable[str]) -> str:
 async def _purge_dead_letters(services: Services, tenant: str) -> None:
     """Purges the tenant's dead letters, so that a later tenant with the same name cannot read or
     replay them."""
-    tenant_queues, slices = QueueSet(beginnings=(prefix_of(tenant),)), Slices(services.clock)
+    tenant_queues, slices = (
+        QueueSet(beginnings=(prefix_for_tenant(tenant),)),
+        TimeSlicer(services.clock),
+    )
     job_ids: list[int] = []
-    for part in views.failures(services.raft.state, JobFilter(queues=tenant_queues)):
+    for part in views.scan_dead_letters(services.raft.state, JobFilter(queues=tenant_queues)):
         job_ids += [each.id for each in part]
         await slices.step()
     signer_token = SIGNER.set("")  # The audit log already records the tenant's deletion.
@@ -145,7 +148,7 @@ async def _purge_dead_letters(services: Services, tenant: str) -> None:
     need=ADMIN,
     problems=("validation", "conflict", "feature_level"),
 )
-async def delete_tenant(call: Call[None, Query]) -> None:
+async def delete_tenant(call: ApiRequest[None, Query]) -> None:
     """The tenant must have no schedules and no unfinished jobs or workflows. Its finished jobs
     leave the history within minutes. Its encrypted data in backups becomes permanently unreadable
     once you also remove its line from `encryption_key_file`."""
@@ -155,7 +158,9 @@ async def delete_tenant(call: Call[None, Query]) -> None:
         raise ProblemError(
             "conflict", f"{name} stands for everything without a tenant and cannot be deleted"
         )
-    jobs = pending(services, name) + access_views.running(services.raft.state, name)
+    jobs = count_pending_jobs(services, name) + access_views.tenant_running_count(
+        services.raft.state, name
+    )
     schedules, flows = (
         count_schedules(services, name),
         await _count_unfinished_workflows(services, name),

@@ -10,10 +10,14 @@ from __future__ import annotations
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.jobs.name_validation import validation_error
-from cluster.machine.access.tenant_task_names import TENANT_SEPARATOR, display_name, qualified_name
+from cluster.machine.access.tenant_task_names import (
+    TENANT_SEPARATOR,
+    qualified_task_name,
+    task_display_name,
+)
 
 
-def require_tenant(name: str, pointer: str) -> None:
+def reject_reserved_tenant(name: str, pointer: str) -> None:
     """Raises ProblemError for the reserved tenant name, which no key can belong to."""
     if name == NO_TENANT:
         text = (
@@ -33,7 +37,7 @@ def task_name_for_caller(name: str) -> str:
     """Converts the stored name of a task, or of another subject of a setting, for the caller."""
     if TENANT_SEPARATOR not in name:
         return without_tenant(name)
-    return display_name(name.removeprefix(qualified_name(PRINCIPAL.get().tenant, "")))
+    return task_display_name(name.removeprefix(qualified_task_name(PRINCIPAL.get().tenant, "")))
 
 
 def without_tenant(name: str) -> str:

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.quota_enforcement import UNLIMITED, count_schedules, submissions_max
 from cluster.api.access.role_permissions import ADMIN, OPERATE_TENANT
-from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.write_route_helpers import propose
@@ -17,7 +17,7 @@ from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.access.role_types import TenantName
 from cluster.machine.access.tenants import SetQuotas, Tenant
-from cluster.machine.limits.table import SetLimit, Subject
+from cluster.machine.limits.table import LimitSubject, SetLimit
 from quorate.wire import tenants as wire
 from quorate.wire.base import Items
 
@@ -41,11 +41,14 @@ def _answer(
     counted."""
     state = services.raft.state
     if job_counts is None:
-        job_counts = access_views.pending(state, name), access_views.running(state, name)
+        job_counts = (
+            access_views.tenant_pending_count(state, name),
+            access_views.tenant_running_count(state, name),
+        )
     row = views.tenant(state, name)
     submissions_limit, tenant_limit = (
         submissions_max(row),
-        views.limit(state, Subject("tenant", name)),
+        views.limit(state, LimitSubject("tenant", name)),
     )
     quotas = Quotas(
         jobs=row.jobs_max or None,
@@ -62,11 +65,11 @@ def _answer(
 
 
 @routes.add("GET", "/v1/tenants", "List the tenants that have keys or quotas", need=OPERATE_TENANT)
-async def list_tenants(call: Call[None, Query]) -> Items[TenantAnswer]:
+async def list_tenants(call: ApiRequest[None, Query]) -> Items[TenantAnswer]:
     services, state = call.services, call.services.raft.state
     caller_tenant = PRINCIPAL.get().tenant
     visible = [name for name in sorted(access_views.tenants(state)) if caller_tenant in ("", name)]
-    job_counts = await Slices(services.clock).run(access_views.job_counts_by_tenant(state))
+    job_counts = await TimeSlicer(services.clock).run(access_views.job_counts_by_tenant(state))
     answers = (_answer(services, name, job_counts.get(name, (0, 0))) for name in visible)
     return Items[TenantAnswer](await collect_in_slices(services, answers))
 
@@ -77,7 +80,7 @@ async def list_tenants(call: Call[None, Query]) -> Items[TenantAnswer]:
     "Show a tenant's quotas and current usage",
     need=OPERATE_TENANT,
 )
-async def get_tenant(call: Call[None, Query]) -> TenantAnswer:
+async def get_tenant(call: ApiRequest[None, Query]) -> TenantAnswer:
     name, caller_tenant = call.path("name"), PRINCIPAL.get().tenant
     if caller_tenant not in ("", name):
         raise ProblemError(
@@ -94,7 +97,7 @@ async def get_tenant(call: Call[None, Query]) -> TenantAnswer:
     "Set a tenant's quotas; existing jobs and schedules are kept",
     need=ADMIN,
 )
-async def put_tenant(call: Call[Quotas, Query]) -> TenantAnswer:
+async def put_tenant(call: ApiRequest[Quotas, Query]) -> TenantAnswer:
     name, requested = call.path("name"), call.body
     for field in ("jobs", "running", "schedules") if name == NO_TENANT else ():
         if getattr(requested, field) is not None:
@@ -112,7 +115,7 @@ async def put_tenant(call: Call[Quotas, Query]) -> TenantAnswer:
         requested.bytes_per_minute or 0,
     )
     await propose(call.services, SetQuotas(row))
-    limit = views.limit(call.services.raft.state, Subject("tenant", name))
+    limit = views.limit(call.services.raft.state, LimitSubject("tenant", name))
     running, weight = requested.running or 0, requested.weight or 0
     if (running, weight) != (limit.concurrency, limit.weight):
         await propose(call.services, SetLimit("tenant", name, concurrency=running, weight=weight))

@@ -17,7 +17,7 @@ from aiohttp import web
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import READ
-from cluster.api.endpoint_framework import Call, Header, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Header, Query, Routes
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.machine import views
 from cluster.machine.durable.questions import questions
@@ -50,8 +50,8 @@ def counts_of(services: Services) -> Counts:
         "totals": views.totals(state),
         "jobs": views.jobs_by_status(state),
         "dead_letters": views.dead_count(state),
-        "workers": views.active_workers(state),
-        "slots": views.slots(state),
+        "workers": views.active_worker_count(state),
+        "slots": views.total_slots(state),
         "schedules": views.schedule_count(state),
         "questions": len(questions(state).open),
         "node": raft.node_id,
@@ -60,11 +60,11 @@ def counts_of(services: Services) -> Counts:
     }
 
 
-def event(index: int, counts: Counts) -> bytes:
+def encode_counts_event(index: int, counts: Counts) -> bytes:
     return b"id: %d\ndata: %b\n\n" % (index, encode_json(counts))
 
 
-class Reader:
+class CountsSubscriber:
     """The event buffer of one connected browser. None in `events` marks the end of the stream."""
 
     def __init__(self) -> None:
@@ -86,16 +86,16 @@ class CountsStream:
 
     def __init__(self, services: Services) -> None:
         self._services = services
-        self._readers: set[Reader] = set()
+        self._readers: set[CountsSubscriber] = set()
         self._last_counts: Counts = {}
         self._task: asyncio.Task[None] | None = None
         self._is_closed = False
 
     @contextlib.contextmanager
-    def reader(self) -> Iterator[Reader]:
+    def reader(self) -> Iterator[CountsSubscriber]:
         """Registers a reader. Its first event has all counts, and later events have only
         changes."""
-        reader, current = Reader(), counts_of(self._services)
+        reader, current = CountsSubscriber(), counts_of(self._services)
         # Mark the counts that changed since the last poll as unknown, so that they are sent again.
         # If such a count changed back before the next poll, the new reader would otherwise miss
         # that.
@@ -104,7 +104,7 @@ class CountsStream:
         if self._task is None and not self._is_closed:
             self._last_counts = current
             self._task = asyncio.create_task(self._poll())
-        reader.send(event(self._services.raft.applied_index, current))
+        reader.send(encode_counts_event(self._services.raft.applied_index, current))
         if self._is_closed:
             reader.send(None)
         self._readers.add(reader)
@@ -125,7 +125,7 @@ class CountsStream:
             self._last_counts = current
             silent_s = 0.0 if changed else silent_s + EVERY_SECONDS
             if changed:
-                self._publish(event(self._services.raft.applied_index, changed))
+                self._publish(encode_counts_event(self._services.raft.applied_index, changed))
             elif silent_s >= KEEP_ALIVE_SECONDS:
                 silent_s = 0.0
                 self._publish(b": nothing has changed\n\n")
@@ -154,7 +154,7 @@ class CountsStream:
 STREAM: web.AppKey[CountsStream] = web.AppKey("counts_stream", CountsStream)
 
 
-def prepare(app: web.Application, services: Services) -> None:
+def install_counts_stream(app: web.Application, services: Services) -> None:
     app[STREAM] = CountsStream(services)
     app.on_shutdown.append(app[STREAM].close)
 
@@ -168,7 +168,7 @@ def prepare(app: web.Application, services: Services) -> None:
     headers=(LAST_EVENT,),
     local=True,
 )
-async def stream_counts(call: Call[None, Query]) -> web.StreamResponse:
+async def stream_counts(call: ApiRequest[None, Query]) -> web.StreamResponse:
     """After a `reload` event, connect again. It means that the client read too slowly and missed
     changes."""
     response, loop = web.StreamResponse(headers=HEADERS), asyncio.get_running_loop()
@@ -186,7 +186,7 @@ async def stream_counts(call: Call[None, Query]) -> web.StreamResponse:
     return response
 
 
-async def _catch_up(call: Call[None, Query]) -> None:
+async def _catch_up(call: ApiRequest[None, Query]) -> None:
     """Waits until this node has applied the reader's last event. The wait is limited, because a
     restored cluster may have fewer log entries than the reader has seen."""
     last_event_id, raft = call.request.headers.get("Last-Event-ID", ""), call.services.raft

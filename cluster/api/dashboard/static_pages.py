@@ -11,7 +11,7 @@ from pathlib import Path
 from aiohttp import web
 
 from cluster.api.access.role_permissions import OPEN
-from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.http.static_files import file_response
 
@@ -44,7 +44,7 @@ ASSET_NAMES = frozenset(
     local=True,
     problems=("not_found",),
 )
-async def get_page(call: Call[None, Query]) -> web.Response:
+async def get_page(call: ApiRequest[None, Query]) -> web.Response:
     if "text/html" not in call.request.headers.get("Accept", ""):
         raise ProblemError(
             "not_found",
@@ -58,7 +58,7 @@ async def get_page(call: Call[None, Query]) -> web.Response:
     "GET", "/answer/{link}", "Serve the page on which a person answers a job's question", need=OPEN,
     response_media_type="text/html", local=True,
 )  # fmt: skip
-async def get_answer_page(call: Call[None, Query]) -> web.Response:
+async def get_answer_page(call: ApiRequest[None, Query]) -> web.Response:
     """The page loads the question itself. Opening the page changes nothing."""
     return file_response(call.request, ANSWER_PAGE, SECURITY_HEADERS)
 
@@ -72,7 +72,7 @@ async def get_answer_page(call: Call[None, Query]) -> web.Response:
     local=True,
     problems=("not_found",),
 )
-async def get_part(call: Call[None, Query]) -> web.Response:
+async def get_part(call: ApiRequest[None, Query]) -> web.Response:
     name = call.path("file")
     if name not in ASSET_NAMES:
         raise ProblemError("not_found", "the dashboard has no file with this name")

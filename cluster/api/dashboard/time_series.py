@@ -12,11 +12,11 @@ from msgspec import Struct
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import KEY_HEADERS
 from cluster.api.access.role_permissions import READ
-from cluster.api.endpoint_framework import Call, Routes
+from cluster.api.endpoint_framework import ApiRequest, Routes
 from cluster.api.http.forwarding import SESSION
 from cluster.api.job_rendering import time_field
 from cluster.api.nodes.cluster_status_and_leadership import ClusterQuery
-from cluster.projections.time_series import MINUTE_MS, STEP_MS, Point, Ring
+from cluster.projections.time_series import MINUTE_MS, STEP_MS, Point, PointRingBuffer
 from quorate.wire.base import Time
 
 routes = Routes("stats")
@@ -75,7 +75,7 @@ class _FetchThrottle:
     "Get job counts over the last hour or two days, as a time series",
     need=READ,
 )
-async def get_series(call: Call[None, SeriesQuery]) -> SeriesAnswer:
+async def get_series(call: ApiRequest[None, SeriesQuery]) -> SeriesAnswer:
     services, query = call.services, call.query
     is_coarse, now_ms = query.span == "days", services.clock.now_ms()
     at_ms, points = services.series.read(now_ms, is_coarse=is_coarse)
@@ -95,12 +95,12 @@ async def get_series(call: Call[None, SeriesQuery]) -> SeriesAnswer:
     "Get the number of waiting jobs per queue over the last five minutes",
     need=READ,
 )
-async def get_queue_series(call: Call[None, ClusterQuery]) -> QueueSeriesAnswer:
+async def get_queue_series(call: ApiRequest[None, ClusterQuery]) -> QueueSeriesAnswer:
     services = call.services
     return QueueSeriesAnswer(STEP_MS // 1000, services.series.queues(services.clock.now_ms()))
 
 
-async def _fetch_from_peers(call: Call[None, SeriesQuery]) -> bool:
+async def _fetch_from_peers(call: ApiRequest[None, SeriesQuery]) -> bool:
     """Fetches older data from the peers, which a node lacks after it has joined or installed a
     snapshot. Returns whether any data was added."""
     services, span, throttle = call.services, call.query.span, call.singleton(_FetchThrottle)
@@ -142,7 +142,7 @@ async def _fetch_series(
         return None  # The peer is down, or its release lacks this route.
 
 
-def _merge_older(ring: Ring, remote: SeriesAnswer) -> None:
+def _merge_older(ring: PointRingBuffer, remote: SeriesAnswer) -> None:
     if remote.at is None or remote.step_seconds * 1000 != ring.step_ms:
         return
     at_ms = round(remote.at.timestamp() * 1000)

@@ -13,41 +13,41 @@ from cluster.actors.payloads.command_encryption import queues_in
 from cluster.actors.payloads.tenant_key_cache import tenant_of
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.queue_scope import follow_up_queues, queue_scoped_key, require_queue
+from cluster.api.access.queue_scope import follow_up_queues, queue_scoped_key, require_queue_access
 from cluster.api.access.quota_enforcement import TRIGGER_RESOURCES_MAX, require_below_count_limit
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import DEFINE_QUEUE, OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
+from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.hooks.triggered_jobs import (
-    Options,
+    TriggeredJobOptions,
+    decode_triggered_job,
     decrypted,
-    definition_of,
+    encode_triggered_job,
     job_for_response,
-    read_stored,
     report_missing_key,
-    request_of,
-    stored_form,
     submit_triggered,
     submitting_principal,
+    triggered_job_request,
+    validated_definition,
 )
 from cluster.api.hooks.webhook_body_parsing import lenient_json
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.declared_task_defaults import (
-    confining_queues,
+    key_scope_queues,
     with_defaults,
     with_defaults_within,
 )
-from cluster.api.jobs.description_and_metadata import extras_of
+from cluster.api.jobs.description_and_metadata import keys_and_notes_of
 from cluster.api.jobs.name_validation import check_label
 from cluster.api.jobs.request_to_job_groups import single_job_group
-from cluster.api.jobs.write_route_helpers import RequestKey, ids_of, propose
-from cluster.api.pagination import NamesQuery, named_row, page_of_rows
+from cluster.api.jobs.write_route_helpers import IdempotencyKey, propose, submitted_ids
+from cluster.api.pagination import NamesQuery, page_of_rows, row_named_in_url
 from cluster.machine.access import views as access_views
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.event_rules import DeleteRule, PutRule, Rule, rules
+from cluster.machine.event_rules import DeleteRule, PutRule, Rule, event_rule_table
 from cluster.machine.published_event_table import Event
 from cluster.machine.workflows.output_conditions import Condition, unmet_conditions
 from quorate.wire.base import Page
@@ -86,35 +86,43 @@ def _answer(services: Services, row: Rule) -> RuleView:
 
 
 @routes.add("GET", "/v1/rules", "List the rules by name", need=READ_TENANT)
-async def list_rules(call: Call[None, NamesQuery]) -> Page[RuleView]:
+async def list_rules(call: ApiRequest[None, NamesQuery]) -> Page[RuleView]:
     services = call.services
-    return await page_of_rows(call, rules(services.raft.state), partial(_answer, services))
+    return await page_of_rows(
+        call, event_rule_table(services.raft.state), partial(_answer, services)
+    )
 
 
 @routes.add("GET", summary="Show a rule", need=READ_TENANT, **ITEM_ROUTE)
-async def get_rule(call: Call[None, ReadQuery]) -> RuleView:
-    return _answer(call.services, named_row(call, rules(call.services.raft.state)))
+async def get_rule(call: ApiRequest[None, ReadQuery]) -> RuleView:
+    return _answer(
+        call.services, row_named_in_url(call, event_rule_table(call.services.raft.state))
+    )
 
 
 @routes.add("PUT", summary="Create or replace a rule", need=DEFINE_QUEUE, **ITEM_ROUTE)
-async def put_rule(call: Call[RuleRequest, Query]) -> RuleView:
+async def put_rule(call: ApiRequest[RuleRequest, Query]) -> RuleView:
     """Each matching event that is sent afterwards starts the rule's job. A queue-scoped key can
     only store and replace rules whose jobs, including follow-up jobs, are all in its queues."""
     request, name, services = call.body, with_tenant(call.path("name")), call.services
-    table, principal = rules(services.raft.state), PRINCIPAL.get()
+    table, principal = event_rule_table(services.raft.state), PRINCIPAL.get()
     old = table.find(name)
-    if queues := confining_queues(services):
+    if queues := key_scope_queues(services):
         request.job = with_defaults(services, request.job, only=("queue",))
-    # `definition_of` checks the queues of follow-up jobs.
-    require_queue(with_tenant(request.job.queue or "default"))
+    # `validated_definition` checks the queues of follow-up jobs.
+    require_queue_access(with_tenant(request.job.queue or "default"))
     if not principal.may(OPERATE_TENANT):
         _require_own_rule(services, name, old)
     require_below_count_limit("rules", name, table.by_name, TRIGGER_RESOURCES_MAX)
-    definition = definition_of(services, request.job, f"rule:{without_tenant(name)}")
+    definition = validated_definition(services, request.job, f"rule:{without_tenant(name)}")
     # The jobs of a tenant's rule always have their unique keys per queue.
     is_confined = bool(principal.queues) and not principal.tenant
-    options = Options(keys_per_queue=is_confined and request.job.key is not None, queues=queues)
-    job = stored_form(services, definition, options, "with a key for some queues, `key` needs")
+    options = TriggeredJobOptions(
+        keys_per_queue=is_confined and request.job.key is not None, queues=queues
+    )
+    job = encode_triggered_job(
+        services, definition, options, "with a key for some queues, `key` needs"
+    )
     when = tuple(Condition(each.pointer, each.op, each.value) for each in request.when)
     row = Rule(name, with_tenant(check_label(request.event, "/event")), job, when, principal.tenant)
     if old is None or not _is_stored(services, old, row):
@@ -123,7 +131,7 @@ async def put_rule(call: Call[RuleRequest, Query]) -> RuleView:
         await propose(services, PutRule(row))
     if request.past:
         await _start_for_retained_events(services, name)
-    return _answer(services, named_row(call, table))
+    return _answer(services, row_named_in_url(call, table))
 
 
 def _is_stored(services: Services, old: Rule, new: Rule) -> bool:
@@ -150,7 +158,7 @@ def _require_own_rule(services: Services, name: str, old: Rule | None) -> None:
         )
     if old is None:
         return
-    queues = queues_in(read_stored(decrypted(services, old)).definition)
+    queues = queues_in(decode_triggered_job(decrypted(services, old)).definition)
     if old.tenant != principal.tenant or not all(
         principal.sees(with_tenant(queue)) for queue in queues
     ):
@@ -163,7 +171,7 @@ def _require_own_rule(services: Services, name: str, old: Rule | None) -> None:
 
 
 @routes.add("DELETE", summary="Delete a rule", need=OPERATE_TENANT, **ITEM_ROUTE)
-async def delete_rule(call: Call[None, Query]) -> None:
+async def delete_rule(call: ApiRequest[None, Query]) -> None:
     await propose(call.services, DeleteRule(with_tenant(call.path("name"))))
 
 
@@ -173,11 +181,11 @@ async def delete_rule(call: Call[None, Query]) -> None:
 def rules_for(services: Services, event: str) -> list[Rule]:
     """Returns the rules of the caller's tenant that match this event name."""
     tenant = PRINCIPAL.get().tenant
-    table = rules(services.raft.state)
+    table = event_rule_table(services.raft.state)
     return [row for row in table.rows() if row.tenant == tenant and _matches_event(row, event)]
 
 
-def matching(services: Services, candidates: Iterable[Rule], payload: bytes) -> list[Rule]:
+def match_rules(services: Services, candidates: Iterable[Rule], payload: bytes) -> list[Rule]:
     """Returns the rules whose conditions hold for this payload. Always ask this function, because
     the values in `Rule.when` may be encrypted. Raises KeyMissing."""
     rows = [*candidates]
@@ -189,20 +197,26 @@ def matching(services: Services, candidates: Iterable[Rule], payload: bytes) -> 
 
 
 async def start_jobs(
-    services: Services, matched_rules: Iterable[Rule], event: str, payload: bytes, key: RequestKey
+    services: Services,
+    matched_rules: Iterable[Rule],
+    event: str,
+    payload: bytes,
+    key: IdempotencyKey,
 ) -> list[str]:
     """Starts the jobs of the matching rules in one submission, and returns their ids. `key` is the
     idempotency key of the event's request, so a retry starts nothing more. If this raises
     ProblemError, no job was started."""
-    matched_rules = [decrypted(services, row) for row in matching(services, matched_rules, payload)]
+    matched_rules = [
+        decrypted(services, row) for row in match_rules(services, matched_rules, payload)
+    ]
     if not matched_rules:
         return []
     principal, body, groups, keys = PRINCIPAL.get(), msgspec.Raw(payload), [], []
     try:
         for row in matched_rules:
             PRINCIPAL.set(submitting_principal("rule", row.name, row.tenant))
-            definition, options = read_stored(row)
-            request = request_of(
+            definition, options = decode_triggered_job(row)
+            request = triggered_job_request(
                 definition, without_tenant(event), body, f"rule:{without_tenant(row.name)}"
             )
             report_missing_key(services, f"rule {row.name}", definition, request)
@@ -220,8 +234,8 @@ async def start_jobs(
                     "this key is not for. Nothing was sent. Use a key that includes the "
                     "rule's queues.",
                 )
-            keys.append(extras_of(request))
-        return [*map(str, ids_of(await submit_triggered(services, groups, key, keys)))]
+            keys.append(keys_and_notes_of(request))
+        return [*map(str, submitted_ids(await submit_triggered(services, groups, key, keys)))]
     finally:
         PRINCIPAL.set(principal)
 
@@ -247,7 +261,7 @@ async def start_for_new_rules(
 
 async def _start_for_retained_events(services: Services, name: str) -> None:
     """Starts the rule's jobs for retained events that were sent before the rule existed."""
-    row = rules(services.raft.state).find(name)
+    row = event_rule_table(services.raft.state).find(name)
     if row is None:
         return
     tenants = () if row.tenant else access_views.tenants(services.raft.state)
@@ -265,7 +279,9 @@ async def _start_for_retained_events(services: Services, name: str) -> None:
 async def _start_for_retained_event(services: Services, row: Rule, event: Event) -> list[str]:
     """Starts the rule's job for a retained event, at most once while the event is retained."""
     ttl_ms = max(event.expires_ms - services.raft.state.now_ms, 0) + KEY_TTL_EXTRA_MS
-    key = RequestKey(f"{IDEMPOTENCY_PREFIX} {row.name} {event.name} {event.sent_ms}", ttl_ms=ttl_ms)
+    key = IdempotencyKey(
+        f"{IDEMPOTENCY_PREFIX} {row.name} {event.name} {event.sent_ms}", ttl_ms=ttl_ms
+    )
     return await start_jobs(
         services, [row], event.name, decrypt_payload(services, event.payload), key
     )

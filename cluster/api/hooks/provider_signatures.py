@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, NamedTuple
 
-from cluster.actors.alerts.notification_formats import library_key
-from cluster.api.hooks.webhook_body_parsing import data_of, repaired_text
+from cluster.actors.alerts.notification_formats import decode_webhook_secret
+from cluster.api.hooks.webhook_body_parsing import parse_webhook_body, repaired_text
 
 SIGNATURE_AGE_SECONDS_MAX = 300  # The tolerated age of a signature. Senders sign each retry again.
 Headers = Mapping[str, str]  # Header names are case-insensitive.
@@ -40,11 +40,11 @@ DOCUMENTED_HEADERS: dict[str, tuple[str, ...]] = {
 COMMON_HEADERS = ("content-type", "user-agent")
 
 
-class Refused(Exception):
+class VerificationError(Exception):
     """A delivery failed verification. The message is for the person who configured the sender."""
 
 
-class Delivery(NamedTuple):
+class VerifiedDelivery(NamedTuple):
     """The identity of a verified webhook request, and how to respond to it.
 
     `id` is the same each time the sender repeats the delivery. If it is empty, every delivery is
@@ -62,7 +62,7 @@ class Delivery(NamedTuple):
 
 
 @dataclass
-class Received:
+class IncomingWebhook:
     """An incoming webhook request whose signature is to be verified. `body` is decompressed, and
     `compressed` is the body as it arrived, if that differs.
     """
@@ -75,7 +75,7 @@ class Received:
     @cached_property
     def data(self) -> Any:
         """The parsed body. Use it only after the signature check, so strangers cause no parsing."""
-        return data_of(self.body, self.header("Content-Type"))
+        return parse_webhook_body(self.body, self.header("Content-Type"))
 
     def header(self, name: str) -> str:
         return repaired_text(self.headers.get(name, ""))
@@ -96,12 +96,14 @@ class Received:
                 yield hmac.digest(key, prefix.encode() + body, hashlib.sha256)
 
 
-def verify_delivery(sender: str, secrets: Iterable[str], received: Received) -> Delivery:
+def verify_delivery(
+    sender: str, secrets: Iterable[str], received: IncomingWebhook
+) -> VerifiedDelivery:
     """Verifies and identifies a delivery. Raises Refused unless one of the secrets signed it."""
     return SENDERS[sender]([*secrets], received)
 
 
-def body_id(sender: str, received: Received) -> str:
+def body_id(sender: str, received: IncomingWebhook) -> str:
     """Returns the id of a delivery for a hook that deduplicates by body. Shopify sends equal bodies
     for different topics and shops, for example when an order is created and paid at once."""
     digest = hashlib.sha256(received.body).hexdigest()
@@ -111,13 +113,13 @@ def body_id(sender: str, received: Received) -> str:
     return " ".join(filter(None, parts))
 
 
-def documented_headers(sender: str, received: Received) -> dict[str, str]:
+def documented_headers(sender: str, received: IncomingWebhook) -> dict[str, str]:
     """Returns the webhook's headers that may be passed to its job, with names in lower case."""
     names = (*COMMON_HEADERS, *DOCUMENTED_HEADERS[sender])
     return {name: received.header(name) for name in names if name in received.headers}
 
 
-def _id_and_body(sender: str, received: Received, *headers: str) -> str:
+def _id_and_body(sender: str, received: IncomingWebhook, *headers: str) -> str:
     """Returns a delivery id made of headers and the body, for senders whose ids are not signed.
     Because the body is a part of the id, an old delivery that somebody sends again under a future
     id cannot suppress the real delivery with that id."""
@@ -125,21 +127,23 @@ def _id_and_body(sender: str, received: Received, *headers: str) -> str:
     return " ".join((*ids, body_id(sender, received)))
 
 
-def _standard(secrets: list[str], received: Received) -> Delivery:
+def _standard(secrets: list[str], received: IncomingWebhook) -> VerifiedDelivery:
     prefix = "webhook" if "webhook-id" in received.headers else "svix"
     message_id, timestamp, signatures = (
         _require_header(received, f"{prefix}-{name}") for name in ("id", "timestamp", "signature")
     )
-    keys = [key for secret in secrets for key in {library_key(secret), secret.encode()} if key]
+    keys = [
+        key for secret in secrets for key in {decode_webhook_secret(secret), secret.encode()} if key
+    ]
     digests = received.digests(keys, f"{message_id}.{timestamp}.")
     _require_match(
         (f"v1,{base64.b64encode(each).decode()}" for each in digests), signatures.split()
     )
     _require_recent(timestamp, received.now_s)
-    return Delivery(message_id, received.field("type"))
+    return VerifiedDelivery(message_id, received.field("type"))
 
 
-def _stripe(secrets: list[str], received: Received) -> Delivery:
+def _stripe(secrets: list[str], received: IncomingWebhook) -> VerifiedDelivery:
     parts = [
         part.partition("=") for part in _require_header(received, "Stripe-Signature").split(",")
     ]
@@ -147,22 +151,22 @@ def _stripe(secrets: list[str], received: Received) -> Delivery:
     given = (value for name, _, value in parts if name.strip() == "v1")
     _require_match(_hex_digests(secrets, received, f"{timestamp}."), given)
     _require_recent(timestamp, received.now_s)
-    return Delivery(received.field("id"), received.field("type"))
+    return VerifiedDelivery(received.field("id"), received.field("type"))
 
 
-def _github(secrets: list[str], received: Received) -> Delivery:
+def _github(secrets: list[str], received: IncomingWebhook) -> VerifiedDelivery:
     signature = _require_header(received, "X-Hub-Signature-256")
     _require_match((f"sha256={each}" for each in _hex_digests(secrets, received)), [signature])
     event = received.header("X-GitHub-Event")
     delivery_id = _id_and_body("github", received, "X-GitHub-Delivery")
     legacy_id = body_id("github", received)
-    return Delivery(delivery_id, event, is_test=event == "ping", legacy_id=legacy_id)
+    return VerifiedDelivery(delivery_id, event, is_test=event == "ping", legacy_id=legacy_id)
 
 
-def _slack(secrets: list[str], received: Received) -> Delivery:
+def _slack(secrets: list[str], received: IncomingWebhook) -> VerifiedDelivery:
     # Slack checks the certificate of a slash command with a small form that may be unsigned.
     if len(received.body) <= SSL_CHECK_BYTES_MAX and received.field("ssl_check") == "1":
-        return Delivery("", "ssl_check", is_test=True, empty_reply=True)
+        return VerifiedDelivery("", "ssl_check", is_test=True, empty_reply=True)
     timestamp = _require_header(received, "X-Slack-Request-Timestamp")
     signature = _require_header(received, "X-Slack-Signature")
     _require_match(
@@ -171,27 +175,29 @@ def _slack(secrets: list[str], received: Received) -> Delivery:
     _require_recent(timestamp, received.now_s)
     kind = received.field("type")
     if kind == "url_verification":
-        return Delivery("", kind, received.field("challenge"), is_test=True)
+        return VerifiedDelivery("", kind, received.field("challenge"), is_test=True)
     event = received.field("event", "type") or kind or received.field("command")
     # Only the Events API ignores the response body. Commands and interactions act on it.
     delivery_id = received.field("event_id") or signature
-    return Delivery(delivery_id, event, empty_reply=kind != "event_callback")
+    return VerifiedDelivery(delivery_id, event, empty_reply=kind != "event_callback")
 
 
-def _shopify(secrets: list[str], received: Received) -> Delivery:
+def _shopify(secrets: list[str], received: IncomingWebhook) -> VerifiedDelivery:
     signature = _require_header(received, "X-Shopify-Hmac-Sha256")
     digests = received.digests(secret.encode() for secret in secrets)
     _require_match((base64.b64encode(each).decode() for each in digests), [signature])
     delivery_id = _id_and_body("shopify", received, "X-Shopify-Webhook-Id", "X-Shopify-Event-Id")
     topic = received.header("X-Shopify-Topic")
     legacy_id = f"{topic} {hashlib.sha256(received.body).hexdigest()}"
-    return Delivery(delivery_id, topic, legacy_id=legacy_id)
+    return VerifiedDelivery(delivery_id, topic, legacy_id=legacy_id)
 
 
-def _token(secrets: list[str], received: Received) -> Delivery:
+def _token(secrets: list[str], received: IncomingWebhook) -> VerifiedDelivery:
     given = received.header("X-Gitlab-Token") or received.header("Authorization")
     if not given:
-        raise Refused("the request has no token: send the secret as `Authorization: Bearer ...`")
+        raise VerificationError(
+            "the request has no token: send the secret as `Authorization: Bearer ...`"
+        )
     scheme, _, token = given.partition(" ")
     offered = [given, token] if scheme.lower() == "bearer" else [given]
     _require_match(secrets, offered, "its token does not match the hook's secret")
@@ -201,10 +207,10 @@ def _token(secrets: list[str], received: Received) -> Delivery:
         # GitLab gives the same UUID to all events that one event causes through webhooks.
         delivery_id = _id_and_body("token", received, "X-Gitlab-Event-UUID")
     event = received.header("X-Gitlab-Event") or received.field("type")
-    return Delivery(delivery_id, event, legacy_id=legacy_id)
+    return VerifiedDelivery(delivery_id, event, legacy_id=legacy_id)
 
 
-SENDERS: dict[str, Callable[[list[str], Received], Delivery]] = {
+SENDERS: dict[str, Callable[[list[str], IncomingWebhook], VerifiedDelivery]] = {
     "standard": _standard,
     "stripe": _stripe,
     "github": _github,
@@ -214,17 +220,17 @@ SENDERS: dict[str, Callable[[list[str], Received], Delivery]] = {
 }
 
 
-def _require_header(received: Received, name: str) -> str:
+def _require_header(received: IncomingWebhook, name: str) -> str:
     value = received.header(name)
     if not value:
-        raise Refused(
+        raise VerificationError(
             f"the request has no header {name}: check the webhook's sender type, and that the "
             "sender has a secret"
         )
     return value
 
 
-def _hex_digests(secrets: list[str], received: Received, prefix: str = "") -> Iterator[str]:
+def _hex_digests(secrets: list[str], received: IncomingWebhook, prefix: str = "") -> Iterator[str]:
     return (each.hex() for each in received.digests(map(str.encode, secrets), prefix))
 
 
@@ -237,17 +243,17 @@ def _require_match(
     attacks."""
     offered = [each.strip().encode(errors="replace") for each in given]
     if not sum(hmac.compare_digest(each.encode(), one) for each in expected for one in offered):
-        raise Refused(reason)
+        raise VerificationError(reason)
 
 
 def _require_recent(timestamp: str, now_s: float) -> None:
     """Raises Refused if the signed timestamp is too far from now, to prevent replay attacks."""
     if not (timestamp.isascii() and timestamp.isdecimal() and len(timestamp) < 12):
-        raise Refused("the signature's timestamp is not a number of seconds")
+        raise VerificationError("the signature's timestamp is not a number of seconds")
     age_s = now_s - int(timestamp)
     if abs(age_s) > SIGNATURE_AGE_SECONDS_MAX:
         when = "ago" if age_s > 0 else "from now"
-        raise Refused(
+        raise VerificationError(
             f"the request was signed {abs(age_s):.0f} s {when}: check the clocks of the sender "
             "and the nodes"
         )

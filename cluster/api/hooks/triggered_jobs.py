@@ -13,16 +13,16 @@ from msgspec import UNSET, Raw, Struct
 from cluster.actors.payloads.command_encryption import decrypted_row
 from cluster.actors.payloads.encryption_envelopes import escape_plaintext
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import Principal, prefix_of
+from cluster.api.access.principals import Principal, prefix_for_tenant
 from cluster.api.access.role_permissions import ROLES
-from cluster.api.errors import ProblemError, require_level, require_rules
+from cluster.api.errors import ProblemError, enforce_rules, require_level
 from cluster.api.hooks.webhook_body_parsing import lenient_json
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes
-from cluster.api.jobs.description_and_metadata import extras_of
+from cluster.api.jobs.description_and_metadata import keys_and_notes_of
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import single_job_group
-from cluster.api.jobs.write_route_helpers import RequestKey, earlier_result_if_full, submit
+from cluster.api.jobs.write_route_helpers import IdempotencyKey, earlier_result_if_full, submit
 from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup
 from cluster.machine.event_rules import Rule
@@ -33,7 +33,7 @@ from quorate.wire.hooks import DeduplicateBy
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, LABEL_CHARACTERS_MAX, TAGS_MAX
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
-from quorate.wire.parsing.stored_secret_references import quoted
+from quorate.wire.parsing.stored_secret_references import escape_secret_refs
 from quorate.wire.triggered_jobs import StartedRequest
 
 log = logging.getLogger("quorate.api")
@@ -44,7 +44,7 @@ FIELDS = StartedRequest.__struct_fields__
 _decode = msgspec.json.Decoder(StartedRequest).decode
 
 
-def definition_of(services: Services, job: StartedRequest, tag: str) -> bytes:
+def validated_definition(services: Services, job: StartedRequest, tag: str) -> bytes:
     """Validates the job of a rule or hook and returns its JSON definition. `tag` is the tag that
     each job will get. Raises ProblemError if such a job could not be submitted."""
     if len(tag) > LABEL_CHARACTERS_MAX:
@@ -59,9 +59,9 @@ def definition_of(services: Services, job: StartedRequest, tag: str) -> bytes:
         raise validation_error("/job/tags", detail)
     request = _request(job, b"null")
     request.unique_key = None if job.key is None else "any"
-    require_rules(request, "/job")
+    enforce_rules(request, "/job")
     single_job_group(request, services.clock.now_ms(), services.settings)
-    extras_of(request)
+    keys_and_notes_of(request)
     default = StartedRequest(name="")
     set_fields = {
         name: value
@@ -90,7 +90,7 @@ def _require_readable(definition: bytes) -> None:
         ) from None
 
 
-def request_of(
+def triggered_job_request(
     definition: bytes, event: str, body: Any, tag: str, headers: Mapping[str, str] | None = None
 ) -> JobRequest:
     """Builds the job request for one event or delivery. `body` is any value that JSON can
@@ -99,7 +99,7 @@ def request_of(
     payload = {"event": event, "body": body}
     if headers is not None:
         payload["headers"] = headers
-    request = _request(job, quoted(encode_json(payload)))
+    request = _request(job, escape_secret_refs(encode_json(payload)))
     request.tags = [*(request.tags or ()), tag]
     if job.key is not None:
         parsed_body = lenient_json(bytes(body)) if isinstance(body, Raw) else body
@@ -147,7 +147,7 @@ def _request(job: StartedRequest, payload: bytes) -> JobRequest:
 
 
 async def submit_triggered(
-    services: Services, groups: list[JobGroup], key: RequestKey, keys: Sequence[KeysOrNotes]
+    services: Services, groups: list[JobGroup], key: IdempotencyKey, keys: Sequence[KeysOrNotes]
 ) -> Submitted:
     """Submits the jobs. A repeat of an accepted request gets the original result, even if the queue
     has filled up since. If this raises ProblemError, no job was started."""
@@ -162,7 +162,7 @@ async def submit_triggered(
 def submitting_principal(kind: str, name: str, tenant: str) -> Principal:
     """Returns the principal that submits a rule's or hook's jobs. It may use all queues of its
     tenant."""
-    prefix = prefix_of(tenant)
+    prefix = prefix_for_tenant(tenant)
     label = f"{kind} {name.removeprefix(prefix)}"
     queues = frozenset((f"{prefix}*",)) if prefix else frozenset[str]()
     return Principal(
@@ -184,7 +184,7 @@ Row = TypeVar("Row", Hook, Rule)
 _fields = msgspec.json.Decoder(dict[str, Raw]).decode
 
 
-class Options(Struct, frozen=True, omit_defaults=True):
+class TriggeredJobOptions(Struct, frozen=True, omit_defaults=True):
     """The settings of an event rule or a hook that are stored together with its job definition.
 
     `deduplicate_by` and `headers` belong to hooks, see `HookRequest`. `keys_per_queue` belongs to a
@@ -199,19 +199,19 @@ class Options(Struct, frozen=True, omit_defaults=True):
     queues: tuple[str, ...] = ()
 
 
-class Stored(NamedTuple):
+class StoredTriggeredJob(NamedTuple):
     definition: bytes
-    options: Options
+    options: TriggeredJobOptions
 
 
-def stored_form(
-    services: Services, definition: bytes, options: Options, level_message: str
+def encode_triggered_job(
+    services: Services, definition: bytes, options: TriggeredJobOptions, level_message: str
 ) -> bytes:
     """Encodes a job definition and its options for the field `job` of a stored rule or hook. If
     older members could not read the options, this raises ProblemError with a message that begins
     with `level_message`.
     """
-    if options != Options():
+    if options != TriggeredJobOptions():
         require_level(services.raft.feature_level, LEVEL_12, level_message)
         definition = encode_json({**_fields(definition), OPTIONS: options})
     return escape_plaintext(definition)
@@ -222,7 +222,7 @@ def decrypted(services: Services, row: Row) -> Row:
     return decrypted_row(services.data_keys, row, row.tenant)
 
 
-def read_stored(row: Hook | Rule) -> Stored:
+def decode_triggered_job(row: Hook | Rule) -> StoredTriggeredJob:
     """Reads the job of a decrypted row. Raises ProblemError if its key no longer exists."""
     if not row.job.startswith(b"{"):
         kind = type(row).__name__.lower()
@@ -232,18 +232,18 @@ def read_stored(row: Hook | Rule) -> Stored:
             f"{kind} again, or delete it.",
         )
     if OPTIONS.encode() not in row.job:
-        return Stored(row.job, Options())
+        return StoredTriggeredJob(row.job, TriggeredJobOptions())
     fields = _fields(row.job)
-    options = msgspec.json.decode(fields.pop(OPTIONS, b"{}"), type=Options)
-    return Stored(encode_json(fields), options)
+    options = msgspec.json.decode(fields.pop(OPTIONS, b"{}"), type=TriggeredJobOptions)
+    return StoredTriggeredJob(encode_json(fields), options)
 
 
-def job_for_response(row: Hook | Rule) -> tuple[dict[str, Any], Options]:
+def job_for_response(row: Hook | Rule) -> tuple[dict[str, Any], TriggeredJobOptions]:
     """Returns the job and options of a decrypted row, for a response. One bad row must not break a
     list: earlier releases stored numbers such as 1e999, and a job that cannot be read is shown
     empty."""
     try:
-        definition, options = read_stored(row)
+        definition, options = decode_triggered_job(row)
         return lenient_json(definition), options
     except (ProblemError, ValueError, RecursionError):
-        return {}, Options()
+        return {}, TriggeredJobOptions()

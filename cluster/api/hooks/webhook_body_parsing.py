@@ -65,7 +65,7 @@ def decompressed(body: bytes, encoding: str, bytes_max: int) -> bytes:
     )
 
 
-def data_of(body: bytes, content_type: str) -> Any:
+def parse_webhook_body(body: bytes, content_type: str) -> Any:
     """Returns the value of a body: JSON regardless of the content type, else the fields of a form,
     else text. A repeated field of a form becomes a list. GitHub and Slack put JSON into the field
     `payload` of a form."""
@@ -78,7 +78,7 @@ def data_of(body: bytes, content_type: str) -> Any:
             return body.decode(errors="replace")
     fields = parse_qs(body.decode(errors="replace"), keep_blank_values=True)
     if [*fields] == ["payload"] and len(fields["payload"]) == 1:
-        return data_of(fields["payload"][0].encode(), "")
+        return parse_webhook_body(fields["payload"][0].encode(), "")
     return {name: values[0] if len(values) == 1 else values for name, values in fields.items()}
 
 

@@ -25,42 +25,42 @@ from cluster.api.endpoint_framework import (
     BODY_BYTES_MAX,
     HANDLER_STATE,
     SERVICES,
-    Call,
+    ApiRequest,
     Query,
     ReadQuery,
     Routes,
     respond,
 )
-from cluster.api.errors import ProblemError, refusal
+from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.hooks.provider_signatures import (
-    Delivery,
-    Received,
-    Refused,
+    IncomingWebhook,
+    VerificationError,
+    VerifiedDelivery,
     body_id,
     documented_headers,
     verify_delivery,
 )
 from cluster.api.hooks.triggered_jobs import (
-    Options,
+    TriggeredJobOptions,
+    decode_triggered_job,
     decrypted,
-    definition_of,
+    encode_triggered_job,
     job_for_response,
-    read_stored,
     report_missing_key,
-    request_of,
-    stored_form,
     submit_triggered,
     submitting_principal,
+    triggered_job_request,
+    validated_definition,
 )
 from cluster.api.hooks.webhook_body_parsing import decompressed, repaired_text
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.declared_task_defaults import with_defaults
-from cluster.api.jobs.description_and_metadata import extras_of
+from cluster.api.jobs.description_and_metadata import keys_and_notes_of
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import single_job_group
-from cluster.api.jobs.write_route_helpers import RequestKey, ids_of, propose
-from cluster.api.pagination import NamesQuery, named_row, page_of_rows
+from cluster.api.jobs.write_route_helpers import IdempotencyKey, propose, submitted_ids
+from cluster.api.pagination import NamesQuery, page_of_rows, row_named_in_url
 from cluster.machine import views
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import RetryJobs
@@ -76,7 +76,7 @@ from cluster.machine.jobs import lifecycle
 from quorate.wire.base import Page
 from quorate.wire.hooks import HookDelivery, HookRequest, HookView
 from quorate.wire.parsing.job_fields import AddressName
-from quorate.wire.parsing.substitute_secrets_in_urls import OWN_REFERENCE, filled
+from quorate.wire.parsing.substitute_secrets_in_urls import OWN_REFERENCE, fill_secrets_in_text
 
 # How long deliveries are deduplicated. Senders retry for at most three days.
 DEDUPLICATION_MS = 7 * 86_400_000
@@ -90,7 +90,7 @@ ITEM_ROUTE: dict[str, Any] = {"path": "/v1/hooks/{name}", "path_parameters": {"n
 
 
 @dataclass
-class Counts:
+class HookCounts:
     """The deliveries to one hook that started no job. See `HookView`."""
 
     refused: int = 0
@@ -100,16 +100,16 @@ class Counts:
     repeated: int = 0
 
 
-class Counters(dict[str, Counts]):
-    """The `Counts` of each hook, by name. They are not replicated, because an unauthenticated
+class HookCountsByName(dict[str, HookCounts]):
+    """The `HookCounts` of each hook, by name. They are not replicated, because an unauthenticated
     sender could otherwise fill the log."""
 
-    def of(self, name: str) -> Counts:
-        return self.setdefault(name, Counts())
+    def of(self, name: str) -> HookCounts:
+        return self.setdefault(name, HookCounts())
 
 
-def _answer(call: Call[Any, Any], row: Hook) -> HookView:
-    counts = call.singleton(Counters).get(row.name) or Counts()
+def _answer(call: ApiRequest[Any, Any], row: Hook) -> HookView:
+    counts = call.singleton(HookCountsByName).get(row.name) or HookCounts()
     job, options = job_for_response(decrypted(call.services, row))
     return HookView(
         without_tenant(row.name), row.sender, f"/v1/hooks/{row.name}", job, list(row.events),
@@ -120,25 +120,25 @@ def _answer(call: Call[Any, Any], row: Hook) -> HookView:
 
 
 @routes.add("GET", "/v1/hooks", "List the hooks by name", need=READ_TENANT)
-async def list_hooks(call: Call[None, NamesQuery]) -> Page[HookView]:
+async def list_hooks(call: ApiRequest[None, NamesQuery]) -> Page[HookView]:
     table = hooks(call.services.raft.state)
     return await page_of_rows(call, table, lambda row: _answer(call, row))
 
 
 @routes.add("GET", summary="Show a hook", need=READ_TENANT, **ITEM_ROUTE)
-async def get_hook(call: Call[None, ReadQuery]) -> HookView:
-    return _answer(call, named_row(call, hooks(call.services.raft.state)))
+async def get_hook(call: ApiRequest[None, ReadQuery]) -> HookView:
+    return _answer(call, row_named_in_url(call, hooks(call.services.raft.state)))
 
 
 @routes.add("PUT", summary="Create or replace a hook", need=OPERATE_TENANT, **ITEM_ROUTE)
-async def put_hook(call: Call[HookRequest, Query]) -> HookView:
+async def put_hook(call: ApiRequest[HookRequest, Query]) -> HookView:
     request, name, services = call.body, with_tenant(call.path("name")), call.services
     table = hooks(services.raft.state)
     require_below_count_limit("hooks", name, table.by_name, TRIGGER_RESOURCES_MAX)
     sent_secrets = [each for each in (request.secret, request.old_secret) if each is not None]
-    definition = definition_of(services, request.job, f"hook:{without_tenant(name)}")
-    options = Options(request.deduplicate_by, request.headers)
-    job = stored_form(services, definition, options, "`deduplicate_by` and `headers` need")
+    definition = validated_definition(services, request.job, f"hook:{without_tenant(name)}")
+    options = TriggeredJobOptions(request.deduplicate_by, request.headers)
+    job = encode_triggered_job(services, definition, options, "`deduplicate_by` and `headers` need")
     secrets = tuple(OWN_REFERENCE.sub(_with_tenant_reference, each) for each in sent_secrets)
     row = Hook(name, request.sender, secrets, job, tuple(request.events), PRINCIPAL.get().tenant)
     for secret in row.secrets:
@@ -151,22 +151,22 @@ async def put_hook(call: Call[HookRequest, Query]) -> HookView:
             )
         _resolve_secret(call, secret)
     await propose(services, PutHook(row))
-    call.singleton(Counters).pop(name, None)
-    return _answer(call, named_row(call, table))
+    call.singleton(HookCountsByName).pop(name, None)
+    return _answer(call, row_named_in_url(call, table))
 
 
 @routes.add("DELETE", summary="Delete a hook", need=OPERATE_TENANT, **ITEM_ROUTE)
-async def delete_hook(call: Call[None, Query]) -> None:
+async def delete_hook(call: ApiRequest[None, Query]) -> None:
     name = with_tenant(call.path("name"))
     await propose(call.services, DeleteHook(name))
-    call.singleton(Counters).pop(name, None)
+    call.singleton(HookCountsByName).pop(name, None)
 
 
 def _count_refusal(request: web.Request, problem: ProblemError) -> None:
     """Counts every error response, including those that are raised before the handler runs."""
     name = request.match_info["name"]
     if hooks(request.app[SERVICES].raft.state).find(name) is not None:
-        counts = request.app[HANDLER_STATE].of(Counters).of(name)
+        counts = request.app[HANDLER_STATE].of(HookCountsByName).of(name)
         counts.refused += 1
         counts.refusal = _escape_encryption_marks(problem.detail.removeprefix(REFUSAL_PREFIX))
 
@@ -176,7 +176,7 @@ def _count_refusal(request: web.Request, problem: ProblemError) -> None:
     answer=HookDelivery, compressed=True, on_refusal=_count_refusal,
     problems=("unknown_hook", "unauthorized", "payload_too_large", "validation"), **ITEM_ROUTE,
 )  # fmt: skip
-async def deliver(call: Call[None, Query]) -> web.Response:
+async def deliver(call: ApiRequest[None, Query]) -> web.Response:
     """Starts a job, unless this delivery did so before. If that job has failed for good, it runs
     again. The body may be compressed with gzip or deflate. Slack's commands and interactions get an
     empty response body."""
@@ -190,7 +190,7 @@ async def deliver(call: Call[None, Query]) -> web.Response:
         received, delivery, data = await asyncio.to_thread(_verified, call, row.sender, secrets)
     else:
         received, delivery, data = _verified(call, row.sender, secrets)
-    counts = call.singleton(Counters).of(name)
+    counts = call.singleton(HookCountsByName).of(name)
     if reason := _reason_to_ignore(row, delivery, data):
         answer = _ignored(counts, reason, challenge=delivery.challenge)
     else:
@@ -202,21 +202,21 @@ async def deliver(call: Call[None, Query]) -> web.Response:
 
 
 def _verified(
-    call: Call[None, Query], sender: str, secrets: list[str]
-) -> tuple[Received, Delivery, Any]:
+    call: ApiRequest[None, Query], sender: str, secrets: list[str]
+) -> tuple[IncomingWebhook, VerifiedDelivery, Any]:
     """Decompresses the body, checks its signature and parses it. Raises ProblemError."""
     headers, services = call.request.headers, call.services
     bytes_max = BODY_BYTES_MAX + services.settings.payload_max_bytes
     body = decompressed(call.raw, headers.get("Content-Encoding", ""), bytes_max)
     compressed = None if body is call.raw else call.raw
-    received = Received(headers, body, services.clock.now_ms() / 1000, compressed)
+    received = IncomingWebhook(headers, body, services.clock.now_ms() / 1000, compressed)
     try:
         return received, verify_delivery(sender, secrets, received), received.data
-    except Refused as error:
+    except VerificationError as error:
         raise ProblemError("unauthorized", f"{REFUSAL_PREFIX}{error}") from None
 
 
-def _reason_to_ignore(row: Hook, delivery: Delivery, data: Any) -> str:
+def _reason_to_ignore(row: Hook, delivery: VerifiedDelivery, data: Any) -> str:
     """Returns why the hook does not want this delivery, or "" if it does. Raises ProblemError if
     the event name cannot be read, because the hook may want the delivery."""
     if delivery.is_test:
@@ -235,7 +235,7 @@ def _reason_to_ignore(row: Hook, delivery: Delivery, data: Any) -> str:
 
 
 def _ignored(
-    counts: Counts, reason: str, job_id: str | None = None, challenge: str | None = None
+    counts: HookCounts, reason: str, job_id: str | None = None, challenge: str | None = None
 ) -> HookDelivery:
     counts.ignored += 1
     counts.ignored_reason = _escape_encryption_marks(reason)
@@ -250,11 +250,15 @@ def _escape_encryption_marks(reason: str) -> str:
 
 
 async def _start(
-    services: Services, row: Hook, received: Received, delivery: Delivery, counts: Counts
+    services: Services,
+    row: Hook,
+    received: IncomingWebhook,
+    delivery: VerifiedDelivery,
+    counts: HookCounts,
 ) -> HookDelivery:
-    definition, options = read_stored(row)
+    definition, options = decode_triggered_job(row)
     headers = documented_headers(row.sender, received) if options.headers else None
-    request = request_of(
+    request = triggered_job_request(
         definition, delivery.event, received.data, f"hook:{without_tenant(row.name)}", headers
     )
     lacks_key = report_missing_key(services, f"hook {row.name}", definition, request)
@@ -262,8 +266,8 @@ async def _start(
     key = _legacy_key(services, row, delivery) or _key_of(row, delivery_id)
     request = with_defaults(services, request)
     group = single_job_group(request, services.clock.now_ms(), services.settings)
-    result = await submit_triggered(services, [group], key, [extras_of(request)])
-    job_id = ids_of(result)[0]
+    result = await submit_triggered(services, [group], key, [keys_and_notes_of(request)])
+    job_id = submitted_ids(result)[0]
     if not job_id:
         return _ignored(counts, "Another job has the same key, and on_conflict is 'reject'.")
     if result.replayed:
@@ -273,9 +277,8 @@ async def _start(
         if view is not None and view.state == lifecycle.FAILED:
             (code,) = (await propose(services, RetryJobs([job_id]))).codes
             if code:
-                reason += (
-                    f" That job had failed and cannot be retried: {refusal(Rejected(code)).detail}"
-                )
+                detail = problem_from_rejection(Rejected(code)).detail
+                reason += f" That job had failed and cannot be retried: {detail}"
             else:
                 reason += " That job had failed, and runs again."
         return HookDelivery(str(job_id), False, reason=reason)
@@ -286,14 +289,14 @@ async def _start(
     return HookDelivery(str(job_id), True, reason=reason if lacks_key else None)
 
 
-def _key_of(row: Hook, delivery_id: str) -> RequestKey:
+def _key_of(row: Hook, delivery_id: str) -> IdempotencyKey:
     if not delivery_id:
-        return RequestKey()
+        return IdempotencyKey()
     digest = hashlib.sha256(delivery_id.encode(errors="replace")).hexdigest()
-    return RequestKey(f"{IDEMPOTENCY_PREFIX} {row.name} {digest}", ttl_ms=DEDUPLICATION_MS)
+    return IdempotencyKey(f"{IDEMPOTENCY_PREFIX} {row.name} {digest}", ttl_ms=DEDUPLICATION_MS)
 
 
-def _legacy_key(services: Services, row: Hook, delivery: Delivery) -> RequestKey | None:
+def _legacy_key(services: Services, row: Hook, delivery: VerifiedDelivery) -> IdempotencyKey | None:
     """Returns the key that earlier releases give to the delivery. It applies while one of them may
     still lead, and afterwards until it expires. A repetition does not extend its life."""
     if not delivery.legacy_id:
@@ -309,10 +312,12 @@ def _is_wanted(row: Hook, event: str) -> bool:
     )
 
 
-def _resolve_secret(call: Call[Any, Any], secret: str) -> str:
+def _resolve_secret(call: ApiRequest[Any, Any], secret: str) -> str:
     """Replaces `secret://` references with their values. Raises ProblemError for an unknown
     secret."""
-    return filled(secret, lambda name: secret_value(call.services, call.request.app, name))
+    return fill_secrets_in_text(
+        secret, lambda name: secret_value(call.services, call.request.app, name)
+    )
 
 
 def _with_tenant_reference(reference: Any) -> str:

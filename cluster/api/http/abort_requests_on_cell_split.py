@@ -13,7 +13,7 @@ from typing import Any
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from cluster.api.access.principals import Keyring, credential_in
+from cluster.api.access.principals import Keyring, request_api_key
 from cluster.machine.cell_split_table import splits
 from cluster.raft_state import RaftState
 
@@ -62,7 +62,7 @@ class RequestInterrupter:
             _abort(request, task)
 
     def _tenant_of(self, request: web.Request) -> str:
-        credential = credential_in(request.headers)
+        credential = request_api_key(request.headers)
         principal = self._keyring.find(credential, or_ended=True) if credential else None
         return "" if principal is None else principal.tenant
 

@@ -63,7 +63,7 @@ class FastPath(Protocol):
         """Serve the connection from this request on."""
 
 
-class Connection(web.RequestHandler):
+class TimeoutConnection(web.RequestHandler):
     """An aiohttp connection that closes if a request stalls or a response is not read. Between
     requests, it hands the socket to `shortcut` if that can serve the next request."""
 

@@ -15,7 +15,7 @@ from typing import TypeVar
 
 from cluster.actors.proposals.leader_check_for_reads import CONFIRM_MS, LeadershipProof
 from cluster.actors.services_for_api import Services
-from cluster.api.errors import KINDS, ProblemError, problem_of
+from cluster.api.errors import KINDS, ProblemError, problem_from_exception
 from cluster.consensus import ReadError, ReadFailure
 
 LEVELS = ("stale", "leader", "linearizable")
@@ -70,7 +70,7 @@ async def run_with_leader_proof(proof: LeadershipProof, handle: Callable[[], Awa
     try:
         result = await handle()
     except Exception as error:
-        problem = problem_of(error)
+        problem = problem_from_exception(error)
         # A 5xx error says nothing about the replicated state, so it needs no confirmation.
         if problem is not None and KINDS[problem.code].status < 500:
             await confirm_leadership(proof)

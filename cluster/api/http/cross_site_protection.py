@@ -23,7 +23,7 @@ SAFE_METHODS = frozenset(("GET", "HEAD", "OPTIONS"))
 RESERVED_DOMAINS = (".localhost", ".internal")
 
 
-class Origins:
+class OriginChecker:
     """Checks the Origin and Host headers of requests."""
 
     def __init__(self, settings: Settings) -> None:

@@ -27,7 +27,7 @@ CHECK_INTERVAL_S = 15.0
 _GET = ord("G")
 
 # Sends the response to a request. None hands the request to the ordinary server instead.
-Reply = Callable[[bytes | None], None]
+ReplyCallback = Callable[[bytes | None], None]
 
 
 class FastRequestHandler(Protocol):
@@ -35,15 +35,15 @@ class FastRequestHandler(Protocol):
 
     body_bytes_max: int  # Larger bodies go straight to the ordinary server.
 
-    def try_submit(self, head: SubmissionHead, body: bytes, reply: Reply) -> bool:
+    def try_submit(self, head: SubmissionHead, body: bytes, reply: ReplyCallback) -> bool:
         """Starts a submission. Returns False if the ordinary server must handle it. Otherwise
         `reply` is later called with the response, or with None if nothing was submitted and the
         ordinary server must take over."""
 
-    def try_wait(self, request: WaitRequest, reply: Reply) -> bool:
+    def try_wait(self, request: WaitRequest, reply: ReplyCallback) -> bool:
         """Starts waiting for a job. The result and `reply` work as in `try_submit`."""
 
-    def on_disconnect(self, reply: Reply) -> None:
+    def on_disconnect(self, reply: ReplyCallback) -> None:
         """Handles the disconnect of the client that was waiting for `reply`."""
 
     def hand_over(

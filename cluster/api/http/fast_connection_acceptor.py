@@ -16,17 +16,22 @@ from typing import Any, Protocol, cast
 
 from aiohttp import web
 
-from cluster.actors.proposals.quota_reservations import Quota
+from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.services_for_api import NotLeader, Services
 from cluster.api.access.principals import PRINCIPAL, Keyring, Principal
 from cluster.api.access.queue_scope import request_key_of
 from cluster.api.access.quota_enforcement import SubmissionQuotas
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.endpoint_framework import JSON_HEADERS
-from cluster.api.errors import ProblemError, outcome_unknown, problem_of, refusal
-from cluster.api.http.connection_timeouts import Connection, MalformedRequestLog
-from cluster.api.http.cross_site_protection import Origins
-from cluster.api.http.fast_connection import FastConnection, FastConnections, Reply
+from cluster.api.errors import (
+    ProblemError,
+    outcome_unknown,
+    problem_from_exception,
+    problem_from_rejection,
+)
+from cluster.api.http.connection_timeouts import MalformedRequestLog, TimeoutConnection
+from cluster.api.http.cross_site_protection import OriginChecker
+from cluster.api.http.fast_connection import FastConnection, FastConnections, ReplyCallback
 from cluster.api.http.fast_result_waits import JobLongPolls
 from cluster.api.http.minimal_http import (
     BACKLOG,
@@ -54,7 +59,7 @@ from cluster.api.jobs.fast_submission import (
 )
 from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError
 from cluster.api.jobs.lookup_and_listing import fetch_job_response, live_job_response
-from cluster.api.jobs.many.batch_submission import accepted
+from cluster.api.jobs.many.batch_submission import accepted_response
 from cluster.api.jobs.validated_options_cache import ValidatedOptionsCache
 from cluster.api.jobs.write_route_helpers import fingerprint_of
 from cluster.history import HistoryError
@@ -68,7 +73,7 @@ log = logging.getLogger("quorate.api")
 REQUESTS_AFTER_REFUSAL = 32
 
 _POST_BATCH = f"POST {BATCH_PATH}"
-Outcome = Submitted | Rejected
+SubmitOutcome = Submitted | Rejected
 
 
 DIAGNOSTIC_REQUESTS = (
@@ -96,7 +101,7 @@ class Acceptor:
         self._services = services
         self._server = server
         self._keyring = Keyring.of(services)
-        self._origins = Origins(services.settings)
+        self._origins = OriginChecker(services.settings)
         self._rate_limits = rate_limits or SubmissionQuotas()
         self._key_ttl_max_s = services.settings.idempotency_ttl_seconds
         self._options_cache = ValidatedOptionsCache(services)
@@ -126,7 +131,7 @@ class Acceptor:
         connection = (
             FastConnection(self, self._fast_connections)
             if self._services.settings.fast_paths
-            else Connection(self._server, self._malformed)
+            else TimeoutConnection(self._server, self._malformed)
         )
         return NewConnection(
             self._services.vitals, connection, self._connections_full, self.hand_over
@@ -158,7 +163,7 @@ class Acceptor:
     def hand_over(
         self, transport: asyncio.Transport, received: bytes, *, is_refused: bool = False
     ) -> None:
-        protocol = Connection(
+        protocol = TimeoutConnection(
             self._server, self._malformed, self, REQUESTS_AFTER_REFUSAL if is_refused else 0
         )
         transport.set_protocol(protocol)
@@ -180,13 +185,13 @@ class Acceptor:
         connection.connection_made(transport)
         connection.data_received(received)
 
-    def try_wait(self, request: WaitRequest, reply: Reply) -> bool:
+    def try_wait(self, request: WaitRequest, reply: ReplyCallback) -> bool:
         return self._origins.accepts_host(request.host) and self.waits.try_wait(request, reply)
 
-    def on_disconnect(self, reply: Reply) -> None:
+    def on_disconnect(self, reply: ReplyCallback) -> None:
         self.waits.forget(reply)
 
-    def try_submit(self, head: SubmissionHead, body: bytes, reply: Reply) -> bool:
+    def try_submit(self, head: SubmissionHead, body: bytes, reply: ReplyCallback) -> bool:
         principal = self._keyring.submitter(head.credential)
         if principal is None:
             return False
@@ -211,8 +216,8 @@ class Acceptor:
         principal: Principal,
         head: SubmissionHead,
         body: bytes,
-        validated: tuple[JobGroup, Sequence[Quota]],
-        reply: Reply,
+        validated: tuple[JobGroup, Sequence[QuotaDemand]],
+        reply: ReplyCallback,
     ) -> bool:
         """Submits one job whose options are already validated. If this raises or returns False,
         nothing was submitted."""
@@ -240,8 +245,8 @@ class Acceptor:
         self,
         principal: Principal,
         head: SubmissionHead,
-        quotas: Sequence[Quota],
-        reply: Reply,
+        quotas: Sequence[QuotaDemand],
+        reply: ReplyCallback,
         future: asyncio.Future[Any],
     ) -> None:
         """Responds with the new job's id. `_respond_to_submission` handles all other outcomes."""
@@ -255,7 +260,9 @@ class Acceptor:
         headers = common_headers(raft.applied_index, raft.leader_http)
         reply(json_response(b"201 Created", headers, b'{"ids":["%d"],"errors":[]}' % result.first))
 
-    def _submit(self, principal: Principal, submission: FastSubmission, reply: Reply) -> bool:
+    def _submit(
+        self, principal: Principal, submission: FastSubmission, reply: ReplyCallback
+    ) -> bool:
         if not self._origins.accepts_host(submission.head.host):
             return False
         try:
@@ -277,8 +284,8 @@ class Acceptor:
         self,
         principal: Principal,
         head: SubmissionHead,
-        reply: Reply,
-        future: asyncio.Future[Outcome],
+        reply: ReplyCallback,
+        future: asyncio.Future[SubmitOutcome],
     ) -> None:
         error = future.exception()
         if isinstance(error, NotLeader):
@@ -289,22 +296,26 @@ class Acceptor:
         else:
             result = future.result()
             if isinstance(result, Rejected):
-                reply(self._problem(refusal(result), head.path))
+                reply(self._problem(problem_from_rejection(result), head.path))
             elif head.path == JOBS_PATH:
                 self._respond_with_job(reply, result.first)
             elif result.replayed:
                 # The ordinary server looks up what was accepted the first time.
                 self._pass_to_server(principal, head, reply)
             else:
-                headers, body = accepted(result, head.is_minimal, self._services.raft.feature_level)
+                headers, body = accepted_response(
+                    result, head.is_minimal, self._services.raft.feature_level
+                )
                 reply(http_response(201, {**JSON_HEADERS, **headers}, self._common_headers(), body))
 
-    def _pass_to_server(self, principal: Principal, head: SubmissionHead, reply: Reply) -> None:
+    def _pass_to_server(
+        self, principal: Principal, head: SubmissionHead, reply: ReplyCallback
+    ) -> None:
         """Passes a request to the ordinary server and undoes its count, as it is counted again."""
         self._rate_limits.refund(principal, head.length)
         reply(None)
 
-    def _respond_with_job(self, reply: Reply, job_id: int) -> None:
+    def _respond_with_job(self, reply: ReplyCallback, job_id: int) -> None:
         job_view = live_job_response(self._services, job_id)
         if job_view is None:
             task = asyncio.create_task(self._respond_from_history(reply, job_id))
@@ -313,7 +324,7 @@ class Acceptor:
             return
         reply(self._render(job_id, encode_json(job_view)))
 
-    async def _respond_from_history(self, reply: Reply, job_id: int) -> None:
+    async def _respond_from_history(self, reply: ReplyCallback, job_id: int) -> None:
         """Responds for a job that has already ended and must be read from the history."""
         try:
             reply(
@@ -333,7 +344,7 @@ class Acceptor:
         return http_response(201, headers, self._common_headers(), body)
 
     def _error_response(self, error: BaseException, path: str = JOBS_PATH) -> bytes:
-        problem = problem_of(error)
+        problem = problem_from_exception(error)
         if problem is None:
             log.error("the request POST %s failed with an internal error", path, exc_info=error)
             problem = ProblemError(
@@ -349,7 +360,7 @@ class Acceptor:
         return common_headers(self._services.raft.applied_index, self._services.raft.leader_http)
 
 
-class Files(Protocol):
+class DescriptorTracker(Protocol):
     """Tracks how many file descriptors are in use."""
 
     def note_descriptor(self, number: int) -> bool:
@@ -366,7 +377,7 @@ class NewConnection(asyncio.Protocol):
 
     def __init__(
         self,
-        files: Files,
+        files: DescriptorTracker,
         protocol: asyncio.Protocol,
         refusal: Callable[[], bytes],
         hand_over: HandOver,

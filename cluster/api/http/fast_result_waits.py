@@ -14,7 +14,7 @@ from cluster.api.access.auth_middleware import CHECK_INTERVAL_S
 from cluster.api.access.principals import PRINCIPAL, Keyring, Principal
 from cluster.api.access.response_decryption import INLINE_BYTES_MAX, decrypt_payload
 from cluster.api.access.role_permissions import READ_QUEUE
-from cluster.api.http.fast_connection import Reply
+from cluster.api.http.fast_connection import ReplyCallback
 from cluster.api.http.minimal_http import WaitRequest, common_headers, json_response
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.lookup_and_listing import find_in_memory, job_response
@@ -32,11 +32,11 @@ class JobLongPolls:
     def __init__(self, services: Services, keyring: Keyring) -> None:
         self._services = services
         self._keyring = keyring
-        self._polls: dict[Reply, _LongPoll] = {}
+        self._polls: dict[ReplyCallback, _LongPoll] = {}
         self._check_timer: asyncio.TimerHandle | None = None
         self.answered_total = 0
 
-    def try_wait(self, request: WaitRequest, reply: Reply) -> bool:
+    def try_wait(self, request: WaitRequest, reply: ReplyCallback) -> bool:
         """Holds the request until the job finishes or the wait times out, and then calls `reply`.
         Returns False, without calling `reply`, if the ordinary server has to answer."""
         services, principal = self._services, self._authorized_reader(request.credential)
@@ -57,7 +57,7 @@ class JobLongPolls:
             poll.start_timer()
         return True
 
-    def forget(self, reply: Reply) -> None:
+    def forget(self, reply: ReplyCallback) -> None:
         """Stops tracking a request whose client has left or that is being answered."""
         poll = self._polls.pop(reply, None)
         if poll is not None:
@@ -97,7 +97,7 @@ class JobLongPolls:
             return None
         return principal if principal.sees_payloads and principal.may(READ_QUEUE) else None
 
-    def _respond_with_job(self, request: WaitRequest, reply: Reply) -> None:
+    def _respond_with_job(self, request: WaitRequest, reply: ReplyCallback) -> None:
         try:
             rendered = self._render(request)
         except Exception:
@@ -138,7 +138,7 @@ def _is_large(view: JobView) -> bool:
 
 
 class _LongPoll:
-    """One waiting request. It has the methods of a future that `Waiters` uses."""
+    """One waiting request. It has the methods of a future that `ResultWaiters` uses."""
 
     __slots__ = ("_loop", "_owner", "ends_at", "reply", "request", "timer")
 
@@ -146,7 +146,7 @@ class _LongPoll:
         self,
         owner: JobLongPolls,
         request: WaitRequest,
-        reply: Reply,
+        reply: ReplyCallback,
         loop: asyncio.AbstractEventLoop,
     ) -> None:
         self._owner = owner

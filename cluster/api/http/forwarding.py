@@ -29,7 +29,7 @@ from cluster.api.endpoint_framework import (
 from cluster.api.errors import ProblemError, no_leader, outcome_unknown
 from cluster.api.http.client_disconnect import ClientDisconnectedError, while_connected
 from cluster.api.http.consistency import LEVELS, read_barrier
-from cluster.api.http.tls import peer_context
+from cluster.api.http.tls import peer_ssl_context
 from cluster.api.jobs.finished_job_peer_lookup import (
     SAFE_METHODS,
     NotInLocalHistoryError,
@@ -61,11 +61,11 @@ NEVER_SENT = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 SESSION: web.AppKey[aiohttp.ClientSession] = web.AppKey("session", aiohttp.ClientSession)
 
 
-class HandedOverError(Exception):
+class LeaderTransferredError(Exception):
     """The leader transferred leadership without handling the request. Ask the new leader."""
 
 
-class AnswerLostError(aiohttp.ClientError):
+class ResponseLostError(aiohttp.ClientError):
     """The connection broke after the request may have been received."""
 
 
@@ -78,7 +78,7 @@ async def disable_retry(request: ClientRequest, handler: ClientHandlerType) -> C
     except NEVER_SENT:
         raise
     except (aiohttp.ClientOSError, aiohttp.ServerDisconnectedError) as error:
-        raise AnswerLostError(str(error)) from error
+        raise ResponseLostError(str(error)) from error
 
 
 async def session_context(app: web.Application) -> AsyncIterator[None]:
@@ -88,7 +88,7 @@ async def session_context(app: web.Application) -> AsyncIterator[None]:
         timeout=timeout,
         auto_decompress=False,
         connector=aiohttp.TCPConnector(
-            limit=0, keepalive_timeout=30, ssl=peer_context(app[SERVICES].settings)
+            limit=0, keepalive_timeout=30, ssl=peer_ssl_context(app[SERVICES].settings)
         ),
         skip_auto_headers=("User-Agent", "Accept", "Accept-Encoding", "Content-Type"),
         cookie_jar=aiohttp.DummyCookieJar(),
@@ -98,7 +98,7 @@ async def session_context(app: web.Application) -> AsyncIterator[None]:
     await app[SESSION].close()
 
 
-class Forwarding:
+class ForwardingMiddleware:
     """The middleware that decides whether to answer a request here or forward it to the leader."""
 
     def __init__(
@@ -221,7 +221,7 @@ class Forwarding:
                 return await forward_to(request, endpoint, leader, headers, self._in_flight)
             except ClientDisconnectedError:
                 raise
-            except (*NEVER_SENT, HandedOverError):
+            except (*NEVER_SENT, LeaderTransferredError):
                 pass
             except (aiohttp.ClientError, TimeoutError, ConnectionError):
                 if not repeatable:
@@ -315,7 +315,7 @@ async def forward_to(
             finally:
                 waiting.pop(deadline, None)
         if HANDED_OVER in upstream.headers:
-            raise HandedOverError
+            raise LeaderTransferredError
         response_headers = end_to_end(upstream.headers)
         length = upstream.content_length
         if length is not None and length <= BUFFERED_BYTES_MAX and request.method != "HEAD":

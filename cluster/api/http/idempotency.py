@@ -20,10 +20,10 @@ from aiohttp import web
 from cluster.actors.proposals.proposer import IDEMPOTENCY_RECORD, IdempotencyRecord
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.errors import KINDS, ProblemError, problem_of, refusal
+from cluster.api.errors import KINDS, ProblemError, problem_from_exception, problem_from_rejection
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import SubmitJobs
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_prior_result
 from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX
 from quorate.wire.parsing.name_validation import is_printable
 
@@ -127,7 +127,7 @@ class IdempotentResponses:
         cached = self._by_key.get(key_command.request_key)
         if cached is not None and cached.expires_ms > services.clock.now_ms():
             if cached.fingerprint != key_command.fingerprint:
-                raise refusal(Rejected.KEY_MISMATCH)
+                raise problem_from_rejection(Rejected.KEY_MISMATCH)
             if cached.status == REFUSED:
                 return None
             if cached.status != UNKNOWN:
@@ -135,9 +135,9 @@ class IdempotentResponses:
                 return web.Response(status=cached.status, headers=headers, body=cached.body)
             # The earlier entry may still be on its way. It is settled once a later one is applied.
             await services.proposer.propose(SubmitJobs([]))
-        recorded = find_request(services.raft.state, key_command)
+        recorded = find_prior_result(services.raft.state, key_command)
         if isinstance(recorded, Rejected):
-            raise refusal(recorded)
+            raise problem_from_rejection(recorded)
         if recorded is not None:
             raise ProblemError(
                 "already_applied",
@@ -162,5 +162,5 @@ class IdempotentResponses:
 def _is_refusal(error: BaseException) -> bool:
     """Returns whether the state machine, or the handler, has refused the request, so nothing
     changed."""
-    problem = problem_of(error)
+    problem = problem_from_exception(error)
     return problem is not None and KINDS[problem.code].status < 500

@@ -13,7 +13,7 @@ from collections.abc import Callable
 import msgspec
 
 from cluster.api.errors import ProblemError
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 
 CHUNK_BYTES = 256 << 10
 
@@ -24,8 +24,8 @@ _skip_value = msgspec.json.Decoder(msgspec.Raw).decode
 
 
 def read_in_chunks(
-    raw: bytes, start: int, end: int, read: Callable[[bytes], Steps[None]]
-) -> Steps[None]:
+    raw: bytes, start: int, end: int, read: Callable[[bytes], Yielding[None]]
+) -> Yielding[None]:
     """Passes the list items between `start` and `end` to `read`, as several shorter JSON lists.
 
     The range must not start or end with whitespace. For invalid JSON, `read` must raise
@@ -60,7 +60,7 @@ def _guess_boundary(raw: bytes, chunk_start: int, end: int, item_prefix: bytes) 
     return 0 if comma < 0 or raw[comma + 1 : item_offset].strip() else comma
 
 
-def _skip_items(raw: bytes, chunk_start: int, end: int) -> Steps[int]:
+def _skip_items(raw: bytes, chunk_start: int, end: int) -> Yielding[int]:
     """Skips about one chunk of items. Returns the offset of the following comma, or `end`."""
     text, item_offset = memoryview(raw)[:end], chunk_start
     while item_offset - chunk_start < CHUNK_BYTES:

@@ -14,10 +14,10 @@ from msgspec import inspect
 from multidict import MultiMapping
 
 from cluster.api.errors import ProblemError
-from cluster.api.http.request_body_decoding import pointer_of
-from quorate.wire.parsing.booleans import parse_switch
+from cluster.api.http.request_body_decoding import pointer_and_message
+from quorate.wire.parsing.booleans import parse_boolean
 from quorate.wire.parsing.durations import parse_duration
-from quorate.wire.parsing.timestamps import parse_moment
+from quorate.wire.parsing.timestamps import parse_timestamp
 
 T = TypeVar("T")
 
@@ -48,7 +48,7 @@ def decode_query(query: MultiMapping[str], kind: type[T]) -> T:
     try:
         return msgspec.convert(values, kind, strict=False)
     except msgspec.ValidationError as error:
-        pointer, text = pointer_of(error, kind)
+        pointer, text = pointer_and_message(error, kind)
         raise _invalid_parameter(text, pointer) from None
 
 
@@ -58,7 +58,7 @@ def check_path_parameters(values: Mapping[str, str], types: Mapping[str, Any]) -
         try:
             msgspec.convert(values[name], kind)
         except msgspec.ValidationError as error:
-            _, text = pointer_of(error, kind)
+            _, text = pointer_and_message(error, kind)
             raise ProblemError(
                 "validation", f"the {name} in the URL's path is invalid: {text}"
             ) from None
@@ -99,11 +99,11 @@ def _parser_for(kind: Any) -> Callable[[str], object] | None:
         case inspect.DateTimeType():
             return _timestamp
         case inspect.BoolType():
-            return parse_switch
+            return parse_boolean
         case inspect.FloatType():  # Every float parameter is a duration in seconds.
             return parse_duration
     return None
 
 
 def _timestamp(text: str) -> datetime:
-    return parse_moment(_LOST_PLUS.sub(r"\1+", text))
+    return parse_timestamp(_LOST_PLUS.sub(r"\1+", text))

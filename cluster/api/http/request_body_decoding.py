@@ -18,13 +18,13 @@ from typing import Any, Generic, TypeVar
 import msgspec
 from msgspec import Raw
 
-from cluster.actors.time_slicing import Slices
-from cluster.api.errors import ProblemError, require_rules
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.errors import ProblemError, enforce_rules
 from cluster.api.msgpack_to_json import CHUNK_BYTES, to_json
 from cluster.clock import Clock
-from cluster.machine.base.yielding_generators import Steps, run_to_end
+from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.settings.file_env_and_flags import did_you_mean
-from quorate.wire.parsing.locate_unpaired_surrogate import HALF_CHARACTER, find_half
+from quorate.wire.parsing.locate_unpaired_surrogate import HALF_CHARACTER, find_lone_surrogate
 from quorate.wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
 from quorate.wire.parsing.text_encodings import decode_text
 
@@ -64,12 +64,12 @@ def media_type(content_type: str | None) -> str:
     return (content_type or "").partition(";")[0].strip().lower()
 
 
-def escape(segment: str) -> str:
+def escape_pointer_segment(segment: str) -> str:
     """Escapes one segment of a JSON pointer (RFC 6901)."""
     return segment.replace("~", "~0").replace("/", "~1")
 
 
-def pointer_of(error: msgspec.ValidationError, kind: Any = None) -> tuple[str, str]:
+def pointer_and_message(error: msgspec.ValidationError, kind: Any = None) -> tuple[str, str]:
     """Returns the JSON pointer and the message for a validation error. If the expected type `kind`
     is given, the message also says what would be valid.
 
@@ -90,13 +90,14 @@ def pointer_of(error: msgspec.ValidationError, kind: Any = None) -> tuple[str, s
         verb = "have a length" if bound[2] else "be"
         text = f"{subject} {fault}: it must {verb} {bound[3]}{bound[4]}"
     elif kind is not None and text.startswith("Invalid enum value"):
-        text += f": write one of {choices(kind, tuple(segments))}"
+        text += f": write one of {describe_choices(kind, tuple(segments))}"
     elif kind is not None and text.startswith("Expected `object"):
         text += fields_hint(kind, tuple(segments))
     elif "RFC3339" in text:
         text += ": write one like 2030-01-01T10:00:00+01:00, without the zone's name"
     elif kind is not None and "matching regex" in text:
-        text = f"this value does not have the required format: {rule(kind, tuple(segments))}"
+        expected_format = describe_pattern(kind, tuple(segments))
+        text = f"this value does not have the required format: {expected_format}"
     return _pointer(segments), text
 
 
@@ -170,11 +171,11 @@ def _without_decimal_point(raw: bytes, segments: Sequence[str]) -> bytes:
 
 
 def _pointer(segments: Iterable[str]) -> str:
-    return "".join("/" + escape(segment) for segment in segments)
+    return "".join("/" + escape_pointer_segment(segment) for segment in segments)
 
 
 def validation_problem(error: msgspec.ValidationError, kind: Any = None) -> ProblemError:
-    pointer, text = pointer_of(error, kind)
+    pointer, text = pointer_and_message(error, kind)
     return ProblemError("validation", text, pointer=pointer)
 
 
@@ -202,7 +203,7 @@ def invalid_json_problem(error: msgspec.DecodeError, raw: bytes) -> ProblemError
         return ProblemError(
             "invalid_json", f"the body is not JSON, because it begins with {start!r}: send JSON"
         )
-    segments = find_half(raw)
+    segments = find_lone_surrogate(raw)
     if segments is None:
         return ProblemError("invalid_json", str(error))
     return ProblemError("invalid_json", HALF_CHARACTER, pointer=_pointer(segments))
@@ -243,7 +244,7 @@ class BodyDecoder(Generic[T]):
         """Decodes like `decode`, but lets other tasks run while a large body is processed."""
         if len(raw) <= CHUNK_BYTES:
             return self.decode(raw, content_type)
-        slices = Slices(clock)
+        slices = TimeSlicer(clock)
         if media_type(content_type) in MSGPACK_TYPES:
             raw = await slices.run(to_json(raw))
         else:
@@ -256,7 +257,7 @@ class BodyDecoder(Generic[T]):
         await asyncio.sleep(0)  # Yield, because handling such a large body is slow too.
         return body
 
-    def _check_item_counts(self, raw: bytes) -> Steps[None]:
+    def _check_item_counts(self, raw: bytes) -> Yielding[None]:
         """Rejects a body with too many items before the decoder allocates them all."""
         max_items = max_items_by_field(self._fields_type)
         if not max_items or raw.count(b",") < ITEMS_AT_ONCE:
@@ -283,7 +284,7 @@ class BodyDecoder(Generic[T]):
     def decode_json(self, raw: bytes) -> T:
         body = self._decode_typed(raw)
         if self._has_rules:
-            require_rules(body)
+            enforce_rules(body)
         return body
 
     def _decode_typed(self, raw: bytes) -> T:
@@ -357,7 +358,7 @@ REMARKS = {"attempts": FIRST_ATTEMPT_REMARK, "maxattempts": FIRST_ATTEMPT_REMARK
 
 
 @functools.lru_cache(maxsize=256)
-def choices(kind: Any, segments: tuple[str, ...]) -> str:
+def describe_choices(kind: Any, segments: tuple[str, ...]) -> str:
     """Returns the allowed values at this path, as text."""
     texts: list[str] = []
     for schema in _schemas_at(kind, segments):
@@ -383,7 +384,7 @@ def max_items_by_field(kind: Any) -> Mapping[str, int]:
 
 
 @functools.lru_cache(maxsize=256)
-def rule(kind: Any, segments: tuple[str, ...]) -> str:
+def describe_pattern(kind: Any, segments: tuple[str, ...]) -> str:
     """Returns the description of the pattern that the value at this path must match."""
     return " ".join(
         each.get("description", each["pattern"])

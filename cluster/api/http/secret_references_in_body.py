@@ -49,7 +49,7 @@ async def resolved_body(request: web.Request, raw: bytes) -> bytes:
         )
     try:
         if len(raw) <= INLINE_BYTES_MAX:
-            return markers.resolved(raw, marker)
-        return await asyncio.to_thread(markers.resolved, raw, marker)
+            return markers.resolved_request(raw, marker)
+        return await asyncio.to_thread(markers.resolved_request, raw, marker)
     except markers.Misplaced as error:
         raise ProblemError("validation", str(error)) from None

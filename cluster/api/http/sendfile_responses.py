@@ -10,17 +10,17 @@ from collections.abc import Callable, Iterator
 
 from aiohttp import web
 
-from cluster.backup.tar_format import Extent
+from cluster.backup.tar_format import FileExtent
 
 SLICE_BYTES = 16 << 20
 WRITE_TIMEOUT_S = 60.0  # timeout for a client that reads nothing
 BUFFER_POLL_S = 0.001
 
 
-async def send(
+async def send_file_parts(
     request: web.Request,
     response: web.StreamResponse,
-    parts: Iterator[bytes | Extent],
+    parts: Iterator[bytes | FileExtent],
     size: int,
     pause_s: Callable[[int], float] = lambda sent: 0.0,
 ) -> web.StreamResponse:
@@ -43,7 +43,7 @@ async def send(
 
 
 async def _send_extent(
-    request: web.Request, extent: Extent, pause_s: Callable[[int], float]
+    request: web.Request, extent: FileExtent, pause_s: Callable[[int], float]
 ) -> None:
     """Sends a file range. It pauses at least half of the time, to leave the disk to others."""
     while extent.sent < extent.size:

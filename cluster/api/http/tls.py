@@ -9,7 +9,7 @@ import logging
 import ssl
 from pathlib import Path
 
-from cluster.consensus.network.tls import read_stamps
+from cluster.consensus.network.tls import read_file_stamps
 from cluster.preflight import NodeStartError
 from cluster.settings import Settings
 
@@ -78,7 +78,7 @@ class ServerCertificate:
 
     def _read_stamps(self) -> Stamps:
         files = (("http_tls_cert", self._cert), ("http_tls_key", self._key))
-        return read_stamps(files, NodeStartError)
+        return read_file_stamps(files, NodeStartError)
 
 
 def _refuse_password() -> str:
@@ -88,7 +88,7 @@ def _refuse_password() -> str:
     )
 
 
-def peer_context(settings: Settings) -> ssl.SSLContext | bool:
+def peer_ssl_context(settings: Settings) -> ssl.SSLContext | bool:
     """Returns aiohttp's `ssl` argument for requests to other nodes. It trusts the cluster's CA and
     the system's CAs. Raises NodeStartError."""
     authority = settings.http_tls_ca or settings.raft_tls_ca

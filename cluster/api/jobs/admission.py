@@ -7,15 +7,15 @@ from collections.abc import Iterable, Mapping
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 
-from cluster.actors.proposals.quota_reservations import Quota
+from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.queue_scope import queue_problem
+from cluster.api.access.queue_scope import queue_access_error
 from cluster.api.access.quota_enforcement import jobs_quota
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.errors import ProblemError
 from cluster.machine import views
-from cluster.machine.base.yielding_generators import Steps, run_to_end
+from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.commands import JobGroup
 from cluster.settings import Settings
 from cluster.vitals.vitals import HARD_LIMIT_SHARE
@@ -36,7 +36,7 @@ def count_by_queue(groups: Iterable[JobGroup]) -> dict[str, int]:
 
 def admission_errors(
     services: Services, jobs_by_queue: Mapping[str, int]
-) -> Steps[dict[str, ProblemError]]:
+) -> Yielding[dict[str, ProblemError]]:
     """Returns an error for each queue that cannot accept its number of jobs in `jobs_by_queue`."""
     problems: dict[str, ProblemError] = {}
     for number, (queue, count) in enumerate(jobs_by_queue.items(), 1):
@@ -53,7 +53,7 @@ def admit(services: Services, jobs_by_queue: Mapping[str, int]) -> None:
         raise problem
 
 
-def quotas_of(services: Services, jobs: int, jobs_by_queue: Mapping[str, int]) -> list[Quota]:
+def quotas_of(services: Services, jobs: int, jobs_by_queue: Mapping[str, int]) -> list[QuotaDemand]:
     """Returns the quotas to reserve, so that concurrent requests cannot exceed them together.
 
     These are the configured limits on the tenant's `jobs` and on the queues in `jobs_by_queue`. The
@@ -74,7 +74,9 @@ def quotas_of(services: Services, jobs: int, jobs_by_queue: Mapping[str, int]) -
     for queue in limited_queues:
         count = jobs_by_queue[queue]
         quotas.append(
-            Quota(f"queue {queue}", count, partial(_remaining_capacity, services, queue, count))
+            QuotaDemand(
+                f"queue {queue}", count, partial(_remaining_capacity, services, queue, count)
+            )
         )
     return quotas
 
@@ -105,7 +107,7 @@ def _remaining_capacity(services: Services, queue: str, count: int) -> int:
 def admission_error(services: Services, queue: str, count: int) -> ProblemError | None:
     """Returns an error if the API key may not use the queue, memory is short, or the queue is full.
     Raises too_busy at the highest overload stage."""
-    problem: ProblemError | None = queue_problem(queue)
+    problem: ProblemError | None = queue_access_error(queue)
     if problem is None and services.cells is not None:
         problem = services.cells.problem_with(queue)
     if problem is not None:

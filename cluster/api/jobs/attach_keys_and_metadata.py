@@ -10,8 +10,8 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.errors import require_level
 from cluster.api.jobs.description_and_metadata import KeysAndNotes
-from cluster.api.jobs.keys_and_worker_requirements import columns_of, job_keys_of
-from cluster.machine.base.yielding_generators import Steps
+from cluster.api.jobs.keys_and_worker_requirements import job_keys_of, transpose_keys
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10
 from cluster.machine.jobs.description_and_metadata import NoteJobs
@@ -25,7 +25,7 @@ AttachCommands = list[KeyCommand | NoteJobs | AdvanceFunctions]
 
 def key_and_note_commands(
     services: Services, extras: Sequence[KeysOrNotes]
-) -> Steps[AttachCommands]:
+) -> Yielding[AttachCommands]:
     """Builds the commands that attach keys and notes to submitted jobs. `extras` has one item per
     job, in submission order. Raises ProblemError."""
     if KeysAndNotes not in set(map(type, extras)):
@@ -34,21 +34,21 @@ def key_and_note_commands(
             if any(extras)
             else []
         )
-    require_notes(services)
+    require_notes_level(services)
     keys = [each.keys if isinstance(each, KeysAndNotes) else each for each in extras]
     yield
-    notes = note_jobs(extras)
+    notes = notes_command(extras)
     yield
     key_commands: AttachCommands = [(yield from _key_jobs(services, keys))] if any(keys) else []
     return [*key_commands, notes]
 
 
-def require_notes(services: Services) -> None:
+def require_notes_level(services: Services) -> None:
     """Raises ProblemError if the feature level is too low for descriptions and metadata."""
     require_level(services.raft.feature_level, LEVEL_10, "descriptions and metadata of jobs need")
 
 
-def note_jobs(extras: Sequence[KeysOrNotes]) -> NoteJobs:
+def notes_command(extras: Sequence[KeysOrNotes]) -> NoteJobs:
     """Builds the command that attaches these jobs' notes. Equal notes are stored once."""
     texts: dict[bytes, int] = {}
     column = [
@@ -58,10 +58,10 @@ def note_jobs(extras: Sequence[KeysOrNotes]) -> NoteJobs:
     return NoteJobs(list(texts), column)
 
 
-def _key_jobs(services: Services, keys: Sequence[JobKeys]) -> Steps[KeyCommand]:
+def _key_jobs(services: Services, keys: Sequence[JobKeys]) -> Yielding[KeyCommand]:
     require_level(services.raft.feature_level, LEVEL_6, "keys of jobs need")
     values = [each for each in keys if type(each) is dict]
-    if len(values) == len(keys) and (columns := (yield from columns_of(values))) is not None:
+    if len(values) == len(keys) and (columns := (yield from transpose_keys(values))) is not None:
         return KeyColumns(tuple(map(with_tenant, columns)), list(columns.values()))
     key_set_numbers: dict[KeySet, int] = {}
     column = [

@@ -10,13 +10,13 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
-from cluster.actors.proposals.quota_reservations import Quota
+from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import PRINCIPAL, prefix_of
+from cluster.api.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.api.access.queue_scope import scope_unique_keys
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.tenant_name_prefixes import without_tenant
-from cluster.api.errors import ProblemError, refusal, require_rules
+from cluster.api.errors import ProblemError, enforce_rules, problem_from_rejection
 from cluster.api.http.request_body_decoding import BodyDecoder
 from cluster.api.jobs.admission import admit, count_by_queue, quotas_of
 from cluster.api.jobs.declared_task_defaults import with_defaults
@@ -29,7 +29,7 @@ from cluster.api.jobs.secret_reference_escaping import with_data_quoted
 from cluster.api.jobs.unique_key_scoping import scope_keys_to_tasks
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.machine import views
-from cluster.machine.command_results import PerJob, Rejected
+from cluster.machine.command_results import PerJobCodes, Rejected
 from cluster.machine.durable.step_journal import (
     ENDED,
     JOB_UNSUCCESSFUL,
@@ -39,8 +39,12 @@ from cluster.machine.durable.step_journal import (
     Wait,
 )
 from cluster.machine.jobs import lifecycle, wait_reasons
-from cluster.machine.jobs.description_and_metadata import read_notes
-from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd, as_json, encode_outcome
+from cluster.machine.jobs.description_and_metadata import decode_notes
+from cluster.machine.jobs.ending.outcome_json_for_dependents import (
+    JobEnd,
+    encode_outcome,
+    output_as_json,
+)
 from quorate.wire import durable as wire
 from quorate.wire.parsing.job_fields import METADATA_MAX
 
@@ -77,12 +81,14 @@ NO_QUEUE = frozenset(("",))  # an empty set would mean all queues
 _decode_call_request = BodyDecoder(wire.CallRequest, optional=False).decode
 
 
-async def call_of(services: Services, queue: str, move: wire.Move) -> tuple[Call, list[Quota]]:
+async def build_child_call(
+    services: Services, queue: str, move: wire.Move
+) -> tuple[Call, list[QuotaDemand]]:
     """Validates a durable function's request to start a child job, and builds its `Call` for the
     log. `queue` is the parent's queue. Also returns the quotas to reserve until the call is
     committed. Raises ProblemError.
     """
-    with as_job(services, queue, parse_job_id(move.job_id)):
+    with acting_as_job(services, queue, parse_job_id(move.job_id)):
         try:
             command = await _call_command(services, move)
         except ProblemError as problem:  # The function gets only the text, so add the field to it.
@@ -92,14 +98,14 @@ async def call_of(services: Services, queue: str, move: wire.Move) -> tuple[Call
 
 
 @contextmanager
-def as_job(services: Services, queue: str, caller: int) -> Iterator[None]:
+def acting_as_job(services: Services, queue: str, caller: int) -> Iterator[None]:
     """Sets the current principal to act for the job `caller`. A shared worker runs the jobs of
     several tenants, and each job's calls, events and questions must stay within its own tenant."""
     principal = PRINCIPAL.get()
     job_principal = principal._replace(label=f"job {caller}")
     tenant = services.data_keys.owner_of(queue)
     if not principal.tenant and tenant != NO_TENANT:
-        prefix = prefix_of(tenant)
+        prefix = prefix_for_tenant(tenant)
         queues = frozenset((f"{prefix}*",))
         if principal.queues and not prefix.startswith(principal.beginnings):
             # The worker's key is limited to some of the tenant's queues, and so are its jobs.
@@ -120,7 +126,7 @@ def as_job(services: Services, queue: str, caller: int) -> Iterator[None]:
 async def _call_command(services: Services, move: wire.Move) -> Call:
     settings = services.settings
     request = _decode_call_request(bytes(move.value) if isinstance(move.value, Raw) else b"", None)
-    require_rules(request.job, "/job")
+    enforce_rules(request.job, "/job")
     request.job = with_defaults(services, request.job)
     request.undo = request.undo and with_defaults(services, request.undo)
     _inherit(services, parse_job_id(move.job_id), request)
@@ -144,7 +150,7 @@ def _inherit(services: Services, caller: int, request: wire.CallRequest) -> None
     if "metadata" in inherited and (notes := tables.job_notes.of(caller)):
         own_metadata = job.metadata or {}
         inherited_entries = [
-            each for each in read_notes(notes).metadata.items() if each[0] not in own_metadata
+            each for each in decode_notes(notes).metadata.items() if each[0] not in own_metadata
         ]
         job.metadata = (
             dict(inherited_entries[: METADATA_MAX - len(own_metadata)]) | own_metadata or None
@@ -157,7 +163,7 @@ def _inherit(services: Services, caller: int, request: wire.CallRequest) -> None
 def rejected_move_answer(code: int) -> wire.MoveAnswer:
     if (found := REJECTION_ERRORS.get(Rejected(code))) is not None:
         return wire.MoveAnswer(*found)
-    problem = refusal(Rejected(code))
+    problem = problem_from_rejection(Rejected(code))
     return wire.MoveAnswer(problem.code, problem.detail)
 
 
@@ -172,10 +178,12 @@ async def retry_call_with_history(
             return rejected_move_answer(Rejected.STALE_ATTEMPT)
         try:
             move = await with_data_quoted(services, caller.spec_row.spec, caller.payload, move)
-            command, quotas = await call_of(services, caller.spec_row.spec.queue, move)
+            command, quotas = await build_child_call(services, caller.spec_row.spec.queue, move)
             command = replace(command, end=await _key_holder_outcome(services, command))
             async with services.quota_reservations.reserved(quotas):
-                result: PerJob = await propose(services, AdvanceFunctions(worker_id, [command]))
+                result: PerJobCodes = await propose(
+                    services, AdvanceFunctions(worker_id, [command])
+                )
         except ProblemError as problem:
             return wire.MoveAnswer(problem.code, problem.detail)
         if (code := result.codes[0]) != Rejected.JOB_OVER:
@@ -198,7 +206,7 @@ async def _key_holder_outcome(services: Services, call: Call) -> Record | None:
     outcome = encode_outcome(
         JobEnd(
             str(view.id), view.spec.name, lifecycle.STATUS[view.state], view.attempt,
-            view.error_type or None, view.error_message or None, Raw(as_json(view.output)),
+            view.error_type or None, view.error_message or None, Raw(output_as_json(view.output)),
         )
     )  # fmt: skip
     kind = ENDED if view.state == lifecycle.COMPLETED else JOB_UNSUCCESSFUL

@@ -25,15 +25,15 @@ from msgspec.structs import asdict, replace
 
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import PRINCIPAL, prefix_of
+from cluster.api.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.api.access.queue_scope import ANY, queue_scoped_key
 from cluster.api.errors import ProblemError
-from cluster.api.jobs.keys_and_worker_requirements import are_plain
+from cluster.api.jobs.keys_and_worker_requirements import are_fast_decoded
 from cluster.api.jobs.many.batch_body import CompactBatch, take_payloads
-from cluster.api.jobs.request_to_job_groups import priority_of, retry_of, to_ms
+from cluster.api.jobs.request_to_job_groups import priority_of, retry_spec_of, to_ms
 from cluster.api.jobs.unique_key_format import stored_key
 from cluster.machine import views
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.task_declarations import Declaration, declarations, row_name
@@ -58,7 +58,7 @@ _options_of = attrgetter(*OPTIONS)
 _name_of = attrgetter("name")
 
 
-class Variant(Struct, frozen=True, eq=False, omit_defaults=True):
+class DeclaredVariant(Struct, frozen=True, eq=False, omit_defaults=True):
     """The task options that the workers of some queues declared. Queue names omit the tenant.
 
     `routes`: the declaring key may use both `default` and the declared queue, so jobs that name no
@@ -74,8 +74,8 @@ class Variant(Struct, frozen=True, eq=False, omit_defaults=True):
     declared_ms: int = 0
 
 
-Variants = tuple[Variant, ...]  # oldest first; no queue is in two of them
-_parse = lru_cache(maxsize=2_048)(msgspec.json.Decoder(Variants).decode)
+DeclaredVariants = tuple[DeclaredVariant, ...]  # oldest first; no queue is in two of them
+_parse = lru_cache(maxsize=2_048)(msgspec.json.Decoder(DeclaredVariants).decode)
 
 
 def has_declarations(services: Services) -> bool:
@@ -86,7 +86,7 @@ def find_declaration(services: Services, tenant: str, task: str) -> Declaration 
     return declarations(services.raft.state).find(row_name(tenant, task))
 
 
-def variants_of(services: Services, tenant: str, task: str) -> Variants:
+def declared_variants(services: Services, tenant: str, task: str) -> DeclaredVariants:
     """Returns the task's declared options, one entry per set of queues. Raises KeyMissing if they
     cannot be decrypted."""
     row = find_declaration(services, tenant, task)
@@ -112,7 +112,7 @@ def declared_since(services: Services, request: Any, since_ms: int) -> bool:
     )
 
 
-def variant_for_queue(variants: Variants, queue: str) -> Variant | None:
+def variant_for_queue(variants: DeclaredVariants, queue: str) -> DeclaredVariant | None:
     """Returns the task's declared options that apply in this queue, if any."""
     for candidate in (queue, ANY):
         for variant in variants:
@@ -130,12 +130,12 @@ def tenant_and_queue(services: Services, queue: str) -> tuple[str, str]:
     return ("", queue) if owner == NO_TENANT else (owner, queue.removeprefix(f"{owner}."))
 
 
-def default_queue(services: Services, tenant: str, task: str, variants: Variants) -> str:
+def default_queue(services: Services, tenant: str, task: str, variants: DeclaredVariants) -> str:
     """Returns the queue of a job that names none. It is the declared queue only if a worker has
     served that queue, so that a job which would run in `default` is not stranded."""
     if not variants:
         return DEFAULT_QUEUE
-    in_default, prefix = variant_for_queue(variants, DEFAULT_QUEUE), prefix_of(tenant)
+    in_default, prefix = variant_for_queue(variants, DEFAULT_QUEUE), prefix_for_tenant(tenant)
     for variant in reversed(variants) if in_default is None else (in_default,):
         queue = variant.options.queue
         if queue is None or not variant.routes or variant_for_queue(variants, queue) is None:
@@ -151,23 +151,25 @@ def default_queue(services: Services, tenant: str, task: str, variants: Variants
 
 def _resolve_declaration(
     services: Services, task: str, queue: str | None, unique_key: str | None = None
-) -> tuple[str, str, Variant | None]:
+) -> tuple[str, str, DeclaredVariant | None]:
     """Returns the tenant and the queue of a job, and the variant that applies to it."""
     tenant, name = (
         (PRINCIPAL.get().tenant, "") if queue is None else tenant_and_queue(services, queue)
     )
-    variants = variants_of(services, tenant, task)
+    variants = declared_variants(services, tenant, task)
     if queue is None:
         name = _queue_with_key(services, task, variants, unique_key) or default_queue(
             services, tenant, task, variants
         )
     variant = variant_for_queue(variants, name)
     if variant is None and tenant:  # a worker of the whole cluster may serve all queues
-        variant = variant_for_queue(variants_of(services, "", task), ANY)
+        variant = variant_for_queue(declared_variants(services, "", task), ANY)
     return tenant, name, variant
 
 
-def _queue_with_key(services: Services, task: str, variants: Variants, key: str | None) -> str:
+def _queue_with_key(
+    services: Services, task: str, variants: DeclaredVariants, key: str | None
+) -> str:
     """Returns the queue in which this unique key is taken, or "". For tenants and queue-limited
     keys, unique keys count per queue, so a repeat must go where the first job went before the
     declared queue changed."""
@@ -214,7 +216,7 @@ def with_defaults(services: Services, request: R, only: Collection[str] | None =
     return cast(R, _apply_changes(request, changes))
 
 
-def confining_queues(services: Services) -> tuple[str, ...]:
+def key_scope_queues(services: Services) -> tuple[str, ...]:
     """Returns the queues of the caller's API key if it is queue-scoped, and otherwise (). They are
     stored for `with_defaults_within`. The result is also () if the feature level is too low to
     store them.
@@ -268,7 +270,7 @@ def _changes(
     if variant is None:
         return changes
     # The prefix that this principal needs in order to name something in the job's tenant.
-    prefix = prefix_of(tenant).removeprefix(PRINCIPAL.get().prefix)
+    prefix = prefix_for_tenant(tenant).removeprefix(PRINCIPAL.get().prefix)
     defaults = _declared_options(variant, prefix).copy()
     for name in given_options(request):
         defaults.pop(name, None)
@@ -287,7 +289,7 @@ def _changes(
 
 
 @lru_cache(maxsize=2_048)
-def _declared_options(variant: Variant, prefix: str = "") -> dict[str, Any]:
+def _declared_options(variant: DeclaredVariant, prefix: str = "") -> dict[str, Any]:
     """Returns the declared options of a variant by name, except its queue. Do not change the
     result."""
     options = {name: value for name, value in asdict(variant.options).items() if value is not None}
@@ -308,10 +310,10 @@ def _prefixed(options: TaskOptions | CallbackRequest, prefix: str) -> dict[str, 
 
 def _with_tenant_prefix(services: Services, job: CallbackRequest, tenant: str) -> CallbackRequest:
     """Adds the tenant's prefix to the queues, keys and locks of a declared follow-up job."""
-    prefix, queue = prefix_of(tenant), job.queue
+    prefix, queue = prefix_for_tenant(tenant), job.queue
     if queue is UNSET:
         task = job.name or ""
-        queue = default_queue(services, tenant, task, variants_of(services, tenant, task))
+        queue = default_queue(services, tenant, task, declared_variants(services, tenant, task))
     return replace(
         job,
         queue=prefix + queue,
@@ -358,10 +360,10 @@ def _reconcile(services: Services, request: Any, defaults: dict[str, Any]) -> No
 
 def batch_with_defaults(
     services: Services, items: list[JobRequest | ProblemError] | CompactBatch
-) -> Steps[list[JobRequest | ProblemError] | CompactBatch]:
+) -> Yielding[list[JobRequest | ProblemError] | CompactBatch]:
     """Applies `with_defaults` to a batch. Jobs that differ only in their payloads are filled in
     once."""
-    if isinstance(items, list) and are_plain(items):
+    if isinstance(items, list) and are_fast_decoded(items):
         jobs = cast(list[Any], items)
         if not _may_apply(services, jobs):
             return items
@@ -412,7 +414,7 @@ def are_defaults_cacheable(
     tenant = PRINCIPAL.get().tenant
     if "queue" in explicit_options:
         return bool(tenant) or "." not in spec.queue
-    variants = variants_of(services, tenant, spec.name)
+    variants = declared_variants(services, tenant, spec.name)
     is_routed = any(variant.routes and variant.options.queue is not None for variant in variants)
     return not is_routed or variant_for_queue(variants, DEFAULT_QUEUE) is not None
 
@@ -433,7 +435,7 @@ def spec_with_defaults(
 
 @lru_cache(maxsize=2_048)
 def _filled_spec(
-    spec: JobSpec, explicit_options: frozenset[str], variant: Variant | None, queue: str
+    spec: JobSpec, explicit_options: frozenset[str], variant: DeclaredVariant | None, queue: str
 ) -> JobSpec | None:
     defaults = {} if variant is None else _declared_options(variant)
     defaults = {name: value for name, value in defaults.items() if name not in explicit_options}
@@ -444,7 +446,7 @@ def _filled_spec(
         queue=queue,
         priority=priority_of(defaults.get("priority", spec.priority)),
         max_retries=defaults.get("max_retries", spec.max_retries),
-        retry=retry_of(defaults["retry"]) if "retry" in defaults else spec.retry,
+        retry=retry_spec_of(defaults["retry"]) if "retry" in defaults else spec.retry,
         timeout_ms=to_ms(defaults.get("timeout_seconds", 0)) or spec.timeout_ms,
         tags=(*defaults.get("tags", ()), *spec.tags),
     )

@@ -12,14 +12,19 @@ from msgspec import Struct
 
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.keys_and_worker_requirements import (
-    are_plain,
+    are_fast_decoded,
     has_keys_or_requirements,
     key_set_of_clone,
     keys_of,
 )
 from cluster.api.jobs.name_validation import validation_error
-from cluster.machine.base.yielding_generators import Steps
-from cluster.machine.jobs.description_and_metadata import Notes, Search, texts_of, words_of
+from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.jobs.description_and_metadata import (
+    Notes,
+    Search,
+    note_texts,
+    split_search_words,
+)
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.views import JobView
 from quorate.wire.jobs import JobChangesRequest, JobRequest
@@ -57,14 +62,14 @@ class KeysAndNotes(Struct, frozen=True, gc=False):
 
 def take_notes(
     requests: Sequence[JobRequest | ProblemError], keys: dict[int, Any]
-) -> Steps[dict[int, Any]]:
+) -> Yielding[dict[int, Any]]:
     """Removes the notes from the requests, so that otherwise equal jobs can share a group.
 
     `keys` has the keys that were removed earlier. Returns each job's keys and notes by position.
     The notes stay in the requests if any job must be checked individually.
     """
     jobs = cast(Sequence[JobRequest], requests)
-    if not are_plain(requests) or "metadata" not in jobs[0].__struct_fields__:
+    if not are_fast_decoded(requests) or "metadata" not in jobs[0].__struct_fields__:
         return keys
     if any(job.keys is not None for job in jobs):  # Even empty keys make a job differ.
         return keys
@@ -82,7 +87,7 @@ def take_notes(
         if start:
             yield
         batch = jobs[start : start + JOBS_AT_ONCE]
-        texts = texts_of([Notes(job.description or "", job.metadata or {}) for job in batch])
+        texts = note_texts([Notes(job.description or "", job.metadata or {}) for job in batch])
         extras.update(
             [
                 (position, KeysAndNotes(keys.get(position), text))
@@ -99,7 +104,7 @@ def with_notes(keys: KeySet | None, notes: bytes) -> KeySet | KeysAndNotes | Non
     return KeysAndNotes(keys, notes) if notes else keys
 
 
-def extras_of(request: JobRequest) -> KeySet | KeysAndNotes | None:
+def keys_and_notes_of(request: JobRequest) -> KeySet | KeysAndNotes | None:
     """Returns the keys, worker requirements and notes of a request. Raises ProblemError."""
     return with_notes(
         keys_of(request) if has_keys_or_requirements(request) else None, notes_of(request)
@@ -111,7 +116,7 @@ def extras_of_clone(view: JobView, changes: JobChangesRequest) -> KeySet | KeysA
     return with_notes(key_set_of_clone(view, changes), view.notes)
 
 
-def pairs_of(texts: Iterable[str]) -> list[tuple[str, str]]:
+def parse_metadata_filters(texts: Iterable[str]) -> list[tuple[str, str]]:
     """Parses metadata filters such as `order:42` from a query string. Raises ProblemError."""
     pairs = [*dict.fromkeys(map(_pair_of, texts))]
     if len({name for name, _ in pairs}) < len(pairs):
@@ -132,15 +137,19 @@ def _pair_of(text: str) -> tuple[str, str]:
     return name, value[0]
 
 
-def search_of(
+def build_notes_search(
     metadata: Mapping[str, str] | Iterable[str] | None, words: str | None
 ) -> Search | None:
     """Builds the search for metadata and description words, or returns None if neither is given.
     Raises ProblemError."""
     if not metadata and not words:
         return None
-    pairs = metadata.items() if isinstance(metadata, Mapping) else pairs_of(metadata or ())
-    search_words = words_of(words or "")
+    pairs = (
+        metadata.items()
+        if isinstance(metadata, Mapping)
+        else parse_metadata_filters(metadata or ())
+    )
+    search_words = split_search_words(words or "")
     if words and not search_words:
         raise validation_error(
             "/description",

@@ -13,29 +13,29 @@ from typing import Annotated
 from msgspec import UNSET, DecodeError, Meta, Raw, json
 from msgspec.structs import replace
 
-from cluster.actors.proposals.quota_reservations import Quota
+from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import READ_QUEUE_PAYLOADS, REPORT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
-from cluster.api.errors import ProblemError, refusal, require_level
+from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
+from cluster.api.errors import ProblemError, problem_from_rejection, require_level
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs import questions
 from cluster.api.jobs.child_job_submission import (
-    as_job,
-    call_of,
+    acting_as_job,
+    build_child_call,
     rejected_move_answer,
     retry_call_with_history,
 )
 from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id, parse_worker_id
 from cluster.api.jobs.request_to_job_groups import payload_of, to_ms
 from cluster.api.jobs.secret_reference_escaping import with_data_quoted
-from cluster.api.jobs.step_journal_queries import function_of, records_before_step
-from cluster.api.jobs.worker_mailbox_operations import MAILBOX_KINDS, mailbox_move
+from cluster.api.jobs.step_journal_queries import find_step_journal, records_before_step
+from cluster.api.jobs.worker_mailbox_operations import MAILBOX_KINDS, mailbox_operation
 from cluster.api.jobs.write_route_helpers import CAPACITY_ERRORS, propose
 from cluster.machine.base.feature_levels import LEVEL_12
-from cluster.machine.command_results import PerJob, Rejected
+from cluster.machine.command_results import PerJobCodes, Rejected
 from cluster.machine.durable import step_journal as records
 from cluster.machine.durable.step_journal import (
     SELF_SAVED_KINDS,
@@ -57,9 +57,9 @@ from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.shared_value_types import RetrySpec
 from cluster.machine.views import JobView
 from cluster.policy.retry_backoff import retry_delay_ms
-from cluster.step_result_spilling import with_values
+from cluster.step_result_spilling import load_spilled
 from quorate.wire import durable as wire
-from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT
+from quorate.wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD
 
 routes = Routes("jobs")
 
@@ -99,7 +99,7 @@ _rng = random.SystemRandom()
     large=True,
     problems=("feature_level",),
 )
-async def save_steps(call: Call[wire.MovesRequest, Query]) -> wire.MovesAnswer:
+async def save_steps(call: ApiRequest[wire.MovesRequest, Query]) -> wire.MovesAnswer:
     """The response has one result for each move, in the order of the request."""
     services, body = call.services, call.body
     require_level(services.raft.feature_level, LEVEL_10, "steps of functions need")
@@ -200,18 +200,18 @@ async def _propose_moves(
         move.groups[0] for move in moves if isinstance(move, records.Call) and move.keys is None
     ]
     if not child_groups:
-        outcome: PerJob = await propose(services, command)
+        outcome: PerJobCodes = await propose(services, command)
         return outcome.codes
     result = await services.submissions.submit_calls(command, child_groups)
     if isinstance(result, Rejected):
-        raise refusal(result, about=command)
-    assert isinstance(result, PerJob)
+        raise problem_from_rejection(result, about=command)
+    assert isinstance(result, PerJobCodes)
     return result.codes
 
 
 async def _prepare_move(
     services: Services, job_id: int, move: wire.Move, now_ms: int
-) -> tuple[JournalOperation, int, Sequence[Quota]]:
+) -> tuple[JournalOperation, int, Sequence[QuotaDemand]]:
     """Validates a move. Returns its log record, the retry delay in ms, and the quotas to reserve.
     Raises ProblemError if the move cannot be saved."""
     job = wait_reasons.live_row(services.raft.state, job_id)
@@ -228,19 +228,19 @@ async def _prepare_move(
     if message := wire.size_fault(0 if move.value is UNSET else len(bytes(move.value))):
         raise ProblemError("payload_too_large", message)
     if move.kind in MAILBOX_KINDS:
-        return mailbox_move(services, now_ms, job_id, move), 0, ()
+        return mailbox_operation(services, now_ms, job_id, move), 0, ()
     spec = job.spec_row.spec
     if move.kind == "clean_up":
         require_level(services.raft.feature_level, LEVEL_12, "clean-up after a cancellation needs")
     if move.kind in ("call", "again"):
-        with as_job(services, spec.queue, job_id):
+        with acting_as_job(services, spec.queue, job_id):
             move = await with_data_quoted(services, spec, job.payload, move)
     if move.kind == "call":
-        child_call, quotas = await call_of(services, spec.queue, move)
+        child_call, quotas = await build_child_call(services, spec.queue, move)
         return child_call, 0, quotas
-    with as_job(services, spec.queue, job_id):
+    with acting_as_job(services, spec.queue, job_id):
         if move.question is not None:
-            questions.require_askable(services, move.question)
+            questions.validate_question(services, move.question)
         return *_operation_of(services, now_ms, job_id, spec.retry, move), ()
 
 
@@ -266,7 +266,7 @@ def _operation_of(
         return Close(*move_identity, move.wait), 0
     if move.kind == "again":
         return Renew(*move_identity, payload_of(move.value, services.settings)), 0
-    value = ABSENT if move.value is UNSET else bytes(move.value)
+    value = NO_PAYLOAD if move.value is UNSET else bytes(move.value)
     if move.kind in ("sleep", "slept"):
         record = Record(name, records.SLEPT, value, move.began, now_ms + took_ms, took_ms)
         return Save(*move_identity, record), 0
@@ -312,17 +312,17 @@ class StepsQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
     "Show the steps of a durable function, and what it waits for",
     need=READ_QUEUE_PAYLOADS,
 )
-async def get_steps(call: Call[None, StepsQuery]) -> wire.StepsAnswer:
+async def get_steps(call: ApiRequest[None, StepsQuery]) -> wire.StepsAnswer:
     """Steps are listed in the order in which they ended, followed by the open waits."""
     services = call.services
     view = await find_job(services, parse_job_id(call.path("job_id")))
-    row = await function_of(services, view) or Function(view.id)
+    row = await find_step_journal(services, view) or Function(view.id)
     after = call.query.after
     if call.query.from_step:
         after = max(after, records_before_step(services, row, call.query.from_step))
     row, query = replace(row), replace(call.query, after=after)  # The row may change meanwhile.
-    page = await with_values(_page(row, query))
-    with as_job(services, view.spec.queue, view.id):  # shows event names without the tenant
+    page = await load_spilled(_page(row, query))
+    with acting_as_job(services, view.spec.queue, view.id):  # shows event names without the tenant
         return _steps_answer(services, view, row, after, page)
 
 
@@ -357,7 +357,7 @@ def _steps_answer(
         None if is_last else str(last),
         time_field(view.created_ms),
         row.restarts,
-        has_holds(services, view),
+        holds_lock_or_limit(services, view),
         [each.number for each in view.attempts or () if each.log],
         view.id in tables.stopping.by_job,
         room_pause_seconds=services.step_capacity.pause_seconds(view.id),
@@ -365,7 +365,7 @@ def _steps_answer(
     )
 
 
-def has_holds(services: Services, view: JobView) -> bool:
+def holds_lock_or_limit(services: Services, view: JobView) -> bool:
     """Returns whether the running job holds a lock, key or limit that other jobs may wait for."""
     state = services.raft.state
     has_no_locks_or_keys = (
@@ -383,7 +383,7 @@ def _record_view(record: Record, number: int, now_ms: int, *, is_over: bool) -> 
     is_answer, is_message = record.kind == records.ANSWER, record.event.startswith(TOPIC_PREFIX)
     return wire.StepView(
         Raw(record.name), "message" if is_message else kind, status, number,
-        record.began, Raw(value if value not in (b"", ABSENT) else b"null"),
+        record.began, Raw(value if value not in (b"", NO_PAYLOAD) else b"null"),
         None if is_answer else _event_name(record.event) or None, record.attempt,
         record.took_ms / 1000,
         None if is_in_future else time_field(record.at_ms),

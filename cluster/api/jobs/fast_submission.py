@@ -17,13 +17,17 @@ from cluster.api.endpoint_framework import BODY_BYTES_MAX
 from cluster.api.errors import ProblemError
 from cluster.api.http.minimal_http import JOBS_PATH, SubmissionHead
 from cluster.api.jobs.admission import admit, count_by_queue, quotas_of
-from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes, note_jobs, require_notes
+from cluster.api.jobs.attach_keys_and_metadata import (
+    KeysOrNotes,
+    notes_command,
+    require_notes_level,
+)
 from cluster.api.jobs.declared_task_defaults import (
     given_options,
     has_declarations,
     spec_with_defaults,
 )
-from cluster.api.jobs.description_and_metadata import KeysAndNotes, extras_of
+from cluster.api.jobs.description_and_metadata import KeysAndNotes, keys_and_notes_of
 from cluster.api.jobs.keys_and_worker_requirements import has_keys_or_requirements
 from cluster.api.jobs.many.batch_body import decode_batch
 from cluster.api.jobs.request_to_job_groups import decode_job, group_jobs, single_job_group
@@ -83,7 +87,7 @@ def read_fast_submission(
         return None
     is_repeatable = bool(head.request_key)
     fingerprint = fingerprint_of(f"POST {head.path}", body) if is_repeatable else 0
-    notes = note_jobs(extras) if any(extras) else None
+    notes = notes_command(extras) if any(extras) else None
     given = [*map(given_options, requests)] if needs_given else None
     return FastSubmission(head, groups, len(body), fingerprint, notes, given)
 
@@ -96,7 +100,7 @@ def _read_single_job(body: bytes, now_ms: int, settings: Settings) -> ParsedJobs
         or has_keys_or_requirements(request)
     ):
         return [], (), ()
-    return [single_job_group(request, now_ms, settings)], [request], [extras_of(request)]
+    return [single_job_group(request, now_ms, settings)], [request], [keys_and_notes_of(request)]
 
 
 def _read_batch(body: bytes, now_ms: int, settings: Settings) -> ParsedJobs:
@@ -151,7 +155,7 @@ def submit_fast(services: Services, submission: FastSubmission) -> Submitting:
 def _propose(services: Services, submission: FastSubmission) -> Submitting:
     groups, key = submission.groups, submission.head.request_key
     if submission.notes is not None:
-        require_notes(services)
+        require_notes_level(services)
     elif not key and len(groups) == 1 and is_mergeable(groups[0]):
         return services.submissions.submit(groups[0])
     command, attachments = (

@@ -12,7 +12,7 @@ from typing import Any
 from msgspec.structs import astuple, replace
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.errors import PointedError, ProblemError, require_level
 from cluster.api.jobs.attach_keys_and_metadata import AttachCommands
 from cluster.api.jobs.lookup_and_listing import find_job
@@ -54,11 +54,11 @@ async def submit_linked(
     attachments: AttachCommands,
 ) -> Result:
     """Create the jobs of all groups in one command. Raises ProblemError."""
-    require_links(services)
+    require_links_level(services)
     result: Result = Rejected.FINISHED
     for _ in range(LOOKUP_TRIES_MAX):
         dependencies_by_id: dict[int, Dependency] = {}
-        resolved, slices = list[LinkedGroup](), Slices(services.clock)
+        resolved, slices = list[LinkedGroup](), TimeSlicer(services.clock)
         count, unknown = 0, dict[int, ProblemError]()
         for group in groups:
             try:
@@ -99,7 +99,7 @@ def _command(
     return SubmitDated([DatedGroup(*fields) for fields in dated], *key)
 
 
-def require_links(services: Services) -> None:
+def require_links_level(services: Services) -> None:
     require_level(
         services.raft.feature_level, LEVEL_6, "dependencies, locks and follow-up jobs need"
     )

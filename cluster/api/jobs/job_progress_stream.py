@@ -17,17 +17,22 @@ from aiohttp import web
 from msgspec import Meta
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.workers.stream_chunks import RETENTION_S, START, BufferedStream, ChunkPosition
+from cluster.actors.workers.stream_chunks import (
+    RETENTION_S,
+    STREAM_START,
+    BufferedStream,
+    ChunkPosition,
+)
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import READ_QUEUE_PAYLOADS
-from cluster.api.endpoint_framework import Call, Header, ReadQuery, Routes
+from cluster.api.endpoint_framework import ApiRequest, Header, ReadQuery, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.job_routes import log_texts
 from cluster.api.jobs.lookup_and_listing import find_job, job_response, parse_job_id
 from cluster.machine.jobs import lifecycle
 from cluster.machine.views import JobView
-from quorate.wire.parsing.log_tail_diff import added, added_since, place
+from quorate.wire.parsing.log_tail_diff import appended_text, end_cursor, text_after_cursor
 
 routes = Routes("jobs")
 
@@ -69,7 +74,7 @@ class JobEvents:
         self._progress: Any = None
         self._log_texts: dict[int, str] = {}
         self._log_positions: dict[int, str] = {}
-        self.place = START  # the position in the chunk stream
+        self.place = STREAM_START  # the position in the chunk stream
         first, _, rest = last_id.partition("-")
         if first.startswith("p"):
             self.place, last_id = _parse_position(first[1:]), rest
@@ -93,13 +98,13 @@ class JobEvents:
             yield self.event("progress", job.progress)
         for attempt, text in sorted(log_texts(services, view).items()):
             if attempt in self._log_texts:
-                new = added(self._log_texts[attempt], text)
+                new = appended_text(self._log_texts[attempt], text)
             elif attempt in self._log_positions:
-                new = added_since(self._log_positions[attempt], text)
+                new = text_after_cursor(self._log_positions[attempt], text)
             else:
                 new = text if attempt >= self._first_unsent_attempt else ""
             if text != self._log_texts.get(attempt):
-                self._log_texts[attempt], self._log_positions[attempt] = text, place(text)
+                self._log_texts[attempt], self._log_positions[attempt] = text, end_cursor(text)
             if new := new.removeprefix("\n").removesuffix("\n"):
                 yield self.event("log", {"attempt": attempt, "text": new})
         if lifecycle.is_finished(view.state):
@@ -126,7 +131,9 @@ class JobEvents:
             id_ = END.encode()
         else:
             id_ = self._logs_in_id()
-            id_ = b"p%d.%d%b" % (*self.place, id_) if self.place != START else id_[1:] or b"0"
+            id_ = (
+                b"p%d.%d%b" % (*self.place, id_) if self.place != STREAM_START else id_[1:] or b"0"
+            )
         return b"event: %b\nid: %b\ndata: %b\n\n" % (kind.encode(), id_, encode_json(data))
 
 
@@ -136,7 +143,9 @@ def _is_number(text: str) -> bool:
 
 def _parse_position(text: str) -> ChunkPosition:
     attempt, _, number = text.partition(".")
-    return (int(attempt), int(number)) if _is_number(attempt) and _is_number(number) else START
+    return (
+        (int(attempt), int(number)) if _is_number(attempt) and _is_number(number) else STREAM_START
+    )
 
 
 @routes.add(
@@ -149,7 +158,7 @@ def _parse_position(text: str) -> ChunkPosition:
     forward_timeout_s=2 * KEEPALIVE_SECONDS,
     headers=(LAST_EVENT,),
 )
-async def follow_job(call: Call[None, FollowQuery]) -> web.StreamResponse:
+async def follow_job(call: ApiRequest[None, FollowQuery]) -> web.StreamResponse:
     services, job_id = call.services, parse_job_id(call.path("job_id"))
     view = await find_job(services, job_id)  # raises before the stream starts
     response = web.StreamResponse(headers=HEADERS)
@@ -268,7 +277,7 @@ class EventWriter:
         """Returns whether the worker may still resend the job's last chunks to this new leader."""
         place = self._events.place
         if (
-            place == START
+            place == STREAM_START
             or place[0] > view.attempt
             or not self._services.live.streams.is_new_leader
         ):
@@ -301,7 +310,7 @@ class EventWriter:
         buffer, place = self._buffer_of(view), self._events.place
         if (
             buffer is None
-            and place != START
+            and place != STREAM_START
             and place[0] <= view.attempt
             and not self._missed_no_chunks(view)
         ):

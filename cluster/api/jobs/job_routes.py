@@ -11,7 +11,7 @@ from msgspec.structs import asdict, replace
 from cluster.actors.payloads.tenant_key_cache import tenant_of
 from cluster.actors.services_for_api import Services
 from cluster.api.access.created_by_tag import with_current_creator
-from cluster.api.access.queue_scope import require_queue, restrict_to_visible
+from cluster.api.access.queue_scope import require_queue_access, restrict_to_visible
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import (
     READ_QUEUE,
@@ -20,14 +20,18 @@ from cluster.api.access.role_permissions import (
     SUBMIT_QUEUE,
 )
 from cluster.api.access.tenant_name_prefixes import with_tenant
-from cluster.api.endpoint_framework import Call, Empty, ExtraResponse, Query, Routes, respond
-from cluster.api.errors import ProblemError, outcome_unknown, refusal, require_level
+from cluster.api.endpoint_framework import ApiRequest, Empty, ExtraResponse, Query, Routes, respond
+from cluster.api.errors import ProblemError, outcome_unknown, problem_from_rejection, require_level
 from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.job_rendering import output_json, timeline
 from cluster.api.jobs.admission import reserve_job_quota
 from cluster.api.jobs.declared_task_defaults import with_defaults
-from cluster.api.jobs.description_and_metadata import extras_of, extras_of_clone, search_of
+from cluster.api.jobs.description_and_metadata import (
+    build_notes_search,
+    extras_of_clone,
+    keys_and_notes_of,
+)
 from cluster.api.jobs.finished_job_peer_lookup import (
     AppliedButNotLocalError,
     NotInLocalHistoryError,
@@ -41,7 +45,7 @@ from cluster.api.jobs.lookup_and_listing import (
     fetch_job_response,
     find_job,
     job_response,
-    page,
+    list_jobs_page,
     parse_job_id,
     require_visible,
 )
@@ -54,9 +58,9 @@ from cluster.api.jobs.request_to_job_groups import (
     to_ms,
 )
 from cluster.api.jobs.step_journal_queries import (
-    add_waits,
+    add_waited_event,
     copy_steps_command,
-    function_of,
+    find_step_journal,
     records_before_step,
 )
 from cluster.api.jobs.unique_key_scoping import unique_key_holders
@@ -64,12 +68,12 @@ from cluster.api.jobs.write_route_helpers import (
     CAPACITY_ERRORS,
     IDEMPOTENCY_KEY,
     KEY_TTL,
-    RequestKey,
+    IdempotencyKey,
     earlier_result,
-    ids_of,
     propose,
     request_key,
     submit,
+    submitted_ids,
     unique_conflict,
 )
 from cluster.api.schedules import schedule_routes
@@ -82,7 +86,7 @@ from cluster.api.undo.begin_undoable_operation import (
 from cluster.history import HistoryError
 from cluster.machine import views
 from cluster.machine.base.feature_levels import LEVEL_12
-from cluster.machine.command_results import PerJob, Rejected, Submitted
+from cluster.machine.command_results import PerJobCodes, Rejected, Submitted
 from cluster.machine.commands import CancelJobs, JobChanges, JobGroup, RetryJobs
 from cluster.machine.durable.steps_kept_on_retry import KEEP, REPEAT
 from cluster.machine.feature_level_support import LEVEL_10
@@ -95,7 +99,7 @@ from quorate.wire import jobs as wire
 from quorate.wire.base import Page
 from quorate.wire.durable import ONLY_DEAD_FROM_STEP
 from quorate.wire.jobs import JobChangesRequest, JobRequest, JobRetryRequest, RepeatRequest
-from quorate.wire.parsing.stored_secret_references import has_text_reference, respelled
+from quorate.wire.parsing.stored_secret_references import has_text_reference, restore_secret_escapes
 from quorate.wire.schedule_logical_time import LogicalTime
 from quorate.wire.schedules import ScheduleView
 
@@ -121,7 +125,7 @@ TIME_DEPENDENT_ERRORS = CAPACITY_ERRORS | {"validation"}
     headers=(IDEMPOTENCY_KEY, KEY_TTL),
     problems=("queue_full", "conflict", "idempotency_mismatch"),
 )
-async def submit_job(call: Call[JobRequest, Query]) -> web.StreamResponse:
+async def submit_job(call: ApiRequest[JobRequest, Query]) -> web.StreamResponse:
     request, services = call.body, call.services
     key = request_key(call.request, call.raw, services)
     if request.schedule is not None:
@@ -129,7 +133,7 @@ async def submit_job(call: Call[JobRequest, Query]) -> web.StreamResponse:
     try:
         request = with_defaults(services, request)
         group = single_job_group(request, services.clock.now_ms(), services.settings)
-        result = await submit(services, [group], key, [extras_of(request)])
+        result = await submit(services, [group], key, [keys_and_notes_of(request)])
     except ProblemError as problem:
         earlier = (
             await earlier_result(services, key) if problem.code in TIME_DEPENDENT_ERRORS else None
@@ -145,7 +149,7 @@ async def submission_response(
 ) -> web.Response:
     """Builds the response to a submission: 201 for a new job, or 200 for an existing job that holds
     the unique key. A repeated request gets the same status as the original."""
-    job_id = ids_of(result)[0]
+    job_id = submitted_ids(result)[0]
     if not job_id:
         raise unique_conflict()
     headers = {"Location": f"{prefix}/{job_id}"}
@@ -162,16 +166,16 @@ async def submission_response(
 
 
 @routes.add("GET", "/v1/jobs", "List jobs, newest first", need=READ_QUEUE, reads_history=True)
-async def list_jobs(call: Call[None, JobsQuery]) -> Page[wire.JobView]:
+async def list_jobs(call: ApiRequest[None, JobsQuery]) -> Page[wire.JobView]:
     query, services = call.query, call.services
-    notes_search = search_of(query.metadata, query.description)
+    notes_search = build_notes_search(query.metadata, query.description)
     job_filter = JobFilter(
         query.status, with_tenant(query.queue), query.name, query.tag, notes=notes_search
     )
     if query.unique_key:
         found, before_id = await _jobs_with_unique_key(services, job_filter, query.unique_key), 0
     else:
-        found, before_id = await page(
+        found, before_id = await list_jobs_page(
             services, job_filter, decode_cursor(query.cursor), query.limit
         )
     cut_to_preview(services, found, query.preview)
@@ -200,7 +204,7 @@ async def _jobs_with_unique_key(
     return [view for view in found if job_filter.status in ("", lifecycle.STATUS[view.state])]
 
 
-async def wait_for(call: Call[None, WaitQuery], job_id: int) -> JobView:
+async def wait_for_job(call: ApiRequest[None, WaitQuery], job_id: int) -> JobView:
     """Waits up to `wait` seconds for the job to finish, then returns it. Raises unknown_job."""
     services, wait_s = call.services, call.query.wait
     view = await find_job(services, job_id)
@@ -220,9 +224,9 @@ async def wait_for(call: Call[None, WaitQuery], job_id: int) -> JobView:
     answer=wire.JobView,
     forward_timeout_s=330.0,
 )
-async def get_job(call: Call[None, WaitQuery]) -> web.Response:
+async def get_job(call: ApiRequest[None, WaitQuery]) -> web.Response:
     job_id = parse_job_id(call.path("job_id"))
-    job_view = job_response(call.services, await wait_for(call, job_id))
+    job_view = job_response(call.services, await wait_for_job(call, job_id))
     version = wait_reasons.version(call.services.raft.state, job_id)
     return respond(job_view, 200, {"ETag": f'"{version}"'} if version else None)
 
@@ -235,9 +239,9 @@ async def get_job(call: Call[None, WaitQuery]) -> web.Response:
     is_frequent=True,
     forward_timeout_s=330.0,
 )
-async def get_result(call: Call[None, WaitQuery]) -> wire.ResultAnswer:
+async def get_result(call: ApiRequest[None, WaitQuery]) -> wire.ResultAnswer:
     job_id = parse_job_id(call.path("job_id"))
-    view = await wait_for(call, job_id)
+    view = await wait_for_job(call, job_id)
     return wire.ResultAnswer(
         str(view.id),
         lifecycle.STATUS[view.state],
@@ -254,17 +258,17 @@ async def get_result(call: Call[None, WaitQuery]) -> wire.ResultAnswer:
     "Show what happened to a job, oldest first",
     need=READ_QUEUE,
 )
-async def get_timeline(call: Call[None, Query]) -> wire.Timeline:
+async def get_timeline(call: ApiRequest[None, Query]) -> wire.Timeline:
     view = await find_job(call.services, parse_job_id(call.path("job_id")))
     events = timeline(view)
-    add_waits(events, await function_of(call.services, view))
+    add_waited_event(events, await find_step_journal(call.services, view))
     return wire.Timeline(events)
 
 
 @routes.add(
     "GET", "/v1/jobs/{job_id}/logs", "Show the log of each attempt", need=READ_QUEUE_PAYLOADS
 )
-async def get_logs(call: Call[None, Query]) -> wire.Logs:
+async def get_logs(call: ApiRequest[None, Query]) -> wire.Logs:
     view = await find_job(call.services, parse_job_id(call.path("job_id")))
     texts = log_texts(call.services, view)
     return wire.Logs([wire.LogEntry(attempt, texts[attempt]) for attempt in sorted(texts)])
@@ -283,10 +287,10 @@ def log_texts(services: Services, view: JobView) -> dict[int, str]:
     return texts
 
 
-def require_accepted(result: PerJob) -> None:
+def require_accepted(result: PerJobCodes) -> None:
     """Raises the problem of the only job in the command, if it was refused."""
     if result.codes[0]:
-        raise refusal(Rejected(result.codes[0]))
+        raise problem_from_rejection(Rejected(result.codes[0]))
 
 
 @routes.add(
@@ -300,7 +304,7 @@ def require_accepted(result: PerJob) -> None:
     response_headers=(UNDO,),
     problems=("not_cancellable",),
 )
-async def cancel_job(call: Call[Empty, Query]) -> web.Response:
+async def cancel_job(call: ApiRequest[Empty, Query]) -> web.Response:
     job_id = parse_job_id(call.path("job_id"))
     await require_visible(call.services, job_id)
     undo = await open_undo_if_requested(call, "cancel jobs")
@@ -320,7 +324,7 @@ async def cancel_job(call: Call[Empty, Query]) -> web.Response:
     response_headers=(UNDO,),
     problems=("not_retryable",),
 )
-async def retry_job(call: Call[JobRetryRequest, Query]) -> web.Response:
+async def retry_job(call: ApiRequest[JobRetryRequest, Query]) -> web.Response:
     job_id, step = parse_job_id(call.path("job_id")), call.body.from_step
     await require_visible(call.services, job_id)
     command = retry_command(call.services, [job_id], call.body)
@@ -357,9 +361,9 @@ def retry_command(
     if payload is not None and has_text_reference(payload):
         old = views.job(services.raft.state, job_ids[0]) if job_ids else old
         if old is not None:
-            payload = respelled(payload, decrypt_payload(services, old.payload))
+            payload = restore_secret_escapes(payload, decrypt_payload(services, old.payload))
     if changes.queue is not None:
-        require_queue(with_tenant(changes.queue))
+        require_queue_access(with_tenant(changes.queue))
     delay_s = changes.delay_seconds
     run_at_ms = services.clock.now_ms() + to_ms(delay_s) if delay_s else 0
     # Below this level, an explicit release is still set, so that the command is rejected instead of
@@ -389,14 +393,14 @@ def retry_command(
     headers=(IDEMPOTENCY_KEY, KEY_TTL),
     problems=("queue_full", "idempotency_mismatch"),
 )
-async def clone_job(call: Call[RepeatRequest, Query]) -> web.Response:
+async def clone_job(call: ApiRequest[RepeatRequest, Query]) -> web.Response:
     services = call.services
-    key: RequestKey = request_key(call.request, call.raw, services)
+    key: IdempotencyKey = request_key(call.request, call.raw, services)
     view = await find_job(services, parse_job_id(call.path("job_id")))
-    group = await clone_group(services, view, call.body)
+    group = await group_for_clone(services, view, call.body)
     steps = None
     if call.body.from_step is not None:
-        row = await function_of(services, view)
+        row = await find_step_journal(services, view)
         queues = view.spec.queue, group.spec.queue
         steps = await copy_steps_command(services, row, call.body.from_step, queues)
     return await submission_response(
@@ -404,7 +408,9 @@ async def clone_job(call: Call[RepeatRequest, Query]) -> web.Response:
     )
 
 
-async def clone_group(services: Services, view: JobView, changes: JobChangesRequest) -> JobGroup:
+async def group_for_clone(
+    services: Services, view: JobView, changes: JobChangesRequest
+) -> JobGroup:
     """Builds the group for a clone of `view`. The unique key, dependencies and follow-up jobs are
     not copied."""
     command = retry_command(services, [], changes, view)

@@ -10,12 +10,12 @@ from typing import Any, cast
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.name_validation import check_label, validation_error
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.jobs.keys.limit_key_table import KEYS_MAX, JobKey, KeySet
 from cluster.machine.views import JobView
 from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants, release_of, with_release
 from quorate.wire.jobs import JobChangesRequest, JobPatchRequest, JobRequest
-from quorate.wire.parsing.app_release_label import ANY, RELEASE, SAME
+from quorate.wire.parsing.app_release_label import ANY, RELEASE_LABEL, SAME
 from quorate.wire.parsing.job_fields import LaterRequest
 from quorate.wire.parsing.name_validation import is_printable
 
@@ -38,13 +38,13 @@ def has_keys_or_requirements(request: JobRequest) -> bool:
     return _needs(request) != _NO_NEEDS
 
 
-def are_plain(requests: Sequence[JobRequest | ProblemError]) -> bool:
+def are_fast_decoded(requests: Sequence[JobRequest | ProblemError]) -> bool:
     """Returns whether all requests were decoded without error by a fast, reduced-field decoder."""
     kinds = set(map(type, requests))
     return bool(kinds) and not any(issubclass(kind, JobRequest | ProblemError) for kind in kinds)
 
 
-def columns_of(keys: Sequence[Mapping[str, str]]) -> Steps[dict[str, list[str]] | None]:
+def transpose_keys(keys: Sequence[Mapping[str, str]]) -> Yielding[dict[str, list[str]] | None]:
     """Transposes the jobs' keys into one list of values per name. Returns None unless all jobs have
     the same names."""
     names = keys[0].keys()
@@ -62,16 +62,16 @@ def columns_of(keys: Sequence[Mapping[str, str]]) -> Steps[dict[str, list[str]] 
 
 def take_keys(
     requests: Sequence[JobRequest | ProblemError],
-) -> Steps[dict[int, Any]]:
+) -> Yielding[dict[int, Any]]:
     """Removes the keys from the requests and returns them by position, so that the jobs can share a
     group. Returns {} and changes nothing if the jobs may have other requirements, differ in their
     key names, or have values that must be checked individually."""
-    if not are_plain(requests):
+    if not are_fast_decoded(requests):
         return {}
     jobs = cast(Sequence[JobRequest], requests)
     if not jobs[0].keys or None in (keys := [job.keys for job in jobs]):
         return {}
-    columns = (yield from columns_of(cast(list[Mapping[str, str]], keys))) or {}
+    columns = (yield from transpose_keys(cast(list[Mapping[str, str]], keys))) or {}
     for name, values in columns.items():
         yield
         text = "|".join([name, *values])
@@ -87,7 +87,7 @@ def take_keys(
     return dict(enumerate(keys))
 
 
-def are_labels(keys: Mapping[str, str]) -> bool:
+def are_valid_keys(keys: Mapping[str, str]) -> bool:
     """Returns whether `keys` is not empty and all of its names and values are valid."""
     for name, value in keys.items():
         if (
@@ -104,7 +104,7 @@ def only_keys(request: JobRequest) -> dict[str, str] | None:
     keys, request.keys = request.keys, None
     has_key_options = has_side_table_fields(request)
     request.keys = keys
-    return None if has_key_options or keys is None or not are_labels(keys) else keys
+    return None if has_key_options or keys is None or not are_valid_keys(keys) else keys
 
 
 def clear_side_table_fields(request: JobRequest) -> None:
@@ -117,7 +117,7 @@ def clear_side_table_fields(request: JobRequest) -> None:
 
 def keys_of(request: Keyed) -> KeySet | None:
     """Returns the request's keys and worker requirements, or None. Raises ProblemError."""
-    keys, wants = job_keys_of(request.keys or {}, request.costs or {}), wants_of(request)
+    keys, wants = job_keys_of(request.keys or {}, request.costs or {}), requirements_of(request)
     return KeySet(keys, wants) if keys or wants is not None else None
 
 
@@ -163,12 +163,12 @@ def key_set_of_clone(view: JobView, changes: JobChangesRequest) -> KeySet | None
     return KeySet(view.keys, wants) if view.keys or wants else None
 
 
-def wants_of(request: Keyed) -> Wants | None:
+def requirements_of(request: Keyed) -> Wants | None:
     """Returns the request's worker requirements, or None if it has none. Raises ProblemError."""
     resources, requires = request.resources or {}, request.requires or {}
     avoids = request.avoids or {}
     if not isinstance(request, LaterRequest) and (release := requested_release(request)):
-        requires = {**requires, RELEASE: release}
+        requires = {**requires, RELEASE_LABEL: release}
     for name, value in requires.items():
         if avoids.get(name) == value:
             raise validation_error(

@@ -15,7 +15,7 @@ from typing import TypeVar
 import msgspec
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import restrict_to_visible
 from cluster.api.access.response_decryption import decrypt_payload
@@ -23,11 +23,11 @@ from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import HISTORY_HEADER
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
-from cluster.api.job_rendering import job_answer
-from cluster.api.jobs.description_and_metadata import search_of
+from cluster.api.job_rendering import render_job
+from cluster.api.jobs.description_and_metadata import build_notes_search
 from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError
 from cluster.history import FinishedJob
-from cluster.history.job_rows_to_records import read_needs, spent_of
+from cluster.history.job_rows_to_records import decode_needs, job_cost
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import Attempt, JobSpec
@@ -80,12 +80,12 @@ def finished_view(row: FinishedJob) -> JobView:
             for a in row.attempts
         ],
     )  # fmt: skip
-    needs = read_needs(row.needs)
+    needs = decode_needs(row.needs)
     if needs is not None:
         view.locks = needs.locks
         if needs.keys is not None:
             view.keys, view.wants = needs.keys.keys, needs.keys.wants
-    view.notes, view.spent, view.uses = row.notes, spent_of(row), row.uses
+    view.notes, view.spent, view.uses = row.notes, job_cost(row), row.uses
     return view
 
 
@@ -184,7 +184,7 @@ def live_job_response(services: Services, job_id: int) -> wire.JobView | None:
 
 def job_response(services: Services, view: JobView) -> wire.JobView:
     live = services.live
-    return job_answer(view, live.progress(view.id), live.ends_ms(view.id))
+    return render_job(view, live.progress(view.id), live.ends_ms(view.id))
 
 
 def cut_to_preview(services: Services, found: Sequence[JobView], bytes_max: int) -> None:
@@ -219,7 +219,7 @@ async def items_fitting_page(services: Services, answers: Iterable[T]) -> list[T
     """Returns the leading items that fit in one page by encoded size. It serves items that can be
     large without a payload, such as a worker with thousands of tasks. It consumes `answers` lazily
     and lets other tasks run between items."""
-    items, size, slices = list[T](), 0, Slices(services.clock)
+    items, size, slices = list[T](), 0, TimeSlicer(services.clock)
     for each in answers:
         await slices.step()
         size += len(encode_json(each))
@@ -229,7 +229,7 @@ async def items_fitting_page(services: Services, answers: Iterable[T]) -> list[T
     return items
 
 
-def cursor_of(position: bytes) -> str:
+def make_cursor(position: bytes) -> str:
     """Encodes a list position as a page cursor. The first letter of `position` identifies its
     kind."""
     return base64.urlsafe_b64encode(position).rstrip(b"=").decode()
@@ -250,7 +250,7 @@ def parse_cursor(cursor: str, kind: bytes, parse: Callable[[bytes], T]) -> T:
 
 
 def encode_cursor(before_id: int) -> str:
-    return cursor_of(b"i%d" % before_id)
+    return make_cursor(b"i%d" % before_id)
 
 
 def decode_cursor(cursor: str) -> int:
@@ -258,7 +258,7 @@ def decode_cursor(cursor: str) -> int:
     return parse_cursor(cursor, b"i", int) if cursor else 0
 
 
-def filter_of(request: JobFilterRequest, now_ms: int) -> JobFilter:
+def build_job_filter(request: JobFilterRequest, now_ms: int) -> JobFilter:
     age_s, before_ms = request.older_than_seconds, 0
     if age_s is not None:
         before_ms = max(now_ms - round(age_s * 1000) + 1, 1)
@@ -266,18 +266,18 @@ def filter_of(request: JobFilterRequest, now_ms: int) -> JobFilter:
         request.status or "", with_tenant(request.queue or ""), request.name or "",
         request.tag or "",
         with_tenant(request.schedule_id or ""), before_ms,
-        notes=search_of(request.metadata, request.description),
+        notes=build_notes_search(request.metadata, request.description),
     )  # fmt: skip
 
 
 async def matching_specs(services: Services, job_filter: JobFilter) -> MatchingSpecs:
     """Finds the specs of live jobs that match the filter, for `views.jobs`, in time slices."""
     kinds = MatchingSpecs(services.raft.state, job_filter)
-    await Slices(services.clock).run(kinds.scan())
+    await TimeSlicer(services.clock).run(kinds.scan())
     return kinds
 
 
-async def page(
+async def list_jobs_page(
     services: Services, job_filter: JobFilter, before_id: int, limit: int
 ) -> tuple[list[JobView], int]:
     """Returns up to `limit` jobs with ids below `before_id` (0: all), newest first, and the
@@ -299,14 +299,14 @@ async def dead_ids(
 ) -> list[int]:
     """Returns the ids of the next matching dead letters, newest first. It lets other tasks run,
     because it may scan 100,000 dead letters without a match."""
-    found, slices = list[int](), Slices(services.clock)
+    found, slices = list[int](), TimeSlicer(services.clock)
     is_plain = not (job_filter.schedule_id or job_filter.created_before_ms)
 
     def fits(job_id: int) -> bool:
         view = views.job(services.raft.state, job_id)
         return view is not None and job_filter.fits(view.created_ms, view.schedule_id)
 
-    for part in views.failures(services.raft.state, job_filter, before_id):
+    for part in views.scan_dead_letters(services.raft.state, job_filter, before_id):
         ids = [each.id for each in part]
         found += ids if is_plain else filter(fits, ids)
         if len(found) >= limit:
@@ -321,9 +321,9 @@ async def live_ids(
     """Returns the ids of the next matching live jobs. A long scan lets other tasks run, so some of
     the jobs may no longer match when it returns."""
     arguments = services.raft.state, job_filter, before_id, limit, kinds
-    found = views.job_ids(*arguments)
+    found = views.list_job_ids(*arguments)
     if found is None:
-        found = await Slices(services.clock).run(views.job_ids_in_steps(*arguments))
+        found = await TimeSlicer(services.clock).run(views.job_ids_in_steps(*arguments))
     return found
 
 
@@ -346,7 +346,9 @@ async def _merge_page(
         finished = await _list_history(services, job_filter, before_id, limit + 1)
         ids_by_source.append([*finished])
         while ended := [
-            i for i in chain(*ids_by_source) if i not in finished and views.is_over(state, i)
+            i
+            for i in chain(*ids_by_source)
+            if i not in finished and views.is_history_only(state, i)
         ]:
             await services.raft.between_entries()
             for job_id in ended:

@@ -12,15 +12,15 @@ from aiohttp import web
 from msgspec import Meta, Raw
 from msgspec.structs import asdict, replace
 
-from cluster.actors.proposals.quota_reservations import Quota
+from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.queue_scope import require_queue, scope_unique_keys
+from cluster.api.access.queue_scope import require_queue_access, scope_unique_keys
 from cluster.api.access.role_permissions import READ_QUEUE, READ_QUEUE_PAYLOADS, SUBMIT_JOBS
 from cluster.api.access.tenant_name_prefixes import with_tenant
-from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes, respond
-from cluster.api.errors import ProblemError, refusal, require_level
+from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes, respond
+from cluster.api.errors import ProblemError, problem_from_rejection, require_level
 from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.job_rendering import time_field
@@ -30,9 +30,9 @@ from cluster.api.jobs.description_and_metadata import notes_of
 from cluster.api.jobs.job_dependencies import with_resolved_dependencies
 from cluster.api.jobs.keys_and_worker_requirements import keys_of
 from cluster.api.jobs.lookup_and_listing import (
-    cursor_of,
     find_job,
     job_id_of,
+    make_cursor,
     parse_cursor,
     parse_job_id,
 )
@@ -46,7 +46,7 @@ from cluster.machine.base.tenant_row_quotas import table_full_message
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import ON_CONFLICT_REPLACE, SubmitJobs
 from cluster.machine.feature_level_support import LEVEL_12
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_prior_result
 from cluster.machine.jobs.links.commands import LinkedGroup
 from cluster.machine.mailboxes import table as limits
 from cluster.machine.mailboxes.delivery import is_receive, recipient, state_signal
@@ -55,8 +55,8 @@ from cluster.machine.mailboxes.table import TOPIC_PREFIX, Mailbox, Message, Publ
 from quorate.wire import mailboxes as wire
 from quorate.wire.base import WAIT_SECONDS_MAX, Page
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL
-from quorate.wire.parsing.stored_secret_references import quoted
+from quorate.wire.parsing.flags_encoded_as_whitespace import EXPLICIT_NULL, NO_PAYLOAD
+from quorate.wire.parsing.stored_secret_references import escape_secret_refs
 
 routes = Routes("mailboxes", path_parameters={"name": wire.Name})
 
@@ -85,7 +85,7 @@ class SendQuery(Query, forbid_unknown_fields=True, frozen=True):
 
 
 @routes.add("POST", "/v1/jobs/{job_id}/messages", "Send a message to a job", **SEND_ROUTE_OPTIONS)
-async def send_to_job(call: Call[wire.MessageRequest, SendQuery]) -> web.Response:
+async def send_to_job(call: ApiRequest[wire.MessageRequest, SendQuery]) -> web.Response:
     """The function receives the message once, with `ctx.receive`."""
     command, services = _command(call), call.services
     result = _earlier_result(services, command)
@@ -102,7 +102,7 @@ async def send_to_job(call: Call[wire.MessageRequest, SendQuery]) -> web.Respons
     "Send a message to the job that has a key, or submit that job with the message",
     **SEND_ROUTE_OPTIONS,
 )
-async def send_by_key(call: Call[wire.AddressedMessageRequest, SendQuery]) -> web.Response:
+async def send_by_key(call: ApiRequest[wire.AddressedMessageRequest, SendQuery]) -> web.Response:
     """Give either `task` and `unique_key`, or `job`."""
     command, services, body = _command(call), call.services, call.body
     result = _earlier_result(services, command)
@@ -114,7 +114,7 @@ async def send_by_key(call: Call[wire.AddressedMessageRequest, SendQuery]) -> we
     return await _answer(call, command, result)
 
 
-def _command(call: Call[Any, SendQuery]) -> SendMessage:
+def _command(call: ApiRequest[Any, SendQuery]) -> SendMessage:
     """Builds the `SendMessage` command, without a recipient yet. Raises ProblemError."""
     services, body = call.services, call.body
     require_level(services.raft.feature_level, LEVEL_12, "mailboxes need")
@@ -128,7 +128,7 @@ def _command(call: Call[Any, SendQuery]) -> SendMessage:
             "Store the data elsewhere and send its address."
         )
         raise ProblemError("payload_too_large", text, pointer="/payload")
-    payload = NULL if payload == ABSENT else quoted(payload)
+    payload = EXPLICIT_NULL if payload == NO_PAYLOAD else escape_secret_refs(payload)
     key = request_key(call.request, call.raw, services)
     return SendMessage(0, "", body.topic, payload, body.expects_reply or call.query.wait > 0, *key)
 
@@ -136,7 +136,7 @@ def _command(call: Call[Any, SendQuery]) -> SendMessage:
 def _earlier_result(services: Services, command: SendMessage) -> Result | None:
     """Returns the original result if the request is a repeat, even if the job has ended since."""
     request = SubmitJobs([], command.request_key, command.fingerprint)
-    return find_request(services.raft.state, request) if command.request_key else None
+    return find_prior_result(services.raft.state, request) if command.request_key else None
 
 
 def _address_to_live_job(
@@ -180,7 +180,7 @@ async def _submit_or_send(
         state = services.raft.state
         holder = recipient(state, group)
         view = views.job(state, holder) if holder else None
-        quotas: Sequence[Quota] = ()
+        quotas: Sequence[QuotaDemand] = ()
         if holder:
             queue = group.spec.queue if view is None else view.spec.queue
             if not PRINCIPAL.get().sees(queue):
@@ -214,14 +214,16 @@ async def _group_of(services: Services, job: JobRequest) -> LinkedGroup:
         group = scope_unique_keys(single_job_group(job, services.clock.now_ms(), services.settings))
     except ProblemError as problem:
         raise problem.with_pointer_prefix("/job") from None
-    require_queue(group.spec.queue)
+    require_queue_access(group.spec.queue)
     if not job.unique_ttl_seconds:  # A finished job keeps its key only with an explicit TTL.
         group = replace(group, on_conflict=ON_CONFLICT_REPLACE)
     await scope_keys_to_tasks(services, [group])
     return await with_resolved_dependencies(services, group, {})
 
 
-async def _answer(call: Call[Any, SendQuery], command: SendMessage, result: Result) -> web.Response:
+async def _answer(
+    call: ApiRequest[Any, SendQuery], command: SendMessage, result: Result
+) -> web.Response:
     services = call.services
     if isinstance(result, Rejected):
         raise _refusal(services, command, result)
@@ -258,7 +260,7 @@ def _refusal(services: Services, command: SendMessage, rejected: Rejected) -> Pr
             "bytes in mailboxes", limits.BYTES_MAX, limits.BYTES_SHARE, advice
         )
         return ProblemError("mailbox_full", text)
-    return refusal(rejected, about=command)
+    return problem_from_rejection(rejected, about=command)
 
 
 # -- reading ---------------------------------------------------------------------------------------
@@ -274,7 +276,7 @@ def _is_live(services: Services, job_id: int) -> bool:
     return job_id in services.raft.state.tables.jobs
 
 
-async def _job_id(call: Call[None, Any]) -> int:
+async def _job_id(call: ApiRequest[None, Any]) -> int:
     """Returns the job id in the URL. Raises unknown_job, also if the caller may not see the job."""
     return (await find_job(call.services, parse_job_id(call.path("job_id")))).id
 
@@ -291,13 +293,13 @@ def _message_view(services: Services, job_id: int, message: Message) -> wire.Mes
     return wire.MessageView(
         str(message.id), str(job_id), message.topic,
         _status(message, is_live=_is_live(services, job_id)), Raw(message.payload),
-        Raw(message.reply or NULL), message.expects_reply, time_field(message.sent_ms),
+        Raw(message.reply or EXPLICIT_NULL), message.expects_reply, time_field(message.sent_ms),
         time_field(message.received_ms), time_field(message.replied_ms),
     )  # fmt: skip
 
 
 async def _wait_for_reply(
-    call: Call[Any, Any], job_id: int, message_id: int
+    call: ApiRequest[Any, Any], job_id: int, message_id: int
 ) -> wire.MessageView | None:
     """Waits up to `wait` seconds for a reply or the end of the job, then returns the message."""
     services = call.services
@@ -317,7 +319,7 @@ async def _wait_for_reply(
     forward_timeout_s=330.0,
     problems=("unknown_message",),
 )
-async def get_message(call: Call[None, WaitQuery]) -> wire.MessageView:
+async def get_message(call: ApiRequest[None, WaitQuery]) -> wire.MessageView:
     job_id = await _job_id(call)
     view = await _wait_for_reply(call, job_id, job_id_of(call.path("message_id")) or 0)
     if view is None:
@@ -335,7 +337,7 @@ class MessagesQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
 @routes.add(
     "GET", "/v1/jobs/{job_id}/messages", "List the messages of a job, oldest first", need=READ_QUEUE
 )
-async def list_messages(call: Call[None, MessagesQuery]) -> Page[wire.MessageView]:
+async def list_messages(call: ApiRequest[None, MessagesQuery]) -> Page[wire.MessageView]:
     mailbox, status = _mailbox_of(call.services, await _job_id(call)), call.query.status
     messages = chain(
         mailbox.unread.values() if status != "received" else (),
@@ -352,9 +354,9 @@ async def list_messages(call: Call[None, MessagesQuery]) -> Page[wire.MessageVie
     "List the messages whose jobs ended without receiving them, oldest first",
     need=READ_QUEUE,
 )
-async def list_undelivered(call: Call[None, PageQuery]) -> Page[wire.MessageView]:
+async def list_undelivered(call: ApiRequest[None, PageQuery]) -> Page[wire.MessageView]:
     services, principal = call.services, PRINCIPAL.get()
-    found, slices = list[tuple[Message, int]](), Slices(services.clock)
+    found, slices = list[tuple[Message, int]](), TimeSlicer(services.clock)
     for mailbox in [*services.raft.state.tables.mailboxes.by_job.values()]:
         if (
             mailbox.unread
@@ -376,7 +378,7 @@ def _messages_after_cursor(query: PageQuery, messages: Iterable[Message]) -> lis
     return heapq.nsmallest(query.limit + 1, later, key=attrgetter("id"))
 
 
-def _page(call: Call[None, Any], found: list[tuple[Message, int]]) -> Page[wire.MessageView]:
+def _page(call: ApiRequest[None, Any], found: list[tuple[Message, int]]) -> Page[wire.MessageView]:
     items, size = list[wire.MessageView](), 0
     for message, job_id in found[: call.query.limit]:
         size += message.size
@@ -384,7 +386,7 @@ def _page(call: Call[None, Any], found: list[tuple[Message, int]]) -> Page[wire.
             break
         items.append(_message_view(call.services, job_id, message))
     has_more = len(found) > len(items)
-    return Page(items, cursor_of(f"m{items[-1].id}".encode()) if has_more else None)
+    return Page(items, make_cursor(f"m{items[-1].id}".encode()) if has_more else None)
 
 
 def _state_view(published: Published, *, is_live: bool) -> wire.StateView:
@@ -399,7 +401,7 @@ def _state_view(published: Published, *, is_live: bool) -> wire.StateView:
     "Show the mailbox of a job and the state that its function has published",
     need=READ_QUEUE,
 )
-async def get_mailbox(call: Call[None, ReadQuery]) -> wire.MailboxView:
+async def get_mailbox(call: ApiRequest[None, ReadQuery]) -> wire.MailboxView:
     services, job_id = call.services, await _job_id(call)
     mailbox, is_live = _mailbox_of(services, job_id), _is_live(services, job_id)
     function = services.raft.state.tables.functions.find(job_id)
@@ -419,7 +421,7 @@ async def get_mailbox(call: Call[None, ReadQuery]) -> wire.MailboxView:
     need=READ_QUEUE_PAYLOADS,
     forward_timeout_s=330.0,
 )
-async def get_state(call: Call[None, WaitQuery]) -> wire.StateView:
+async def get_state(call: ApiRequest[None, WaitQuery]) -> wire.StateView:
     services, name, job_id = call.services, call.path("name"), await _job_id(call)
     until_ms = services.clock.monotonic_ms() + call.query.wait * 1000
     while True:

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import FINISH
-from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.jobs.lookup_and_listing import parse_job_id, unknown_job
 from cluster.api.payload_store_name_prefixes import file_prefixes_of
 from cluster.machine import views
@@ -24,22 +24,24 @@ REFERENCE_FROM_BYTES = 1 << 20
 routes = Routes("jobs")
 
 
-class Fault(NamedTuple):
+class OutputRejection(NamedTuple):
     """The reason why an output is rejected."""
 
     code: str
     message: str
 
 
-def fault_of(output: bytes | None, bytes_max: int) -> Fault | None:
+def output_rejection(output: bytes | None, bytes_max: int) -> OutputRejection | None:
     """Returns the reason to reject an output, or None if the output is acceptable."""
     if output is None:
         return None
     if len(output) > bytes_max:
         message = f"the output has {len(output)} bytes; {bytes_max} are allowed (output_max_bytes)"
-        return Fault(TOO_LARGE, f"{message}: start the worker with --large-outputs")
+        return OutputRejection(TOO_LARGE, f"{message}: start the worker with --large-outputs")
     if is_too_deep_if_json(output):
-        return Fault(TOO_DEEP, f"the output is nested too deeply: {NESTED_MAX} levels are allowed")
+        return OutputRejection(
+            TOO_DEEP, f"the output is nested too deeply: {NESTED_MAX} levels are allowed"
+        )
     return None
 
 
@@ -50,13 +52,13 @@ class OutputChecker(NamedTuple):
     raft: RaftState
     bytes_max: int
 
-    def fault_of(self, job_id: int, output: bytes | None) -> Fault | None:
-        fault = fault_of(output, self.bytes_max)
+    def fault_of(self, job_id: int, output: bytes | None) -> OutputRejection | None:
+        fault = output_rejection(output, self.bytes_max)
         if fault is None or fault.code != TOO_LARGE:
             return fault
         if not is_output_consumed(self.raft.state, job_id):
             return fault
-        return fault_of(output, max(self.bytes_max, CONSUMED_OUTPUT_BYTES_MAX))
+        return output_rejection(output, max(self.bytes_max, CONSUMED_OUTPUT_BYTES_MAX))
 
     def offload_threshold(self, job_id: int) -> int:
         """Returns the size above which the worker should store the output externally."""
@@ -73,7 +75,7 @@ class OutputChecker(NamedTuple):
     "Show the output size limit of a running job",
     need=FINISH,
 )
-async def output_limit(call: Call[None, Query]) -> OutputLimitAnswer:
+async def output_limit(call: ApiRequest[None, Query]) -> OutputLimitAnswer:
     """The job's worker uses the limit to decide whether to store the output externally."""
     raft, job_id = call.services.raft, parse_job_id(call.path("job_id"))
     view = views.job(raft.state, job_id)

@@ -8,12 +8,16 @@ from msgspec.structs import replace
 
 from cluster.api.access.role_permissions import SUBMIT_QUEUE
 from cluster.api.access.tenant_name_prefixes import without_tenant
-from cluster.api.endpoint_framework import Call, Header, Query, Routes, respond
-from cluster.api.errors import ProblemError, refusal, require_level
+from cluster.api.endpoint_framework import ApiRequest, Header, Query, Routes, respond
+from cluster.api.errors import ProblemError, problem_from_rejection, require_level
 from cluster.api.jobs.admission import admit, reserve_job_quota
 from cluster.api.jobs.description_and_metadata import encode_notes
 from cluster.api.jobs.job_routes import retry_command
-from cluster.api.jobs.keys_and_worker_requirements import job_keys_of, requested_release, wants_of
+from cluster.api.jobs.keys_and_worker_requirements import (
+    job_keys_of,
+    requested_release,
+    requirements_of,
+)
 from cluster.api.jobs.lookup_and_listing import find_job, job_response, parse_job_id
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import due_ms
@@ -22,7 +26,7 @@ from cluster.machine.durable.steps_kept_on_retry import has_begun
 from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10
 from cluster.machine.jobs import wait_reasons
 from cluster.machine.jobs.commands import ChangeJob
-from cluster.machine.jobs.description_and_metadata import read_notes
+from cluster.machine.jobs.description_and_metadata import decode_notes
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.views import JobView
 from cluster.machine.workers.job_requirements import Wants, release_of, with_release
@@ -79,7 +83,7 @@ def _patched_key_set(patch: JobPatchRequest, old: JobView) -> KeySet | None:
     )
     costs = {name: key.cost for name, key in keys_by_name.items() if name in (values or {})}
     keys = job_keys_of(values or {}, costs | (patch.costs or {}))
-    wants = wants_of(patch) or Wants()
+    wants = requirements_of(patch) or Wants()
     unchanged_fields = [name for name in REQUIREMENT_FIELDS if getattr(patch, name) is None]
     if old.wants is not None and unchanged_fields:
         wants = replace(wants, **{name: getattr(old.wants, name) for name in unchanged_fields})
@@ -98,7 +102,7 @@ def _patched_notes(patch: JobPatchRequest, old: JobView) -> bytes | None:
     """Merges the patch into the job's description and metadata. Returns None if it sets neither."""
     if patch.description is UNSET and patch.metadata is UNSET:
         return None
-    notes = read_notes(old.notes)
+    notes = decode_notes(old.notes)
     return encode_notes(
         notes.description if patch.description is UNSET else patch.description,
         notes.metadata if patch.metadata is UNSET else patch.metadata,
@@ -115,7 +119,7 @@ def _patched_notes(patch: JobPatchRequest, old: JobView) -> bytes | None:
     headers=(IF_MATCH,),
     problems=("conflict", "version_mismatch", "feature_level"),
 )
-async def change_job(call: Call[JobPatchRequest, Query]) -> web.Response:
+async def change_job(call: ApiRequest[JobPatchRequest, Query]) -> web.Response:
     services, patch, job_id = call.services, call.body, parse_job_id(call.path("job_id"))
     expected_version = _expected_version(call.request)
     old = await find_job(services, job_id)  # also checks that the caller may see the job
@@ -144,7 +148,7 @@ async def change_job(call: Call[JobPatchRequest, Query]) -> web.Response:
     if isinstance(result, Rejected):
         if result in REJECTION_MESSAGES:
             raise ProblemError("conflict", f"{REJECTION_MESSAGES[result]}; nothing was changed")
-        raise refusal(result)
+        raise problem_from_rejection(result)
     view = await find_job(services, job_id)
     version = wait_reasons.version(services.raft.state, job_id)
     return respond(job_response(services, view), 200, {"ETag": f'"{version}"'} if version else None)

@@ -18,15 +18,15 @@ from cluster.actors.payloads.encryption_envelopes import KEY_DELETED_TEXT
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import OPEN, OPERATE_QUEUE
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
-from cluster.api.errors import ProblemError, refusal
+from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
+from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.job_rendering import time_field, time_text
-from cluster.api.jobs.lookup_and_listing import cursor_of, job_id_of, parse_cursor
+from cluster.api.jobs.lookup_and_listing import job_id_of, make_cursor, parse_cursor
 from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views
@@ -37,7 +37,7 @@ from quorate.wire import questions as wire
 from quorate.wire.base import Page
 from quorate.wire.parsing.job_fields import Label
 from quorate.wire.parsing.nesting_depth import is_too_deep
-from quorate.wire.question_answer_validation import misfit, unknown_part
+from quorate.wire.question_answer_validation import find_schema_violation, unsupported_feature
 
 SECRET_BYTES = 16  # sent as hex, so that no program cuts punctuation off the end of the link
 SCANNED_MAX = 500  # questions scanned at a time when filtering by channel
@@ -46,7 +46,7 @@ PAGERDUTY_KIND = "pagerduty"  # This kind of channel pages people until an alert
 routes = Routes("questions")
 
 
-def require_askable(services: Services, question: wire.Asked) -> None:
+def validate_question(services: Services, question: wire.Asked) -> None:
     """Raises ProblemError if the question's channel, reminder or answer schema is not usable."""
     schema = bytes(question.schema)
     if question.to is not None:
@@ -71,7 +71,7 @@ def require_askable(services: Services, question: wire.Asked) -> None:
             "Schema) or nested too deeply: use a simpler type"
         )
         raise ProblemError("validation", message)
-    if unsupported := unknown_part(_decode_json(schema, "/question/schema")):
+    if unsupported := unsupported_feature(_decode_json(schema, "/question/schema")):
         raise ProblemError(
             "validation",
             "the question was not asked, because the cluster cannot validate this part of the "
@@ -115,9 +115,9 @@ class QuestionsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
 
 
 @routes.add("GET", "/v1/questions", "List the open questions, oldest first", need=OPERATE_QUEUE)
-async def list_questions(call: Call[None, QuestionsQuery]) -> Page[wire.QuestionView]:
+async def list_questions(call: ApiRequest[None, QuestionsQuery]) -> Page[wire.QuestionView]:
     state, query, principal = call.services.raft.state, call.query, PRINCIPAL.get()
-    table, slices = questions(state), Slices(call.services.clock)
+    table, slices = questions(state), TimeSlicer(call.services.clock)
     after = parse_cursor(query.cursor, b"q", int) if query.cursor else 0
     if query.job_id is not None:
         function = state.tables.functions.find(job_id_of(query.job_id) or 0)
@@ -148,19 +148,19 @@ def _is_sent_to(row: Question, to: str | None) -> bool:
 
 
 def _next_cursor(found: list[Question], limit: int) -> str | None:
-    return cursor_of(b"q%d" % found[limit - 1].id) if len(found) > limit else None
+    return make_cursor(b"q%d" % found[limit - 1].id) if len(found) > limit else None
 
 
-def _find(call: Call[Any, Any]) -> Question:
+def _find(call: ApiRequest[Any, Any]) -> Question:
     table = questions(call.services.raft.state)
     row = table.find(job_id_of(call.path("question_id")) or 0)
     if row is None or not PRINCIPAL.get().sees(row.queue):
-        raise refusal(Rejected.UNKNOWN, about=table)
+        raise problem_from_rejection(Rejected.UNKNOWN, about=table)
     return row
 
 
 @routes.add("GET", "/v1/questions/{question_id}", "Show a question", need=OPERATE_QUEUE)
-async def get_question(call: Call[None, ReadQuery]) -> wire.QuestionView:
+async def get_question(call: ApiRequest[None, ReadQuery]) -> wire.QuestionView:
     return _question_view(_find(call))
 
 
@@ -171,7 +171,7 @@ async def get_question(call: Call[None, ReadQuery]) -> wire.QuestionView:
     need=OPERATE_QUEUE,
     problems=("unknown_question", "answered", "question_over", "validation"),
 )
-async def answer_question(call: Call[wire.AnswerRequest, Query]) -> wire.QuestionView:
+async def answer_question(call: ApiRequest[wire.AnswerRequest, Query]) -> wire.QuestionView:
     """The function resumes at once. A second answer is rejected with an error that says who
     answered first."""
     return await _answer_question(
@@ -180,7 +180,7 @@ async def answer_question(call: Call[wire.AnswerRequest, Query]) -> wire.Questio
 
 
 async def _answer_question(
-    call: Call[wire.AnswerRequest, Any], row: Question, by: str
+    call: ApiRequest[wire.AnswerRequest, Any], row: Question, by: str
 ) -> wire.QuestionView:
     services, value = call.services, bytes(call.body.value)
     _require_open(services, row)
@@ -189,7 +189,7 @@ async def _answer_question(
         raise ProblemError("payload_too_large", message)
     if is_too_deep(value):
         raise ProblemError("validation", "the answer is nested too deeply", pointer="/value")
-    if mismatch := misfit(
+    if mismatch := find_schema_violation(
         msgspec.json.decode(decrypt_payload(services, row.schema)), _decode_json(value, "/value")
     ):
         raise ProblemError("validation", mismatch.text, pointer=f"/value{mismatch.pointer}")
@@ -198,7 +198,7 @@ async def _answer_question(
     if result == Rejected.ENDED:
         _require_open(services, current)
     if isinstance(result, Rejected):
-        raise refusal(result, about=questions(services.raft.state))
+        raise problem_from_rejection(result, about=questions(services.raft.state))
     return _question_view(current)
 
 
@@ -220,7 +220,7 @@ def _require_open(services: Services, row: Question) -> None:
 LINK: dict[str, Any] = {"path": "/v1/answers/{link}", "need": OPEN}
 
 
-def _question_of_link(call: Call[Any, Any]) -> Question:
+def _question_of_link(call: ApiRequest[Any, Any]) -> Question:
     """Returns the question of the link in the URL. Raises ProblemError if its secret is wrong."""
     question_id, _, secret = call.path("link").partition("-")
     table = questions(call.services.raft.state)
@@ -247,7 +247,7 @@ def _without_private_fields(view: wire.QuestionView) -> wire.QuestionView:
 
 
 @routes.add("GET", summary="Show a question by its link", **LINK)
-async def get_linked(call: Call[None, ReadQuery]) -> wire.QuestionView:
+async def get_linked(call: ApiRequest[None, ReadQuery]) -> wire.QuestionView:
     return _without_private_fields(_question_view(_question_of_link(call)))
 
 
@@ -255,7 +255,7 @@ async def get_linked(call: Call[None, ReadQuery]) -> wire.QuestionView:
     "POST", summary="Answer a question by its link",
     problems=("unknown_question", "answered", "question_over", "validation"), **LINK,
 )  # fmt: skip
-async def answer_linked(call: Call[wire.AnswerRequest, Query]) -> wire.QuestionView:
+async def answer_linked(call: ApiRequest[wire.AnswerRequest, Query]) -> wire.QuestionView:
     """The link needs no API key and accepts only one answer."""
     services, row, name = call.services, _question_of_link(call), call.body.name.strip()
     tenant = services.data_keys.owner_of(row.to)

@@ -13,13 +13,13 @@ import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
 from cluster.api.access.created_by_tag import creator_tag
-from cluster.api.access.queue_scope import require_queue
+from cluster.api.access.queue_scope import require_queue_access
 from cluster.api.access.tenant_name_prefixes import with_tenant
-from cluster.api.errors import ProblemError, require_rules
+from cluster.api.errors import ProblemError, enforce_rules
 from cluster.api.http.request_body_decoding import BodyDecoder, encode_json
-from cluster.api.jobs.description_and_metadata import extras_of, notes_of
+from cluster.api.jobs.description_and_metadata import keys_and_notes_of, notes_of
 from cluster.api.jobs.keys_and_worker_requirements import (
-    are_labels,
+    are_valid_keys,
     clear_side_table_fields,
     has_side_table_fields,
     keys_of,
@@ -28,7 +28,7 @@ from cluster.api.jobs.keys_and_worker_requirements import (
 from cluster.api.jobs.lookup_and_listing import parse_job_id
 from cluster.api.jobs.many.batch_body import (
     CompactBatch,
-    Grouped,
+    GroupedBatch,
     cache_last_spec,
     take_homogeneous,
 )
@@ -50,7 +50,11 @@ from cluster.machine.shared_value_types import JobSpec, RetrySpec
 from cluster.machine.time.correct_one_timestamp import mark_as_computed
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL, mark_explicit_null
+from quorate.wire.parsing.flags_encoded_as_whitespace import (
+    EXPLICIT_NULL,
+    NO_PAYLOAD,
+    mark_explicit_null,
+)
 from quorate.wire.parsing.job_fields import (
     BUILT_IN_OPTIONS,
     TAGS_MAX,
@@ -60,8 +64,8 @@ from quorate.wire.parsing.job_fields import (
     RetryRequest,
 )
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, SHALLOW_BYTES, is_too_deep
-from quorate.wire.parsing.stored_secret_references import respelled
-from quorate.wire.parsing.trace_context_in_payload import with_origin
+from quorate.wire.parsing.stored_secret_references import restore_secret_escapes
+from quorate.wire.parsing.trace_context_in_payload import with_traceparent
 from quorate.wire.schedule_logical_time import LogicalTime
 from quorate.wire.schedules import ScheduleRequest
 
@@ -89,7 +93,7 @@ DEFAULT_PRIORITY: int = BUILT_IN_OPTIONS["priority"]
 DEFAULT_RETRIES: int = BUILT_IN_OPTIONS["max_retries"]
 _fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
 
-Definition = JobRequest | ScheduleRequest | LaterRequest
+DefinitionRequest = JobRequest | ScheduleRequest | LaterRequest
 
 
 def to_ms(seconds: float) -> int:
@@ -97,7 +101,7 @@ def to_ms(seconds: float) -> int:
     return round(seconds * 1000) or (1 if seconds > 0 else 0)
 
 
-def instant_ms(instant: datetime, pointer: str) -> int:
+def to_epoch_ms(instant: datetime, pointer: str) -> int:
     """Converts a datetime to epoch milliseconds, which are negative before 1970. Raises
     ProblemError if the date is too far in the future to be shown."""
     epoch_ms = round(instant.timestamp() * 1000)
@@ -119,7 +123,7 @@ def payload_of(
 ) -> bytes:
     """Returns the payload's JSON text. Raises ProblemError when it is larger than the limit."""
     if payload is UNSET:
-        return ABSENT
+        return NO_PAYLOAD
     text = mark_explicit_null(bytes(payload))
     check_payload(text, settings, advice)
     return text
@@ -137,7 +141,7 @@ def check_payload(text: bytes, settings: Settings, advice: str = ADVICE_SEND_ADD
         )
 
 
-def name_of(request: Definition) -> str:
+def name_of(request: DefinitionRequest) -> str:
     """Returns the task name, which is `command` for a request that uses the `command` shorthand."""
     if request.command is not None:
         return "command"
@@ -145,7 +149,7 @@ def name_of(request: Definition) -> str:
     return check_label(request.name, "/name")
 
 
-def tags_of(request: Definition) -> tuple[str, ...]:
+def tags_of(request: DefinitionRequest) -> tuple[str, ...]:
     """Returns the request's tags. With the `command` shorthand, `name` becomes a tag too."""
     tags = [check_label(tag, f"/tags/{n}") for n, tag in enumerate(request.tags or ())]
     if request.command is not None and isinstance(request.name, str):
@@ -161,7 +165,7 @@ def tags_of(request: Definition) -> tuple[str, ...]:
 
 
 def definition_payload(
-    request: Definition, settings: Settings, advice: str = ADVICE_USE_STORE
+    request: DefinitionRequest, settings: Settings, advice: str = ADVICE_USE_STORE
 ) -> bytes:
     if request.command is None:
         return payload_of(request.payload, settings, advice)
@@ -174,7 +178,7 @@ def _command_payload(command: str | list[str]) -> bytes:
     return encode_json({"command": command})
 
 
-def retry_of(request: RetryRequest) -> RetrySpec:
+def retry_spec_of(request: RetryRequest) -> RetrySpec:
     if request.max_seconds < request.base_seconds:
         raise validation_error(
             "/retry/max_seconds",
@@ -185,7 +189,7 @@ def retry_of(request: RetryRequest) -> RetrySpec:
     )
 
 
-def spec_of(request: Definition, settings: Settings) -> JobSpec:
+def spec_of(request: DefinitionRequest, settings: Settings) -> JobSpec:
     """Builds the `JobSpec` that jobs with these options share. Raises ProblemError."""
     timeout_seconds = request.timeout_seconds
     if timeout_seconds is None:
@@ -196,7 +200,7 @@ def spec_of(request: Definition, settings: Settings) -> JobSpec:
         with_tenant("default" if queue is UNSET else check_label(queue, "/queue")),
         priority_of(request.priority),
         DEFAULT_RETRIES if retries is UNSET else retries,
-        DEFAULT_RETRY if request.retry is None else retry_of(request.retry),
+        DEFAULT_RETRY if request.retry is None else retry_spec_of(request.retry),
         to_ms(timeout_seconds),
         (tags_of(request) if request.tags or request.command is not None else ()) + creator_tag(),
     )
@@ -206,7 +210,7 @@ def due_ms(request: JobRequest, now_ms: int) -> int:
     """Returns the job's start time in epoch milliseconds, or 0 if the job is due now."""
     if request.run_at is None:
         return now_ms + to_ms(request.delay_seconds) if request.delay_seconds else 0
-    run_at_ms = instant_ms(request.run_at, "/run_at")
+    run_at_ms = to_epoch_ms(request.run_at, "/run_at")
     if run_at_ms < now_ms - PAST_SLACK_MS:
         raise validation_error(
             "/run_at",
@@ -215,7 +219,7 @@ def due_ms(request: JobRequest, now_ms: int) -> int:
     return run_at_ms if run_at_ms > now_ms else 0
 
 
-def group_of(request: JobRequest, now_ms: int, settings: Settings) -> JobGroup:
+def empty_group_for(request: JobRequest, now_ms: int, settings: Settings) -> JobGroup:
     """Builds an empty group with the options of `request`."""
     if request.schedule is not None:
         raise validation_error(
@@ -276,15 +280,15 @@ def logical_time_of(request: LogicalTimeRequest | None) -> LogicalTime | None:
     if request is None:
         return None
     from quorate.wire.parsing.cron.errors import TimingError
-    from quorate.wire.parsing.cron.zones import zone
+    from quorate.wire.parsing.cron.zones import load_zone
 
     try:
-        zone(request.timezone)
+        load_zone(request.timezone)
     except TimingError as error:
         raise validation_error("/logical_time/timezone", str(error)) from None
     start = request.interval_start
-    nominal_ms = instant_ms(request.nominal_at, "/logical_time/nominal_at")
-    start_ms = 0 if start is None else instant_ms(start, "/logical_time/interval_start")
+    nominal_ms = to_epoch_ms(request.nominal_at, "/logical_time/nominal_at")
+    start_ms = 0 if start is None else to_epoch_ms(start, "/logical_time/interval_start")
     if not 0 < nominal_ms < INSTANT_MS_END - 86_400_000:
         raise validation_error(
             "/logical_time/nominal_at", "this time must be after 1970-01-01 and before 9989-08-31"
@@ -305,9 +309,9 @@ def callback_of(request: LaterRequest | None, pointer: str, settings: Settings) 
         return None
     follow_ups = request if isinstance(request, CallbackRequest) else CallbackRequest()
     try:
-        require_rules(request)
+        enforce_rules(request)
         spec, payload = spec_of(request, settings), definition_payload(request, settings)
-        require_queue(spec.queue)
+        require_queue_access(spec.queue)
         return Callback(
             spec,
             unclosed_payload(payload),
@@ -315,7 +319,7 @@ def callback_of(request: LaterRequest | None, pointer: str, settings: Settings) 
             to_ms(request.total_timeout_seconds or 0),
             callback_of(follow_ups.on_success, "/on_success", settings),
             callback_of(follow_ups.on_failure, "/on_failure", settings),
-            needs_of(request),
+            locks_keys_and_notes(request),
         )
     except ProblemError as problem:
         raise problem.with_pointer_prefix(pointer) from None
@@ -324,7 +328,7 @@ def callback_of(request: LaterRequest | None, pointer: str, settings: Settings) 
 def unclosed_payload(payload: bytes) -> bytes:
     """Returns the payload without its closing brace, ready for the field `job` to be appended.
     Raises ProblemError if the payload is not an object or already has that field."""
-    if payload == ABSENT:
+    if payload == NO_PAYLOAD:
         return b"{"
     try:
         fields = _fields_of(payload)
@@ -340,15 +344,15 @@ def unclosed_payload(payload: bytes) -> bytes:
             "the payload of a follow-up or undo job has a field `job`, but this field is "
             "reserved for the original job's outcome: use another name",
         )
-    return respelled(encode_json(fields), payload)[:-1] + (b"," if fields else b"")
+    return restore_secret_escapes(encode_json(fields), payload)[:-1] + (b"," if fields else b"")
 
 
 def single_job_group(request: JobRequest, now_ms: int, settings: Settings) -> JobGroup:
     """Builds a group that contains just this job. Raises ProblemError."""
-    group = group_of(request, now_ms, settings)
+    group = empty_group_for(request, now_ms, settings)
     payload = definition_payload(request, settings)
     if request.traceparent is not None:
-        payload = with_origin(payload, request.traceparent)
+        payload = with_traceparent(payload, request.traceparent)
     group.payloads.append(payload)
     if group.unique_keys is not None and request.unique_key is not None:
         group.unique_keys.append(request.unique_key)
@@ -374,7 +378,7 @@ def _expires_ms(request: JobRequest, starts_ms: int) -> int:
             if ON_CONFLICT[request.on_conflict] in IN_ORDER_POLICIES
             else ends_ms
         )
-    expires_ms = instant_ms(request.expires_at, "/expires_at")
+    expires_ms = to_epoch_ms(request.expires_at, "/expires_at")
     if expires_ms <= starts_ms:
         raise validation_error("/expires_at", "expires_at must be later than the job's start time")
     return expires_ms
@@ -393,14 +397,14 @@ def _deadline_ms(request: JobRequest, now_ms: int, starts_ms: int) -> int:
 
 def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
     requests: Sequence[JobRequest | ProblemError] | CompactBatch, now_ms: int, settings: Settings
-) -> Generator[None, None, Grouped]:
+) -> Generator[None, None, GroupedBatch]:
     """Groups consecutive jobs that have the same options, apart from priority. An invalid job gets
     its own error and does not affect the others. Yields so that other tasks can run.
 
     The loop is the API's hottest code. It takes payload, command and unique key out of each
     request, so that one comparison in C shows whether the rest equals the previous request.
     """
-    grouped = Grouped()
+    grouped = GroupedBatch()
     errors, unchecked_max = grouped.errors, min(settings.payload_max_bytes, SHALLOW_BYTES)
     if (homogeneous := (yield from take_homogeneous(grouped, requests, unchecked_max))) is not None:
         return _group_homogeneous(grouped, *homogeneous, now_ms, settings)
@@ -428,7 +432,7 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
                 fits_group = job_keys is None and request == head
             if job_keys is not None:
                 request.keys = None  # usually only the keys differ
-                fits_group = request == head and are_labels(job_keys)
+                fits_group = request == head and are_valid_keys(job_keys)
             if fits_group and job_keys is not None:
                 work_bytes += PRIORITY_COSTS_BYTES * len(job_keys)
                 grouped.keys[position] = job_keys
@@ -436,7 +440,7 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
                 request.keys = job_keys
                 try:
                     work_bytes += GROUP_COSTS_BYTES
-                    grouped.keys[position] = only_keys(request) or extras_of(request)
+                    grouped.keys[position] = only_keys(request) or keys_and_notes_of(request)
                 except ProblemError as error:
                     errors[position] = error
                     continue
@@ -458,8 +462,8 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
                 work_bytes = 0
             if not fits_group:
                 try:
-                    require_rules(request)
-                    group = group_of(request, now_ms, settings)
+                    enforce_rules(request)
+                    group = empty_group_for(request, now_ms, settings)
                 except ProblemError as error:
                     errors[position] = error
                     continue
@@ -468,9 +472,9 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
                 head, payloads, keys = request, group.payloads, group.unique_keys
                 grouped.groups.append(group)
                 grouped.heads.append(request)
-        text = ABSENT if payload is UNSET else bytes(payload)
-        if text == ABSENT and payload is not UNSET:
-            text = NULL
+        text = NO_PAYLOAD if payload is UNSET else bytes(payload)
+        if text == NO_PAYLOAD and payload is not UNSET:
+            text = EXPLICIT_NULL
         if len(text) > unchecked_max:
             work_bytes += len(text)
             if work_bytes > BYTES_AT_ONCE:
@@ -496,13 +500,13 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
 
 @cache_last_spec
 def _group_of_plain(head: JobRequest, now_ms: int, settings: Settings) -> JobGroup:
-    require_rules(head)
-    return group_of(head, now_ms, settings)
+    enforce_rules(head)
+    return empty_group_for(head, now_ms, settings)
 
 
 def _group_homogeneous(
-    grouped: Grouped, head: JobRequest, payloads: list[bytes], now_ms: int, settings: Settings
-) -> Grouped:
+    grouped: GroupedBatch, head: JobRequest, payloads: list[bytes], now_ms: int, settings: Settings
+) -> GroupedBatch:
     """Builds the single group of a homogeneous batch, whose jobs all have the options of `head`."""
     positions = range(len(payloads))
     try:
@@ -516,9 +520,9 @@ def _group_homogeneous(
 
 def _with_origin(payload: Raw | UnsetType, request: JobRequest) -> Raw:
     """Moves the trace context from the request into the payload, so it does not split groups."""
-    text = ABSENT if payload is UNSET else mark_explicit_null(bytes(payload))
+    text = NO_PAYLOAD if payload is UNSET else mark_explicit_null(bytes(payload))
     traceparent, request.traceparent = request.traceparent or "", None
-    return Raw(with_origin(text, traceparent))
+    return Raw(with_traceparent(text, traceparent))
 
 
 def _differs_only_in_priority(
@@ -557,7 +561,7 @@ def locks_of(request: JobRequest | LaterRequest) -> tuple[str, ...]:
     )
 
 
-def needs_of(request: LaterRequest) -> Needs | None:
+def locks_keys_and_notes(request: LaterRequest) -> Needs | None:
     """Returns the locks, keys and notes of a job that the cluster submits later, such as a
     follow-up job, or None if it has none."""
     locks, keys, notes = locks_of(request), keys_of(request), notes_of(request)

@@ -18,17 +18,17 @@ import msgspec
 from msgspec import Raw
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.response_decryption import decrypt_payload
-from cluster.api.access.secrets_for_jobs import granted_names
+from cluster.api.access.secrets_for_jobs import granted_secret_names
 from cluster.api.jobs.lookup_and_listing import parse_job_id
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.durable.step_journal import Record
 from cluster.machine.shared_value_types import JobSpec
-from cluster.step_result_spilling import with_values
+from cluster.step_result_spilling import load_spilled
 from quorate.wire import durable as wire
 from quorate.wire.parsing import stored_secret_references as references
-from quorate.wire.schedule_logical_time import with_placeholders_quoted
+from quorate.wire.schedule_logical_time import quote_placeholders
 
 CACHED_JOBS_MAX = 256
 CACHED_NAMES_MAX = 100
@@ -57,19 +57,19 @@ async def with_data_quoted(
     """
     text = bytes(move.value) if isinstance(move.value, Raw) else b""
     if b"{{" in text:
-        text = with_placeholders_quoted(text)
+        text = quote_placeholders(text)
         move = msgspec.structs.replace(move, value=Raw(text))
     if not references.has_text_reference(text):
         return move
     names = _secret_names_in_payload(services, spec, decrypt_payload(services, payload))
     names |= await _secret_names_in_records(services, parse_job_id(move.job_id))
-    return msgspec.structs.replace(move, value=Raw(references.with_names_quoted(text, names)))
+    return msgspec.structs.replace(move, value=Raw(references.escape_refs_by_name(text, names)))
 
 
 def _secret_names_in_payload(services: Services, spec: JobSpec, payload: bytes) -> set[str]:
     """Returns the secret names that the payload mentions but that were not expanded in it."""
-    expanded = dict.fromkeys(granted_names(services, spec, payload), b"")
-    return references.mentioned_in(references.filled(payload, expanded))
+    expanded = dict.fromkeys(granted_secret_names(services, spec, payload), b"")
+    return references.mentioned_secret_names(references.fill_secrets(payload, expanded))
 
 
 async def _secret_names_in_records(services: Services, job_id: int) -> set[str]:
@@ -79,11 +79,13 @@ async def _secret_names_in_records(services: Services, job_id: int) -> set[str]:
     scan = _scans.pop(job_id, None)
     if scan is not None and scan.length <= len(records) and records[scan.length - 1] is scan.last:
         start, names = scan.length, {*scan.names}
-    slices = Slices(services.clock)
+    slices = TimeSlicer(services.clock)
     for batch in chunks_by_weight(records[start:], lambda part: sum([each.size for each in part])):
-        for record in await with_values(batch):
+        for record in await load_spilled(batch):
             await slices.step()
-            names |= references.mentioned_in(decrypt_payload(services, bytes(record.value)))
+            names |= references.mentioned_secret_names(
+                decrypt_payload(services, bytes(record.value))
+            )
     if records and len(names) <= CACHED_NAMES_MAX:
         _scans[job_id] = _Scan(len(records), records[-1], frozenset(names))
         if len(_scans) > CACHED_JOBS_MAX:

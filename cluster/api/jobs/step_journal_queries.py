@@ -22,7 +22,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.mailboxes.delivery import is_receive
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.views import JobView
-from cluster.step_result_spilling import with_values
+from cluster.step_result_spilling import load_spilled
 from quorate.wire.durable import STEP_BYTES_MAX, name_text
 from quorate.wire.jobs import TimelineEvent
 
@@ -40,7 +40,7 @@ def _decode_step_name(name: bytes) -> Any:
         return name.decode(errors="replace")
 
 
-async def function_of(services: Services, view: JobView) -> Function | None:
+async def find_step_journal(services: Services, view: JobView) -> Function | None:
     """Returns a job's saved steps and waits, from the state or else from this node's history."""
     row = services.raft.state.tables.functions.find(view.id)
     if row is None and lifecycle.is_finished(view.state):
@@ -88,7 +88,7 @@ async def copy_steps_command(
             "/queue",
             "saved steps cannot be copied to another tenant; choose a queue of the same tenant",
         )
-    return AdvanceFunctions(0, [Begin(0, 0, 0, tuple(await with_values(copied_records)))])
+    return AdvanceFunctions(0, [Begin(0, 0, 0, tuple(await load_spilled(copied_records)))])
 
 
 def is_suspended_for_capacity(view: JobView) -> bool:
@@ -100,7 +100,7 @@ def is_suspended_for_capacity(view: JobView) -> bool:
     return all(each.number != view.attempt for each in view.attempts or ())
 
 
-def waits_of(services: Services, view: JobView) -> Iterator[tuple[str, int]]:
+def describe_waits(services: Services, view: JobView) -> Iterator[tuple[str, int]]:
     """Yields a description and a deadline (0 if none) for each thing that a function waits for."""
     functions, now_ms = services.raft.state.tables.functions, services.raft.now_ms
     row = functions.find(view.id)
@@ -152,7 +152,7 @@ def _step_display_name(services: Services, name: bytes) -> str:
     )
 
 
-def add_waits(events: list[TimelineEvent], row: Function | None) -> None:
+def add_waited_event(events: list[TimelineEvent], row: Function | None) -> None:
     """Adds one `waited` event to the timeline that sums up all suspensions of the function."""
     if row is None or not row.times_away:
         return

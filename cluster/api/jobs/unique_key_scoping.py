@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from msgspec.structs import force_setattr
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import queue_scoped_key, unique_key_of
 from cluster.api.errors import require_level
@@ -52,7 +52,7 @@ async def _use_cache(services: Services, group: JobGroup, keys: list[str]) -> No
     """Turns a group's keys into cache keys. If the history has lost a cached result, the group
     replaces finished jobs instead of returning them."""
     queue, state, mode = group.spec.queue, services.raft.state, ON_CONFLICT_RETURN
-    envelopes, slices = services.data_keys.cipher_for_sealing(queue), Slices(services.clock)
+    envelopes, slices = services.data_keys.cipher_for_sealing(queue), TimeSlicer(services.clock)
     for position, key in enumerate(keys):
         await slices.step()
         client_key = unique_key_of(queue, key)

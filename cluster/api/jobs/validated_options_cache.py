@@ -2,9 +2,9 @@
 all jobs that repeat them.
 
 An application submits the same few tasks again and again, with different payloads. The node
-therefore derives a `Plan` once for each principal and set of options, through the general code in
-`fast_submission.py`. A later job with the same options needs only its payload checked and room in
-its queue.
+therefore derives a `ValidatedOptions` once for each principal and set of options, through the
+general code in `fast_submission.py`. A later job with the same options needs only its payload
+checked and room in its queue.
 
 Invariant: a plan is used only while its stamp equals the current one. The stamp covers everything
 in the state that the plan was derived from, so a changed key, declaration or limit applies to the
@@ -20,7 +20,7 @@ import msgspec
 from msgspec import UNSET, Raw, Struct, UnsetType
 from msgspec.structs import astuple
 
-from cluster.actors.proposals.quota_reservations import Quota
+from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import Principal
 from cluster.api.http.minimal_http import SubmissionHead
@@ -30,11 +30,11 @@ from cluster.api.jobs.fast_submission import fill_defaults, read_fast_submission
 from cluster.machine.commands import JobGroup
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.task_declarations import Declarations
-from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL
+from quorate.wire.parsing.flags_encoded_as_whitespace import EXPLICIT_NULL, NO_PAYLOAD
 from quorate.wire.parsing.job_fields import RetryRequest, Traceparent
 from quorate.wire.parsing.nesting_depth import SHALLOW_BYTES, is_too_deep
 from quorate.wire.parsing.stored_secret_references import EXPLICIT_SECRET
-from quorate.wire.parsing.trace_context_in_payload import with_origin
+from quorate.wire.parsing.trace_context_in_payload import with_traceparent
 
 PLANS_MAX = 1_024
 OPTIONS_BYTES_MAX = 2_048  # Of a request without its payload. With PLANS_MAX, it bounds the memory.
@@ -57,11 +57,11 @@ class _Job(Struct, forbid_unknown_fields=True, gc=False):
 _decode = msgspec.json.Decoder(tuple[_Job]).decode
 
 
-class Plan(NamedTuple):
+class ValidatedOptions(NamedTuple):
     """The cached spec and quotas for all jobs that one principal submits with the same options."""
 
     spec: JobSpec
-    quotas: Sequence[Quota]
+    quotas: Sequence[QuotaDemand]
     stamp: tuple[object, ...]
 
 
@@ -70,13 +70,13 @@ class ValidatedOptionsCache:
 
     def __init__(self, services: Services) -> None:
         self._services = services
-        self._plans: dict[tuple[object, ...], Plan] = {}
+        self._plans: dict[tuple[object, ...], ValidatedOptions] = {}
         settings = services.settings
         self._body_bytes_max = min(settings.request_max_bytes, settings.payload_max_bytes)
 
     def decode_single_job(
         self, principal: Principal, head: SubmissionHead, body: bytes
-    ) -> tuple[JobGroup, Sequence[Quota]] | None:
+    ) -> tuple[JobGroup, Sequence[QuotaDemand]] | None:
         """Returns the job in a batch of one, and the quotas that it counts against. Returns None
         for any other body, which the general code then reads. Raises what that code raises."""
         if head.length > self._body_bytes_max or EXPLICIT_SECRET in body:
@@ -87,13 +87,13 @@ class ValidatedOptionsCache:
                 body.decode()  # The decoder does not check the text of a payload.
         except (ValueError, RecursionError):
             return None
-        payload = ABSENT
+        payload = NO_PAYLOAD
         if job.payload is not UNSET:
             payload = bytes(job.payload)
-            if payload == ABSENT:
-                payload = NULL
+            if payload == NO_PAYLOAD:
+                payload = EXPLICIT_NULL
         if job.traceparent is not UNSET:
-            payload = with_origin(payload, job.traceparent)
+            payload = with_traceparent(payload, job.traceparent)
         size = len(payload)
         if size > self._body_bytes_max or (size > SHALLOW_BYTES and is_too_deep(payload)):
             return None
@@ -113,7 +113,9 @@ class ValidatedOptionsCache:
                 self._plans[key] = plan
         return JobGroup(plan.spec, [payload]), plan.quotas
 
-    def _derive(self, principal: Principal, head: SubmissionHead, body: bytes) -> Plan | None:
+    def _derive(
+        self, principal: Principal, head: SubmissionHead, body: bytes
+    ) -> ValidatedOptions | None:
         """Builds a plan through the general code. A plan with an empty stamp must not be cached."""
         services = self._services
         submission = read_fast_submission(head, body, services.clock.now_ms(), services.settings)
@@ -124,7 +126,7 @@ class ValidatedOptionsCache:
             return None
         spec = submission.groups[0].spec
         stamp = self._stamp(principal, spec.queue) if is_stable else ()
-        return Plan(spec, quotas_of(services, 1, {spec.queue: 1}), stamp)
+        return ValidatedOptions(spec, quotas_of(services, 1, {spec.queue: 1}), stamp)
 
     def _stamp(self, principal: Principal, queue: str) -> tuple[object, ...]:
         tables = self._services.raft.state.tables

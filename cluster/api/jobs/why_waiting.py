@@ -12,23 +12,23 @@ from typing import Literal
 from cluster.actors.services_for_api import Services
 from cluster.api.access.payload_redaction import visible_error
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.response_decryption import plain_text
+from cluster.api.access.response_decryption import decrypted_text
 from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import task_name_for_caller, without_tenant
-from cluster.api.endpoint_framework import Call, Query, Routes
-from cluster.api.job_rendering import time_field, time_text, worker_text
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
+from cluster.api.job_rendering import format_worker_id, time_field, time_text
 from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id
 from cluster.api.jobs.step_journal_queries import (
     NO_ROOM_MESSAGE,
+    describe_waits,
     is_suspended_for_capacity,
-    waits_of,
 )
 from cluster.machine import views
 from cluster.machine.access.tenant_task_names import tenant_task_name
 from cluster.machine.jobs import lifecycle, wait_reasons
-from cluster.machine.jobs.assignment_limit_checks import Demand
+from cluster.machine.jobs.assignment_limit_checks import LimitCheck
 from cluster.machine.limits.circuit_breakers import breaker_of
-from cluster.machine.limits.table import Subject, rate_text
+from cluster.machine.limits.table import LimitSubject, rate_text
 from cluster.machine.locks import Lock
 from cluster.machine.queue_and_task_controls import ALL_QUEUES
 from cluster.machine.views import JobView
@@ -42,9 +42,9 @@ from cluster.machine.workers.job_requirements import (
 )
 from cluster.policy.dispatch import blocking_gates
 from cluster.policy.load_shedding import HELD_PRIORITY_MIN
-from cluster.projections.gate_facts_from_job_view import facts_of
+from cluster.projections.gate_facts_from_job_view import gate_inputs_of
 from quorate.wire.jobs import Obstacle, StartEstimate, Why
-from quorate.wire.parsing.app_release_label import RELEASE
+from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 from quorate.wire.parsing.size_limits import ATTEMPTS_SKIPPED_MIN
 
 routes = Routes("jobs")
@@ -84,7 +84,7 @@ NAMES_COMPARED_MAX = 100  # on each side of the name's position in sorted order
     need=READ_QUEUE,
     is_frequent=True,
 )
-async def why_job(call: Call[None, Query]) -> Why:
+async def why_job(call: ApiRequest[None, Query]) -> Why:
     services = call.services
     view = await find_job(services, parse_job_id(call.path("job_id")))
     status = lifecycle.STATUS[view.state]
@@ -128,7 +128,7 @@ def _not_due_obstacles(services: Services, view: JobView) -> Iterator[Obstacle]:
             "passes",
         )
     elif view.run_at_ms == lifecycle.BLOCKED_DUE_MS:
-        ids = wait_reasons.waits_for(services.raft.state, view.id)
+        ids = wait_reasons.blocking_job_ids(services.raft.state, view.id)
         ids_text = ", ".join(map(str, ids[:10])) + (" ..." if len(ids) > 10 else "")
         if wait_reasons.is_behind_dead_letter(services.raft.state, view.id):
             text = f"it waits until job {ids_text}, a dead letter, is retried or purged"
@@ -140,20 +140,20 @@ def _not_due_obstacles(services: Services, view: JobView) -> Iterator[Obstacle]:
     elif view.state == lifecycle.SCHEDULED:
         yield Obstacle("scheduled", f"it is due at {until}", "passes", time_field(view.run_at_ms))
     elif view.is_away:
-        for text, due_ms in waits_of(services, view):
+        for text, due_ms in describe_waits(services, view):
             yield Obstacle("waiting", text, "passes", time_field(due_ms))
     elif is_suspended_for_capacity(view):
         text = f"its first step has not started: {NO_ROOM_MESSAGE}. It asks again at {until}"
         yield Obstacle("waiting", text, "passes", time_field(view.run_at_ms))
     elif view.state == lifecycle.RETRYING:
-        message = visible_error(plain_text(services, view.error_message))
+        message = visible_error(decrypted_text(services, view.error_message))
         error_text = ": ".join(part for part in (view.error_type, message) if part)[:200]
         text = f"attempt {view.attempt} failed ({error_text}); the next one is due at {until}"
         yield Obstacle("retrying", text, "passes", time_field(view.run_at_ms))
 
 
 def _locks(services: Services, view: JobView) -> list[Lock]:
-    return wait_reasons.taken_locks(services.raft.state, view.id)[:10]
+    return wait_reasons.blocking_locks(services.raft.state, view.id)[:10]
 
 
 def _closed_gates(services: Services, view: JobView) -> Iterator[Obstacle]:
@@ -164,7 +164,7 @@ def _closed_gates(services: Services, view: JobView) -> Iterator[Obstacle]:
     blocking_limits = (
         wait_reasons.blocking_limits(state, view, now_ms) if view.state == lifecycle.READY else []
     )
-    for gate in blocking_gates(facts_of(view)):
+    for gate in blocking_gates(gate_inputs_of(view)):
         if gate in _OBSTACLE_OF_GATE:
             yield _OBSTACLE_OF_GATE[gate](services, view)
         for demand in blocking_limits:
@@ -191,14 +191,14 @@ def _paused(services: Services, kind: Literal["queue", "task"], queue: str, name
     return Obstacle(f"{kind}_paused", text, "operator")
 
 
-def _limit(services: Services, gate: str, demand: Demand) -> Obstacle:
+def _limit(services: Services, gate: str, demand: LimitCheck) -> Obstacle:
     limit, subject, running, cost = demand
     subject_label = _subject_label(subject)
     if limit.paused_ms:
         note = f": {limit.note}" if limit.note else ""
         text = f"{subject_label} is paused since {time_text(limit.paused_ms)}{note}"
         return Obstacle(gate, text, "operator")
-    opens_ms = wait_reasons.opens_ms(services.raft.state, demand)
+    opens_ms = wait_reasons.next_start_ms(services.raft.state, demand)
     if not opens_ms:
         text = (
             f"{subject_label} has a concurrency limit of {limit.concurrency}, and is running "
@@ -213,7 +213,7 @@ def _limit(services: Services, gate: str, demand: Demand) -> Obstacle:
     return Obstacle(gate, text, "passes", time_field(opens_ms))
 
 
-def _open_breaker(services: Services, demand: Demand) -> Obstacle:
+def _open_breaker(services: Services, demand: LimitCheck) -> Obstacle:
     """Describes an open circuit breaker, with its running probe job or the time of the next."""
     breaker = views.breaker(services.raft.state, demand.subject)
     assert breaker is not None
@@ -227,7 +227,7 @@ def _open_breaker(services: Services, demand: Demand) -> Obstacle:
         return Obstacle(
             "breaker_open", f"{text}job {breaker.probe_id} is running as a probe", "passes"
         )
-    opens_ms = wait_reasons.opens_ms(services.raft.state, demand)
+    opens_ms = wait_reasons.next_start_ms(services.raft.state, demand)
     text += f"the next probe job starts at {time_text(opens_ms)}"
     return Obstacle("breaker_open", text, "passes", time_field(opens_ms))
 
@@ -284,7 +284,7 @@ def _requirement_obstacle(services: Services, view: JobView) -> Obstacle | None:
     release, text = release_of(view.wants), view.unmet
     if release and not text:
         workers = table.first_workers(services.raft.state, WORKERS_SCANNED_MAX)
-        if all(worker.spec.labels.get(RELEASE) != release for worker in workers):
+        if all(worker.spec.labels.get(RELEASE_LABEL) != release for worker in workers):
             text = f"{NO_RELEASE}{release} yet"
     if not text.startswith(NO_RELEASE):
         return Obstacle("no_worker", text, "operator") if text else None
@@ -364,9 +364,8 @@ def _explain_start(services: Services, view: JobView) -> str:
         return f"it never started: {error or lifecycle.STATUS[view.state]}{notes}"
     worker = table.worker(services.raft.state, view.worker_id)
     name = f" ({worker.spec.name})" if worker is not None else ""
-    where = (
-        f"{worker_text(view.worker_id)}{name}, which takes queue {without_tenant(view.spec.queue)}"
-    )
+    queue_name = without_tenant(view.spec.queue)
+    where = f"{format_worker_id(view.worker_id)}{name}, which takes queue {queue_name}"
     if view.wants is not None:
         where += _requirements_text(view.wants)
     waited_s = max(view.started_ms - view.run_at_ms, 0) / 1000
@@ -381,7 +380,7 @@ def _explain_start(services: Services, view: JobView) -> str:
         ]
         text += f"; it waits for {', '.join(things[:10])}"
     if view.state == lifecycle.RUNNING:
-        text += "".join(f"; {waits}" for waits, _ in waits_of(services, view))
+        text += "".join(f"; {waits}" for waits, _ in describe_waits(services, view))
     first = services.raft.state.first_attempt(view.id)
     if first > 1 and view.attempt >= ATTEMPTS_SKIPPED_MIN:
         text += "; the job was restored from a backup, and a restore skips attempt numbers"
@@ -404,10 +403,16 @@ def _explain_late_start(services: Services, view: JobView, worker: table.WorkerV
     that joined late. If there were none, the job waited behind other jobs."""
     state, queue, task = services.raft.state, view.spec.queue, view.spec.name
     keys = [
-        Subject("key", *each) for key in view.keys for each in ((key.name, key.value), (key.name,))
+        LimitSubject("key", *each)
+        for key in view.keys
+        for each in ((key.name, key.value), (key.name,))
     ]
-    subjects = [Subject("queue", queue), Subject("queue", ALL_QUEUES), Subject("task", task)]
-    subjects += [Subject("task", tenant_task_name((queue, task))), *keys]
+    subjects = [
+        LimitSubject("queue", queue),
+        LimitSubject("queue", ALL_QUEUES),
+        LimitSubject("task", task),
+    ]
+    subjects += [LimitSubject("task", tenant_task_name((queue, task))), *keys]
     subjects += [breaker_of(subject) for subject in subjects[2:]]
     causes = []
     for subject, _, until_ms, note in services.pause_intervals.between(
@@ -428,12 +433,12 @@ def _explain_late_start(services: Services, view: JobView, worker: table.WorkerV
     return f"it waited for {what} behind other jobs{limits_text}"
 
 
-def _subject_label(subject: Subject) -> str:
+def _subject_label(subject: LimitSubject) -> str:
     kind = subject.kind if subject.kind not in ("key", "breaker") else ""
     return " ".join(filter(None, (kind, task_name_for_caller(subject.name), subject.value)))
 
 
-def _limit_text(demand: Demand) -> str:
+def _limit_text(demand: LimitCheck) -> str:
     limit = demand.limit
     if limit.kind == "breaker":
         return ""

@@ -22,14 +22,14 @@ from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from quorate.wire.durable import Move
 from quorate.wire.mailboxes import NAME_PATTERN, NAME_RULE, VALUE_BYTES_MAX
-from quorate.wire.parsing.flags_encoded_as_whitespace import NULL
+from quorate.wire.parsing.flags_encoded_as_whitespace import EXPLICIT_NULL
 from quorate.wire.parsing.nesting_depth import is_too_deep
-from quorate.wire.parsing.stored_secret_references import quoted
+from quorate.wire.parsing.stored_secret_references import escape_secret_refs
 
 MAILBOX_KINDS = frozenset(("receive", "reply", "reject", "give_back", "publish", "close_mailbox"))
 
 
-def mailbox_move(services: Services, now_ms: int, job_id: int, move: Move) -> JournalOperation:
+def mailbox_operation(services: Services, now_ms: int, job_id: int, move: Move) -> JournalOperation:
     """Validates one mailbox operation and builds its record for the log. Raises ProblemError."""
     require_level(services.raft.feature_level, LEVEL_12, "mailboxes need")
     move_identity = job_id, move.attempt, move.number
@@ -41,7 +41,7 @@ def mailbox_move(services: Services, now_ms: int, job_id: int, move: Move) -> Jo
         topics = tuple(TOPIC_PREFIX + name for name in _validated_names(move))
         due_ms = now_ms + to_ms(move.seconds) if to_ms(move.seconds) else 0
         return Await(*move_identity, Wait(move.wait, bytes(move.name), due_ms, topics, move.began))
-    value = NULL if move.value is UNSET else bytes(move.value)
+    value = EXPLICIT_NULL if move.value is UNSET else bytes(move.value)
     if len(value) > VALUE_BYTES_MAX:
         text = (
             f"The value has {len(value):,} bytes, and {VALUE_BYTES_MAX:,} are allowed. Store the "
@@ -51,8 +51,8 @@ def mailbox_move(services: Services, now_ms: int, job_id: int, move: Move) -> Jo
     if is_too_deep(value):
         raise ProblemError("validation", "The value is nested too deeply.")
     if move.kind == "publish":
-        return Publish(*move_identity, _validated_names(move)[0], quoted(value))
-    return Reply(*move_identity, move.wait, quoted(value), move.kind == "reject")
+        return Publish(*move_identity, _validated_names(move)[0], escape_secret_refs(value))
+    return Reply(*move_identity, move.wait, escape_secret_refs(value), move.kind == "reject")
 
 
 def _validated_names(move: Move) -> list[str]:

@@ -14,12 +14,12 @@ from msgspec import Meta
 from cluster.actors.proposals.audit_context import single_audit_entry
 from cluster.actors.proposals.submission_merging import is_mergeable
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import request_key_of, require_follow_ups, scope_unique_keys
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import Header
-from cluster.api.errors import ProblemError, refusal
+from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.http.idempotency import idempotency_key
 from cluster.api.jobs.admission import admit, count_by_queue, quotas_of
 from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes, key_and_note_commands
@@ -37,7 +37,7 @@ from cluster.machine.commands import (
 from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.feature_level_support import COMMAND_LEVELS, LEVEL_10
 from cluster.machine.jobs.keys.outbox_deduplication import NUMBERED_PREFIX, numbered_key
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_prior_result
 from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup
 from cluster.machine.jobs.storage.bulk_request_costs import ROW_COST, cancel_cost
 from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, PRINTABLE
@@ -65,7 +65,7 @@ KEY_NUMBER = Header(
 PREFER = Header("Prefer", "With `return=minimal`, the response has only the first and last id.")
 
 
-class RequestKey(NamedTuple):
+class IdempotencyKey(NamedTuple):
     """An idempotency key with its request's fingerprint and its TTL. `key` is empty if absent."""
 
     key: str = ""
@@ -73,7 +73,7 @@ class RequestKey(NamedTuple):
     ttl_ms: int = 0
 
 
-class AtomicBatchKey(RequestKey):
+class AtomicBatchKey(IdempotencyKey):
     """The idempotency key of an atomic batch."""
 
     __slots__ = ()
@@ -84,7 +84,7 @@ class AtomicBatchKey(RequestKey):
         return self.key.startswith(NUMBERED_PREFIX)
 
 
-NO_KEY = RequestKey()
+NO_KEY = IdempotencyKey()
 CAPACITY_ERRORS = frozenset({"queue_full", "memory_full", "too_busy", "quota_exceeded"})
 PART_JOBS = 1_000
 # The work that a bulk request may cause per second under full load, in the unit of `cancel_cost`.
@@ -94,7 +94,7 @@ BULK_TIMEOUT_S = 60.0  # the timeout of clients and forwarding nodes for a bulk 
 _NUMBERED_KEY = re.compile(r"([0-9A-Za-z_-]{1,100})\.(0|[1-9][0-9]{0,14})")
 
 
-def request_key(request: web.Request, raw: bytes, services: Services) -> RequestKey:
+def request_key(request: web.Request, raw: bytes, services: Services) -> IdempotencyKey:
     """Returns the request's idempotency key. Raises ProblemError when a header is malformed."""
     ttl_ms, key = _ttl_ms(request, services), idempotency_key(request)
     if not key:
@@ -103,7 +103,7 @@ def request_key(request: web.Request, raw: bytes, services: Services) -> Request
     if number is not None:
         return _parse_numbered_key(key, number, ttl_ms, services)
     fingerprint = fingerprint_of(f"{request.method} {request.path}", raw)
-    return RequestKey(request_key_of(key), fingerprint, ttl_ms)
+    return IdempotencyKey(request_key_of(key), fingerprint, ttl_ms)
 
 
 def fingerprint_of(method_and_path: str, raw: bytes) -> int:
@@ -150,7 +150,7 @@ async def propose(services: Services, command: Command) -> Any:
     require_follow_ups(services.raft.state, command)
     result: Result = await services.proposer.propose(command)
     if isinstance(result, Rejected):
-        raise refusal(result, about=command)
+        raise problem_from_rejection(result, about=command)
     return result
 
 
@@ -191,7 +191,7 @@ async def throttle_bulk(services: Services, seconds: float, began_ms: int) -> No
 async def submit(
     services: Services,
     groups: list[JobGroup],
-    key: RequestKey,
+    key: IdempotencyKey,
     keys: Sequence[KeysOrNotes] = (),
     steps: AdvanceFunctions | None = None,
 ) -> Submitted:
@@ -204,7 +204,7 @@ async def submit(
 async def submit_admitted(
     services: Services,
     groups: list[JobGroup],
-    key: RequestKey,
+    key: IdempotencyKey,
     keys: Sequence[KeysOrNotes] = (),
     steps: AdvanceFunctions | None = None,
 ) -> Submitted:
@@ -227,12 +227,14 @@ async def submit_admitted(
 async def _create(
     services: Services,
     groups: list[JobGroup],
-    key: RequestKey,
+    key: IdempotencyKey,
     keys: Sequence[KeysOrNotes],
     steps: AdvanceFunctions | None,
 ) -> Submitted:
     attachments = (
-        await Slices(services.clock).run(key_and_note_commands(services, keys)) if any(keys) else []
+        await TimeSlicer(services.clock).run(key_and_note_commands(services, keys))
+        if any(keys)
+        else []
     )
     if steps is not None:
         attachments.append(steps)
@@ -250,14 +252,18 @@ async def _create(
     elif not (key.key or attachments) and len(groups) == 1 and is_mergeable(groups[0]):
         result = await services.submissions.submit(groups[0])
     else:
-        result = await services.submissions.submit_command(command_of(groups, key), *attachments)
+        result = await services.submissions.submit_command(
+            build_submit_command(groups, key), *attachments
+        )
     if isinstance(result, Rejected):
-        raise refusal(result)
+        raise problem_from_rejection(result)
     assert isinstance(result, Submitted)
     return result
 
 
-def command_of(groups: list[JobGroup], key: tuple[str, int, int]) -> SubmitJobs | SubmitMixed:
+def build_submit_command(
+    groups: list[JobGroup], key: tuple[str, int, int]
+) -> SubmitJobs | SubmitMixed:
     if any(type(group) is MixedGroup for group in groups):
         return SubmitMixed(cast(list[MixedGroup], groups), *key)  # plain groups lack `priorities`
     return SubmitJobs(groups, *key)
@@ -272,7 +278,7 @@ def _split_by_priority(groups: list[JobGroup]) -> list[JobGroup]:
     ]
 
 
-async def earlier_result(services: Services, key: RequestKey) -> Submitted | None:
+async def earlier_result(services: Services, key: IdempotencyKey) -> Submitted | None:
     """Returns the earlier result for this idempotency key, or None.
 
     A repeated request must get its first response even if its run_at has passed or the queue has
@@ -292,20 +298,20 @@ async def earlier_result(services: Services, key: RequestKey) -> Submitted | Non
 def earlier_local_result(services: Services, key: AtomicBatchKey) -> Submitted | None:
     """Returns the earlier result for this key from the local state, without a proposal. This is
     safe for clients that repeat the request until they get a response."""
-    found = find_request(services.raft.state, SubmitJobs([], key.key, key.fingerprint))
+    found = find_prior_result(services.raft.state, SubmitJobs([], key.key, key.fingerprint))
     if isinstance(found, Rejected):
-        raise refusal(found)
+        raise problem_from_rejection(found)
     return found
 
 
 async def earlier_result_if_full(
-    services: Services, key: RequestKey, problem: ProblemError
+    services: Services, key: IdempotencyKey, problem: ProblemError
 ) -> Submitted | None:
     """Returns the earlier result for this key if `problem` is about a lack of capacity."""
     return await earlier_result(services, key) if problem.code in CAPACITY_ERRORS else None
 
 
-def ids_of(result: Submitted) -> Sequence[int]:
+def submitted_ids(result: Submitted) -> Sequence[int]:
     """Returns the ids of a submission, in its order; 0 stands for a refused unique key."""
     if result.ids is not None:
         return result.ids

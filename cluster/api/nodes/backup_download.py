@@ -10,17 +10,17 @@ from functools import partial
 from aiohttp import web
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.auth_middleware import GUARD
+from cluster.api.access.auth_middleware import AUTH_MIDDLEWARE
 from cluster.api.access.role_permissions import ADMIN
-from cluster.api.endpoint_framework import HISTORY_HEADER, Call, Consistency, Query, Routes
+from cluster.api.endpoint_framework import HISTORY_HEADER, ApiRequest, Consistency, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.http.consistency import read_barrier
-from cluster.api.http.sendfile_responses import send
+from cluster.api.http.sendfile_responses import send_file_parts
 from cluster.backup import BackupError
 from cluster.backup.raft_log_download import LogExport
-from cluster.backup.take_backup import OpenBackup, take
-from cluster.backup.tar_format import size_of
-from cluster.consensus_settings import backup_name
+from cluster.backup.take_backup import OpenBackup, create_backup
+from cluster.backup.tar_format import tar_size
+from cluster.consensus_settings import backup_folder_name
 from quorate.wire.parsing.job_fields import Instant
 
 routes = Routes("cluster")
@@ -54,13 +54,13 @@ class LogQuery(Query, forbid_unknown_fields=True, frozen=True):
     local=True,
     problems=("backup_failed", "no_quorum"),
 )
-async def backup(call: Call[None, BackupQuery]) -> web.StreamResponse:
+async def backup(call: ApiRequest[None, BackupQuery]) -> web.StreamResponse:
     services, query = call.services, call.query
     if query.consistency == "linearizable":
         await read_barrier(services)
-        await call.request.app[GUARD].check_again(call.request)
+        await call.request.app[AUTH_MIDDLEWARE].check_again(call.request)
     try:
-        open_backup = await take(
+        open_backup = await create_backup(
             services.backups,
             services.raft.state,
             services.clock.now_ms(),
@@ -79,7 +79,9 @@ async def backup(call: Call[None, BackupQuery]) -> web.StreamResponse:
                 **history_headers,
             }
         )
-        return await send(call.request, response, open_backup.parts(), size_of(manifest))
+        return await send_file_parts(
+            call.request, response, open_backup.parts(), tar_size(manifest)
+        )
 
 
 @routes.add(
@@ -91,11 +93,11 @@ async def backup(call: Call[None, BackupQuery]) -> web.StreamResponse:
     local=True,
     problems=("backup_failed",),
 )
-async def node_log(call: Call[None, LogQuery]) -> web.StreamResponse:
+async def node_log(call: ApiRequest[None, LogQuery]) -> web.StreamResponse:
     """`quorate bisect` reads this tar file. It contains payloads."""
     services, since = call.services, call.query.since
     folder = services.settings.backup_folder
-    backups = folder / backup_name(services.raft.consensus) if folder is not None else None
+    backups = folder / backup_folder_name(services.raft.consensus) if folder is not None else None
     since_ms = since.timestamp() * 1000 if since is not None else None
     try:
         log = await asyncio.to_thread(LogExport, services.settings.data, since_ms, backups)
@@ -104,7 +106,7 @@ async def node_log(call: Call[None, LogQuery]) -> web.StreamResponse:
     with closing(log):
         headers = {"Content-Type": MEDIA, LOG_FROM_HEADER: str(log.from_ms)}
         response = web.StreamResponse(headers=headers)
-        return await send(
+        return await send_file_parts(
             call.request, response, log.parts(), log.size, partial(_throttle_s, services)
         )
 

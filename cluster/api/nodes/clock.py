@@ -5,8 +5,8 @@ from __future__ import annotations
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.time.clock_skew_monitor import ClockAnswer
-from cluster.api.access.role_permissions import ADMIN, OPEN, READ, Need
-from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.access.role_permissions import ADMIN, OPEN, READ, RequiredPermission
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.http.consistency import confirm_leadership
 from cluster.api.job_rendering import time_field
 from cluster.api.nodes.cluster_status_and_leadership import ClusterQuery
@@ -54,7 +54,7 @@ def _status(services: Services) -> ClockView:
     "Compare the clock of this node, or of the leader, with the other nodes' clocks",
     need=READ,
 )
-async def get_clock(call: Call[None, ClusterQuery]) -> ClockView:
+async def get_clock(call: ApiRequest[None, ClusterQuery]) -> ClockView:
     return _status(call.services)
 
 
@@ -62,9 +62,9 @@ async def get_clock(call: Call[None, ClusterQuery]) -> ClockView:
     "POST",
     "/v1/cluster/clock/accept",
     "Accept the leader's wall clock although it jumped or differs from the other nodes' clocks",
-    need=Need(("operate",), audit_action="accept clock"),
+    need=RequiredPermission(("operate",), audit_action="accept clock"),
 )
-async def accept_clock(call: Call[None, Query]) -> ClockView:
+async def accept_clock(call: ApiRequest[None, Query]) -> ClockView:
     """Jobs and schedules that became due through the jump start immediately. If the clock is not
     currently refused, nothing happens."""
     # Confirm leadership first, or a deposed leader would change its own clock.
@@ -81,7 +81,7 @@ async def accept_clock(call: Call[None, Query]) -> ClockView:
     body_optional=True,
     problems=("feature_level",),
 )
-async def correct_clock(call: Call[ClockCorrectionRequest, Query]) -> ClockCorrectionView:
+async def correct_clock(call: ApiRequest[ClockCorrectionRequest, Query]) -> ClockCorrectionView:
     """Schedules continue from the point where the time went wrong, and runs that started early are
     not repeated. Delays and retries keep their remaining time. A refused wall clock is accepted."""
     await confirm_leadership(call.proof)
@@ -106,5 +106,5 @@ async def correct_clock(call: Call[ClockCorrectionRequest, Query]) -> ClockCorre
     need=OPEN,
     local=True,
 )
-async def get_reading(call: Call[None, Query]) -> ClockAnswer:
+async def get_reading(call: ApiRequest[None, Query]) -> ClockAnswer:
     return call.services.clocks.answer()

@@ -5,11 +5,11 @@ from __future__ import annotations
 from cluster.actors.maintenance.feature_level_upgrader import UpgradeRefused
 from cluster.actors.services_for_api import Services
 from cluster.api.access.auth_middleware import access_state
-from cluster.api.access.role_permissions import ADMIN, READ_QUEUE, Need
-from cluster.api.endpoint_framework import Call, Consistency, Query, ReadQuery, Routes
+from cluster.api.access.role_permissions import ADMIN, READ_QUEUE, RequiredPermission
+from cluster.api.endpoint_framework import ApiRequest, Consistency, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
-from cluster.api.nodes.health import failing_checks, warnings_of
-from cluster.api.nodes.members import generation, members_of, regions_view
+from cluster.api.nodes.health import failing_checks, node_warnings
+from cluster.api.nodes.members import current_generation, members_view, regions_view
 from cluster.consensus import TransferError
 from cluster.machine import views
 from quorate.wire.cluster import (
@@ -39,7 +39,7 @@ _TOP_LEVEL_FIELDS = frozenset(ClusterAnswer.__struct_fields__) | {"leader_http",
     "Show the cluster's status as this node, or the leader, sees it",
     need=READ_QUEUE,
 )
-async def get_cluster(call: Call[None, ClusterQuery]) -> ClusterAnswer:
+async def get_cluster(call: ApiRequest[None, ClusterQuery]) -> ClusterAnswer:
     raft = call.services.raft
     status = raft.status()
     return ClusterAnswer(
@@ -59,10 +59,10 @@ async def get_cluster(call: Call[None, ClusterQuery]) -> ClusterAnswer:
         access="off"
         if views.access_activation(access_state(call.request, call.services)) is None
         else "on",
-        members=members_of(call.services),
-        warnings=warnings_of(call.services),
+        members=members_view(call.services),
+        warnings=node_warnings(call.services),
         consensus={name: value for name, value in status.items() if name not in _TOP_LEVEL_FIELDS},
-        generation=generation(call.services),
+        generation=current_generation(call.services),
         regions=regions_view(call.services),
     )
 
@@ -71,12 +71,14 @@ async def get_cluster(call: Call[None, ClusterQuery]) -> ClusterAnswer:
     "POST",
     "/v1/cluster/transfer",
     "Hand leadership to another member",
-    need=Need(("operate",), audit_action="hand over leadership", ends_leadership=True),
+    need=RequiredPermission(
+        ("operate",), audit_action="hand over leadership", ends_leadership=True
+    ),
     body_optional=True,
     transfers_leadership=True,
     problems=("transfer_failed",),
 )
-async def transfer(call: Call[TransferRequest, Query]) -> TransferAnswer:
+async def transfer(call: ApiRequest[TransferRequest, Query]) -> TransferAnswer:
     try:
         leader_id = await call.services.raft.transfer(call.body.to)
     except TransferError as error:
@@ -103,7 +105,7 @@ def _feature_level(services: Services) -> FeatureLevelAnswer:
     body_optional=True,
     problems=("upgrade_refused",),
 )
-async def upgrade(call: Call[UpgradeRequest, Query]) -> UpgradeAnswer:
+async def upgrade(call: ApiRequest[UpgradeRequest, Query]) -> UpgradeAnswer:
     """Raises the level without waiting for `feature_level_delay_seconds`. Unless all members are
     connected and support the level, the request is refused with all the reasons."""
     request, raft = call.body, call.services.raft

@@ -9,7 +9,7 @@ from aiohttp import web
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import READ
-from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.consensus import ReadError
 from cluster.machine import views
@@ -22,7 +22,7 @@ QUEUES_MANY = 1_000
 CATCH_UP_MS = 500
 
 
-async def stats_of(services: Services) -> bytes:
+async def encode_stats(services: Services) -> bytes:
     """Encodes the cluster's counts from this node's state. Uses a thread if there are many
     queues."""
     raft = services.raft
@@ -31,10 +31,10 @@ async def stats_of(services: Services) -> bytes:
         views.queue_counts(state), views.jobs_by_status(state), views.totals(state)
     )  # fmt: skip
     other_fields = (
-        totals, views.slots(state), by_status["running"], views.dead_count(state),
+        totals, views.total_slots(state), by_status["running"], views.dead_count(state),
         raft.leader_http, raft.applied_index,
     )  # fmt: skip
-    workers = views.active_workers(state)
+    workers = views.active_worker_count(state)
 
     def write() -> bytes:
         found = queues()
@@ -46,8 +46,8 @@ async def stats_of(services: Services) -> bytes:
 
 
 @routes.add("GET", "/v1/stats", "Count jobs, queues and workers", need=READ, answer=StatsAnswer)
-async def get_stats(call: Call[None, Query]) -> bytes:
-    return await stats_of(call.services)
+async def get_stats(call: ApiRequest[None, Query]) -> bytes:
+    return await encode_stats(call.services)
 
 
 @routes.add(
@@ -58,7 +58,7 @@ async def get_stats(call: Call[None, Query]) -> bytes:
     response_media_type="text/plain",
     local=True,
 )
-async def get_metrics(call: Call[None, Query]) -> web.Response:
+async def get_metrics(call: ApiRequest[None, Query]) -> web.Response:
     metrics, raft = call.services.metrics, call.services.raft
     # `caught_up` only covers the commits that this node has heard of.
     if metrics.is_catching_up and raft.caught_up:

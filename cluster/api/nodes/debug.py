@@ -16,13 +16,13 @@ from typing import Any
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import OPERATE
-from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.job_rendering import time_field
-from cluster.api.nodes.health import checks_of, warnings_of
+from cluster.api.nodes.health import node_warnings, readiness_checks
 from cluster.settings import Settings
 from cluster.vitals.event_loop_watchdog import task_stacks, thread_stacks
 from quorate.wire.health import DebugAnswer, DebugFile
-from quorate.wire.installed_package_version import release_of
+from quorate.wire.installed_package_version import package_version
 
 routes = Routes("health")
 
@@ -47,7 +47,7 @@ PACKAGES = (
     need=OPERATE,
     local=True,
 )
-async def get_debug(call: Call[None, Query]) -> DebugAnswer:
+async def get_debug(call: ApiRequest[None, Query]) -> DebugAnswer:
     services = call.services
     files = await asyncio.to_thread(files_in, services.settings.data)
     tasks, task_lines = task_stacks()
@@ -56,8 +56,8 @@ async def get_debug(call: Call[None, Query]) -> DebugAnswer:
         at=time_field(services.clock.now_ms()),
         versions=_versions(services),
         settings=services.settings.public(),
-        readiness=checks_of(services),
-        warnings=warnings_of(services),
+        readiness=readiness_checks(services),
+        warnings=node_warnings(services),
         status=services.raft.status(),
         queues=services.vitals.queues(),
         process=_process(services),
@@ -92,7 +92,7 @@ def _versions(services: Services) -> dict[str, str]:
         "releases": services.clocks.releases,
     }
     for package in PACKAGES:
-        found[package] = release_of(package, "not installed")
+        found[package] = package_version(package, "not installed")
     return found
 
 

@@ -9,7 +9,7 @@ from cluster.api.access.principals import PRINCIPAL, UNAUTHENTICATED
 from cluster.api.access.role_permissions import OPEN
 from cluster.api.access.secrets_for_jobs import secret_warnings
 from cluster.api.channels import channel_warnings
-from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.machine import views
 from quorate.wire.health import HealthAnswer
@@ -24,7 +24,7 @@ class ReadyQuery(Query, forbid_unknown_fields=True, frozen=True):
     verbose: str | None = None
 
 
-def warnings_of(services: Services) -> list[str]:
+def node_warnings(services: Services) -> list[str]:
     """Returns this node's warnings for operators, one sentence each."""
     return [
         *access_warnings(services),
@@ -45,7 +45,7 @@ def warnings_of(services: Services) -> list[str]:
 @routes.add(
     "GET", "/livez", "Liveness probe: check that the event loop responds", need=OPEN, local=True
 )
-async def livez(call: Call[None, Query]) -> HealthAnswer:
+async def livez(call: ApiRequest[None, Query]) -> HealthAnswer:
     return HealthAnswer("ok")
 
 
@@ -57,7 +57,7 @@ async def livez(call: Call[None, Query]) -> HealthAnswer:
     local=True,
     problems=("not_ready",),
 )
-async def readyz(call: Call[None, ReadyQuery]) -> HealthAnswer:
+async def readyz(call: ApiRequest[None, ReadyQuery]) -> HealthAnswer:
     failures = failing_checks(call.services)
     if failures:
         raise ProblemError("not_ready", failures)
@@ -65,12 +65,12 @@ async def readyz(call: Call[None, ReadyQuery]) -> HealthAnswer:
     public_warnings = call.services.step_capacity.warnings()
     if call.query.verbose is None:
         return HealthAnswer("ok", warnings=public_warnings or None)
-    checks = {name: not reason for name, reason in checks_of(call.services).items()}
+    checks = {name: not reason for name, reason in readiness_checks(call.services).items()}
     # Warnings name other nodes, addresses and folders.
     return HealthAnswer(
         "ok",
         checks,
-        public_warnings if PRINCIPAL.get() == UNAUTHENTICATED else warnings_of(call.services),
+        public_warnings if PRINCIPAL.get() == UNAUTHENTICATED else node_warnings(call.services),
     )
 
 
@@ -78,7 +78,7 @@ async def readyz(call: Call[None, ReadyQuery]) -> HealthAnswer:
 # The readiness checks of a node. Each failed check gives a reason.
 
 
-def checks_of(services: Services) -> dict[str, str]:
+def readiness_checks(services: Services) -> dict[str, str]:
     """Maps each check's name to the reason why it fails, or to "" if it passes."""
     checks = {
         "leader_known": _leader_known(services),
@@ -94,7 +94,7 @@ def checks_of(services: Services) -> dict[str, str]:
 
 def failing_checks(services: Services) -> str:
     """Returns the failed checks in one line, or "" if the node is ready."""
-    checks = checks_of(services)
+    checks = readiness_checks(services)
     return "; ".join(f"{name}: {reason}" for name, reason in checks.items() if reason)
 
 

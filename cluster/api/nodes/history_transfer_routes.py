@@ -8,14 +8,14 @@ from aiohttp import web
 from msgspec import Meta, Struct
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.role_permissions import NODE, Need
-from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.access.role_permissions import NODE, RequiredPermission
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
 from cluster.api.nodes.peer_history_client import HISTORY_PATH, TRANSFER_PATH
 from cluster.history.transfer.fsynced_history_range import durable_range
 from cluster.history.transfer.gaps import LogCursor
-from cluster.history.transfer.send_and_receive_thread import BusyError, RangeMissingError
+from cluster.history.transfer.send_and_receive_thread import HistoryBusyError, RangeMissingError
 from quorate.wire.base import Time
 
 routes = Routes("cluster")
@@ -23,7 +23,7 @@ routes = Routes("cluster")
 MEDIA = "application/octet-stream"
 ENTRY_MAX = (1 << 62) - 1
 
-Entry = Annotated[int, Meta(ge=1, le=ENTRY_MAX)]
+EntryIndex = Annotated[int, Meta(ge=1, le=ENTRY_MAX)]
 
 
 class LackAnswer(Struct):
@@ -60,8 +60,8 @@ class PieceQuery(Query, forbid_unknown_fields=True, frozen=True, kw_only=True):
     """Selects the jobs that finished after the job `after_id` in the log entry `index`, up to the
     entry `last_index`. Jobs that finished before `since_ms` are left out."""
 
-    index: Entry
-    last_index: Entry
+    index: EntryIndex
+    last_index: EntryIndex
     after_id: Annotated[int, Meta(ge=0, le=ENTRY_MAX)] = 0
     since_ms: Annotated[int, Meta(ge=0, le=ENTRY_MAX)] = 0
 
@@ -70,11 +70,11 @@ class PieceQuery(Query, forbid_unknown_fields=True, frozen=True, kw_only=True):
     "GET",
     HISTORY_PATH,
     "Show the gaps in this node's job history",
-    need=Need(("read", "node")),
+    need=RequiredPermission(("read", "node")),
     local=True,
     problems=("history_unavailable",),
 )
-async def get_history(call: Call[None, Query]) -> HistoryAnswer:
+async def get_history(call: ApiRequest[None, Query]) -> HistoryAnswer:
     return await _status(call.services)
 
 
@@ -111,7 +111,7 @@ async def _status(services: Services) -> HistoryAnswer:
     local=True,
     problems=("history_lacking", "overloaded", "history_unavailable"),
 )
-async def get_piece(call: Call[None, PieceQuery]) -> web.Response:
+async def get_piece(call: ApiRequest[None, PieceQuery]) -> web.Response:
     query, services = call.query, call.services
     start = LogCursor(query.index, query.after_id)
     try:
@@ -120,6 +120,6 @@ async def get_piece(call: Call[None, PieceQuery]) -> web.Response:
         )
     except RangeMissingError as error:
         raise ProblemError("history_lacking", str(error)) from None
-    except BusyError as error:
+    except HistoryBusyError as error:
         raise ProblemError("overloaded", str(error)) from None
     return web.Response(body=sealed, headers={"Content-Type": MEDIA})

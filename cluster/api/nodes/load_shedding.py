@@ -4,8 +4,8 @@ it."""
 from __future__ import annotations
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.role_permissions import READ, Need
-from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.access.role_permissions import READ, RequiredPermission
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.http.consistency import confirm_leadership
 from cluster.api.nodes.cluster_status_and_leadership import ClusterQuery
 from cluster.policy.load_shedding import STAGES
@@ -27,7 +27,7 @@ def _answer(services: Services) -> OverloadView:
     "Show the leader's load-shedding stage",
     need=READ,
 )
-async def get_overload(call: Call[None, ClusterQuery]) -> OverloadView:
+async def get_overload(call: ApiRequest[None, ClusterQuery]) -> OverloadView:
     return _answer(call.services)
 
 
@@ -35,9 +35,9 @@ async def get_overload(call: Call[None, ClusterQuery]) -> OverloadView:
     "POST",
     "/v1/cluster/overload",
     "Force a load-shedding stage, or let the leader choose it again",
-    need=Need(("operate",), audit_action="decide on overload"),
+    need=RequiredPermission(("operate",), audit_action="decide on overload"),
 )
-async def set_overload(call: Call[OverloadRequest, Query]) -> OverloadView:
+async def set_overload(call: ApiRequest[OverloadRequest, Query]) -> OverloadView:
     await confirm_leadership(call.proof)  # A deposed leader must not accept this.
     call.services.proposer.overload.forced = call.body.stage
     call.services.registry.wake()

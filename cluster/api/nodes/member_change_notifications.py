@@ -16,7 +16,7 @@ from cluster.raft_state import RaftState
 POLL_SECONDS = 0.5
 
 
-class MemberChanges:
+class MemberChangeWatcher:
     """Watches the member addresses that one node knows, and calls listeners when they change."""
 
     def __init__(self, raft: RaftState) -> None:
@@ -75,4 +75,4 @@ class MemberChanges:
             listener()
 
 
-MEMBER_CHANGES: web.AppKey[MemberChanges] = web.AppKey("member_changes", MemberChanges)
+MEMBER_CHANGES: web.AppKey[MemberChangeWatcher] = web.AppKey("member_changes", MemberChangeWatcher)

@@ -16,16 +16,16 @@ from msgspec import Meta
 
 from cluster.actors.history.member_removal_check import HistoryAtRisk
 from cluster.actors.services_for_api import NotLeader, Services
-from cluster.api.access.role_permissions import READ_QUEUE, Need
-from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes, respond
+from cluster.api.access.role_permissions import READ_QUEUE, RequiredPermission
+from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes, respond
 from cluster.api.errors import ProblemError, outcome_unknown
 from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.forwarding import HANDED_OVER
 from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES
 from cluster.consensus import ConsensusStartError, MembershipError, TransferError
-from cluster.consensus.members.regions_and_generations import Founding, generation_of
+from cluster.consensus.members.regions_and_generations import FailoverRecord, generation_of
 from cluster.consensus.read_only_views import regions_of
-from cluster.consensus.regions.region_coordinator import Regions
+from cluster.consensus.regions.region_coordinator import RegionCoordinator
 from quorate.wire.base import WAIT_SECONDS_MAX
 from quorate.wire.cluster import (
     FailoverView,
@@ -54,19 +54,19 @@ _CODES = {
 
 
 def _answer(services: Services) -> MembersAnswer:
-    rows = sorted(members_of(services), key=lambda row: row.id)
-    return MembersAnswer(services.raft.members_epoch, rows, generation(services))
+    rows = sorted(members_view(services), key=lambda row: row.id)
+    return MembersAnswer(services.raft.members_epoch, rows, current_generation(services))
 
 
-def _regions(services: Services) -> Regions | None:
+def _regions(services: Services) -> RegionCoordinator | None:
     return None if services.region_watch is None else regions_of(services.raft.consensus)
 
 
-def generation(services: Services) -> int:
+def current_generation(services: Services) -> int:
     return 0 if _regions(services) is None else generation_of(services.raft.consensus.term)
 
 
-def failover_view(founding: Founding) -> FailoverView:
+def failover_view(founding: FailoverRecord) -> FailoverView:
     return FailoverView(
         founding.generation, [*founding.founders], founding.cut, founding.committed, founding.term,
         [*founding.tail],
@@ -90,7 +90,7 @@ def regions_view(services: Services) -> RegionsView | None:
     )
 
 
-def members_of(services: Services) -> list[MemberView]:
+def members_view(services: Services) -> list[MemberView]:
     """Returns the members as this node sees them, with their reported clocks and releases."""
     raft, clocks = services.raft, services.clocks
     skews_s = clocks.skews_s()
@@ -146,7 +146,7 @@ class MembersQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
     need=READ_QUEUE,
     forward_timeout_s=WAIT_SECONDS_MAX + 30.0,
 )
-async def list_members(call: Call[None, MembersQuery]) -> MembersAnswer:
+async def list_members(call: ApiRequest[None, MembersQuery]) -> MembersAnswer:
     query = call.query
     if query.wait and query.epoch == call.services.raft.members_epoch:
         async with while_connected(call.request):
@@ -158,12 +158,12 @@ async def list_members(call: Call[None, MembersQuery]) -> MembersAnswer:
     "POST",
     "/v1/cluster/members",
     "Add a member; it becomes a voter once it has caught up",
-    need=Need(("admin",), audit_action="add member"),
+    need=RequiredPermission(("admin",), audit_action="add member"),
     answer=MembersAnswer,
     status=201,
     problems=("already_member", "change_pending", "membership_refused"),
 )
-async def add_member(call: Call[MemberRequest, Query]) -> web.StreamResponse:
+async def add_member(call: ApiRequest[MemberRequest, Query]) -> web.StreamResponse:
     """Before or after this request, start the new node with `--join`, and with members of this
     cluster as `--peers`. If the node is a learner already, this request promotes it."""
     services, request = call.services, call.body
@@ -194,11 +194,11 @@ class RemoveQuery(Query, forbid_unknown_fields=True, frozen=True):
     "DELETE",
     "/v1/cluster/members/{member_id}",
     "Remove a member permanently; a leader transfers leadership first",
-    need=Need(("admin",), audit_action="remove member"),
+    need=RequiredPermission(("admin",), audit_action="remove member"),
     transfers_leadership=True,
     problems=("change_pending", "membership_refused", "history_at_risk", "transfer_failed"),
 )
-async def remove_member(call: Call[None, RemoveQuery]) -> MembersAnswer:
+async def remove_member(call: ApiRequest[None, RemoveQuery]) -> MembersAnswer:
     """A removed node cannot rejoin with its old data folder. To add it again, start it with an
     empty folder."""
     services, member_id = call.services, call.path("member_id")

@@ -19,14 +19,20 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL, Principal
 from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import without_tenant
-from cluster.api.endpoint_framework import Call, Routes
+from cluster.api.endpoint_framework import ApiRequest, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field, time_text
 from cluster.api.nodes.cluster_status_and_leadership import ClusterQuery
-from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Key, Total, uncounted_ms
+from cluster.history.hourly_and_daily_totals import (
+    DAY_MS,
+    HOUR_MS,
+    JobTotals,
+    TotalsKey,
+    uncounted_ms,
+)
 from cluster.machine.access import views
 from cluster.machine.jobs.created_by_tag import HIDDEN_TAG_START
-from cluster.machine.workers.attempt_cost import PER_MICRO, Spent, micros
+from cluster.machine.workers.attempt_cost import PER_MICRO, Spent, to_micros
 from cluster.vitals.throttle_background_threads import ThreadThrottle
 from quorate.wire.outcome_and_cost_report import By, Order, ReportAnswer, ReportRow, Span
 
@@ -64,7 +70,7 @@ ORDERS: dict[str, Callable[[ReportRow], float]] = {
 
 class _Group(NamedTuple):
     ended: Counter[str]
-    total: Total
+    total: JobTotals
     micros: Counter[str]  # Keyed by the field names of `Spent`.
 
 
@@ -76,7 +82,7 @@ class _Group(NamedTuple):
     reads_history=True,
     problems=("history_unavailable",),
 )
-async def get_report(call: Call[None, ReportQuery]) -> ReportAnswer:
+async def get_report(call: ApiRequest[None, ReportQuery]) -> ReportAnswer:
     """Jobs that finished less than a minute ago may be missing. `notes` says if older jobs are
     missing too."""
     return await _report(call.services, call.query)
@@ -91,7 +97,7 @@ async def get_report(call: Call[None, ReportQuery]) -> ReportAnswer:
     reads_history=True,
     problems=("history_unavailable",),
 )
-async def get_report_csv(call: Call[None, ReportQuery]) -> web.Response:
+async def get_report_csv(call: ApiRequest[None, ReportQuery]) -> web.Response:
     answer = await _report(call.services, call.query)
     text = io.StringIO()
     text.write("\ufeff")  # Without a BOM, Excel assumes a legacy code page.
@@ -147,7 +153,9 @@ async def _report(services: Services, query: ReportQuery) -> ReportAnswer:
     return ReportAnswer(time_field(since_ms), rows[: query.limit], notes)
 
 
-def _visible_totals(totals_by_key: dict[Key, Total], principal: Principal) -> dict[Key, Total]:
+def _visible_totals(
+    totals_by_key: dict[TotalsKey, JobTotals], principal: Principal
+) -> dict[TotalsKey, JobTotals]:
     """Keeps the totals of the caller's queues. A total without a queue covers all queues."""
     if not principal.queues:
         return totals_by_key
@@ -156,7 +164,7 @@ def _visible_totals(totals_by_key: dict[Key, Total], principal: Principal) -> di
     }
 
 
-def _notes(by: str, totals: list[Total]) -> list[str]:
+def _notes(by: str, totals: list[JobTotals]) -> list[str]:
     """Returns notes that explain how to read the costs, if there are any costs."""
     priced, ran = sum(each.priced for each in totals), sum(each.ran for each in totals)
     notes = []
@@ -175,7 +183,7 @@ def _notes(by: str, totals: list[Total]) -> list[str]:
 
 
 def _rows(
-    totals_by_key: dict[Key, Total],
+    totals_by_key: dict[TotalsKey, JobTotals],
     query: ReportQuery,
     tenants: set[str],
     paced: Callable[[Iterable[Any]], Iterable[Any]] = iter,
@@ -185,18 +193,18 @@ def _rows(
         name = _name(query.by, key, tenants)
         group = groups.get(name)
         if group is None:
-            group = groups[name] = _Group(Counter(), Total(), Counter())
+            group = groups[name] = _Group(Counter(), JobTotals(), Counter())
         group.ended[key.status] += total.jobs
         group.total.add(total)
         if total.spent is not None:  # Round before adding, so that all sums agree.
             for field in Spent.__struct_fields__:
-                group.micros[field] += micros(getattr(total.spent, field))
+                group.micros[field] += to_micros(getattr(total.spent, field))
     rows = [_row(name, group) for name, group in paced(groups.items())]
     rows.sort(key=lambda row: (-ORDERS[query.order](row), row.name or ""))
     return rows
 
 
-def _name(by: str, key: Key, tenants: set[str]) -> str:
+def _name(by: str, key: TotalsKey, tenants: set[str]) -> str:
     if by == "queue":
         # A total without a name covers several queues.
         return without_tenant(key.queue) if key.name else ""
@@ -224,7 +232,7 @@ def _row(name: str, group: _Group) -> ReportRow:
 Money = tuple[int | None, int | None, int | None, int | None, int | None]
 
 
-def _money(total: Total, sums: Counter[str]) -> Money:
+def _money(total: JobTotals, sums: Counter[str]) -> Money:
     if total.spent is None:
         return None, None, None, None, None
     per_million_jobs = round(total.spent.paid * MILLION / PER_MICRO / total.priced)

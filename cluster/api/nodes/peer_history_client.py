@@ -11,7 +11,7 @@ import msgspec
 
 from cluster.actors.history.gap_fetcher import MemberHistory, PeerBusyError, PeerRequestError
 from cluster.api.access.principals import Keyring
-from cluster.api.http.tls import peer_context
+from cluster.api.http.tls import peer_ssl_context
 from cluster.clock import Clock
 from cluster.history.transfer.gaps import LogCursor
 from cluster.raft_state import RaftState
@@ -59,7 +59,7 @@ class PeerHistoryClient:
     def of(cls, raft: RaftState, clock: Clock, settings: Settings) -> Self:
         """Creates the client from the node's settings. Raises NodeStartError."""
         keyring = Keyring(raft, clock, settings.cluster_secret)
-        return cls(keyring.node_token, peer_context(settings))
+        return cls(keyring.node_token, peer_ssl_context(settings))
 
     async def held(self, base_url: str) -> MemberHistory:
         """Returns which history a peer holds. Raises PeerRequestError. The caller sets the

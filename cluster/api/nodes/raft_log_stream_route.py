@@ -12,7 +12,7 @@ from msgspec import Meta
 from cluster.actors.maintenance.log_streaming_for_rehearsals import LogFeed, LogGoneError
 from cluster.api.access.principals import ANYBODY, PRINCIPAL
 from cluster.api.access.role_permissions import ADMIN
-from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.machine import views
 from quorate.wire.archived_log_format import MAGIC
@@ -40,7 +40,7 @@ class FeedQuery(Query, forbid_unknown_fields=True, frozen=True):
     local=True,
     problems=("log_gone", "overloaded"),
 )
-async def follow_log(call: Call[None, FeedQuery]) -> web.StreamResponse:
+async def follow_log(call: ApiRequest[None, FeedQuery]) -> web.StreamResponse:
     """The stream has the format of the log files that are kept beside backups, and contains
     payloads. It ends after ten minutes, or when the reader is too slow. To continue, send the last
     index as `after`."""
@@ -72,7 +72,9 @@ async def follow_log(call: Call[None, FeedQuery]) -> web.StreamResponse:
     return response
 
 
-async def _stream(call: Call[None, FeedQuery], feed: LogFeed, response: web.StreamResponse) -> None:
+async def _stream(
+    call: ApiRequest[None, FeedQuery], feed: LogFeed, response: web.StreamResponse
+) -> None:
     loop = asyncio.get_running_loop()
     ends_s, chunk = loop.time() + STREAM_MAX_S, MAGIC
     while not (call.services.draining or call.has_disconnected()) and loop.time() < ends_s:

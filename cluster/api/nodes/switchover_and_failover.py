@@ -6,10 +6,10 @@ import logging
 
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import NotLeader, Services
-from cluster.api.access.auth_middleware import GUARD
+from cluster.api.access.auth_middleware import AUTH_MIDDLEWARE
 from cluster.api.access.principals import ANYBODY, PRINCIPAL
-from cluster.api.access.role_permissions import ADMIN, Need
-from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.access.role_permissions import ADMIN, RequiredPermission
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError, UnconfirmedChangeError, outcome_unknown
 from cluster.api.http.forwarding import SESSION
 from cluster.api.job_rendering import time_field
@@ -50,11 +50,11 @@ def _problem(services: Services, error: MembershipError) -> Exception:
     "POST",
     "/v1/cluster/switchover",
     "Start moving the voters and the leader to another region, without losing anything",
-    need=Need(("admin",), audit_action="switch over"),
+    need=RequiredPermission(("admin",), audit_action="switch over"),
     transfers_leadership=True,
     problems=("region_refused", "change_pending"),
 )
-async def switch_over(call: Call[SwitchoverRequest, Query]) -> RegionsView:
+async def switch_over(call: ApiRequest[SwitchoverRequest, Query]) -> RegionsView:
     """The cluster finishes the switchover by itself, also if its leader fails. It is complete when
     `regions.moving_to` in `GET /v1/cluster` is null again."""
     services = call.services
@@ -75,7 +75,7 @@ async def switch_over(call: Call[SwitchoverRequest, Query]) -> RegionsView:
     local=True,
     problems=("region_refused", "failover_unfinished"),
 )
-async def fail_over(call: Call[FailoverRequest, Query]) -> FailoverAnswer:
+async def fail_over(call: ApiRequest[FailoverRequest, Query]) -> FailoverAnswer:
     """Send this request to a member of the standby. It waits until the lease, if there is one, has
     expired. Writes that the standby has not received are lost. The request may be repeated."""
     services, request = call.services, call.body
@@ -92,7 +92,7 @@ async def fail_over(call: Call[FailoverRequest, Query]) -> FailoverAnswer:
         region's most complete log survives, and it may have keys that this one lacks."""
         if PRINCIPAL.get() is ANYBODY:
             app = call.request.app
-            await app[GUARD].unapplied.require_off_everywhere(app[SESSION])
+            await app[AUTH_MIDDLEWARE].unapplied.require_off_everywhere(app[SESSION])
 
     try:
         result = await raft.consensus.fail_over(
@@ -113,11 +113,11 @@ async def fail_over(call: Call[FailoverRequest, Query]) -> FailoverAnswer:
     "POST",
     "/v1/cluster/lease",
     "Set the standby lease, or lift it",
-    need=Need(("admin",), audit_action="set standby lease"),
+    need=RequiredPermission(("admin",), audit_action="set standby lease"),
     local=True,  # A leader whose lease has expired takes no forwarded requests.
     problems=("region_refused", "change_pending", "no_quorum"),
 )
-async def set_lease(call: Call[LeaseRequest, Query]) -> RegionsView:
+async def set_lease(call: ApiRequest[LeaseRequest, Query]) -> RegionsView:
     """Only the elected leader accepts this request. With a lease, the primary stops when a majority
     of the standby is that far behind, and a failover waits that long. Two regions then never start
     jobs at the same time. The response waits until a majority of the standby knows the lease."""

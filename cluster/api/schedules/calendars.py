@@ -15,11 +15,18 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from cluster.actors.proposals.audit_context import replacing
+from cluster.actors.proposals.audit_context import audit_old_definition
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import OPERATE, READ
-from cluster.api.endpoint_framework import Call, ExtraResponse, Query, ReadQuery, Routes, respond
-from cluster.api.errors import ProblemError, refusal, require_rules
+from cluster.api.endpoint_framework import (
+    ApiRequest,
+    ExtraResponse,
+    Query,
+    ReadQuery,
+    Routes,
+    respond,
+)
+from cluster.api.errors import ProblemError, enforce_rules, problem_from_rejection
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.job_rendering import time_field
 from cluster.api.pagination import NamesQuery, page_by_name
@@ -120,7 +127,7 @@ async def _put(
     if result is Rejected.STALE_VERSION:
         return None
     if isinstance(result, Rejected):
-        raise refusal(result)
+        raise problem_from_rejection(result)
     return _find(services, name)
 
 
@@ -129,7 +136,7 @@ def _labels_by_day(row: CalendarRow) -> LabelsByDay:
 
 
 @routes.add("GET", "/v1/calendars", "List the calendars", need=READ)
-async def list_calendars(call: Call[None, NamesQuery]) -> Page[wire.CalendarSummary]:
+async def list_calendars(call: ApiRequest[None, NamesQuery]) -> Page[wire.CalendarSummary]:
     find = partial(calendars.calendars, call.services.raft.state)
     found = await page_by_name(call.services, call.query, find, attrgetter("name"), _summary)
     return Page(*found)
@@ -145,7 +152,7 @@ async def list_calendars(call: Call[None, NamesQuery]) -> Page[wire.CalendarSumm
     status=201,
     problems=("conflict",),
 )
-async def create_calendar(call: Call[wire.CalendarRequest, Query]) -> web.Response:
+async def create_calendar(call: ApiRequest[wire.CalendarRequest, Query]) -> web.Response:
     services, request = call.services, call.body
     labels_by_day = labels_by_day_of(request.days, "/days")
     if calendars.calendar(services.raft.state, request.name) is not None:
@@ -164,7 +171,7 @@ async def create_calendar(call: Call[wire.CalendarRequest, Query]) -> web.Respon
     need=OPERATE,
     problems=("import_unavailable", "version_mismatch"),
 )
-async def import_calendar(call: Call[wire.ImportRequest, Query]) -> wire.CalendarView:
+async def import_calendar(call: ApiRequest[wire.ImportRequest, Query]) -> wire.CalendarView:
     """The dates are looked up once and stored, so upgrading the `holidays` package does not change
     them."""
     request = call.body
@@ -203,7 +210,7 @@ async def import_calendar(call: Call[wire.ImportRequest, Query]) -> wire.Calenda
     need=READ,
     problems=("unknown_calendar",),
 )
-async def get_calendar(call: Call[None, ReadQuery]) -> wire.CalendarView:
+async def get_calendar(call: ApiRequest[None, ReadQuery]) -> wire.CalendarView:
     return _calendar_view(_find(call.services, call.path("name")))
 
 
@@ -216,7 +223,7 @@ async def get_calendar(call: Call[None, ReadQuery]) -> wire.CalendarView:
     answer=wire.CalendarView,
     other_responses=(ExtraResponse(201, wire.CalendarView, "The calendar was created"),),
 )
-async def put_calendar(call: Call[wire.CalendarContent, Query]) -> web.StreamResponse:
+async def put_calendar(call: ApiRequest[wire.CalendarContent, Query]) -> web.StreamResponse:
     services = call.services
     request = _request(call.path("name"), call.body)
     is_new = calendars.calendar(services.raft.state, request.name) is None
@@ -228,7 +235,7 @@ async def put_calendar(call: Call[wire.CalendarContent, Query]) -> web.StreamRes
 
 def _request(name: str, content: wire.CalendarContent) -> wire.CalendarRequest:
     request = wire.CalendarRequest(name, content.days, content.description)
-    require_rules(request)
+    enforce_rules(request)
     return request
 
 
@@ -239,7 +246,7 @@ def _request(name: str, content: wire.CalendarContent) -> wire.CalendarRequest:
     need=OPERATE,
     problems=("unknown_calendar", "version_mismatch"),
 )
-async def change_calendar(call: Call[wire.CalendarChange, Query]) -> wire.CalendarView:
+async def change_calendar(call: ApiRequest[wire.CalendarChange, Query]) -> wire.CalendarView:
     name, change = call.path("name"), call.body
     added = labels_by_day_of(change.add, "/add")
     removed = {day_number(day, f"/remove/{i}") for i, day in enumerate(change.remove)}
@@ -278,10 +285,10 @@ def _contention_error(name: str) -> ProblemError:
     need=OPERATE,
     problems=("unknown_calendar", "in_use"),
 )
-async def delete_calendar(call: Call[None, Query]) -> None:
+async def delete_calendar(call: ApiRequest[None, Query]) -> None:
     name = call.path("name")
     found, level = _find(call.services, name), call.services.raft.feature_level
-    with replacing(lambda: encode_json(_calendar_view(found)), level):
+    with audit_old_definition(lambda: encode_json(_calendar_view(found)), level):
         result = await call.services.proposer.propose(DeleteCalendar(name))
     if result is Rejected.IN_USE:
         row = _find(call.services, name)
@@ -292,7 +299,7 @@ async def delete_calendar(call: Call[None, Query]) -> None:
             f"{len(row.users)} schedule(s): {shown}",
         )
     if isinstance(result, Rejected):
-        raise refusal(result)
+        raise problem_from_rejection(result)
 
 
 # -- public holidays -------------------------------------------------------------------------------

@@ -13,12 +13,12 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.errors import require_level
-from cluster.api.job_rendering import retry_answer, seconds_or_none
-from cluster.api.jobs.request_to_job_groups import callback_of, needs_of
+from cluster.api.job_rendering import render_retry_policy, seconds_or_none
+from cluster.api.jobs.request_to_job_groups import callback_of, locks_keys_and_notes
 from cluster.machine.commands import PutLinkedSchedule, PutSchedule
 from cluster.machine.feature_level_support import LEVEL_6
 from cluster.machine.jobs.created_by_tag import split_tags
-from cluster.machine.jobs.description_and_metadata import read_notes
+from cluster.machine.jobs.description_and_metadata import decode_notes
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.schedules.commands import PutPipelineSchedule, ScheduledWorkflow
 from cluster.machine.views import ScheduleView
@@ -58,7 +58,7 @@ def with_callbacks_and_requirements(
     settings = services.settings
     on_success = callback_of(request.on_success, "/on_success", settings)
     on_failure = callback_of(request.on_failure, "/on_failure", settings)
-    needs = needs_of(request)
+    needs = locks_keys_and_notes(request)
     if on_success is None and on_failure is None and needs is None:
         return put
     feature = "schedules with follow-up jobs, keys, locks or other requirements need"
@@ -107,7 +107,7 @@ def _without_creator(callback: Callback | None) -> Callback | None:
     )
 
 
-def callback_answer(callback: Callback | None) -> Any:
+def render_callback(callback: Callback | None) -> Any:
     """Builds the response for a follow-up job. The public type of this field is `dict`."""
     if callback is None:
         return None
@@ -118,23 +118,23 @@ def callback_answer(callback: Callback | None) -> Any:
         queue=without_tenant(spec.queue),
         priority=spec.priority,
         max_retries=spec.max_retries,
-        retry=retry_answer(spec.retry),
+        retry=render_retry_policy(spec.retry),
         timeout_seconds=spec.timeout_ms / 1000,
         queue_timeout_seconds=seconds_or_none(callback.queue_timeout_ms),
         total_timeout_seconds=seconds_or_none(callback.total_timeout_ms),
         tags=split_tags(spec)[0],
-        **needs_answer(callback.needs),
-        on_success=callback_answer(callback.on_success),
-        on_failure=callback_answer(callback.on_failure),
+        **render_requirements(callback.needs),
+        on_success=render_callback(callback.on_success),
+        on_failure=render_callback(callback.on_failure),
     )
 
 
-def needs_answer(needs: Needs | None) -> dict[str, Any]:
+def render_requirements(needs: Needs | None) -> dict[str, Any]:
     """Returns the requirements as request fields, without the empty fields."""
     needs = needs or NO_NEEDS
     keys = needs.keys.keys if needs.keys is not None else ()
     wants = (needs.keys.wants if needs.keys is not None else None) or Wants()
-    notes = read_notes(needs.notes)
+    notes = decode_notes(needs.notes)
     fields: dict[str, Any] = {
         "keys": {without_tenant(key.name): key.value for key in keys},
         "costs": {without_tenant(key.name): key.cost for key in keys if key.cost != 1},

@@ -19,15 +19,15 @@ from msgspec import UNSET, Meta, Raw
 from msgspec.structs import replace
 
 from cluster.actors.payloads.encryption_envelopes import escape_plaintext
-from cluster.actors.proposals.audit_context import replacing
+from cluster.actors.proposals.audit_context import audit_old_definition
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Services
 from cluster.api.access.created_by_tag import with_creator_of
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.queue_scope import require_queue
+from cluster.api.access.queue_scope import require_queue_access
 from cluster.api.access.quota_enforcement import reserve_schedule_quota
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import Header
-from cluster.api.errors import ProblemError, refusal, require_level
+from cluster.api.errors import ProblemError, problem_from_rejection, require_level
 from cluster.api.http.request_body_decoding import BodyDecoder, decode_any_numbers, encode_json
 from cluster.api.jobs.declared_task_defaults import (
     FOLLOW_UPS,
@@ -39,8 +39,8 @@ from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import (
     ADVICE_SEND_ADDRESS,
     definition_payload,
-    instant_ms,
     spec_of,
+    to_epoch_ms,
     to_ms,
 )
 from cluster.api.jobs.write_route_helpers import propose
@@ -55,13 +55,13 @@ from cluster.api.schedules.inherited_task_options import (
     acting_as_author,
     nothing_omitted,
     omissions_after_change,
-    omissions_of,
+    omitted_options,
     with_current_defaults,
     with_defaults_and_omissions,
     with_omissions,
     with_run_index,
 )
-from cluster.api.schedules.render import definition_of, full_definition, render_times
+from cluster.api.schedules.render import cache_time_texts, full_definition, schedule_definition
 from cluster.api.schedules.request_to_plan import (
     adopt_anchors,
     plan_of,
@@ -69,7 +69,7 @@ from cluster.api.schedules.request_to_plan import (
     timing_problem,
 )
 from cluster.machine import views
-from cluster.machine.command_results import Rejected, Result, Scheduled, Versioned
+from cluster.machine.command_results import Rejected, Result, ScheduleSaved, ScheduleVersioned
 from cluster.machine.commands import PauseSchedule, PutSchedule, ResumeSchedule
 from cluster.machine.feature_level_support import LEVEL_5, LEVEL_12
 from cluster.machine.schedules.commands import (
@@ -81,12 +81,12 @@ from cluster.machine.schedules.commands import (
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.templates import templates
 from cluster.machine.views import ScheduleView
-from cluster.policy.timing import Occurrence, TimingError, is_recent
-from cluster.schedule_timing_types import COUNT_MAX, Missed, Plan
+from cluster.policy.timing import Occurrence, TimingError, needs_feature_level_5
+from cluster.schedule_timing_types import COUNT_MAX, MissedRange, TimingPlan
 from quorate.wire import schedules as wire
-from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT
+from quorate.wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD
 from quorate.wire.parsing.schedule_fields import KEEP_RUNS_DEFAULT
-from quorate.wire.parsing.stored_secret_references import respelled
+from quorate.wire.parsing.stored_secret_references import restore_secret_escapes
 from quorate.wire.schedule_logical_time import PLACEHOLDER
 
 IF_MATCH = Header(
@@ -101,7 +101,7 @@ WORK_FIELDS = ("name", "command", "workflow", "template")
 WORKFLOW_RUN_OPTIONS = ("tags", *FOLLOW_UPS)  # the job options that a schedule of workflows has too
 MERGED_FIELDS = ("dst", "retry")  # changed field by field; everything else is replaced as a whole
 
-Outcome = Literal["created", "changed", "unchanged"]
+UpdateOutcome = Literal["created", "changed", "unchanged"]
 REQUEST_FIELDS = frozenset(
     field.encode_name for field in msgspec.structs.fields(wire.ScheduleRequest)
 )
@@ -109,7 +109,7 @@ _decode_request: BodyDecoder[wire.ScheduleRequest] = BodyDecoder(wire.ScheduleRe
 _decode_fields = msgspec.json.Decoder(dict[str, Raw]).decode
 
 
-class Condition(NamedTuple):
+class VersionPrecondition(NamedTuple):
     """The precondition that the headers If-Match and If-None-Match express."""
 
     version: int = 0  # 0: any
@@ -137,19 +137,19 @@ def version_mismatch_error(detail: str) -> ProblemError:
     return ProblemError("version_mismatch", f"{detail}; nothing was changed")
 
 
-def precondition_of(request: web.Request) -> Condition:
+def precondition_of(request: web.Request) -> VersionPrecondition:
     """Parses the precondition headers. Raises ProblemError for a malformed If-Match."""
     must_be_new = request.headers.get("If-None-Match", "").strip() == "*"
     text = request.headers.get("If-Match")
     if text is None:
-        return Condition(must_be_new=must_be_new)
+        return VersionPrecondition(must_be_new=must_be_new)
     if text.strip() == "*":
-        return Condition(must_exist=True, must_be_new=must_be_new)
+        return VersionPrecondition(must_exist=True, must_be_new=must_be_new)
     digits = text.strip().removeprefix("W/").strip('"')
     is_number = digits.isascii() and digits.isdigit() and len(digits) <= len(str(COUNT_MAX))
     if not (is_number and int(digits)):
         raise ProblemError("validation", 'If-Match takes the version of a schedule, like "3", or *')
-    return Condition(int(digits), must_exist=True, must_be_new=must_be_new)
+    return VersionPrecondition(int(digits), must_exist=True, must_be_new=must_be_new)
 
 
 def checked_version(services: Services, request: web.Request, schedule_id: str) -> int:
@@ -163,7 +163,7 @@ def checked_version(services: Services, request: web.Request, schedule_id: str) 
 class UpdateResult(NamedTuple):
     """The result of an update, with the schedule after and before it."""
 
-    outcome: Outcome
+    outcome: UpdateOutcome
     view: ScheduleView
     before: ScheduleView | None
 
@@ -203,7 +203,7 @@ def partial_update(
     return RequestedSchedule(with_defaults(services, request, only=names), omissions, True)
 
 
-async def command_for(
+async def put_schedule_command(
     services: Services,
     requested: RequestedSchedule,
     schedule_id: str,
@@ -246,7 +246,7 @@ async def draft_command(
         if stored is None or plan != stored.plan:
             raise timing_problem(error, request) from None
     await asyncio.sleep(0)
-    await render_times(services.clock, plan, *([] if stored is None else [stored.plan]))
+    await cache_time_texts(services.clock, plan, *([] if stored is None else [stored.plan]))
     next_fire_ms = first.fire_ms if first else 0
     next_nominal_ms = first.nominal_ms if first else 0
     if stored is not None and plan == stored.plan and stored.next_nominal_ms:
@@ -295,21 +295,25 @@ async def _work_of(
         require_level(services.raft.feature_level, LEVEL_12, "schedules of workflows need")
         return await build(services, request, stored)
     spec = spec_of(request, services.settings)
-    require_queue(spec.queue)
+    require_queue_access(spec.queue)
     payload = definition_payload(request, services.settings, ADVICE_SEND_ADDRESS)
     if b"quorate." in payload and PLACEHOLDER.search(payload):
         from cluster.api.schedules.scheduled_workflows import require_known_placeholders
 
         require_level(services.raft.feature_level, LEVEL_12, "placeholders in payloads need")
         require_known_placeholders(payload, "/payload" if request.command is None else "/command")
-    return spec, payload if stored is None else respelled(payload, stored.payload), None
+    return (
+        spec,
+        payload if stored is None else restore_secret_escapes(payload, stored.payload),
+        None,
+    )
 
 
-def _require_level(services: Services, plan: Plan) -> None:
+def _require_level(services: Services, plan: TimingPlan) -> None:
     """Refuses cron syntax that a member of an older release could not read if it became leader."""
     if services.raft.feature_level < LEVEL_5:
         for trigger in (*plan.triggers, *plan.unless):
-            if is_recent(trigger.cron):
+            if needs_feature_level_5(trigger.cron):
                 raise ProblemError(
                     "feature_level",
                     f"{trigger.cron!r} has a year, #L or +, which needs feature level {LEVEL_5}: "
@@ -326,12 +330,14 @@ async def create(
     await asyncio.sleep(0)  # Yield between steps that are slow for thousands of times.
     refuse_past_times(plan_of(request, now_ms), request, now_ms)
     await asyncio.sleep(0)
-    command = await command_for(services, requested_schedule(services, request), schedule_id)
+    command = await put_schedule_command(
+        services, requested_schedule(services, request), schedule_id
+    )
     async with reserve_schedule_quota(services):
         result: Result = await services.proposer.propose(command)
     if isinstance(result, Rejected):
         return result
-    assert isinstance(result, Scheduled), result
+    assert isinstance(result, ScheduleSaved), result
     return _as_stored(find(services, result.schedule_id), command, _version(services, result, None))
 
 
@@ -339,16 +345,16 @@ async def update(
     services: Services,
     schedule_id: str,
     build: Callable[[ScheduleView | None], RequestedSchedule],
-    condition: Condition,
+    condition: VersionPrecondition,
 ) -> UpdateResult:
     """Stores the definition that `build` derives from the current schedule. Raises ProblemError."""
     for _ in range(TRIES_MAX):
-        before = known(services, schedule_id)
+        before = find_or_none(services, schedule_id)
         condition.check(before)
         requested = build(before)
         request, command = (
             requested.request,
-            await command_for(services, requested, schedule_id, before),
+            await put_schedule_command(services, requested, schedule_id, before),
         )
         if before is not None and is_unchanged(before, command):
             if not await _note_omissions(services, before, command):
@@ -357,16 +363,16 @@ async def update(
         level = services.raft.feature_level if before is not None else 0
         stored_before = partial(_stored_definition, services, schedule_id)
         async with reserve_schedule_quota(services) if before is None else nullcontext():
-            with replacing(stored_before, level):
+            with audit_old_definition(stored_before, level):
                 result: Result = await services.proposer.propose(command)
-        if isinstance(result, Scheduled):
+        if isinstance(result, ScheduleSaved):
             version = _version(services, result, before)
             view = _as_stored(find(services, schedule_id), command, version)
             stored = UpdateResult("created" if before is None else "changed", view, before)
             return await _apply_paused(services, request, stored)
         assert isinstance(result, Rejected), result
         if result not in CONCURRENT_CHANGE_REJECTIONS:
-            raise refusal(result)
+            raise problem_from_rejection(result)
     raise ProblemError("conflict", "other requests keep changing this schedule; try again")
 
 
@@ -375,7 +381,7 @@ async def _note_omissions(services: Services, view: ScheduleView, command: PutSc
     Returns False if a concurrent change came first."""
     if not isinstance(command, PutOpenSchedule):
         return True
-    if command.omissions == omissions_of(services, view.id):
+    if command.omissions == omitted_options(services, view.id):
         return True
     note = NoteOmissions(view.id, view.version, command.omissions)
     return not isinstance(await services.proposer.propose(note), Rejected)
@@ -386,10 +392,10 @@ def _stored_definition(services: Services, schedule_id: str) -> bytes:
     return full_definition(view) if view is not None else b""
 
 
-def _version(services: Services, result: Scheduled, before: ScheduleView | None) -> int:
+def _version(services: Services, result: ScheduleSaved, before: ScheduleView | None) -> int:
     """Returns the version that was stored. Below feature level 5, the result does not carry
     it."""
-    if isinstance(result, Versioned):
+    if isinstance(result, ScheduleVersioned):
         return result.version
     return before.version + 1 if before is not None else services.raft.state.first_version
 
@@ -451,7 +457,7 @@ async def _apply_paused(
     return UpdateResult("changed", current, stored.before)
 
 
-async def resume(services: Services, view: ScheduleView, version: int = 0) -> list[Missed]:
+async def resume(services: Services, view: ScheduleView, version: int = 0) -> list[MissedRange]:
     """Resumes the schedule from now, and returns the occurrences that the pause skipped. They are
     recorded but not run. Raises ProblemError."""
     if not view.paused:
@@ -504,13 +510,13 @@ def same_work(view: ScheduleView, command: PutSchedule) -> bool:
 
 def find(services: Services, schedule_id: str) -> ScheduleView:
     """Returns the schedule with decrypted payloads. Raises the problem `unknown_schedule`."""
-    view = known(services, schedule_id)
+    view = find_or_none(services, schedule_id)
     if view is None:
         raise unknown_schedule(schedule_id)
     return view
 
 
-def known(services: Services, schedule_id: str) -> ScheduleView | None:
+def find_or_none(services: Services, schedule_id: str) -> ScheduleView | None:
     """Returns the schedule with decrypted payloads, or None if it does not exist."""
     view = views.schedule(services.raft.state, schedule_id)
     return view and decrypt_schedule(services, view)
@@ -536,7 +542,7 @@ def require_matching_id(request: wire.ScheduleRequest, schedule_id: str) -> wire
 def as_first_stored(request: wire.ScheduleRequest, view: ScheduleView) -> wire.ScheduleRequest:
     """Fills a retried request's omitted options from the stored schedule, because the declaration
     that supplied them has changed since."""
-    stored = _decode_request.decode_json(encode_json(definition_of(view)))
+    stored = _decode_request.decode_json(encode_json(schedule_definition(view)))
     original: wire.ScheduleRequest = _with_omitted(request, stored)
     return original
 
@@ -550,7 +556,7 @@ def _with_omitted(request: Any, stored: Any) -> Any:
     return replace(request, **changes)
 
 
-def changed_request(
+def patched_request(
     services: Services, view: ScheduleView, fields: dict[str, Raw]
 ) -> RequestedSchedule:
     """Applies a PATCH to the stored definition. Null resets a field to its default, which is the
@@ -558,8 +564,8 @@ def changed_request(
     unknown = next((name for name in fields if name not in REQUEST_FIELDS), None)
     if unknown is not None:
         fields = {unknown: fields[unknown]}  # One unknown field is enough for the error.
-    stored = _decode_fields(encode_json(definition_of(view)))
-    if view.payload in (b"", ABSENT):
+    stored = _decode_fields(encode_json(schedule_definition(view)))
+    if view.payload in (b"", NO_PAYLOAD):
         del stored["payload"]
     _drop_replaced_work(stored, fields, was_workflow=view.workflow is not None)
     if any(name in fields and bytes(fields[name]) != b"null" for name in TRIGGER_FIELDS):
@@ -592,7 +598,7 @@ def _with_author(
     A workflow's definition is stored as it was written, so `mail` means `red.mail` only to a key of
     red. Reading it with the key of a cluster admin would move the steps out of their tenant.
     """
-    author, principal = omissions_of(services, view.id), PRINCIPAL.get()
+    author, principal = omitted_options(services, view.id), PRINCIPAL.get()
     if author is None or requested.omissions is None or author.tenant == principal.tenant:
         return requested
     if _given_work(fields):
@@ -641,7 +647,7 @@ def _drop_replaced_work(
 def _follow_start(request: wire.ScheduleRequest, old_start_ms: int) -> None:
     """Makes intervals that were anchored at the old `start_at` count from the new one."""
     for each in (request, *(request.any_of or ())):
-        if each.anchor is not None and instant_ms(each.anchor, "/anchor") == old_start_ms:
+        if each.anchor is not None and to_epoch_ms(each.anchor, "/anchor") == old_start_ms:
             each.anchor = None
 
 

@@ -6,7 +6,7 @@ changes, the leader computes the other options again on behalf of that key, and 
 with the same plan and the same next run. The steps of a scheduled workflow follow their tasks'
 declarations and their template in the same way.
 
-The request that changes a declaration does this at once. `DeclarationFollower` finishes the work
+The request that changes a declaration does this at once. `TaskDefaultsSyncer` finishes the work
 after a change of leader, and catches schedules that were stored or restored at the same time.
 """
 
@@ -20,13 +20,13 @@ from typing import Any
 
 from msgspec.structs import asdict, replace
 
-from cluster.actors.payloads.tenant_key_cache import KeyMissing
+from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.created_by_tag import with_creator_of
-from cluster.api.access.principals import ANYBODY, PRINCIPAL, prefix_of
-from cluster.api.access.queue_scope import ANY, require_queue
+from cluster.api.access.principals import ANYBODY, PRINCIPAL, prefix_for_tenant
+from cluster.api.access.queue_scope import ANY, require_queue_access
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import BodyDecoder, encode_json
 from cluster.api.jobs.declared_task_defaults import (
@@ -45,7 +45,7 @@ from cluster.api.schedules.callback_and_lock_conversion import (
     with_callbacks_and_requirements,
     workflow_of,
 )
-from cluster.api.schedules.render import definition_of
+from cluster.api.schedules.render import schedule_definition
 from cluster.machine import views
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import PutSchedule
@@ -76,13 +76,13 @@ _decode: BodyDecoder[wire.ScheduleRequest] = BodyDecoder(wire.ScheduleRequest, F
 InputHashes = dict[str, int]
 
 
-def omissions_of(services: Services, schedule_id: str) -> Omissions | None:
+def omitted_options(services: Services, schedule_id: str) -> Omissions | None:
     return services.raft.state.tables[ScheduleOmissionTable].find(schedule_id)
 
 
-def request_of(definition: ScheduleView | PutSchedule) -> wire.ScheduleRequest:
+def explicit_request(definition: ScheduleView | PutSchedule) -> wire.ScheduleRequest:
     """Converts a stored definition into a request that gives every option explicitly."""
-    return _decode.decode_json(encode_json(definition_of(definition)))
+    return _decode.decode_json(encode_json(schedule_definition(definition)))
 
 
 # -- requests --------------------------------------------------------------------------------------
@@ -139,7 +139,7 @@ def omissions_after_change(
     definition before defaults are filled in, and `names` are the fields that were changed."""
     if services.raft.feature_level < LEVEL_12:
         return None
-    old, principal = omissions_of(services, view.id), PRINCIPAL.get()
+    old, principal = omitted_options(services, view.id), PRINCIPAL.get()
     before = old.given if old is not None else _all_options(request)
     given = {path for path in before if _option(path) not in names}
     given |= {
@@ -164,7 +164,7 @@ def omissions_after_change(
 
 def changed_options(view: ScheduleView, request: wire.ScheduleRequest) -> set[str]:
     """Returns the options in which a request differs from the stored schedule."""
-    stored = request_of(view)
+    stored = explicit_request(view)
     names = {name for name in OPTIONS if getattr(request, name) != getattr(stored, name)}
     own_tags = [
         [tag for tag in each.tags or () if not tag.startswith(ORIGIN_TAGS)]
@@ -205,7 +205,7 @@ def acting_as_author(omissions: Omissions, creator: str = "") -> Iterator[None]:
     queue_prefixes = tuple(queue[:-1] for queue in queues if queue.endswith(ANY))
     principal = ANYBODY._replace(
         queues=frozenset(queues), beginnings=queue_prefixes, tenant=tenant,
-        prefix=prefix_of(tenant), label=creator,
+        prefix=prefix_for_tenant(tenant), label=creator,
     )  # fmt: skip
     token = PRINCIPAL.set(principal)
     try:
@@ -231,15 +231,15 @@ def with_current_defaults(
     """Returns the command with the declared options in place of those that were left out. Raises
     ProblemError and KeyMissing."""
     with acting_as_author(omissions, split_tags(put.spec)[1] or ""):
-        bare = _only_given(request_of(put), omissions.given)
+        bare = _only_given(explicit_request(put), omissions.given)
         request = with_defaults(services, bare)
         spec = with_creator_of(spec_of(request, services.settings), put.spec)
         owner_of = services.data_keys.owner_of
         if not PRINCIPAL.get().sees(spec.queue) or owner_of(spec.queue) != owner_of(put.spec.queue):
             # The key may not use `default`, or the queue is another tenant's: stay in the queue.
-            request = with_defaults(services, replace(bare, queue=request_of(put).queue))
+            request = with_defaults(services, replace(bare, queue=explicit_request(put).queue))
             spec = with_creator_of(spec_of(request, services.settings), put.spec)
-        require_queue(spec.queue)
+        require_queue_access(spec.queue)
         fields = {name: getattr(put, name) for name in PutSchedule.__struct_fields__}
         changed = replace(
             PutSchedule(**fields),
@@ -260,7 +260,7 @@ async def _with_current_workflow(
     from cluster.api.schedules.scheduled_workflows import build, without_job_options
 
     with acting_as_author(omissions, split_tags(put.spec)[1] or ""):
-        bare = _only_given(without_job_options(request_of(put)), omissions.given)
+        bare = _only_given(without_job_options(explicit_request(put)), omissions.given)
         request = with_defaults(services, bare)
         spec, _, workflow = await build(services, request, stored)
         changed = with_callbacks_and_requirements(
@@ -278,7 +278,7 @@ def _options(definition: ScheduleView | PutSchedule) -> tuple[object, ...]:
 async def _refresh_command(services: Services, schedule_id: str) -> PutOpenSchedule | None:
     """Returns the command that brings a schedule up to date, or None if it is up to date."""
     view = views.schedule(services.raft.state, schedule_id)
-    omissions = omissions_of(services, schedule_id)
+    omissions = omitted_options(services, schedule_id)
     assert view is not None and omissions is not None
     with acting_as_author(omissions):
         view = decrypt_schedule(services, view)
@@ -309,7 +309,7 @@ def _input_hash(services: Services, schedule_id: str, only: Collection[str] | No
     derived, to detect changes. Returns None if no declaration concerns the schedule.
     """
     tables = services.raft.state.tables
-    row, omissions = tables.schedules.get(schedule_id), omissions_of(services, schedule_id)
+    row, omissions = tables.schedules.get(schedule_id), omitted_options(services, schedule_id)
     if row is None or omissions is None:
         return None
     links = tables.schedule_links.find(schedule_id)
@@ -321,7 +321,7 @@ def _input_hash(services: Services, schedule_id: str, only: Collection[str] | No
         tasks = [*dict.fromkeys(tasks)]
     names = [*tasks]
     if workflow is not None and workflow.template:  # the tenant's own, or a shared one
-        names += [prefix_of(omissions.tenant) + workflow.template, workflow.template]
+        names += [prefix_for_tenant(omissions.tenant) + workflow.template, workflow.template]
         rows = map(templates(services.raft.state).find, names[-2:])
         versions = [each and (each.active, each.changed_ms) for each in rows]
     if only is not None and not any(name in only for name in names):
@@ -335,13 +335,13 @@ def _input_hash(services: Services, schedule_id: str, only: Collection[str] | No
     return hash((row.version, omissions, task_declarations, *versions))
 
 
-async def follow_declarations(
+async def sync_task_defaults(
     services: Services, input_hashes: InputHashes, only: Collection[str] | None = None
 ) -> bool:
     """Stores the schedules again whose options are out of date. With `only`, looks at a limited
     number of schedules of these tasks or templates. Returns False if some must be tried
     again."""
-    slices, is_done, count = Slices(services.clock), True, 0
+    slices, is_done, count = TimeSlicer(services.clock), True, 0
     commands: list[PutOpenSchedule] = []
     previous_hashes = input_hashes.copy()
     input_hashes.clear()
@@ -357,7 +357,7 @@ async def follow_declarations(
             continue
         try:
             command = await _refresh_command(services, schedule_id)
-        except (ProblemError, KeyMissing) as error:
+        except (ProblemError, DataKeyMissing) as error:
             log.warning(
                 "schedule %s could not be updated to its task's new options: %s", schedule_id, error
             )

@@ -12,18 +12,34 @@ from msgspec.structs import replace
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import READ_QUEUE, READ_QUEUE_PAYLOADS
 from cluster.api.access.tenant_name_prefixes import without_tenant
-from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.http.request_body_decoding import BodyDecoder
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.request_to_job_groups import callback_of, instant_ms, needs_of, spec_of
-from cluster.api.schedules.create_and_update import changed_request, command_for, find
+from cluster.api.jobs.request_to_job_groups import (
+    callback_of,
+    locks_keys_and_notes,
+    spec_of,
+    to_epoch_ms,
+)
+from cluster.api.schedules.create_and_update import find, patched_request, put_schedule_command
 from cluster.api.schedules.query_parameters import DiffQuery, NextQuery
-from cluster.api.schedules.render import definition_of, explanation, field_changes, timestamp_text
+from cluster.api.schedules.render import (
+    explain_schedule,
+    field_changes,
+    schedule_definition,
+    timestamp_text,
+)
 from cluster.api.schedules.request_to_plan import plan_of, timing_problem
 from cluster.machine.commands import PutSchedule
 from cluster.machine.views import ScheduleView
-from cluster.policy.timing import RELEASES, Occurrence, Omitted, TimingError, local_text
-from cluster.schedule_timing_types import Plan
+from cluster.policy.timing import (
+    TIMING_VERSIONS,
+    Occurrence,
+    OmittedInstant,
+    TimingError,
+    format_zoned_time,
+)
+from cluster.schedule_timing_types import TimingPlan
 from cluster.settings import Settings
 from quorate.wire import schedules as wire
 
@@ -40,7 +56,7 @@ _decode_fields: BodyDecoder[dict[str, Raw]] = BodyDecoder(
     "Show a schedule's next runs, with the reasons for irregular runs",
     need=READ_QUEUE,
 )
-async def next_runs(call: Call[None, NextQuery]) -> wire.Forecast:
+async def next_runs(call: ApiRequest[None, NextQuery]) -> wire.Forecast:
     """A pause is ignored, because it may end at any time."""
     view, query = find(call.services, call.path("schedule_id")), call.query
     upcoming = UpcomingRuns(
@@ -59,7 +75,7 @@ async def next_runs(call: Call[None, NextQuery]) -> wire.Forecast:
     "Preview a schedule's runs without creating it",
     need=READ_QUEUE,
 )
-async def preview_schedule(call: Call[wire.PreviewRequest, Query]) -> wire.Forecast:
+async def preview_schedule(call: ApiRequest[wire.PreviewRequest, Query]) -> wire.Forecast:
     request, services = call.body, call.services
     now_ms = services.clock.now_ms()
     schedule_id = request.id or ""
@@ -75,12 +91,16 @@ def _check_job(request: wire.PreviewRequest, settings: Settings) -> None:
     spec_of(replace(request, name="preview") if request.name is UNSET else request, settings)
     callback_of(request.on_success, "/on_success", settings)
     callback_of(request.on_failure, "/on_failure", settings)
-    needs_of(request)
+    locks_keys_and_notes(request)
 
 
 async def validated_plan(
-    services: Services, plan: Plan, request: wire.ScheduleRequest, schedule_id: str, now_ms: int
-) -> Plan:
+    services: Services,
+    plan: TimingPlan,
+    request: wire.ScheduleRequest,
+    schedule_id: str,
+    now_ms: int,
+) -> TimingPlan:
     """Validates the plan and returns its canonical form. Raises ProblemError."""
     try:
         plan, _ = await services.planner.plan_put(plan, schedule_id, now_ms)
@@ -94,13 +114,13 @@ class UpcomingRuns(NamedTuple):
     limit."""
 
     services: Services
-    plan: Plan
+    plan: TimingPlan
     schedule_id: str
     left: int | None
 
     async def after(
         self, after_ms: int, count: int, omitted: bool = False
-    ) -> tuple[list[Occurrence | Omitted], bool]:
+    ) -> tuple[list[Occurrence | OmittedInstant], bool]:
         """Returns the next `count` occurrences after `after_ms`, and whether the schedule ends with
         them."""
         planner, now_ms = self.services.planner, self.services.clock.now_ms()
@@ -124,7 +144,7 @@ class UpcomingRuns(NamedTuple):
         return found[: runs[remaining - 1] if remaining else past_count], True
 
 
-def _is_run(each: Occurrence | Omitted) -> bool:
+def _is_run(each: Occurrence | OmittedInstant) -> bool:
     return isinstance(each, Occurrence)
 
 
@@ -140,8 +160,8 @@ async def _forecast(
     return wire.Forecast(
         schedule_id=without_tenant(schedule_id) if exists else None,
         timezone=plan.timezone,
-        explanation=explanation(plan, schedule_id),
-        releases=RELEASES,
+        explanation=explain_schedule(plan, schedule_id),
+        releases=TIMING_VERSIONS,
         next=[occurrence_answer(each, plan.timezone) for each in found],
         complete=complete,
     )
@@ -157,18 +177,20 @@ async def _forecast(
     is_partial_update=True,
     body_optional=False,
 )
-async def diff_schedule(call: Call[None, DiffQuery]) -> wire.ScheduleDiff:
+async def diff_schedule(call: ApiRequest[None, DiffQuery]) -> wire.ScheduleDiff:
     """The body is the same as for PATCH: the fields to change, with null for fields to remove."""
     services = call.services
     view = find(services, call.path("schedule_id"))
     content_type = call.request.headers.get("Content-Type")
     fields = await _decode_fields.read(call.raw, content_type, call.services.clock)
-    command = await command_for(services, changed_request(services, view, fields), view.id, view)
+    command = await put_schedule_command(
+        services, patched_request(services, view, fields), view.id, view
+    )
     return await _diff(call, view, command)
 
 
 async def _diff(
-    call: Call[None, DiffQuery], view: ScheduleView, command: PutSchedule
+    call: ApiRequest[None, DiffQuery], view: ScheduleView, command: PutSchedule
 ) -> wire.ScheduleDiff:
     services, query, plan = call.services, call.query, command.plan
     assert plan is not None
@@ -185,15 +207,15 @@ async def _diff(
     new = {each.nominal_ms for each in after}
     added = [o for o in after if o.nominal_ms not in old and o.nominal_ms <= until_ms]
     removed = [o for o in before if o.nominal_ms not in new and o.nominal_ms <= until_ms]
-    old_definition = definition_of(view)
+    old_definition = schedule_definition(view)
     await asyncio.sleep(0)  # Each definition may list tens of thousands of times.
-    new_definition = definition_of(command)
+    new_definition = schedule_definition(command)
     await asyncio.sleep(0)
     return wire.ScheduleDiff(
         schedule_id=without_tenant(view.id),
         changes=field_changes(old_definition, new_definition),
-        explanation_before=explanation(view.plan, view.id),
-        explanation_after=explanation(plan, view.id),
+        explanation_before=explain_schedule(view.plan, view.id),
+        explanation_after=explain_schedule(plan, view.id),
         before=[occurrence_answer(each, view.plan.timezone) for each in before],
         after=[occurrence_answer(each, plan.timezone) for each in after],
         added=[occurrence_answer(each, plan.timezone) for each in added],
@@ -202,7 +224,7 @@ async def _diff(
     )
 
 
-def _compared_until_ms(*parts: tuple[list[Occurrence | Omitted], bool]) -> int:
+def _compared_until_ms(*parts: tuple[list[Occurrence | OmittedInstant], bool]) -> int:
     """Returns the time up to which lists of occurrences can be compared: the earliest end of a
     truncated list, or the last occurrence if none is truncated.
     """
@@ -213,15 +235,15 @@ def _compared_until_ms(*parts: tuple[list[Occurrence | Omitted], bool]) -> int:
 
 
 def _after_ms(services: Services, after: datetime | None) -> int:
-    return services.clock.now_ms() if after is None else max(instant_ms(after, "/after"), 0)
+    return services.clock.now_ms() if after is None else max(to_epoch_ms(after, "/after"), 0)
 
 
-def occurrence_answer(occurrence: Occurrence | Omitted, timezone: str) -> wire.Occurrence:
-    if isinstance(occurrence, Omitted):
+def occurrence_answer(occurrence: Occurrence | OmittedInstant, timezone: str) -> wire.Occurrence:
+    if isinstance(occurrence, OmittedInstant):
         note = wire.Note(occurrence.reason, occurrence.text)
         return wire.Occurrence(
             utc=timestamp_text(occurrence.nominal_ms),
-            local=local_text(occurrence.nominal_ms, timezone),
+            local=format_zoned_time(occurrence.nominal_ms, timezone),
             nominal_at=time_field(occurrence.nominal_ms),
             runs=False,
             reason=occurrence.reason,
@@ -230,7 +252,7 @@ def occurrence_answer(occurrence: Occurrence | Omitted, timezone: str) -> wire.O
         )
     return wire.Occurrence(
         utc=timestamp_text(occurrence.fire_ms),
-        local=local_text(occurrence.fire_ms, timezone),
+        local=format_zoned_time(occurrence.fire_ms, timezone),
         nominal_at=time_field(occurrence.nominal_ms),
         runs=True,
         reason=None,

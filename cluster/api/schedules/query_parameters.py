@@ -7,7 +7,7 @@ from typing import Annotated, Literal
 from msgspec import Meta
 
 from cluster.api.endpoint_framework import Query, ReadQuery
-from cluster.api.shared_query_types import PageQuery, Preview
+from cluster.api.shared_query_types import PageQuery, PreviewBytes
 from quorate.wire.parsing.job_fields import Instant
 from quorate.wire.schedules import COUNT_DEFAULT, Count
 
@@ -16,7 +16,7 @@ class SchedulesQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
     """`order`: `next_run` lists the `limit` schedules that run next, the soonest first."""
 
     order: Literal["id", "next_run"] = "id"
-    preview: Preview = 0
+    preview: PreviewBytes = 0
 
 
 class NextQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):

@@ -7,18 +7,24 @@ from typing import Any, Literal
 
 import msgspec
 
-from cluster.actors.time_slicing import Slices
-from cluster.api.access.payload_redaction import HIDDEN_CHANGES, hidden
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.payload_redaction import HIDDEN_CHANGES, redact_payloads
 from cluster.api.access.principals import ANYBODY, PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.http.request_body_decoding import decode_any_numbers, encode_json
-from cluster.api.job_rendering import NULL, retry_answer, seconds_or_none, time_field, time_text
+from cluster.api.job_rendering import (
+    NULL,
+    render_retry_policy,
+    seconds_or_none,
+    time_field,
+    time_text,
+)
 from cluster.api.schedules.callback_and_lock_conversion import (
     EMPTY_NEEDS_FIELDS,
-    callback_answer,
     keep_runs_of,
     links_of,
-    needs_answer,
+    render_callback,
+    render_requirements,
     workflow_of,
 )
 from cluster.api.schedules.request_to_plan import WEEKDAYS, has_hashed_fields
@@ -27,8 +33,8 @@ from cluster.machine.commands import PutSchedule
 from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.jobs.lifecycle import STATUS
 from cluster.machine.views import ScheduleView
-from cluster.policy.timing.plan_in_english import explain
-from cluster.schedule_timing_types import Missed, Plan, Span, Trigger, Window
+from cluster.policy.timing.plan_in_english import describe_plan
+from cluster.schedule_timing_types import MissedRange, TimeSpan, TimingPlan, Trigger, Window
 from quorate.wire import schedules as wire
 
 RUNNING_SHOWN_MAX = 100
@@ -37,7 +43,7 @@ TIMES_CACHED = 128  # Each cached list has up to a thousand times.
 NO_TRIGGER = wire.TriggerAnswer()
 
 
-def definition_of(view: ScheduleView | PutSchedule) -> wire.ScheduleDefinition:
+def schedule_definition(view: ScheduleView | PutSchedule) -> wire.ScheduleDefinition:
     """Returns the definition that would create this schedule."""
     plan, spec = view.plan, view.spec
     assert plan is not None  # Only commands in old logs have no plan.
@@ -73,14 +79,14 @@ def definition_of(view: ScheduleView | PutSchedule) -> wire.ScheduleDefinition:
         queue=without_tenant(spec.queue),
         priority=spec.priority,
         max_retries=spec.max_retries,
-        retry=retry_answer(spec.retry),
+        retry=render_retry_policy(spec.retry),
         timeout_seconds=spec.timeout_ms / 1000,
         queue_timeout_seconds=seconds_or_none(view.queue_timeout_ms),
         total_timeout_seconds=seconds_or_none(view.total_timeout_ms),
         tags=list(split_tags(spec)[0]),
-        **{**EMPTY_NEEDS_FIELDS, **needs_answer(needs)},
-        on_success=callback_answer(on_success),
-        on_failure=callback_answer(on_failure),
+        **{**EMPTY_NEEDS_FIELDS, **render_requirements(needs)},
+        on_success=render_callback(on_success),
+        on_failure=render_callback(on_failure),
         workflow=payload if workflow is not None and not template else None,
         template=template or None,
         template_version=int(version) if version.isdecimal() else version or None,
@@ -108,10 +114,10 @@ def _times(at_ms: tuple[int, ...]) -> Any:
     return [timestamp_text(each) for each in at_ms]
 
 
-async def render_times(clock: Clock, *plans: Plan) -> None:
+async def cache_time_texts(clock: Clock, *plans: TimingPlan) -> None:
     """Formats the plans' times into the cache, yielding to the event loop in between. A response
     with tens of thousands of times can then be built without blocking."""
-    slices = Slices(clock)
+    slices = TimeSlicer(clock)
     for trigger in (each for plan in plans for each in (*plan.triggers, *plan.unless)):
         _times(trigger.at_ms)
         await slices.step()
@@ -129,7 +135,7 @@ def _time_of_day(seconds: int) -> str:
     return f"{text}:{second:02d}" if second else text
 
 
-def _dst(plan: Plan) -> Any:
+def _dst(plan: TimingPlan) -> Any:
     return wire.DstAnswer(plan.gap, plan.repeat) if plan.dst_explicit else None
 
 
@@ -140,13 +146,13 @@ def _window(window: Window) -> Any:
     )
 
 
-def _blackouts(plan: Plan) -> list[Any] | None:
+def _blackouts(plan: TimingPlan) -> list[Any] | None:
     return [_span(each) for each in plan.blackouts] + [
         _window(each) for each in plan.blackout_windows
     ] or None
 
 
-def _span(span: Span) -> Any:
+def _span(span: TimeSpan) -> Any:
     return wire.WindowAnswer(from_=timestamp_text(span.from_ms), to=timestamp_text(span.until_ms))
 
 
@@ -156,11 +162,11 @@ def count_waiting_runs(view: ScheduleView) -> int:
 
 
 @lru_cache(maxsize=EXPLANATIONS_CACHED)
-def _explanation(plan: Plan, seed: str) -> str:
-    return explain(plan, seed)
+def _explanation(plan: TimingPlan, seed: str) -> str:
+    return describe_plan(plan, seed)
 
 
-def explanation(plan: Plan, schedule_id: str) -> str:
+def explain_schedule(plan: TimingPlan, schedule_id: str) -> str:
     """Describes the plan in a sentence. Equal plans share a cache entry, because a list may show
     hundreds."""
     return _explanation(plan, schedule_id if has_hashed_fields(plan) else "")
@@ -171,18 +177,18 @@ def full_definition(view: ScheduleView) -> bytes:
     possibly encrypted, form."""
     token = PRINCIPAL.set(ANYBODY)
     try:
-        return b'{"id":%b,%b' % (encode_json(view.id), encode_json(definition_of(view))[1:])
+        return b'{"id":%b,%b' % (encode_json(view.id), encode_json(schedule_definition(view))[1:])
     finally:
         PRINCIPAL.reset(token)
 
 
-def schedule_answer(view: ScheduleView) -> wire.ScheduleView:
+def render_schedule(view: ScheduleView) -> wire.ScheduleView:
     return wire.ScheduleView(**_fields(view))
 
 
 def _fields(view: ScheduleView) -> dict[str, Any]:
     return {
-        **msgspec.structs.asdict(definition_of(view)),
+        **msgspec.structs.asdict(schedule_definition(view)),
         "schedule_id": without_tenant(view.id),
         "id": without_tenant(view.id),
         "job_id": without_tenant(view.id),
@@ -192,7 +198,7 @@ def _fields(view: ScheduleView) -> dict[str, Any]:
         "starts": None if view.workflow is None else "workflow",
         "paused": view.paused,
         "note": view.note or None,
-        "explanation": explanation(view.plan, view.id),
+        "explanation": explain_schedule(view.plan, view.id),
         "version": view.version,
         "next_run": time_field(view.next_fire_ms),
         "next_nominal": time_field(view.next_nominal_ms) if view.next_fire_ms else None,
@@ -216,13 +222,15 @@ def _fields(view: ScheduleView) -> dict[str, Any]:
     }
 
 
-def changed_answer(
+def render_changed(
     outcome: Literal["created", "changed", "unchanged"],
     view: ScheduleView,
     before: ScheduleView | None,
 ) -> wire.ScheduleChange:
     """Builds the response of a PUT or PATCH, with a readable summary of the change."""
-    changes = field_changes(definition_of(before), definition_of(view)) if before else []
+    changes = (
+        field_changes(schedule_definition(before), schedule_definition(view)) if before else []
+    )
     if before is None:
         text = f"the first run is {_next_text(view.next_fire_ms)}"
     else:
@@ -232,7 +240,7 @@ def changed_answer(
     )
 
 
-def resumed_answer(view: ScheduleView, missed: list[Missed]) -> wire.ScheduleResumed:
+def render_resumed(view: ScheduleView, missed: list[MissedRange]) -> wire.ScheduleResumed:
     return wire.ScheduleResumed(
         **_fields(view),
         left_out=sum(each.count for each in missed),
@@ -278,7 +286,7 @@ def _change_text(change: wire.FieldChange) -> str:
     if not PRINCIPAL.get().sees_payloads:
         if change.field in HIDDEN_CHANGES:
             return f"{change.field}: changed"
-        before, after = hidden(before), hidden(after)
+        before, after = redact_payloads(before), redact_payloads(after)
     return f"{change.field}: {_short(before)} -> {_short(after)}"
 
 

@@ -1,4 +1,4 @@
-"""Converts a validated schedule request into a `Plan`, without reading a clock.
+"""Converts a validated schedule request into a `TimingPlan`, without reading a clock.
 
 `policy.timing` checks the plan's timing, and this module maps its errors to fields of the
 request.
@@ -14,12 +14,12 @@ from msgspec.structs import replace
 
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.name_validation import validation_error
-from cluster.api.jobs.request_to_job_groups import INSTANT_MS_END, instant_ms, to_ms
+from cluster.api.jobs.request_to_job_groups import INSTANT_MS_END, to_epoch_ms, to_ms
 from cluster.policy.timing import TimingError
-from cluster.schedule_timing_types import Plan, Span, Trigger, Window
+from cluster.schedule_timing_types import TimeSpan, TimingPlan, Trigger, Window
 from quorate.wire import schedules as wire
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.cron.schedule_window_times import DAY_S, is_time_of_day, time_of_day_s
+from quorate.wire.parsing.cron.schedule_window_times import DAY_S, is_time_of_day, parse_time_of_day
 from quorate.wire.parsing.schedule_fields import (
     BlackoutRequest,
     DstRequest,
@@ -27,13 +27,13 @@ from quorate.wire.parsing.schedule_fields import (
     Weekday,
     WindowRequest,
 )
-from quorate.wire.parsing.timestamps import parse_moment
+from quorate.wire.parsing.timestamps import parse_timestamp
 
 WEEKDAYS: tuple[Weekday, ...] = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 OFF_PEAK = Window(22 * 3600, 6 * 3600)
 
 
-def plan_of(request: wire.ScheduleRequest, now_ms: int) -> Plan:
+def plan_of(request: wire.ScheduleRequest, now_ms: int) -> TimingPlan:
     """Builds the plan, without checking its timing. An interval without an anchor counts from
     `start_at`, or else from `now_ms`. Raises ProblemError for values that a plan cannot hold."""
     start_ms, end_ms = _bounds(request)
@@ -43,7 +43,7 @@ def plan_of(request: wire.ScheduleRequest, now_ms: int) -> Plan:
     calendars = tuple(request.calendars or ())
     dst = request.dst or DstRequest()
     spans, blackout_windows = _blackouts(request.blackouts or ())
-    return Plan(
+    return TimingPlan(
         triggers=triggers,
         unless=tuple(
             _trigger(each, f"/except/{index}", anchor_ms) for index, each in enumerate(unless)
@@ -97,7 +97,7 @@ def _epoch_ms(timestamp: datetime) -> int:
 
 def timestamp_ms(timestamp: datetime, pointer: str) -> int:
     """Converts to epoch milliseconds. Raises ProblemError for a time before 1970."""
-    epoch_ms = instant_ms(timestamp, pointer)
+    epoch_ms = to_epoch_ms(timestamp, pointer)
     if epoch_ms < 0:
         raise validation_error(
             pointer, "this time is before 1970, which is the earliest supported year"
@@ -141,15 +141,15 @@ def _window(request: WindowRequest | BlackoutRequest, pointer: str) -> Window:
 def _time_of_day_s(text: str, pointer: str) -> int:
     """Returns the seconds since local midnight. Raises ProblemError."""
     try:
-        return time_of_day_s(text)
+        return parse_time_of_day(text)
     except ValueError as error:
         raise validation_error(pointer, str(error)) from None
 
 
 def _blackouts(
     requests: Sequence[BlackoutRequest],
-) -> tuple[tuple[Span, ...], tuple[Window, ...]]:
-    spans: list[Span] = []
+) -> tuple[tuple[TimeSpan, ...], tuple[Window, ...]]:
+    spans: list[TimeSpan] = []
     windows: list[Window] = []
     for number, request in enumerate(requests):
         pointer = f"/blackouts/{number}"
@@ -160,7 +160,7 @@ def _blackouts(
     return tuple(spans), tuple(windows)
 
 
-def _span(request: BlackoutRequest, pointer: str) -> Span:
+def _span(request: BlackoutRequest, pointer: str) -> TimeSpan:
     if request.weekdays is not None:
         raise validation_error(
             f"{pointer}/weekdays",
@@ -171,12 +171,12 @@ def _span(request: BlackoutRequest, pointer: str) -> Span:
     until_ms = _parsed_ms(request.to, f"{pointer}/to")
     if until_ms <= from_ms:
         raise validation_error(f"{pointer}/to", "`to` must come after `from`")
-    return Span(from_ms, until_ms)
+    return TimeSpan(from_ms, until_ms)
 
 
 def _parsed_ms(text: str, pointer: str) -> int:
     try:
-        return timestamp_ms(parse_moment(text), pointer)
+        return timestamp_ms(parse_timestamp(text), pointer)
     except ValueError:
         raise validation_error(
             pointer,
@@ -185,7 +185,7 @@ def _parsed_ms(text: str, pointer: str) -> int:
         ) from None
 
 
-def refuse_past_times(plan: Plan, request: wire.ScheduleRequest, now_ms: int) -> None:
+def refuse_past_times(plan: TimingPlan, request: wire.ScheduleRequest, now_ms: int) -> None:
     """Raises ProblemError if a one-off time or the end has passed. Call this only for new
     definitions: there a past time is a mistake, but in a definition that is declared again it is
     normal."""
@@ -207,7 +207,9 @@ def refuse_past_times(plan: Plan, request: wire.ScheduleRequest, now_ms: int) ->
         )
 
 
-def adopt_anchors(plan: Plan, request: wire.ScheduleRequest, stored: Plan) -> Plan:
+def adopt_anchors(
+    plan: TimingPlan, request: wire.ScheduleRequest, stored: TimingPlan
+) -> TimingPlan:
     """Returns the plan with the stored anchor for each unchanged interval that the request gives no
     anchor for.
 
@@ -229,13 +231,13 @@ def adopt_anchors(plan: Plan, request: wire.ScheduleRequest, stored: Plan) -> Pl
     return replace(plan, triggers=tuple(triggers))
 
 
-def needs_final_id(plan: Plan) -> bool:
+def needs_final_id(plan: TimingPlan) -> bool:
     """Returns whether the schedule's id decides when it runs, so that it must be known
     beforehand."""
     return has_hashed_fields(plan) or plan.jitter_ms > 0
 
 
-def has_hashed_fields(plan: Plan) -> bool:
+def has_hashed_fields(plan: TimingPlan) -> bool:
     """Returns whether a cron expression of the plan may have an `H`, which stands for a value that
     is hashed from the schedule's id.
     """

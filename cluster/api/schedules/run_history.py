@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import READ_QUEUE
-from cluster.api.endpoint_framework import Call, Routes
+from cluster.api.endpoint_framework import ApiRequest, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup_and_listing import (
@@ -22,10 +22,10 @@ from cluster.api.jobs.lookup_and_listing import (
     finished_view,
     job_response,
 )
-from cluster.api.jobs.request_to_job_groups import instant_ms
+from cluster.api.jobs.request_to_job_groups import to_epoch_ms
 from cluster.api.schedules.create_and_update import unknown_schedule
 from cluster.api.schedules.query_parameters import RunsQuery, TimelineQuery
-from cluster.history import PastEvent
+from cluster.history import ScheduleEventRecord
 from cluster.machine import views
 from cluster.machine.schedules.recent_history import LAUNCH_KINDS, NOT_RUN_KINDS
 from cluster.machine.shared_value_types import ScheduleEvent
@@ -129,12 +129,12 @@ def _require_known(services: Services, schedule_id: str, found: object) -> None:
     reads_history=True,
     problems=("history_unavailable",),
 )
-async def list_runs(call: Call[None, RunsQuery]) -> wire.RunsPage:
+async def list_runs(call: ApiRequest[None, RunsQuery]) -> wire.RunsPage:
     """`nominal` selects the runs of one occurrence, which has a single run unless it was
     backfilled. The runs of a deleted schedule stay until the history prunes them. A workflow is
     shown like a job, with the workflow's id in `job_id`."""
     services, query, schedule_id = call.services, call.query, call.path("schedule_id")
-    nominal_ms = None if query.nominal is None else instant_ms(query.nominal, "/nominal")
+    nominal_ms = None if query.nominal is None else to_epoch_ms(query.nominal, "/nominal")
     before_id = decode_cursor(query.cursor)
     found = await runs_of(services, schedule_id, nominal_ms, before_id, query.limit + 1)
     _require_known(services, schedule_id, found)
@@ -189,7 +189,7 @@ class TimelineEntry(NamedTuple):
     reads_history=True,
     problems=("history_unavailable",),
 )
-async def schedule_timeline(call: Call[None, TimelineQuery]) -> wire.ScheduleTimeline:
+async def schedule_timeline(call: ApiRequest[None, TimelineQuery]) -> wire.ScheduleTimeline:
     """Lists the started runs, and every skipped occurrence with its reason."""
     services, limit, schedule_id = call.services, call.query.limit, call.path("schedule_id")
     position = TimelineCursor.read(call.query.cursor)
@@ -234,7 +234,7 @@ def _merge_skips(entries: list[TimelineEntry]) -> list[wire.ScheduleEvent]:
     return folded
 
 
-def _of_event(event: PastEvent) -> TimelineEntry:
+def _of_event(event: ScheduleEventRecord) -> TimelineEntry:
     return TimelineEntry(event.at_ms, _answer(event), event.seq, 0)
 
 
@@ -250,7 +250,7 @@ def _of_run(view: JobView, resource: str) -> TimelineEntry:
     return TimelineEntry(view.created_ms, event, 0, view.id)
 
 
-def _answer(event: PastEvent | ScheduleEvent) -> wire.ScheduleEvent:
+def _answer(event: ScheduleEventRecord | ScheduleEvent) -> wire.ScheduleEvent:
     return wire.ScheduleEvent(
         at=time_field(event.at_ms),
         kind=event.kind,
@@ -263,7 +263,7 @@ def _answer(event: PastEvent | ScheduleEvent) -> wire.ScheduleEvent:
     )
 
 
-def _text(event: PastEvent | ScheduleEvent) -> str:
+def _text(event: ScheduleEventRecord | ScheduleEvent) -> str:
     """Describes an event for people, such as `left out: another run was still active`."""
     what = KINDS.get(event.kind, event.kind)
     if event.kind in LAUNCH_KINDS:

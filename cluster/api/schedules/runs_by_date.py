@@ -18,9 +18,9 @@ from msgspec import Meta, field
 from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.role_permissions import READ_QUEUE
-from cluster.api.endpoint_framework import Call, ReadQuery, Routes
+from cluster.api.endpoint_framework import ApiRequest, ReadQuery, Routes
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup_and_listing import finished_view
 from cluster.api.jobs.name_validation import validation_error
@@ -35,8 +35,8 @@ from cluster.machine.schedules.views import ScheduleView, unstarted_runs
 from cluster.machine.workflows.views import step_statuses
 from cluster.schedule_timing_types import TIME_MS_MAX
 from quorate.wire import schedules as wire
-from quorate.wire.parsing.cron.zones import zone
-from quorate.wire.parsing.timestamps import parse_moment
+from quorate.wire.parsing.cron.zones import load_zone
+from quorate.wire.parsing.timestamps import parse_timestamp
 from quorate.wire.schedule_logical_time import local_time
 
 # -- run occurrence matching -----------------------------------------------------------------------
@@ -51,7 +51,7 @@ DAY_MS = 24 * HOUR_MS
 CLOCK_CHANGE_MS = 90 * 60_000  # A clock change alters the length of an interval by less than this.
 
 
-class Matching(NamedTuple):
+class MatchedRuns(NamedTuple):
     """The runs of one date, matched to the occurrences of the schedule's current plan.
 
     `runs` are the date's runs that are not superseded, oldest first. `by_occurrence` maps a nominal
@@ -73,7 +73,9 @@ def is_regular(runs: Sequence[RunRecord]) -> bool:
     )
 
 
-def match_occurrences(runs: Sequence[RunRecord], starts: dict[int, int], timezone: str) -> Matching:
+def match_occurrences(
+    runs: Sequence[RunRecord], starts: dict[int, int], timezone: str
+) -> MatchedRuns:
     """Matches the runs of a date to its occurrences. `starts` maps the date's occurrences, in
     order, to the starts of their data intervals."""
     nominals = list(starts)
@@ -120,7 +122,9 @@ def match_occurrences(runs: Sequence[RunRecord], starts: dict[int, int], timezon
             by_occurrence[nominal_ms] = group + covering
         elif covers_date:
             by_occurrence[nominal_ms] = group + outdated
-    return Matching(sorted(current_runs + triggered, key=lambda run: run.nominal_ms), by_occurrence)
+    return MatchedRuns(
+        sorted(current_runs + triggered, key=lambda run: run.nominal_ms), by_occurrence
+    )
 
 
 def _time_of_day(instant_ms: int, timezone: str) -> int:
@@ -213,7 +217,7 @@ def bound_ms(timezone: str, text: str, pointer: str, days_later: int = 0) -> int
     ProblemError."""
     try:
         if not is_date(text):
-            return timestamp_ms(parse_moment(text), pointer)
+            return timestamp_ms(parse_timestamp(text), pointer)
         day = date.fromisoformat(text)
     except ValueError:
         raise validation_error(
@@ -225,10 +229,13 @@ def bound_ms(timezone: str, text: str, pointer: str, days_later: int = 0) -> int
         raise validation_error(
             pointer, "this date is too far in the future: use one before the year 9999"
         )
-    return max(zone(timezone).instant_s((day_number(day, pointer) + days_later) * 86_400), 0) * 1000
+    return (
+        max(load_zone(timezone).instant_s((day_number(day, pointer) + days_later) * 86_400), 0)
+        * 1000
+    )
 
 
-class Period(NamedTuple):
+class RunPeriod(NamedTuple):
     """The runs that a request asks for. A bound that is a date applies to the date of each run, in
     the run's own time zone. Any other bound applies to its nominal time."""
 
@@ -242,28 +249,28 @@ class Period(NamedTuple):
         return is_after and (day <= self.last if self.last else nominal_ms < self.until_ms)
 
 
-def period_of(timezone: str, from_: str, to: str) -> Period:
+def period_of(timezone: str, from_: str, to: str) -> RunPeriod:
     """Converts the fields `from` and `to`. Raises ProblemError."""
     dates = (each if is_date(each) else "" for each in (from_, to))
-    return Period(*time_range(timezone, from_, to), *dates)
+    return RunPeriod(*time_range(timezone, from_, to), *dates)
 
 
 def date_of_run(run: RunRecord) -> str:
     return date_of(run.nominal_ms, run.timezone)
 
 
-async def latest_runs(services: Services, view: ScheduleView, period: Period) -> list[RunRecord]:
+async def latest_runs(services: Services, view: ScheduleView, period: RunPeriod) -> list[RunRecord]:
     """Returns the runs of a period that no later run has superseded, oldest first."""
     found = [run async for run in _latest_runs(services, view, period) if not isinstance(run, int)]
     return found[::-1]
 
 
 async def _latest_runs(
-    services: Services, view: ScheduleView, period: Period, before_ms: int = TIME_MS_MAX
+    services: Services, view: ScheduleView, period: RunPeriod, before_ms: int = TIME_MS_MAX
 ) -> AsyncGenerator[RunRecord | int, None]:
     """Yields the runs before `before_ms` that are not superseded, newest first. If older runs may
     follow a page, it also yields the time down to which it has searched."""
-    slices = Slices(services.clock)
+    slices = TimeSlicer(services.clock)
     async for by_date, next_page_ms in _pages(services, view, period, before_ms):
         found: list[RunRecord] = []
         for day, all_runs in by_date.items():
@@ -286,13 +293,13 @@ async def _latest_runs(
 
 
 async def _pages(
-    services: Services, view: ScheduleView, period: Period, before_ms: int = TIME_MS_MAX
+    services: Services, view: ScheduleView, period: RunPeriod, before_ms: int = TIME_MS_MAX
 ) -> AsyncIterator[tuple[dict[str, list[RunRecord]], int]]:
     """Yields pages of runs by date, and the time at which the next page begins, or 0. A date that
     is partly in the period comes with its other runs too, because they may supersede."""
     margin_ms = 0 if period.first and not view.keep_runs else MARGIN_MS
     from_ms, until_ms = max(period.from_ms - margin_ms, 0), min(period.until_ms, before_ms)
-    page_end_ms, slices = min(until_ms + MARGIN_MS, TIME_MS_MAX), Slices(services.clock)
+    page_end_ms, slices = min(until_ms + MARGIN_MS, TIME_MS_MAX), TimeSlicer(services.clock)
     if period.last and not view.keep_runs and until_ms == period.until_ms:
         page_end_ms = until_ms  # The history has no time zones, so no run lies outside its date.
     while page_end_ms > period.from_ms:
@@ -402,7 +409,7 @@ def _of_job(job: views.JobView, count: int) -> RunRecord:
     reads_history=True,
     problems=("history_unavailable",),
 )
-async def list_dates(call: Call[None, DatesQuery]) -> wire.RunDates:
+async def list_dates(call: ApiRequest[None, DatesQuery]) -> wire.RunDates:
     """Each item is an occurrence that has run, with the status of its latest run. A short page may
     still have a `next_cursor`. If `from` and `to` are the same date, the first page also has
     `not_started`."""
@@ -411,7 +418,7 @@ async def list_dates(call: Call[None, DatesQuery]) -> wire.RunDates:
     if view is None:
         raise unknown_schedule(schedule_id)
     timezone, before_ms = view.plan.timezone, TIME_MS_MAX
-    period, slices = period_of(timezone, query.from_, query.to), Slices(services.clock)
+    period, slices = period_of(timezone, query.from_, query.to), TimeSlicer(services.clock)
     answer = wire.RunDates(timezone=timezone)
     if query.cursor:
         if not (query.cursor.isascii() and query.cursor.isdigit() and len(query.cursor) < 17):

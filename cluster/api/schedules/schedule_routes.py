@@ -10,14 +10,14 @@ from collections.abc import Iterator
 from aiohttp import web
 from msgspec import Raw
 
-from cluster.actors.proposals.audit_context import replacing
+from cluster.actors.proposals.audit_context import audit_old_definition
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import (
-    Call,
+    ApiRequest,
     Empty,
     ExtraResponse,
     Header,
@@ -25,13 +25,18 @@ from cluster.api.endpoint_framework import (
     Routes,
     respond,
 )
-from cluster.api.errors import refusal
+from cluster.api.errors import problem_from_rejection
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.http.request_body_decoding import BodyDecoder
 from cluster.api.jobs.declared_task_defaults import declared_since
 from cluster.api.jobs.lookup_and_listing import items_fitting_page, truncated_text
 from cluster.api.jobs.name_validation import validation_error
-from cluster.api.jobs.write_route_helpers import IDEMPOTENCY_KEY, RequestKey, propose, request_key
+from cluster.api.jobs.write_route_helpers import (
+    IDEMPOTENCY_KEY,
+    IdempotencyKey,
+    propose,
+    request_key,
+)
 from cluster.api.schedules.callback_and_lock_conversion import decrypt_schedule
 from cluster.api.schedules.create_and_update import (
     ETAG,
@@ -39,13 +44,13 @@ from cluster.api.schedules.create_and_update import (
     RequestedSchedule,
     UpdateResult,
     as_first_stored,
-    changed_request,
     checked_version,
     create,
     draft_command,
     find,
+    find_or_none,
     is_unchanged,
-    known,
+    patched_request,
     precondition_of,
     requested_schedule,
     require_matching_id,
@@ -54,10 +59,10 @@ from cluster.api.schedules.create_and_update import (
 )
 from cluster.api.schedules.query_parameters import SchedulesQuery
 from cluster.api.schedules.render import (
-    changed_answer,
     full_definition,
-    resumed_answer,
-    schedule_answer,
+    render_changed,
+    render_resumed,
+    render_schedule,
 )
 from cluster.api.schedules.request_to_plan import needs_final_id, plan_of, schedule_request
 from cluster.api.undo.begin_undoable_operation import UNDO, open_undo
@@ -93,32 +98,32 @@ _decode_fields: BodyDecoder[dict[str, Raw]] = BodyDecoder(
     response_headers=(ETAG,),
     problems=("conflict", "idempotency_mismatch"),
 )
-async def create_schedule(call: Call[wire.ScheduleRequest, Query]) -> web.Response:
+async def create_schedule(call: ApiRequest[wire.ScheduleRequest, Query]) -> web.Response:
     key = request_key(call.request, call.raw, call.services)
     return await create_once(call.services, call.body, key)
 
 
 async def create_from_job(
-    call: Call[JobRequest, Query], request: JobRequest, key: RequestKey
+    call: ApiRequest[JobRequest, Query], request: JobRequest, key: IdempotencyKey
 ) -> web.Response:
     """Handles POST /v1/jobs with a `schedule` field by creating a schedule."""
     return await create_once(call.services, schedule_request(request), key)
 
 
 async def create_once(
-    services: Services, request: wire.ScheduleRequest, key: RequestKey
+    services: Services, request: wire.ScheduleRequest, key: IdempotencyKey
 ) -> web.Response:
-    view, replayed = await put(services, request, key)
+    view, replayed = await create_idempotently(services, request, key)
     headers = {"Location": f"/v1/schedules/{without_tenant(view.id)}", **etag(view)}
-    return respond(schedule_answer(view), 201, {**headers, **(REPLAYED if replayed else {})})
+    return respond(render_schedule(view), 201, {**headers, **(REPLAYED if replayed else {})})
 
 
 def etag(view: ScheduleView) -> dict[str, str]:
     return {"ETag": f'"{view.version}"'}
 
 
-async def put(
-    services: Services, request: wire.ScheduleRequest, key: RequestKey
+async def create_idempotently(
+    services: Services, request: wire.ScheduleRequest, key: IdempotencyKey
 ) -> tuple[ScheduleView, bool]:
     """Creates a schedule. Returns it, and whether the same request had already created it.
 
@@ -134,10 +139,14 @@ async def put(
     if isinstance(created, ScheduleView):
         return created, False
     if created is not Rejected.CONFLICT:
-        raise refusal(created)
+        raise problem_from_rejection(created)
     if key.key and (known := await _already_created(services, request, schedule_id)):
         return known, True  # A concurrent retry has just created it.
-    raise refusal(created, "/id") if request.id is not None else refusal(Rejected.KEY_MISMATCH)
+    raise (
+        problem_from_rejection(created, "/id")
+        if request.id is not None
+        else problem_from_rejection(Rejected.KEY_MISMATCH)
+    )
 
 
 async def _already_created(
@@ -145,7 +154,7 @@ async def _already_created(
 ) -> ScheduleView | None:
     """Returns the schedule if it exists and matches this request. Call this before validating
     times, because they may have passed since the first request."""
-    existing = known(services, schedule_id)
+    existing = find_or_none(services, schedule_id)
     if existing is None:
         return None
     command = await draft_command(
@@ -167,7 +176,7 @@ def _id_of(key: str) -> str:
 @routes.add(
     "GET", "/v1/schedules", "List schedules in order of id, or those that run next", need=READ_QUEUE
 )
-async def list_schedules(call: Call[None, SchedulesQuery]) -> Page[wire.ScheduleView]:
+async def list_schedules(call: ApiRequest[None, SchedulesQuery]) -> Page[wire.ScheduleView]:
     limit, visible_queues = call.query.limit, PRINCIPAL.get().visible_queues
     if call.query.order == "next_run":
         if call.query.cursor:
@@ -177,7 +186,7 @@ async def list_schedules(call: Call[None, SchedulesQuery]) -> Page[wire.Schedule
                 "instead of a cursor",
             )
         search = views.next_schedules(call.services.raft.state, limit, visible_queues)
-        soonest = await Slices(call.services.clock).run(search)
+        soonest = await TimeSlicer(call.services.clock).run(search)
         return Page(await items_fitting_page(call.services, _answers(call, soonest)), None)
     found = views.schedules(call.services.raft.state, call.query.cursor, limit + 1, visible_queues)
     items = await items_fitting_page(call.services, _answers(call, found[:limit]))
@@ -186,13 +195,13 @@ async def list_schedules(call: Call[None, SchedulesQuery]) -> Page[wire.Schedule
 
 
 def _answers(
-    call: Call[None, SchedulesQuery], found: list[ScheduleView]
+    call: ApiRequest[None, SchedulesQuery], found: list[ScheduleView]
 ) -> Iterator[wire.ScheduleView]:
     for each in found:
         view = decrypt_schedule(call.services, each)
         if call.query.preview and view.workflow is None:
             view.payload = truncated_text(call.services, view.payload, call.query.preview)
-        yield schedule_answer(view)
+        yield render_schedule(view)
 
 
 @routes.add(
@@ -203,9 +212,9 @@ def _answers(
     response_headers=(ETAG,),
     answer=wire.ScheduleView,
 )
-async def get_schedule(call: Call[None, Query]) -> web.Response:
+async def get_schedule(call: ApiRequest[None, Query]) -> web.Response:
     view = find(call.services, call.path("schedule_id"))
-    return respond(schedule_answer(view), 200, etag(view))
+    return respond(render_schedule(view), 200, etag(view))
 
 
 @routes.add(
@@ -220,7 +229,7 @@ async def get_schedule(call: Call[None, Query]) -> web.Response:
     path_parameters={"schedule_id": wire.ScheduleId},
     problems=("conflict", "version_mismatch"),
 )
-async def put_schedule(call: Call[wire.ScheduleRequest, Query]) -> web.Response:
+async def put_schedule(call: ApiRequest[wire.ScheduleRequest, Query]) -> web.Response:
     """Returns 201 for a new schedule. An existing schedule keeps its history and counts, and stays
     paused unless `paused` is given. Sending the stored definition again changes nothing."""
     schedule_id = call.path("schedule_id")
@@ -248,7 +257,7 @@ async def put_schedule(call: Call[wire.ScheduleRequest, Query]) -> web.Response:
     response_headers=(ETAG,),
     problems=("version_mismatch",),
 )
-async def change_schedule(call: Call[None, Query]) -> web.Response:
+async def change_schedule(call: ApiRequest[None, Query]) -> web.Response:
     """All fields are optional, and null resets a field to its default. A new `schedule`,
     `every_seconds`, `at` or `any_of` replaces the previous trigger."""
     schedule_id = call.path("schedule_id")
@@ -257,7 +266,7 @@ async def change_schedule(call: Call[None, Query]) -> web.Response:
 
     def build(before: ScheduleView | None) -> RequestedSchedule:
         view = before or find(call.services, schedule_id)
-        return changed_request(call.services, view, fields)
+        return patched_request(call.services, view, fields)
 
     return _change_response(
         await update(call.services, schedule_id, build, precondition_of(call.request))
@@ -268,7 +277,7 @@ def _change_response(stored: UpdateResult) -> web.Response:
     headers = etag(stored.view)
     if stored.outcome == "created":
         headers["Location"] = f"/v1/schedules/{without_tenant(stored.view.id)}"
-    answer: wire.ScheduleChange = changed_answer(stored.outcome, stored.view, stored.before)
+    answer: wire.ScheduleChange = render_changed(stored.outcome, stored.view, stored.before)
     return respond(answer, 201 if stored.outcome == "created" else 200, headers)
 
 
@@ -282,13 +291,13 @@ def _change_response(stored: UpdateResult) -> web.Response:
     status=204,
     problems=("version_mismatch",),
 )
-async def delete_schedule(call: Call[None, Query]) -> web.Response:
+async def delete_schedule(call: ApiRequest[None, Query]) -> web.Response:
     schedule_id = call.path("schedule_id")
     version = checked_version(call.services, call.request, schedule_id)
     view = views.schedule(call.services.raft.state, schedule_id)
     level = call.services.raft.feature_level
     undo = await open_undo(call.services, "delete schedule", view is not None)
-    with replacing(lambda: full_definition(view) if view is not None else b"", level):
+    with audit_old_definition(lambda: full_definition(view) if view is not None else b"", level):
         await propose(call.services, DeleteSchedule(schedule_id, version, undo.id))
     return web.Response(status=204, headers=undo.headers)
 
@@ -303,7 +312,7 @@ async def delete_schedule(call: Call[None, Query]) -> web.Response:
     response_headers=(ETAG,),
     problems=("version_mismatch",),
 )
-async def pause_schedule(call: Call[wire.PauseRequest, Query]) -> web.Response:
+async def pause_schedule(call: ApiRequest[wire.PauseRequest, Query]) -> web.Response:
     schedule_id = call.path("schedule_id")
     version = checked_version(call.services, call.request, schedule_id)
     note = call.body.note
@@ -311,7 +320,7 @@ async def pause_schedule(call: Call[wire.PauseRequest, Query]) -> web.Response:
         note = find(call.services, schedule_id).note  # empty unless it is paused already
     await propose(call.services, PauseSchedule(schedule_id, note, version))
     view = find(call.services, schedule_id)
-    return respond(schedule_answer(view), 200, etag(view))
+    return respond(render_schedule(view), 200, etag(view))
 
 
 @routes.add(
@@ -324,10 +333,10 @@ async def pause_schedule(call: Call[wire.PauseRequest, Query]) -> web.Response:
     response_headers=(ETAG,),
     problems=("version_mismatch",),
 )
-async def resume_schedule(call: Call[Empty, Query]) -> web.Response:
+async def resume_schedule(call: ApiRequest[Empty, Query]) -> web.Response:
     """The response says which occurrences the pause skipped. To run them, backfill that period."""
     services, schedule_id = call.services, call.path("schedule_id")
     version = checked_version(services, call.request, schedule_id)
     missed = await resume(services, find(services, schedule_id), version)
     view = find(services, schedule_id)
-    return respond(resumed_answer(view, missed), 200, etag(view))
+    return respond(render_resumed(view, missed), 200, etag(view))

@@ -17,11 +17,11 @@ from msgspec.structs import replace
 
 from cluster.actors.payloads.tenant_key_cache import tenant_of
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.errors import ProblemError
-from cluster.api.http.request_body_decoding import encode_json, escape
+from cluster.api.http.request_body_decoding import encode_json, escape_pointer_segment
 from cluster.api.jobs.declared_task_defaults import (
     FOLLOW_UPS,
     OPTIONS,
@@ -32,7 +32,7 @@ from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import check_payload, spec_of, to_ms
 from cluster.api.templates import validation_and_filling as template_content
 from cluster.api.templates.lookup import find, version_of
-from cluster.api.workflows.validate_and_plan_steps import plans_of
+from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.api.workflows.workflow_routes import require_supported_features
 from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.schedules.commands import ScheduledWorkflow
@@ -41,8 +41,13 @@ from cluster.machine.views import ScheduleView
 from cluster.machine.workers.remembered_pools import is_or_was_served
 from cluster.machine.workflows.commands import StepPlan
 from quorate.wire.parsing.job_fields import CallbackRequest, RetryRequest
-from quorate.wire.parsing.stored_secret_references import respelled
-from quorate.wire.schedule_logical_time import NAMES, PLACEHOLDER, SAMPLE_TIME, placeholder
+from quorate.wire.parsing.stored_secret_references import restore_secret_escapes
+from quorate.wire.schedule_logical_time import (
+    PLACEHOLDER,
+    PLACEHOLDER_NAMES,
+    SAMPLE_TIME,
+    placeholder,
+)
 from quorate.wire.schedules import ScheduleRequest
 from quorate.wire.template_parameters import Parameter, Unfit
 from quorate.wire.templates import TemplateContent, kind_of
@@ -77,7 +82,7 @@ def with_template_named(services: Services, request: ScheduleRequest) -> Schedul
         return request
     try:
         row = find(services, name)
-        content = template_content.content_in(services, row, version_of(row, None))
+        content = template_content.decrypted_content(services, row, version_of(row, None))
     except ProblemError:
         return request
     is_task = find_declaration(
@@ -115,7 +120,7 @@ async def _build(
     is_inline = request.template is None
     payload = encode_json(request.workflow if is_inline else request.parameters or {})
     if is_inline and stored is not None:
-        payload = respelled(payload, stored.payload)
+        payload = restore_secret_escapes(payload, stored.payload)
     pointer = "/workflow" if is_inline else "/template"
     try:
         check_payload(payload, services.settings, "store the workflow as a template")
@@ -152,9 +157,9 @@ async def _steps_of(services: Services, workflow: WorkflowRequest) -> tuple[Step
                 f"the workflow is started by a schedule, so all runs would share this `{name}`: "
                 "leave it out",
             )
-    slices = Slices(services.clock)
+    slices = TimeSlicer(services.clock)
     steps = await slices.run(
-        plans_of(workflow, services.settings, partial(with_defaults, services))
+        build_step_plans(workflow, services.settings, partial(with_defaults, services))
     )
     require_supported_features(services, workflow, steps)
     for step in steps:
@@ -187,8 +192,8 @@ def _check_placeholders(step: StepPlan) -> None:
 
 def require_known_placeholders(payload: bytes, pointer: str, message_prefix: str = "") -> None:
     for found in PLACEHOLDER.finditer(payload):
-        if found[1].decode() not in NAMES:
-            known_names = ", ".join(map(placeholder, NAMES))
+        if found[1].decode() not in PLACEHOLDER_NAMES:
+            known_names = ", ".join(map(placeholder, PLACEHOLDER_NAMES))
             detail = (
                 f"{message_prefix}there is no placeholder {found[0].decode():.80}: use one of "
                 f"{known_names}"
@@ -245,24 +250,26 @@ async def _filled_template(services: Services, request: ScheduleRequest) -> Any:
     if requested_version is None and not row.active:
         detail = f"template {name} has drafts only: activate one, or give `template_version`"
         raise validation_error("/template", detail)
-    content = template_content.content_in(services, row, version)
+    content = template_content.decrypted_content(services, row, version)
     if (kind := kind_of(content)) != "workflow":
         raise validation_error(
             "/template",
             f"{name} is the template of a {kind}, and a schedule can only start a workflow "
             "template: give the task's `name` and `payload` instead",
         )
-    values = {each: placeholder(each) for each in NAMES if each in content.parameters}
+    values = {each: placeholder(each) for each in PLACEHOLDER_NAMES if each in content.parameters}
     values |= request.parameters or {}
     try:
         content = _accepting_placeholders(content, values)
-        return await template_content.off_loop(
+        return await template_content.run_off_loop(
             len(version.content) + len(encode_json(values)), template_content.filled_request,
-            content, values, template_content.tag_of(name, version.number), services.settings,
+            content, values, template_content.template_tag(name, version.number), services.settings,
         )  # fmt: skip
     except Unfit as error:
         detail = f"parameter {error.name:.64} of template {name}@{version.number}: {error}"
-        raise validation_error(f"/parameters/{escape(error.name)}", detail) from None
+        raise validation_error(
+            f"/parameters/{escape_pointer_segment(error.name)}", detail
+        ) from None
 
 
 def _accepting_placeholders(content: TemplateContent, values: dict[str, Any]) -> TemplateContent:

@@ -22,22 +22,22 @@ POLL_S = 2.0
 async def _follow(
     services: Services, input_hashes: dict[str, int], only: Collection[str] | None = None
 ) -> bool:
-    """Calls `follow_declarations`, imported lazily so that a node without schedules never loads
+    """Calls `sync_task_defaults`, imported lazily so that a node without schedules never loads
     it."""
-    from cluster.api.schedules.inherited_task_options import follow_declarations
+    from cluster.api.schedules.inherited_task_options import sync_task_defaults
 
-    return await follow_declarations(services, input_hashes, only)
+    return await sync_task_defaults(services, input_hashes, only)
 
 
 async def sync_schedules_now(services: Services, tasks: Collection[str]) -> None:
     """Updates the schedules of these tasks or templates right after a request has changed them. If
-    this fails, `DeclarationFollower` finishes the work later."""
+    this fails, `TaskDefaultsSyncer` finishes the work later."""
     if tasks and len(services.raft.state.tables[ScheduleOmissionTable]):
         with suppress(NotLeader, OutcomeUnknown, Overloaded):
             await _follow(services, {}, tasks)
 
 
-class DeclarationFollower(Actor):
+class TaskDefaultsSyncer(Actor):
     name = "declaration_follower"
 
     def __init__(self, services: Callable[[], Services]) -> None:

@@ -9,11 +9,18 @@ from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
-from cluster.api.access.queue_scope import require_queue
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.queue_scope import require_queue_access
 from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.endpoint_framework import Call, ExtraResponse, Query, ReadQuery, Routes, respond
+from cluster.api.endpoint_framework import (
+    ApiRequest,
+    ExtraResponse,
+    Query,
+    ReadQuery,
+    Routes,
+    respond,
+)
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.admission import admit, reserve_job_quota
@@ -36,7 +43,7 @@ from cluster.api.schedules.runs_by_date import (
     time_range,
 )
 from cluster.machine import views
-from cluster.machine.command_results import BackfillStarted, Fired
+from cluster.machine.command_results import BackfillStarted, ScheduleFired
 from cluster.machine.commands import JobChanges, StartBackfill, StopBackfill, TriggerSchedule
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.jobs import lifecycle
@@ -48,7 +55,7 @@ from cluster.machine.schedules.commands import (
 from cluster.machine.schedules.overlap import CATCHUP_RUNS_MAX
 from cluster.machine.views import BackfillView, ScheduleView
 from quorate.wire import schedules as wire
-from quorate.wire.parsing.stored_secret_references import respelled
+from quorate.wire.parsing.stored_secret_references import restore_secret_escapes
 
 routes = Routes("schedules")
 
@@ -67,7 +74,7 @@ OVERRIDES = ("payload", "queue", "priority", "max_retries", "timeout_seconds")
     headers=(IF_MATCH,),
     problems=("version_mismatch", "queue_full"),
 )
-async def trigger_schedule(call: Call[wire.TriggerNowRequest, Query]) -> web.Response:
+async def trigger_schedule(call: ApiRequest[wire.TriggerNowRequest, Query]) -> web.Response:
     """Works on paused and ended schedules, too, and does not count as an execution."""
     schedule_id = call.path("schedule_id")
     version = checked_version(call.services, call.request, schedule_id)
@@ -86,7 +93,7 @@ async def trigger_schedule(call: Call[wire.TriggerNowRequest, Query]) -> web.Res
         command = TriggerDatedSchedule(**asdict(command), start_ms=start_ms)
     async with reserve_job_quota(call.services, _jobs_per_run(schedule), jobs_by_queue):
         result = await propose(call.services, command)
-    assert isinstance(result, Fired)
+    assert isinstance(result, ScheduleFired)
     if result.job_id:
         job_id = str(result.job_id)
         workflow_id = None if schedule.workflow is None else job_id
@@ -112,9 +119,9 @@ def _changes(request: wire.TriggerNowRequest, services: Services, stored: bytes)
     payload = None if request.payload is UNSET else payload_of(request.payload, services.settings)
     timeout_s = request.timeout_seconds
     if request.queue is not None:
-        require_queue(with_tenant(request.queue))
+        require_queue_access(with_tenant(request.queue))
     return JobChanges(
-        payload and respelled(payload, stored),
+        payload and restore_secret_escapes(payload, stored),
         None if request.queue is None else with_tenant(check_label(request.queue, "/queue")),
         None if request.priority is None else priority_of(request.priority),
         request.max_retries,
@@ -138,7 +145,7 @@ def _changes(request: wire.TriggerNowRequest, services: Services, stored: bytes)
     headers=(IF_MATCH,),
     problems=("version_mismatch",),
 )
-async def backfill_schedule(call: Call[wire.BackfillRequest, Query]) -> web.Response:
+async def backfill_schedule(call: ApiRequest[wire.BackfillRequest, Query]) -> web.Response:
     """The occurrences come from the current plan, regardless of what ran at the time. A range that
     ends today covers the occurrences so far. A dry run only lists them and returns 200."""
     services, request = call.services, call.body
@@ -148,7 +155,7 @@ async def backfill_schedule(call: Call[wire.BackfillRequest, Query]) -> web.Resp
     max_parallel = _max_parallel(services, view, request)
     planned = await _nominals(services, view, request)
     nominals = await _not_succeeded(services, view, planned) if request.skip_succeeded else planned
-    occurrences, dates, slices = list[Any](), list[str](), Slices(services.clock)
+    occurrences, dates, slices = list[Any](), list[str](), TimeSlicer(services.clock)
     for at_ms in nominals:
         occurrences.append(timestamp_text(at_ms))
         dates.append(date_of(at_ms, view.plan.timezone))
@@ -256,7 +263,7 @@ async def _not_succeeded(services: Services, view: ScheduleView, planned: list[i
     "List the running and the most recently finished backfills",
     need=READ_QUEUE,
 )
-async def list_backfills(call: Call[None, ReadQuery]) -> wire.Backfills:
+async def list_backfills(call: ApiRequest[None, ReadQuery]) -> wire.Backfills:
     schedule_id = call.path("schedule_id")
     found = views.backfills(call.services.raft.state, schedule_id)
     if found is None:
@@ -270,7 +277,7 @@ async def list_backfills(call: Call[None, ReadQuery]) -> wire.Backfills:
     "Show the progress of a backfill",
     need=READ_QUEUE,
 )
-async def get_backfill(call: Call[None, ReadQuery]) -> wire.BackfillProgress:
+async def get_backfill(call: ApiRequest[None, ReadQuery]) -> wire.BackfillProgress:
     number = _number_of(call.path("backfill_id"))
     for progress in (await list_backfills(call)).items:
         if progress.backfill_id == number:
@@ -329,7 +336,7 @@ class StopQuery(Query, forbid_unknown_fields=True, frozen=True):
     "Stop a backfill; runs that have started continue, unless `cancel_runs` is set",
     need=SUBMIT_QUEUE,
 )
-async def stop_backfill(call: Call[None, StopQuery]) -> None:
+async def stop_backfill(call: ApiRequest[None, StopQuery]) -> None:
     schedule_id, number = call.path("schedule_id"), _number_of(call.path("backfill_id"))
     if call.query.cancel_runs:
         require_level(call.services.raft.feature_level, LEVEL_12, "`cancel_runs` needs")

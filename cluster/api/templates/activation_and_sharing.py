@@ -7,11 +7,11 @@ from msgspec.structs import asdict
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import OPERATE_TENANT
-from cluster.api.access.tenant_name_prefixes import require_tenant
-from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.access.tenant_name_prefixes import reject_reserved_tenant
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.name_validation import check_label
-from cluster.api.templates.job_migration import Migration, MigrationTarget
+from cluster.api.templates.job_migration import MigrationTarget, TemplateMigration
 from cluster.api.templates.lookup import (
     ALL,
     find,
@@ -24,9 +24,9 @@ from cluster.api.templates.template_routes import (
     PATH_PARAMETERS,
     TEMPLATE_PATH,
     propose_template_change,
-    view_of,
+    render_template_view,
 )
-from cluster.api.templates.validation_and_filling import content_in, validate_template
+from cluster.api.templates.validation_and_filling import decrypted_content, validate_template
 from cluster.machine.templates import ActivateTemplate, ShareTemplate, Template, TemplateVersion
 from quorate.wire import templates as wire
 
@@ -37,14 +37,14 @@ routes = Routes("templates", PATH_PARAMETERS)
     "POST", f"{TEMPLATE_PATH}/activate", "Activate another version of a template",
     need=OPERATE_TENANT, problems=("version_mismatch", "quota_exceeded"), forward_timeout_s=60.0,
 )  # fmt: skip
-async def activate(call: Call[wire.ActivateRequest, Query]) -> wire.ActivatedTemplate:
+async def activate(call: ApiRequest[wire.ActivateRequest, Query]) -> wire.ActivatedTemplate:
     """The version is validated again first, and is not activated if it has become invalid. A tenant
     that uses a shared template can only migrate its own jobs to the active version."""
     options, services, name = call.body, call.services, call.path("name")
     row = find(services, name)
     version = version_of(row, options.version)
     migrates = options.pending or options.replay_failed
-    if migrates and wire.kind_of(content_in(services, row, version)) == "workflow":
+    if migrates and wire.kind_of(decrypted_content(services, row, version)) == "workflow":
         detail = "a workflow keeps the version that it started with: leave this field out"
         raise ProblemError(
             "validation", detail, pointer="/pending" if options.pending else "/replay_failed"
@@ -53,7 +53,7 @@ async def activate(call: Call[wire.ActivateRequest, Query]) -> wire.ActivatedTem
         await _activate_version(services, row, version, options)
     elif version.number != row.active or not migrates:
         raise shared_template_error(services, row)
-    migration = Migration(services, MigrationTarget(find(services, name), version, name))
+    migration = TemplateMigration(services, MigrationTarget(find(services, name), version, name))
     if options.pending:
         await migration.pending()
     if options.replay_failed:
@@ -62,7 +62,7 @@ async def activate(call: Call[wire.ActivateRequest, Query]) -> wire.ActivatedTem
         await migration.running()
     progress = migration.done
     return wire.ActivatedTemplate(
-        **asdict(view_of(services, find(services, name), version)),
+        **asdict(render_template_view(services, find(services, name), version)),
         jobs_changed=progress.pending,
         jobs_replayed=progress.replayed,
         schedules_changed=progress.schedules,
@@ -84,7 +84,7 @@ async def _activate_version(
         and expected in accepted_versions
     ):
         return  # This is a retry after a failover. Only the migration remains.
-    await validate_template(services, content_in(services, row, version))
+    await validate_template(services, decrypted_content(services, row, version))
     await propose_template_change(
         services,
         ActivateTemplate(row.name, number, PRINCIPAL.get().label, options.reason, expected),
@@ -97,14 +97,16 @@ async def _activate_version(
     "Set the tenants that may use a template",
     need=OPERATE_TENANT,
 )
-async def share_template(call: Call[wire.ShareRequest, Query]) -> wire.TemplateView:
+async def share_template(call: ApiRequest[wire.ShareRequest, Query]) -> wire.TemplateView:
     """Those tenants see the template under its full name, which begins with its owner's tenant.
     They submit its active version to their own queues, with their own secrets."""
     row = find_own(call.services, call.path("name"))
     for position, tenant in enumerate(call.body.tenants):
         if tenant != ALL:
-            require_tenant(check_label(tenant, f"/tenants/{position}"), f"/tenants/{position}")
+            reject_reserved_tenant(
+                check_label(tenant, f"/tenants/{position}"), f"/tenants/{position}"
+            )
     tenants = tuple(dict.fromkeys(call.body.tenants))
     await propose_template_change(call.services, ShareTemplate(row.name, tenants))
     row = find_own(call.services, call.path("name"))
-    return view_of(call.services, row, version_of(row, None))
+    return render_template_view(call.services, row, version_of(row, None))

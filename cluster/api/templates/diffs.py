@@ -15,13 +15,13 @@ from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import READ_TENANT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
-from cluster.api.http.request_body_decoding import escape
+from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
+from cluster.api.http.request_body_decoding import escape_pointer_segment
 from cluster.api.templates.lookup import find_own, version_of
 from cluster.api.templates.template_routes import PATH_PARAMETERS, TEMPLATE_PATH
 from cluster.api.templates.validation_and_filling import (
-    off_loop,
     read_content,
+    run_off_loop,
     stored_template,
     validate_template,
 )
@@ -29,7 +29,7 @@ from cluster.machine.access import views as access_views
 from cluster.machine.templates import Template, templates
 from quorate.wire import templates as wire
 from quorate.wire.schedules import FieldChange
-from quorate.wire.template_digest import digest_of, floats_to_ints
+from quorate.wire.template_digest import content_digest, floats_to_ints
 
 routes = Routes("templates", PATH_PARAMETERS)
 ABSENT = object()
@@ -54,7 +54,7 @@ def _changes(before: Any, after: Any, pointer: str = "") -> Iterator[FieldChange
         and len(pointer) <= POINTER_CHARACTERS_MAX
     ):
         for name in sorted({*before, *after}):
-            child_pointer = f"{pointer}/{escape(name)}"
+            child_pointer = f"{pointer}/{escape_pointer_segment(name)}"
             yield from _changes(before.get(name, ABSENT), after.get(name, ABSENT), child_pointer)
     elif (
         len(pointer) <= POINTER_CHARACTERS_MAX
@@ -78,7 +78,7 @@ def _by_id(value: Any) -> dict[str, Any]:
     return found if len(found) == len(value) else {}
 
 
-def changes_of(before: bytes | None, after: bytes) -> list[FieldChange]:
+def diff_versions(before: bytes | None, after: bytes) -> list[FieldChange]:
     """Diffs two versions. A key that may not see payloads gets their paths without the values."""
     old = {} if before is None else msgspec.json.decode(before)
     found = [*_changes(floats_to_ints(old), floats_to_ints(msgspec.json.decode(after)))]
@@ -117,12 +117,12 @@ def _previous_version(row: Template) -> int:
 @routes.add(
     "GET", f"{TEMPLATE_PATH}/diff", "Compare two versions of a template", need=READ_TENANT,
 )  # fmt: skip
-async def diff_template(call: Call[None, TemplateDiffQuery]) -> wire.TemplateDiff:
+async def diff_template(call: ApiRequest[None, TemplateDiffQuery]) -> wire.TemplateDiff:
     services, row = call.services, find_own(call.services, call.path("name"))
     after = version_of(row, call.query.after)
     before = version_of(row, call.query.before or str(_previous_version(row) or after.number))
     texts = [decrypt_payload(services, each.content) for each in (before, after)]
-    changes = await off_loop(sum(map(len, texts)), changes_of, *texts)
+    changes = await run_off_loop(sum(map(len, texts)), diff_versions, *texts)
     return wire.TemplateDiff(
         without_tenant(row.name), before.number, after.number, row.active, changes
     )
@@ -132,19 +132,19 @@ async def diff_template(call: Call[None, TemplateDiffQuery]) -> wire.TemplateDif
     "POST", f"{TEMPLATE_PATH}/plan", "Show what storing a template would change", need=READ_TENANT,
     body_optional=False,
 )  # fmt: skip
-async def plan_template(call: Call[wire.TemplateContent, Query]) -> wire.TemplateDiff:
+async def plan_template(call: ApiRequest[wire.TemplateContent, Query]) -> wire.TemplateDiff:
     """The template is validated as it would be when stored."""
     services, name = call.services, call.path("name")
-    content = await off_loop(len(call.raw), stored_template, call.body)
+    content = await run_off_loop(len(call.raw), stored_template, call.body)
     await validate_template(services, read_content(content))
-    digest = await off_loop(len(content), digest_of, content)
+    digest = await run_off_loop(len(content), content_digest, content)
     row = templates(services.raft.state).find(with_tenant(name)) or Template(with_tenant(name))
     active = row.version(row.active)
     if active is not None and active.digest == digest:
         return wire.TemplateDiff(name, active.number, active.number, active.number)
     before = None if active is None else decrypt_payload(services, active.content)
     stored_number = next((each.number for each in row.versions if each.digest == digest), 0)
-    changes = await off_loop(len(before or b"") + len(content), changes_of, before, content)
+    changes = await run_off_loop(len(before or b"") + len(content), diff_versions, before, content)
     return wire.TemplateDiff(name, row.active, stored_number, row.active, changes)
 
 
@@ -152,7 +152,7 @@ async def plan_template(call: Call[wire.TemplateContent, Query]) -> wire.Templat
     "POST", "/v1/templates/compare", "Find the templates that differ from the client's copies",
     need=READ_TENANT,
 )  # fmt: skip
-async def compare_templates(call: Call[wire.CompareRequest, Query]) -> wire.ComparedTemplates:
+async def compare_templates(call: ApiRequest[wire.CompareRequest, Query]) -> wire.ComparedTemplates:
     """Compares digests, so one small request covers all templates of a folder or an application."""
     request = call.body
     table = templates(call.services.raft.state)

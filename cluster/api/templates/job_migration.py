@@ -14,18 +14,18 @@ from msgspec import UNSET
 from cluster.actors.payloads.tenant_key_cache import TenantsMixed, tenant_of
 from cluster.actors.proposals.audit_context import single_audit_entry
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.created_by_tag import with_creator_of
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import (
-    queue_problem,
+    queue_access_error,
     queue_scoped_key,
     restrict_to_visible,
     unique_key_of,
 )
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.tenant_name_prefixes import without_tenant
-from cluster.api.errors import ProblemError, refusal
+from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.admission import reserve_job_quota
 from cluster.api.jobs.declared_task_defaults import with_defaults
@@ -36,21 +36,21 @@ from cluster.api.jobs.request_to_job_groups import PRIORITIES, check_payload, si
 from cluster.api.jobs.unique_key_format import key_without_task, stored_key
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.schedules.callback_and_lock_conversion import decrypt_schedule
-from cluster.api.schedules.create_and_update import Condition, partial_update, update
+from cluster.api.schedules.create_and_update import VersionPrecondition, partial_update, update
 from cluster.api.schedules.inherited_task_options import changed_options
-from cluster.api.schedules.render import definition_of
+from cluster.api.schedules.render import schedule_definition
 from cluster.api.templates.validation_and_filling import (
     check_expanded_size,
-    content_in,
     decode_request,
+    decrypted_content,
     filled_request,
-    tag_of,
+    template_tag,
 )
 from cluster.machine import views
-from cluster.machine.command_results import PerJob, Rejected
+from cluster.machine.command_results import PerJobCodes, Rejected
 from cluster.machine.jobs.commands import HoldJobs, Remade, RemakeJobs
 from cluster.machine.jobs.created_by_tag import split_tags
-from cluster.machine.jobs.description_and_metadata import read_notes
+from cluster.machine.jobs.description_and_metadata import decode_notes
 from cluster.machine.jobs.edit_pending_jobs import CurrentDefinition, current_definition, spec_of
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.shared_value_types import JobSpec
@@ -59,11 +59,19 @@ from cluster.machine.views import JobFilter, ScheduleView
 from cluster.machine.workers.job_requirements import AMOUNT_SCALE, release_of
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.app_release_label import RELEASE
-from quorate.wire.parsing.flags_encoded_as_whitespace import mark_of, marked
+from quorate.wire.parsing.app_release_label import RELEASE_LABEL
+from quorate.wire.parsing.flags_encoded_as_whitespace import argument_mark_of, with_argument_mark
 from quorate.wire.parsing.stored_secret_references import TEXT
-from quorate.wire.parsing.trace_context_in_payload import split_origin
-from quorate.wire.template_parameters import PARAM, VALUE, Unfit, filled, places, read_at, values_of
+from quorate.wire.parsing.trace_context_in_payload import split_traceparent
+from quorate.wire.template_parameters import (
+    PARAM,
+    VALUE,
+    Unfit,
+    extract_parameters,
+    fill_parameters,
+    find_placeholders,
+    resolve_parameters,
+)
 from quorate.wire.templates import LeftAlone, TemplateContent, kind_of
 
 PART_JOBS, HELD_JOBS = 500, 2_000  # The most jobs changed, or held, per log entry.
@@ -118,17 +126,17 @@ def failed_since_ms(row: Template, number: int) -> int:
     return since_ms
 
 
-class Migration:
+class TemplateMigration:
     """Migrates jobs and schedules to the chosen version, for one request."""
 
     def __init__(self, services: Services, target: MigrationTarget) -> None:
         self._services, self._target = services, target
-        self._slices = Slices(services.clock)
+        self._slices = TimeSlicer(services.clock)
         last, number = target.row.versions[-1].number, target.version.number
-        self._tag = tag_of(target.label, number)
+        self._tag = template_tag(target.label, number)
         others = (n for n in range(1, last + 1) if n != number)
-        self._tags = {tag_of(target.label, n): n for n in others}
-        self._content = content_in(services, target.row, target.version)
+        self._tags = {template_tag(target.label, n): n for n in others}
+        self._content = decrypted_content(services, target.row, target.version)
         self._converters: dict[int, VersionConverter | str] = {}
         # Cache by spec, because thousands of jobs share a few specs.
         self._numbers: dict[JobSpec, int] = {}
@@ -158,7 +166,9 @@ class Migration:
             restrict_to_visible(JobFilter("failed", tags=frozenset(self._tags))),
             list[int](),
         )
-        for part in views.failures(self._services.raft.state, job_filter) if self._tags else ():
+        for part in (
+            views.scan_dead_letters(self._services.raft.state, job_filter) if self._tags else ()
+        ):
             ids += [each.id for each in part if each.finished_ms >= since_ms]
             await self._slices.step()
         ids.reverse()
@@ -195,7 +205,7 @@ class Migration:
                 part = [
                     i for i in part if (spec := spec_of(state, i)) and self._is_same_tenant(spec)
                 ]
-            result: PerJob = await propose(self._services, HoldJobs(part, self._held_until_ms))
+            result: PerJobCodes = await propose(self._services, HoldJobs(part, self._held_until_ms))
             self._held.update(i for i, code in zip(part, result.codes, strict=True) if not code)
 
     async def _release(self) -> None:
@@ -220,14 +230,14 @@ class Migration:
                 if not command.jobs:
                     continue
                 # After a failover, the request starts again on the new leader.
-                result: PerJob = await propose(self._services, command)
+                result: PerJobCodes = await propose(self._services, command)
                 report_count(result.codes)
                 changed += result.codes.count(0)
                 for job_id, code in zip(command.job_ids, result.codes, strict=True):
                     if not code:
                         self._held.discard(job_id)
                     elif code not in CONCURRENT_CHANGE_REJECTIONS:
-                        why = refusal(Rejected(code)).detail
+                        why = problem_from_rejection(Rejected(code)).detail
                         self.done.skip("job", str(job_id), why)
         return changed
 
@@ -254,8 +264,10 @@ class Migration:
         spec = self._specs.get((migrated.spec, job.spec))
         if spec is None:
             spec = self._specs[migrated.spec, job.spec] = _migrated_spec(migrated.spec, job.spec)
-        text, _ = split_origin(before)
-        payload: bytes | None = marked(migrated.payload, mark_of(text)) + before[len(text) :]
+        text, _ = split_traceparent(before)
+        payload: bytes | None = (
+            with_argument_mark(migrated.payload, argument_mark_of(text)) + before[len(text) :]
+        )
         if spec.name == job.spec.name and _is_same(migrated.payload, text):
             payload = None
         spec_index = specs.setdefault(spec, len(specs))
@@ -274,12 +286,12 @@ class Migration:
         converter = self._converters.get(number)
         if converter is None:
             version = self._target.row.version(number)
-            old_tag = tag_of(self._target.label, number)
+            old_tag = template_tag(self._target.label, number)
             converter = f"{old_tag} is no longer kept, so its parameters are not known"
             if version is not None:
-                content = content_in(self._services, self._target.row, version)
+                content = decrypted_content(self._services, self._target.row, version)
                 new_converter = VersionConverter(
-                    Versions(content, self._content, (old_tag, self._tag))
+                    MigrationVersions(content, self._content, (old_tag, self._tag))
                 )
                 converter = new_converter.problem or new_converter
             self._converters[number] = converter
@@ -315,13 +327,16 @@ class Migration:
     async def _migrate_schedule(self, view: ScheduleView) -> None:
         try:
             definition = decode_value(
-                encode_json(definition_of(decrypt_schedule(self._services, view)))
+                encode_json(schedule_definition(decrypt_schedule(self._services, view)))
             )
             request = self._converter_for(view.spec).schedule(definition, self._services.settings)
             names = changed_options(view, request) | {*(self._content.schedule or ())}
             requested = partial_update(self._services, view, request, names)
             await update(
-                self._services, view.id, lambda _: requested, Condition(view.version, True)
+                self._services,
+                view.id,
+                lambda _: requested,
+                VersionPrecondition(view.version, True),
             )
             self.done.schedules += 1
         except (Unfit, ProblemError) as error:
@@ -333,7 +348,7 @@ class Migration:
 def _migrated_spec(spec: JobSpec, before: JobSpec) -> JobSpec:
     """Checks a job's new queue, and returns the new spec with the old creator. Raises
     ProblemError."""
-    if (problem := queue_problem(spec.queue)) is not None:
+    if (problem := queue_access_error(spec.queue)) is not None:
         raise problem
     if tenant_of(spec.queue) != tenant_of(before.queue):
         raise ProblemError(
@@ -404,13 +419,16 @@ class MigratedDefinition(NamedTuple):
     notes: bytes | None  # None leaves the description and metadata unchanged.
 
 
-class Conversion:
+class RequestConverter:
     """Reads parameter values from a request of the old version and fills the new version with them.
     The placeholders are located once, however many jobs there are."""
 
-    def __init__(self, versions: Versions, kind: str, before: Any, after: Any) -> None:
+    def __init__(self, versions: MigrationVersions, kind: str, before: Any, after: Any) -> None:
         self._versions, self._kind = versions, kind
-        self._old_placeholders, self._new_placeholders = [*places(before)], [*places(after)]
+        self._old_placeholders, self._new_placeholders = (
+            [*find_placeholders(before)],
+            [*find_placeholders(after)],
+        )
         used_parameters = {
             name: versions.new.parameters[name] for name, _ in self._new_placeholders
         }
@@ -440,12 +458,12 @@ class Conversion:
         """Returns the job's new definition. Raises Unfit and ProblemError."""
         old_values, settings = self._values(fields), services.settings
         if self._payload is not None:
-            values = values_of(self._content.parameters, old_values)
+            values = resolve_parameters(self._content.parameters, old_values)
             option_values = encode_json([values[name] for name in self._option_parameters])
             if (cached := self._cache.get(option_values)) is not None:
                 if self._repeats:
                     check_expanded_size(self._new_placeholders, values, settings)
-                payload = encode_json(filled(self._payload, values))
+                payload = encode_json(fill_parameters(self._payload, values))
                 check_payload(payload, settings)
                 # References to secrets need the full path through `filled_request`.
                 if TEXT not in payload:
@@ -461,7 +479,7 @@ class Conversion:
         return migrated
 
     def _values(self, fields: dict[str, Any]) -> dict[str, Any]:
-        found, old, names = read_at(self._old_placeholders, fields), *self._versions[::2]
+        found, old, names = extract_parameters(self._old_placeholders, fields), *self._versions[::2]
         values = {}
         for name, path in self._new_placeholders:
             new = self._content.parameters[name]
@@ -480,7 +498,7 @@ class Conversion:
         return values
 
 
-class Versions(NamedTuple):
+class MigrationVersions(NamedTuple):
     """The template versions from and to which jobs are migrated. `names` holds their job tags, such
     as `template:report@2`.
     """
@@ -494,7 +512,7 @@ class VersionConverter:
     """Converts jobs and schedules between two versions. If no conversion is possible, `problem`
     says why."""
 
-    def __init__(self, versions: Versions) -> None:
+    def __init__(self, versions: MigrationVersions) -> None:
         old, new, names = versions
         kind, self.problem = kind_of(new), ""
         if kind_of(old) != kind:
@@ -514,8 +532,8 @@ class VersionConverter:
             )
             self.problem = f"{detail}: {RESUBMIT_ADVICE}"
         after = {k: v for k, v in after.items() if k not in LINK_FIELDS | TIME_FIELDS}
-        self._job = Conversion(versions, "job", before, after)
-        self._schedule = Conversion(versions, kind, *trees) if kind == "schedule" else None
+        self._job = RequestConverter(versions, "job", before, after)
+        self._schedule = RequestConverter(versions, kind, *trees) if kind == "schedule" else None
 
     def job(
         self, current: CurrentDefinition, payload: bytes, now_ms: int, services: Services
@@ -537,7 +555,7 @@ def _as_integer(value: Any) -> Any:
 
 def _request_fields(current: CurrentDefinition, payload: bytes) -> dict[str, Any]:
     """Rebuilds a job's request, with the fields in which a template can have placeholders."""
-    spec, value = current.spec, decode_value(split_origin(payload)[0] or b"null")
+    spec, value = current.spec, decode_value(split_traceparent(payload)[0] or b"null")
     retry = spec.retry
     fields: dict[str, Any] = {
         "name": spec.name,
@@ -560,7 +578,7 @@ def _request_fields(current: CurrentDefinition, payload: bytes) -> dict[str, Any
     if spec.name == "command" and isinstance(value, dict) and "command" in value:
         fields["command"] = value["command"]
     if current.notes:
-        notes = read_notes(current.notes)
+        notes = decode_notes(current.notes)
         fields["description"], fields["metadata"] = (
             notes.description or None,
             notes.metadata or None,
@@ -573,7 +591,7 @@ def _request_fields(current: CurrentDefinition, payload: bytes) -> dict[str, Any
             name: parts / AMOUNT_SCALE for name, parts in current.wants.resources
         } or None
         for name in PLACEMENT:
-            labels = {k: v for k, v in getattr(current.wants, name) if k != RELEASE}
+            labels = {k: v for k, v in getattr(current.wants, name) if k != RELEASE_LABEL}
             fields[name] = labels or None
         fields["release"] = release_of(current.wants) or None
     return fields

@@ -10,8 +10,8 @@ from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.errors import ProblemError, refusal
-from cluster.machine.base.dict_with_sorted_index import Search
+from cluster.api.errors import ProblemError, problem_from_rejection
+from cluster.machine.base.dict_with_sorted_index import YieldingSearch
 from cluster.machine.command_results import Rejected
 from cluster.machine.templates import Template, Templates, TemplateVersion, templates
 
@@ -41,7 +41,7 @@ def find(services: Services, name: str) -> Template:
         row = table.find(name)
         row = row if row is not None and _is_shared(row) else None
     if row is None:
-        raise refusal(Rejected.UNKNOWN, about=table)
+        raise problem_from_rejection(Rejected.UNKNOWN, about=table)
     return row
 
 
@@ -71,7 +71,7 @@ def shared_template_error(services: Services, row: Template) -> ProblemError:
     return ProblemError("forbidden", detail)
 
 
-def usable_templates(table: Templates, after: str, limit: int) -> Search[list[Template]]:
+def usable_templates(table: Templates, after: str, limit: int) -> YieldingSearch[list[Template]]:
     """Returns up to `limit` own and shared templates whose names sort after `after`."""
     prefix = PRINCIPAL.get().prefix
     found = table.page(prefix, after, limit)

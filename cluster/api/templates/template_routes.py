@@ -8,7 +8,7 @@ from aiohttp import web
 from msgspec import Meta
 
 from cluster.actors.services_for_api import Services
-from cluster.api.access.payload_redaction import redacted_parameter, sees_choices
+from cluster.api.access.payload_redaction import may_see_choices, redacted_parameter
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.quota_enforcement import TRIGGER_RESOURCES_MAX, require_below_count_limit
 from cluster.api.access.role_permissions import (
@@ -18,9 +18,9 @@ from cluster.api.access.role_permissions import (
     SUBMIT_JOBS,
 )
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.endpoint_framework import Call, ExtraResponse, Query, ReadQuery, Routes
+from cluster.api.endpoint_framework import ApiRequest, ExtraResponse, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, require_level
-from cluster.api.http.request_body_decoding import escape
+from cluster.api.http.request_body_decoding import escape_pointer_segment
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs import job_routes
 from cluster.api.jobs.name_validation import check_label, validation_error
@@ -38,13 +38,13 @@ from cluster.api.templates.lookup import (
     version_of,
 )
 from cluster.api.templates.validation_and_filling import (
-    content_in,
+    decrypted_content,
     filled_request,
-    off_loop,
     read_content,
     read_request,
+    run_off_loop,
     stored_template,
-    tag_of,
+    template_tag,
     validate_request,
     validate_template,
 )
@@ -66,7 +66,7 @@ from quorate.wire.jobs import JobView
 from quorate.wire.parsing.job_fields import Label, PrintableLabel
 from quorate.wire.parsing.size_limits import COUNT_MAX
 from quorate.wire.schedules import ScheduleView
-from quorate.wire.template_digest import digest_of
+from quorate.wire.template_digest import content_digest
 from quorate.wire.template_parameters import NO_CHOICE, Unfit
 from quorate.wire.workflows import WorkflowView
 
@@ -92,8 +92,10 @@ class DeleteQuery(Query, forbid_unknown_fields=True, frozen=True):
 # -- answers -------------------------------------------------------------------------------------
 
 
-def view_of(services: Services, row: Template, version: TemplateVersion) -> wire.TemplateView:
-    content = content_in(services, row, version)
+def render_template_view(
+    services: Services, row: Template, version: TemplateVersion
+) -> wire.TemplateView:
+    content = decrypted_content(services, row, version)
     kind = wire.kind_of(content)
     parameters = {name: _parameter_view(each) for name, each in content.parameters.items()}
     is_own = is_owned_by_caller(row)
@@ -121,7 +123,7 @@ def _tags(row: Template, number: int) -> list[str]:
 
 
 @routes.add("GET", "/v1/templates", "List the templates by name", need=READ_TENANT)
-async def list_templates(call: Call[None, NamesQuery]) -> Page[wire.TemplateView]:
+async def list_templates(call: ApiRequest[None, NamesQuery]) -> Page[wire.TemplateView]:
     """The list includes templates that other tenants share. `shared_by` names their owner."""
     services = call.services
     return Page(
@@ -130,22 +132,22 @@ async def list_templates(call: Call[None, NamesQuery]) -> Page[wire.TemplateView
             call.query,
             lambda after, limit: usable_templates(templates(services.raft.state), after, limit),
             lambda row: row.name,
-            lambda row: view_of(services, row, version_of(row, None)),
+            lambda row: render_template_view(services, row, version_of(row, None)),
         )
     )
 
 
 @routes.add("GET", TEMPLATE_PATH, "Show a version of a template", need=READ_TENANT)
-async def get_template(call: Call[None, VersionQuery]) -> wire.TemplateView:
+async def get_template(call: ApiRequest[None, VersionQuery]) -> wire.TemplateView:
     row = find(call.services, call.path("name"))
-    return view_of(call.services, row, version_of(row, call.query.version))
+    return render_template_view(call.services, row, version_of(row, call.query.version))
 
 
 @routes.add(
     "GET", f"{TEMPLATE_PATH}/history", "Show a template's versions and when each was activated",
     need=READ_TENANT,
 )  # fmt: skip
-async def get_template_history(call: Call[None, ReadQuery]) -> wire.TemplateHistory:
+async def get_template_history(call: ApiRequest[None, ReadQuery]) -> wire.TemplateHistory:
     row = find_own(call.services, call.path("name"))
     return wire.TemplateHistory(
         [
@@ -200,7 +202,7 @@ async def propose_template_change(services: Services, command: Any) -> None:
     "PUT", TEMPLATE_PATH, "Store a template version and activate it", need=DEFINE_TENANT,
     problems=("version_mismatch", "feature_level"), path_parameters={"name": PrintableLabel},
 )  # fmt: skip
-async def put_template(call: Call[wire.TemplateRequest, Query]) -> wire.TemplateView:
+async def put_template(call: ApiRequest[wire.TemplateRequest, Query]) -> wire.TemplateView:
     """A draft is not activated. Content that is already stored keeps its version number."""
     request, services, name = call.body, call.services, with_tenant(call.path("name"))
     table = templates(services.raft.state)
@@ -208,11 +210,11 @@ async def put_template(call: Call[wire.TemplateRequest, Query]) -> wire.Template
     require_below_count_limit("templates", name, table.by_name, TRIGGER_RESOURCES_MAX)
     if table.find(name) is None:  # Earlier releases accepted any name.
         check_label(call.path("name"), "/name")
-    if request.source is not None and (fault := wire.tag_fault(request.source)):
+    if request.source is not None and (fault := wire.version_tag_error(request.source)):
         raise validation_error("/source", fault)
-    content = await off_loop(len(call.raw), stored_template, request)
+    content = await run_off_loop(len(call.raw), stored_template, request)
     await validate_template(services, read_content(content))
-    digest = await off_loop(len(content), digest_of, content)
+    digest = await run_off_loop(len(content), content_digest, content)
     row, expected = table.find(name), request.if_version or 0
     if row is None or not _is_stored(row, digest, request) or expected not in (0, row.active):
         _require_tenant_quota(table, len(content))
@@ -231,7 +233,7 @@ async def put_template(call: Call[wire.TemplateRequest, Query]) -> wire.Template
         )
     row = find_own(services, call.path("name"))
     stored = next((one for one in row.versions if one.digest == digest), row.versions[-1])
-    return view_of(services, row, stored)
+    return render_template_view(services, row, stored)
 
 
 @routes.add(
@@ -241,20 +243,20 @@ async def put_template(call: Call[wire.TemplateRequest, Query]) -> wire.Template
     need=OPERATE_TENANT,
     path_parameters={**PATH_PARAMETERS, "tag": wire.VersionTag},
 )
-async def tag_template(call: Call[wire.TagRequest, Query]) -> wire.TemplateView:
+async def tag_template(call: ApiRequest[wire.TagRequest, Query]) -> wire.TemplateView:
     """A tagged version is never pruned."""
     row, tag = find_own(call.services, call.path("name")), call.path("tag")
-    if fault := wire.tag_fault(tag):
+    if fault := wire.version_tag_error(tag):
         raise validation_error("/tag", fault)
     version = version_of(row, call.body.version)
     await propose_template_change(call.services, TagTemplate(row.name, tag, version.number))
-    return view_of(call.services, find_own(call.services, call.path("name")), version)
+    return render_template_view(call.services, find_own(call.services, call.path("name")), version)
 
 
 @routes.add(
     "DELETE", f"{TEMPLATE_PATH}/tags/{{tag}}", "Remove a tag from a template", need=OPERATE_TENANT
 )
-async def untag_template(call: Call[None, Query]) -> None:
+async def untag_template(call: ApiRequest[None, Query]) -> None:
     row = find_own(call.services, call.path("name"))
     await propose_template_change(call.services, TagTemplate(row.name, call.path("tag"), 0))
 
@@ -265,7 +267,7 @@ async def untag_template(call: Call[None, Query]) -> None:
     "Delete a template; its jobs and schedules are kept",
     need=OPERATE_TENANT,
 )
-async def delete_template(call: Call[None, DeleteQuery]) -> None:
+async def delete_template(call: ApiRequest[None, DeleteQuery]) -> None:
     row = find_own(call.services, call.path("name"))
     await propose_template_change(call.services, DeleteTemplate(row.name, call.query.if_version))
 
@@ -273,7 +275,7 @@ async def delete_template(call: Call[None, DeleteQuery]) -> None:
 # -- use -----------------------------------------------------------------------------------------
 
 
-async def fill(call: Call[wire.FillRequest, Any]) -> tuple[str, int, Any]:
+async def instantiate_template(call: ApiRequest[wire.FillRequest, Any]) -> tuple[str, int, Any]:
     """Fills in the template and returns its kind, its version and the request. For a bad value,
     raises ProblemError that names the parameter, its type and the version."""
     request, services = call.body, call.services
@@ -282,21 +284,24 @@ async def fill(call: Call[wire.FillRequest, Any]) -> tuple[str, int, Any]:
     if request.version is None and not row.active:
         detail = f"template {call.path('name')} has drafts only: activate one, or give `version`"
         raise ProblemError("conflict", detail)
-    content = content_in(services, row, version)
+    content = decrypted_content(services, row, version)
     kind, label = wire.kind_of(content), f"{call.path('name')}@{version.number}"
     try:
-        size, tag = len(version.content) + len(call.raw), tag_of(call.path("name"), version.number)
-        filled_fields = await off_loop(
+        size, tag = (
+            len(version.content) + len(call.raw),
+            template_tag(call.path("name"), version.number),
+        )
+        filled_fields = await run_off_loop(
             size, filled_request, content, request.parameters, tag, services.settings
         )
     except Unfit as error:
         parameter = content.parameters.get(error.name)
         type_text = f", a parameter of type {parameter.type}" if parameter is not None else ""
         why = str(error)
-        if why.startswith(NO_CHOICE) and not sees_choices():
+        if why.startswith(NO_CHOICE) and not may_see_choices():
             why = f"{NO_CHOICE} its choices, which this key may not see"
         detail = f"{error.name:.64}{type_text} of template {label}: {why}"
-        pointer = f"/parameters/{escape(error.name)}"
+        pointer = f"/parameters/{escape_pointer_segment(error.name)}"
         raise ProblemError("validation", detail, pointer=pointer) from None
     return kind, version.number, _with_options(kind, filled_fields, request)
 
@@ -335,9 +340,9 @@ def _with_options(
     "POST", f"{TEMPLATE_PATH}/preview", "Preview a template with parameter values",
     need=READ_TENANT,
 )  # fmt: skip
-async def preview_template(call: Call[wire.FillRequest, Query]) -> wire.FilledAnswer:
+async def preview_template(call: ApiRequest[wire.FillRequest, Query]) -> wire.FilledAnswer:
     """The request is validated as it would be when submitted."""
-    kind, version, filled_fields = await fill(call)
+    kind, version, filled_fields = await instantiate_template(call)
     await validate_request(
         call.services, kind, await read_request(call.services, kind, filled_fields)
     )
@@ -359,10 +364,12 @@ async def preview_template(call: Call[wire.FillRequest, Query]) -> wire.FilledAn
     headers=(IDEMPOTENCY_KEY, KEY_TTL),
     problems=("queue_full", "conflict", "idempotency_mismatch"),
 )
-async def submit_template(call: Call[wire.FillRequest, Query]) -> web.StreamResponse:
-    kind, _, filled_fields = await fill(call)
+async def submit_template(call: ApiRequest[wire.FillRequest, Query]) -> web.StreamResponse:
+    kind, _, filled_fields = await instantiate_template(call)
     request = await read_request(call.services, kind, filled_fields)
-    inner_call: Call[Any, Query] = Call(call.services, call.request, call.raw, request, call.query)
+    inner_call: ApiRequest[Any, Query] = ApiRequest(
+        call.services, call.request, call.raw, request, call.query
+    )
     inner_call.proof = call.proof
     if kind == "job":
         return await job_routes.submit_job(inner_call)

@@ -14,15 +14,15 @@ import msgspec
 from msgspec import Raw
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.endpoint_framework import BODY_BYTES_MAX
 from cluster.api.errors import ProblemError
-from cluster.api.http.request_body_decoding import BodyDecoder, encode_json, escape
-from cluster.api.jobs.description_and_metadata import extras_of
+from cluster.api.http.request_body_decoding import BodyDecoder, encode_json, escape_pointer_segment
+from cluster.api.jobs.description_and_metadata import keys_and_notes_of
 from cluster.api.jobs.request_to_job_groups import single_job_group
 from cluster.api.schedules.create_and_update import draft_command
 from cluster.api.schedules.request_to_plan import schedule_request
-from cluster.api.workflows.validate_and_plan_steps import plans_of
+from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.api.workflows.workflow_routes import require_supported_features
 from cluster.machine.templates import Template, TemplateVersion
 from cluster.settings import Settings
@@ -30,15 +30,15 @@ from quorate.wire.parsing import secret_references_in_requests as markers
 from quorate.wire.parsing import stored_secret_references as references
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, TAGS_MAX
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
-from quorate.wire.template_digest import REQUESTS, content_of
+from quorate.wire.template_digest import REQUESTS, canonical_content
 from quorate.wire.template_parameters import (
     CONTENT_BYTES_MAX,
     Parameter,
     Place,
     Unfit,
-    filled,
-    places,
-    values_of,
+    fill_parameters,
+    find_placeholders,
+    resolve_parameters,
 )
 from quorate.wire.templates import TemplateContent, is_far_too_large, kind_of
 
@@ -54,14 +54,14 @@ PAYLOAD_FIELDS = ("payload", "each")
 NESTED_JOB_FIELDS = ("steps", "workflow", "undo", "on_success", "on_failure")
 
 
-async def off_loop(size: int, work: Callable[..., T], *arguments: Any) -> T:
+async def run_off_loop(size: int, work: Callable[..., T], *arguments: Any) -> T:
     """Runs `work`, which visits every value of `size` bytes of JSON, without stalling the node."""
     return (
         work(*arguments) if size <= INLINE_BYTES_MAX else await asyncio.to_thread(work, *arguments)
     )
 
 
-def tag_of(name: str, number: int) -> str:
+def template_tag(name: str, number: int) -> str:
     """Returns the tag of the jobs that a version of a template makes. A name that is too long for a
     tag is cut, and a digest keeps it distinct from other names with the same beginning."""
     tag = f"template:{name}@{number}"
@@ -75,7 +75,9 @@ def read_content(content: bytes) -> TemplateContent:
     return _read(content)
 
 
-def content_in(services: Services, row: Template, version: TemplateVersion) -> TemplateContent:
+def decrypted_content(
+    services: Services, row: Template, version: TemplateVersion
+) -> TemplateContent:
     """Returns a version's content, decrypted with its owner's key. Check the caller's access
     first."""
     data_keys = services.data_keys
@@ -92,7 +94,7 @@ def stored_template(request: TemplateContent) -> bytes:
             f"the template is far larger than the {CONTENT_BYTES_MAX} bytes that are allowed: "
             "pass large data as parameters",
         )
-    content = content_of(request)
+    content = canonical_content(request)
     if len(content) > CONTENT_BYTES_MAX:
         detail = f"the template has {len(content)} bytes; {CONTENT_BYTES_MAX} are allowed"
         raise ProblemError("payload_too_large", detail)
@@ -103,7 +105,7 @@ class _ValueProblem(ProblemError):
     """A refusal that already points to the parameter that causes it."""
 
     def __init__(self, code: str, name: str, detail: str) -> None:
-        super().__init__(code, detail, pointer=f"/parameters/{escape(name)}")
+        super().__init__(code, detail, pointer=f"/parameters/{escape_pointer_segment(name)}")
 
 
 def _request_bytes_max(settings: Settings) -> int:
@@ -140,9 +142,9 @@ def filled_request(
 ) -> dict[str, Any]:
     """Fills the template with these values and adds its tag. Raises Unfit and ProblemError."""
     kind = kind_of(content)
-    tree, values = getattr(content, kind), values_of(content.parameters, arguments)
-    check_expanded_size(places(tree), values, settings)
-    filled_fields = with_references(filled(tree, values), tree, content.parameters, values)
+    tree, values = getattr(content, kind), resolve_parameters(content.parameters, arguments)
+    check_expanded_size(find_placeholders(tree), values, settings)
+    filled_fields = with_references(fill_parameters(tree, values), tree, content.parameters, values)
     if not isinstance(filled_fields, dict):
         detail = (
             f"a {kind} must be an object: write its fields, and use parameters for their values"
@@ -203,7 +205,7 @@ async def validate_template(services: Services, content: TemplateContent) -> Non
     samples = {name: each.sample() for name, each in content.parameters.items()}
     size = len(encode_json(content))
     try:
-        filled_fields = await off_loop(
+        filled_fields = await run_off_loop(
             size, filled_request, content, samples, "template:any", services.settings
         )
         request = await read_request(services, kind, filled_fields)
@@ -213,10 +215,12 @@ async def validate_template(services: Services, content: TemplateContent) -> Non
             f"{error} (tried with {_abbreviated(samples[error.name])}): give an example that fits"
         )
         raise ProblemError(
-            "validation", detail, pointer=f"/parameters/{escape(error.name)}/example"
+            "validation",
+            detail,
+            pointer=f"/parameters/{escape_pointer_segment(error.name)}/example",
         ) from None
     except ProblemError as problem:
-        raise await off_loop(size, _locate_error, content, kind, samples, problem) from None
+        raise await run_off_loop(size, _locate_error, content, kind, samples, problem) from None
 
 
 def _require_short_samples(content: TemplateContent, settings: Settings) -> None:
@@ -235,7 +239,7 @@ def _require_short_samples(content: TemplateContent, settings: Settings) -> None
 async def validate_request(services: Services, kind: str, request: Any) -> None:
     """Runs all checks of a submission on the request, without submitting it."""
     if kind == "workflow":
-        plans = await Slices(services.clock).run(plans_of(request, services.settings))
+        plans = await TimeSlicer(services.clock).run(build_step_plans(request, services.settings))
         require_supported_features(services, request, plans)
         return
     if kind == "schedule" or request.schedule is not None:
@@ -249,7 +253,7 @@ async def validate_request(services: Services, kind: str, request: Any) -> None:
             pointer="/tags",
         )
     single_job_group(request, services.clock.now_ms(), services.settings)
-    extras_of(request)
+    keys_and_notes_of(request)
 
 
 def _locate_error(
@@ -260,10 +264,10 @@ def _locate_error(
     pointer = problem.pointer or ""
     if isinstance(problem, _ValueProblem):
         return problem
-    for name, path in places(getattr(content, kind)):
+    for name, path in find_placeholders(getattr(content, kind)):
         if len(path) > pointer.count("/"):
             continue
-        placeholder_pointer = "".join(f"/{escape(str(step))}" for step in path)
+        placeholder_pointer = "".join(f"/{escape_pointer_segment(str(step))}" for step in path)
         if placeholder_pointer and (
             pointer == placeholder_pointer or pointer.startswith(f"{placeholder_pointer}/")
         ):
@@ -271,7 +275,9 @@ def _locate_error(
                 f"{problem.detail} (tried with {_abbreviated(samples[name])}): give the "
                 "parameter bounds, choices or an example that fit"
             )
-            return ProblemError(problem.code, detail, pointer=f"/parameters/{escape(name)}")
+            return ProblemError(
+                problem.code, detail, pointer=f"/parameters/{escape_pointer_segment(name)}"
+            )
     return problem.with_pointer_prefix(f"/{kind}")
 
 
@@ -299,15 +305,15 @@ def with_references(
         if value == parameters[name].default or parameters[name].choices is not None
     }
     return _encode_payloads(
-        filled_fields, filled(_marked(tree, marker), values | trusted_values), marker
+        filled_fields, fill_parameters(_marked(tree, marker), values | trusted_values), marker
     )
 
 
 def _marked(value: Any, marker: str) -> Any:
     text = encode_json(value)
-    names = references.named_in(text)
+    names = references.secret_names_in(text)
     marked = {name: markers.reference(name, marker).encode() for name in names}
-    return msgspec.json.decode(references.filled(text, marked)) if names else value
+    return msgspec.json.decode(references.fill_secrets(text, marked)) if names else value
 
 
 def _encode_payloads(job: Any, marked: Any, marker: str) -> Any:
@@ -326,7 +332,7 @@ def _encode_payloads(job: Any, marked: Any, marker: str) -> Any:
         marked = {**marked, "payload": {"command": marked["command"]}}
     for key in PAYLOAD_FIELDS:
         if references.TEXT in encode_json(job.get(key)):
-            text = references.quoted(encode_json(marked[key]))
+            text = references.escape_secret_refs(encode_json(marked[key]))
             job[key] = Raw(markers.resolved_payload(text, marker))
     for key in NESTED_JOB_FIELDS:
         if key in job:

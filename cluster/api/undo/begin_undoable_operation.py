@@ -10,15 +10,15 @@ from msgspec import Meta
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.role_permissions import OPERATE_QUEUE, SUBMIT_QUEUE, Need
-from cluster.api.endpoint_framework import Call, Header
+from cluster.api.access.role_permissions import OPERATE_QUEUE, SUBMIT_QUEUE, RequiredPermission
+from cluster.api.endpoint_framework import ApiRequest, Header
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.undo.log import BeginUndo, UndoEntry
 
 # Undoing an action needs the same rights as the action.
-RIGHTS_BY_ACTION: dict[str, Need] = {
+RIGHTS_BY_ACTION: dict[str, RequiredPermission] = {
     "cancel jobs": SUBMIT_QUEUE,
     "retry jobs": SUBMIT_QUEUE,
     "delete schedule": SUBMIT_QUEUE,
@@ -78,7 +78,7 @@ async def open_undo(
     return UndoHandle((await propose(services, command)).number)
 
 
-async def open_undo_if_requested(call: Call[Any, Any], action: str) -> UndoHandle:
+async def open_undo_if_requested(call: ApiRequest[Any, Any], action: str) -> UndoHandle:
     """Creates an undo record for a single-job operation if the request's header asks for one. This
     is opt-in, because it costs an extra log entry."""
     header_value = call.request.headers.get(UNDO.name)

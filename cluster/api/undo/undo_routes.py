@@ -12,8 +12,8 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
 from cluster.api.access.tenant_name_prefixes import without_tenant
-from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
-from cluster.api.errors import ProblemError, refusal
+from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
+from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.http.forwarding import SESSION
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.admission import reserve_job_quota
@@ -30,7 +30,7 @@ from cluster.machine.command_results import Rejected
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.bulk_request_costs import restore_cost
 from cluster.machine.undo.before_image import BeforeImage, ids_in
-from cluster.machine.undo.deleted_schedules import schedule_of
+from cluster.machine.undo.deleted_schedules import decode_schedule
 from cluster.machine.undo.job_restoration import is_dry_run_reliable, predict_unrestorable
 from cluster.machine.undo.log import Undo, UndoEntry, UndoLog, UndoPage
 from quorate.wire.base import Items
@@ -76,19 +76,21 @@ def _undo_log(services: Services) -> UndoLog:
 
 def _view(log: UndoLog, entry: UndoEntry) -> UndoableView:
     pages = log.pages.get(entry.id, {}).values() if entry.action == "delete schedule" else ()
-    names = (without_tenant(schedule_of(page.data).id) for page in pages if page.kind == "schedule")
+    names = (
+        without_tenant(decode_schedule(page.data).id) for page in pages if page.kind == "schedule"
+    )
     return UndoableView(
         str(entry.id), time_field(entry.at_ms), entry.action, entry.by, entry.jobs, entry.undone,
         entry.lost, entry.left, next(names, None),
     )  # fmt: skip
 
 
-def _find(call: Call[Any, Any]) -> UndoEntry:
+def _find(call: ApiRequest[Any, Any]) -> UndoEntry:
     """Returns the requested undo record. Raises ProblemError, and treats a record that the caller
     may not see as unknown."""
     entry = _undo_log(call.services).entries.get(int(call.path("undo_id")))
     if entry is None or not is_visible_to_caller(entry):
-        raise refusal(Rejected.UNKNOWN, about=_undo_log(call.services))
+        raise problem_from_rejection(Rejected.UNKNOWN, about=_undo_log(call.services))
     if not PRINCIPAL.get().may(RIGHTS_BY_ACTION.get(entry.action, SUBMIT_QUEUE)):
         raise ProblemError(
             "forbidden",
@@ -100,7 +102,7 @@ def _find(call: Call[Any, Any]) -> UndoEntry:
 @routes.add(
     "GET", "/v1/undo", "List the operations that can be undone, newest first", need=READ_QUEUE
 )
-async def list_undo(call: Call[None, ReadQuery]) -> Items[UndoableView]:
+async def list_undo(call: ApiRequest[None, ReadQuery]) -> Items[UndoableView]:
     visible = [
         entry
         for entry in _undo_log(call.services).entries.values()
@@ -118,7 +120,7 @@ async def list_undo(call: Call[None, ReadQuery]) -> Items[UndoableView]:
     problems=("unknown_undo",),
     forward_timeout_s=BULK_TIMEOUT_S,
 )
-async def undo(call: Call[TakeBackRequest, Query]) -> TakeBackAnswer:
+async def undo(call: ApiRequest[TakeBackRequest, Query]) -> TakeBackAnswer:
     """Restores everything that has not changed since the operation. Follow-up jobs that the
     operation triggered are cancelled unless they have started. If the request is interrupted, send
     it again."""
@@ -223,7 +225,7 @@ def _items(services: Services, codes_by_job: dict[int, int]) -> list[ItemResult]
     return items
 
 
-async def _undo_page(call: Call[TakeBackRequest, Query], page: UndoPage) -> float:
+async def _undo_page(call: ApiRequest[TakeBackRequest, Query], page: UndoPage) -> float:
     """Restores the jobs in one part (page) of an undo record. Returns the minimum seconds that this
     should take under full load, so that the caller can throttle.
     """
@@ -243,7 +245,7 @@ async def _undo_page(call: Call[TakeBackRequest, Query], page: UndoPage) -> floa
 
 
 async def _completed_dependencies(
-    call: Call[TakeBackRequest, Query], before_image: BeforeImage
+    call: ApiRequest[TakeBackRequest, Query], before_image: BeforeImage
 ) -> list[int]:
     """Returns the dependencies of these jobs that have completed since. Only the history has them,
     and a node that joined recently must ask its peers."""

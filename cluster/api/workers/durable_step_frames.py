@@ -9,12 +9,16 @@ from asyncio import Future
 from collections.abc import Callable
 
 from cluster.actors.services_for_api import LevelTooLow, NotLeader, Overloaded, Services
-from cluster.api.jobs.durable_step_routes import AFTER_LAST_RECORD, has_holds, last_own_record
+from cluster.api.jobs.durable_step_routes import (
+    AFTER_LAST_RECORD,
+    holds_lock_or_limit,
+    last_own_record,
+)
 from cluster.machine import views
-from cluster.machine.command_results import PerJob, Result
+from cluster.machine.command_results import PerJobCodes, Result
 from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
 from cluster.machine.feature_level_support import LEVEL_10
-from cluster.machine.jobs.ending.outcome_json_for_dependents import as_json
+from cluster.machine.jobs.ending.outcome_json_for_dependents import output_as_json
 from quorate.wire.frames import encode
 from quorate.wire.frames.from_node import Begun, Saved
 from quorate.wire.frames.from_worker import Begin, Held, Steps
@@ -56,7 +60,7 @@ def _new_function_facts(services: Services, worker_id: int, item: Held) -> tuple
         return 0, False
     if services.step_capacity.pause_seconds(item.job_id):
         return 0, False
-    return view.created_ms, has_holds(services, view)
+    return view.created_ms, holds_lock_or_limit(services, view)
 
 
 def _save(
@@ -67,8 +71,8 @@ def _save(
         Save(
             item.job_id, item.attempt, item.number,
             Record(
-                as_json(item.name), COMPLETED, as_json(item.result), item.began, now_ms,
-                item.took_ms,
+                output_as_json(item.name), COMPLETED, output_as_json(item.result), item.began,
+                now_ms, item.took_ms,
             ),
         )
         for item in frame.items
@@ -76,7 +80,7 @@ def _save(
 
     def answer(proposal: Future[Result]) -> None:
         result = None if proposal.cancelled() or proposal.exception() else proposal.result()
-        codes = result.codes if isinstance(result, PerJob) else [1] * len(moves)
+        codes = result.codes if isinstance(result, PerJobCodes) else [1] * len(moves)
         send_frame(encode(Saved(frame.seq, _numbers(services, moves, codes))))
 
     try:

@@ -25,9 +25,9 @@ from quorate.wire.frames.from_worker import (
     Incoming,
     Released,
 )
-from quorate.wire.parsing.fast_byte_search import any_has
-from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL
-from quorate.wire.parsing.trace_context_in_payload import MARK, split_origin
+from quorate.wire.parsing.fast_byte_search import any_contains
+from quorate.wire.parsing.flags_encoded_as_whitespace import EXPLICIT_NULL, NO_PAYLOAD
+from quorate.wire.parsing.trace_context_in_payload import TRACEPARENT_MARK, split_traceparent
 
 # The most payload bytes in one frame. Workers accept 64 MiB, but each frame is a copy in memory.
 JOBS_BYTES_MAX = 4 << 20
@@ -40,7 +40,7 @@ MESSAGE_CHARACTERS_MAX = 10_000
 HELD_MAX = 200_000  # attempts per worker: running ones and unacknowledged results
 HELD_AT_ONCE = 2_000
 
-Results = Completed | Failed | Released
+ResultFrame = Completed | Failed | Released
 
 
 def merge_completed(parts: list[Completed]) -> Completed:
@@ -68,12 +68,12 @@ PARTIAL_SEQ = (
 )  # the `seq` of every part of a split frame but the last; no worker can send it
 
 
-def parts(frame: Results, items_max: int) -> list[Results]:
+def split_frame(frame: ResultFrame, items_max: int) -> list[ResultFrame]:
     """Splits a frame into parts of at most `items_max` results. Only the last keeps its `seq`."""
     count = len(frame.job_ids if isinstance(frame, Completed) else frame.items)
     if count <= items_max:
         return [frame]
-    split_frames: list[Results] = []
+    split_frames: list[ResultFrame] = []
     for start in range(0, count, items_max):
         stop = min(start + items_max, count)
         if isinstance(frame, Completed):
@@ -87,7 +87,7 @@ def parts(frame: Results, items_max: int) -> list[Results]:
     return split_frames
 
 
-def columns_of(frame: Done, items_max: int) -> Iterator[Completed]:
+def to_completed_frames(frame: Done, items_max: int) -> Iterator[Completed]:
     """Converts a row-wise `Done` frame to columnar `Completed` frames, split as in `parts`."""
     for start in range(0, len(frame.items) or 1, items_max):
         is_last = start + items_max >= len(frame.items)
@@ -129,7 +129,7 @@ def decode(data: bytes) -> Incoming | None:
     return frame
 
 
-def error_of(item: FailedItem) -> AttemptError:
+def to_attempt_error(item: FailedItem) -> AttemptError:
     """Converts a reported failure to an `AttemptError`, with its texts truncated for storage."""
     return AttemptError(
         item.job_id,
@@ -179,7 +179,7 @@ def truncate_log(text: str | None) -> str | None:
     return text if text is None or len(text) <= LOG_CHARACTERS_MAX else text[-LOG_CHARACTERS_MAX:]
 
 
-def encode_brief(frame: Registered | Drain) -> bytes:
+def encode_trimmed(frame: Registered | Drain) -> bytes:
     """Encodes a frame without its last field if that is empty. The field was added in a later
     release, and a third-party worker might take its presence as meaningful."""
     *fields, last = (frame.__struct_config__.tag, *astuple(frame))
@@ -221,13 +221,15 @@ def without_trace_context(
     """Strips the trace context from the payloads, for a worker that does not support it."""
     return (
         [
-            replace(group, payloads=[split_origin(payload)[0] for payload in group.payloads])
-            if any_has(group.payloads, MARK)
+            replace(group, payloads=[split_traceparent(payload)[0] for payload in group.payloads])
+            if any_contains(group.payloads, TRACEPARENT_MARK)
             else group
             for group in groups
         ],
         [
-            replace(row, payload=split_origin(row.payload)[0]) if MARK in row.payload else row
+            replace(row, payload=split_traceparent(row.payload)[0])
+            if TRACEPARENT_MARK in row.payload
+            else row
             for row in rows
         ],
     )
@@ -240,19 +242,19 @@ def plain_nulls(
     return (
         [
             replace(group, payloads=[_null_as_absent(payload) for payload in group.payloads])
-            if NULL in group.payloads
+            if EXPLICIT_NULL in group.payloads
             else group
             for group in groups
         ],
-        [replace(row, payload=ABSENT) if row.payload == NULL else row for row in rows],
+        [replace(row, payload=NO_PAYLOAD) if row.payload == EXPLICIT_NULL else row for row in rows],
     )
 
 
 def _null_as_absent(payload: bytes) -> bytes:
-    return ABSENT if payload == NULL else payload
+    return NO_PAYLOAD if payload == EXPLICIT_NULL else payload
 
 
-def rows_of(group: HomogeneousJobs) -> list[Assignment]:
+def to_assignments(group: HomogeneousJobs) -> list[Assignment]:
     """Expands a columnar group into one `Assignment` per job."""
     failures = group.failures or [0] * len(group.job_ids)
     job_columns = zip(group.job_ids, group.attempts, group.payloads, failures, strict=True)

@@ -6,12 +6,12 @@ from collections import Counter
 from typing import Any
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.queue_scope import sees_worker
+from cluster.api.access.queue_scope import may_see_worker
 from cluster.api.access.role_permissions import LEAVE, READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import without_tenant
-from cluster.api.endpoint_framework import Call, Empty, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Empty, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup_and_listing import (
@@ -27,7 +27,7 @@ from cluster.machine.workers import table
 from cluster.machine.workers.job_requirements import release_of
 from cluster.schedule_timing_types import COUNT_MAX
 from quorate.wire import workers as wire
-from quorate.wire.parsing.app_release_label import RELEASE
+from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 from quorate.wire.workers import ReleasesAnswer, ReleaseView
 
 RUNNING_SHOWN_MAX = 10_000  # job ids; a worker may hold twenty times as many
@@ -49,7 +49,7 @@ def is_without_key(services: Services, worker_id: int) -> bool:
     return requires_keys and services.registry.lacks_key(worker_id)
 
 
-def worker_answer(services: Services, view: WorkerView) -> wire.WorkerView:
+def render_worker(services: Services, view: WorkerView) -> wire.WorkerView:
     """Returns the API representation of a worker. Only the leader knows its liveness."""
     text_id, spec = f"w{view.id}", view.spec
     seen_ms = services.registry.last_seen_ms(view.id)
@@ -85,10 +85,10 @@ def worker_answer(services: Services, view: WorkerView) -> wire.WorkerView:
     )
 
 
-def visible_worker_id(call: Call[Any, Any]) -> int:
+def visible_worker_id(call: ApiRequest[Any, Any]) -> int:
     """Returns the worker id in the URL. Raises unknown_worker if the caller may not see it."""
     worker_id = parse_worker_id(call.path("worker_id"))
-    if PRINCIPAL.get().queues and not sees_worker(call.services, worker_id):
+    if PRINCIPAL.get().queues and not may_see_worker(call.services, worker_id):
         raise unknown_worker(worker_id)
     return worker_id
 
@@ -102,21 +102,21 @@ def find_worker(services: Services, worker_id: int) -> WorkerView:
 
 
 @routes.add("GET", "/v1/workers", "List workers in order of registration", need=READ_QUEUE)
-async def list_workers(call: Call[None, WorkersQuery]) -> wire.WorkersAnswer:
+async def list_workers(call: ApiRequest[None, WorkersQuery]) -> wire.WorkersAnswer:
     limit, after_id = call.query.limit, decode_cursor(call.query.cursor)
     found = views.workers(
         call.services.raft.state, after_id, limit + 1, PRINCIPAL.get().visible_queues
     )
-    answers = (worker_answer(call.services, view) for view in found[:limit])
+    answers = (render_worker(call.services, view) for view in found[:limit])
     items = await items_fitting_page(call.services, answers)
     more = len(items) < len(found)
     return wire.WorkersAnswer(items, encode_cursor(found[len(items) - 1].id) if more else None)
 
 
 @routes.add("GET", "/v1/workers/{worker_id}", "Show a worker", need=READ_QUEUE)
-async def get_worker(call: Call[None, Query]) -> wire.WorkerView:
+async def get_worker(call: ApiRequest[None, Query]) -> wire.WorkerView:
     view = find_worker(call.services, visible_worker_id(call))
-    return worker_answer(call.services, view)
+    return render_worker(call.services, view)
 
 
 @routes.add(
@@ -125,11 +125,11 @@ async def get_worker(call: Call[None, Query]) -> wire.WorkerView:
     "Drain a worker: it gets no new jobs, finishes its running ones and exits",
     need=LEAVE,
 )
-async def drain_worker(call: Call[Empty, Query]) -> wire.WorkerView:
+async def drain_worker(call: ApiRequest[Empty, Query]) -> wire.WorkerView:
     worker_id = visible_worker_id(call)
     if not await call.services.registry.drain(worker_id):
         raise unknown_worker(worker_id)
-    return worker_answer(call.services, find_worker(call.services, worker_id))
+    return render_worker(call.services, find_worker(call.services, worker_id))
 
 
 @routes.add(
@@ -138,7 +138,7 @@ async def drain_worker(call: Call[Empty, Query]) -> wire.WorkerView:
     "Deregister a worker; its running jobs go to other workers",
     need=LEAVE,
 )
-async def remove_worker(call: Call[None, Query]) -> None:
+async def remove_worker(call: ApiRequest[None, Query]) -> None:
     worker_id = visible_worker_id(call)
     if not await call.services.registry.leave(worker_id):
         raise unknown_worker(worker_id)
@@ -156,16 +156,16 @@ RELEASES_MAX = 1_000  # Users choose the names, so only the newest are listed.
     "Count workers and jobs by application release",
     need=READ_QUEUE,
 )
-async def list_releases(call: Call[None, Query]) -> ReleasesAnswer:
+async def list_releases(call: ApiRequest[None, Query]) -> ReleasesAnswer:
     """Releases that jobs wait for but no worker has come first. The others follow, starting with
     that of the newest worker. Workers without a release are counted under null."""
     services, principal, by_release = call.services, PRINCIPAL.get(), dict[str, Counter[str]]()
-    state, slices = services.raft.state, Slices(services.clock)
+    state, slices = services.raft.state, TimeSlicer(services.clock)
     for row in reversed([*table.first_workers(state, COUNT_MAX)]):
         await slices.step()
         if principal.queues and not all(map(principal.sees, row.spec.queues)):
             continue
-        counts = by_release.setdefault(row.spec.labels.get(RELEASE, ""), Counter())
+        counts = by_release.setdefault(row.spec.labels.get(RELEASE_LABEL, ""), Counter())
         counts["workers"] += 1
         counts["draining"] += row.draining
         counts["slots"] += row.spec.slots

@@ -14,12 +14,12 @@ from aiohttp import web
 from msgspec import UNSET, DecodeError, Raw, UnsetType, json
 
 from cluster.actors.services_for_api import AttemptError, Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_this_cell, served_queues
 from cluster.api.access.role_permissions import REPORT, WORK
 from cluster.api.access.tenant_name_prefixes import without_tenant
-from cluster.api.endpoint_framework import Call, Query, Routes, respond
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes, respond
 from cluster.api.errors import ProblemError
 from cluster.api.http.client_disconnect import on_client_disconnect
 from cluster.api.job_rendering import time_field
@@ -30,14 +30,14 @@ from cluster.api.workers.frame_codec import MESSAGE_CHARACTERS_MAX, truncate_log
 from cluster.api.workers.list_and_drain_routes import unknown_worker, visible_worker_id
 from cluster.api.workers.record_cpu_and_memory import propose_final_measurement
 from cluster.machine import views
-from cluster.machine.durable.cleanup_on_cancel import may_finish
+from cluster.machine.durable.cleanup_on_cancel import is_uninterruptible
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import WorkerSpec
 from quorate.wire.frames.from_node import Assignment
 from quorate.wire.frames.from_worker import LABEL_CHARACTERS_MAX, STEP_BYTES_MAX, PiecesItem
-from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT
+from quorate.wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD
 from quorate.wire.parsing.size_limits import CHECKPOINT_BYTES_MAX
-from quorate.wire.parsing.trace_context_in_payload import split_origin
+from quorate.wire.parsing.trace_context_in_payload import split_traceparent
 from quorate.wire.workers import (
     AssignmentAnswer,
     AttemptAnswer,
@@ -77,7 +77,7 @@ ATTEMPTS_AT_ONCE = 100  # converted between yields
     answer=RegisteredAnswer,
     status=201,
 )
-async def register_worker(call: Call[WorkerRequest, Query]) -> web.Response:
+async def register_worker(call: ApiRequest[WorkerRequest, Query]) -> web.Response:
     request, services = call.body, call.services
     ttl_s = services.settings.worker_ttl_seconds
     require_this_cell(services, served_queues(request.queues))
@@ -98,7 +98,7 @@ async def register_worker(call: Call[WorkerRequest, Query]) -> web.Response:
 
 
 def assignment_answer(job: Assignment) -> AssignmentAnswer:
-    payload, traceparent = split_origin(job.payload)
+    payload, traceparent = split_traceparent(job.payload)
     return AssignmentAnswer(
         str(job.job_id),
         job.attempt,
@@ -109,7 +109,7 @@ def assignment_answer(job: Assignment) -> AssignmentAnswer:
         time_field(job.deadline_ms),
         job.failures,
         job.max_retries,
-        payload != ABSENT,
+        payload != NO_PAYLOAD,
         _checkpoint_of(job),
         traceparent or UNSET,
         _logical_time_of(job),
@@ -143,7 +143,7 @@ def _checkpoint_of(job: Assignment) -> Raw | UnsetType:
     forward_timeout_s=90.0,
     cancels_on_disconnect=True,
 )
-async def poll(call: Call[PollRequest, Query]) -> PollAnswer:
+async def poll(call: ApiRequest[PollRequest, Query]) -> PollAnswer:
     worker_id = visible_worker_id(call)
     try:
         wait_s = max(call.body.wait, POLL_SECONDS_MIN)
@@ -164,7 +164,7 @@ async def poll(call: Call[PollRequest, Query]) -> PollAnswer:
     "Send a heartbeat with the attempts that the worker is running",
     need=REPORT,
 )
-async def heartbeat(call: Call[HeartbeatRequest, Query]) -> HeartbeatAnswer:
+async def heartbeat(call: ApiRequest[HeartbeatRequest, Query]) -> HeartbeatAnswer:
     worker_id = visible_worker_id(call)
     registry, body = call.services.registry, call.body
     if body.blocked_seconds is not None:
@@ -183,7 +183,7 @@ async def heartbeat(call: Call[HeartbeatRequest, Query]) -> HeartbeatAnswer:
         registry.report_usage(worker_id, (body.cpu_cores, body.memory_bytes))
     registry.note_api_key(worker_id, PRINCIPAL.get().id)
     may_finish_attempts = [
-        each for each in beat.stopping if may_finish(call.services.raft.state, each[0])
+        each for each in beat.stopping if is_uninterruptible(call.services.raft.state, each[0])
     ]
     return HeartbeatAnswer(
         await attempt_answers(call.services, beat.to_cancel),
@@ -203,7 +203,7 @@ class _Report(NamedTuple):
     attempt: int
 
 
-def report_of(call: Call[Any, Query]) -> _Report:
+def identify_report(call: ApiRequest[Any, Query]) -> _Report:
     """Identifies the worker, job and attempt of a report. The request may omit the attempt if that
     is unambiguous."""
     job_id = parse_job_id(call.path("job_id"))
@@ -242,7 +242,7 @@ def _reported_attempt(services: Services, job_id: int, attempt: int | None, work
     )
 
 
-def require_accepted(services: Services, job_id: int, refused: list[int]) -> None:
+def require_current_attempt(services: Services, job_id: int, refused: list[int]) -> None:
     if not refused:
         return
     if not views.was_issued(services.raft.state, job_id):
@@ -261,10 +261,10 @@ def require_accepted(services: Services, job_id: int, refused: list[int]) -> Non
     large=True,
     problems=("stale_attempt",),
 )
-async def complete(call: Call[CompleteRequest, Query]) -> None:
+async def complete(call: ApiRequest[CompleteRequest, Query]) -> None:
     request, services = call.body, call.services
     output = None if request.output is UNSET else bytes(request.output)
-    worker_id, job_id, attempt = report_of(call)
+    worker_id, job_id, attempt = identify_report(call)
     fault = OutputChecker(services.raft, services.settings.output_max_bytes).fault_of(
         job_id, output
     )
@@ -275,7 +275,7 @@ async def complete(call: Call[CompleteRequest, Query]) -> None:
     refused = await services.registry.complete(
         worker_id, [job_id], [attempt], [output], [truncate_log(request.log)]
     )
-    require_accepted(services, job_id, refused)
+    require_current_attempt(services, job_id, refused)
 
 
 @routes.add(
@@ -286,9 +286,9 @@ async def complete(call: Call[CompleteRequest, Query]) -> None:
     large=True,
     problems=("stale_attempt",),
 )
-async def fail(call: Call[FailRequest, Query]) -> None:
+async def fail(call: ApiRequest[FailRequest, Query]) -> None:
     request, services = call.body, call.services
-    worker_id, job_id, attempt = report_of(call)
+    worker_id, job_id, attempt = identify_report(call)
     error = AttemptError(
         job_id,
         attempt,
@@ -301,7 +301,7 @@ async def fail(call: Call[FailRequest, Query]) -> None:
     )
     propose_final_measurement(services, worker_id, job_id, attempt, request)
     refused = await services.registry.fail(worker_id, [error])
-    require_accepted(services, job_id, refused)
+    require_current_attempt(services, job_id, refused)
 
 
 @routes.add(
@@ -311,11 +311,11 @@ async def fail(call: Call[FailRequest, Query]) -> None:
     need=REPORT,
     problems=("stale_attempt",),
 )
-async def progress(call: Call[ProgressRequest, Query]) -> None:
+async def progress(call: ApiRequest[ProgressRequest, Query]) -> None:
     request, services = call.body, call.services
-    worker_id, job_id, attempt = report_of(call)
+    worker_id, job_id, attempt = identify_report(call)
     item = (job_id, attempt, request.fraction, request.message)
-    require_accepted(services, job_id, services.registry.progress(worker_id, [item]))
+    require_current_attempt(services, job_id, services.registry.progress(worker_id, [item]))
 
 
 @routes.add(
@@ -325,15 +325,15 @@ async def progress(call: Call[ProgressRequest, Query]) -> None:
     need=REPORT,
     problems=("stale_attempt",),
 )
-async def checkpoint(call: Call[CheckpointRequest, Query]) -> None:
+async def checkpoint(call: ApiRequest[CheckpointRequest, Query]) -> None:
     state = bytes(call.body.checkpoint)
     if len(state) > CHECKPOINT_BYTES_MAX:
         detail = f"the checkpoint has {len(state)} bytes; {CHECKPOINT_BYTES_MAX} are allowed"
         raise ProblemError("payload_too_large", detail, pointer="/checkpoint")
-    worker_id, job_id, attempt = report_of(call)
+    worker_id, job_id, attempt = identify_report(call)
     item = (job_id, attempt, b"" if state == NULL_TEXT else state)
     refused = await call.services.registry.checkpoint(worker_id, [item])
-    require_accepted(call.services, job_id, refused)
+    require_current_attempt(call.services, job_id, refused)
 
 
 @routes.add(
@@ -343,11 +343,11 @@ async def checkpoint(call: Call[CheckpointRequest, Query]) -> None:
     need=REPORT,
     problems=("stale_attempt",),
 )
-async def add_log(call: Call[LogRequest, Query]) -> None:
+async def add_log(call: ApiRequest[LogRequest, Query]) -> None:
     services, text = call.services, truncate_log(call.body.text) or ""
-    worker_id, job_id, attempt = report_of(call)
+    worker_id, job_id, attempt = identify_report(call)
     refused = services.registry.log(worker_id, [(job_id, attempt, text, call.body.is_all)])
-    require_accepted(services, job_id, refused)
+    require_current_attempt(services, job_id, refused)
 
 
 @routes.add(
@@ -357,14 +357,14 @@ async def add_log(call: Call[LogRequest, Query]) -> None:
     need=REPORT,
     problems=("stale_attempt",),
 )
-async def add_pieces(call: Call[PiecesRequest, Query]) -> PiecesAnswer:
+async def add_pieces(call: ApiRequest[PiecesRequest, Query]) -> PiecesAnswer:
     services, request_body = call.services, call.body
     streams = services.live.streams
-    worker_id, job_id, attempt = report_of(call)
+    worker_id, job_id, attempt = identify_report(call)
     if not services.registry.runs(worker_id, job_id, attempt):
         if request_body.is_last:  # Readers who have all pieces of the ended attempt get no gap.
             streams.note_end(job_id, attempt, request_body.number - 1)
-        require_accepted(services, job_id, [job_id])
+        require_current_attempt(services, job_id, [job_id])
     next_expected = streams.next_chunk_number(job_id, attempt)
     if (
         next_expected < request_body.number
@@ -396,16 +396,16 @@ async def add_pieces(call: Call[PiecesRequest, Query]) -> PiecesAnswer:
     need=REPORT,
     problems=("stale_attempt",),
 )
-async def release(call: Call[ReleaseRequest, Query]) -> None:
-    worker_id, job_id, attempt = report_of(call)
+async def release(call: ApiRequest[ReleaseRequest, Query]) -> None:
+    worker_id, job_id, attempt = identify_report(call)
     propose_final_measurement(call.services, worker_id, job_id, attempt, call.body)
     refused = await call.services.registry.release(worker_id, [job_id], [attempt])
-    require_accepted(call.services, job_id, refused)
+    require_current_attempt(call.services, job_id, refused)
 
 
 async def attempts_of(services: Services, held: Sequence[HeldAttempt]) -> list[tuple[int, int]]:
     """Parses attempts into (job id, attempt) pairs without blocking. Raises ProblemError."""
-    slices, found = Slices(services.clock), list[tuple[int, int]]()
+    slices, found = TimeSlicer(services.clock), list[tuple[int, int]]()
     for start in range(0, len(held), ATTEMPTS_AT_ONCE):
         part = held[start : start + ATTEMPTS_AT_ONCE]
         found += [(parse_job_id(each.job_id), each.attempt) for each in part]
@@ -417,7 +417,7 @@ async def attempt_answers(
     services: Services, attempts: Sequence[tuple[int, int]]
 ) -> list[AttemptAnswer]:
     """Converts (job id, attempt) pairs to their API form without blocking the event loop."""
-    slices, answers = Slices(services.clock), list[AttemptAnswer]()
+    slices, answers = TimeSlicer(services.clock), list[AttemptAnswer]()
     for start in range(0, len(attempts), ATTEMPTS_AT_ONCE):
         part = attempts[start : start + ATTEMPTS_AT_ONCE]
         answers += [AttemptAnswer(str(job_id), attempt) for job_id, attempt in part]

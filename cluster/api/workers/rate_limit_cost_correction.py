@@ -5,10 +5,10 @@ from __future__ import annotations
 
 from cluster.api.access.role_permissions import REPORT
 from cluster.api.access.tenant_name_prefixes import with_tenant
-from cluster.api.endpoint_framework import Call, Query, Routes
-from cluster.api.errors import ProblemError, refusal, require_level
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
+from cluster.api.errors import ProblemError, problem_from_rejection, require_level
 from cluster.api.jobs.lookup_and_listing import unknown_job
-from cluster.api.workers.polling import report_of
+from cluster.api.workers.polling import identify_report
 from cluster.machine import views
 from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import LEVEL_6
@@ -26,8 +26,8 @@ routes = Routes("workers")
     need=REPORT,
     problems=("stale_attempt", "feature_level"),
 )
-async def correct_costs(call: Call[UsedRequest, Query]) -> None:
-    services, (worker_id, job_id, attempt) = call.services, report_of(call)
+async def correct_costs(call: ApiRequest[UsedRequest, Query]) -> None:
+    services, (worker_id, job_id, attempt) = call.services, identify_report(call)
     require_level(services.raft.feature_level, LEVEL_6, "costs of jobs need")
     for name, cost in call.body.used.items():
         if would_free_slot(services.raft.state, job_id):
@@ -40,4 +40,4 @@ async def correct_costs(call: Call[UsedRequest, Query]) -> None:
         if result is Rejected.STALE_ATTEMPT and not views.was_issued(services.raft.state, job_id):
             raise unknown_job(job_id)
         if isinstance(result, Rejected):
-            raise refusal(result)
+            raise problem_from_rejection(result)

@@ -10,11 +10,11 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from cluster.actors.services_for_api import AttemptError, Overloaded
-from cluster.actors.workers.completion_merging import Report
+from cluster.actors.workers.completion_merging import CompletionReport
 from cluster.actors.workers.registry import WorkerRegistry
-from cluster.api.jobs.output_limits import Fault, OutputChecker, fault_of
+from cluster.api.jobs.output_limits import OutputChecker, OutputRejection, output_rejection
 from cluster.api.workers import frame_codec
-from cluster.api.workers.frame_codec import Results
+from cluster.api.workers.frame_codec import ResultFrame
 from cluster.api.workers.record_cpu_and_memory import StreamMeasurements
 from quorate.wire.frames import encode
 from quorate.wire.frames.from_node import Ack
@@ -56,20 +56,20 @@ class ResultCommitter:
         self._on_failure = on_failure
         # None stands for an empty list, so idle connections give the garbage collector less to
         # scan.
-        self._waiting: list[Results] | None = None
-        self._in_flight: Sequence[Results] = ()  # the frames whose command is being committed
+        self._waiting: list[ResultFrame] | None = None
+        self._in_flight: Sequence[ResultFrame] = ()  # the frames whose command is being committed
         self._refused: list[int] | None = None  # stale ids from earlier parts of a split frame
         self._tries_left = 0
         self._retry: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
         self._progress: asyncio.Future[None] | None = None
 
-    def add(self, frame: Results) -> None:
+    def add(self, frame: ResultFrame) -> None:
         if self.has_ended:
             return
         self.unacknowledged += len(frame.ids)
         items_max = FRAME_RESULTS_MAX if isinstance(frame, Completed) else ENDS_MAX
-        for part in frame_codec.parts(frame, items_max):
+        for part in frame_codec.split_frame(frame, items_max):
             if not self._in_flight:
                 self._start_commit((part,))
             elif self._waiting is None:
@@ -94,7 +94,7 @@ class ResultCommitter:
 
     # -- one command after the other -------------------------------------------------------------
 
-    def _commit_waiting(self, waiting: list[Results]) -> None:
+    def _commit_waiting(self, waiting: list[ResultFrame]) -> None:
         """Proposes the oldest waiting frame and the following frames of its type, up to a limit."""
         kind, items, count = type(waiting[0]), 0, 0
         items_max = RESULTS_MERGED_MAX if kind is Completed else ENDS_MAX
@@ -106,7 +106,7 @@ class ResultCommitter:
         self._waiting = waiting[count:] or None
         self._start_commit(waiting[:count])
 
-    def _start_commit(self, frames: Sequence[Results]) -> None:
+    def _start_commit(self, frames: Sequence[ResultFrame]) -> None:
         self._in_flight = frames
         self._tries_left = OVERLOAD_TRIES_MAX
         self._propose()
@@ -124,10 +124,10 @@ class ResultCommitter:
         except Exception as error:
             self.on_failed(error)
 
-    def _build_report(self, successes: Completed) -> Report:
+    def _build_report(self, successes: Completed) -> CompletionReport:
         """Builds a report whose callback is this committer, so `on_applied` follows the commit."""
         logs = successes.logs and [frame_codec.truncate_log(text) for text in successes.logs]
-        return Report(
+        return CompletionReport(
             self._worker_id, successes.job_ids, successes.attempts, successes.outputs, logs, self
         )
 
@@ -179,10 +179,10 @@ class ResultCommitter:
         if max(sizes, default=0) <= min(SHALLOW_BYTES, self._output_max_bytes):
             return False
         return sum(sizes) > SCANNED_AT_ONCE_BYTES or any(
-            fault_of(output, self._output_max_bytes) for output in successes.outputs
+            output_rejection(output, self._output_max_bytes) for output in successes.outputs
         )
 
-    async def _commit_in_task(self, frames: Sequence[Results]) -> None:
+    async def _commit_in_task(self, frames: Sequence[ResultFrame]) -> None:
         try:
             refused = await self._commit(frames)
         except Exception as error:  # The worker waits for a response, whatever the error.
@@ -190,7 +190,7 @@ class ResultCommitter:
         else:
             self.on_applied(refused)
 
-    async def _commit(self, frames: Sequence[Results]) -> list[int]:
+    async def _commit(self, frames: Sequence[ResultFrame]) -> list[int]:
         """Commits frames of one type and returns the ids of the rejected jobs."""
         registry, worker_id = self._registry, self._worker_id
         errors: list[AttemptError] = []
@@ -200,7 +200,7 @@ class ResultCommitter:
                 self.measurements.flush_before_results(frame.ids)
             match frame:
                 case Failed():
-                    errors += [frame_codec.error_of(item) for item in frame.items]
+                    errors += [frame_codec.to_attempt_error(item) for item in frame.items]
                 case Released():
                     released += frame.items
         if errors:
@@ -232,9 +232,9 @@ class ResultCommitter:
             valid_report.logs,
         )
 
-    async def _faults(self, successes: Completed) -> dict[int, Fault]:
+    async def _faults(self, successes: Completed) -> dict[int, OutputRejection]:
         """Checks the outputs without blocking, and returns the faults by index."""
-        faults: dict[int, Fault] = {}
+        faults: dict[int, OutputRejection] = {}
         checked_bytes = 0
         for index, output in enumerate(successes.outputs or ()):
             checked_bytes += len(output or b"")
@@ -247,14 +247,14 @@ class ResultCommitter:
         return faults
 
 
-def _merge_successes(frames: Sequence[Results]) -> Completed | None:
+def _merge_successes(frames: Sequence[ResultFrame]) -> Completed | None:
     """Merges the `Completed` frames into one. Returns None if there are no successes."""
     successes = [frame for frame in frames if isinstance(frame, Completed)]
     combined = frame_codec.merge_completed(successes) if successes else None
     return combined if combined is not None and combined.job_ids else None
 
 
-def _errors(successes: Completed, faults: dict[int, Fault]) -> list[AttemptError]:
+def _errors(successes: Completed, faults: dict[int, OutputRejection]) -> list[AttemptError]:
     return [
         AttemptError(
             successes.job_ids[i], successes.attempts[i], fault.code, fault.message, False,

@@ -11,18 +11,18 @@ from typing import Annotated
 from msgspec import Meta
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import LEAVE, READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import without_tenant
-from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
+from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
-from cluster.insight.scaling.recommendation_service import Scaling, pool_names
+from cluster.insight.scaling.recommendation_service import ScalingService, pool_names
 from cluster.insight.scaling.slot_demand import SlotDemand
 from cluster.machine.workers.remembered_pools import PoolKey
 from cluster.machine.workers.table import WorkerRow
 from quorate.wire import scaling as wire
-from quorate.wire.parsing.pool_minimum_schedule import Minimums, parse_minimums
+from quorate.wire.parsing.pool_minimum_schedule import PoolMinimums, parse_pool_minimums
 
 POOLS_LISTED_MAX = 10  # the most pools that an error message lists
 
@@ -43,10 +43,10 @@ class ScalingQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
 
 
 async def pools_of(
-    scaling: Scaling, target_s: float = 0, *, misses_one: bool = False
+    scaling: ScalingService, target_s: float = 0, *, misses_one: bool = False
 ) -> dict[str, SlotDemand]:
     """Returns the needs of the pools whose queues the caller may all see, by pool name."""
-    principal, slices = PRINCIPAL.get(), Slices(scaling.clock)
+    principal, slices = PRINCIPAL.get(), TimeSlicer(scaling.clock)
     visible: dict[PoolKey, SlotDemand] = {}
     recommended = await scaling.recommend(target_s, check_worker_changes=misses_one)
     for (label, queues, tasks), demand in recommended.items():
@@ -57,7 +57,7 @@ async def pools_of(
     return {names[key]: visible[key] for key in sorted(visible, key=names.__getitem__)}
 
 
-async def _demand_of_pool(scaling: Scaling, name: str, target_s: float = 0) -> SlotDemand:
+async def _demand_of_pool(scaling: ScalingService, name: str, target_s: float = 0) -> SlotDemand:
     """Returns the need of the pool with this name. Raises unknown_pool or ambiguous_pool."""
     pools = await pools_of(scaling, target_s)
     if name not in pools:  # Its first workers may have just registered.
@@ -90,7 +90,7 @@ async def _demand_of_pool(scaling: Scaling, name: str, target_s: float = 0) -> S
     need=READ_QUEUE,
     problems=("unknown_pool", "ambiguous_pool"),
 )
-async def get_scaling(call: Call[None, ScalingQuery]) -> wire.ScalingAnswer:
+async def get_scaling(call: ApiRequest[None, ScalingQuery]) -> wire.ScalingAnswer:
     """Jobs that more workers would not help are not counted: those that are paused, limited or
     waiting for other jobs. Jobs that will be due soon are counted, and so are the jobs that
     usually arrive at this time of the day and week."""
@@ -102,7 +102,7 @@ async def get_scaling(call: Call[None, ScalingQuery]) -> wire.ScalingAnswer:
     else:
         pools = {call.query.pool: await _demand_of_pool(scaling, call.query.pool, target_s)}
         all_pools = await pools_of(scaling, target_s)
-    slots, slices = call.query.worker_slots or 0, Slices(call.services.clock)
+    slots, slices = call.query.worker_slots or 0, TimeSlicer(call.services.clock)
     views = list[wire.PoolView]()
     pool_by_queue: dict[str, str] = {}  # by queue: a pool that serves it and has waiting jobs
     for name, demand in all_pools.items():  # Each queue that was never served counts as a pool.
@@ -111,22 +111,22 @@ async def get_scaling(call: Call[None, ScalingQuery]) -> wire.ScalingAnswer:
     for name, demand in pools.items():
         await slices.step()
         minimum = minimums.at(now, demand.lead_ms / 1000) if minimums.periods else 0
-        views.append(view_of(name, demand, slots, pool_by_queue, minimum))
+        views.append(render_pool(name, demand, slots, pool_by_queue, minimum))
     return wire.ScalingAnswer(views)
 
 
-def _minimums(query: ScalingQuery) -> Minimums:
+def _minimums(query: ScalingQuery) -> PoolMinimums:
     """Parses the minimums by time of day. The error points at the parameter that is wrong."""
     periods, pointer = [] if query.minimum is None else [query.minimum], "/minimum"
     try:
-        parse_minimums(periods)
+        parse_pool_minimums(periods)
         pointer = "/timezone"
-        return parse_minimums(periods, query.timezone)
+        return parse_pool_minimums(periods, query.timezone)
     except ValueError as error:
         raise ProblemError("validation", str(error), pointer=pointer) from None
 
 
-def view_of(
+def render_pool(
     name: str,
     demand: SlotDemand,
     worker_slots: int = 0,
@@ -178,7 +178,7 @@ def _explain_demand(demand: SlotDemand, pool_by_queue: Mapping[str, str]) -> str
     needs_idempotency=lambda body: body.keep is None,
     problems=("unknown_pool", "ambiguous_pool"),
 )
-async def release_workers(call: Call[wire.PoolReleaseRequest, Query]) -> wire.ReleasedAnswer:
+async def release_workers(call: ApiRequest[wire.PoolReleaseRequest, Query]) -> wire.ReleasedAnswer:
     services, body = call.services, call.body
     key = (await _demand_of_pool(services.scaling, body.pool)).pool.key
     drained = await scale_in(services, key, body.count or 1, body.keep)

@@ -17,29 +17,29 @@ from typing import Any, TypeVar
 from aiohttp import WSMsgType, web
 from msgspec.structs import replace
 
-from cluster.actors.dispatch.assignment_wire_format import Assigned
+from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
 from cluster.actors.workers.registry import REDIRECT_DELAY_S
-from cluster.api.access.principals import PRINCIPAL, Keyring, credential_in
-from cluster.api.access.queue_scope import require_this_cell, sees_worker, served_queues
+from cluster.api.access.principals import PRINCIPAL, Keyring, request_api_key
+from cluster.api.access.queue_scope import may_see_worker, require_this_cell, served_queues
 from cluster.api.access.role_permissions import WORK
-from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.lookup_and_listing import parse_worker_id
 from cluster.api.jobs.output_limits import OutputChecker
 from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES
 from cluster.api.workers import frame_codec
-from cluster.api.workers.frame_codec import BadFrame, Results
+from cluster.api.workers.frame_codec import BadFrame, ResultFrame
 from cluster.api.workers.record_cpu_and_memory import StreamMeasurements
 from cluster.api.workers.result_commits import ResultCommitter
-from cluster.machine.durable.cleanup_on_cancel import may_finish
+from cluster.machine.durable.cleanup_on_cancel import is_uninterruptible
 from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.shared_value_types import WorkerSpec
 from quorate.wire import frames as wire
 from quorate.wire.frames import Attempt, encode, from_node, from_worker
 from quorate.wire.frames.from_worker import Incoming
-from quorate.wire.parsing.trace_ids import ALL, TRACES, seed_of, to_capabilities
+from quorate.wire.parsing.trace_ids import ALL, TRACES, to_capabilities, trace_seed_of
 
 log = logging.getLogger("quorate.api.stream")
 
@@ -66,7 +66,7 @@ CONNECTIONS: web.AppKey[set[Any]] = web.AppKey("connections", set[Any])
     upgrade=True,
     problems=("not_leader", "upgrade_required"),
 )
-async def worker_stream(call: Call[None, Query]) -> web.StreamResponse:
+async def worker_stream(call: ApiRequest[None, Query]) -> web.StreamResponse:
     services, request = call.services, call.request
     socket = web.WebSocketResponse(
         protocols=(wire.SUBPROTOCOL,),
@@ -102,7 +102,7 @@ async def _serve(connection: WorkerConnection, connections: set[Any]) -> None:
         connections.discard(connection)
 
 
-async def close_all(app: web.Application) -> None:
+async def close_worker_streams(app: web.Application) -> None:
     """Tells every worker to connect to another node, because this node is stopping."""
     connections = app[CONNECTIONS]
     for connection in list(connections):
@@ -122,7 +122,7 @@ class WorkerConnection:
         self._socket = socket
         self._address = request.remote or ""
         self._keyring = request.app[KEYRING]
-        self._credential = credential_in(request.headers)
+        self._credential = request_api_key(request.headers)
         self._prefix = PRINCIPAL.get().prefix
         self._drain_reason = ""  # set when the worker's API key is no longer valid
         self._received_bye = False
@@ -137,14 +137,14 @@ class WorkerConnection:
 
     # -- Sink: called by the registry, never blocks ------------------------------------------------
 
-    def send_jobs(self, jobs: Assigned) -> None:
-        """Sends assigned jobs to the worker, which receives them in `StreamLink._read`."""
+    def send_jobs(self, jobs: AssignedJobs) -> None:
+        """Sends assigned jobs to the worker, which receives them in `WebSocketLink._read`."""
         groups, rows = self._adapt_to_worker(jobs)
         for group in groups:
             if sum(map(len, group.payloads)) <= frame_codec.JOBS_BYTES_MAX:
                 self._send_queue.put(encode(group))
             else:
-                rows += frame_codec.rows_of(group)
+                rows += frame_codec.to_assignments(group)
         if sum(len(row.payload) for row in rows) <= frame_codec.JOBS_BYTES_MAX:
             if rows:
                 self._send_queue.put(frame_codec.encode_jobs(rows))
@@ -155,7 +155,7 @@ class WorkerConnection:
             self._send_queue.put_later(partial(frame_codec.encode_jobs, part))
 
     def _adapt_to_worker(
-        self, jobs: Assigned
+        self, jobs: AssignedJobs
     ) -> tuple[list[from_node.HomogeneousJobs], list[from_node.Assignment]]:
         """Returns the jobs as groups of similar jobs and as single jobs, adapted to the worker's
         tenant and to what its release understands."""
@@ -192,7 +192,7 @@ class WorkerConnection:
 
     def send_stop(self, attempts: list[Attempt]) -> None:
         may_finish_attempts = [
-            each for each in attempts if may_finish(self.services.raft.state, each[0])
+            each for each in attempts if is_uninterruptible(self.services.raft.state, each[0])
         ]
         # Without such calls the frame has only the fields that it has always had.
         self._send_queue.put(
@@ -210,7 +210,7 @@ class WorkerConnection:
     def send_drain(self) -> None:
         advice = "restart the worker with a valid key, in QUORATE_KEY or with --key-file"
         why = f"{self._drain_reason}: {advice}" if self._drain_reason else ""
-        self._send_queue.put(frame_codec.encode_brief(from_node.Drain(why)))
+        self._send_queue.put(frame_codec.encode_trimmed(from_node.Drain(why)))
 
     def note_activity(self) -> None:
         self._send_queue.note_activity()
@@ -316,7 +316,7 @@ class WorkerConnection:
                 previous_id = parse_worker_id(offer.worker_id)
             except ProblemError as problem:
                 raise BadFrame(problem.detail) from None
-            if PRINCIPAL.get().queues and not sees_worker(self.services, previous_id):
+            if PRINCIPAL.get().queues and not may_see_worker(self.services, previous_id):
                 previous_id = 0
         running: list[wire.Attempt] = []
         for batch in frame_codec.decode_running_attempts(offer.running):
@@ -337,12 +337,12 @@ class WorkerConnection:
         )  # fmt: skip
         capabilities = [each for each in wire.OF_NODES if each in offer.speaks]
         if self.services.settings.traces_to and TRACES in offer.speaks:
-            seed = seed_of(self.services.raft.consensus.cluster_id)
+            seed = trace_seed_of(self.services.raft.consensus.cluster_id)
             capabilities += to_capabilities(seed, round(self.services.settings.traces_part * ALL))
         welcome = from_node.Registered(
             f"w{self.worker_id}", self._ttl_s, attempts_to_drop, capabilities
         )
-        self._send_queue.put_first(frame_codec.encode_brief(welcome))
+        self._send_queue.put_first(frame_codec.encode_trimmed(welcome))
         if wire.MEMBERS in offer.speaks:
             self._send_members()
             self._member_changes.add_listener(self._send_members)
@@ -413,7 +413,7 @@ class WorkerConnection:
                 raise BadFrame("a connection may send only one register frame")
 
     async def _on_done(self, frame: from_worker.Done) -> None:
-        for part in frame_codec.columns_of(frame, DONE_AT_ONCE):
+        for part in frame_codec.to_completed_frames(frame, DONE_AT_ONCE):
             await self._on_results(part)
             if part.seq == frame_codec.PARTIAL_SEQ:
                 await asyncio.sleep(0)
@@ -455,7 +455,7 @@ class WorkerConnection:
             raise BadFrame(str(error)) from None
         self._send_queue.put(encode(from_node.Ack(frame.seq)))
 
-    async def _on_results(self, frame: Results) -> None:
+    async def _on_results(self, frame: ResultFrame) -> None:
         """Queues results for commit, and stops reading while too many are waiting."""
         if frame.credit:
             # Restore the credit now, because the worker's slots are free even if the commit fails.

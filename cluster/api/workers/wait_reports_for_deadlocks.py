@@ -13,13 +13,13 @@ from cluster.actors.workers.deadlock_detector import (
     StepJobs,
     WaitTarget,
 )
-from cluster.actors.workers.live_progress_and_logs import Awaited
+from cluster.actors.workers.live_progress_and_logs import AwaitedJobOrLock
 from cluster.api.access.role_permissions import REPORT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.lookup_and_listing import parse_job_id, require_visible
-from cluster.api.workers.polling import report_of, require_accepted
+from cluster.api.workers.polling import identify_report, require_current_attempt
 from cluster.api.workflows.workflow_routes import find_workflow
 from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.state import State
@@ -51,11 +51,11 @@ RESOURCE_TEXTS = {
     need=REPORT,
     problems=("stale_attempt", "lock_circle", "too_many_waiting"),
 )
-async def tell_wait(call: Call[WaitsRequest, Query]) -> None:
+async def tell_wait(call: ApiRequest[WaitsRequest, Query]) -> None:
     services, body = call.services, call.body
-    worker_id, waiter, attempt = report_of(call)
+    worker_id, waiter, attempt = identify_report(call)
     is_running = services.registry.runs(worker_id, waiter, attempt)
-    require_accepted(services, waiter, [] if is_running else [waiter])
+    require_current_attempt(services, waiter, [] if is_running else [waiter])
     if body.lock is not None:
         _record_wait(services, waiter, with_tenant(body.lock), body)
     if body.job_id is not None:
@@ -66,7 +66,9 @@ async def tell_wait(call: Call[WaitsRequest, Query]) -> None:
         _record_wait(services, waiter, find_workflow(services, body.workflow_id).id, body)
 
 
-def _record_wait(services: Services, waiter: int, awaited: Awaited, body: WaitsRequest) -> None:
+def _record_wait(
+    services: Services, waiter: int, awaited: AwaitedJobOrLock, body: WaitsRequest
+) -> None:
     live, state = services.live, services.raft.state
     live.set_awaited(
         waiter, awaited, body.lock_owners, is_over=body.is_over, keeps_slot=body.keeps_slot

@@ -1,9 +1,9 @@
 """Converts a stored `SubmitWorkflow` back into the request that submits it again.
 
-The log has only the plans that `plans_of` built, so this module is the inverse of that and of its
-flattening of nested workflows. It checks its result by building the plans again. A workflow with a
-feature that this module does not know is therefore reported as not convertible, and never submitted
-with changes.
+The log has only the plans that `build_step_plans` built, so this module is the inverse of that and
+of its flattening of nested workflows. It checks its result by building the plans again. A workflow
+with a feature that this module does not know is therefore reported as not convertible, and never
+submitted with changes.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from msgspec.structs import replace
 
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import seconds_or_none, time_text
-from cluster.api.schedules.callback_and_lock_conversion import callback_answer
-from cluster.api.workflows.validate_and_plan_steps import plans_of
+from cluster.api.schedules.callback_and_lock_conversion import render_callback
+from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workflows.commands import ITEM, Edge, StepPlan, SubmitWorkflow, Wait
+from cluster.machine.workflows.commands import MAP_ITEM_REF, Edge, StepPlan, SubmitWorkflow, Wait
 from cluster.settings import Settings
-from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT
-from quorate.wire.parsing.trace_context_in_payload import split_origin
+from quorate.wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD
+from quorate.wire.parsing.trace_context_in_payload import split_traceparent
 from quorate.wire.workflows import WorkflowRequest
 
 Fields = dict[str, Any]
@@ -36,7 +36,7 @@ PAYLOAD_BYTES_MAX = 4 << 20  # The cluster applies its own limit when the reques
 _fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
 
 
-def request_of(command: SubmitWorkflow, decrypt: Decrypt) -> Fields | None:
+def rebuild_request(command: SubmitWorkflow, decrypt: Decrypt) -> Fields | None:
     """Return the request, or None if no request gives the same plans. Its JSON has no line breaks.
     Names keep their tenant's prefix, so the request needs an API key without a tenant."""
     plans = _comparable(command.steps, decrypt)
@@ -54,7 +54,9 @@ def request_of(command: SubmitWorkflow, decrypt: Decrypt) -> Fields | None:
         )  # fmt: skip
     try:
         decoded = msgspec.json.decode(msgspec.json.encode(request), type=WorkflowRequest)
-        rebuilt_plans = run_to_end(plans_of(decoded, Settings(payload_max_bytes=PAYLOAD_BYTES_MAX)))
+        rebuilt_plans = run_to_end(
+            build_step_plans(decoded, Settings(payload_max_bytes=PAYLOAD_BYTES_MAX))
+        )
     except (ProblemError, msgspec.MsgspecError):
         return None
     return request if _comparable(rebuilt_plans, lambda text: text) == plans else None
@@ -72,7 +74,7 @@ def _comparable(plans: Sequence[StepPlan], decrypt: Decrypt) -> list[StepPlan]:
     trace context, which belong to the first submission."""
 
     def plain(text: bytes) -> bytes:
-        return split_origin(decrypt(text))[0].replace(b"\n", b" ").replace(b"\r", b" ")
+        return split_traceparent(decrypt(text))[0].replace(b"\n", b" ").replace(b"\r", b" ")
 
     def callback(stored: Callback | None) -> Callback | None:
         return stored and replace(
@@ -102,7 +104,7 @@ def _without_creator(spec: JobSpec) -> JobSpec:
 def _payload(plan: StepPlan, plans: Sequence[StepPlan]) -> bytes:
     parts = [plan.texts[0]]
     for source, text in zip(plan.inputs, plan.texts[1:], strict=True):
-        if source == ITEM:
+        if source == MAP_ITEM_REF:
             parts.append(b'{"$item":true}')
         else:
             kind, step_index = (b"output", source) if source >= 0 else (b"outcome", -2 - source)
@@ -156,12 +158,12 @@ def _job(plan: StepPlan, plans: Sequence[StepPlan], prefix: str) -> Fields:
         plan.spec, b"{", plan.queue_timeout_ms, plan.total_timeout_ms, plan.on_success,
         plan.on_failure, plan.needs,
     )  # fmt: skip
-    fields: Fields = _fields_of(msgspec.json.encode(callback_answer(options)))
+    fields: Fields = _fields_of(msgspec.json.encode(render_callback(options)))
     del fields["payload"]
-    if plan.texts[0] != ABSENT:
+    if plan.texts[0] != NO_PAYLOAD:
         fields["payload"] = Raw(plan.texts[0])
     if plan.each is not None:
         fields["each"] = plans[plan.each].id.removeprefix(prefix)
     elif plan.items:
         fields["each"] = Raw(plan.items)
-    return fields | _nonempty(max_parallel=plan.max_parallel, undo=callback_answer(plan.undo))
+    return fields | _nonempty(max_parallel=plan.max_parallel, undo=render_callback(plan.undo))

@@ -10,18 +10,18 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_follow_ups
 from cluster.api.access.role_permissions import SUBMIT_QUEUE
-from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.admission import reserve_job_quota
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.schedules.create_and_update import find as find_schedule
 from cluster.api.schedules.runs_by_date import (
-    Period,
+    RunPeriod,
     bound_ms,
     date_of,
     date_of_run,
@@ -29,7 +29,7 @@ from cluster.api.schedules.runs_by_date import (
     period_of,
     runs_by_occurrence,
 )
-from cluster.api.workflows.workflow_routes import find_workflow, workflow_answer
+from cluster.api.workflows.workflow_routes import find_workflow, render_workflow
 from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.jobs import lifecycle
@@ -62,7 +62,7 @@ UNCHANGED = "Nothing was changed."
     needs_idempotency=lambda body: not body.dry_run,
     problems=("conflict", "feature_level"),
 )
-async def rerun_workflow(call: Call[wire.RerunRequest, Query]) -> wire.RerunAnswer:
+async def rerun_workflow(call: ApiRequest[wire.RerunRequest, Query]) -> wire.RerunAnswer:
     """The other steps keep their results, and the run keeps its logical date. Running jobs of the
     cleared steps are cancelled, and the new jobs start when these have stopped."""
     workflow = _find(call.services, call.path("workflow_id"))
@@ -79,7 +79,7 @@ async def rerun_workflow(call: Call[wire.RerunRequest, Query]) -> wire.RerunAnsw
     needs_idempotency=lambda body: not body.dry_run,
     problems=("conflict", "feature_level"),
 )
-async def rerun_dates(call: Call[RerunDatesRequest, Query]) -> wire.RerunAnswer:
+async def rerun_dates(call: ApiRequest[RerunDatesRequest, Query]) -> wire.RerunAnswer:
     """The latest run of each date is cleared: all of these runs, or none. They run again oldest
     first, and do not count for the schedule's overlap policy."""
     services, request = call.services, call.body
@@ -103,7 +103,7 @@ async def rerun_dates(call: Call[RerunDatesRequest, Query]) -> wire.RerunAnswer:
     needs_idempotency=True,
     problems=("conflict", "feature_level", "payload_too_large"),
 )
-async def mark_step(call: Call[wire.MarkRequest, Query]) -> wire.WorkflowView:
+async def mark_step(call: ApiRequest[wire.MarkRequest, Query]) -> wire.WorkflowView:
     """Steps that were skipped because of this step are evaluated again, and the workflow continues.
     Later steps that have already run keep their results."""
     services, request, state = call.services, call.body, call.services.raft.state
@@ -121,7 +121,7 @@ async def mark_step(call: Call[wire.MarkRequest, Query]) -> wire.WorkflowView:
         if not command.skips:
             _require_outputs(workflow, graph, marked, has_output=bool(output))
         await _propose(services, command)
-    return await workflow_answer(services, find_workflow(services, str(workflow.id)))
+    return await render_workflow(services, find_workflow(services, str(workflow.id)))
 
 
 def _find(services: Services, text: str) -> Workflow:
@@ -169,7 +169,7 @@ async def _propose(services: Services, command: RerunSteps | MarkStep) -> None:
 
 
 async def _runs_in(
-    services: Services, schedule: ScheduleView, period: Period, request: RerunDatesRequest
+    services: Services, schedule: ScheduleView, period: RunPeriod, request: RerunDatesRequest
 ) -> tuple[list[Workflow], list[str]]:
     """Returns the workflows of a schedule in a range, and warnings about dates that have none."""
     timezone, now_ms = schedule.plan.timezone, services.clock.now_ms()
@@ -231,7 +231,7 @@ async def _check_steps(
     unknown_steps, incomplete_dates, slices = (
         set(request.steps),
         list[str](),
-        Slices(services.clock),
+        TimeSlicer(services.clock),
     )
     for workflow in workflows:
         await slices.step()
@@ -268,7 +268,7 @@ async def _rerun(
     command = RerunSteps((), tuple(request.steps), request.downstream, request.only_failed)
     if isinstance(request, RerunDatesRequest):
         command = replace(command, max_parallel=request.max_parallel)
-    runs, slices = list[wire.ClearedRun](), Slices(services.clock)
+    runs, slices = list[wire.ClearedRun](), TimeSlicer(services.clock)
     for workflow in workflows:
         await slices.step()
         graph = services.raft.state.tables.workflows.graphs.get(workflow.id)

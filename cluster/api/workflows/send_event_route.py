@@ -11,33 +11,33 @@ from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.quota_enforcement import SUBMISSIONS
 from cluster.api.access.role_permissions import SUBMIT_JOBS
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.endpoint_framework import Call, Query, Routes, respond
-from cluster.api.errors import ProblemError, refusal
-from cluster.api.hooks.event_rules import matching, rules_for, start_for_new_rules, start_jobs
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes, respond
+from cluster.api.errors import ProblemError, problem_from_rejection
+from cluster.api.hooks.event_rules import match_rules, rules_for, start_for_new_rules, start_jobs
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.job_dependencies import require_links
+from cluster.api.jobs.job_dependencies import require_links_level
 from cluster.api.jobs.name_validation import check_label
 from cluster.api.jobs.request_to_job_groups import payload_of, to_ms
 from cluster.api.jobs.write_route_helpers import (
     IDEMPOTENCY_KEY,
     KEY_NUMBER,
     KEY_TTL,
-    RequestKey,
+    IdempotencyKey,
     request_key,
 )
 from cluster.machine import published_event_table
 from cluster.machine.base.tenant_row_quotas import table_full_message
-from cluster.machine.command_results import Delivered, DeliveredBefore, Rejected, Result
+from cluster.machine.command_results import EventAlreadyDelivered, EventDelivered, Rejected, Result
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.published_event_table import Event, MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.workflows.event_delivery import has_room, stored_result
 from quorate.wire import events as wire
-from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, NULL
+from quorate.wire.parsing.flags_encoded_as_whitespace import EXPLICIT_NULL, NO_PAYLOAD
 from quorate.wire.parsing.job_fields import Label
-from quorate.wire.parsing.stored_secret_references import quoted
+from quorate.wire.parsing.stored_secret_references import escape_secret_refs
 
 routes = Routes("workflows")
 
@@ -56,20 +56,20 @@ SHORTER_TTL_ADVICE = (
     headers=(IDEMPOTENCY_KEY, KEY_TTL),
     problems=("conflict", "feature_level", "queue_full", "idempotency_mismatch"),
 )
-async def send_event(call: Call[wire.EventRequest, Query]) -> web.Response:
+async def send_event(call: ApiRequest[wire.EventRequest, Query]) -> web.Response:
     """A step that begins to wait later gets the last event of that name. A durable function gets
     every event of that name since its job was created."""
     services, state = call.services, call.services.raft.state
     name = with_tenant(check_label(call.path("name"), "/name"))
-    require_links(services)
+    require_links_level(services)
     payload, ttl_ms, key = _payload(call), to_ms(call.body.ttl_seconds), _key(call)
     # The state machine checks this, too, but a repetition must not start the job of a new rule.
     if key.key and (earlier := stored_result(state, key.key, key.fingerprint)) is not None:
         if isinstance(earlier, Rejected):
-            raise refusal(earlier)
+            raise problem_from_rejection(earlier)
         return _answer(name, earlier, earlier.job_ids)
     rules = rules_for(services, name)
-    matching_rules = matching(services, rules, payload)
+    matching_rules = match_rules(services, rules, payload)
     # The jobs start first, because a full queue refuses the event as a whole. If the leader fails
     # after that, the repetition finds the jobs by its key and delivers the event.
     if matching_rules and key.key not in state.tables.requests:
@@ -81,33 +81,33 @@ async def send_event(call: Call[wire.EventRequest, Query]) -> web.Response:
     if services.raft.feature_level >= LEVEL_12:
         command = PublishEvent(name, payload, ttl_ms, key.key, key.fingerprint, key.ttl_ms, job_ids)
     result = await _propose(services, command)
-    if isinstance(result, DeliveredBefore):
+    if isinstance(result, EventAlreadyDelivered):
         return _answer(name, result, result.job_ids)
-    assert isinstance(result, Delivered)
+    assert isinstance(result, EventDelivered)
     event = Event(name, payload, result.expires_ms - ttl_ms, result.expires_ms)
     return _answer(name, result, [*job_ids, *await start_for_new_rules(services, rules, event)])
 
 
-def _payload(call: Call[wire.EventRequest, Query]) -> bytes:
+def _payload(call: ApiRequest[wire.EventRequest, Query]) -> bytes:
     settings = call.services.settings
-    payload = quoted(payload_of(call.body.payload, settings))
+    payload = escape_secret_refs(payload_of(call.body.payload, settings))
     if len(payload) > (bytes_max := settings.output_max_bytes):
         text = (
             f"an event may have at most {bytes_max} bytes, like a job's result: store the data "
             "elsewhere and send a reference"
         )
         raise ProblemError("payload_too_large", text, pointer="/payload")
-    return NULL if payload == ABSENT else payload
+    return EXPLICIT_NULL if payload == NO_PAYLOAD else payload
 
 
-def _key(call: Call[wire.EventRequest, Query]) -> RequestKey:
+def _key(call: ApiRequest[wire.EventRequest, Query]) -> IdempotencyKey:
     if KEY_NUMBER.name in call.request.headers:
         text = f"{KEY_NUMBER.name} is only for batches of jobs. Send the event without it."
         raise ProblemError("validation", text)
     return request_key(call.request, call.raw, call.services)
 
 
-def _count_jobs(call: Call[wire.EventRequest, Query], job_bytes: int) -> None:
+def _count_jobs(call: ApiRequest[wire.EventRequest, Query], job_bytes: int) -> None:
     """Counts the request and the payloads of the jobs that it starts as one submission."""
     submissions, principal = call.request.app[SUBMISSIONS], PRINCIPAL.get()
     request_bytes = call.request.content_length or len(call.raw)
@@ -134,7 +134,7 @@ def _refusal(services: Services, rejected: Rejected, name: str) -> ProblemError:
     """Converts a rejection into an error. If a limit was reached, the error names the limit."""
     state = services.raft.state
     if rejected is Rejected.FULL and state.level < LEVEL_12:
-        return refusal(rejected, about=SendEvent(name, b"", 0))
+        return problem_from_rejection(rejected, about=SendEvent(name, b"", 0))
     if rejected is Rejected.FULL and not state.tables.events.has_room_for_name(state, name):
         text = table_full_message(
             "event names",
@@ -163,11 +163,11 @@ def _refusal(services: Services, rejected: Rejected, name: str) -> ProblemError:
             f"reached the limit of {retention.NAME_BYTES_MAX:,} bytes. Nothing was stored. {advice}"
         )
     else:
-        return refusal(rejected)
+        return problem_from_rejection(rejected)
     return ProblemError("conflict", text)
 
 
-def _answer(name: str, result: Delivered, job_ids: Iterable[int | str]) -> web.Response:
+def _answer(name: str, result: EventDelivered, job_ids: Iterable[int | str]) -> web.Response:
     expires_at = time_field(result.expires_ms)
     answer = wire.SentEvent(without_tenant(name), result.count, expires_at, [*map(str, job_ids)])
-    return respond(answer, headers=REPLAYED if isinstance(result, DeliveredBefore) else None)
+    return respond(answer, headers=REPLAYED if isinstance(result, EventAlreadyDelivered) else None)

@@ -12,27 +12,27 @@ import msgspec
 from msgspec import UNSET, Raw, UnsetType
 from msgspec.structs import replace
 
-from cluster.api.access.queue_scope import require_queue
+from cluster.api.access.queue_scope import require_queue_access
 from cluster.api.access.tenant_name_prefixes import with_tenant
-from cluster.api.errors import ProblemError, require_pattern, require_rules
+from cluster.api.errors import ProblemError, enforce_rules, require_pattern
 from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.request_to_job_groups import (
     callback_of,
     definition_payload,
-    instant_ms,
-    needs_of,
+    locks_keys_and_notes,
     spec_of,
+    to_epoch_ms,
     to_ms,
 )
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.shared_value_types import PRIORITY_MAX, JobSpec
-from cluster.machine.workflows.commands import ITEM, Edge, StepPlan, Wait, outcome_ref
+from cluster.machine.workflows.commands import MAP_ITEM_REF, Edge, StepPlan, Wait, outcome_ref
 from cluster.machine.workflows.output_conditions import Condition
 from cluster.settings import Settings
-from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT
+from quorate.wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD
 from quorate.wire.parsing.nesting_depth import NESTED_MAX
 from quorate.wire.parsing.size_limits import STEPS_MAX
-from quorate.wire.parsing.trace_context_in_payload import with_origin
+from quorate.wire.parsing.trace_context_in_payload import with_traceparent
 from quorate.wire.workflows import (
     STEP_ID,
     STEP_ID_RULE,
@@ -54,9 +54,9 @@ EDGES_MAX = 10_000
 _text_of = msgspec.json.Decoder(str | list[msgspec.Raw]).decode
 
 
-def plans_of(
+def build_step_plans(
     request: WorkflowRequest, settings: Settings, fill: FillDefaults | None = None
-) -> Steps[tuple[StepPlan, ...]]:
+) -> Yielding[tuple[StepPlan, ...]]:
     """Returns the step plans in dependency order. `fill` adds the options that tasks declare. This
     generator yields wherever other work may run. Raises ProblemError."""
     check_label(request.name, "/name")
@@ -82,10 +82,12 @@ def _traced(plan: StepPlan, traceparent: str) -> StepPlan:
     it."""
     if not plan.has_job:
         return plan
-    return replace(plan, texts=(*plan.texts[:-1], with_origin(plan.texts[-1], traceparent)))
+    return replace(plan, texts=(*plan.texts[:-1], with_traceparent(plan.texts[-1], traceparent)))
 
 
-def _plans(flattened: Sequence[FlattenedStep], settings: Settings) -> Steps[tuple[StepPlan, ...]]:
+def _plans(
+    flattened: Sequence[FlattenedStep], settings: Settings
+) -> Yielding[tuple[StepPlan, ...]]:
     requests, names = (
         [each.step for each in flattened],
         {each.step.id: each.id for each in flattened},
@@ -151,7 +153,7 @@ def _edges(
         if edge.at_least and edge.step not in fan_out_steps:
             detail = f"step {edge.step!r} has no `each`, so there are no items to count"
             raise validation_error(f"/steps/{position}/after/{n}/at_least", detail)
-        require_rules(edge, f"/steps/{position}/after/{n}")
+        enforce_rules(edge, f"/steps/{position}/after/{n}")
     each = _fan_out_source(request, position)
     if isinstance(each, str):
         if each not in position_by_id:
@@ -191,7 +193,7 @@ def _fan_out_source(request: StepRequest, position: int) -> str | bytes | None:
 
 def _topological_order(
     requests: Sequence[StepRequest], edges: list[list[AfterRequest]], position_by_id: dict[str, int]
-) -> Steps[list[int]]:
+) -> Yielding[list[int]]:
     """Sorts the steps topologically, keeping the request's order where possible. Refuses cycles."""
     graph = {
         position: {position_by_id[edge.step] for edge in after}
@@ -234,7 +236,7 @@ def _plan(
     if request.wait_for is not None:
         return _wait_plan(request, after, index_by_id)
     spec = spec_of(request, settings)
-    require_queue(spec.queue)
+    require_queue_access(spec.queue)
     each = _fan_out_source(request, 0)
     payload = definition_payload(request, settings)
     if request.payload is UNSET and request.command is None:
@@ -253,7 +255,7 @@ def _plan(
         to_ms(request.queue_timeout_seconds or 0),
         to_ms(request.total_timeout_seconds or 0),
         callback_of(request.undo, "/undo", settings),
-        needs_of(request),
+        locks_keys_and_notes(request),
         on_success=callback_of(request.on_success, "/on_success", settings),
         on_failure=callback_of(request.on_failure, "/on_failure", settings),
     )
@@ -285,8 +287,8 @@ def _wait_plan(
     assert wait is not None
     event = "" if wait.event is None else with_tenant(check_label(wait.event, "/wait_for/event"))
     queue = with_tenant(request.queue or "default")
-    require_queue(queue)
-    until_ms = 0 if wait.until is None else max(instant_ms(wait.until, "/wait_for/until"), 1)
+    require_queue_access(queue)
+    until_ms = 0 if wait.until is None else max(to_epoch_ms(wait.until, "/wait_for/until"), 1)
     limit_ms = to_ms(wait.timeout_seconds or wait.seconds or 0)
     return StepPlan(
         request.id, JobSpec("wait_for", queue), (b"",), (),
@@ -305,7 +307,7 @@ def _default_payload(after: list[AfterRequest], has_item: bool, names: Mapping[s
         for edge in after
     ]
     if not references:
-        return ABSENT
+        return NO_PAYLOAD
     if len(references) == 1:
         return references[0] if after[0].on == "success" else b'{"job":%b}' % references[0]
     named = zip(after, references, strict=True)
@@ -329,7 +331,7 @@ def _split_payload(
                     "the payload refers to the current item, but there is no item: this step has "
                     "no `each`",
                 )
-            inputs.append(ITEM)
+            inputs.append(MAP_ITEM_REF)
         else:
             step = index_by_id.get(name.decode())
             if step is None:
@@ -393,7 +395,7 @@ class FlattenedStep(NamedTuple):
 
 def flatten_steps(
     request: WorkflowRequest, fill: FillDefaults | None = None
-) -> Steps[list[FlattenedStep]]:
+) -> Yielding[list[FlattenedStep]]:
     """Returns all steps flattened, with their inherited options. This generator yields wherever
     other work may run, because hundreds of nested workflows take a second. Raises ProblemError."""
     flattened: list[FlattenedStep] = []
@@ -419,7 +421,7 @@ def _flatten(
     full_ids = {**outer_ids, **local_ids}
     for position, original in enumerate(steps):
         step_pointer = f"{pointer}/{position}"
-        require_rules(original, step_pointer)
+        enforce_rules(original, step_pointer)
         after = tuple(_prefixed_edge(edge, prefix) for edge in original.after)
         each, source = original.each, _fan_out_step_id(original)
         if source:

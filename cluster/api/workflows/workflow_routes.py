@@ -13,23 +13,23 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, Raw
 
-from cluster.actors.payloads.tenant_key_cache import KeyMissing
+from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.payload_redaction import visible_cause
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import key_as_given, require_follow_ups, stored_workflow_key
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.endpoint_framework import Call, Empty, ExtraResponse, Query, Routes, respond
-from cluster.api.errors import ProblemError, refusal, require_level
+from cluster.api.endpoint_framework import ApiRequest, Empty, ExtraResponse, Query, Routes, respond
+from cluster.api.errors import ProblemError, problem_from_rejection, require_level
 from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.idempotency import REPLAYED
-from cluster.api.job_rendering import output_json, reason_of, time_field
+from cluster.api.job_rendering import output_json, pending_reason, time_field
 from cluster.api.jobs.admission import admit, reserve_job_quota
 from cluster.api.jobs.declared_task_defaults import with_defaults
-from cluster.api.jobs.job_dependencies import require_links
+from cluster.api.jobs.job_dependencies import require_links_level
 from cluster.api.jobs.lookup_and_listing import (
     decode_cursor,
     encode_cursor,
@@ -45,7 +45,7 @@ from cluster.api.jobs.write_route_helpers import (
     request_key,
 )
 from cluster.api.shared_query_types import PageQuery, WaitQuery
-from cluster.api.workflows.validate_and_plan_steps import plans_of
+from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.machine import views as job_views
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.feature_level_support import LEVEL_7, LEVEL_9, LEVEL_12
@@ -62,8 +62,12 @@ from cluster.machine.workflows.views import EdgeView, StepView, WorkflowView
 from quorate.wire import workflows as wire
 from quorate.wire.base import Page
 from quorate.wire.parsing.job_fields import Instant
-from quorate.wire.parsing.stored_secret_references import MARK, strings_in, with_strings_quoted
-from quorate.wire.parsing.trace_context_in_payload import split_origin
+from quorate.wire.parsing.stored_secret_references import (
+    MARK,
+    escape_refs_in_strings,
+    strings_with_refs,
+)
+from quorate.wire.parsing.trace_context_in_payload import split_traceparent
 from quorate.wire.workflows import StepRequest, WorkflowRequest
 
 routes = Routes("workflows")
@@ -99,13 +103,13 @@ class WorkflowsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
     headers=(IDEMPOTENCY_KEY, KEY_TTL),
     problems=("queue_full", "idempotency_mismatch", "feature_level"),
 )
-async def submit_workflow(call: Call[wire.WorkflowRequest, Query]) -> web.Response:
+async def submit_workflow(call: ApiRequest[wire.WorkflowRequest, Query]) -> web.Response:
     request, services = call.body, call.services
-    require_links(services)
+    require_links_level(services)
     key = request_key(call.request, call.raw, services)
     quote_event_data(services, request)
     fill = partial(with_defaults, services)
-    plans = await Slices(services.clock).run(plans_of(request, services.settings, fill))
+    plans = await TimeSlicer(services.clock).run(build_step_plans(request, services.settings, fill))
     require_supported_features(services, request, plans)
     command = SubmitWorkflow(
         request.name, plans, stored_workflow_key(request.key or ""), *key,
@@ -132,7 +136,7 @@ async def submit_workflow(call: Call[wire.WorkflowRequest, Query]) -> web.Respon
         return respond(
             await _pruned_workflow_response(services, command, request, result.first), 200, headers
         )
-    answer = await workflow_answer(services, _require_visible(view, str(result.first)))
+    answer = await render_workflow(services, _require_visible(view, str(result.first)))
     return respond(answer, 201 if result.count else 200, headers)
 
 
@@ -196,11 +200,11 @@ def require_supported_features(
 
 
 @routes.add("GET", "/v1/workflows", "List workflows, newest first", need=READ_QUEUE)
-async def list_workflows(call: Call[None, WorkflowsQuery]) -> Page[wire.WorkflowSummary]:
+async def list_workflows(call: ApiRequest[None, WorkflowsQuery]) -> Page[wire.WorkflowSummary]:
     query = call.query
     items: list[wire.WorkflowSummary] = []
     before_id, state = decode_cursor(query.cursor), call.services.raft.state
-    visible_queues, slices = PRINCIPAL.get().visible_queues, Slices(call.services.clock)
+    visible_queues, slices = PRINCIPAL.get().visible_queues, TimeSlicer(call.services.clock)
     since_ms = round(query.since.timestamp() * 1000) if query.since else 0
     until_ms = round(query.until.timestamp() * 1000) if query.until else math.inf
     for view in views.workflows(state, before_id, query.status, query.name, visible_queues):
@@ -233,7 +237,7 @@ def _list_entry(
             return None
     preview = output_json(truncated_text(services, payload, PREVIEW_BYTES) if payload else None)
     return wire.WorkflowSummary(
-        **head(view), steps=view.steps, payload=preview, template=template or None
+        **summary_fields(view), steps=view.steps, payload=preview, template=template or None
     )
 
 
@@ -244,8 +248,8 @@ def _start_payload(services: Services, workflow_id: int) -> bytes:
     if not PRINCIPAL.get().sees_payloads or len(payload) > LISTED_BYTES_MAX:
         return b""
     try:
-        return split_origin(decrypt_payload(services, payload))[0]
-    except KeyMissing:
+        return split_traceparent(decrypt_payload(services, payload))[0]
+    except DataKeyMissing:
         return b""  # One tenant's missing key must not hide the workflows of all others.
 
 
@@ -256,14 +260,14 @@ def _start_payload(services: Services, workflow_id: int) -> bytes:
     need=READ_QUEUE,
     forward_timeout_s=330.0,
 )
-async def get_workflow(call: Call[None, WaitQuery]) -> wire.WorkflowView:
+async def get_workflow(call: ApiRequest[None, WaitQuery]) -> wire.WorkflowView:
     services, text = call.services, call.path("workflow_id")
     view = find_workflow(services, text)
     if call.query.wait and not view.ended_ms:
         async with while_connected(call.request):
             await services.waiters.workflow_over(view.id, call.query.wait)
         view = find_workflow(services, text)
-    return await workflow_answer(services, view)
+    return await render_workflow(services, view)
 
 
 @routes.add(
@@ -273,7 +277,7 @@ async def get_workflow(call: Call[None, WaitQuery]) -> wire.WorkflowView:
     need=SUBMIT_QUEUE,
     problems=("conflict",),
 )
-async def cancel_workflow(call: Call[Empty, Query]) -> wire.WorkflowView:
+async def cancel_workflow(call: ApiRequest[Empty, Query]) -> wire.WorkflowView:
     view = find_workflow(call.services, call.path("workflow_id"))
     return await _propose_change(
         call.services, view.id, CancelWorkflow(view.id, "cancelled by a client")
@@ -288,7 +292,7 @@ async def cancel_workflow(call: Call[Empty, Query]) -> wire.WorkflowView:
     needs_idempotency=True,
     problems=("conflict",),
 )
-async def retry_workflow(call: Call[wire.WorkflowRetryRequest, Query]) -> wire.WorkflowView:
+async def retry_workflow(call: ApiRequest[wire.WorkflowRetryRequest, Query]) -> wire.WorkflowView:
     view = find_workflow(call.services, call.path("workflow_id"))
     failed_only = call.body.failed_only
     steps = sum(not failed_only or step.status != "completed" for step in view.steps)
@@ -303,7 +307,7 @@ async def retry_workflow(call: Call[wire.WorkflowRetryRequest, Query]) -> wire.W
     need=SUBMIT_QUEUE,
     problems=("conflict",),
 )
-async def pause_workflow(call: Call[Empty, Query]) -> wire.WorkflowView:
+async def pause_workflow(call: ApiRequest[Empty, Query]) -> wire.WorkflowView:
     view = find_workflow(call.services, call.path("workflow_id"))
     return await _propose_change(call.services, view.id, PauseWorkflow(view.id))
 
@@ -315,7 +319,7 @@ async def pause_workflow(call: Call[Empty, Query]) -> wire.WorkflowView:
     need=SUBMIT_QUEUE,
     problems=("conflict",),
 )
-async def resume_workflow(call: Call[Empty, Query]) -> wire.WorkflowView:
+async def resume_workflow(call: ApiRequest[Empty, Query]) -> wire.WorkflowView:
     view = find_workflow(call.services, call.path("workflow_id"))
     return await _propose_change(call.services, view.id, PauseWorkflow(view.id, paused=False))
 
@@ -336,13 +340,12 @@ async def _propose_change(
     if result in REFUSALS:
         raise ProblemError("conflict", REFUSALS[result])
     if result is Rejected.STEPS_FOLLOWED or result is Rejected.CALLS_STOPPING:
-        message = (
-            f"A failed job of this workflow cannot simply be retried. {refusal(result).detail}"
-        )
+        detail = problem_from_rejection(result).detail
+        message = f"A failed job of this workflow cannot simply be retried. {detail}"
         raise ProblemError("conflict", message)
     if result is Rejected.UNKNOWN_JOB:
         raise _unknown_workflow(str(workflow_id))
-    return await workflow_answer(services, find_workflow(services, str(workflow_id)))
+    return await render_workflow(services, find_workflow(services, str(workflow_id)))
 
 
 def _unknown_workflow(text: str) -> ProblemError:
@@ -374,7 +377,7 @@ def _is_visible(view: WorkflowView) -> bool:
 # -- answers -------------------------------------------------------------------------------------
 
 
-def head(view: WorkflowView | views.WorkflowSummary) -> dict[str, Any]:
+def summary_fields(view: WorkflowView | views.WorkflowSummary) -> dict[str, Any]:
     logical = view.logical
     return {
         "schedule_id": without_tenant(view.schedule_id) or None,
@@ -392,9 +395,9 @@ def head(view: WorkflowView | views.WorkflowSummary) -> dict[str, Any]:
     }
 
 
-async def workflow_answer(services: Services, view: WorkflowView) -> wire.WorkflowView:
+async def render_workflow(services: Services, view: WorkflowView) -> wire.WorkflowView:
     steps: list[wire.StepView] = []
-    lookups, slices = 0, Slices(services.clock)
+    lookups, slices = 0, TimeSlicer(services.clock)
     for step in view.steps:
         await slices.step()
         output = step.output
@@ -403,7 +406,7 @@ async def workflow_answer(services: Services, view: WorkflowView) -> wire.Workfl
             output = await _output(services, step.job_id)
         reason = with_explanation(visible_cause(step.reason)) or _pending_reason(services, step)
         steps.append(step_answer(step, reason, output_json(output)))
-    return wire.WorkflowView(**head(view), steps=steps)
+    return wire.WorkflowView(**summary_fields(view), steps=steps)
 
 
 # The state machine stores these failures of steps, so their texts cannot change. Each pattern
@@ -448,7 +451,7 @@ def with_explanation(reason: str) -> str:
 def _pending_reason(services: Services, step: StepView) -> str | None:
     """Returns the reason why a step's job is not running yet, if any."""
     job = job_views.job(services.raft.state, step.job_id) if step.status == "running" else None
-    return reason_of(job) if job is not None else None
+    return pending_reason(job) if job is not None else None
 
 
 async def _output(services: Services, job_id: int) -> bytes | None:
@@ -513,7 +516,7 @@ def quote_event_data(services: Services, request: WorkflowRequest) -> None:
     if job is None or job.spec.name != f"begin {request.name}":
         return
     if PRINCIPAL.get().sees(job.spec.queue) and (
-        strings := strings_in(decrypt_payload(services, job.payload))
+        strings := strings_with_refs(decrypt_payload(services, job.payload))
     ):
         _quote(request.steps, strings)
 
@@ -521,7 +524,7 @@ def quote_event_data(services: Services, request: WorkflowRequest) -> None:
 def _quote(steps: Sequence[StepRequest], strings: set[str]) -> None:
     for step in steps:
         if step.payload is not UNSET and MARK in (text := bytes(step.payload)):
-            step.payload = Raw(with_strings_quoted(text, strings))
+            step.payload = Raw(escape_refs_in_strings(text, strings))
         if step.each is not UNSET and MARK in (text := bytes(step.each)):
-            step.each = Raw(with_strings_quoted(text, strings))
+            step.each = Raw(escape_refs_in_strings(text, strings))
         _quote(step.workflow or (), strings)

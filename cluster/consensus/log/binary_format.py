@@ -52,14 +52,14 @@ class SegmentHeader:
         return SegmentHeader(sequence, nonce, cluster)
 
 
-def record(kind: int, a: int, b: int, payload: bytes = b"") -> list[bytes]:
+def encode_record(kind: int, a: int, b: int, payload: bytes = b"") -> list[bytes]:
     """Encode a record as a list of buffers, without copying the payload."""
     head = RECORD.pack(kind, a, b, len(payload))
     return [head, payload] if payload else [head]
 
 
-def hard_state(term: int, vote: str | None) -> list[bytes]:
-    return record(HARD_STATE, term, 0 if vote is None else 1, (vote or "").encode())
+def encode_hard_state(term: int, vote: str | None) -> list[bytes]:
+    return encode_record(HARD_STATE, term, 0 if vote is None else 1, (vote or "").encode())
 
 
 def frame_batch(nonce: bytes, sequence: int, parts: list[bytes]) -> list[bytes]:

@@ -18,12 +18,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cluster.consensus.public_types import ConsensusConfig
-from cluster.consensus.snapshots.file import NAME as SNAPSHOT
+from cluster.consensus.snapshots.file import SNAPSHOT_PATTERN as SNAPSHOT
 from cluster.consensus.snapshots.file import SnapshotFile
 
 logger = logging.getLogger("quorate.consensus.past")
 
-FOLDER = "past"
+ARCHIVE_FOLDER = "past"
 SEGMENT = re.compile(r"(\d{16})-(\d{20})\.seg")  # Sequence number and base index.
 GAP_MARKER = re.compile(r"from-(\d{20})")  # A marker file: entries before this index are missing.
 FIRST_INDEX = 1  # The base index of a log that was never compacted; the state there is empty.
@@ -83,7 +83,7 @@ class LogArchive:
     """Maintains the archive folder. It is thread-safe, and no method raises."""
 
     def __init__(self, data: Path, bytes_max: int, age_max_s: float) -> None:
-        self._folder = data / FOLDER
+        self._folder = data / ARCHIVE_FOLDER
         self._bytes_max = bytes_max
         self._age_max_s = age_max_s
         self._lock = threading.Lock()
@@ -202,6 +202,6 @@ def open_archive(config: ConsensusConfig) -> LogArchive | None:
     """Return the archive. If archiving is off, delete any existing archive and return None."""
     if config.past_bytes:
         return LogArchive(config.data_dir, config.past_bytes, config.past_age_s)
-    if (config.data_dir / FOLDER).is_dir():
-        shutil.rmtree(config.data_dir / FOLDER, ignore_errors=True)
+    if (config.data_dir / ARCHIVE_FOLDER).is_dir():
+        shutil.rmtree(config.data_dir / ARCHIVE_FOLDER, ignore_errors=True)
     return None

@@ -15,16 +15,16 @@ from pathlib import Path
 import msgspec
 
 from cluster.consensus.members.data_folder_identity import (
-    Identity,
+    FolderIdentity,
     decode_identity,
     encode_identity,
 )
-from cluster.consensus.members.regions_and_generations import Founding
+from cluster.consensus.members.regions_and_generations import FailoverRecord
 from cluster.consensus.public_types import ConsensusStartError
 from cluster.consensus.snapshots.file import SnapshotFile
 
-from .file_system_interface import Storage, make_folders, sync_path, write_file
-from .recovery import RECOVERY_ADVICE, Recovered
+from .file_system_interface import FileSystem, make_folders, sync_path, write_atomically
+from .recovery import RECOVERY_ADVICE, RecoveredLog
 from .segments import DiskFullError, SegmentFiles
 
 logger = logging.getLogger("quorate.consensus.folder")
@@ -46,14 +46,14 @@ class FenceMark(msgspec.Struct):
     the message for the operator.
     """
 
-    founding: Founding
+    founding: FailoverRecord
     why: str
 
 
 class DataFolder:
     """A node's data folder. `open()` takes its lock and `close()` releases it."""
 
-    def __init__(self, storage: Storage, root: Path, node_id: str) -> None:
+    def __init__(self, storage: FileSystem, root: Path, node_id: str) -> None:
         self._storage = storage
         self.root = root
         self.journal = root / JOURNAL_FOLDER
@@ -62,7 +62,7 @@ class DataFolder:
         self._lock = -1
         self._disk_closed: Future[None] | None = None
 
-    def open(self) -> Identity | None:
+    def open(self) -> FolderIdentity | None:
         """Lock the folder and return its identity, or None if it is new. Raises
         ConsensusStartError."""
         try:
@@ -89,7 +89,7 @@ class DataFolder:
 
     def mark_unfinished(self) -> None:
         """Mark the folder as unfinished, so that no node starts from it before `mark_finished`."""
-        write_file(self._storage, self.root / UNFINISHED_FILE, b"")
+        write_atomically(self._storage, self.root / UNFINISHED_FILE, b"")
 
     def mark_finished(self) -> None:
         self._storage.remove(self.root / UNFINISHED_FILE)
@@ -106,7 +106,7 @@ class DataFolder:
         """Mark the folder as diverged, so that no node starts from it until an operator decides. It
         may hold the only copy of some acknowledged jobs."""
         try:
-            write_file(self._storage, self.root / DIVERGED_FILE, reason.encode())
+            write_atomically(self._storage, self.root / DIVERGED_FILE, reason.encode())
         except OSError as error:
             logger.error(
                 "%s cannot be written: %s. This file marks a data folder with jobs that other "
@@ -129,11 +129,11 @@ class DataFolder:
                 "parted"
             )
 
-    def fence(self, founding: Founding, reason: str) -> None:
+    def fence(self, founding: FailoverRecord, reason: str) -> None:
         """Mark the folder as left behind by a failover, so that no node starts from it again."""
         path = self.root / FENCED_FILE
         try:
-            write_file(self._storage, path, msgspec.json.encode(FenceMark(founding, reason)))
+            write_atomically(self._storage, path, msgspec.json.encode(FenceMark(founding, reason)))
         except OSError as error:
             logger.error(
                 "%s cannot be written: %s. This file records that a failover has replaced this "
@@ -152,7 +152,7 @@ class DataFolder:
             reason = f"this node is fenced, because {path} exists: see docs/run/regions.md"
         raise ConsensusStartError(reason)
 
-    def check_content(self, recovered: Recovered, snapshot: SnapshotFile | None) -> None:
+    def check_content(self, recovered: RecoveredLog, snapshot: SnapshotFile | None) -> None:
         """Raise ConsensusStartError if the journal or identity file of a used folder is missing."""
         if self._has_identity():
             if not recovered.segments:
@@ -178,7 +178,9 @@ class DataFolder:
             self._storage.sync_folder(folder)
         self._storage.sync_folder(self.root)
 
-    def initialize(self, identity: Identity, files: SegmentFiles, preamble: list[bytes]) -> None:
+    def initialize(
+        self, identity: FolderIdentity, files: SegmentFiles, preamble: list[bytes]
+    ) -> None:
         """Complete a first start by creating the journal and writing the identity file."""
         if self._has_identity():
             return
@@ -186,7 +188,7 @@ class DataFolder:
         try:
             if files.is_empty:
                 files.begin(preamble)
-            write_file(self._storage, self.root / IDENTITY_FILE, encode_identity(identity))
+            write_atomically(self._storage, self.root / IDENTITY_FILE, encode_identity(identity))
         except (OSError, DiskFullError) as error:
             raise ConsensusStartError(
                 f"data folder {self.root} cannot be prepared: {error}; free space or choose "
@@ -211,7 +213,7 @@ class DataFolder:
         if self._disk_closed is not None:
             await asyncio.wait([asyncio.wrap_future(self._disk_closed)], timeout=CLOSE_TIMEOUT_S)
 
-    def _read_identity(self) -> Identity | None:
+    def _read_identity(self) -> FolderIdentity | None:
         if not self._has_identity():
             return None
         path = self.root / IDENTITY_FILE

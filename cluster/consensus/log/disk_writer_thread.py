@@ -19,7 +19,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Protocol
 
-from .segments import Batch, DiskFullError, SegmentFiles
+from .segments import DiskFullError, JournalBatch, SegmentFiles
 
 HOUSEKEEPING_EVERY_S = 0.05
 SMALL_BYTES = 4_096
@@ -27,7 +27,9 @@ BLOCKING_WAIT_S = 0.001
 # After a timeout, skip waiting for this many timeouts, so the loop loses at most 1 %.
 BACKOFF_FACTOR = 100
 
-Report = tuple[Batch, float, int, int]  # Last durable batch, seconds, fsyncs, bytes written.
+FlushReport = tuple[
+    JournalBatch, float, int, int
+]  # Last durable batch, seconds, fsyncs, bytes written.
 
 
 class Disk(Protocol):
@@ -37,7 +39,7 @@ class Disk(Protocol):
     def is_full(self) -> bool:
         """True if only preallocated space is left, so nothing large should be written."""
 
-    def write(self, batch: Batch) -> None: ...
+    def write(self, batch: JournalBatch) -> None: ...
     def delete_before(self, index: int) -> None: ...
     def size_bytes(self) -> int: ...
     def close(self) -> None: ...
@@ -51,9 +53,9 @@ class GroupCommit:
     def __init__(self, files: SegmentFiles) -> None:
         self.files = files
         self.is_full = False
-        self._last_batch: Batch | None = None
+        self._last_batch: JournalBatch | None = None
 
-    def add(self, batch: Batch) -> None:
+    def add(self, batch: JournalBatch) -> None:
         self.files.append(batch)
         self._last_batch = batch
 
@@ -67,7 +69,7 @@ class GroupCommit:
             return False
         return True
 
-    def sync(self) -> Batch | None:
+    def sync(self) -> JournalBatch | None:
         """Write and sync. Return the last batch that became durable, or None."""
         if not self.write() or self._last_batch is None:
             return None
@@ -90,7 +92,7 @@ class GroupCommit:
         self.files.note_durable()
 
 
-def is_small(batch: Batch) -> bool:
+def is_small(batch: JournalBatch) -> bool:
     return sum(map(len, batch.parts)) <= SMALL_BYTES
 
 
@@ -102,7 +104,7 @@ class DiskThread:
         self,
         files: SegmentFiles,
         post: Callable[..., object],
-        on_durable: Callable[[Batch, float, int, int], None],
+        on_durable: Callable[[JournalBatch, float, int, int], None],
         on_error: Callable[[str], None],
     ) -> None:
         self._files = files
@@ -110,12 +112,14 @@ class DiskThread:
         self._post = post
         self._on_durable = on_durable
         self._on_error = on_error
-        self._queue: queue.SimpleQueue[Batch | int | None] = queue.SimpleQueue()
-        self._reports: queue.SimpleQueue[Report] = queue.SimpleQueue()
+        self._queue: queue.SimpleQueue[JournalBatch | int | None] = queue.SimpleQueue()
+        self._reports: queue.SimpleQueue[FlushReport] = queue.SimpleQueue()
         self._thread = threading.Thread(target=self._run, name="quorate-journal", daemon=True)
         self._abandoned = False
         self._closed = Future[None]()
-        self._unreported: Batch | None = None  # The last batch that is not yet reported durable.
+        self._unreported: JournalBatch | None = (
+            None  # The last batch that is not yet reported durable.
+        )
         self._is_awaited = False  # True while the loop blocks for the next report.
         # The loop does not wait before this time, because the disk was slow.
         self._no_wait_before = 0.0
@@ -127,7 +131,7 @@ class DiskThread:
     def is_full(self) -> bool:
         return self._group_commit.is_full
 
-    def write(self, batch: Batch) -> None:
+    def write(self, batch: JournalBatch) -> None:
         is_idle, self._unreported = self._unreported is None, batch
         may_wait = is_idle and is_small(batch) and not self._group_commit.is_full
         if may_wait and time.perf_counter() >= self._no_wait_before:
@@ -135,7 +139,7 @@ class DiskThread:
         else:
             self._queue.put(batch)
 
-    def _wait_for(self, batch: Batch) -> None:
+    def _wait_for(self, batch: JournalBatch) -> None:
         self._is_awaited = True
         self._queue.put(batch)
         try:
@@ -152,7 +156,7 @@ class DiskThread:
         while not self._reports.empty():
             self._handle_report(self._reports.get_nowait())
 
-    def _handle_report(self, report: Report) -> None:
+    def _handle_report(self, report: FlushReport) -> None:
         if report[0] is self._unreported:
             self._unreported = None
         self._on_durable(*report)
@@ -196,7 +200,7 @@ class DiskThread:
             return False
         started = time.perf_counter()
         for task in tasks:
-            if isinstance(task, Batch):
+            if isinstance(task, JournalBatch):
                 self._group_commit.add(task)
         last_batch = self._group_commit.sync()
         if last_batch is not None:
@@ -214,7 +218,7 @@ class DiskThread:
             self._is_housekeeping_done = not tasks and not self._group_commit.is_full
         return True
 
-    def _report(self, last_batch: Batch, seconds: float) -> None:
+    def _report(self, last_batch: JournalBatch, seconds: float) -> None:
         files = self._files
         self._reports.put((last_batch, seconds, files.fsyncs, files.bytes_written))
         if not self._is_awaited:
@@ -222,7 +226,7 @@ class DiskThread:
         if not files.has_spare:
             self._group_commit.preallocate()  # The next write may need the spare file.
 
-    def _take_tasks(self) -> list[Batch | int | None]:
+    def _take_tasks(self) -> list[JournalBatch | int | None]:
         """Wait for tasks and return them all, or return [] when housekeeping is due."""
         timeout_s = None if self._is_housekeeping_done else HOUSEKEEPING_EVERY_S
         try:

@@ -15,7 +15,7 @@ import struct
 import zlib
 from pathlib import Path
 
-from .file_system_interface import Open, Storage, is_full
+from .file_system_interface import FileSystem, OpenMode, is_disk_full
 
 FILE = "durable.mark"
 SLOT = struct.Struct("<8sQI")  # magic, number of the last durable batch, crc
@@ -27,7 +27,7 @@ SLOT_BYTES = 512  # Each slot has its own sector, so a torn write leaves the oth
 class DurableMark:
     """Writes the mark file, alternating between two slots."""
 
-    def __init__(self, storage: Storage, folder: Path) -> None:
+    def __init__(self, storage: FileSystem, folder: Path) -> None:
         self._storage = storage
         self._path = folder / FILE
         self._descriptor = -1
@@ -41,11 +41,11 @@ class DurableMark:
         slot = _packed(MAGIC, batch) + _packed(COMMIT_MAGIC, committed)
         try:
             if self._descriptor < 0:
-                mode = Open.UPDATE if self._storage.exists(self._path) else Open.CREATE
+                mode = OpenMode.UPDATE if self._storage.exists(self._path) else OpenMode.CREATE
                 self._descriptor = self._storage.open(self._path, mode)
             self._storage.write_at(self._descriptor, [slot], self._slot * SLOT_BYTES)
         except OSError as error:
-            if not is_full(error):
+            if not is_disk_full(error):
                 raise
             return
         self._last_written = batch, committed
@@ -66,7 +66,7 @@ def _packed(magic: bytes, number: int) -> bytes:
     return head + struct.pack("<I", zlib.crc32(head))
 
 
-def read_mark(storage: Storage, folder: Path, kind: bytes = MAGIC) -> int:
+def read_durable_mark(storage: FileSystem, folder: Path, kind: bytes = MAGIC) -> int:
     """Read the last durable batch number from `durable.mark`, or the commit index if `kind` selects
     that. Return the highest value in an intact slot, or 0 if there is none.
     """

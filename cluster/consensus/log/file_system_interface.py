@@ -21,7 +21,7 @@ FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT})
 NO_PREALLOCATION = frozenset({errno.EOPNOTSUPP, errno.EINVAL, errno.ENODEV, errno.ENOSYS})
 
 
-class Open(enum.Enum):
+class OpenMode(enum.Enum):
     """The modes in which a file can be opened. Every mode allows syncing and closing."""
 
     READ = os.O_RDONLY
@@ -31,7 +31,7 @@ class Open(enum.Enum):
     LOCK = os.O_RDWR | os.O_CREAT  # a file whose content does not matter
 
 
-class Storage(Protocol):
+class FileSystem(Protocol):
     """The file system operations that consensus uses."""
 
     def list_names(self, folder: Path) -> list[str]:
@@ -51,7 +51,7 @@ class Storage(Protocol):
         """Makes created, renamed and removed names durable."""
 
     def read(self, path: Path) -> bytes: ...
-    def open(self, path: Path, mode: Open) -> int: ...
+    def open(self, path: Path, mode: OpenMode) -> int: ...
     def close(self, descriptor: int) -> None: ...
     def file_bytes(self, descriptor: int) -> int: ...
     def read_at(self, descriptor: int, count: int, offset: int) -> bytes:
@@ -79,8 +79,8 @@ class Storage(Protocol):
     def free_bytes(self, folder: Path) -> int: ...
 
 
-class FileStorage:
-    """Implements `Storage` with the operating system's files."""
+class OsFileSystem:
+    """Implements `FileSystem` with the operating system's files."""
 
     def list_names(self, folder: Path) -> list[str]:
         try:
@@ -110,7 +110,7 @@ class FileStorage:
     def read(self, path: Path) -> bytes:
         return path.read_bytes()
 
-    def open(self, path: Path, mode: Open) -> int:
+    def open(self, path: Path, mode: OpenMode) -> int:
         return os.open(path, mode.value | os.O_CLOEXEC, 0o600)
 
     def close(self, descriptor: int) -> None:
@@ -163,7 +163,7 @@ class FileStorage:
         os.fdatasync(descriptor)
 
     def lock(self, path: Path) -> int:
-        descriptor = self.open(path, Open.LOCK)
+        descriptor = self.open(path, OpenMode.LOCK)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
@@ -180,15 +180,15 @@ class FileStorage:
         return shutil.disk_usage(folder).free
 
 
-FILES = FileStorage()
+OS_FILES = OsFileSystem()
 
 
-def is_full(error: OSError) -> bool:
+def is_disk_full(error: OSError) -> bool:
     """Return whether the error is a full disk or quota, the only recoverable write errors."""
     return error.errno in FULL_ERRORS
 
 
-def make_folders(storage: Storage, path: Path) -> None:
+def make_folders(storage: FileSystem, path: Path) -> None:
     """Makes a folder and those above it."""
     missing = []
     while not storage.exists(path):
@@ -198,7 +198,7 @@ def make_folders(storage: Storage, path: Path) -> None:
         storage.make_folder(folder)
 
 
-def sync_path(storage: Storage, path: Path) -> None:
+def sync_path(storage: FileSystem, path: Path) -> None:
     """Sync a folder and all its ancestors that may be opened.
 
     All are synced because an earlier process may have died right after creating one of them.
@@ -208,10 +208,10 @@ def sync_path(storage: Storage, path: Path) -> None:
             storage.sync_folder(folder)
 
 
-def write_file(storage: Storage, path: Path, content: bytes) -> None:
+def write_atomically(storage: FileSystem, path: Path, content: bytes) -> None:
     """Replaces a small file so that a crash leaves the old or the new content, whole."""
     temporary = path.with_suffix(".tmp")
-    descriptor = storage.open(temporary, Open.REPLACE)
+    descriptor = storage.open(temporary, OpenMode.REPLACE)
     try:
         storage.write_at(descriptor, [content], 0)
         storage.sync(descriptor)
@@ -226,9 +226,9 @@ class BufferedWriter:
 
     BUFFER_BYTES = 1 << 20
 
-    def __init__(self, storage: Storage, path: Path) -> None:
+    def __init__(self, storage: FileSystem, path: Path) -> None:
         self._storage = storage
-        self._descriptor = storage.open(path, Open.REPLACE)
+        self._descriptor = storage.open(path, OpenMode.REPLACE)
         self._parts: list[bytes] = []
         self._buffered_bytes = 0
         self._offset = 0
@@ -262,9 +262,9 @@ class BufferedReader:
 
     BUFFER_BYTES = 1 << 20
 
-    def __init__(self, storage: Storage, path: Path) -> None:
+    def __init__(self, storage: FileSystem, path: Path) -> None:
         self._storage = storage
-        self._descriptor = storage.open(path, Open.READ)
+        self._descriptor = storage.open(path, OpenMode.READ)
         self._buffer = b""
         self._position = 0
         self._offset = 0

@@ -11,7 +11,7 @@ from cluster.consensus.replication.replicator import Replicator
 logger = logging.getLogger("quorate.consensus.core")
 
 
-class DiskWatch(RaftComponent):
+class HungDiskDetector(RaftComponent):
     """Measures how long the journal's current write has been pending."""
 
     def __init__(self, dependencies: RaftDependencies, replicator: Replicator) -> None:

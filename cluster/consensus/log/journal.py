@@ -15,16 +15,16 @@ from typing import TYPE_CHECKING, overload
 from pysyncobj.journal import Journal as LibraryJournal
 
 from cluster.consensus.members.current_configuration import MemberTracker
-from cluster.consensus.members.member_list import CONFIG, decode_members
+from cluster.consensus.members.member_list import CONFIG_PREFIX, decode_members
 from cluster.consensus.public_types import ConsensusStartError, FatalError, SpillsToDisk
 from cluster.consensus.pysyncobj_patches import now
-from cluster.consensus.pysyncobj_safety_guards import ALL_ON, Guards
-from cluster.scratch_files import Scratch, Spilled
+from cluster.consensus.pysyncobj_safety_guards import ALL_ON, SafetyGuards
+from cluster.scratch_files import ScratchFiles, SpilledBytes
 
 from . import binary_format
 from .disk_writer_thread import Disk
-from .recovery import Entry, Recovered
-from .segments import Batch
+from .recovery import RaftEntry, RecoveredLog
+from .segments import JournalBatch
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -33,23 +33,25 @@ if TYPE_CHECKING:
 NO_OP = b"\x01"  # the library's command type 1: applied by skipping
 
 
-def _kind_of(command: bytes | Spilled) -> bytes:
+def _kind_of(command: bytes | SpilledBytes) -> bytes:
     """Return bytes that start with the entry's type. Spilled entries are always of type COMMAND."""
-    return b"\x00" if isinstance(command, Spilled) else command
+    return b"\x00" if isinstance(command, SpilledBytes) else command
 
 
 class Journal(LibraryJournal):  # type: ignore[misc]
     """The Raft log, term and vote of one node, behind pysyncobj's journal interface.
 
     `_log[0]` is a sentinel before the first entry; only its index and term are used. The command of
-    an old entry may be a `Spilled` (in a scratch file). `entry_at` and `entries` read it back,
+    an old entry may be a `SpilledBytes` (in a scratch file). `entry_at` and `entries` read it back,
     so check `is_entry_in_memory` first. The engine uses only an entry's index and term.
     """
 
-    def __init__(self, recovered: Recovered, applied_index: int, guards: Guards = ALL_ON) -> None:
+    def __init__(
+        self, recovered: RecoveredLog, applied_index: int, guards: SafetyGuards = ALL_ON
+    ) -> None:
         self._keeps_hard_state = guards.on("b6_hard_state")
         self._forgets_durable = guards.on("aba_durable")
-        self._log: list[Entry] = [
+        self._log: list[RaftEntry] = [
             (NO_OP, recovered.base_index, recovered.base_term),
             *recovered.entries,
         ]
@@ -61,12 +63,12 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         # Index of the first state machine command. Earlier entries may be of another incarnation.
         self._first_command = 0
         self._term, self._vote = recovered.term, recovered.vote
-        self._hard_state = b"".join(binary_format.hard_state(recovered.term, recovered.vote))
+        self._hard_state = b"".join(binary_format.encode_hard_state(recovered.term, recovered.vote))
         self._disk: Disk | None = None
         self._roster: MemberTracker | None = None
         self._parts: list[bytes] = []
         self._opening: list[bytes] = []
-        self._in_flight: deque[Batch] = deque()
+        self._in_flight: deque[JournalBatch] = deque()
         self.generation = 0
         self.durable_generation = 0
         self.durable_index = self.last_index
@@ -87,7 +89,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
             self._note_first(command, index)
             if index <= self._applied_at_open:
                 continue
-            if command[:1] != CONFIG:
+            if command[:1] != CONFIG_PREFIX:
                 if member_tracker.is_incarnation_uncommitted and command != NO_OP:
                     member_tracker.mark_incarnation_committed()
                 continue
@@ -105,10 +107,10 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         return len(self._log)
 
     @overload
-    def __getitem__(self, key: int) -> Entry: ...
+    def __getitem__(self, key: int) -> RaftEntry: ...
     @overload
-    def __getitem__(self, key: slice) -> list[Entry]: ...
-    def __getitem__(self, key: int | slice) -> Entry | list[Entry]:
+    def __getitem__(self, key: slice) -> list[RaftEntry]: ...
+    def __getitem__(self, key: int | slice) -> RaftEntry | list[RaftEntry]:
         return self._log[key]
 
     def getCurrentTerm(self) -> int:
@@ -142,7 +144,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
                 f"internal error in the Raft journal: entry {idx} (term {term}) does not follow "
                 f"{end}"
             )
-        self._record(binary_format.record(binary_format.ENTRY, idx, term, command))
+        self._record(binary_format.encode_record(binary_format.ENTRY, idx, term, command))
         self.grown_bytes += len(command) + binary_format.RECORD.size
         self._log.append((command, idx, term))
         self.last_index, self.last_term = idx, term
@@ -152,13 +154,13 @@ class Journal(LibraryJournal):  # type: ignore[misc]
             self._note_first(command, idx)
         if self._roster is None:
             return
-        if command[:1] == CONFIG:
+        if command[:1] == CONFIG_PREFIX:
             self._roster.on_appended(idx, decode_members(command[1:]))
         elif self._roster.is_incarnation_uncommitted and command != NO_OP:
             self._roster.mark_incarnation_committed()
 
     def _note_first(self, command: bytes, index: int) -> None:
-        if not self._first_command and command != NO_OP and command[:1] != CONFIG:
+        if not self._first_command and command != NO_OP and command[:1] != CONFIG_PREFIX:
             self._first_command = index
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
@@ -168,7 +170,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
                 f"internal error in the Raft journal: the log must not be cut at its base ({first})"
             )
         self._record(
-            binary_format.record(binary_format.TRUNCATE, first, self._log[entryFrom - 1][2])
+            binary_format.encode_record(binary_format.TRUNCATE, first, self._log[entryFrom - 1][2])
         )
         self.log_bytes -= sum(len(entry[0]) for entry in self._log[entryFrom:])
         del self._log[entryFrom:]
@@ -186,7 +188,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
                 f"internal error in the Raft journal: the term must not go back from {self._term} "
                 f"to {term}"
             )
-        parts = binary_format.hard_state(term, votedForNodeId)
+        parts = binary_format.encode_hard_state(term, votedForNodeId)
         if self._keeps_hard_state:
             self._record(parts)
         self._term, self._vote, self._hard_state = term, votedForNodeId, b"".join(parts)
@@ -194,7 +196,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
 
     def reset(self, index: int, term: int) -> None:
         """Discard the whole log, because an installed snapshot replaces it."""
-        self._record(binary_format.record(binary_format.RESET, index, term))
+        self._record(binary_format.encode_record(binary_format.RESET, index, term))
         self._log = [(NO_OP, index, term)]
         self.last_index, self.last_term = index, term
         self.log_bytes = self.grown_bytes = self._spilled_index = 0
@@ -237,20 +239,20 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         if self._roster is not None and self._roster.incarnation:
             return False
         commands = (_kind_of(entry[0]) for entry in self._log[1:])
-        return all(command == NO_OP or command[:1] == CONFIG for command in commands)
+        return all(command == NO_OP or command[:1] == CONFIG_PREFIX for command in commands)
 
-    def holds(self, entry: Entry) -> bool:
+    def holds(self, entry: RaftEntry) -> bool:
         """Return whether the log contains this entry. For the sentinel, only the term is
         compared."""
         command, index, term = entry
         local_entry = self.entry_at(index) if self.term_at(index) == term else None
         return local_entry is not None and (index == self.first_index or local_entry[0] == command)
 
-    def entry_at(self, index: int) -> Entry:
+    def entry_at(self, index: int) -> RaftEntry:
         entry = self._log[index - self._log[0][1]]
         return entry if type(entry[0]) is bytes else self._read(entry)
 
-    def entries(self, first: int, bytes_max: int, count_max: int) -> list[Entry]:
+    def entries(self, first: int, bytes_max: int, count_max: int) -> list[RaftEntry]:
         """Return the entries from `first` on: at least one, then as many as fit both bounds."""
         batch = self.held_entries(first, bytes_max, count_max)
         for position, entry in enumerate(batch):
@@ -260,9 +262,9 @@ class Journal(LibraryJournal):  # type: ignore[misc]
                 batch[position] = self._read(entry)
         return batch
 
-    def held_entries(self, first: int, bytes_max: int, count_max: int) -> list[Entry]:
+    def held_entries(self, first: int, bytes_max: int, count_max: int) -> list[RaftEntry]:
         """Return entries like `entries`, but without disk reads, so a command may be a
-        `Spilled`."""
+        `SpilledBytes`."""
         position = first - self._log[0][1]
         size = 0
         for end in range(position, min(len(self._log), position + count_max)):
@@ -293,15 +295,15 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         self.read_ahead.request(self, index)
         return False
 
-    def _read(self, entry: Entry) -> Entry:
+    def _read(self, entry: RaftEntry) -> RaftEntry:
         command, index, term = entry
         cached = None if self.read_ahead is None else self.read_ahead.find(index, command)
         return cached or bytes(command), index, term
 
-    def old_entries(self, resident_bytes: int) -> list[Entry]:
+    def old_entries(self, resident_bytes: int) -> list[RaftEntry]:
         """Return the entries that can leave memory, if the newest `resident_bytes` of the log
         stay."""
-        spillable, size = list[Entry](), 0
+        spillable, size = list[RaftEntry](), 0
         for entry in reversed(self._log):
             if entry[1] <= self._spilled_index:
                 break
@@ -310,7 +312,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
                 spillable.append(entry)
         return spillable[::-1]
 
-    def note_spilled(self, entries: list[Entry], commands: list[Spilled]) -> None:
+    def note_spilled(self, entries: list[RaftEntry], commands: list[SpilledBytes]) -> None:
         """Replace the entries' commands with their spilled copies. Entries that were truncated or
         trimmed in the meantime are skipped."""
         for entry, command in zip(entries, commands, strict=True):
@@ -325,14 +327,14 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         """Pass the changes recorded since the last call to the disk, as one batch."""
         if not self._parts:
             return
-        batch = Batch(self.generation, self.last_index, self._parts, self._opening)
+        batch = JournalBatch(self.generation, self.last_index, self._parts, self._opening)
         self._parts, self._opening = [], []
         self._in_flight.append(batch)
         if self._disk is None:
             raise FatalError("internal error: the journal has no disk to write its entries to")
         self._disk.write(batch)
 
-    def on_durable(self, finished: Batch) -> None:
+    def on_durable(self, finished: JournalBatch) -> None:
         """Record that all batches up to and including `finished` are on disk."""
         while self._in_flight:
             batch = self._in_flight.popleft()
@@ -364,7 +366,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         end."""
         return [
             self._hard_state,
-            *binary_format.record(binary_format.BASE, self.last_index, self.last_term),
+            *binary_format.encode_record(binary_format.BASE, self.last_index, self.last_term),
         ]
 
     def _forget_durable_from(self, first: int) -> None:
@@ -395,10 +397,10 @@ RETRY_AFTER_S = 10.0
 READ_BYTES, READ_ENTRIES = 4 << 20, 10_000  # The most that is read back at a time.
 CACHED_READS_MAX = 4  # The replay and each slow follower are at different places.
 
-Offload = Callable[[Callable[[], list[Spilled]]], Awaitable[list[Spilled]]]
+Offload = Callable[[Callable[[], list[SpilledBytes]]], Awaitable[list[SpilledBytes]]]
 
 
-def is_worth_spilling(command: bytes | Spilled) -> bool:
+def is_worth_spilling(command: bytes | SpilledBytes) -> bool:
     """Returns whether this command is large enough to be moved to disk. Invariant: a spilled entry
     is a command for the machine, whose first byte is zero."""
     return isinstance(command, bytes) and len(command) >= ENTRY_BYTES_MIN and not command[0]
@@ -449,20 +451,20 @@ class LogSpiller:
     """Spills old log entries to scratch files. If a write fails, the entries stay in memory; the
     journal is responsible for reporting a full disk."""
 
-    def __init__(self, scratch: Scratch, machine: object) -> None:
+    def __init__(self, scratch: ScratchFiles, machine: object) -> None:
         self._scratch = scratch
         self._machine = machine if isinstance(machine, SpillsToDisk) else None
         self._added_bytes = 0  # The journal's `added_bytes` at the last write.
         self._not_before = 0.0
         self._is_writing = False
 
-    def spill_recovered(self, recovered: Recovered) -> None:
+    def spill_recovered(self, recovered: RecoveredLog) -> None:
         """Spill entries during recovery. The thread that reads the journal calls this per
         segment."""
         entries = recovered.entries
         positions = []
         for position in range(len(entries) - 1, -1, -1):
-            if isinstance(entries[position][0], Spilled):
+            if isinstance(entries[position][0], SpilledBytes):
                 break
             if is_worth_spilling(entries[position][0]):
                 positions.append(position)

@@ -11,22 +11,22 @@ from typing import NamedTuple
 
 from cluster.consensus.members.data_folder_identity import decode_identity
 from cluster.consensus.public_types import ConsensusStartError
-from cluster.consensus.replication.applier import COMMAND
-from cluster.consensus.snapshots.file import SnapshotFile, read_copy
+from cluster.consensus.replication.applier import COMMAND_PREFIX
+from cluster.consensus.snapshots.file import SnapshotFile, read_snapshot_copy
 from cluster.consensus.snapshots.store import SnapshotStore
-from quorate.wire.self_cleaning_temp_folders import OwnFolder
+from quorate.wire.self_cleaning_temp_folders import LockedTempFolder
 
 from . import binary_format
 from .compacted_log_archive import (
+    ARCHIVE_FOLDER,
     FIRST_INDEX,
-    FOLDER,
     ArchiveContents,
     ArchivedSegment,
     list_archive,
 )
 from .data_folder_lock_and_checks import IDENTITY_FILE, JOURNAL_FOLDER, SNAPSHOT_FOLDER
-from .file_system_interface import FILES
-from .recovery import NAME, Entry, Recovered, read_journal, read_segment
+from .file_system_interface import OS_FILES
+from .recovery import SEGMENT_PATTERN, RaftEntry, RecoveredLog, read_journal, read_segment
 
 TRIES = 5  # The node may remove files while they are being read.
 TRUNCATED_ENTRIES_MAX = (
@@ -41,7 +41,7 @@ class FolderLog(NamedTuple):
     cluster: bytes
     cluster_id: str
     archived_segments: list[ArchivedSegment]
-    journal: Recovered
+    journal: RecoveredLog
     snapshots: list[SnapshotFile]
     is_complete: bool
 
@@ -53,27 +53,27 @@ class FolderLog(NamedTuple):
             _entries_of(self.archived_segments, self.cluster, after) if after < base else iter(())
         )
         for command, index, _ in archived:
-            if after < index <= base and command[:1] == COMMAND:
+            if after < index <= base and command[:1] == COMMAND_PREFIX:
                 yield index, command[1:]
         for command, index, _ in self.journal.entries:
-            if after < index and command[:1] == COMMAND:
+            if after < index and command[:1] == COMMAND_PREFIX:
                 yield index, command[1:]
 
 
-def read_folder(root: Path) -> FolderLog:
+def read_data_folder(root: Path) -> FolderLog:
     """Read a data folder. Raises ConsensusStartError or OSError, naming the file."""
     identity_file = root / IDENTITY_FILE
     if not identity_file.is_file():
         raise ConsensusStartError(f"{root} is not a node's data folder: it has no {IDENTITY_FILE}")
     identity = decode_identity(identity_file.read_bytes(), str(identity_file))
-    store = SnapshotStore(FILES, root / SNAPSHOT_FOLDER, identity.cluster)
+    store = SnapshotStore(OS_FILES, root / SNAPSHOT_FOLDER, identity.cluster)
     for tries_left in reversed(range(TRIES)):
         try:
             # List snapshots first. If the node compacts meanwhile, the unusable ones are filtered
             # out below.
             snapshots = store.all()[::-1]
             recovered = _read_copy(root / JOURNAL_FOLDER, identity.cluster)
-            archive = _contiguous_archive(recovered, list_archive(root / FOLDER))
+            archive = _contiguous_archive(recovered, list_archive(root / ARCHIVE_FOLDER))
             break
         except FileNotFoundError:
             if not tries_left:
@@ -86,7 +86,7 @@ def read_folder(root: Path) -> FolderLog:
     )  # fmt: skip
 
 
-def _contiguous_archive(journal: Recovered, archive: ArchiveContents) -> ArchiveContents:
+def _contiguous_archive(journal: RecoveredLog, archive: ArchiveContents) -> ArchiveContents:
     """Return the archive if the journal continues it without a gap, or else an empty archive."""
     first = journal.segments[0] if journal.segments else None
     while (
@@ -102,10 +102,10 @@ def _contiguous_archive(journal: Recovered, archive: ArchiveContents) -> Archive
     return archive if is_next else ArchiveContents([], [])
 
 
-def _entries_of(segments: list[ArchivedSegment], cluster: bytes, after: int) -> Iterator[Entry]:
+def _entries_of(segments: list[ArchivedSegment], cluster: bytes, after: int) -> Iterator[RaftEntry]:
     """Stream entries from segments that may not fit in memory. The last TRUNCATED_ENTRIES_MAX
     entries are held back, because a later truncation may replace them."""
-    recovered = Recovered()
+    recovered = RecoveredLog()
     start = max((n for n, each in enumerate(segments) if each.base_index <= after), default=0)
     for segment in segments[start:]:
         data = segment.path.read_bytes()
@@ -118,16 +118,16 @@ def _entries_of(segments: list[ArchivedSegment], cluster: bytes, after: int) -> 
     yield from recovered.entries
 
 
-def _read_copy(journal: Path, cluster: bytes) -> Recovered:
+def _read_copy(journal: Path, cluster: bytes) -> RecoveredLog:
     """Read the journal through a temporary copy. The durability mark is not copied, because it may
     be newer than the copied segments."""
-    with OwnFolder("quorate-log-") as copy:
-        names = [name for name in FILES.list_names(journal) if NAME.fullmatch(name)]
+    with LockedTempFolder("quorate-log-") as copy:
+        names = [name for name in OS_FILES.list_names(journal) if SEGMENT_PATTERN.fullmatch(name)]
         for name in names[:-1]:
             (copy / name).symlink_to((journal / name).resolve())
         for name in names[-1:]:
             (copy / name).write_bytes(_complete_batches((journal / name).read_bytes()))
-        return read_journal(FILES, copy, cluster)
+        return read_journal(OS_FILES, copy, cluster)
 
 
 def _complete_batches(data: bytes) -> bytes:
@@ -140,7 +140,7 @@ def _complete_batches(data: bytes) -> bytes:
     return data[:end]
 
 
-def chunks_of(snapshot: SnapshotFile) -> Iterator[bytes]:
+def read_snapshot_chunks(snapshot: SnapshotFile) -> Iterator[bytes]:
     """Yield the state machine's chunks from a snapshot. Raises SnapshotFileError or OSError."""
     with snapshot.path.open("rb") as file:
-        yield from read_copy(file)[3]
+        yield from read_snapshot_copy(file)[3]

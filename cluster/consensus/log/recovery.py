@@ -13,21 +13,21 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from cluster.consensus.public_types import ConsensusStartError
-from cluster.consensus.pysyncobj_safety_guards import ALL_ON, Guards
+from cluster.consensus.pysyncobj_safety_guards import ALL_ON, SafetyGuards
 
 from . import binary_format
-from .durable_position_file import COMMIT_MAGIC, read_mark
-from .file_system_interface import Open, Storage
+from .durable_position_file import COMMIT_MAGIC, read_durable_mark
+from .file_system_interface import FileSystem, OpenMode
 
-SUFFIX = ".seg"
-NAME = re.compile(r"\d{16}\.seg")
-SPARE = "spare.tmp"  # The preallocated file that becomes the next segment.
+SEGMENT_SUFFIX = ".seg"
+SEGMENT_PATTERN = re.compile(r"\d{16}\.seg")
+SPARE_SEGMENT = "spare.tmp"  # The preallocated file that becomes the next segment.
 RECOVERY_ADVICE = (
     "restore the file from a backup; or remove this node from the cluster, move its data folder "
     "away, start it empty with --join and add it again"
 )
 
-Entry = tuple[bytes, int, int]  # (command, index, term): the library's own shape
+RaftEntry = tuple[bytes, int, int]  # (command, index, term): the library's own shape
 
 
 @dataclass
@@ -41,13 +41,13 @@ class Segment:
 
 
 @dataclass
-class Recovered:
+class RecoveredLog:
     """The log, term and vote read from the journal. The base is the position before the first
     entry."""
 
     base_index: int = 1
     base_term: int = 0
-    entries: list[Entry] = field(default_factory=list)
+    entries: list[RaftEntry] = field(default_factory=list)
     term: int = 0
     vote: str | None = None
     segments: list[Segment] = field(default_factory=list)
@@ -70,58 +70,62 @@ class Recovered:
         return (self.base_index, self.last_index, self.term, self.vote) == (1, 1, 0, None)
 
 
-def corrupt(path: Path, offset: int, reason: str) -> ConsensusStartError:
+def corruption_error(path: Path, offset: int, reason: str) -> ConsensusStartError:
     return ConsensusStartError(
         f"journal {path} is corrupt at byte {offset}: {reason}; {RECOVERY_ADVICE}"
     )
 
 
 def read_journal(
-    storage: Storage,
+    storage: FileSystem,
     folder: Path,
     cluster: bytes,
-    guards: Guards = ALL_ON,
-    after_segment: Callable[[Recovered], None] | None = None,
-) -> Recovered:
+    guards: SafetyGuards = ALL_ON,
+    after_segment: Callable[[RecoveredLog], None] | None = None,
+) -> RecoveredLog:
     """Reads every segment in order; ConsensusStartError on anything but a torn tail.
     `after_segment` may move the commands that were read so far out of memory."""
-    recovered = Recovered()
+    recovered = RecoveredLog()
     checked = guards.on("b7_checksums")
-    paths = [folder / name for name in storage.list_names(folder) if NAME.fullmatch(name)]
+    paths = [
+        folder / name for name in storage.list_names(folder) if SEGMENT_PATTERN.fullmatch(name)
+    ]
     for path in paths:
         data, is_last = storage.read(path), path == paths[-1]
         read_segment(recovered, path, data, cluster, is_last=is_last, checked=checked)
         if after_segment is not None:
             after_segment(recovered)
-    durable_batch = read_mark(storage, folder)
+    durable_batch = read_durable_mark(storage, folder)
     if durable_batch >= recovered.next_batch:
         path, offset = recovered.torn_tail or (paths[-1] if paths else folder, 0)
-        raise corrupt(
+        raise corruption_error(
             path,
             offset,
             f"the journal's batch {recovered.next_batch} is missing, although it had been written "
             "to disk",
         )
-    recovered.commit_index = min(read_mark(storage, folder, COMMIT_MAGIC), recovered.last_index)
+    recovered.commit_index = min(
+        read_durable_mark(storage, folder, COMMIT_MAGIC), recovered.last_index
+    )
     if recovered.term < recovered.last_term:
-        raise corrupt(
+        raise corruption_error(
             paths[-1], 0, "the stored Raft term is older than the term of the last log entry"
         )
     return recovered
 
 
 def truncate_and_sync(
-    storage: Storage, folder: Path, recovered: Recovered, guards: Guards = ALL_ON
+    storage: FileSystem, folder: Path, recovered: RecoveredLog, guards: SafetyGuards = ALL_ON
 ) -> None:
     """Removes a torn tail and makes what was read durable.
 
     After a killed process the last batches may sit in the page cache only; a node that counts them
     as durable must first see to it that they are.
     """
-    storage.remove(folder / SPARE)
+    storage.remove(folder / SPARE_SEGMENT)
     if recovered.segments:
         last = recovered.segments[-1]
-        descriptor = storage.open(last.path, Open.UPDATE)
+        descriptor = storage.open(last.path, OpenMode.UPDATE)
         try:
             storage.truncate(descriptor, last.size)
             if guards.on("b1_settle"):
@@ -132,24 +136,34 @@ def truncate_and_sync(
 
 
 def read_segment(
-    recovered: Recovered, path: Path, data: bytes, cluster: bytes, *, is_last: bool, checked: bool
+    recovered: RecoveredLog,
+    path: Path,
+    data: bytes,
+    cluster: bytes,
+    *,
+    is_last: bool,
+    checked: bool,
 ) -> None:
     """Replay one segment file into `recovered`. Raises ConsensusStartError."""
     header = binary_format.SegmentHeader.decode(data)
     if header is None:  # the file gets its name after its header and first batch are durable
-        raise corrupt(path, 0, "the header of the journal segment is damaged")
+        raise corruption_error(path, 0, "the header of the journal segment is damaged")
     if header.cluster != cluster:
-        raise corrupt(path, 0, "the journal segment belongs to another cluster")
+        raise corruption_error(path, 0, "the journal segment belongs to another cluster")
     if header.sequence != int(path.stem.partition("-")[0]):
-        raise corrupt(path, 0, f"the file is journal segment {header.sequence} under another name")
+        raise corruption_error(
+            path, 0, f"the file is journal segment {header.sequence} under another name"
+        )
     if recovered.segments and header.sequence != recovered.next_segment:
-        raise corrupt(path, 0, f"the preceding journal segment {recovered.next_segment} is missing")
+        raise corruption_error(
+            path, 0, f"the preceding journal segment {recovered.next_segment} is missing"
+        )
     segment = Segment(path, header.sequence, recovered.last_index, 0)
     offset = segment.size = _read_batches(recovered, segment, data, header.nonce, checked=checked)
     if binary_format.any_batch_after(data, offset, header.nonce) is not None:
-        raise corrupt(path, offset, "damaged data is followed by intact data")
+        raise corruption_error(path, offset, "damaged data is followed by intact data")
     if offset == binary_format.SEGMENT_HEADER.size:
-        raise corrupt(path, offset, "the first batch of the journal segment is damaged")
+        raise corruption_error(path, offset, "the first batch of the journal segment is damaged")
     # Unreadable bytes at the end may have been a batch. The next segment's first batch number
     # detects that, and for the last segment the durability mark does.
     if is_last and offset < len(data):
@@ -159,7 +173,7 @@ def read_segment(
 
 
 def _read_batches(
-    recovered: Recovered, segment: Segment, data: bytes, nonce: bytes, *, checked: bool
+    recovered: RecoveredLog, segment: Segment, data: bytes, nonce: bytes, *, checked: bool
 ) -> int:
     view = memoryview(data)
     offset = binary_format.SEGMENT_HEADER.size
@@ -167,7 +181,7 @@ def _read_batches(
     while (batch := binary_format.batch_at(view, offset, nonce, checked=checked)) is not None:
         sequence, body = batch
         if (recovered.segments or not is_first) and sequence != recovered.next_batch:
-            raise corrupt(
+            raise corruption_error(
                 segment.path, offset, f"the journal's batch {recovered.next_batch} is missing"
             )
         try:
@@ -177,14 +191,14 @@ def _read_batches(
                 else:
                     _replay(recovered, kind, a, b, payload)
         except ValueError as error:
-            raise corrupt(segment.path, offset, str(error)) from error
+            raise corruption_error(segment.path, offset, str(error)) from error
         recovered.next_batch = sequence + 1
         is_first = False
         offset += binary_format.BATCH_HEADER.size + len(body)
     return offset
 
 
-def _replay(recovered: Recovered, kind: int, a: int, b: int, payload: bytes) -> None:
+def _replay(recovered: RecoveredLog, kind: int, a: int, b: int, payload: bytes) -> None:
     if kind == binary_format.ENTRY:
         if a != recovered.last_index + 1 or b < recovered.last_term:
             raise ValueError(
@@ -206,7 +220,7 @@ def _replay(recovered: Recovered, kind: int, a: int, b: int, payload: bytes) -> 
         raise ValueError(f"the journal has a record of unknown kind {kind}")
 
 
-def _truncate(recovered: Recovered, first: int, term_before: int) -> None:
+def _truncate(recovered: RecoveredLog, first: int, term_before: int) -> None:
     if (
         first <= recovered.base_index
     ):  # older segments were deleted: the log now ends before its base
@@ -221,7 +235,7 @@ def _truncate(recovered: Recovered, first: int, term_before: int) -> None:
         )
 
 
-def _begin_segment(recovered: Recovered, segment: Segment, index: int, term: int) -> None:
+def _begin_segment(recovered: RecoveredLog, segment: Segment, index: int, term: int) -> None:
     if not recovered.segments:
         recovered.base_index, recovered.base_term = index, term
     elif (index, term) != (recovered.last_index, recovered.last_term):

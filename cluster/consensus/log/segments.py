@@ -13,13 +13,13 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from cluster.consensus.pysyncobj_patches import token
+from cluster.consensus.pysyncobj_patches import random_bytes
 
 from . import binary_format
 from .compacted_log_archive import LogArchive
 from .durable_position_file import DurableMark
-from .file_system_interface import Open, Storage, is_full
-from .recovery import SPARE, SUFFIX, Recovered, Segment
+from .file_system_interface import FileSystem, OpenMode, is_disk_full
+from .recovery import SEGMENT_SUFFIX, SPARE_SEGMENT, RecoveredLog, Segment
 
 
 class DiskFullError(Exception):
@@ -27,7 +27,7 @@ class DiskFullError(Exception):
 
 
 @dataclass
-class Batch:
+class JournalBatch:
     """Journal records that become durable together. `opening` holds the records to write first if
     this batch starts a new segment."""
 
@@ -43,10 +43,10 @@ class SegmentFiles:
 
     def __init__(
         self,
-        storage: Storage,
+        storage: FileSystem,
         folder: Path,
         cluster: bytes,
-        recovered: Recovered,
+        recovered: RecoveredLog,
         segment_bytes: int,
         *,
         fsync: bool,
@@ -83,7 +83,7 @@ class SegmentFiles:
     def has_buffered(self) -> bool:
         return bool(self._parts)
 
-    def append(self, batch: Batch) -> None:
+    def append(self, batch: JournalBatch) -> None:
         """Buffer a batch in memory for the next `write`."""
         if not self._parts:
             self._preamble = batch.opening
@@ -142,10 +142,10 @@ class SegmentFiles:
             self._create_spare()
 
     def _create_spare(self) -> None:
-        path = self._folder / SPARE
+        path = self._folder / SPARE_SEGMENT
         size = self._segment_bytes
         try:
-            self._spare = self._storage.open(path, Open.REPLACE)
+            self._spare = self._storage.open(path, OpenMode.REPLACE)
             is_allocated = self._storage.allocate(self._spare, size)
             if not is_allocated and self._storage.free_bytes(self._folder) < 2 * size:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -215,14 +215,14 @@ class SegmentFiles:
         self.preallocate()
         if not self._is_synced:
             self._storage.sync_data(self._descriptor)
-        sequence, nonce = self._next_segment, token(8)
-        path = self._folder / f"{sequence:016d}{SUFFIX}"
+        sequence, nonce = self._next_segment, random_bytes(8)
+        path = self._folder / f"{sequence:016d}{SEGMENT_SUFFIX}"
         header = binary_format.SegmentHeader(sequence, nonce, self._cluster).encode()
         frame = binary_format.frame_batch(nonce, self._next_batch, self._preamble)
         try:
             self._storage.write_at(self._spare, [header, *frame], 0)
             self._sync(self._spare)
-            self._storage.rename(self._folder / SPARE, path)
+            self._storage.rename(self._folder / SPARE_SEGMENT, path)
         except OSError as error:
             self._drop_spare()
             raise to_disk_full_error(error) from error
@@ -253,9 +253,9 @@ class SegmentFiles:
         if self._spare >= 0:
             self._storage.close(self._spare)
             self._spare = -1
-            self._storage.remove(self._folder / SPARE)
+            self._storage.remove(self._folder / SPARE_SEGMENT)
 
 
 def to_disk_full_error(error: OSError) -> Exception:
     """Convert an out-of-space error, the only recoverable kind, to DiskFullError."""
-    return DiskFullError(error.strerror) if is_full(error) else error
+    return DiskFullError(error.strerror) if is_disk_full(error) else error

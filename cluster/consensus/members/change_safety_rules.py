@@ -22,10 +22,10 @@ from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.replication.proposals import Proposals
 from cluster.consensus.replication.replicator import Replicator
 
-from .incarnation import UNNAMED, is_incarnation_id, new_incarnation_id
+from .incarnation import UNNAMED_INCARNATION, is_incarnation_id, new_incarnation_id
 from .member_list import (
     MemberList,
-    Standing,
+    VoterStatus,
     config_entry,
     is_single_step,
     with_bound_folders,
@@ -60,7 +60,7 @@ class MembershipChanger(RaftComponent):
 
     # On request ----------------------------------------------------------------------------
 
-    def add(self, node_id: str, standing: Standing, callback: ProposalCallback) -> None:
+    def add(self, node_id: str, standing: VoterStatus, callback: ProposalCallback) -> None:
         """Start adding a member; `callback` gets the outcome. Raises MembershipError if it cannot
         start."""
         self.check_ready()
@@ -129,7 +129,7 @@ class MembershipChanger(RaftComponent):
         current_id = self._member_tracker.current.incarnation
         if current_id or not self.is_incarnation_pending:
             return current_id
-        if self._member_tracker.log_incarnation != UNNAMED:
+        if self._member_tracker.log_incarnation != UNNAMED_INCARNATION:
             return new_incarnation_id()
         reported = (self._network.incarnation_of(peer) for peer in self._member_tracker.others)
         peer_id = next(

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from cluster.consensus.pysyncobj_safety_guards import majority
 
-from .incarnation import OTHER_INCARNATION, UNNAMED, are_different_incarnations
+from .incarnation import OTHER_INCARNATION, UNNAMED_INCARNATION, are_different_incarnations
 from .member_list import MemberList
 from .refused_connection_messages import IN_DOUBT
 
@@ -65,7 +65,7 @@ class MemberTracker:
     @property
     def reported_incarnation(self) -> str:
         """The incarnation id that this node reports to its peers."""
-        return self.incarnation or (UNNAMED if self._predates_incarnations else "")
+        return self.incarnation or (UNNAMED_INCARNATION if self._predates_incarnations else "")
 
     def refusal(
         self, applied_index: int, node_id: str, folder: str, incarnation: str | None = None
@@ -94,7 +94,11 @@ class MemberTracker:
     def is_other_incarnation(self, log_incarnation: str | None) -> bool:
         """Return whether a log belongs to another incarnation, so that its node cannot lead this
         one."""
-        return bool(self.incarnation) and log_incarnation not in (None, UNNAMED, self.incarnation)
+        return bool(self.incarnation) and log_incarnation not in (
+            None,
+            UNNAMED_INCARNATION,
+            self.incarnation,
+        )
 
     def expects_own_folder(self, folder: str, *, joins: bool) -> bool:
         """Return whether this node has been, or is waiting to be, added with this folder.

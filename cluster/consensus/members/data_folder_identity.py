@@ -12,7 +12,7 @@ import hashlib
 import msgspec
 
 from cluster.consensus.public_types import ConsensusStartError
-from cluster.consensus.pysyncobj_patches import token
+from cluster.consensus.pysyncobj_patches import random_bytes
 
 from .member_list import MemberList, initial_members
 
@@ -20,7 +20,7 @@ FORMAT = 2
 FOLDER_ID_BYTES = 8
 
 
-class Identity(msgspec.Struct, frozen=True):
+class FolderIdentity(msgspec.Struct, frozen=True):
     """The contents of `identity.json`.
 
     `folder_id` is random and distinguishes this folder from others with the same node id. `members`
@@ -42,12 +42,14 @@ class Identity(msgspec.Struct, frozen=True):
         return initial_members(self.members)
 
 
-def new_identity(cluster_id: bytes, node_id: str, members: tuple[str, ...]) -> Identity:
-    return Identity(FORMAT, cluster_id.hex(), node_id, token(FOLDER_ID_BYTES).hex(), members)
+def new_identity(cluster_id: bytes, node_id: str, members: tuple[str, ...]) -> FolderIdentity:
+    return FolderIdentity(
+        FORMAT, cluster_id.hex(), node_id, random_bytes(FOLDER_ID_BYTES).hex(), members
+    )
 
 
 @functools.lru_cache(maxsize=8)
-def cluster_key(secret: str | None) -> bytes:
+def derive_handshake_key(secret: str | None) -> bytes:
     """Derive the 32-byte handshake key. This uses scrypt to slow down guessing, because
     unauthenticated peers can see values derived from the key."""
     if secret is None:
@@ -61,11 +63,11 @@ def cluster_id_of(key: bytes, members: tuple[str, ...]) -> bytes:
     return hashlib.sha256(b"quorate cluster id\n" + key + names).digest()[:16]
 
 
-def encode_identity(identity: Identity) -> bytes:
+def encode_identity(identity: FolderIdentity) -> bytes:
     return msgspec.json.encode(identity) + b"\n"
 
 
-def decode_identity(data: bytes, path: str) -> Identity:
+def decode_identity(data: bytes, path: str) -> FolderIdentity:
     """Parse an identity file. Raises ConsensusStartError if it is unreadable or of another
     format."""
     try:
@@ -75,7 +77,7 @@ def decode_identity(data: bytes, path: str) -> Identity:
                 f"the node's identity file {path} has format {version}, this release reads "
                 f"{FORMAT}; use the release that wrote it"
             )
-        identity = msgspec.json.decode(data, type=Identity)
+        identity = msgspec.json.decode(data, type=FolderIdentity)
         bytes.fromhex(identity.cluster_id)
     except (msgspec.DecodeError, ValueError) as error:
         raise ConsensusStartError(

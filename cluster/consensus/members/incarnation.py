@@ -16,19 +16,21 @@ incarnation. A node without one discards whatever its leader's log lacks (see
 
 from __future__ import annotations
 
-from cluster.consensus.pysyncobj_patches import token
+from cluster.consensus.pysyncobj_patches import random_bytes
 
 INCARNATION_BYTES = 8
-UNNAMED = "-"  # Reported by a folder whose leaders ran an earlier release without incarnation ids.
+UNNAMED_INCARNATION = (
+    "-"  # Reported by a folder whose leaders ran an earlier release without incarnation ids.
+)
 OTHER_INCARNATION = "other_life"
 
 
 def new_incarnation_id() -> str:
-    return token(INCARNATION_BYTES).hex()
+    return random_bytes(INCARNATION_BYTES).hex()
 
 
 def is_incarnation_id(incarnation: str | None) -> bool:
-    return incarnation not in (None, "", UNNAMED)
+    return incarnation not in (None, "", UNNAMED_INCARNATION)
 
 
 def are_different_incarnations(own: str, theirs: str | None, *, is_bound: bool) -> bool:
@@ -40,4 +42,4 @@ def are_different_incarnations(own: str, theirs: str | None, *, is_bound: bool) 
     """
     if not is_incarnation_id(own) or not theirs:
         return False
-    return not is_bound if theirs == UNNAMED else theirs != own
+    return not is_bound if theirs == UNNAMED_INCARNATION else theirs != own

@@ -15,14 +15,14 @@ import msgspec
 
 from cluster.consensus.public_types import ConsensusStartError, MembershipError
 
-from .incarnation import UNNAMED
-from .regions_and_generations import FOUNDING_HISTORY_MAX, NO_LAYOUT, Founding, Layout
+from .incarnation import UNNAMED_INCARNATION
+from .regions_and_generations import FOUNDING_HISTORY_MAX, NO_LAYOUT, FailoverRecord, RegionLayout
 
-CONFIG = b"\x20"  # first byte of a log entry that holds a configuration
+CONFIG_PREFIX = b"\x20"  # first byte of a log entry that holds a configuration
 MEMBERS_MAX = 64
 REMOVED_MAX = 64
 
-Standing = Literal["voter", "joining", "learner"]
+VoterStatus = Literal["voter", "joining", "learner"]
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
@@ -32,7 +32,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     """
 
     id: str
-    standing: Standing
+    standing: VoterStatus
     folder: str = ""
 
 
@@ -48,7 +48,7 @@ class MemberList(msgspec.Struct, frozen=True, array_like=True):
     members: tuple[Member, ...]
     removed: tuple[tuple[str, str], ...] = ()
     incarnation: str = ""
-    layout: Layout | None = None
+    layout: RegionLayout | None = None
 
     @property
     def generation(self) -> int:
@@ -58,7 +58,7 @@ class MemberList(msgspec.Struct, frozen=True, array_like=True):
     def log_incarnation(self) -> str:
         """The incarnation of a log that ends with this configuration, or "" before its first
         leader."""
-        return self.incarnation or (UNNAMED if self.epoch else "")
+        return self.incarnation or (UNNAMED_INCARNATION if self.epoch else "")
 
     @property
     def incarnation_from_folders(self) -> str:
@@ -141,19 +141,19 @@ def decode_members(data: bytes) -> MemberList:
 
 
 def config_entry(members: MemberList) -> bytes:
-    return CONFIG + encode_members(members)
+    return CONFIG_PREFIX + encode_members(members)
 
 
 def config_of(command: bytes) -> MemberList | None:
     """Return the configuration in a log entry, or None if the entry has none. Raises ValueError if
     the configuration is invalid."""
-    return decode_members(command[1:]) if command[:1] == CONFIG else None
+    return decode_members(command[1:]) if command[:1] == CONFIG_PREFIX else None
 
 
 # Steps ------------------------------------------------------------------------------------------
 
 
-def with_member(old: MemberList, node_id: str, standing: Standing) -> MemberList:
+def with_member(old: MemberList, node_id: str, standing: VoterStatus) -> MemberList:
     """Return the configuration with a new member, or with a learner that is now `joining`."""
     if (member := old.find(node_id)) is not None:
         if (member.standing, standing) == ("learner", "joining"):
@@ -168,7 +168,7 @@ def with_member(old: MemberList, node_id: str, standing: Standing) -> MemberList
 
 def without_member(old: MemberList, node_id: str) -> MemberList:
     """Return the configuration without this node, which is either a member or a node that a forced
-    failover left out (see `Layout.possible_rivals`).
+    failover left out (see `RegionLayout.possible_rivals`).
     """
     member = old.find(node_id)
     if node_id in (old.layout or NO_LAYOUT).possible_rivals:
@@ -210,14 +210,14 @@ def with_learner(old: MemberList, node_id: str) -> MemberList:
     return _with_changes(old, {node_id: ("learner", None)})
 
 
-def with_layout(old: MemberList, layout: Layout) -> MemberList:
+def with_layout(old: MemberList, layout: RegionLayout) -> MemberList:
     return msgspec.structs.replace(old, epoch=old.epoch + 1, layout=layout)
 
 
-def after_failover(old: MemberList, founding: Founding) -> MemberList:
+def after_failover(old: MemberList, founding: FailoverRecord) -> MemberList:
     """Return the first configuration after a failover, which has only the new voters (founders) and
-    the guests (see `Layout`). Unlike other changes, it may replace several voters at once. It ends
-    a switchover, and lifts the lease, as no standby is left.
+    the guests (see `RegionLayout`). Unlike other changes, it may replace several voters at once. It
+    ends a switchover, and lifts the lease, as no standby is left.
     """
     voters = tuple(
         Member(m.id, "voter", m.folder) for m in old.members if m.id in founding.founders
@@ -226,7 +226,7 @@ def after_failover(old: MemberList, founding: Founding) -> MemberList:
     guests = [m for m in old.members if m.id in old_layout.guests and m.standing == "learner"]
     new_members = {member.id: member for member in (*guests, *voters)}
     left_out = [each for each in old.ids if founding.rank and each not in new_members]
-    layout = Layout(
+    layout = RegionLayout(
         old_layout.regions,
         foundings=(*old_layout.foundings, founding)[-FOUNDING_HISTORY_MAX:],
         possible_rivals=(*old_layout.possible_rivals, *left_out)[-MEMBERS_MAX:],
@@ -235,8 +235,9 @@ def after_failover(old: MemberList, founding: Founding) -> MemberList:
     return _next_configuration(msgspec.structs.replace(old, layout=layout), new_members.values())
 
 
-def _layout_of(old: MemberList, remaining: tuple[Member, ...]) -> Layout | None:
-    """Return the configuration's region data (`Layout`), limited to the members in `remaining`."""
+def _layout_of(old: MemberList, remaining: tuple[Member, ...]) -> RegionLayout | None:
+    """Return the configuration's region data (`RegionLayout`), limited to the members in
+    `remaining`."""
     if old.layout is None:
         return None
     ids = {member.id for member in remaining}
@@ -259,7 +260,7 @@ def is_single_step(old: MemberList, new: MemberList) -> bool:
 
 
 def _with_changes(
-    old: MemberList, changes: Mapping[str, tuple[Standing | None, str | None]]
+    old: MemberList, changes: Mapping[str, tuple[VoterStatus | None, str | None]]
 ) -> MemberList:
     changed = []
     for member in old.members:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 
-from cluster.consensus.counters import Counters
+from cluster.consensus.counters import RaftCounters
 
 from .incarnation import OTHER_INCARNATION
 
@@ -65,14 +65,14 @@ REPORTED_REASONS = frozenset({*FATAL_MESSAGES, IN_DOUBT, OTHER_INCARNATION})
 LOG_THRESHOLDS = {"hung_up": 8}
 
 
-def explanation(counters: Counters, peer: str) -> str:
+def explain_refusal(counters: RaftCounters, peer: str) -> str:
     """Return why the last connection to `peer` was refused, or "" if no reason is known."""
     reason = counters.refusals.get(peer, "")
     is_significant = counters.dropped[reason] >= LOG_THRESHOLDS.get(reason, 1)
     return EXPLANATIONS.get(reason, "") if is_significant else ""
 
 
-def log_refusal(counters: Counters, reason: str, peer: str) -> None:
+def log_refusal(counters: RaftCounters, reason: str, peer: str) -> None:
     """Log a refusal on its 1st, 2nd, 4th, 8th ... occurrence, because both sides redial forever."""
     occurrences = counters.dropped[reason]
     if occurrences < LOG_THRESHOLDS.get(reason, 1):
@@ -82,7 +82,7 @@ def log_refusal(counters: Counters, reason: str, peer: str) -> None:
         logger.warning(text, peer, EXPLANATIONS[reason], reason, occurrences)
 
 
-def log_folder_mismatch(counters: Counters, peer: str) -> None:
+def log_folder_mismatch(counters: RaftCounters, peer: str) -> None:
     """Log, with the same backoff, that a possibly stale peer rejects this node's data folder."""
     counters.dropped["known_otherwise"] += 1
     occurrences = counters.dropped["known_otherwise"]

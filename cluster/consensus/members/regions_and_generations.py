@@ -28,7 +28,7 @@ def generation_of(term: int) -> int:
     return term // TERMS_PER_GENERATION
 
 
-class Founding(msgspec.Struct, frozen=True, array_like=True):
+class FailoverRecord(msgspec.Struct, frozen=True, array_like=True):
     """The record of a failover, which starts (founds) a new generation. The generation inherits the
     log of the candidate (the founder) up to the index `cut`.
 
@@ -71,7 +71,7 @@ class Founding(msgspec.Struct, frozen=True, array_like=True):
         """
         return not self.tail or self.tail[-1][1] == term
 
-    def is_rival_of(self, other: Founding) -> bool:
+    def is_rival_of(self, other: FailoverRecord) -> bool:
         """Return whether this and `other` are competing failovers of two regions to the same
         generation. Two attempts of one region are no rivals, because Raft commits only one of them.
         """
@@ -79,13 +79,15 @@ class Founding(msgspec.Struct, frozen=True, array_like=True):
 
 
 def competing_failovers(
-    own: tuple[Founding, ...], theirs: tuple[Founding, ...]
-) -> tuple[Founding, Founding] | None:
+    own: tuple[FailoverRecord, ...], theirs: tuple[FailoverRecord, ...]
+) -> tuple[FailoverRecord, FailoverRecord] | None:
     """Return the first pair of competing failovers in two nodes' failover histories, or None."""
     return next(((one, other) for one in own for other in theirs if one.is_rival_of(other)), None)
 
 
-def precedence(history: tuple[Founding, ...], rival: Founding) -> tuple[int, int, tuple[str, ...]]:
+def failover_precedence(
+    history: tuple[FailoverRecord, ...], rival: FailoverRecord
+) -> tuple[int, int, tuple[str, ...]]:
     """Return the sort key that decides which of two regions survives if both have failed over. The
     greater key wins, because clients never return to a lower generation, and the later failover has
     issued the larger fencing tokens.
@@ -93,7 +95,7 @@ def precedence(history: tuple[Founding, ...], rival: Founding) -> tuple[int, int
     return history[-1].generation, rival.at_ms, rival.founders
 
 
-class Layout(msgspec.Struct, frozen=True, array_like=True):
+class RegionLayout(msgspec.Struct, frozen=True, array_like=True):
     """The replicated facts about regions.
 
     `regions` has a (member id, region) pair for each member that has a region and has caught up
@@ -109,7 +111,7 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
     regions: tuple[tuple[str, str], ...] = ()
     moving_to: str = ""
     lease_ms: int = 0
-    foundings: tuple[Founding, ...] = ()
+    foundings: tuple[FailoverRecord, ...] = ()
     successor: str = ""
     possible_rivals: tuple[str, ...] = ()
     guests: tuple[str, ...] = ()
@@ -129,4 +131,4 @@ class Layout(msgspec.Struct, frozen=True, array_like=True):
         return tuple(member for member, member_region in self.regions if member_region == region)
 
 
-NO_LAYOUT = Layout()
+NO_LAYOUT = RegionLayout()

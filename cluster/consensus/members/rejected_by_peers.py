@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
-from cluster.consensus.network.mesh import Refused
+from cluster.consensus.network.mesh import RefusedByPeer
 from cluster.consensus.pysyncobj_patches import now
 
 from .incarnation import OTHER_INCARNATION
@@ -44,7 +44,7 @@ class PeerRejections(RaftComponent):
         self._transferred_at = -TRANSFER_INTERVAL_S
         self.match_index: Callable[[str], int] = lambda peer: 0  # Returns a follower's match index.
 
-    def on_refused(self, event: Refused) -> str | None:
+    def on_refused(self, event: RefusedByPeer) -> str | None:
         """Handle a peer's rejection. Return a reason if this node must stop."""
         folder = self._network.folder(self._config.node_id)
         is_expected = self._member_tracker.expects_own_folder(folder, joins=self._config.join)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from cluster.consensus.public_types import MembershipError, ProposalCallback, ProposalOutcome
 from cluster.consensus.pysyncobj_patches import now
-from cluster.consensus.raft_protocol import Core
+from cluster.consensus.raft_protocol import RaftCore
 
 from .member_list import MemberList
 
@@ -18,7 +18,7 @@ RETRY_S = 0.01
 
 
 async def change_members(
-    core: Core,
+    core: RaftCore,
     wake: Callable[[], None],
     start_change: Callable[[ProposalCallback], None],
     timeout_ms: int,

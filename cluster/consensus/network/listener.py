@@ -14,7 +14,7 @@ import logging
 import socket
 from collections.abc import Callable
 
-from cluster.consensus.counters import Counters
+from cluster.consensus.counters import RaftCounters
 from cluster.consensus.public_types import ConsensusStartError
 
 logger = logging.getLogger("quorate.consensus.listener")
@@ -46,11 +46,11 @@ def is_loopback(host: str) -> bool:
     return (getattr(address, "ipv4_mapped", None) or address).is_loopback
 
 
-class Listener:
+class RaftListener:
     """Binds the Raft port and accepts connections. Unless `protected` (by a secret or TLS), it
     binds only to loopback addresses."""
 
-    def __init__(self, address: str, counters: Counters, *, protected: bool) -> None:
+    def __init__(self, address: str, counters: RaftCounters, *, protected: bool) -> None:
         self._address = address
         self._counters = counters
         self._protected = protected

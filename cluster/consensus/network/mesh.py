@@ -18,16 +18,16 @@ from typing import Generic, Protocol, TypeVar
 
 import msgspec
 
-from cluster.consensus.counters import Counters
+from cluster.consensus.counters import RaftCounters
 from cluster.consensus.members.refused_connection_messages import REPORTED_REASONS, log_refusal
 from cluster.consensus.public_types import ConsensusConfig
-from cluster.consensus.pysyncobj_patches import now, token, uniform
+from cluster.consensus.pysyncobj_patches import now, random_bytes, uniform
 
-from .listener import Listener, split_address
-from .message_format import EMPTY, PROTOCOL, Blob, Hello, Message, Part, Ping
-from .peer_connection import Link, LinkState
+from .listener import RaftListener, split_address
+from .message_format import EMPTY_BLOB, PROTOCOL_VERSION, Blob, BytesLike, Hello, Ping, RaftMessage
+from .peer_connection import LinkState, PeerLink
 from .resolver import Resolver
-from .tls import Certificates, reason_of
+from .tls import TlsContexts, tls_failure_reason
 
 PENDING_MAX = 64
 
@@ -111,29 +111,29 @@ class Disconnected(msgspec.Struct, frozen=True):
     epoch: int
 
 
-class Received(msgspec.Struct, frozen=True):
+class MessageReceived(msgspec.Struct, frozen=True):
     peer: str
     epoch: int
-    message: Message
-    blob: Part
+    message: RaftMessage
+    blob: BytesLike
 
 
-class Refused(msgspec.Struct, frozen=True):
+class RefusedByPeer(msgspec.Struct, frozen=True):
     """The peer closed the connection on purpose and said why."""
 
     peer: str
     reason: str
 
 
-Event = Connected | Disconnected | Received | Refused
+NetworkEvent = Connected | Disconnected | MessageReceived | RefusedByPeer
 
 
-class Network(Protocol):
-    """The network interface that `Core` uses. Simulations implement it too."""
+class RaftNetwork(Protocol):
+    """The network interface that `RaftCore` uses. Simulations implement it too."""
 
-    inbox: deque[Event]
+    inbox: deque[NetworkEvent]
 
-    def send(self, peer: str, message: Message, blob: Blob = EMPTY) -> bool: ...
+    def send(self, peer: str, message: RaftMessage, blob: Blob = EMPTY_BLOB) -> bool: ...
     def epoch(self, peer: str) -> int: ...
     def writable(self, peer: str) -> bool: ...
     def is_receiving(self, peer: str) -> bool: ...
@@ -160,7 +160,7 @@ class Mesh:
         self,
         config: ConsensusConfig,
         key: bytes,
-        counters: Counters,
+        counters: RaftCounters,
         wake: Callable[[], None],
     ) -> None:
         self._config = config
@@ -169,14 +169,14 @@ class Mesh:
         self._folder_id = ""
         self._incarnation = ""
         self._dial_tasks: dict[str, asyncio.Task[None] | None] = {}
-        self._boot_id = token(BOOT_ID_BYTES)
-        self._links: dict[str, Link] = {}
-        self._dialing: set[Link] = set()
-        self._pending: PendingConnections[Link] = PendingConnections()
+        self._boot_id = random_bytes(BOOT_ID_BYTES)
+        self._links: dict[str, PeerLink] = {}
+        self._dialing: set[PeerLink] = set()
+        self._pending: PendingConnections[PeerLink] = PendingConnections()
         self._last_epoch = 0
         self._metas: dict[str, dict[str, str]] = {}
         protected = config.cluster_secret is not None or config.tls is not None
-        self._listener = Listener(config.listen, counters, protected=protected)
+        self._listener = RaftListener(config.listen, counters, protected=protected)
         self._resolver = Resolver()
         self._accept_tasks: set[asyncio.Task[None]] = set()
         self._tasks: list[asyncio.Task[None]] = []
@@ -186,14 +186,14 @@ class Mesh:
         self.reason_to_refuse: Callable[[str, str, str | None], str] = (
             lambda node_id, folder_id, incarnation: ""
         )
-        self.note: Callable[[Received], bool] = lambda event: False
+        self.note: Callable[[MessageReceived], bool] = lambda event: False
         self.arrived = wake
-        self.certificates: Certificates | None = None
+        self.certificates: TlsContexts | None = None
         self.node_id = config.node_id
         self.counters = counters
         self.wake = wake
         self.clock = now
-        self.inbox: deque[Event] = deque()
+        self.inbox: deque[NetworkEvent] = deque()
 
     # Lifecycle -----------------------------------------------------------------------------
 
@@ -201,7 +201,7 @@ class Mesh:
         """Takes the port without accepting yet; ConsensusStartError says what is wrong."""
         config = self._config
         if config.tls is not None:
-            self.certificates = Certificates(config.tls, config.node_id)
+            self.certificates = TlsContexts(config.tls, config.node_id)
         self._listener.bind()
 
     def release(self) -> None:
@@ -296,7 +296,7 @@ class Mesh:
                     asyncio.create_task(self._redial_loop(peer)) if self._started else None
                 )
 
-    def send(self, peer: str, message: Message, blob: Blob = EMPTY) -> bool:
+    def send(self, peer: str, message: RaftMessage, blob: Blob = EMPTY_BLOB) -> bool:
         link = self._links.get(peer)
         return link is not None and link.send(message, blob)
 
@@ -332,7 +332,7 @@ class Mesh:
     def hello(self) -> Hello:
         config = self._config
         return Hello(
-            PROTOCOL,
+            PROTOCOL_VERSION,
             self._cluster_id,
             config.node_id,
             self._folder_id,
@@ -341,12 +341,12 @@ class Mesh:
             self._incarnation,
         )
 
-    def rejection_reason(self, link: Link) -> str:
+    def rejection_reason(self, link: PeerLink) -> str:
         """Return the reason to reject a new link, or "". This checks the peer's identity first, and
         then chooses between duplicate links."""
         hello = link.hello
         assert hello is not None
-        if hello.protocol != PROTOCOL:
+        if hello.protocol != PROTOCOL_VERSION:
             return "other_protocol"
         if not self._cluster_id:
             return self._learn_cluster_id(hello)
@@ -380,13 +380,13 @@ class Mesh:
             self._cluster_id_future.set_result(hello.cluster_id)
         return "introduction"
 
-    def on_refused(self, link: Link, reason: str) -> None:
-        """Queue a `Refused` event for a peer that rejected this connection."""
+    def on_refused(self, link: PeerLink, reason: str) -> None:
+        """Queue a `RefusedByPeer` event for a peer that rejected this connection."""
         if reason in REPORTED_REASONS:
-            self.inbox.append(Refused(link.dialed_peer or link.peer, reason))
+            self.inbox.append(RefusedByPeer(link.dialed_peer or link.peer, reason))
             self.wake()
 
-    def link_up(self, link: Link) -> None:
+    def link_up(self, link: PeerLink) -> None:
         current = self._links.get(link.peer)
         if current is not None:
             current.close("replaced_link")
@@ -402,7 +402,7 @@ class Mesh:
         link.announce_incarnation(self._incarnation)
         self.wake()
 
-    def link_down(self, link: Link, reason: str, *, was_up: bool) -> None:
+    def link_down(self, link: PeerLink, reason: str, *, was_up: bool) -> None:
         self._forget(link)
         if was_up and self._links.get(link.peer) is link:
             del self._links[link.peer]
@@ -414,13 +414,13 @@ class Mesh:
             if link.dialed_peer is not None:
                 self.counters.refusals[link.dialed_peer] = reason
 
-    def _forget(self, link: Link) -> None:
+    def _forget(self, link: PeerLink) -> None:
         self._dialing.discard(link)
         self._pending.remove(link)
 
-    def receive(self, link: Link, message: Message, blob: Part) -> None:
+    def receive(self, link: PeerLink, message: RaftMessage, blob: BytesLike) -> None:
         if not isinstance(message, Ping):
-            event = Received(link.peer, link.epoch, message, blob)
+            event = MessageReceived(link.peer, link.epoch, message, blob)
             if self.inbox or not self.note(event):
                 self.inbox.append(event)
 
@@ -444,18 +444,18 @@ class Mesh:
             await asyncio.sleep(uniform(delay / 2, delay))
             delay = min(REDIAL_MAX_S, delay * 1.5)
 
-    async def _dial(self, peer: str) -> Link | None:
+    async def _dial(self, peer: str) -> PeerLink | None:
         host, port = split_address(peer)
         with contextlib.suppress(OSError, TimeoutError):
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
                 addresses = await self._resolver.addresses(host)
             for address in addresses:
-                link = Link(self, self._key, peer)
+                link = PeerLink(self, self._key, peer)
                 if await self._connect(link, address, port):
                     return link
         return None
 
-    async def _connect(self, link: Link, address: str, port: int) -> bool:
+    async def _connect(self, link: PeerLink, address: str, port: int) -> bool:
         loop = asyncio.get_running_loop()
         tls = self.certificates.client if self.certificates is not None else None
         self._dialing.add(link)
@@ -465,7 +465,7 @@ class Mesh:
                     lambda: link, address, port, ssl=tls, server_hostname="" if tls else None
                 )
         except ssl.SSLError as error:
-            link.close(reason_of(error))
+            link.close(tls_failure_reason(error))
         except (ConnectionResetError, ConnectionAbortedError):
             link.close("hung_up")  # A TLS listener resets the connection without a reason.
         except (OSError, TimeoutError):
@@ -476,7 +476,7 @@ class Mesh:
 
     def _on_accept(self, accepted: socket.socket, address: str) -> None:
         """Register an accepted socket as pending at once, as the TLS handshake can take seconds."""
-        link = Link(self, self._key, None)
+        link = PeerLink(self, self._key, None)
         link.source = address
         evicted = self._pending.add(link, source_of(address))
         if evicted is not None:
@@ -487,13 +487,13 @@ class Mesh:
         self._accept_tasks.add(task)
         task.add_done_callback(self._accept_tasks.discard)
 
-    async def _open_accepted(self, link: Link, accepted: socket.socket) -> None:
+    async def _open_accepted(self, link: PeerLink, accepted: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         tls = self.certificates.server if self.certificates is not None else None
         try:
             await loop.connect_accepted_socket(lambda: link, accepted, ssl=tls)
         except OSError as error:
-            link.close(reason_of(error))
+            link.close(tls_failure_reason(error))
         finally:
             if link.state is LinkState.CLOSED:
                 accepted.close()

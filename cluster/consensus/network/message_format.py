@@ -14,11 +14,11 @@ from typing import Annotated
 
 import msgspec
 
-from cluster.consensus.log.recovery import Entry
-from cluster.consensus.members.regions_and_generations import Founding
+from cluster.consensus.log.recovery import RaftEntry
+from cluster.consensus.members.regions_and_generations import FailoverRecord
 from cluster.fast_zlib import crc32
 
-PROTOCOL = 2
+PROTOCOL_VERSION = 2
 FRAME = struct.Struct("<IIII")  # head length, blob length, crc of head, crc of blob
 FRAME_HEAD_BYTES = FRAME.size
 CRC_COVERED_FIELDS = struct.Struct(
@@ -29,7 +29,7 @@ HEAD_BYTES_MAX = 64 << 10
 NUMBER_MAX = 1 << 62  # far beyond any log, far below where files and formats overflow
 Natural = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 ENTRY_HEAD = struct.Struct("<QI")  # term, length
-Part = bytes | memoryview  # Received bytes, possibly a view that avoids a copy.
+BytesLike = bytes | memoryview  # Received bytes, possibly a view that avoids a copy.
 
 
 class Hello(msgspec.Struct, tag=1, array_like=True, frozen=True):
@@ -156,35 +156,35 @@ class ReadPong(msgspec.Struct, tag=14, array_like=True, frozen=True):
     seq: Natural
 
 
-class ReadAsk(msgspec.Struct, tag=15, array_like=True, frozen=True):
+class ReadIndexRequest(msgspec.Struct, tag=15, array_like=True, frozen=True):
     """A follower asks its leader for an index to read at."""
 
     seq: Natural
 
 
-class ReadAnswer(msgspec.Struct, tag=16, array_like=True, frozen=True):
-    """The read index, which covers everything committed before the `ReadAsk`. An index of 0 means
-    that the sender is not the leader."""
+class ReadIndexReply(msgspec.Struct, tag=16, array_like=True, frozen=True):
+    """The read index, which covers everything committed before the `ReadIndexRequest`. An index of
+    0 means that the sender is not the leader."""
 
     seq: Natural
     index: Natural
 
 
-class Refusal(msgspec.Struct, tag=20, array_like=True, frozen=True):
+class RefusalFrame(msgspec.Struct, tag=20, array_like=True, frozen=True):
     """Last frame before a connection is closed on purpose; `reason` is a counter name."""
 
     reason: str
 
 
 # The following messages cross generations, so none has a field named `term`: see
-# `regions_and_generations.py`. They are sent only in a cluster with a `Layout`, whose members all
-# understand them.
+# `regions_and_generations.py`. They are sent only in a cluster with a `RegionLayout`, whose members
+# all understand them.
 
 
-class Survey(msgspec.Struct, tag=40, array_like=True, frozen=True):
-    """Asks a member for its log position and its readiness for a failover (`SurveyReply`). With
-    `lease_ms`, the leader also asks for the standby lease. `stamp_ms` is the sender's monotonic
-    time.
+class MemberStatusRequest(msgspec.Struct, tag=40, array_like=True, frozen=True):
+    """Asks a member for its log position and its readiness for a failover (`MemberStatusReply`).
+    With `lease_ms`, the leader also asks for the standby lease. `stamp_ms` is the sender's
+    monotonic time.
     """
 
     stamp_ms: int
@@ -192,15 +192,15 @@ class Survey(msgspec.Struct, tag=40, array_like=True, frozen=True):
     lease_ms: Natural
 
 
-class SurveyReply(msgspec.Struct, tag=41, array_like=True, frozen=True):
-    """A member's log position and readiness for a failover, in reply to a `Survey`.
+class MemberStatusReply(msgspec.Struct, tag=41, array_like=True, frozen=True):
+    """A member's log position and readiness for a failover, in reply to a `MemberStatusRequest`.
 
     `generation` is that of its configuration, and `silent_ms` is the time since it heard a leader.
     While it `must_wait`, it votes for no failover. `successor` is the region that may fail over,
     according to its configuration.
     """
 
-    survey: Survey
+    survey: MemberStatusRequest
     grants: bool
     own_term: Natural
     generation: Natural
@@ -213,7 +213,7 @@ class SurveyReply(msgspec.Struct, tag=41, array_like=True, frozen=True):
     successor: str = ""
 
 
-class FoundNow(msgspec.Struct, tag=42, array_like=True, frozen=True):
+class StartFailover(msgspec.Struct, tag=42, array_like=True, frozen=True):
     """Tells a member to start the failover election that makes the members of `region` the voters
     of a new generation. The operator `by` asked for that at the wall-clock time `at_ms`.
     """
@@ -224,25 +224,25 @@ class FoundNow(msgspec.Struct, tag=42, array_like=True, frozen=True):
     by: str = ""
 
 
-class FoundingAsk(msgspec.Struct, tag=43, array_like=True, frozen=True):
+class FailoverVoteRequest(msgspec.Struct, tag=43, array_like=True, frozen=True):
     """Requests a vote in a failover election. The last of `foundings` is the proposed failover."""
 
-    foundings: tuple[Founding, ...]
+    foundings: tuple[FailoverRecord, ...]
 
 
-class FoundingVote(msgspec.Struct, tag=44, array_like=True, frozen=True):
+class FailoverVoteReply(msgspec.Struct, tag=44, array_like=True, frozen=True):
     voted_in: Natural
 
 
-class Founded(msgspec.Struct, tag=45, array_like=True, frozen=True):
+class FailoverNotice(msgspec.Struct, tag=45, array_like=True, frozen=True):
     """Announces the cluster's committed failovers, oldest first."""
 
-    foundings: tuple[Founding, ...]
+    foundings: tuple[FailoverRecord, ...]
 
 
-Message = (
+RaftMessage = (
     Hello
-    | Refusal
+    | RefusalFrame
     | Ping
     | Append
     | AppendReply
@@ -257,18 +257,18 @@ Message = (
     | NoSpace
     | ReadPing
     | ReadPong
-    | ReadAsk
-    | ReadAnswer
-    | Survey
-    | SurveyReply
-    | FoundNow
-    | FoundingAsk
-    | FoundingVote
-    | Founded
+    | ReadIndexRequest
+    | ReadIndexReply
+    | MemberStatusRequest
+    | MemberStatusReply
+    | StartFailover
+    | FailoverVoteRequest
+    | FailoverVoteReply
+    | FailoverNotice
 )
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder[Message](Message).decode
+_decode = msgspec.msgpack.Decoder[RaftMessage](RaftMessage).decode
 
 
 @dataclass(frozen=True)
@@ -289,7 +289,7 @@ class Blob:
         return Blob(parts, sum(map(len, parts)), crc)
 
 
-EMPTY = Blob((), 0, 0)
+EMPTY_BLOB = Blob((), 0, 0)
 
 
 class FrameError(Exception):
@@ -300,10 +300,10 @@ class FrameError(Exception):
         self.reason = reason
 
 
-_latest: tuple[Message, int, bytes] = (Ping(), -1, b"")
+_latest: tuple[RaftMessage, int, bytes] = (Ping(), -1, b"")
 
 
-def encode_frame(message: Message, blob: Blob = EMPTY) -> bytes:
+def encode_frame(message: RaftMessage, blob: Blob = EMPTY_BLOB) -> bytes:
     """Encode a frame's header and message; the caller writes `blob.parts` after it. The last result
     is cached, so a message for several peers is encoded once."""
     global _latest
@@ -328,10 +328,10 @@ class FrameDecoder:
         self._missing_bytes = 0  # How many more bytes that frame is known to need.
         self.bytes_max = bytes_max
 
-    def feed(self, data: bytes) -> list[tuple[Message, Part]]:
+    def feed(self, data: bytes) -> list[tuple[RaftMessage, BytesLike]]:
         return list(self.frames(data))
 
-    def frames(self, data: bytes) -> Iterator[tuple[Message, Part]]:
+    def frames(self, data: bytes) -> Iterator[tuple[RaftMessage, BytesLike]]:
         """Yield frames lazily, because handling one may change `bytes_max` for the next."""
         if self._parts:
             self._parts.append(data)
@@ -371,7 +371,7 @@ class FrameDecoder:
         return bool(self._parts)
 
 
-def encode_entries(entries: list[Entry]) -> Blob:
+def encode_entries(entries: list[RaftEntry]) -> Blob:
     """Encode entries without copying commands. Indexes follow from the append's `prev_index`."""
     parts: list[bytes] = []
     for command, _, term in entries:
@@ -380,9 +380,9 @@ def encode_entries(entries: list[Entry]) -> Blob:
     return Blob.of(tuple(parts))
 
 
-def decode_entries(blob: Part, count: int, first_index: int) -> list[Entry]:
+def decode_entries(blob: BytesLike, count: int, first_index: int) -> list[RaftEntry]:
     """Decode an append's entries. Raises FrameError unless there are exactly `count`."""
-    entries: list[Entry] = []
+    entries: list[RaftEntry] = []
     offset = 0
     for index in range(first_index, first_index + count):
         if offset + ENTRY_HEAD.size > len(blob):

@@ -20,18 +20,18 @@ import msgspec
 from cluster.consensus.members.refused_connection_messages import REPORTED_REASONS
 
 from .message_format import (
-    EMPTY,
+    EMPTY_BLOB,
     FRAME_BYTES_MAX,
     HEAD_BYTES_MAX,
     Blob,
     FrameDecoder,
     FrameError,
     Hello,
-    Message,
-    Refusal,
+    RaftMessage,
+    RefusalFrame,
     encode_frame,
 )
-from .tls import node_ids, reason_of
+from .tls import certificate_node_ids, tls_failure_reason
 
 if TYPE_CHECKING:
     from .mesh import Mesh
@@ -53,7 +53,7 @@ class LinkState(enum.Enum):
     CLOSED = 4
 
 
-class Link(asyncio.Protocol):
+class PeerLink(asyncio.Protocol):
     """A dialed or accepted peer connection. `peer` is set once its `Hello` has arrived."""
 
     def __init__(self, mesh: Mesh, key: bytes, dialed_peer: str | None) -> None:
@@ -97,7 +97,7 @@ class Link(asyncio.Protocol):
             return
         self._transport.set_write_buffer_limits(high=WRITE_HIGH_BYTES)
         if self._mesh.certificates is not None:
-            self.certificate_ids = node_ids(transport.get_extra_info("peercert"))
+            self.certificate_ids = certificate_node_ids(transport.get_extra_info("peercert"))
             if self.dialed_peer is not None and self.dialed_peer not in self.certificate_ids:
                 self.close("wrong_certificate")
                 return
@@ -153,7 +153,7 @@ class Link(asyncio.Protocol):
     def _handle_frames(self, data: bytes) -> None:
         mesh = self._mesh
         for message, blob in self._decoder.frames(data):
-            if self.state is not LinkState.UP or isinstance(message, (Hello, Refusal)):
+            if self.state is not LinkState.UP or isinstance(message, (Hello, RefusalFrame)):
                 self._handle_control_message(message)
             else:
                 mesh.counters.frames_in += 1
@@ -165,8 +165,8 @@ class Link(asyncio.Protocol):
         else:  # More data follows at once. Handling each read here would starve other callbacks.
             mesh.wake()
 
-    def _handle_control_message(self, message: Message) -> None:
-        if isinstance(message, Refusal):
+    def _handle_control_message(self, message: RaftMessage) -> None:
+        if isinstance(message, RefusalFrame):
             self._mesh.on_refused(self, message.reason)
             raise HandshakeError("refused_by_peer")
         if self.state is LinkState.HELLO:
@@ -174,7 +174,7 @@ class Link(asyncio.Protocol):
         elif isinstance(message, Hello):
             self._handle_repeated_hello(message)
 
-    def _handle_hello(self, message: Message) -> None:
+    def _handle_hello(self, message: RaftMessage) -> None:
         if not isinstance(message, Hello):
             raise HandshakeError("no_hello")
         self.hello = message
@@ -215,13 +215,13 @@ class Link(asyncio.Protocol):
         if reason in ("introduction", "other_cluster") and self.dialed_peer is None:
             self.send(self._mesh.hello())
         elif reason in REPORTED_REASONS:
-            self.send(Refusal(reason))
+            self.send(RefusalFrame(reason))
         transport, self._transport = self._transport, None
         self._finish(reason)
         if transport is not None:
             transport.close()  # unlike abort(), lets the last frame out
 
-    def send(self, message: Message, blob: Blob = EMPTY) -> bool:
+    def send(self, message: RaftMessage, blob: Blob = EMPTY_BLOB) -> bool:
         """Send a message. Return False if the link is closed, or is closed now because of
         overflow."""
         transport = self._transport
@@ -257,7 +257,7 @@ class Link(asyncio.Protocol):
         if exc is not None and self.state is LinkState.UP:
             logger.info("the Raft connection is lost: the link with %s broke: %r", self.peer, exc)
         if isinstance(exc, ssl.SSLError):
-            self._finish(reason_of(exc))
+            self._finish(tls_failure_reason(exc))
         elif self.state is LinkState.UP:
             self._finish("")
         else:

@@ -41,7 +41,7 @@ def node_uri(node_id: str) -> str:
     return NODE_URI + quote(node_id, safe=":")
 
 
-def node_ids(certificate: Mapping[str, Any] | None) -> frozenset[str]:
+def certificate_node_ids(certificate: Mapping[str, Any] | None) -> frozenset[str]:
     """Return the node ids in a certificate that the ssl module has verified."""
     names = (certificate or {}).get("subjectAltName", ())
     return frozenset(
@@ -51,7 +51,7 @@ def node_ids(certificate: Mapping[str, Any] | None) -> frozenset[str]:
     )
 
 
-def reason_of(error: BaseException) -> str:
+def tls_failure_reason(error: BaseException) -> str:
     """Return the counter name for a failed TLS handshake."""
     text = str(error)
     if isinstance(error, ssl.SSLError):
@@ -61,10 +61,10 @@ def reason_of(error: BaseException) -> str:
 
 def check_tls(files: TlsFiles, node_id: str) -> None:
     """Validate the TLS files without side effects. Raises ConsensusStartError."""
-    Certificates(files, node_id)
+    TlsContexts(files, node_id)
 
 
-def read_stamps(
+def read_file_stamps(
     files: Iterable[tuple[str, Path | str]], error_type: type[Exception]
 ) -> tuple[tuple[int, int, int], ...]:
     """Return (inode, size, mtime) of each (setting name, path), to detect replaced files."""
@@ -81,7 +81,7 @@ def read_stamps(
     return tuple(stamps)
 
 
-class Certificates:
+class TlsContexts:
     """This node's server and client TLS contexts, which are validated together before use."""
 
     def __init__(self, files: TlsFiles, node_id: str) -> None:
@@ -106,7 +106,7 @@ class Certificates:
         """Reload changed files and return True. Invalid files are logged once, and the old ones
         stay."""
         try:
-            if read_stamps(self._files_by_setting(), ConsensusStartError) == self._stamps:
+            if read_file_stamps(self._files_by_setting(), ConsensusStartError) == self._stamps:
                 return False
             self._load()
         except ConsensusStartError as error:
@@ -143,12 +143,12 @@ class Certificates:
         return True
 
     def _load(self) -> None:
-        self._stamps = read_stamps(self._files_by_setting(), ConsensusStartError)
+        self._stamps = read_file_stamps(self._files_by_setting(), ConsensusStartError)
         server = self._context(ssl.PROTOCOL_TLS_SERVER)
         client = self._context(ssl.PROTOCOL_TLS_CLIENT)
         certificate = self._handshake_with_self(server, client)
-        if self._node_id not in node_ids(certificate):
-            certificate_ids = ", ".join(sorted(node_ids(certificate))) or "no node"
+        if self._node_id not in certificate_node_ids(certificate):
+            certificate_ids = ", ".join(sorted(certificate_node_ids(certificate))) or "no node"
             raise ConsensusStartError(
                 f"raft_tls_cert = '{self._files.cert}' is for {certificate_ids}, this node is "
                 f"{self._node_id}; issue one with: quorate tls cert --node {self._node_id}"
@@ -225,7 +225,7 @@ class Certificates:
                     waiting.remove(side)
         except ssl.SSLError as error:
             fix = "issue a new one with: quorate tls cert"
-            if reason_of(error) == "tls_other_authority":
+            if tls_failure_reason(error) == "tls_other_authority":
                 fix = f"it must be signed by raft_tls_ca = '{self._files.ca}'; {fix}"
             raise ConsensusStartError(
                 f"raft_tls_cert = '{self._files.cert}' would be refused by the other nodes: "

@@ -1,8 +1,8 @@
 """Clusters in several regions: standby lag, switchover, the lease, failover and fencing.
 
-A standby is a set of learners in another region. `Regions` connects the parts:
+A standby is a set of learners in another region. `RegionCoordinator` connects the parts:
 
-* `region_coordinator.Lag` measures how far each member is behind the leader.
+* `region_coordinator.LagTracker` measures how far each member is behind the leader.
 * `switchover_decisions` records the members' regions, moves the votes to another region (a
   switchover), and keeps the leader in the preferred region. It makes only ordinary, safe Raft
   changes.
@@ -18,5 +18,5 @@ Invariants:
 * Only one region, the successor, fails over without force. If two regions fail over, both
   acknowledge writes until they meet, even under a lease. Exactly one of them is then fenced.
 * A node whose log has entries that the newest generation lacks never joins that generation.
-* A cluster without regions sends none of these messages, and writes no `Layout`.
+* A cluster without regions sends none of these messages, and writes no `RegionLayout`.
 """

@@ -16,14 +16,18 @@ from typing import NamedTuple
 from cluster.consensus.members.regions_and_generations import (
     NO_LAYOUT,
     TERMS_PER_GENERATION,
-    Founding,
+    FailoverRecord,
     generation_of,
 )
-from cluster.consensus.network.message_format import FoundNow, Survey, SurveyReply
+from cluster.consensus.network.message_format import (
+    MemberStatusReply,
+    MemberStatusRequest,
+    StartFailover,
+)
 from cluster.consensus.public_types import MembershipError
 from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.pysyncobj_safety_guards import majority
-from cluster.consensus.raft_protocol import Core
+from cluster.consensus.raft_protocol import RaftCore
 
 POLL_S = 0.02
 SURVEY_TIMEOUT_S = 1.0
@@ -33,20 +37,20 @@ RECENT_CONTACT_MS = 1_000
 ELECTION_TIMEOUT_S = 4.0
 ELECTION_ATTEMPTS_MAX = 4
 
-Replies = dict[str, SurveyReply]
+Replies = dict[str, MemberStatusReply]
 
 
 class FailoverResult(NamedTuple):
     """A finished failover. `silent_s` is the time since the standby last heard the old leader.
     `absent` are the new voters to which this node is not connected."""
 
-    founding: Founding
+    founding: FailoverRecord
     silent_s: float
     absent: tuple[str, ...]
 
 
 async def fail_over(
-    core: Core,
+    core: RaftCore,
     region: str,
     *,
     ignore_obstacles: bool,
@@ -87,7 +91,7 @@ async def fail_over(
         if replies and not attempt:
             contact_at = now() - min(reply.silent_ms for reply in replies.values()) / 1000
         if replies:
-            order = FoundNow(_next_term(replies), region, at_ms + _ms_since(began_at), by)
+            order = StartFailover(_next_term(replies), region, at_ms + _ms_since(began_at), by)
             _trigger_election(core, order, replies, by_commit=attempt % 2 == 1)
         if await _until(is_done, ELECTION_TIMEOUT_S):
             break
@@ -101,7 +105,7 @@ def _ms_since(at: float) -> int:
     return round((now() - at) * 1000)
 
 
-def _applied_foundings(core: Core) -> tuple[Founding, ...]:
+def _applied_foundings(core: RaftCore) -> tuple[FailoverRecord, ...]:
     return (core.member_tracker.at(core.engine.applied_index).layout or NO_LAYOUT).foundings
 
 
@@ -114,7 +118,7 @@ def _unfinished_error(reason: str) -> MembershipError:
 
 
 async def _until_safe(
-    core: Core, region: str, is_done: Callable[[], bool], *, ignore_obstacles: bool
+    core: RaftCore, region: str, is_done: Callable[[], bool], *, ignore_obstacles: bool
 ) -> Replies:
     """Wait until a founding may start, and return the replies of the region's members. The result
     is empty if a founding has succeeded in the meantime."""
@@ -144,7 +148,7 @@ async def _until_safe(
         await asyncio.sleep(AGAIN_S)
 
 
-async def _survey(core: Core) -> Replies:
+async def _survey(core: RaftCore) -> Replies:
     """Return the replies of all members that answer in time, including this node."""
     regions = core.regions
     stamp_ms = regions.survey()
@@ -156,10 +160,12 @@ async def _survey(core: Core) -> Replies:
         lambda: set(filter(core.network.epoch, core.member_tracker.others)) <= {*fresh()},
         SURVEY_TIMEOUT_S,
     )
-    return fresh() | {core.config.node_id: regions.survey_reply(Survey(stamp_ms, 0, 0))}
+    return fresh() | {
+        core.config.node_id: regions.survey_reply(MemberStatusRequest(stamp_ms, 0, 0))
+    }
 
 
-def _refusal(core: Core, region: str, replies: Replies, region_replies: Replies) -> str:
+def _refusal(core: RaftCore, region: str, replies: Replies, region_replies: Replies) -> str:
     """Return why a failover would be unsafe, or ""."""
     founders, current = core.regions.layout.members_in(region), core.member_tracker.current
     quorum = majority(len(founders))
@@ -226,7 +232,7 @@ def _next_term(region_replies: Replies) -> int:
 
 
 def _trigger_election(
-    core: Core, order: FoundNow, region_replies: Replies, *, by_commit: bool
+    core: RaftCore, order: StartFailover, region_replies: Replies, *, by_commit: bool
 ) -> None:
     """Tell the member with the most complete log to start the failover election.
 

@@ -27,7 +27,7 @@ SILENCE_MIN_S = 2.0  # Without a lease, a member still waits long enough for an 
 NO_LEASE = "the standby lease has expired"
 
 
-class Lease(RaftComponent):
+class StandbyLease(RaftComponent):
     """The standby lease, which stops the old primary before a failover. The leader collects grants,
     and the other members give them. `period_ms` is 0 if the cluster has no lease.
     """

@@ -17,14 +17,24 @@ from collections.abc import Callable
 from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.members.member_list import MemberList, after_failover, config_entry
-from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Founding, generation_of
-from cluster.consensus.network.message_format import FoundingAsk, FoundingVote, FoundNow
+from cluster.consensus.members.regions_and_generations import (
+    NO_LAYOUT,
+    FailoverRecord,
+    generation_of,
+)
+from cluster.consensus.network.message_format import (
+    FailoverVoteReply,
+    FailoverVoteRequest,
+    StartFailover,
+)
 from cluster.consensus.pysyncobj_safety_guards import majority
 
 logger = logging.getLogger("quorate.consensus.founding")
 
 
-def foundings_after(members: MemberList, foundings: tuple[Founding, ...]) -> list[Founding]:
+def failovers_after(
+    members: MemberList, foundings: tuple[FailoverRecord, ...]
+) -> list[FailoverRecord]:
     """Return the failovers in `foundings` that are newer than those in the configuration
     `members`."""
     known_foundings = (members.layout or NO_LAYOUT).foundings
@@ -33,7 +43,7 @@ def foundings_after(members: MemberList, foundings: tuple[Founding, ...]) -> lis
     ]
 
 
-def would_lose_entries(journal: Journal, commit: int, founding: Founding) -> bool:
+def would_lose_entries(journal: Journal, commit: int, founding: FailoverRecord) -> bool:
     """Return whether the failover `founding` would discard entries that this node may have applied.
     After a restart, those can reach beyond `commit`.
     """
@@ -58,7 +68,7 @@ class FailoverElection(RaftComponent):
         self._proposed: MemberList | None = None
         self._votes: set[str] = set()
 
-    def begin(self, order: FoundNow, founders: tuple[str, ...], rank: int) -> None:
+    def begin(self, order: StartFailover, founders: tuple[str, ...], rank: int) -> None:
         """Start a failover election with this node as the candidate, if it may. On success, the new
         configuration appears in the roster.
         """
@@ -75,32 +85,32 @@ class FailoverElection(RaftComponent):
             tail.setdefault(journal.term_at(index) or 0, index)
         tail = tail or {journal.last_term: journal.last_index}
         term_starts = tuple((index, entry_term) for entry_term, index in tail.items())
-        founding = Founding(
+        founding = FailoverRecord(
             term, founders, commit, journal.last_index, term_starts, order.at_ms, order.by, rank
         )
         self._proposed = after_failover(current, founding)
         self._engine.vote_in(term, node_id)
         self._votes = set()
-        vote_request = FoundingAsk((self._proposed.layout or NO_LAYOUT).foundings)
+        vote_request = FailoverVoteRequest((self._proposed.layout or NO_LAYOUT).foundings)
         for peer in founders:
             if peer != node_id:
                 self._send_queue.send_when_durable(peer, vote_request)
-        self.on_vote(node_id, FoundingVote(term))
+        self.on_vote(node_id, FailoverVoteReply(term))
 
     def _may_vote_in(self, term: int) -> bool:
         is_new = generation_of(term) > self._member_tracker.current.generation
         return is_new and term > self._engine.term and self._may_leave()
 
-    def on_vote_request(self, peer: str, message: FoundingAsk) -> None:
+    def on_vote_request(self, peer: str, message: FailoverVoteRequest) -> None:
         """Vote, unless this node has entries that the candidate lacks."""
-        newer_foundings = foundings_after(self._member_tracker.current, message.foundings)
+        newer_foundings = failovers_after(self._member_tracker.current, message.foundings)
         if not newer_foundings or not self._may_vote_in(newer_foundings[-1].term):
             return
         if not would_lose_entries(self._journal, self._engine.commit_index, newer_foundings[0]):
             self._engine.vote_in(newer_foundings[-1].term, peer)
-            self._send_queue.send_when_durable(peer, FoundingVote(newer_foundings[-1].term))
+            self._send_queue.send_when_durable(peer, FailoverVoteReply(newer_foundings[-1].term))
 
-    def on_vote(self, peer: str, message: FoundingVote) -> None:
+    def on_vote(self, peer: str, message: FailoverVoteReply) -> None:
         proposed, engine = self._proposed, self._engine
         if proposed is None:
             return

@@ -6,12 +6,12 @@ hear of the founding as soon as the network allows. A node that is left behind p
 marks its data folder as fenced and stops. Its log is kept for `quorate cluster lost`.
 
 Any other node of an earlier generation, such as a founder that was down or an empty node that
-joins, moves to the new generation. So does a guest (see `Layout`), which may hold the only copy of
-the data with which it is to start another cluster.
+joins, moves to the new generation. So does a guest (see `RegionLayout`), which may hold the only
+copy of the data with which it is to start another cluster.
 
 With force, two regions can found the same generation. A region that was not the successor therefore
-keeps dialling the nodes that it left out. When the rivals meet, both compute the same `precedence`
-from the same two histories, and the lesser one is fenced.
+keeps dialling the nodes that it left out. When the rivals meet, both compute the same
+`failover_precedence` from the same two histories, and the lesser one is fenced.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from collections.abc import Callable
 from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
 from cluster.consensus.members.regions_and_generations import (
     NO_LAYOUT,
-    Founding,
+    FailoverRecord,
     competing_failovers,
-    precedence,
+    failover_precedence,
 )
-from cluster.consensus.network.message_format import Founded
+from cluster.consensus.network.message_format import FailoverNotice
 
-from .new_generation_election import foundings_after, would_lose_entries
+from .new_generation_election import failovers_after, would_lose_entries
 
 logger = logging.getLogger("quorate.consensus.fencing")
 
@@ -44,12 +44,12 @@ FENCED_MESSAGE = (
 )
 
 
-def fenced_text(founding: Founding, folder: object, node_id: str) -> str:
+def fenced_text(founding: FailoverRecord, folder: object, node_id: str) -> str:
     founders = ", ".join(founding.founders)
     return FENCED_MESSAGE.format(founders, founding.generation, founding.cut, folder, node_id)
 
 
-class Fencing(RaftComponent):
+class GenerationFencing(RaftComponent):
     """Announces committed failovers to peers, and stops this node, with `fail(reason)`, if an
     announced failover has excluded it.
     """
@@ -58,38 +58,38 @@ class Fencing(RaftComponent):
         super().__init__(dependencies)
         self._fail = fail
         self._connected: set[str] = set()  # This includes nodes that are no longer members.
-        self._announced: tuple[Founding, ...] = ()
-        self.mark_folder: Callable[[Founding, str], None] = lambda founding, reason: None
+        self._announced: tuple[FailoverRecord, ...] = ()
+        self.mark_folder: Callable[[FailoverRecord, str], None] = lambda founding, reason: None
 
     def peer_connected(self, peer: str) -> None:
         self._connected = {peer, *filter(self._network.epoch, self._connected)}
         if self._announced:
-            self._send_queue.send(peer, Founded(self._announced))
+            self._send_queue.send(peer, FailoverNotice(self._announced))
 
     def announce(self) -> None:
         """Tell all peers about a failover that has been committed since the last call."""
         layout = self._member_tracker.at(self._engine.applied_index).layout or NO_LAYOUT
         if layout.foundings != self._announced:
             self._announced = layout.foundings
-            self._notify_all(Founded(layout.foundings))
+            self._notify_all(FailoverNotice(layout.foundings))
 
-    def _notify_all(self, message: Founded) -> None:
+    def _notify_all(self, message: FailoverNotice) -> None:
         for peer in sorted(self._connected):
             self._send_queue.send(peer, message)
 
-    def on_founded(self, peer: str, message: Founded) -> None:
+    def on_founded(self, peer: str, message: FailoverNotice) -> None:
         node_id, current, engine = self._config.node_id, self._member_tracker.current, self._engine
         history = (current.layout or NO_LAYOUT).foundings
         if rivals := competing_failovers(history, message.foundings):
             own, theirs = rivals
-            if precedence(history, own) < precedence(message.foundings, theirs):
+            if failover_precedence(history, own) < failover_precedence(message.foundings, theirs):
                 self._fence(theirs, message)
             else:
                 logger.warning(
                     COMPETING_FAILOVER_MESSAGE, ", ".join(theirs.founders), theirs.generation
                 )
             return
-        newer_foundings = foundings_after(current, message.foundings)
+        newer_foundings = failovers_after(current, message.foundings)
         if not newer_foundings:
             return
         if node_id in (current.layout or NO_LAYOUT).guests and node_id not in current.voters:
@@ -110,7 +110,7 @@ class Fencing(RaftComponent):
         elif engine.term < newer_foundings[-1].term:
             engine.adopt_term(newer_foundings[-1].term)
 
-    def _fence(self, founding: Founding, announcement: Founded) -> None:
+    def _fence(self, founding: FailoverRecord, announcement: FailoverNotice) -> None:
         reason = fenced_text(founding, self._config.data_dir, self._config.node_id)
         self.mark_folder(founding, reason)
         self._notify_all(announcement)

@@ -1,4 +1,4 @@
-"""`Regions`, the component of `Core` that connects the parts of this package.
+"""`RegionCoordinator`, the component of `RaftCore` that connects the parts of this package.
 
 It also runs surveys. A survey asks every member where its log ends, when it last heard a leader and
 whether anything keeps it from leading. The leader's surveys also renew the lease.
@@ -15,24 +15,24 @@ from msgspec.structs import replace
 from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
 from cluster.consensus.members.change_safety_rules import MembershipChanger
 from cluster.consensus.members.member_list import with_layout
-from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Layout, generation_of
+from cluster.consensus.members.regions_and_generations import NO_LAYOUT, RegionLayout, generation_of
 from cluster.consensus.network.message_format import (
-    Founded,
-    FoundingAsk,
-    FoundingVote,
-    FoundNow,
-    Message,
-    Survey,
-    SurveyReply,
+    FailoverNotice,
+    FailoverVoteReply,
+    FailoverVoteRequest,
+    MemberStatusReply,
+    MemberStatusRequest,
+    RaftMessage,
+    StartFailover,
 )
 from cluster.consensus.public_types import KnowsRegions, MembershipError, ProposalCallback
 from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.replication.election import Election
 from cluster.consensus.replication.replicator import Replicator
 
-from .lease import Lease
+from .lease import StandbyLease
 from .new_generation_election import FailoverElection
-from .old_generation_fencing import Fencing
+from .old_generation_fencing import GenerationFencing
 from .switchover_decisions import REGION, RegionPlacement
 
 SURVEY_EVERY_S = 1.0
@@ -47,12 +47,12 @@ NO_REGIONS = (
 LAG_SAMPLES_MAX = 4096
 
 
-class Regions(RaftComponent):
+class RegionCoordinator(RaftComponent):
     """Coordinates one node's multi-region features: standby lag, switchover, the lease, failover
     and fencing.
 
-    The owner sets `is_layout_allowed`, which says whether all members understand a `Layout`, and
-    `leadership_blocker`, the reason why this node could not do a leader's work.
+    The owner sets `is_layout_allowed`, which says whether all members understand a `RegionLayout`,
+    and `leadership_blocker`, the reason why this node could not do a leader's work.
     """
 
     def __init__(
@@ -69,32 +69,33 @@ class Regions(RaftComponent):
         self._has_region = REGION in dependencies.config.meta
         self.is_layout_allowed: Callable[[], bool] = lambda: False
         self.leadership_blocker = ""
-        self.lag = Lag(dependencies, replicator)
-        self.lease = Lease(dependencies, election)
+        self.lag = LagTracker(dependencies, replicator)
+        self.lease = StandbyLease(dependencies, election)
         self.placement = RegionPlacement(dependencies, membership, replicator)
-        self.fencing = Fencing(dependencies, fail)
+        self.fencing = GenerationFencing(dependencies, fail)
         self.failover_election = FailoverElection(
             dependencies, lambda: bool(self.layout.regions) and not self.lease.wait_s()
         )
-        self.replies: dict[str, SurveyReply] = {}  # The latest of each member.
+        self.replies: dict[str, MemberStatusReply] = {}  # The latest of each member.
         self._last_survey = (0, 0, 0.0)  # term, configuration index, time
         membership.lag_s = self.lag.seconds
-        self.handlers: dict[type[Message], Callable[[str, Any], None]] = {
-            Survey: self._on_survey,
-            SurveyReply: self._on_reply,
-            FoundNow: lambda _, message: self.start_failover_election(message),
-            FoundingAsk: self.failover_election.on_vote_request,
-            FoundingVote: self.failover_election.on_vote,
-            Founded: self.fencing.on_founded,
+        self.handlers: dict[type[RaftMessage], Callable[[str, Any], None]] = {
+            MemberStatusRequest: self._on_survey,
+            MemberStatusReply: self._on_reply,
+            StartFailover: lambda _, message: self.start_failover_election(message),
+            FailoverVoteRequest: self.failover_election.on_vote_request,
+            FailoverVoteReply: self.failover_election.on_vote,
+            FailoverNotice: self.fencing.on_founded,
         }
 
     def attach_machine(self, machine: KnowsRegions) -> None:
-        """Let the state machine decide whether a `Layout` is allowed, and who its guests are."""
+        """Let the state machine decide whether a `RegionLayout` is allowed, and who its guests
+        are."""
         self.is_layout_allowed = machine.allows_regions
         self.placement.named_guests = machine.guests
 
     @property
-    def layout(self) -> Layout:
+    def layout(self) -> RegionLayout:
         return self._member_tracker.current.layout or NO_LAYOUT
 
     @property
@@ -157,7 +158,9 @@ class Regions(RaftComponent):
         by which their `replies` can be recognized.
         """
         engine, stamp_ms = self._engine, int(now() * 1000)
-        message = Survey(stamp_ms, engine.term, self.lease.period_ms if engine.is_leader else 0)
+        message = MemberStatusRequest(
+            stamp_ms, engine.term, self.lease.period_ms if engine.is_leader else 0
+        )
         self.replies = {
             peer: r for peer, r in self.replies.items() if peer in self._member_tracker.others
         }
@@ -165,20 +168,22 @@ class Regions(RaftComponent):
             self._send_queue.send(peer, message)
         return stamp_ms
 
-    def survey_reply(self, survey: Survey, *, grants: bool = False) -> SurveyReply:
+    def survey_reply(
+        self, survey: MemberStatusRequest, *, grants: bool = False
+    ) -> MemberStatusReply:
         """Return this node's own reply to a survey."""
         engine, journal, lease = self._engine, self._journal, self.lease
-        return SurveyReply(
+        return MemberStatusReply(
             survey, grants, engine.term, self._member_tracker.current.generation, journal.last_term,
             journal.last_index, engine.commit_index, int(lease.silent_s() * 1000),
             lease.wait_s() > 0, self.leadership_blocker, self.layout.successor,
         )  # fmt: skip
 
-    def _on_survey(self, peer: str, message: Survey) -> None:
+    def _on_survey(self, peer: str, message: MemberStatusRequest) -> None:
         grants = self.lease.grant(peer, message.own_term, message.lease_ms)
         self._send_queue.send_when_durable(peer, self.survey_reply(message, grants=grants))
 
-    def _on_reply(self, peer: str, message: SurveyReply) -> None:
+    def _on_reply(self, peer: str, message: MemberStatusReply) -> None:
         if peer not in self._member_tracker.others:
             return
         self.replies[peer] = message
@@ -200,7 +205,7 @@ class Regions(RaftComponent):
             else ""
         )
 
-    def start_failover_election(self, message: FoundNow) -> None:
+    def start_failover_election(self, message: StartFailover) -> None:
         layout, region = self.layout, message.region
         if region in layout.names:
             rank = 0 if layout.successor in ("", region) else layout.names.index(region) + 1
@@ -303,11 +308,11 @@ class Regions(RaftComponent):
         is_own = member == self._config.node_id
         return self._journal.durable_index if is_own else self._replicator.match_index(member)
 
-    def _change(self, layout: Layout, callback: ProposalCallback) -> None:
+    def _change(self, layout: RegionLayout, callback: ProposalCallback) -> None:
         self._membership.change(with_layout(self._member_tracker.current, layout), callback)
 
 
-class Lag(RaftComponent):
+class LagTracker(RaftComponent):
     """Measures replication lag: the age of the oldest committed entry that a member lacks.
 
     The leader remembers when its commit index advanced. A new leader does not know when earlier

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
 from cluster.consensus.members.change_safety_rules import RECENT_CONTACT_S, MembershipChanger
 from cluster.consensus.members.member_list import MemberList, with_layout, with_learner, with_voter
-from cluster.consensus.members.regions_and_generations import NO_LAYOUT, Layout
+from cluster.consensus.members.regions_and_generations import NO_LAYOUT, RegionLayout
 from cluster.consensus.public_types import MembershipError
 from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.replication.replicator import Replicator
@@ -30,7 +30,7 @@ TRANSFER_INTERVAL_S = 1.0
 STEADY_S = 10.0
 
 
-def with_successor(layout: Layout, voters: tuple[str, ...]) -> Layout:
+def with_successor(layout: RegionLayout, voters: tuple[str, ...]) -> RegionLayout:
     """Return the layout with the region that may fail over without force.
 
     Regions that are cut off from each other may have different configurations, and must still not
@@ -50,7 +50,7 @@ class RegionPlacement(RaftComponent):
     switchover, and moves leadership to the preferred region.
 
     `meta_of(peer)` returns what a peer said about itself when it connected. `named_guests()`
-    returns the nodes that the state machine wants as guests (see `Layout`).
+    returns the nodes that the state machine wants as guests (see `RegionLayout`).
     """
 
     def __init__(

@@ -9,22 +9,22 @@ import logging
 from collections.abc import Generator
 from contextlib import suppress
 
-from cluster.consensus.counters import Counters
+from cluster.consensus.counters import RaftCounters
 from cluster.consensus.log.journal import NO_OP, Journal
-from cluster.consensus.members.member_list import CONFIG
-from cluster.consensus.public_types import AppliesInSteps, ReplicatedMachine
-from cluster.consensus.pysyncobj_adapter import Engine
+from cluster.consensus.members.member_list import CONFIG_PREFIX
+from cluster.consensus.public_types import AppliesIncrementally, ReplicatedMachine
+from cluster.consensus.pysyncobj_adapter import RaftEngine
 from cluster.consensus.pysyncobj_patches import now
-from cluster.consensus.pysyncobj_safety_guards import Guards
+from cluster.consensus.pysyncobj_safety_guards import SafetyGuards
 
 from .proposals import Proposals
 
 logger = logging.getLogger("quorate.consensus.core")
 
-COMMAND = b"\x00"  # the library's command type 0
+COMMAND_PREFIX = b"\x00"  # the library's command type 0
 SLICE_S = 0.01  # longer work is continued in the next run
 
-Steps = Generator[None, None, object]
+ApplyGenerator = Generator[None, None, object]
 
 
 class Applier:
@@ -33,21 +33,23 @@ class Applier:
     def __init__(
         self,
         machine: ReplicatedMachine,
-        engine: Engine,
+        engine: RaftEngine,
         journal: Journal,
         proposals: Proposals,
-        counters: Counters,
-        guards: Guards,
+        counters: RaftCounters,
+        guards: SafetyGuards,
     ) -> None:
         self._machine = machine
-        self._stepwise_machine = machine if isinstance(machine, AppliesInSteps) else None
+        self._stepwise_machine = machine if isinstance(machine, AppliesIncrementally) else None
         self._engine = engine
         self._journal = journal
         self._proposals = proposals
         self._counters = counters
         self._guards = guards
         self._in_slices = guards.on("apply_slice")
-        self._in_progress: tuple[int, Steps] | None = None  # the entry that is being applied
+        self._in_progress: tuple[int, ApplyGenerator] | None = (
+            None  # the entry that is being applied
+        )
 
     @property
     def is_mid_entry(self) -> bool:
@@ -91,11 +93,11 @@ class Applier:
             if (is_resumed or now() > deadline) and self._in_slices:
                 return
 
-    def _apply_entry(self, command: bytes, index: int) -> Steps:
+    def _apply_entry(self, command: bytes, index: int) -> ApplyGenerator:
         """Apply one entry, skipping no-ops and configurations. An exception from the state machine
         becomes the result and does not stop the log (A11, C1)."""
-        if command[:1] != COMMAND:
-            if command != NO_OP and command[:1] != CONFIG:
+        if command[:1] != COMMAND_PREFIX:
+            if command != NO_OP and command[:1] != CONFIG_PREFIX:
                 self._counters.errors["unknown_command"] += 1
             return None
         self._counters.entries_applied += 1

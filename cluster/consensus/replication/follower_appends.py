@@ -12,25 +12,25 @@ from dataclasses import dataclass
 
 import msgspec
 
-from cluster.consensus.counters import Counters
+from cluster.consensus.counters import RaftCounters
 from cluster.consensus.log.full_disk_handling import DiskSpace
 from cluster.consensus.log.journal import Journal
-from cluster.consensus.log.recovery import Entry
+from cluster.consensus.log.recovery import RaftEntry
 from cluster.consensus.members.current_configuration import MemberTracker
 from cluster.consensus.members.incarnation import is_incarnation_id
 from cluster.consensus.network.message_format import (
     Append,
     AppendReply,
+    BytesLike,
     HigherTerm,
-    Part,
     SnapshotChunk,
     decode_entries,
 )
 from cluster.consensus.public_types import LogDivergedError
-from cluster.consensus.pysyncobj_adapter import Engine
+from cluster.consensus.pysyncobj_adapter import RaftEngine
 from cluster.consensus.pysyncobj_safety_guards import (
     AppendPlan,
-    Guards,
+    SafetyGuards,
     entries_are_valid,
     plan_append,
 )
@@ -45,12 +45,12 @@ logger = logging.getLogger("quorate.consensus.acceptor")
 class AppendHandler:
     """Handles the leader's appends on a follower."""
 
-    engine: Engine
+    engine: RaftEngine
     journal: Journal
     send_queue: SendQueue
     election: Election
-    guards: Guards
-    counters: Counters
+    guards: SafetyGuards
+    counters: RaftCounters
     space: DiskSpace
     member_tracker: MemberTracker
     leader_commit: int = 0  # The highest commit index that this term's leader reported.
@@ -64,7 +64,7 @@ class AppendHandler:
         self._keeps_matching = self.guards.on("a2_keep_matching")
         self._backs_up_by_term = self.guards.on("c7_whole_term")
 
-    def on_append(self, peer: str, message: Append, blob: Part) -> None:
+    def on_append(self, peer: str, message: Append, blob: BytesLike) -> None:
         if self.member_tracker.is_other_incarnation(message.incarnation):
             self.counters.dropped["append_of_other_life"] += 1
             return
@@ -144,7 +144,7 @@ class AppendHandler:
             return False
         return True
 
-    def _plan(self, message: Append, entries: list[Entry]) -> AppendPlan:
+    def _plan(self, message: Append, entries: list[RaftEntry]) -> AppendPlan:
         is_same_incarnation = (
             is_incarnation_id(message.incarnation)
             and message.incarnation == self.member_tracker.log_incarnation
@@ -153,7 +153,7 @@ class AppendHandler:
             return self._plan_from_beginning(message, entries)
         return self._plan_by_terms(message, entries)
 
-    def _plan_from_beginning(self, message: Append, entries: list[Entry]) -> AppendPlan:
+    def _plan_from_beginning(self, message: Append, entries: list[RaftEntry]) -> AppendPlan:
         """Plan an append for a log that has no committed incarnation id.
 
         Two incarnations start from the same state and terms, so different entries can have the
@@ -177,7 +177,7 @@ class AppendHandler:
             engine.applied_index = min(engine.applied_index, plan.prev_index)
         return plan
 
-    def _plan_by_terms(self, message: Append, entries: list[Entry]) -> AppendPlan:
+    def _plan_by_terms(self, message: Append, entries: list[RaftEntry]) -> AppendPlan:
         if self._keeps_matching:
             return plan_append(
                 self.journal,

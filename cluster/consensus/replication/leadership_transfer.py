@@ -13,7 +13,7 @@ from collections.abc import Callable
 from cluster.consensus.network.message_format import TimeoutNow
 from cluster.consensus.public_types import TransferError
 from cluster.consensus.pysyncobj_patches import now
-from cluster.consensus.raft_protocol import Core
+from cluster.consensus.raft_protocol import RaftCore
 
 logger = logging.getLogger("quorate.consensus.transfer")
 
@@ -23,7 +23,7 @@ NEAR_ENTRIES = 256  # Proposals are paused once the target is this close to the 
 
 
 async def transfer_leadership(
-    core: Core, wake: Callable[[], None], target: str | None, timeout_ms: int
+    core: RaftCore, wake: Callable[[], None], target: str | None, timeout_ms: int
 ) -> str:
     """Transfer leadership and return the new leader's id. Raises TransferError.
 
@@ -49,7 +49,7 @@ async def transfer_leadership(
     return core.engine.leader() or target
 
 
-async def transfer_or_step_down(core: Core, wake: Callable[[], None], target: str) -> None:
+async def transfer_or_step_down(core: RaftCore, wake: Callable[[], None], target: str) -> None:
     """Try to transfer leadership to `target`. If that fails and the disk is full, step down."""
     try:
         await transfer_leadership(core, wake, target, TRANSFER_TIMEOUT_MS)
@@ -64,7 +64,7 @@ async def transfer_or_step_down(core: Core, wake: Callable[[], None], target: st
             wake()
 
 
-async def _attempt_transfer(core: Core, wake: Callable[[], None], target: str) -> bool:
+async def _attempt_transfer(core: RaftCore, wake: Callable[[], None], target: str) -> bool:
     """Make one attempt. Return False if the target did not catch up in time; raise TransferError if
     it ignored the request to campaign. Proposals resume in every case."""
     waits_for_target = core.guards.on("c11_transfer_waits")
@@ -94,7 +94,7 @@ async def _attempt_transfer(core: Core, wake: Callable[[], None], target: str) -
     return True
 
 
-def choose_target(core: Core, target: str | None) -> str:
+def choose_target(core: RaftCore, target: str | None) -> str:
     """Validate `target`, or choose the responsive voter with the longest log if it is None."""
     connected = [peer for peer in core.member_tracker.voters if core.network.epoch(peer)]
     if target is None:
@@ -117,19 +117,20 @@ def choose_target(core: Core, target: str | None) -> str:
     return target
 
 
-def _lag_of(core: Core, target: str) -> int:
+def _lag_of(core: RaftCore, target: str) -> int:
     """Return how many entries the target's disk lacks."""
     if not core.engine.is_leader:
         raise TransferError("leadership was lost during the leadership transfer")
     return max(core.journal.last_index - core.replicator.match_index(target), 0)
 
 
-def _is_log_applied(core: Core) -> bool:
+def _is_log_applied(core: RaftCore) -> bool:
     """Return whether the whole log is applied, so that no proposal would end as unknown."""
     return core.engine.applied_index >= core.journal.last_index
 
 
 async def _until(condition: Callable[[], bool]) -> None:
-    """Poll until `condition()` is true. Transfers are rare, and polling needs no hook in `Core`."""
+    """Poll until `condition()` is true. Transfers are rare, and polling needs no hook in
+    `RaftCore`."""
     while not condition():  # noqa: ASYNC110
         await asyncio.sleep(POLL_S)

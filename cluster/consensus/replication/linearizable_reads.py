@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
 from cluster.consensus.network.message_format import (
     HigherTerm,
-    ReadAnswer,
-    ReadAsk,
+    ReadIndexReply,
+    ReadIndexRequest,
     ReadPing,
     ReadPong,
 )
@@ -31,13 +31,13 @@ logger = logging.getLogger("quorate.consensus.reads")
 
 
 @dataclass(slots=True)
-class Read:
+class PendingRead:
     callback: ReadCallback
     deadline: float
 
 
 @dataclass(frozen=True, slots=True)
-class Question:
+class FollowerRead:
     """A follower's request for a read index. It includes the connection's epoch, because a
     restarted follower numbers its requests from 1 again."""
 
@@ -47,14 +47,14 @@ class Question:
 
 
 @dataclass(slots=True)
-class Round:
+class ConfirmationRound:
     """One round in which the leader confirms its leadership, started after noting `index`."""
 
     term: int
     seq: int
     index: int
-    reads: list[Read]
-    follower_requests: list[Question]
+    reads: list[PendingRead]
+    follower_requests: list[FollowerRead]
     sent_at: float = 0.0
     confirmed_by: set[str] = field(default_factory=set)
 
@@ -67,7 +67,7 @@ class PendingReadIndex:
     epoch: int
     seq: int
     sent_at: float
-    reads: list[Read]
+    reads: list[PendingRead]
 
 
 @dataclass(slots=True)
@@ -75,10 +75,10 @@ class ConfirmedReads:
     """Reads that may be served once `index` is applied here."""
 
     index: int
-    reads: list[Read]
+    reads: list[PendingRead]
 
 
-class Reads(RaftComponent):
+class LinearizableReads(RaftComponent):
     """Serves linearizable reads, on the event loop only. Only `run_callbacks` calls the
     callbacks."""
 
@@ -87,13 +87,15 @@ class Reads(RaftComponent):
         self._replicator = replicator
         self._resend_s = dependencies.config.heartbeat_ms / 1000
         self._seq = 0
-        self._queued: list[Read] = []  # Not yet part of a round or request.
-        self._follower_requests: dict[str, Question] = {}  # The newest request of each follower.
-        self._round: Round | None = None
+        self._queued: list[PendingRead] = []  # Not yet part of a round or request.
+        self._follower_requests: dict[
+            str, FollowerRead
+        ] = {}  # The newest request of each follower.
+        self._round: ConfirmationRound | None = None
         self._pending_request: PendingReadIndex | None = None
         self._request_not_before = 0.0
         self._confirmed: list[ConfirmedReads] = []
-        self._ended: deque[tuple[Read, int | ReadError]] = deque()
+        self._ended: deque[tuple[PendingRead, int | ReadError]] = deque()
         self._pending_count = 0
         self._next_deadline = 0.0
         # Without the lease, a later generation may have acknowledged writes.
@@ -110,7 +112,7 @@ class Reads(RaftComponent):
     def submit(self, callback: ReadCallback, timeout_ms: int) -> None:
         """Start a read. `callback` later gets an applied index that covers every write acknowledged
         before this call, or a ReadError. It is called once, and never from inside this call."""
-        read = Read(callback, now() + timeout_ms / 1000)
+        read = PendingRead(callback, now() + timeout_ms / 1000)
         self._counters.reads += 1
         if self._pending_count >= self._config.reads_max:
             self._pending_count += 1
@@ -180,7 +182,9 @@ class Reads(RaftComponent):
             return  # The commit index may be stale until an entry of this term commits.
         self._seq += 1
         follower_requests = list(self._follower_requests.values())
-        self._round = Round(self._engine.term, self._seq, index, self._queued, follower_requests)
+        self._round = ConfirmationRound(
+            self._engine.term, self._seq, index, self._queued, follower_requests
+        )
         self._queued = []
         self._follower_requests = {}
         self._ping(self._round)
@@ -193,7 +197,7 @@ class Reads(RaftComponent):
             return commit
         return min(commit, self._journal.durable_index)
 
-    def _ping(self, current: Round) -> None:
+    def _ping(self, current: ConfirmationRound) -> None:
         current.sent_at = now()
         ping = ReadPing(current.term, current.seq)
         for peer in self._member_tracker.voters:
@@ -208,7 +212,7 @@ class Reads(RaftComponent):
             current.confirmed_by.add(peer)
             self._finish_if_confirmed(current)
 
-    def _finish_if_confirmed(self, current: Round) -> None:
+    def _finish_if_confirmed(self, current: ConfirmationRound) -> None:
         if not self._member_tracker.is_majority(current.confirmed_by | {self._config.node_id}):
             return
         self._round = None
@@ -220,14 +224,14 @@ class Reads(RaftComponent):
         for follower_request in current.follower_requests:
             if follower_request.epoch == self._network.epoch(follower_request.peer):
                 self._send_queue.send(
-                    follower_request.peer, ReadAnswer(follower_request.seq, current.index)
+                    follower_request.peer, ReadIndexReply(follower_request.seq, current.index)
                 )
 
-    def on_ask(self, peer: str, message: ReadAsk) -> None:
+    def on_ask(self, peer: str, message: ReadIndexRequest) -> None:
         if not self._engine.is_leader:
-            self._send_queue.send(peer, ReadAnswer(message.seq, 0))
+            self._send_queue.send(peer, ReadIndexReply(message.seq, 0))
             return
-        follower_request = Question(peer, self._network.epoch(peer), message.seq)
+        follower_request = FollowerRead(peer, self._network.epoch(peer), message.seq)
         if self._round is None or follower_request not in self._round.follower_requests:
             self._follower_requests[peer] = follower_request
 
@@ -262,7 +266,7 @@ class Reads(RaftComponent):
             self._request_read_index(leader, epoch)
         elif now() - request.sent_at >= self._resend_s:
             request.sent_at = now()
-            self._send_queue.send(leader, ReadAsk(request.seq))
+            self._send_queue.send(leader, ReadIndexRequest(request.seq))
 
     def _request_read_index(self, leader: str, epoch: int) -> None:
         self._pending_request = None
@@ -271,9 +275,9 @@ class Reads(RaftComponent):
         self._seq += 1
         self._pending_request = PendingReadIndex(leader, epoch, self._seq, now(), self._queued)
         self._queued = []
-        self._send_queue.send(leader, ReadAsk(self._seq))
+        self._send_queue.send(leader, ReadIndexRequest(self._seq))
 
-    def on_answer(self, peer: str, message: ReadAnswer) -> None:
+    def on_answer(self, peer: str, message: ReadIndexReply) -> None:
         request = self._pending_request
         if request is None or (request.leader, request.seq) != (peer, message.seq):
             return
@@ -292,7 +296,7 @@ class Reads(RaftComponent):
 
     # Ends ----------------------------------------------------------------------------------
 
-    def _wait_applied(self, index: int, reads: list[Read]) -> None:
+    def _wait_applied(self, index: int, reads: list[PendingRead]) -> None:
         if reads:
             self._confirmed.append(ConfirmedReads(index, reads))
 
@@ -306,12 +310,12 @@ class Reads(RaftComponent):
                     self._end(read, confirmed.index)
         self._confirmed = [c for c in self._confirmed if c.index > applied]
 
-    def _end(self, read: Read, result: int | ReadError) -> None:
+    def _end(self, read: PendingRead, result: int | ReadError) -> None:
         self._pending_count -= 1
         self._counters.reads_failed += isinstance(result, ReadError)
         self._ended.append((read, result))
 
-    def _all_read_lists(self) -> Iterator[list[Read]]:
+    def _all_read_lists(self) -> Iterator[list[PendingRead]]:
         yield self._queued
         if self._round is not None:
             yield self._round.reads
@@ -332,7 +336,7 @@ class Reads(RaftComponent):
         deadlines = [read.deadline for reads in self._all_read_lists() for read in reads]
         self._next_deadline = min(deadlines, default=0.0)
 
-    def _timeout_reason(self, reads: list[Read]) -> ReadFailure:
+    def _timeout_reason(self, reads: list[PendingRead]) -> ReadFailure:
         if any(confirmed.reads is reads for confirmed in self._confirmed):
             return ReadFailure.BEHIND
         if self._engine.is_leader:

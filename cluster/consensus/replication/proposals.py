@@ -1,7 +1,7 @@
 """Tracks proposals until each ends exactly once: applied, refused (it never commits) or unknown.
 
 The queued and the uncommitted proposals are bounded together. Callbacks are collected here, and
-`Core` calls them between two steps of the engine, where they cannot disturb it.
+`RaftCore` calls them between two steps of the engine, where they cannot disturb it.
 """
 
 from __future__ import annotations
@@ -10,16 +10,16 @@ import logging
 from collections import deque
 from dataclasses import dataclass
 
-from cluster.consensus.counters import Counters
+from cluster.consensus.counters import RaftCounters
 from cluster.consensus.public_types import BUSY, ConsensusConfig, ProposalCallback, ProposalOutcome
 from cluster.consensus.pysyncobj_patches import now
-from cluster.consensus.pysyncobj_safety_guards import Guards
+from cluster.consensus.pysyncobj_safety_guards import SafetyGuards
 
 logger = logging.getLogger("quorate.consensus.proposals")
 
 
 @dataclass(slots=True)
-class Proposal:
+class RaftProposal:
     entry: bytes
     callback: ProposalCallback
     started: float
@@ -32,15 +32,17 @@ class Proposal:
 class Proposals:
     """The leader's pending proposals. Use it only on the event loop."""
 
-    def __init__(self, config: ConsensusConfig, guards: Guards, counters: Counters) -> None:
+    def __init__(
+        self, config: ConsensusConfig, guards: SafetyGuards, counters: RaftCounters
+    ) -> None:
         self._config = config
         self._counters = counters
         self._defers_callbacks = guards.on("a11_callbacks_outside")
         self._enforces_timeout = guards.on("c6_deadline")
         self._is_bounded = guards.on("c8_bounds")
-        self._queued: deque[Proposal] = deque()
-        self._in_log: deque[Proposal] = deque()  # by index
-        self._ended: deque[tuple[Proposal, ProposalOutcome, object]] = deque()
+        self._queued: deque[RaftProposal] = deque()
+        self._in_log: deque[RaftProposal] = deque()  # by index
+        self._ended: deque[tuple[RaftProposal, ProposalOutcome, object]] = deque()
         self._bytes = 0
         # The leader's own configuration entries in `_in_log`; they count towards no limit.
         self._configuration_count = 0
@@ -61,7 +63,7 @@ class Proposals:
     def submit(self, entry: bytes, callback: ProposalCallback, refusal: str | None) -> None:
         """Queue an entry. Refuse it instead if `refusal` is set or a size or queue limit is
         exceeded."""
-        proposal = Proposal(entry, callback, now(), len(entry))
+        proposal = RaftProposal(entry, callback, now(), len(entry))
         if refusal is None:
             refusal = self._capacity_error(len(entry))
         if refusal is not None:
@@ -71,15 +73,15 @@ class Proposals:
         self._bytes += len(entry)
         self._queued.append(proposal)
 
-    def next_queued(self) -> Proposal:
+    def next_queued(self) -> RaftProposal:
         return self._queued.popleft()
 
     def track_configuration(self, index: int, term: int, callback: ProposalCallback) -> None:
         """Track a configuration entry that the leader appended directly."""
         self._configuration_count += 1
-        self._in_log.append(Proposal(b"", callback, now(), 0, index, term, is_own=True))
+        self._in_log.append(RaftProposal(b"", callback, now(), 0, index, term, is_own=True))
 
-    def entered(self, proposal: Proposal, index: int, term: int) -> None:
+    def entered(self, proposal: RaftProposal, index: int, term: int) -> None:
         proposal.index, proposal.term = index, term
         proposal.entry = b""  # the log has it now
         self._in_log.append(proposal)
@@ -133,7 +135,11 @@ class Proposals:
                 break
             if proposal.callback is not _already_ended:
                 self._ended.append(
-                    (Proposal(b"", proposal.callback, 0.0), ProposalOutcome.UNKNOWN, "timed out")
+                    (
+                        RaftProposal(b"", proposal.callback, 0.0),
+                        ProposalOutcome.UNKNOWN,
+                        "timed out",
+                    )
                 )
                 proposal.callback = (
                     # It counts towards the limits until its entry commits or is lost.

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from cluster.consensus.component_dependencies import RaftComponent, RaftDependencies
 from cluster.consensus.log.full_disk_handling import DiskSpace
 from cluster.consensus.network.message_format import (
-    EMPTY,
+    EMPTY_BLOB,
     Append,
     AppendReply,
     Blob,
@@ -194,7 +194,7 @@ class Replicator(RaftComponent):
             return
         if heartbeat or (announce and progress.sent_commit < self._engine.commit_index):
             seq = progress.next_seq() if heartbeat else 0
-            self._send_append(peer, progress, seq, 0, EMPTY)
+            self._send_append(peer, progress, seq, 0, EMPTY_BLOB)
 
     def _send_entries(self, peer: str, progress: FollowerProgress) -> bool:
         """Send as many entries as the window allows. Return whether sending was attempted."""
@@ -248,7 +248,7 @@ class Replicator(RaftComponent):
     # Answers -------------------------------------------------------------------------------
 
     def try_record_ack(self, peer: str, epoch: int, message: AppendReply) -> bool:
-        """Record an acknowledgement without a full `Core.run()`, if its entries are already
+        """Record an acknowledgement without a full `RaftCore.run()`, if its entries are already
         committed and there is nothing to send. That covers heartbeat replies and the slower
         followers. Otherwise return False.
         """
@@ -421,10 +421,10 @@ class Replicator(RaftComponent):
 ANNOUNCE_AFTER_S = 0.002
 ANNOUNCE_EVERY_S = 0.005
 
-Work = Callable[[], None]
+DeferredCall = Callable[[], None]
 
 
-def call_after_delay(work: Work) -> None:
+def call_after_delay(work: DeferredCall) -> None:
     """Run `work` after a short delay, behind the callbacks that are ready by then."""
     loop = asyncio.get_running_loop()
     loop.call_later(ANNOUNCE_AFTER_S, loop.call_soon, work)
@@ -438,7 +438,7 @@ class CommitAnnouncer(RaftComponent):
         dependencies: RaftDependencies,
         proposals: Proposals,
         replicator: Replicator,
-        later: Callable[[Work], object],
+        later: Callable[[DeferredCall], object],
     ) -> None:
         super().__init__(dependencies)
         self._proposals = proposals

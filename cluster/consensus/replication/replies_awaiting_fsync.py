@@ -10,26 +10,26 @@ from __future__ import annotations
 from collections import deque
 
 from cluster.consensus.log.journal import Journal
-from cluster.consensus.network.mesh import Network
-from cluster.consensus.network.message_format import EMPTY, AppendReply, Blob, Message
-from cluster.consensus.pysyncobj_safety_guards import Guards
+from cluster.consensus.network.mesh import RaftNetwork
+from cluster.consensus.network.message_format import EMPTY_BLOB, AppendReply, Blob, RaftMessage
+from cluster.consensus.pysyncobj_safety_guards import SafetyGuards
 
 
 class SendQueue:
     """Sends messages to peers, either immediately or once the journal is durable."""
 
-    def __init__(self, network: Network, journal: Journal, guards: Guards) -> None:
+    def __init__(self, network: RaftNetwork, journal: Journal, guards: SafetyGuards) -> None:
         self._network = network
         self._journal = journal
         self._waits_for_disk = guards.on("persist_then_speak")
         self._checks_epoch = guards.on("outbox_epoch")
-        self._held: deque[tuple[int, str, int, Message]] = deque()
+        self._held: deque[tuple[int, str, int, RaftMessage]] = deque()
 
-    def send(self, peer: str, message: Message, blob: Blob = EMPTY) -> bool:
+    def send(self, peer: str, message: RaftMessage, blob: Blob = EMPTY_BLOB) -> bool:
         """Send a message immediately. Use this only if it makes no claim about durable state."""
         return self._network.send(peer, message, blob)
 
-    def send_when_durable(self, peer: str, message: Message) -> None:
+    def send_when_durable(self, peer: str, message: RaftMessage) -> None:
         """Send a message once everything journaled so far is durable."""
         journal = self._journal
         if journal.is_durable or not self._waits_for_disk:

@@ -1,8 +1,8 @@
 """Raft snapshots: writing, storing, transferring and installing them.
 
 `Snapshotter` writes a snapshot in a forked child and then compacts the log. `SnapshotStore` manages
-the files. `SnapshotSender` streams a file to a follower, where `SnapshotReceiver` and `Installer`
-take it in.
+the files. `SnapshotSender` streams a file to a follower, where `SnapshotReceiver` and
+`SnapshotInstaller` take it in.
 
 A file gets its final name only after it is synced and verified, and the log is compacted only after
 that.

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from cluster.consensus.log.file_system_interface import BufferedReader, Storage
+from cluster.consensus.log.file_system_interface import BufferedReader, FileSystem
 from cluster.consensus.members.member_list import (
     MemberList,
     decode_members,
@@ -31,7 +31,7 @@ CHUNK = struct.Struct("<II")  # length, crc
 TRAILER = struct.Struct("<IIQQI")  # the end mark, chunks crc, chunk count, content bytes, crc
 END = 0xFFFFFFFF
 CHUNK_BYTES_MAX = 1 << 30
-NAME = re.compile(r"snap-(\d{20})-(\d{20})\.snap")
+SNAPSHOT_PATTERN = re.compile(r"snap-(\d{20})-(\d{20})\.snap")
 
 
 class SnapshotFileError(ValueError):
@@ -48,21 +48,21 @@ class SnapshotFile:
     term: int
 
 
-class Writer(Protocol):
+class ByteWriter(Protocol):
     def write(self, data: bytes, /) -> object: ...
 
 
-class Readable(Protocol):
+class ByteReader(Protocol):
     def read(self, count: int, /) -> bytes:
         """Read `count` bytes. The result is shorter only at the end of the file."""
 
 
-def file_name(index: int, term: int) -> str:
+def snapshot_file_name(index: int, term: int) -> str:
     return f"snap-{index:020d}-{term:020d}.snap"
 
 
-def write_content(
-    file: Writer,
+def write_snapshot_file(
+    file: ByteWriter,
     *,
     cluster: bytes,
     index: int,
@@ -94,18 +94,18 @@ def write_content(
     file.write(tail + struct.pack("<I", crc32(tail)))
 
 
-def write_copy(
-    file: Writer, cluster: bytes, index: int, term: int, chunks: Iterable[bytes]
+def write_snapshot_copy(
+    file: ByteWriter, cluster: bytes, index: int, term: int, chunks: Iterable[bytes]
 ) -> None:
     """Write a standalone snapshot with an empty membership, such as for a backup. See
-    `read_copy`."""
-    write_content(
+    `read_snapshot_copy`."""
+    write_snapshot_file(
         file, cluster=cluster, index=index, term=term, members=initial_members(()), chunks=chunks
     )
 
 
 def read_chunks(
-    storage: Storage, path: Path, cluster: bytes, index: int, term: int
+    storage: FileSystem, path: Path, cluster: bytes, index: int, term: int
 ) -> Iterator[bytes]:
     """Yields the machine's content, checking every byte; SnapshotFileError on the first damage."""
     all_chunks = _read_all_chunks(storage, path, cluster, index, term)
@@ -113,7 +113,7 @@ def read_chunks(
     yield from all_chunks
 
 
-def read_copy(file: Readable) -> tuple[bytes, int, int, Iterator[bytes]]:
+def read_snapshot_copy(file: ByteReader) -> tuple[bytes, int, int, Iterator[bytes]]:
     """Read a standalone snapshot, and return (cluster id, index, term, state machine chunks).
 
     Every byte is checked, and the first damage raises SnapshotFileError.
@@ -128,7 +128,7 @@ def read_copy(file: Readable) -> tuple[bytes, int, int, Iterator[bytes]]:
     return cluster, index, term, all_chunks
 
 
-def read_members(storage: Storage, snapshot: SnapshotFile, cluster: bytes) -> MemberList:
+def read_members(storage: FileSystem, snapshot: SnapshotFile, cluster: bytes) -> MemberList:
     """Return the configuration as of the snapshot. Raises SnapshotFileError if it cannot be
     read."""
     all_chunks = _read_all_chunks(storage, snapshot.path, cluster, snapshot.index, snapshot.term)
@@ -144,14 +144,14 @@ def _members_in(chunk: bytes) -> MemberList:
 
 
 def _read_all_chunks(
-    storage: Storage, path: Path, cluster: bytes, index: int, term: int
+    storage: FileSystem, path: Path, cluster: bytes, index: int, term: int
 ) -> Generator[bytes, None, None]:
     with contextlib.closing(BufferedReader(storage, path)) as file:
         _check_header(file.read(HEADER.size), cluster, index, term)
         yield from _chunks_in(file)
 
 
-def _chunks_in(file: Readable) -> Generator[bytes, None, None]:
+def _chunks_in(file: ByteReader) -> Generator[bytes, None, None]:
     total_crc, count, size = 0, 0, 0
     while True:
         head = file.read(CHUNK.size)
@@ -174,7 +174,9 @@ def _chunks_in(file: Readable) -> Generator[bytes, None, None]:
         yield chunk
 
 
-def validate(storage: Storage, path: Path, cluster: bytes, index: int, term: int) -> None:
+def validate_snapshot(
+    storage: FileSystem, path: Path, cluster: bytes, index: int, term: int
+) -> None:
     """Reads the file once; raises SnapshotFileError or OSError if it is not intact."""
     all_chunks = _read_all_chunks(storage, path, cluster, index, term)
     _members_in(next(all_chunks, b""))

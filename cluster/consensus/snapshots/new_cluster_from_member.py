@@ -11,17 +11,17 @@ import shutil
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from cluster.consensus.log.compacted_log_archive import FOLDER as ARCHIVE_FOLDER
+from cluster.consensus.log.compacted_log_archive import ARCHIVE_FOLDER
 from cluster.consensus.log.data_folder_lock_and_checks import (
     IDENTITY_FILE,
     JOURNAL_FOLDER,
     LOCK_FILE,
     SNAPSHOT_FOLDER,
 )
-from cluster.consensus.log.file_system_interface import FILES
+from cluster.consensus.log.file_system_interface import OS_FILES
 from cluster.consensus.public_types import ConsensusStartError
 
-from .restored_data_folder import bootstrap, new_folder
+from .restored_data_folder import bootstrap, create_data_folder
 
 DRAFT_FOLDER, SUCCESSOR_FOLDER = "successor.new", "successor"
 
@@ -43,12 +43,12 @@ def write_successor(
     """
     draft = data / DRAFT_FOLDER
     _remove(draft)
-    with new_folder(draft, node_id) as folder:
+    with create_data_folder(draft, node_id) as folder:
         bootstrap(
             folder, node_id, members, secret, index=index, term=term, origin=origin, chunks=chunks
         )
     draft.rename(data / SUCCESSOR_FOLDER)
-    FILES.sync_folder(data)
+    OS_FILES.sync_folder(data)
 
 
 def adopt_successor(data: Path) -> None:
@@ -59,7 +59,7 @@ def adopt_successor(data: Path) -> None:
     if not successor.is_dir():
         return
     try:
-        lock = FILES.lock(data / LOCK_FILE)
+        lock = OS_FILES.lock(data / LOCK_FILE)
     except BlockingIOError:
         raise ConsensusStartError(
             f"data folder {data} is in use by another process; stop that node or choose another "
@@ -71,12 +71,12 @@ def adopt_successor(data: Path) -> None:
             if (successor / name).exists():
                 _remove(data / name)
                 (successor / name).rename(data / name)
-                FILES.sync_folder(data)
-                FILES.sync_folder(successor)
+                OS_FILES.sync_folder(data)
+                OS_FILES.sync_folder(successor)
         _remove(successor)
-        FILES.sync_folder(data)
+        OS_FILES.sync_folder(data)
     finally:
-        FILES.unlock(lock)
+        OS_FILES.unlock(lock)
 
 
 def _remove(path: Path) -> None:

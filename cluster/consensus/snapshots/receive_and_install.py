@@ -12,21 +12,21 @@ import logging
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from cluster.consensus.log.file_system_interface import Open
+from cluster.consensus.log.file_system_interface import OpenMode
 from cluster.consensus.log.journal import Journal
-from cluster.consensus.log.recovery import RECOVERY_ADVICE, Recovered
+from cluster.consensus.log.recovery import RECOVERY_ADVICE, RecoveredLog
 from cluster.consensus.log.segments import DiskFullError, to_disk_full_error
 from cluster.consensus.members.current_configuration import MemberTracker
 from cluster.consensus.network.message_format import AppendReply, SnapshotChunk, SnapshotReply
 from cluster.consensus.public_types import (
-    Adopt,
     ConsensusStartError,
     FatalError,
+    InstallState,
     LoadsInBackground,
     ReplicatedMachine,
 )
 from cluster.consensus.pysyncobj_patches import now
-from cluster.consensus.pysyncobj_safety_guards import ALL_ON, Guards
+from cluster.consensus.pysyncobj_safety_guards import ALL_ON, SafetyGuards
 from cluster.consensus.replication.follower_appends import AppendHandler
 
 from .file import SnapshotFile, SnapshotFileError
@@ -37,7 +37,7 @@ NO_ROOM_S = 5.0  # After running out of space, refuse chunks for this long.
 logger = logging.getLogger("quorate.consensus.install")
 
 
-class Installer:
+class SnapshotInstaller:
     """Handles snapshot chunks on a follower and installs the finished snapshot."""
 
     def __init__(
@@ -105,7 +105,7 @@ class Installer:
         if verified.adopt is not None:
             self.run_in_background(verified.adopt())
         else:
-            restore(self._machine, self._store, snapshot)
+            restore_snapshot(self._machine, self._store, snapshot)
         keeps_log = journal.term_at(snapshot.index) == snapshot.term
         keeps_log = keeps_log and append_handler.guards.on("a5_keep_suffix")
         if journal.is_blank and members.log_incarnation != self._member_tracker.log_incarnation:
@@ -140,7 +140,9 @@ class Installer:
         )
 
 
-def restore(machine: ReplicatedMachine, store: SnapshotStore, snapshot: SnapshotFile) -> None:
+def restore_snapshot(
+    machine: ReplicatedMachine, store: SnapshotStore, snapshot: SnapshotFile
+) -> None:
     """Load a snapshot into the state machine. Raises FatalError if it cannot be read or decoded."""
     try:
         machine.restore(store.read(snapshot))
@@ -152,12 +154,12 @@ async def restore_in_background(
     machine: ReplicatedMachine,
     store: SnapshotStore,
     snapshot: SnapshotFile,
-    offload: Callable[[Callable[[], Adopt]], Awaitable[Adopt]],
+    offload: Callable[[Callable[[], InstallState]], Awaitable[InstallState]],
 ) -> None:
     """Load a snapshot at start-up, in a thread if possible, so that an embedding program can
     run."""
     if not isinstance(machine, LoadsInBackground):
-        restore(machine, store, snapshot)
+        restore_snapshot(machine, store, snapshot)
         return
     try:
         adopt = await offload(lambda: machine.load(store.read(snapshot)))
@@ -167,7 +169,7 @@ async def restore_in_background(
 
 
 def choose_snapshot(
-    store: SnapshotStore, recovered: Recovered, guards: Guards = ALL_ON
+    store: SnapshotStore, recovered: RecoveredLog, guards: SafetyGuards = ALL_ON
 ) -> SnapshotFile | None:
     """Return the newest intact snapshot that the journal continues, or None if none is needed.
 
@@ -210,7 +212,7 @@ def align_journal(journal: Journal, snapshot: SnapshotFile | None) -> None:
         journal.reset(snapshot.index, snapshot.term)
 
 
-def _require_no_gap(store: SnapshotStore, recovered: Recovered, index: int) -> None:
+def _require_no_gap(store: SnapshotStore, recovered: RecoveredLog, index: int) -> None:
     if recovered.base_index > index:
         raise ConsensusStartError(
             f"the journal begins after entry {recovered.base_index}, but {store.folder} has no "
@@ -234,7 +236,7 @@ class VerifiedSnapshot:
 
     snapshot: SnapshotFile | None
     why: str = ""
-    adopt: Adopt | None = None  # Installs the state, if it was loaded in the thread.
+    adopt: InstallState | None = None  # Installs the state, if it was loaded in the thread.
 
 
 class SnapshotReceiver:
@@ -248,7 +250,7 @@ class SnapshotReceiver:
             [Callable[[], VerifiedSnapshot], Callable[[VerifiedSnapshot], None]], None
         ],
         on_arrived: Callable[[str, VerifiedSnapshot], None],
-        guards: Guards = ALL_ON,
+        guards: SafetyGuards = ALL_ON,
     ) -> None:
         self._verifies_first = guards.on("a5_verify_first")
         self._checks_offset = guards.on("b13_chunk_place")
@@ -257,7 +259,7 @@ class SnapshotReceiver:
         self._path = store.folder / INCOMING
         self._verify = verify
         self._on_arrived = on_arrived
-        self.load: Callable[[SnapshotFile], Adopt] | None = None
+        self.load: Callable[[SnapshotFile], InstallState] | None = None
         self._descriptor = -1
         self._key = (0, 0, 0)  # index, term, size
         self._received_bytes = 0
@@ -295,7 +297,7 @@ class SnapshotReceiver:
             raise DiskFullError(
                 f"the snapshot does not fit on the disk: it has {key[2]} bytes, {free} are free"
             )
-        self._descriptor = self._storage.open(self._path, Open.REPLACE)
+        self._descriptor = self._storage.open(self._path, OpenMode.REPLACE)
         self._key = key
 
     def _write(self, data: bytes) -> None:

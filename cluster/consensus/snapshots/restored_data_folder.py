@@ -16,25 +16,33 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from cluster.consensus.log.data_folder_lock_and_checks import UNFINISHED_FILE, DataFolder
-from cluster.consensus.log.file_system_interface import FILES, BufferedWriter
+from cluster.consensus.log.file_system_interface import OS_FILES, BufferedWriter
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import read_journal, truncate_and_sync
 from cluster.consensus.log.segments import SegmentFiles
-from cluster.consensus.members.data_folder_identity import cluster_id_of, cluster_key, new_identity
+from cluster.consensus.members.data_folder_identity import (
+    cluster_id_of,
+    derive_handshake_key,
+    new_identity,
+)
 from cluster.consensus.members.member_list import MemberList, initial_members
-from cluster.consensus.members.regions_and_generations import Founding, Layout, generation_of
+from cluster.consensus.members.regions_and_generations import (
+    FailoverRecord,
+    RegionLayout,
+    generation_of,
+)
 from cluster.consensus.network.listener import split_address
 from cluster.consensus.public_types import ConsensusStartError
 from cluster.consensus.pysyncobj_safety_guards import ALL_ON
 
-from .file import write_content
-from .store import TEMPORARY, SnapshotStore
+from .file import write_snapshot_file
+from .store import TEMP_SUFFIX, SnapshotStore
 
 SEGMENT_BYTES = 16 << 20
 
 
 @contextlib.contextmanager
-def new_folder(data_dir: Path, node_id: str) -> Iterator[DataFolder]:
+def create_data_folder(data_dir: Path, node_id: str) -> Iterator[DataFolder]:
     """Yield an empty, locked data folder for `bootstrap` and any other restored files.
 
     No node can start from it until the block ends. If the block fails, its contents are removed.
@@ -42,7 +50,7 @@ def new_folder(data_dir: Path, node_id: str) -> Iterator[DataFolder]:
     """
     _require_empty(data_dir)
     is_new = not data_dir.exists()
-    folder = DataFolder(FILES, data_dir, node_id)
+    folder = DataFolder(OS_FILES, data_dir, node_id)
     folder.open()
     try:
         folder.mark_unfinished()
@@ -77,12 +85,12 @@ def bootstrap(
     names = tuple(sorted({node_id, *members}))
     for name in names:
         split_address(name)
-    cluster_id = _bootstrap_id(cluster_id_of(cluster_key(secret), names), origin)
+    cluster_id = _bootstrap_id(cluster_id_of(derive_handshake_key(secret), names), origin)
     folder.prepare()
-    store = SnapshotStore(FILES, folder.snapshots, cluster_id)
-    temporary = folder.snapshots / f"planting-{os.getpid()}{TEMPORARY}"
-    with contextlib.closing(BufferedWriter(FILES, temporary)) as file:
-        write_content(
+    store = SnapshotStore(OS_FILES, folder.snapshots, cluster_id)
+    temporary = folder.snapshots / f"planting-{os.getpid()}{TEMP_SUFFIX}"
+    with contextlib.closing(BufferedWriter(OS_FILES, temporary)) as file:
+        write_snapshot_file(
             file,
             cluster=cluster_id,
             index=index,
@@ -93,9 +101,9 @@ def bootstrap(
         file.finish()
     store.validate_as(temporary, index, term)
     store.publish(temporary, index, term)
-    recovered = read_journal(FILES, folder.journal, cluster_id, ALL_ON)
-    truncate_and_sync(FILES, folder.journal, recovered, ALL_ON)
-    files = SegmentFiles(FILES, folder.journal, cluster_id, recovered, SEGMENT_BYTES, fsync=True)
+    recovered = read_journal(OS_FILES, folder.journal, cluster_id, ALL_ON)
+    truncate_and_sync(OS_FILES, folder.journal, recovered, ALL_ON)
+    files = SegmentFiles(OS_FILES, folder.journal, cluster_id, recovered, SEGMENT_BYTES, fsync=True)
     folder.initialize(
         new_identity(cluster_id, node_id, names), files, Journal(recovered, 1).segment_preamble()
     )
@@ -108,7 +116,9 @@ def _first_members_at(names: tuple[str, ...], index: int, term: int) -> MemberLi
     members = initial_members(names)
     if not generation_of(term):
         return members
-    return replace(members, layout=Layout(foundings=(Founding(term, names, index, index),)))
+    return replace(
+        members, layout=RegionLayout(foundings=(FailoverRecord(term, names, index, index),))
+    )
 
 
 def _require_empty(data_dir: Path) -> None:

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Protocol
 
-from cluster.consensus.log.file_system_interface import Open, Storage
-from cluster.consensus.network.message_format import EMPTY, Blob, SnapshotChunk, SnapshotReply
+from cluster.consensus.log.file_system_interface import FileSystem, OpenMode
+from cluster.consensus.network.message_format import EMPTY_BLOB, Blob, SnapshotChunk, SnapshotReply
 from cluster.consensus.pysyncobj_patches import now
 
 from .store import SnapshotStore
@@ -20,7 +20,7 @@ CHUNKS_AHEAD = 4
 INSTALL_GRACE_S = 3.0
 
 
-class Sequence(Protocol):
+class SequenceCounter(Protocol):
     def next_seq(self) -> int: ...
 
 
@@ -29,7 +29,7 @@ class SnapshotSender:
 
     def __init__(
         self,
-        storage: Storage,
+        storage: FileSystem,
         descriptor: int,
         index: int,
         term: int,
@@ -58,7 +58,7 @@ class SnapshotSender:
             if snapshot.index in store.corrupt:
                 continue
             try:
-                descriptor = store.storage.open(snapshot.path, Open.READ)
+                descriptor = store.storage.open(snapshot.path, OpenMode.READ)
             except OSError:
                 continue
             return cls(store.storage, descriptor, snapshot.index, snapshot.term, chunk_bytes)
@@ -75,7 +75,7 @@ class SnapshotSender:
         return self._is_complete and now() - self._replied_at < INSTALL_GRACE_S
 
     def pump(
-        self, term: int, sequence: Sequence, *, heartbeat: bool, room: bool
+        self, term: int, sequence: SequenceCounter, *, heartbeat: bool, room: bool
     ) -> Iterator[tuple[SnapshotChunk, Blob]]:
         """Yield the messages to send now: first an offset query, then chunks within the window."""
         sent = False
@@ -96,7 +96,7 @@ class SnapshotSender:
             self._has_queried = True
             query = self._chunk(term, sequence, self._offset)
             self._query_seq = query.seq
-            yield query, EMPTY
+            yield query, EMPTY_BLOB
 
     def on_reply(self, message: SnapshotReply) -> None:
         if message.index != self.index or message.offset > self._size:
@@ -110,7 +110,7 @@ class SnapshotSender:
         self._acked_bytes = message.offset
         self._is_complete = message.offset == self._size
 
-    def _chunk(self, term: int, sequence: Sequence, offset: int) -> SnapshotChunk:
+    def _chunk(self, term: int, sequence: SequenceCounter, offset: int) -> SnapshotChunk:
         return SnapshotChunk(
             term, sequence.next_seq(), self.index, self._index_term, self._size, offset
         )

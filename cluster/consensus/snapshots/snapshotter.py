@@ -13,17 +13,17 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-from cluster.consensus.io_interfaces import Host
+from cluster.consensus.io_interfaces import RaftHost
 from cluster.consensus.log.disk_writer_thread import Disk
 from cluster.consensus.log.file_system_interface import BufferedWriter
 from cluster.consensus.members.member_list import MemberList
 from cluster.consensus.public_types import ReplicatedMachine, SnapshotError
 from cluster.consensus.pysyncobj_patches import now
-from cluster.consensus.raft_protocol import Core
+from cluster.consensus.raft_protocol import RaftCore
 
-from .file import SnapshotFile, write_content
+from .file import SnapshotFile, write_snapshot_file
 from .forked_child import BackgroundWork
-from .store import TEMPORARY, SnapshotStore
+from .store import TEMP_SUFFIX, SnapshotStore
 
 logger = logging.getLogger("quorate.consensus.snapshotter")
 
@@ -49,11 +49,11 @@ class Snapshotter:
 
     def __init__(
         self,
-        core: Core,
+        core: RaftCore,
         machine: ReplicatedMachine,
         store: SnapshotStore,
         disk: Disk,
-        host: Host,
+        host: RaftHost,
     ) -> None:
         self._core = core
         self._machine = machine
@@ -158,7 +158,7 @@ class Snapshotter:
             )
         self._check_space()
         growth_bytes, core.journal.grown_bytes = core.journal.grown_bytes, 0
-        temporary = self._store.folder / f"taking-{os.getpid()}{TEMPORARY}"
+        temporary = self._store.folder / f"taking-{os.getpid()}{TEMP_SUFFIX}"
         try:
             members = core.member_tracker.at(index)
             await self._run_child(
@@ -280,7 +280,7 @@ class Snapshotter:
         keep_going: Callable[[], bool],
     ) -> None:
         with contextlib.closing(BufferedWriter(self._store.storage, path)) as file:
-            write_content(
+            write_snapshot_file(
                 file,
                 cluster=self._store.cluster_id,
                 index=index,

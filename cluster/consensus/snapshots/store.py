@@ -11,27 +11,27 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from cluster.consensus.log.compacted_log_archive import LogArchive
-from cluster.consensus.log.file_system_interface import Open, Storage
+from cluster.consensus.log.file_system_interface import FileSystem, OpenMode
 from cluster.consensus.members.member_list import MemberList
 
 from .file import (
-    NAME,
+    SNAPSHOT_PATTERN,
     SnapshotFile,
     SnapshotFileError,
-    file_name,
     read_chunks,
     read_members,
-    validate,
+    snapshot_file_name,
+    validate_snapshot,
 )
 
 SNAPSHOTS_KEPT = 2
-TEMPORARY = ".tmp"
+TEMP_SUFFIX = ".tmp"
 
 
 class SnapshotStore:
     """Lists, reads, publishes and removes snapshot files. Any thread may use it."""
 
-    def __init__(self, storage: Storage, folder: Path, cluster_id: bytes) -> None:
+    def __init__(self, storage: FileSystem, folder: Path, cluster_id: bytes) -> None:
         self.storage = storage
         self.folder = folder
         self.cluster_id = cluster_id
@@ -42,7 +42,7 @@ class SnapshotStore:
         """List the snapshots, newest first, without validating them."""
         found = []
         for name in self.storage.list_names(self.folder):
-            match = NAME.fullmatch(name)
+            match = SNAPSHOT_PATTERN.fullmatch(name)
             if match:
                 found.append(SnapshotFile(self.folder / name, int(match[1]), int(match[2])))
         return sorted(found, key=lambda snapshot: snapshot.index, reverse=True)
@@ -64,11 +64,11 @@ class SnapshotStore:
 
     def validate_as(self, path: Path, index: int, term: int) -> None:
         """Validate a file that does not have its final name yet."""
-        validate(self.storage, path, self.cluster_id, index, term)
+        validate_snapshot(self.storage, path, self.cluster_id, index, term)
 
     def publish(self, temporary: Path, index: int, term: int) -> SnapshotFile:
         """Durably rename a synced temporary file, and archive or remove all but the two newest."""
-        path = self.folder / file_name(index, term)
+        path = self.folder / snapshot_file_name(index, term)
         self.storage.rename(temporary, path)
         self.storage.sync_folder(self.folder)
         for old in self.all()[SNAPSHOTS_KEPT:]:
@@ -104,7 +104,7 @@ class SnapshotStore:
     def remove_unfinished(self) -> None:
         """Delete temporary files, including one that an orphaned child may still be writing."""
         for name in self.storage.list_names(self.folder):
-            if name.endswith(TEMPORARY):
+            if name.endswith(TEMP_SUFFIX):
                 self.storage.remove(self.folder / name)
 
     def size(self, snapshot: SnapshotFile) -> int:
@@ -120,7 +120,7 @@ class SnapshotStore:
 
     @contextlib.contextmanager
     def open_for_reading(self, path: Path) -> Iterator[int]:
-        descriptor = self.storage.open(path, Open.READ)
+        descriptor = self.storage.open(path, OpenMode.READ)
         try:
             yield descriptor
         finally:

@@ -2,7 +2,7 @@
 jobs from one band (a range of 4096 ids). Chunks are immutable, and their ids are never reused.
 
 `Chunk` is a decoded chunk, and `column_encodings` packs its columns. `ChunkInserter` writes chunks
-inside the caller's transaction. `Merger` replaces small chunks of one band with a larger one.
+inside the caller's transaction. `ChunkMerger` replaces small chunks of one band with a larger one.
 `WeightedRows` presents chunks for aggregation.
 
 Three indexes let a search skip chunks: signatures (`chunk_signatures_for_search`), an inverted

@@ -18,7 +18,7 @@ import msgspec
 from cluster.fast_zlib import compress, decompress
 from cluster.history.chunks import column_encodings
 from cluster.history.chunks.column_encodings import Column, ConstantColumn, PlainColumn
-from cluster.history.record_types import FinishedJob, Query
+from cluster.history.record_types import FinishedJob, HistoryQuery
 
 FIELDS = FinishedJob.__struct_fields__
 COLUMNS, COLUMNS_COMPRESSED = 2, 3  # format codes of a stored blob
@@ -29,7 +29,7 @@ COMPRESSED_FROM_BYTES = 512  # below it there is nothing to gain
 COMPRESSION_SAMPLE_BYTES = 4096
 COMPRESSION_GAIN_MIN = 0.3  # of the sample's bytes
 
-Values = dict[str, Sequence[Any]]  # by field; a single value stands for every row
+ColumnValues = dict[str, Sequence[Any]]  # by field; a single value stands for every row
 
 
 class _Packed(msgspec.Struct, array_like=True, gc=False):
@@ -37,7 +37,7 @@ class _Packed(msgspec.Struct, array_like=True, gc=False):
     columns: list[Column | None]
 
 
-NESTED = ("tags", "attempts", "uses")
+NESTED_FIELDS = ("tags", "attempts", "uses")
 _FIELD_POSITIONS = {name: place for place, name in enumerate(FIELDS)}
 _DEFAULTS: dict[str, Any] = {
     field.name: field.default for field in msgspec.structs.fields(FinishedJob)
@@ -49,7 +49,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(_Packed).decode
 
 
-def encode(values: Values, count: int) -> bytes:
+def encode(values: ColumnValues, count: int) -> bytes:
     """Encodes `count` rows with ascending ids. `values` may omit columns that hold defaults."""
     return encode_packed(pack(values), count)
 
@@ -58,7 +58,7 @@ def encode_packed(packed: list[Column | None], count: int) -> bytes:
     return _encode(_Packed(count, packed))
 
 
-def pack(values: Values) -> list[Column | None]:
+def pack(values: ColumnValues) -> list[Column | None]:
     """Packs each column, using None for a column of defaults and dropping trailing Nones."""
     packed: list[Column | None] = []
     for name in FIELDS:
@@ -76,7 +76,7 @@ def pack(values: Values) -> list[Column | None]:
     return packed
 
 
-def compressed(encoded: bytes) -> tuple[int, bytes]:
+def compress_chunk(encoded: bytes) -> tuple[int, bytes]:
     """Returns the format code and the blob to store. Usually only payloads compress well, so a
     sample decides whether to compress."""
     if len(encoded) < COMPRESSED_FROM_BYTES:
@@ -210,7 +210,7 @@ class Chunk:
             return position
         return None
 
-    def matching(self, query: Query, before_id: int) -> Sequence[int]:
+    def matching(self, query: HistoryQuery, before_id: int) -> Sequence[int]:
         """Returns the positions of matching rows with ids below `before_id`."""
         positions: Sequence[int] = range(bisect.bisect_left(self.ids, before_id))
         for name in ("status", "queue", "name"):
@@ -231,35 +231,35 @@ class Chunk:
         return positions
 
 
-def gather_columns(rows: Sequence[tuple[Chunk, int]]) -> Values:
+def gather_columns(rows: Sequence[tuple[Chunk, int]]) -> ColumnValues:
     """Collects (chunk, position) rows from several chunks into columns for `encode`."""
-    values: Values = {}
+    values: ColumnValues = {}
     for name in FIELDS:
         column = [each.column(name)[position] for each, position in rows]
         # Nested values decode as lists. Packing needs hashable tuples.
-        values[name] = list(map(_frozen, column)) if name in NESTED else column
+        values[name] = list(map(_frozen, column)) if name in NESTED_FIELDS else column
     return values
 
 
-def select_rows(rows: Chunk, positions: Sequence[int]) -> Values:
+def select_rows(rows: Chunk, positions: Sequence[int]) -> ColumnValues:
     """Returns the columns of the rows at `positions`, for `encode`."""
-    values: Values = {}
+    values: ColumnValues = {}
     for name in filter(rows.has, FIELDS):
         column = rows.uncached_column(name)
         selected = [column[each] for each in positions]
-        values[name] = list(map(_frozen, selected)) if name in NESTED else selected
+        values[name] = list(map(_frozen, selected)) if name in NESTED_FIELDS else selected
     return values
 
 
-def merged(chunks: Sequence[Chunk]) -> Iterator[tuple[Values, int]]:
+def merge_chunks(chunks: Sequence[Chunk]) -> Iterator[tuple[ColumnValues, int]]:
     """Merges chunks, yielding (columns, row count). It yields more than once only if a job id
     occurs twice, because ids are unique within a chunk."""
     ids = list(chain.from_iterable(each.ids for each in chunks))
     present = [name for name in FIELDS if any(each.has(name) for each in chunks)]
-    combined: Values = {}
+    combined: ColumnValues = {}
     for name in present:
         column = list(chain.from_iterable(each.uncached_column(name) for each in chunks))
-        combined[name] = list(map(_frozen, column)) if name in NESTED else column
+        combined[name] = list(map(_frozen, column)) if name in NESTED_FIELDS else column
     for positions in _split_duplicates(ids):
         if len(positions) == len(ids) and all(map(lt, ids, ids[1:])):
             yield combined, len(ids)

@@ -17,7 +17,7 @@ from collections.abc import Iterable, Sequence
 from itertools import product
 from typing import Any
 
-from cluster.history.record_types import Query
+from cluster.history.record_types import HistoryQuery
 
 COMMON_STATUS = "completed"  # this status is hashed alone, never in combinations
 HASH_BYTES = 3
@@ -33,7 +33,7 @@ BEGIN DELETE FROM signature WHERE id = old.id; END;
 Term = tuple[str, str, str, str]  # status, queue, name, tag; an empty string matches any
 
 
-def of(
+def compute(
     statuses: Sequence[str], queues: Sequence[str], names: Sequence[str], tags: Sequence[Any]
 ) -> bytes | None:
     """Returns the signature of the jobs with these columns, or None if it would be too large."""
@@ -51,7 +51,7 @@ def of(
     return b"".join(map(hash_term, terms))
 
 
-def required_hashes(query: Query) -> list[bytes]:
+def required_hashes(query: HistoryQuery) -> list[bytes]:
     """Returns the hashes that a chunk's signature must contain for the chunk to match."""
     status = "" if query.status in (None, COMMON_STATUS) else query.status or ""
     terms: set[Term] = {(status, query.queue or "", "", query.tag or "")}

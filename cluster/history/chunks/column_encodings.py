@@ -5,7 +5,7 @@ consecutive. Encoding a whole column takes a few interpreter steps for a thousan
 little to compress.
 
 `unpack` decodes a whole column. `at` decodes one value, which is cheaper for a few rows. As input,
-a one-element list can stand for a constant column, and `Repeated` for runs of equal values.
+a one-element list can stand for a constant column, and `RepeatedValues` for runs of equal values.
 """
 
 from __future__ import annotations
@@ -151,7 +151,7 @@ Column = (
 )
 
 
-class Blobs(NamedTuple):
+class ConcatenatedBytes(NamedTuple):
     """Input for `pack`: byte strings that are already concatenated, with each row's length."""
 
     data: bytes
@@ -162,7 +162,7 @@ class Blobs(NamedTuple):
         return [self.data[start:end] for start, end in pairwise(ends)]
 
 
-class Repeated(list[Any]):
+class RepeatedValues(list[Any]):
     """Input for `pack`: values that each stand for the number of consecutive rows in `counts`."""
 
     def __init__(self, values: Iterable[Any], counts: Sequence[int]) -> None:
@@ -172,7 +172,7 @@ class Repeated(list[Any]):
 
 def pack(values: Sequence[Any]) -> Column:
     """Picks an encoding and packs the values, which must be of one type (or bytes and None)."""
-    if isinstance(values, Blobs):
+    if isinstance(values, ConcatenatedBytes):
         count, (first,) = len(values.lengths), values.first(1)
         if values.lengths.count(len(first)) == count and values.data == first * count:
             return ConstantColumn(first)
@@ -182,7 +182,7 @@ def pack(values: Sequence[Any]) -> Column:
     first = values[0]
     if _is_constant(values):
         return ConstantColumn(first)
-    if isinstance(values, Repeated):
+    if isinstance(values, RepeatedValues):
         return _run_length_column(values) or pack(
             [*chain.from_iterable(map(repeat, values, values.counts))]
         )
@@ -268,7 +268,7 @@ def _encode_runs(values: Sequence[int]) -> RunLengthColumn | None:
     return RunLengthColumn([value for value, _ in runs], [rows for _, rows in runs])
 
 
-def _run_length_column(values: Repeated) -> RunLengthColumn | None:
+def _run_length_column(values: RepeatedValues) -> RunLengthColumn | None:
     """Run-length encodes repeated integers without expanding them; None if there are too many
     runs."""
     if type(values[0]) is not int:

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 from cluster.history import schedule_runs
 from cluster.history.chunks import chunk_codec, chunk_signatures_for_search, metadata_search_index
-from cluster.history.chunks.chunk_codec import FIELDS, Chunk, Values
+from cluster.history.chunks.chunk_codec import FIELDS, Chunk, ColumnValues
 from cluster.history.chunks.column_encodings import Column
 from cluster.history.chunks.weighted_rows_for_aggregation import AGGREGATED_FIELDS, RARE_FIELDS
 from cluster.history.job_rows_to_records import FinishedBatch
@@ -45,14 +45,14 @@ class ChunkInserter:
             self.ended(batch, start, middle)
             self.ended(batch, middle, stop)
             return
-        self._insert(values, *chunk_codec.compressed(encoded))
+        self._insert(values, *chunk_codec.compress_chunk(encoded))
         if (reduced := reduce_for_totals(packed, stop - start)) is not None:
             self.recent_chunks[self._last_chunk_id] = reduced
 
     def insert_encoded(self, chunk: Chunk, format_code: int, blob: bytes) -> None:
         """Inserts an already encoded chunk. `chunk` is its decoded content."""
         names = ("job_id", "index", "finished_ms", "status", "queue", "name", "tags")
-        values: Values = {name: chunk.column(name) for name in names}
+        values: ColumnValues = {name: chunk.column(name) for name in names}
         if chunk.has("notes"):
             values["notes"] = chunk.column("notes")
         self._insert(values, format_code, blob)
@@ -64,7 +64,7 @@ class ChunkInserter:
             )  # fmt: skip
             schedule_runs.write(self._db, [run for run in runs if run[1]], ())
 
-    def insert_merged(self, values: Values, format_code: int, blob: bytes) -> None:
+    def insert_merged(self, values: ColumnValues, format_code: int, blob: bytes) -> None:
         """Inserts a chunk of existing rows, which are already in the schedule index and the
         totals."""
         values = _with_defaults(values)
@@ -72,13 +72,15 @@ class ChunkInserter:
         self._db.execute("INSERT INTO counted VALUES (?)", (self._last_chunk_id,))
         count = len(values["job_id"])
         columns = (values[name] for name in ("status", "queue", "name", "tags"))
-        signature = chunk_signatures_for_search.of(
+        signature = chunk_signatures_for_search.compute(
             *(each if len(each) == count else [*each] * count for each in columns)
         )
         if signature is not None:
             chunk_signatures_for_search.write(self._db, [(self._last_chunk_id, signature)])
 
-    def reinsert(self, values: Values, format_code: int, blob: bytes, *, is_counted: bool) -> None:
+    def reinsert(
+        self, values: ColumnValues, format_code: int, blob: bytes, *, is_counted: bool
+    ) -> None:
         """Inserts the remaining rows of a chunk that this transaction deleted."""
         if is_counted:
             self.insert_merged(values, format_code, blob)
@@ -98,7 +100,7 @@ class ChunkInserter:
             f"UPDATE progress SET chunk_last = ?, span_max = max(span_max, ?){extra_sql}", arguments
         )
 
-    def _insert(self, values: Values, format_code: int, blob: bytes) -> None:
+    def _insert(self, values: ColumnValues, format_code: int, blob: bytes) -> None:
         ids, indexes = values["job_id"], values["index"]
         first_index, last_index = min(indexes), max(indexes)
         self._last_chunk_id += 1
@@ -126,13 +128,13 @@ class ChunkInserter:
             metadata_search_index.write(self._db, self._last_chunk_id, values["notes"])
 
 
-def _with_defaults(values: Values) -> Values:
+def _with_defaults(values: ColumnValues) -> ColumnValues:
     """Fills in the defaults of the omitted columns that a chunk's summary needs."""
-    defaults: Values = {"queue": ["default"], "tags": [()], "finished_ms": [0]}
+    defaults: ColumnValues = {"queue": ["default"], "tags": [()], "finished_ms": [0]}
     return defaults | values
 
 
-def _summary(values: Values) -> tuple[int, str | None]:
+def _summary(values: ColumnValues) -> tuple[int, str | None]:
     """Returns the summary by which a search can skip a chunk: its jobs' statuses as a bit mask, and
     their queues, task names and tags as one text (None if it is too long)."""
     statuses = 0

@@ -20,7 +20,7 @@ from operator import or_
 import msgspec
 
 from cluster.history.chunks import chunk_signatures_for_search
-from cluster.history.record_types import Query
+from cluster.history.record_types import HistoryQuery
 
 BLOCK_BITS = 5  # one block is a bitmap of 32 bands
 CHUNKS_PER_STEP = 64  # in one step
@@ -105,7 +105,7 @@ def write_postings(
         db.execute("DELETE FROM posting WHERE block < ?", (oldest_block,))
 
 
-def query_terms(query: Query) -> list[Terms]:
+def query_terms(query: HistoryQuery) -> list[Terms]:
     """Returns groups of terms for a query. A matching job has at least one term from every
     group."""
     groups: list[Terms] = [

@@ -27,7 +27,7 @@ from cluster.history.chunks import chunk_codec, inverted_index
 from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.chunks.inserts import ChunkInserter
 from cluster.history.schema import transaction
-from cluster.history.sqlite_store import Store
+from cluster.history.sqlite_store import HistoryDatabase
 
 SMALL_ROWS = 512  # chunks with this many rows are not merged
 SMALL_BYTES = 64 << 10  # nor are chunks with a blob this large
@@ -48,7 +48,7 @@ class MergePass(NamedTuple):
     group_min: int  # fewest chunks of one band that are worth merging
 
 
-FIRST = MergePass("merged_to", 512, 4)
+FIRST_PASS = MergePass("merged_to", 512, 4)
 SECOND_PASS = MergePass("packed_to", STRETCH_ROWS, 2)
 
 
@@ -61,11 +61,11 @@ class MergeCandidate(NamedTuple):
 LoadedChunks = list[tuple[int, Chunk]]  # with their chunk ids
 
 
-class Merger:
+class ChunkMerger:
     """Adds new chunks to the hourly and daily totals and to the search index, and merges small
     chunks. It works in steps and holds no lock between them, so the file may change."""
 
-    def __init__(self, reader: Store, writer: Store, span_ms: int) -> None:
+    def __init__(self, reader: HistoryDatabase, writer: HistoryDatabase, span_ms: int) -> None:
         """Sets up merging. `span_ms` is the largest difference between finish times within a merged
         chunk."""
         self._reader = reader
@@ -82,7 +82,7 @@ class Merger:
         sqlite3.Error."""
         yield from self._update_totals()
         yield from self._update_index()
-        for merge_pass in (FIRST, SECOND_PASS):
+        for merge_pass in (FIRST_PASS, SECOND_PASS):
             while log_range := self._next_range(merge_pass):
                 yield
                 yield from self._update_totals()  # count the chunks before merging replaces them
@@ -194,11 +194,11 @@ class Merger:
         """Replaces several chunks with one, or with more if a job id occurs repeatedly."""
         if len(old) < 2:
             return
-        merged_columns = list(chunk_codec.merged([chunk for _, chunk in old]))
+        merged_columns = list(chunk_codec.merge_chunks([chunk for _, chunk in old]))
         if len(merged_columns) >= len(old):
             return
         new = [
-            (values, *chunk_codec.compressed(chunk_codec.encode(values, count)))
+            (values, *chunk_codec.compress_chunk(chunk_codec.encode(values, count)))
             for values, count in merged_columns
         ]
         chunk_ids = json.dumps([chunk_id for chunk_id, _ in old])

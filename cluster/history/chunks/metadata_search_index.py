@@ -11,7 +11,7 @@ import sqlite3
 import zlib
 from collections.abc import Iterable
 
-from cluster.machine.jobs.description_and_metadata import Search, terms_of
+from cluster.machine.jobs.description_and_metadata import Search, index_terms
 
 HASH_BYTES = 3
 BYTES_MAX = 64 << 10  # a chunk with more terms stores NULL and is always read
@@ -28,7 +28,7 @@ def write(db: sqlite3.Connection, chunk_id: int, notes: Iterable[bytes]) -> None
     """Indexes the notes of a chunk's jobs in the open transaction."""
     texts = {*notes} - {b""}
     if texts:
-        terms = sorted({*map(_hash_term, terms_of(texts))})
+        terms = sorted({*map(_hash_term, index_terms(texts))})
         hashes = b"".join(terms) if len(terms) * HASH_BYTES <= BYTES_MAX else None
         db.execute("INSERT INTO noted VALUES (?, ?)", (chunk_id, hashes))
 

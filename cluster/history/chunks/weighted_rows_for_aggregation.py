@@ -13,13 +13,13 @@ from operator import sub
 from typing import Any
 
 from cluster.history.chunks.chunk_codec import Chunk
-from cluster.machine.effects import UNDONE
+from cluster.machine.effects import UNDONE_ERROR_TYPE
 
 GROUPING_FIELDS = ("status", "queue", "name", "tags")
 AGGREGATED_FIELDS = (*GROUPING_FIELDS, "finished_ms", "run_at_ms", "started_ms", "error_type")
 RARE_FIELDS = ("attempts", "paid", "uses", "repeats")  # chunks with these fields are not collapsed
 
-Ends = Sequence[tuple[int, int]]
+OutcomeKeys = Sequence[tuple[int, int]]
 
 
 class WeightedRows:
@@ -30,7 +30,9 @@ class WeightedRows:
     def __init__(
         self,
         chunks: Sequence[Chunk],
-        previous_finish_times: Callable[[Ends], Mapping[tuple[int, int], int]] = lambda ends: {},
+        previous_finish_times: Callable[
+            [OutcomeKeys], Mapping[tuple[int, int], int]
+        ] = lambda ends: {},
     ) -> None:
         self.previous_finish_times = previous_finish_times
         self._chunk_runs = [(each, _run_ends(each)) for each in chunks]
@@ -42,7 +44,7 @@ class WeightedRows:
             )
             self.weights = [
                 # a failed job's error type is user-defined
-                -weight if error == UNDONE and status != "failed" else weight
+                -weight if error == UNDONE_ERROR_TYPE and status != "failed" else weight
                 for weight, error, status in outcomes
             ]
 

@@ -15,13 +15,13 @@ from cluster.history.chunks import chunk_codec
 from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.chunks.inserts import ChunkInserter
 from cluster.history.schema import transaction
-from cluster.history.sqlite_store import Store
+from cluster.history.sqlite_store import HistoryDatabase
 from cluster.history.transfer.send_and_receive_thread import insert_new
 
 BYTES_MAX = 4 << 20  # per batch; a single chunk may be larger
 
 
-class Copy(msgspec.Struct, array_like=True, frozen=True):
+class ChunkCopy(msgspec.Struct, array_like=True, frozen=True):
     form: int
     blob: bytes
 
@@ -34,10 +34,12 @@ class Copy(msgspec.Struct, array_like=True, frozen=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
-decode_copy = msgspec.msgpack.Decoder(Copy).decode
+decode_chunk_copy = msgspec.msgpack.Decoder(ChunkCopy).decode
 
 
-def read_copies(store: Store, after: int, index: int) -> tuple[int | None, list[bytes]]:
+def read_chunk_copies(
+    store: HistoryDatabase, after: int, index: int
+) -> tuple[int | None, list[bytes]]:
     """Returns a cursor (None at the end) and the next encoded chunks after chunk id `after`. Omits
     jobs that finished after log entry `index`. Raises HistoryError."""
     encoded, size = list[bytes](), 0
@@ -46,7 +48,7 @@ def read_copies(store: Store, after: int, index: int) -> tuple[int | None, list[
             "SELECT id, form, rows, sum, last_index FROM chunk WHERE id > ? ORDER BY id", (after,)
         )
         for chunk_id, format_code, blob, checksum, last_index in chunks:
-            copy: Copy | None = Copy(format_code, blob)
+            copy: ChunkCopy | None = ChunkCopy(format_code, blob)
             is_damaged = zlib.crc32(blob) != checksum
             if is_damaged or last_index > index:
                 if is_damaged:
@@ -63,7 +65,9 @@ def read_copies(store: Store, after: int, index: int) -> tuple[int | None, list[
     return None, encoded
 
 
-def store_copy(store: Store, copy: Copy, chunk: Chunk, positions: Sequence[int]) -> int:
+def store_chunk_copy(
+    store: HistoryDatabase, copy: ChunkCopy, chunk: Chunk, positions: Sequence[int]
+) -> int:
     """Writes the rows at the positions `positions` that the file does not have yet, and returns
     their number. Raises HistoryError."""
     if len(positions) < len(chunk.ids):
@@ -78,12 +82,12 @@ def store_copy(store: Store, copy: Copy, chunk: Chunk, positions: Sequence[int])
     return count
 
 
-def _copy_of_rows(chunk: Chunk, positions: Sequence[int]) -> Copy | None:
+def _copy_of_rows(chunk: Chunk, positions: Sequence[int]) -> ChunkCopy | None:
     """Encodes the rows at `positions` as a new chunk; None if there are no positions."""
     if not positions:
         return None
-    return Copy(
-        *chunk_codec.compressed(
+    return ChunkCopy(
+        *chunk_codec.compress_chunk(
             chunk_codec.encode(chunk_codec.select_rows(chunk, positions), len(positions))
         )
     )

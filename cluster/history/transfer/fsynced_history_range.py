@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from cluster.history.background_writer import History
 from cluster.history.record_types import HistoryError
-from cluster.history.transfer.gaps import Gap, merge_gaps
+from cluster.history.transfer.gaps import HistoryGap, merge_gaps
 
 FLUSH_S = 1.0
 
@@ -21,7 +21,7 @@ class DurableRange(NamedTuple):
     possibly jobs that finished before `pruned_ms`."""
 
     complete_to: int
-    gaps: list[Gap]
+    gaps: list[HistoryGap]
     pruned_ms: int
 
 

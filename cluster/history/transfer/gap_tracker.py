@@ -8,17 +8,17 @@ holds.
 from __future__ import annotations
 
 from cluster.history.sqlite_store import WriteProgress
-from cluster.history.transfer.gaps import Gap, merge_gaps
+from cluster.history.transfer.gaps import HistoryGap, merge_gaps
 
 
-class MissingHistory:
+class GapTracker:
     """Tracks the gaps: ranges of log entries whose finished jobs this node is missing. The writer
     thread moves new gaps from `unwritten` to `writing`, and back if the write fails."""
 
     def __init__(self, progress: WriteProgress) -> None:
         self.gaps = list(progress.gaps)
-        self.unwritten: list[Gap] = []
-        self.writing: list[Gap] = []
+        self.unwritten: list[HistoryGap] = []
+        self.writing: list[HistoryGap] = []
         self.complete_to = progress.complete_to
 
     def note_received(self, entry: int) -> None:
@@ -30,17 +30,17 @@ class MissingHistory:
         none."""
         if entry <= self.complete_to:
             return False
-        gap = Gap(self.complete_to + 1, 0, entry, until_ms)
+        gap = HistoryGap(self.complete_to + 1, 0, entry, until_ms)
         self.complete_to = entry
         self.unwritten.append(gap)
         self.gaps = merge_gaps([*self.gaps, gap])
         return True
 
-    def pending(self) -> list[Gap]:
+    def pending(self) -> list[HistoryGap]:
         """Returns the gaps that may not be in the file yet."""
         return [*self.writing, *self.unwritten]
 
-    def update_from_file(self, stored: list[Gap], pending_before: list[Gap]) -> None:
+    def update_from_file(self, stored: list[HistoryGap], pending_before: list[HistoryGap]) -> None:
         """Updates the gaps from the file's `stored` gaps. `pending_before` is the result of
         `pending` from before the file was read."""
         self.gaps = merge_gaps([*stored, *pending_before, *self.pending()])

@@ -30,7 +30,7 @@ class LogCursor(NamedTuple):
     after_id: int = 0
 
 
-class Gap(NamedTuple):
+class HistoryGap(NamedTuple):
     """A range of finished jobs that this node's history is missing: those after job `after_id` of
     log entry `first_index`, through entry `last_index`. All finished at or before `until_ms`."""
 
@@ -49,17 +49,17 @@ class Gap(NamedTuple):
         return self.first_index, self.last_index
 
 
-def subtract(gap: Gap, start: LogCursor, end: LogCursor) -> list[Gap]:
+def subtract(gap: HistoryGap, start: LogCursor, end: LogCursor) -> list[HistoryGap]:
     """Returns what remains of a gap once the rows after `start` through `end` are present."""
     remaining = []
     if start > gap.start:
-        remaining.append(Gap(gap.first_index, gap.after_id, start.entry - 1, gap.until_ms))
+        remaining.append(HistoryGap(gap.first_index, gap.after_id, start.entry - 1, gap.until_ms))
     if end.entry <= gap.last_index:
-        remaining.append(Gap(*max(end, gap.start), gap.last_index, gap.until_ms))
+        remaining.append(HistoryGap(*max(end, gap.start), gap.last_index, gap.until_ms))
     return remaining
 
 
-def overlaps(gap: Gap, ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[LogCursor, int]]:
+def overlaps(gap: HistoryGap, ranges: Iterable[tuple[int, int]]) -> Iterator[tuple[LogCursor, int]]:
     """Yields (start, last index) for each overlap of a gap with the (first, last) ranges."""
     for first, last in ranges:
         start = gap.start if first <= gap.first_index else LogCursor(first)
@@ -95,15 +95,15 @@ def subtract_ranges(
     return remaining
 
 
-def read(db: sqlite3.Connection) -> list[Gap]:
+def read(db: sqlite3.Connection) -> list[HistoryGap]:
     """Returns all gaps, in the order of the log."""
     rows = db.execute(
         "SELECT first_index, after_id, last_index, until_ms FROM gap ORDER BY first_index"
     )
-    return [Gap(*row) for row in rows]
+    return [HistoryGap(*row) for row in rows]
 
 
-def replace(db: sqlite3.Connection, old: Gap, new: Iterable[Gap]) -> bool:
+def replace(db: sqlite3.Connection, old: HistoryGap, new: Iterable[HistoryGap]) -> bool:
     """Replaces a gap in the open transaction. Returns False and changes nothing if `old` is
     absent."""
     deleted = db.execute(
@@ -115,16 +115,16 @@ def replace(db: sqlite3.Connection, old: Gap, new: Iterable[Gap]) -> bool:
     return True
 
 
-def add(db: sqlite3.Connection, new: Iterable[Gap]) -> None:
+def add(db: sqlite3.Connection, new: Iterable[HistoryGap]) -> None:
     """Adds gaps in the open transaction, merging those that overlap."""
     all_gaps = merge_gaps([*read(db), *new])
     db.execute("DELETE FROM gap")
     db.executemany("INSERT INTO gap VALUES (?, ?, ?, ?)", all_gaps)
 
 
-def merge_gaps(gaps: Iterable[Gap]) -> list[Gap]:
+def merge_gaps(gaps: Iterable[HistoryGap]) -> list[HistoryGap]:
     """Returns the gaps in log order, with overlapping gaps merged."""
-    result: list[Gap] = []
+    result: list[HistoryGap] = []
     for gap in sorted(gaps):
         if not result or gap.first_index > result[-1].last_index:
             result.append(gap)
@@ -136,6 +136,6 @@ def merge_gaps(gaps: Iterable[Gap]) -> list[Gap]:
     return result
 
 
-def total_entries(gaps: Iterable[Gap]) -> int:
+def total_entries(gaps: Iterable[HistoryGap]) -> int:
     """Returns how many log entries lie in the gaps."""
     return sum(gap.last_index - gap.first_index + 1 for gap in gaps)

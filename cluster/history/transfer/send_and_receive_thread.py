@@ -24,13 +24,13 @@ from cluster.history import corruption_recovery, schedule_runs, step_journals
 from cluster.history.chunks import chunk_codec, merging
 from cluster.history.chunks.chunk_codec import Chunk, gather_columns
 from cluster.history.chunks.inserts import BAND_BITS, ChunkInserter
-from cluster.history.corruption_recovery import is_broken, reopen_or_replace
+from cluster.history.corruption_recovery import is_file_corrupt, reopen_or_replace
 from cluster.history.record_types import HistoryDamagedError, HistoryError
-from cluster.history.schema import failure, transaction
-from cluster.history.sqlite_store import Store, WriteProgress
+from cluster.history.schema import to_history_error, transaction
+from cluster.history.sqlite_store import HistoryDatabase, WriteProgress
 from cluster.history.transfer import gaps, transfer_message
-from cluster.history.transfer.gap_tracker import MissingHistory
-from cluster.history.transfer.gaps import Gap, LogCursor
+from cluster.history.transfer.gap_tracker import GapTracker
+from cluster.history.transfer.gaps import HistoryGap, LogCursor
 from cluster.history.transfer.transfer_message import (
     TransferCodec,
     TransferMessage,
@@ -51,7 +51,7 @@ class RangeMissingError(HistoryError):
     """This node cannot serve the requested range, because the range is missing here too."""
 
 
-class BusyError(HistoryError):
+class HistoryBusyError(HistoryError):
     """This node is serving too many history requests. The peer should retry later."""
 
 
@@ -62,14 +62,14 @@ class StoreResult(NamedTuple):
     end: LogCursor
     rows: int
     events: int
-    gaps: list[Gap]
+    gaps: list[HistoryGap]
 
 
-class Exchange:
+class HistoryTransfer:
     """Transfers and repairs one history. Call all methods from one event loop."""
 
     def __init__(
-        self, path: Path, writer: Store, missing: MissingHistory, on_gap: Callable[[], None]
+        self, path: Path, writer: HistoryDatabase, missing: GapTracker, on_gap: Callable[[], None]
     ) -> None:
         """Reads use a separate connection, and writes use `writer`. `on_gap` is called when damage
         causes a new gap."""
@@ -78,8 +78,8 @@ class Exchange:
         self._missing = missing
         self._on_gap = on_gap
         self._damage_log = corruption_recovery.DamageLog()
-        self._store: Store | None = None
-        self.readers: Sequence[Store] = ()  # all other connections to the file
+        self._store: HistoryDatabase | None = None
+        self.readers: Sequence[HistoryDatabase] = ()  # all other connections to the file
         self._reopen_task: asyncio.Task[bool] | None = None
         self._reopened_s = -REOPEN_INTERVAL_S
         self._reopen_count = 0
@@ -103,7 +103,9 @@ class Exchange:
         Raises RangeMissingError, BusyError, or HistoryError when the file cannot be read.
         """
         if self._active_sends >= CONCURRENT_SENDS_MAX:
-            raise BusyError("this node is busy sending history to other nodes; try again later")
+            raise HistoryBusyError(
+                "this node is busy sending history to other nodes; try again later"
+            )
         self._active_sends += 1
         try:
             rows, encoded = await self.retry_after_repair(
@@ -155,7 +157,9 @@ class Exchange:
                 if chunk_id:
                     await self._quarantine_chunk(chunk_id)
                     continue
-                if is_broken(error) and (self._reopen_count > reopen_count or await self._reopen()):
+                if is_file_corrupt(error) and (
+                    self._reopen_count > reopen_count or await self._reopen()
+                ):
                     continue
                 if isinstance(error, HistoryDamagedError):
                     self.counts["reads_damaged"] += 1
@@ -194,7 +198,7 @@ class Exchange:
     async def _quarantine_chunk(self, chunk_id: int) -> None:
         pending = self._missing.pending()
 
-        def take_out(store: Store) -> list[Gap]:
+        def take_out(store: HistoryDatabase) -> list[HistoryGap]:
             corruption_recovery.quarantine_chunk(store.db, self._path, chunk_id)
             return gaps.read(store.db)
 
@@ -209,31 +213,31 @@ class Exchange:
             self._store.close()
             self._store = None
 
-    async def _run_read(self, work: Callable[[Store], T]) -> T:
+    async def _run_read(self, work: Callable[[HistoryDatabase], T]) -> T:
         """Runs `work` on the read connection, which only the exchange thread uses."""
         return await self._in_thread(lambda: self._guarded(work, self._reader()))
 
-    async def _run_write(self, work: Callable[[Store], T]) -> T:
+    async def _run_write(self, work: Callable[[HistoryDatabase], T]) -> T:
         return await self._in_thread(lambda: self._with_writer(work))
 
-    def _with_writer(self, work: Callable[[Store], T]) -> T:
+    def _with_writer(self, work: Callable[[HistoryDatabase], T]) -> T:
         with self._writer.lock:
             return self._guarded(work, self._writer)
 
     async def _in_thread(self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
-    def _reader(self) -> Store:
+    def _reader(self) -> HistoryDatabase:
         if self._store is None:
-            self._store = Store(self._path, CACHE_BYTES)
+            self._store = HistoryDatabase(self._path, CACHE_BYTES)
         return self._store
 
-    def _guarded(self, work: Callable[[Store], T], store: Store) -> T:
+    def _guarded(self, work: Callable[[HistoryDatabase], T], store: HistoryDatabase) -> T:
         """Runs `work`, converting SQLite errors to HistoryError."""
         try:
             return work(store)
         except sqlite3.Error as error:
-            raise failure(self._path, "exchanged", error) from error
+            raise to_history_error(self._path, "exchanged", error) from error
 
     def _store_message(self, codec: TransferCodec, start: LogCursor, encoded: bytes) -> StoreResult:
         message, chunks = _decode_and_check(codec, start, encoded)
@@ -242,7 +246,12 @@ class Exchange:
     # -- giving ----------------------------------------------------------------------------------
 
     def _build_message(
-        self, store: Store, codec: TransferCodec, start: LogCursor, last_index: int, since_ms: int
+        self,
+        store: HistoryDatabase,
+        codec: TransferCodec,
+        start: LogCursor,
+        last_index: int,
+        since_ms: int,
     ) -> tuple[int, bytes]:
         with store.read_transaction():
             progress = store.write_progress()
@@ -275,7 +284,7 @@ def _decode_and_check(
     ]
 
 
-def _write(store: Store, message: TransferMessage, chunks: CheckedChunks) -> StoreResult:
+def _write(store: HistoryDatabase, message: TransferMessage, chunks: CheckedChunks) -> StoreResult:
     start = message.start
     rows = 0
     try:
@@ -345,7 +354,7 @@ def _decode_chunk(format_code: int, blob: bytes, message: TransferMessage) -> Ch
 
 
 def insert_new(
-    store: Store, inserts: ChunkInserter, format_code: int, blob: bytes, chunk: Chunk
+    store: HistoryDatabase, inserts: ChunkInserter, format_code: int, blob: bytes, chunk: Chunk
 ) -> int:
     """Inserts the rows that the file does not have yet, and returns their number."""
     chunk_ids = store.db.execute(
@@ -362,12 +371,14 @@ def insert_new(
         inserts.insert_encoded(chunk, format_code, blob)
     elif new_positions:
         values = gather_columns([(chunk, position) for position in new_positions])
-        format_code, blob = chunk_codec.compressed(chunk_codec.encode(values, len(new_positions)))
+        format_code, blob = chunk_codec.compress_chunk(
+            chunk_codec.encode(values, len(new_positions))
+        )
         inserts.insert_encoded(Chunk.decode(format_code, blob), format_code, blob)
     return len(new_positions)
 
 
-def _drop_gaps(store: Store, expired: Sequence[Gap]) -> list[Gap]:
+def _drop_gaps(store: HistoryDatabase, expired: Sequence[HistoryGap]) -> list[HistoryGap]:
     with transaction(store.db):
         for gap in expired:
             gaps.replace(store.db, gap, [])

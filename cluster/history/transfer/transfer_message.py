@@ -18,7 +18,7 @@ from cluster.history import schedule_runs, step_journals
 from cluster.history.chunks import chunk_codec
 from cluster.history.chunks.chunk_codec import Chunk, gather_columns
 from cluster.history.chunks.inserts import BAND_BITS
-from cluster.history.record_types import HistoryError, PastEvent
+from cluster.history.record_types import HistoryError, ScheduleEventRecord
 from cluster.history.step_journals import StoredSteps
 from cluster.history.transfer.gaps import LogCursor
 
@@ -47,7 +47,7 @@ class TransferMessage(msgspec.Struct, array_like=True, frozen=True):
     rows: int
     kept_from_ms: int
     chunks: list[tuple[int, bytes]]
-    events: list[PastEvent]
+    events: list[ScheduleEventRecord]
     steps: list[StoredSteps] = []
 
     @property
@@ -204,4 +204,4 @@ def _encode_chunks(chunks: Sequence[Chunk], rows: Sequence[RowRef]) -> Iterator[
         values = gather_columns(
             [(chunks[chunk_number], position) for _, _, chunk_number, position in group]
         )
-        yield chunk_codec.compressed(chunk_codec.encode(values, len(group)))
+        yield chunk_codec.compress_chunk(chunk_codec.encode(values, len(group)))

@@ -16,7 +16,7 @@ SIMILAR_RATIO = 2.0  # two days whose counts differ by more than this factor sho
 NOISE_JOBS = 10  # differences of up to this many jobs are noise
 
 
-class Arrivals:
+class ArrivalHistory:
     """Job arrivals per lane, in 10-minute steps since the epoch. The data begins at `since_ms`."""
 
     def __init__(self, now_ms: int) -> None:

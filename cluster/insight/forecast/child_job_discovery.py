@@ -20,7 +20,7 @@ from cluster.history import schedule_runs
 from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.record_types import FinishedJob
-from cluster.history.sqlite_store import Store
+from cluster.history.sqlite_store import HistoryDatabase
 from cluster.insight.forecast.arrival_prediction import Lane
 from cluster.machine.jobs.created_by_tag import CREATOR_TAG_PREFIX
 from cluster.machine.state import State
@@ -39,10 +39,10 @@ _PARENT_ID_PATTERN = re.compile(r"(?:[^\x1f]*\x1f)?([0-9]{1,18})(?![^\W_])")
 _STEP_TAG_PATTERN = re.compile(rf"{WORKFLOW_TAG}([0-9]{{1,18}})/(.*)")
 
 
-class Origin(NamedTuple):
+class ChildRelation(NamedTuple):
     """Describes how a group of finished jobs is related to a schedule's run, to find its children.
 
-    `is_visible_to_caller`: their key or caller ties them to the run. `workflow`: their workflow's
+    `is_own`: their key or caller ties them to the run. `workflow`: their workflow's
     id, whose parent only the state knows. `has_later_parent`: their parent is a later job, which
     may itself be a child of the run.
     """
@@ -84,7 +84,7 @@ class RunTrace(NamedTuple):
     job_id: int
     start_ms: int
     end_ms: int
-    children: dict[Origin, ChildJobStats]
+    children: dict[ChildRelation, ChildJobStats]
     concurrent_runs: frozenset[int]
 
 
@@ -115,7 +115,7 @@ def live_runs(state: State) -> dict[str, int]:
     return {name: schedules[name].last_job_id for name in names if name in schedules}
 
 
-def read_traces(store: Store, live: Mapping[str, int]) -> RunTraces:
+def read_traces(store: HistoryDatabase, live: Mapping[str, int]) -> RunTraces:
     """Reads the possible child jobs of each schedule's recent runs, in a history thread. Each
     schedule gets at most half of the remaining time."""
     deadline_s, ended, live_traces = (
@@ -144,14 +144,16 @@ def read_traces(store: Store, live: Mapping[str, int]) -> RunTraces:
     return RunTraces(ended, live_traces, frozenset(unread), name or None)
 
 
-def _completed_runs(store: Store, name: str) -> Iterator[FinishedJob]:
+def _completed_runs(store: HistoryDatabase, name: str) -> Iterator[FinishedJob]:
     for job_id in schedule_runs.run_ids(store.db, name, None, NO_END, SCANNED_MAX):
         run = store.find(job_id)
         if run is not None and run.status == "completed":
             yield run
 
 
-def _trace(store: Store, job_id: int, start_ms: int, end_ms: int, deadline_s: float) -> RunTrace:
+def _trace(
+    store: HistoryDatabase, job_id: int, start_ms: int, end_ms: int, deadline_s: float
+) -> RunTrace:
     """Collects the jobs submitted after a run. Raises TimeoutError at thread CPU time
     `deadline_s`."""
     nearby_runs = frozenset(
@@ -203,19 +205,19 @@ def _add_chunk(trace: RunTrace, chunk: Chunk, cutoff_ms: int) -> None:
                 trace.children.setdefault(origin, ChildJobStats()).add(child_stats)
 
 
-def _origin(trace: RunTrace, lane: Lane, tags: Sequence[str], key: str) -> Origin | None:
+def _origin(trace: RunTrace, lane: Lane, tags: Sequence[str], key: str) -> ChildRelation | None:
     """Determines from their key and tags how jobs are related to a schedule's run. Returns None if
     they belong to another run."""
     parent_id, is_called = parent_id_of(key), False
     for tag in tags:
         if step := _STEP_TAG_PATTERN.match(tag):
-            return Origin(lane, workflow=int(step[1]), step=step[2])
+            return ChildRelation(lane, workflow=int(step[1]), step=step[2])
         if tag.startswith(CALLER_TAG):
             parent_id, is_called = parent_id_of(tag.removeprefix(CALLER_TAG)), True
     if parent_id == trace.job_id:
-        return Origin(lane, True, is_called)
+        return ChildRelation(lane, True, is_called)
     return (
         None
         if parent_id in trace.concurrent_runs
-        else Origin(lane, has_later_parent=parent_id > trace.job_id)
+        else ChildRelation(lane, has_later_parent=parent_id > trace.job_id)
     )

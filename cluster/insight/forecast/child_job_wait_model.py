@@ -20,8 +20,8 @@ from cluster.insight.forecast.child_job_discovery import (
     RunTraces,
     parent_id_of,
 )
-from cluster.insight.forecast.dependency_graph import PARTS_MAX, Parts, TrackedRun
-from cluster.insight.forecast.discrete_time_model import Part
+from cluster.insight.forecast.dependency_graph import PARTS_MAX, DependencyGraph, TrackedRun
+from cluster.insight.forecast.discrete_time_model import DependencyNode
 from cluster.insight.forecast.excluded_queues_and_tasks import Exclusion, is_excluded
 from cluster.insight.forecast.job_classification import JobKinds
 from cluster.machine.jobs import lifecycle
@@ -40,7 +40,7 @@ NEVER_COMPLETED_NOTE = "none of its last runs has completed, so it may take long
 UNREAD_NOTE = "there was no time to look up whether its last runs waited for other jobs"
 
 
-class ChildWaits:
+class ChildWaitModel:
     """Adds to a forecast the child jobs that runs of schedules wait for, so that a run ends after
     its children. `parts` must otherwise be complete.
 
@@ -53,7 +53,7 @@ class ChildWaits:
         self,
         state: State,
         kinds: JobKinds,
-        parts: Parts,
+        parts: DependencyGraph,
         now_ms: int,
         exclusions: AbstractSet[Exclusion],
     ) -> None:
@@ -126,9 +126,9 @@ class ChildWaits:
             children[parent_id_of_workflow(workflows[flow_id])].append(flow_id)
         return children
 
-    def _live_children(self, run: TrackedRun, job_id: int) -> dict[Source, list[int]]:
+    def _live_children(self, run: TrackedRun, job_id: int) -> dict[ChildKey, list[int]]:
         """Returns the live descendants of a job, grouped by (queue, task) or by workflow name."""
-        tables, descendants = self._state.tables, defaultdict[Source, list[int]](list)
+        tables, descendants = self._state.tables, defaultdict[ChildKey, list[int]](list)
         parent_ids, visited, is_eligible = [job_id], {job_id}, dict[Lane, bool]()
         for parent_id in parent_ids:
             for child_id in (
@@ -161,7 +161,11 @@ class ChildWaits:
         run_part, after = parts.all[run.part], list[int]()
         if not job.attempt:
             self.waiting.add(job.id)
-            after = [parts.add(Part(due_ms=max(job.run_at_ms - self._now_ms, 0), is_prompt=True))]
+            after = [
+                parts.add(
+                    DependencyNode(due_ms=max(job.run_at_ms - self._now_ms, 0), is_prompt=True)
+                )
+            ]
             self._model_first_phase(run, pattern, after[0])
             run_part.after, run_part.lasts_ms = (
                 self._add_stages(run, pattern, after),
@@ -184,10 +188,10 @@ class ChildWaits:
             run_part.lasts_ms = pattern.tail_ms if after else max(pattern.tail_ms - idle_ms, 0)
             run_part.after = tuple(after)
         else:
-            run.part = parts.add(Part((run.part, *after)))
+            run.part = parts.add(DependencyNode((run.part, *after)))
             run.guesses += () if is_wait_certain else (ASSUMED_WAIT_NOTE,)
 
-    def _track_children(self, run: TrackedRun, source: Source, ids: list[int]) -> Iterator[int]:
+    def _track_children(self, run: TrackedRun, source: ChildKey, ids: list[int]) -> Iterator[int]:
         """Makes the forecast track the end of these child jobs or workflows of a schedule's run.
         Yields the indexes of the tracked groups (parts) that contain them."""
         parts = self._parts
@@ -212,9 +216,9 @@ class ChildWaits:
         self,
         run: TrackedRun,
         job: Job,
-        live_children: Mapping[Source, list[int]],
+        live_children: Mapping[ChildKey, list[int]],
         traces: RunTraces,
-    ) -> tuple[Counter[Source], float]:
+    ) -> tuple[Counter[ChildKey], float]:
         """Returns how many children the run has submitted, and how long it has had no live
         child."""
         submitted = Counter({source: len(ids) for source, ids in live_children.items()})
@@ -233,7 +237,7 @@ class ChildWaits:
     def _model_future_run(self, run: TrackedRun, pattern: RunPattern) -> None:
         self._model_first_phase(run, pattern, run.part)
         after = self._add_stages(run, pattern, [run.part])
-        run.part = self._parts.add(Part(after, lasts_ms=pattern.tail_ms))
+        run.part = self._parts.add(DependencyNode(after, lasts_ms=pattern.tail_ms))
 
     def _model_first_phase(self, run: TrackedRun, pattern: RunPattern, part_index: int) -> None:
         """Models the first phase of a run, before it submits a child."""
@@ -246,7 +250,7 @@ class ChildWaits:
 
     def _add_stages(
         self, run: TrackedRun, pattern: RunPattern, head: Sequence[int],
-        existing_parts: Mapping[Source, list[int]] = {}, submitted: Mapping[Source, int] = {},
+        existing_parts: Mapping[ChildKey, list[int]] = {}, submitted: Mapping[ChildKey, int] = {},
         idle_ms: float = 0.0,
     ) -> tuple[int, ...]:  # fmt: skip
         """Adds to the forecast the child jobs that a schedule's run has yet to submit, going by its
@@ -276,11 +280,15 @@ class ChildWaits:
                     tuple(head),
                     gap_ms - (_first_phase_ms(pattern) if head else idle_ms),
                 )
-            gap_parts = (add(Part(after, lasts_ms=max(gap_ms, 0.0), is_prompt=True)),)
+            gap_parts = (add(DependencyNode(after, lasts_ms=max(gap_ms, 0.0), is_prompt=True)),)
             cohorts = ((self._kinds.typical_kind(*stage.lane), jobs),)
-            jobs_part = add(Part(gap_parts, cohorts, max(run.start_ms, 0.0), is_prompt=True))
+            jobs_part = add(
+                DependencyNode(gap_parts, cohorts, max(run.start_ms, 0.0), is_prompt=True)
+            )
             min_duration_part = add(
-                Part(gap_parts, lasts_ms=stage.min_duration_ms * remaining_fraction, is_prompt=True)
+                DependencyNode(
+                    gap_parts, lasts_ms=stage.min_duration_ms * remaining_fraction, is_prompt=True
+                )
             )
             ends.append((*live_parts, jobs_part, min_duration_part))
             self.stage_parts.add(jobs_part)
@@ -318,14 +326,14 @@ def _submits_gradually(stage: Stage) -> bool:
 SOON_MS, SOON_FRACTION = 1_000, 0.1  # a run that ends this soon after some jobs waited for them
 PREDECESSORS_MAX = 20  # predecessors kept per stage, the latest ones
 
-Source = tuple[str, str]  # (queue, task) for jobs, or ("", name) for workflows
+ChildKey = tuple[str, str]  # (queue, task) for jobs, or ("", name) for workflows
 
 
 class Stage(NamedTuple):
     """One phase of a schedule's run: similar child jobs that became due `gap_ms` after the stages
     in `after` finished. `made` is the number of such jobs or workflows that the run submitted."""
 
-    source: Source
+    source: ChildKey
     lane: Lane
     children: ChildJobStats
     made: int
@@ -361,7 +369,7 @@ class RunPattern(NamedTuple):
     start_ms: int = 0
     tail_ms: float = 0.0
     is_wait_certain: bool = False
-    not_awaited: frozenset[Source] = frozenset()
+    not_awaited: frozenset[ChildKey] = frozenset()
     has_unlinked_children: bool = False
 
 
@@ -372,11 +380,11 @@ class TracedJobs:
     def __init__(
         self, state: State, trace: RunTrace, may_hold_children: Callable[[Lane], bool]
     ) -> None:
-        self.own = defaultdict[tuple[Source, Lane, str], ChildJobStats](ChildJobStats)
+        self.own = defaultdict[tuple[ChildKey, Lane, str], ChildJobStats](ChildJobStats)
         self.unlinked_children = defaultdict[Lane, ChildJobStats](ChildJobStats)
         self.descendant_lanes = set[Lane]()
-        self.workflow_ids = defaultdict[Source, set[int]](set)
-        self.jobs = defaultdict[Source, int](int)
+        self.workflow_ids = defaultdict[ChildKey, set[int]](set)
+        self.jobs = defaultdict[ChildKey, int](int)
         self.only_calls = True
         for origin, child_stats in trace.children.items():
             if not may_hold_children(origin.lane):
@@ -398,11 +406,11 @@ class TracedJobs:
             self.own[source, origin.lane, origin.step].add(child_stats)
             self.only_calls &= origin.is_called
 
-    def created_count(self, source: Source) -> int:
+    def created_count(self, source: ChildKey) -> int:
         return len(self.workflow_ids[source]) + self.jobs[source]
 
 
-def source_of(flow: Workflow) -> Source:
+def source_of(flow: Workflow) -> ChildKey:
     return "", flow.name
 
 
@@ -418,7 +426,7 @@ def run_pattern_of(
     state: State,
     traces: Sequence[RunTrace],
     may_hold_children: Callable[[Lane], bool],
-    live_sources: Iterable[Source],
+    live_sources: Iterable[ChildKey],
 ) -> RunPattern:
     """Infers from a schedule's recent runs which child jobs a run waits for, and in what order.
     `live_sources` has the (queue, task) pairs and workflow names of these runs' unfinished

@@ -12,7 +12,7 @@ from typing import Literal
 import msgspec
 from msgspec import Struct
 
-from cluster.insight.forecast.discrete_time_model import ENDLESS, Part
+from cluster.insight.forecast.discrete_time_model import ENDLESS, DependencyNode
 from cluster.insight.forecast.job_classification import JobKinds
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
@@ -47,7 +47,7 @@ class TrackedRun(Struct):
     guesses: tuple[str, ...] = ()
 
 
-class Parts:
+class DependencyGraph:
     """The dependency graph of the groups of jobs (parts) whose finish times the forecast tracks,
     such as schedule runs and workflow steps. `part_by_job` maps individually tracked jobs to their
     parts."""
@@ -55,7 +55,7 @@ class Parts:
     def __init__(self, state: State, kinds: JobKinds, now_ms: int, horizon_ms: float) -> None:
         self._state, self._kinds = state, kinds
         self._now_ms, self._horizon_ms = now_ms, horizon_ms
-        self.all: list[Part] = []
+        self.all: list[DependencyNode] = []
         self.tracked_runs: list[TrackedRun] = []
         self.workflows: dict[int, TrackedRun] = {}  # by id
         self.part_by_job: dict[int, int] = {}
@@ -64,7 +64,7 @@ class Parts:
         self.extrapolated_runs: list[tuple[int, float, float]] = []
         self.is_truncated = False  # True if PARTS_MAX was reached
 
-    def add(self, part: Part) -> int:
+    def add(self, part: DependencyNode) -> int:
         self.all.append(part)
         return len(self.all) - 1
 
@@ -96,7 +96,7 @@ class Parts:
         (part)."""
         part_index = self.find(job_id)
         if part_index < 0:
-            part_index = self.part_by_job[job_id] = self.add(Part())
+            part_index = self.part_by_job[job_id] = self.add(DependencyNode())
         return part_index
 
     def track_all(self, job_ids: list[int]) -> set[int]:
@@ -110,7 +110,7 @@ class Parts:
             else:
                 ranges.append([job_id, job_id + 1])
         if ranges:
-            part_indexes.add(part_index := self.add(Part()))
+            part_indexes.add(part_index := self.add(DependencyNode()))
             self._ranges += [(first, end, part_index) for first, end in ranges]
             self._ranges.sort()
         return part_indexes
@@ -144,7 +144,7 @@ class Parts:
             due_ms = fire_ms - now_ms
             if due_ms >= self._horizon_ms:
                 return
-            part = self.add(Part(cohorts=((kind, 1),), due_ms=due_ms))
+            part = self.add(DependencyNode(cohorts=((kind, 1),), due_ms=due_ms))
             next_ms = fires_ms[position + 1] - now_ms if position + 1 < len(fires_ms) else None
             self._track_run(row, part, due_ms, next_ms)
         if len(fires_ms) > runs_max:  # extrapolate further runs at the same rate
@@ -188,7 +188,7 @@ class Parts:
         self._ranges.sort()
 
     def _read_workflow(self, flow: Workflow) -> None:
-        part_indexes = [self.add(Part()) for _ in flow.steps]
+        part_indexes = [self.add(DependencyNode()) for _ in flow.steps]
         waits_for = (
             "it is paused" if flow.paused_ms else "it is being undone" if flow.undoes else ""
         )
@@ -208,7 +208,7 @@ class Parts:
             if step.state == lifecycle.RUNNING:
                 part.after = ()
         queues = tuple(sorted({plan.spec.queue for plan in flow.plans if plan.has_job}))
-        workflow_part = self.add(Part(after=tuple(part_indexes)))
+        workflow_part = self.add(DependencyNode(after=tuple(part_indexes)))
         due_ms = flow.deadline_ms - self._now_ms if flow.deadline_ms else None
         start_ms = flow.created_ms - self._now_ms
         name = flow.name or str(flow.id)
@@ -217,7 +217,7 @@ class Parts:
         )
         self.tracked_runs.append(self.workflows[flow.id])
 
-    def _read_wait(self, plan: StepPlan, step: Step, part: Part) -> str:
+    def _read_wait(self, plan: StepPlan, step: Step, part: DependencyNode) -> str:
         wait = plan.wait
         assert wait is not None
         if step.state == lifecycle.RUNNING and step.due_ms:
@@ -258,7 +258,7 @@ class Parts:
             kind = self._kinds.of(spec.queue, spec.name, spec.priority)
             after = tuple(self._track(each) for each in row.open if each in jobs)
             due_ms = row.run_at_ms - self._now_ms if row.run_at_ms else 0.0
-            part_index = self.add(Part(after, ((kind, row.count),), due_ms))
+            part_index = self.add(DependencyNode(after, ((kind, row.count),), due_ms))
             existing_part = self.find(row.first)
             if existing_part >= 0:  # a workflow step that also depends on jobs outside the workflow
                 self.all[existing_part].after = (*self.all[existing_part].after, part_index)

@@ -1,7 +1,7 @@
 """A discrete-time simulation that predicts when waiting work will start and finish.
 
-`run` takes a `ModelInput` (the input) and returns an `Answer`. The model tracks each `Kind` of job
-in bulk instead of single jobs, so a million jobs cost no more than a thousand.
+`run` takes a `ModelInput` (the input) and returns an `ModelOutput`. The model tracks each `JobKind`
+of job in bulk instead of single jobs, so a million jobs cost no more than a thousand.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from msgspec import Struct
 ENDLESS = math.inf
 
 
-class Pool(Struct, frozen=True):
+class ModelPool(Struct, frozen=True):
     """Workers that take the same jobs. `changes` lists future slot counts as (time, slots)."""
 
     name: str
@@ -33,7 +33,7 @@ class Pool(Struct, frozen=True):
     changes: tuple[tuple[float, float], ...] = ()
 
 
-class Limit(Struct, frozen=True):
+class ModelLimit(Struct, frozen=True):
     """A concurrency or rate limit. `jobs` may run at once, and one may start every `interval_ms`,
     with a burst allowance of `tolerance_ms`. `gate` names the dispatcher's gate for it."""
 
@@ -44,13 +44,13 @@ class Limit(Struct, frozen=True):
     free_ms: float = 0.0  # Earlier starts have used up the rate until then.
 
 
-class Share(Struct, frozen=True):
+class ModelShare(Struct, frozen=True):
     """The weight of a tenant or queue in fair sharing."""
 
     weight: int = 1
 
 
-class Kind(Struct, frozen=True):
+class JobKind(Struct, frozen=True):
     """A class of jobs that the dispatcher treats identically.
 
     `runs_ms` are equally likely run times. `gate`, if set, blocks the jobs for the whole forecast.
@@ -79,7 +79,7 @@ class JobCohort(Struct, frozen=True):
     part: int = -1
 
 
-class Running(Struct, frozen=True):
+class RunningCohort(Struct, frozen=True):
     """Jobs that have run for `ran_ms` and need another `left_ms`. `pool` is -1 if their worker is
     gone."""
 
@@ -91,7 +91,7 @@ class Running(Struct, frozen=True):
     ran_ms: float = 0.0
 
 
-class Part(Struct):
+class DependencyNode(Struct):
     """A group of jobs whose overall end is forecast: a run of a schedule, or a step of a workflow.
 
     Its `cohorts` become due when all parts in `after` have ended, and not before `due_ms`. `jobs`
@@ -111,13 +111,13 @@ class ModelInput(Struct):
     """The complete input of a forecast, which covers the next `horizon_ms`."""
 
     horizon_ms: float
-    kinds: list[Kind]
-    pools: list[Pool]
-    limits: list[Limit]
+    kinds: list[JobKind]
+    pools: list[ModelPool]
+    limits: list[ModelLimit]
     cohorts: list[JobCohort]
-    running: list[Running]
-    parts: list[Part]
-    shares: list[Share]
+    running: list[RunningCohort]
+    parts: list[DependencyNode]
+    shares: list[ModelShare]
 
 
 # -- completion time -------------------------------------------------------------------------------
@@ -135,7 +135,7 @@ P90 = 0.9
 P90_DEVIATIONS = 1.28  # standard deviations to the 90th percentile
 
 
-class StartedJobs(Struct):
+class StartedCohort(Struct):
     """A number of jobs that started at time `at`, with sorted, equally likely run times.
 
     `relative_variance` is the variance of a job's total time, including retries, divided by its
@@ -148,7 +148,7 @@ class StartedJobs(Struct):
     varies: float = 0.0
 
 
-def last_end(started: Sequence[StartedJobs], probability: float = MEAN_QUANTILE) -> float:
+def last_end(started: Sequence[StartedCohort], probability: float = MEAN_QUANTILE) -> float:
     """Return the time by which all jobs have ended with probability `probability`."""
     low = min(each.at + each.runs[0] for each in started)
     high = max(
@@ -166,7 +166,7 @@ def last_end(started: Sequence[StartedJobs], probability: float = MEAN_QUANTILE)
     return low
 
 
-def p90_delay(started: Sequence[StartedJobs]) -> float:
+def p90_delay(started: Sequence[StartedCohort]) -> float:
     """Return how much later than expected (`last_end`) the last of these jobs ends at the 90th
     percentile. This includes the uncertain start of jobs that waited for the others."""
     tail_delay = last_end(started, P90) - last_end(started)
@@ -176,7 +176,7 @@ def p90_delay(started: Sequence[StartedJobs]) -> float:
     return math.hypot(tail_delay, P90_DEVIATIONS * start_spread * variance**0.5)
 
 
-def varies(runs: Sequence[float], retry_fraction: float) -> float:
+def relative_variance_of(runs: Sequence[float], retry_fraction: float) -> float:
     """Return the variance of a job's total run time, including retries, divided by its squared
     mean. `retry_fraction` is the fraction of attempts that are retried."""
     mean = sum(runs) / len(runs)
@@ -276,7 +276,7 @@ class QueueProjection(Struct):
     gate_counts: Counter[str] = Counter()  # by gate: steps in which it blocked the first job
 
 
-class Answer(Struct):
+class ModelOutput(Struct):
     """The result of a forecast. `ended_ms` is the end of each part, or None if it is beyond the
     horizon. With 90% probability a part ends at most `later_ms` after that, as far as the run times
     of its own jobs decide."""
@@ -321,11 +321,11 @@ class _KindQueue:
         "two_attempt_runs",
     )  # fmt: skip
 
-    def __init__(self, kind: Kind, kind_index: int, step_ms: float) -> None:
+    def __init__(self, kind: JobKind, kind_index: int, step_ms: float) -> None:
         self.kind, self.number = kind, kind_index
         self.runs = [max(run_ms / step_ms, EPSILON) for run_ms in kind.runs_ms]
         self.sorted_runs = sorted(self.runs)
-        self.relative_variance = varies(self.runs, kind.again)
+        self.relative_variance = relative_variance_of(self.runs, kind.again)
         self.two_attempt_runs: list[float] = []  # computed when a job of a part is first retried
         # The mean fraction of a slot that a job uses in its first step.
         self.first_step_load = sum(min(run, 1.0) for run in self.runs) / len(self.runs)
@@ -350,20 +350,20 @@ class _KindQueue:
         self.next_run_time = (self.next_run_time + remainder) % count
         return draws
 
-    def end_distribution(self, at: float, jobs: int, ran: float) -> StartedJobs:
+    def end_distribution(self, at: float, jobs: int, ran: float) -> StartedCohort:
         """Return the distribution of the end times of jobs that start at `at`. For retries, `ran`
         is the duration of the failed attempt. Any job could have been the one to fail, so both
         attempts' run times count as uncertain."""
         if not ran:
-            return StartedJobs(at, jobs, self.sorted_runs, self.relative_variance)
+            return StartedCohort(at, jobs, self.sorted_runs, self.relative_variance)
         self.two_attempt_runs = self.two_attempt_runs or two_attempts_distribution(self.sorted_runs)
-        return StartedJobs(at - ran, jobs, self.two_attempt_runs, self.relative_variance)
+        return StartedCohort(at - ran, jobs, self.two_attempt_runs, self.relative_variance)
 
-    def running_distribution(self, ran: float, remaining: float) -> StartedJobs:
+    def running_distribution(self, ran: float, remaining: float) -> StartedCohort:
         """Return the distribution of the remaining run time of jobs that have already run for
         `ran`. Its number of jobs is 0, and the caller adds to it."""
         longer = [run - ran for run in self.sorted_runs if run > ran > 0]
-        return StartedJobs(0.0, 0, longer or [remaining], self.relative_variance)
+        return StartedCohort(0.0, 0, longer or [remaining], self.relative_variance)
 
     def count_retries(self, attempts: int) -> int:
         """Return how many of these attempts are retried."""
@@ -373,7 +373,7 @@ class _KindQueue:
         return retries
 
 
-def run(model_input: ModelInput, extra_slots: dict[int, int] | None = None) -> Answer:
+def run_model(model_input: ModelInput, extra_slots: dict[int, int] | None = None) -> ModelOutput:
     """Run a forecast. `extra_slots` adds slots to pools, by index, and may be negative."""
     return _Simulation(model_input, extra_slots or {}).run()
 
@@ -419,10 +419,12 @@ class _Simulation:
         self._earliest_end = [0.0] * len(model_input.parts)  # earliest end that the slots allow
         self._ended_ms: list[float | None] = [None] * len(model_input.parts)
         self._p90_delays = [0.0] * len(model_input.parts)
-        self._started_jobs: dict[int, list[StartedJobs]] = {}  # started jobs, by part
-        self._running: dict[tuple[int, int, int], StartedJobs] = {}  # by part, kind and start time
+        self._started_jobs: dict[int, list[StartedCohort]] = {}  # started jobs, by part
+        self._running: dict[
+            tuple[int, int, int], StartedCohort
+        ] = {}  # by part, kind and start time
 
-    def _new_kind_queue(self, kind: Kind, kind_index: int) -> _KindQueue:
+    def _new_kind_queue(self, kind: JobKind, kind_index: int) -> _KindQueue:
         kind_queue = _KindQueue(kind, kind_index, self._step_ms)
         kind_queue.pools = [self._pools[each] for each in kind.pools]
         kind_queue.limits = [(self._limits[each], cost) for each, cost in kind.limits]
@@ -434,7 +436,7 @@ class _Simulation:
         )
         return kind_queue
 
-    def run(self) -> Answer:
+    def run(self) -> ModelOutput:
         model_input, steps, step_ms = self._input, self._steps, self._step_ms
         for part_index, part in enumerate(model_input.parts):
             for dependency in part.after:
@@ -460,9 +462,11 @@ class _Simulation:
                     queue.waits.append(queue.waiting)
         for queue in self._queues.values():
             queue.waits.append(queue.waiting)
-        return Answer(self._queues, self._ended_ms, [each * step_ms for each in self._p90_delays])
+        return ModelOutput(
+            self._queues, self._ended_ms, [each * step_ms for each in self._p90_delays]
+        )
 
-    def _resume_running(self, running: Running) -> None:
+    def _resume_running(self, running: RunningCohort) -> None:
         kind_queue, remaining = (
             self._kind_queues[running.kind],
             max(running.left_ms / self._step_ms, 0.0),
@@ -706,7 +710,7 @@ class _Simulation:
             if not self._open_dependencies[dependent]:
                 self._begin_part(dependent, self._input.parts[dependent], step)
 
-    def _begin_part(self, part_index: int, part: Part, step: int) -> None:
+    def _begin_part(self, part_index: int, part: DependencyNode, step: int) -> None:
         """Make the jobs of a tracked group (a part) due once its dependencies have ended. A part
         without jobs only waits for its `lasts_ms`."""
         due = max(part.due_ms / self._step_ms, self._last_end[part_index], 0.0)
@@ -748,7 +752,7 @@ class SlotCapacity:
         ] = {}  # `start_rate` summed by priority, as a cache
 
     @classmethod
-    def of(cls, limit: Limit, steps: int, step_ms: float) -> SlotCapacity:
+    def of(cls, limit: ModelLimit, steps: int, step_ms: float) -> SlotCapacity:
         capacity = cls(limit.jobs, steps)
         capacity.gate = limit.gate
         capacity.interval, capacity.tolerance = (

@@ -6,8 +6,8 @@ from collections.abc import Set as AbstractSet
 
 from cluster.insight.forecast.arrival_prediction import Lane
 from cluster.insight.forecast.historical_job_statistics import RunStatistics
-from cluster.insight.forecast.worker_pools import Viewer
-from cluster.machine.access.tenant_task_names import display_name, tenant_task_name
+from cluster.insight.forecast.worker_pools import CallerVisibility
+from cluster.machine.access.tenant_task_names import task_display_name, tenant_task_name
 from cluster.machine.state import State
 
 Exclusion = tuple[str, str]  # queue, task or schedule, and its name
@@ -25,8 +25,11 @@ def is_excluded(exclusions: AbstractSet[Exclusion], lane: Lane) -> bool:
     return ("queue", lane[0]) in exclusions or not exclusions.isdisjoint(tasks)
 
 
-def require_known(
-    state: State, statistics: RunStatistics, exclusions: AbstractSet[Exclusion], viewer: Viewer
+def check_exclusions(
+    state: State,
+    statistics: RunStatistics,
+    exclusions: AbstractSet[Exclusion],
+    viewer: CallerVisibility,
 ) -> None:
     """Raises UnknownNameError for an excluded name without recent, current or scheduled jobs."""
     if not exclusions:
@@ -37,7 +40,7 @@ def require_known(
     for kind, name in sorted(exclusions):
         is_known = name in {"schedule": tables.schedules, "queue": tables.queues}.get(kind, ())
         if not is_known and not any(is_excluded({(kind, name)}, lane) for lane in lanes):
-            visible_name = display_name(name).removeprefix(viewer.prefix)
+            visible_name = task_display_name(name).removeprefix(viewer.prefix)
             raise UnknownNameError(
                 f"the forecast cannot be made: no {kind} {visible_name} has had jobs lately, so "
                 "there is "

@@ -31,28 +31,28 @@ from cluster.history.hourly_and_daily_totals import (
     EncodedTotals,
     read_encoded,
 )
-from cluster.history.job_rows_to_records import finished_of
-from cluster.history.record_types import Query
+from cluster.history.job_rows_to_records import from_history_record
+from cluster.history.record_types import HistoryQuery
 from cluster.history.worker_counts import WorkerCount
 from cluster.insight.forecast.arrival_prediction import Lane
 from cluster.insight.forecast.child_job_discovery import RunTraces, live_runs, read_traces
-from cluster.insight.forecast.excluded_queues_and_tasks import UnknownNameError, require_known
+from cluster.insight.forecast.excluded_queues_and_tasks import UnknownNameError, check_exclusions
 from cluster.insight.forecast.historical_job_statistics import FALLBACK_DAYS, RunStatistics
 from cluster.insight.forecast.run_simulation import ForecastResult, QueueResult, run_forecast
 from cluster.insight.forecast.simulation_input import build_input
 from cluster.insight.forecast.worker_pools import (
     UNRESTRICTED_VIEWER,
+    CallerVisibility,
     ForecastPools,
     PoolSizePredictor,
     RequestedSize,
     UnknownPoolError,
-    Viewer,
 )
 from cluster.machine.state import State
 
 if TYPE_CHECKING:
     from cluster.history import History
-    from cluster.history.sqlite_store import Store
+    from cluster.history.sqlite_store import HistoryDatabase
     from cluster.raft_state import RaftState
 
 TIME_S = 20.0  # for one forecast; a million jobs take about two seconds
@@ -81,7 +81,7 @@ class ForecastParameters(NamedTuple):
     horizon_ms: int
     wanted: tuple[RequestedSize, ...] = ()
     without: frozenset[tuple[str, str]] = frozenset()
-    viewer: Viewer = UNRESTRICTED_VIEWER
+    viewer: CallerVisibility = UNRESTRICTED_VIEWER
 
 
 class HistoryInput(NamedTuple):
@@ -94,7 +94,7 @@ class HistoryInput(NamedTuple):
     traces: RunTraces = RunTraces()
 
 
-def forecast(
+def compute_forecast(
     state: State, history_input: HistoryInput, now_ms: int, parameters: ForecastParameters
 ) -> ForecastResult:
     """Computes a forecast. It is slow and read-only. Raises UnknownPoolError and
@@ -104,7 +104,7 @@ def forecast(
         state, size_predictor, parameters.horizon_ms, parameters.wanted, parameters.viewer
     )
     statistics = RunStatistics(history_input.hours, history_input.days, now_ms)
-    require_known(state, statistics, parameters.without, parameters.viewer)
+    check_exclusions(state, statistics, parameters.without, parameters.viewer)
     horizon_ms, exclusions = parameters.horizon_ms, parameters.without
     forecast_input = build_input(
         state,
@@ -119,7 +119,9 @@ def forecast(
     return visible_forecast(run_forecast(forecast_input, now_ms), parameters.viewer)
 
 
-def read_history_input(store: Store, now_ms: int, live: Mapping[str, int] = {}) -> HistoryInput:
+def read_history_input(
+    store: HistoryDatabase, now_ms: int, live: Mapping[str, int] = {}
+) -> HistoryInput:
     """Reads the forecast's input in a history thread. `live` maps schedules to their current
     job."""
     hours = read_encoded(store.db, HOUR_MS, now_ms - HOURS_KEPT * HOUR_MS, "task")
@@ -130,7 +132,7 @@ def read_history_input(store: Store, now_ms: int, live: Mapping[str, int] = {}) 
     )
 
 
-def _priorities(store: Store, hours: list[EncodedTotals]) -> dict[Lane, int]:
+def _priorities(store: HistoryDatabase, hours: list[EncodedTotals]) -> dict[Lane, int]:
     """Returns the priority of the busiest lanes. Totals have no priorities, so it is taken from
     each lane's latest job."""
     busy_ms: Counter[Lane] = Counter()
@@ -144,9 +146,9 @@ def _priorities(store: Store, hours: list[EncodedTotals]) -> dict[Lane, int]:
         for _ in range(PAGES_MAX):
             if next_id is None:
                 break
-            rows, next_id = store.page(Query(queue=lane[0], name=lane[1]), next_id, 1)
+            rows, next_id = store.page(HistoryQuery(queue=lane[0], name=lane[1]), next_id, 1)
             if rows:
-                priorities[lane] = finished_of(rows[0]).job.spec_row.spec.priority
+                priorities[lane] = from_history_record(rows[0]).job.spec_row.spec.priority
                 break
     return priorities
 
@@ -159,7 +161,7 @@ class _Pending:
         self.waiters = 0
 
 
-class Forecasts:
+class ForecastService:
     """A node's forecast service, which caches results and runs one computation at a time."""
 
     def __init__(self) -> None:
@@ -171,8 +173,8 @@ class Forecasts:
     async def ask(
         self, parameters: ForecastParameters, raft: RaftState, history: History
     ) -> ForecastResult:
-        """Returns a forecast. Raises ForecastError and the errors of `forecast`. Cancelling the
-        last waiting caller kills the child process."""
+        """Returns a forecast. Raises ForecastError and the errors of `compute_forecast`. Cancelling
+        the last waiting caller kills the child process."""
         expires_s, result = self._cache.get(parameters, (0.0, None))
         if result is not None and asyncio.get_running_loop().time() < expires_s:
             return result
@@ -271,7 +273,7 @@ def _encoded_result(
 ) -> bytes:
     try:
         return SUCCESS_PREFIX + msgspec.msgpack.encode(
-            forecast(state, history_input, now_ms, parameters)
+            compute_forecast(state, history_input, now_ms, parameters)
         )
     except tuple(ERRORS_BY_PREFIX.values()) as error:
         prefix = next(
@@ -295,7 +297,7 @@ def _read_child_output(reader: int, child_pid: int) -> bytes:
     return result
 
 
-def visible_forecast(result: ForecastResult, viewer: Viewer) -> ForecastResult:
+def visible_forecast(result: ForecastResult, viewer: CallerVisibility) -> ForecastResult:
     """Returns the queues and runs that the viewer may see, most urgent first and truncated, with
     their total backlog. This runs in the child process, so the event loop never handles tens of
     thousands of queues."""

@@ -6,8 +6,8 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
-from cluster.history.hourly_and_daily_totals import EncodedTotals, RetryTotals, Total
-from cluster.insight.forecast.arrival_prediction import Arrivals, Lane
+from cluster.history.hourly_and_daily_totals import EncodedTotals, JobTotals, RetryTotals
+from cluster.insight.forecast.arrival_prediction import ArrivalHistory, Lane
 
 FALLBACK_DAYS = 30  # fallback period for tasks that have not run recently
 RECENT_RUNS_MIN = 20  # runs in the last two days needed to use their run times
@@ -44,11 +44,11 @@ class RunStatistics:
     def __init__(
         self, hours: Iterable[EncodedTotals], days: Iterable[EncodedTotals], now_ms: int
     ) -> None:
-        self._recent: dict[Lane, Total] = defaultdict(Total)
-        self._long_term: dict[Lane, Total] = defaultdict(Total)
-        self._tasks: dict[str, Total] = defaultdict(Total)
+        self._recent: dict[Lane, JobTotals] = defaultdict(JobTotals)
+        self._long_term: dict[Lane, JobTotals] = defaultdict(JobTotals)
+        self._tasks: dict[str, JobTotals] = defaultdict(JobTotals)
         self._by_lane: dict[Lane, TaskStatistics] = {}
-        self.arrivals = Arrivals(now_ms)
+        self.arrivals = ArrivalHistory(now_ms)
         for bucket in hours:
             for lane, total in _lanes(bucket):
                 self._recent[lane].add(total)
@@ -79,13 +79,13 @@ class RunStatistics:
         return self._by_lane[lane]
 
 
-def _lanes(bucket: EncodedTotals) -> Iterator[tuple[Lane, Total]]:
+def _lanes(bucket: EncodedTotals) -> Iterator[tuple[Lane, JobTotals]]:
     for (queue, task, _), total in bucket.sums():
         if task:
             yield (queue, task), total
 
 
-def _statistics_of(total: Total) -> TaskStatistics:
+def _statistics_of(total: JobTotals) -> TaskStatistics:
     """Builds a `TaskStatistics`. The histogram is accurate to 9 %, so it is scaled to the exact
     total."""
     retries = total.tries or RetryTotals()

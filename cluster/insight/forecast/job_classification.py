@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
-from cluster.insight.forecast.discrete_time_model import ENDLESS, Kind, Limit, Share
+from cluster.insight.forecast.discrete_time_model import ENDLESS, JobKind, ModelLimit, ModelShare
 from cluster.insight.forecast.historical_job_statistics import (
     SAMPLES,
     RunStatistics,
@@ -20,15 +20,15 @@ from cluster.insight.forecast.key_and_lock_grouping import (
     NO_CONSTRAINTS,
     Constraints,
     KeyGroups,
-    lock,
+    lock_subject,
 )
 from cluster.insight.forecast.worker_pools import ForecastPools
-from cluster.machine.jobs.assignment_limit_checks import Demand, demands, key_demands
+from cluster.machine.jobs.assignment_limit_checks import LimitCheck, key_limit_checks, limit_checks
 from cluster.machine.jobs.keys.limit_key_table import SubjectCosts
-from cluster.machine.limits.table import MS_NS, Subject
+from cluster.machine.limits.table import MS_NS, LimitSubject
 from cluster.machine.shared_value_types import PRIORITY_DEFAULT
 from cluster.machine.state import State
-from cluster.policy.dispatch import Facts, blocking_gates
+from cluster.policy.dispatch import GateInputs, blocking_gates
 
 ASSUMED_RUN_MS = 10_000.0  # run time assumed for a task that has never finished
 
@@ -46,13 +46,13 @@ class JobKinds:
         self._uses_fair_share = self._headroom.has_weights or bool(self._headroom.tenants)
         self._index_by_key: dict[tuple[str, str, float, Constraints], int] = {}
         self._fixed_time_variants: dict[tuple[int, float], int] = {}
-        self._limit_by_subject: dict[Subject, int] = {}
+        self._limit_by_subject: dict[LimitSubject, int] = {}
         self._key_groups = KeyGroups(state, {})
         self._fair_share_groups: dict[tuple[str, str], int] = {}
         self._priorities: dict[tuple[str, str], int] = {}
-        self.all: list[Kind] = []
-        self.limits: list[Limit] = []
-        self.shares: list[Share] = []
+        self.all: list[JobKind] = []
+        self.limits: list[ModelLimit] = []
+        self.shares: list[ModelShare] = []
         self.unknown_tasks: dict[str, set[str]] = {}  # tasks that have never ended, by queue
         # runs of a queue and task, where they are few
         self.small_samples: dict[tuple[str, str], int] = {}
@@ -87,7 +87,9 @@ class JobKinds:
     def tenant_of(self, queue: str) -> str:
         return self._headroom.tenant_of(queue)
 
-    def _build_kind(self, queue: str, task: str, priority: float, constraints: Constraints) -> Kind:
+    def _build_kind(
+        self, queue: str, task: str, priority: float, constraints: Constraints
+    ) -> JobKind:
         tables, forecast_pools = self._state.tables, self._pools
         key_costs, requirements, locks = constraints
         statistics = self._statistics.recent_statistics(queue, task)
@@ -98,13 +100,13 @@ class JobKinds:
             self.small_samples[queue, task] = statistics.ran
         pools = forecast_pools.accepting_pools(queue, task, requirements)
         is_paused = tables.controls.pauses(queue, task)
-        gate = next(blocking_gates(Facts(*is_paused, is_offered=bool(pools))), "")
+        gate = next(blocking_gates(GateInputs(*is_paused, is_offered=bool(pools))), "")
         ungrouped_keys = [each for each in key_costs if each[0] not in self._key_groups.capacities]
         limits = [
             (self._limit(each), each.cost)
             for each in (
-                *demands(tables, (queue, task)),
-                *key_demands(tables, tuple(ungrouped_keys)),
+                *limit_checks(tables, (queue, task)),
+                *key_limit_checks(tables, tuple(ungrouped_keys)),
             )
         ]
         for subject, cost in key_costs:
@@ -114,27 +116,27 @@ class JobKinds:
             concurrency = sum(
                 forecast_pools.groups[pool].jobs_that_fit(requirements) for pool in pools
             )
-            limits.append((self._add_limit(Limit("resources", concurrency)), 0))
+            limits.append((self._add_limit(ModelLimit("resources", concurrency)), 0))
         for name in dict.fromkeys(locks):
-            limits.append((self._shared_limit(lock(name), "lock"), 0))
+            limits.append((self._shared_limit(lock_subject(name), "lock"), 0))
         tenant, share = self._fair_shares(queue)
-        return Kind(
+        return JobKind(
             queue, task, priority, statistics.runs_ms, tuple(pools), tuple(limits), gate, tenant,
             share, statistics.again, statistics.pause_ms,
         )  # fmt: skip
 
-    def _add_limit(self, limit: Limit) -> int:
+    def _add_limit(self, limit: ModelLimit) -> int:
         self.limits.append(limit)
         return len(self.limits) - 1
 
-    def _limit(self, demand: Demand) -> int:
+    def _limit(self, demand: LimitCheck) -> int:
         limit, subject = demand.limit, demand.subject
         if subject not in self._limit_by_subject:
             is_breaker = subject.kind == "breaker"
             rate = limit.rate
             free_ns = self._state.tables.starts.free_ns(subject, rate) if rate.count else 0
             self._limit_by_subject[subject] = self._add_limit(
-                Limit(
+                ModelLimit(
                     "breaker_open" if is_breaker else f"{subject.kind}_limit",
                     0 if limit.paused_ms else limit.concurrency or ENDLESS,
                     rate.interval_ns / MS_NS if rate.count else 0.0,
@@ -163,7 +165,7 @@ class JobKinds:
     def _share_index(self, kind: str, name: str, weight: int) -> int:
         if (kind, name) not in self._fair_share_groups:
             self._fair_share_groups[kind, name] = len(self.shares)
-            self.shares.append(Share(weight))
+            self.shares.append(ModelShare(weight))
         return self._fair_share_groups[kind, name]
 
     # -- many keys -------------------------------------------------------------------------------
@@ -182,12 +184,12 @@ class JobKinds:
         self._key_groups = KeyGroups(self._state, jobs)
         return self._key_groups.grouped
 
-    def _shared_limit(self, subject: Subject, gate: str) -> int:
+    def _shared_limit(self, subject: LimitSubject, gate: str) -> int:
         """Returns the index of the shared limit for a group of key values or a lock."""
         if subject not in self._limit_by_subject:
             concurrency, starts_per_ms, burst = self._key_groups.capacity_of(subject)
             tolerance_ms = burst / starts_per_ms if starts_per_ms < ENDLESS else 0.0
             self._limit_by_subject[subject] = self._add_limit(
-                Limit(gate, concurrency, 1 / starts_per_ms, tolerance_ms)
+                ModelLimit(gate, concurrency, 1 / starts_per_ms, tolerance_ms)
             )
         return self._limit_by_subject[subject]

@@ -13,9 +13,9 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from cluster.insight.forecast.discrete_time_model import ENDLESS
-from cluster.machine.jobs.assignment_limit_checks import key_demands
+from cluster.machine.jobs.assignment_limit_checks import key_limit_checks
 from cluster.machine.jobs.keys.limit_key_table import SubjectCosts
-from cluster.machine.limits.table import MS_NS, Limit, Subject
+from cluster.machine.limits.table import MS_NS, Limit, LimitSubject
 from cluster.machine.state import State
 from cluster.machine.workers.job_requirements import Wants
 
@@ -28,7 +28,7 @@ Constraints = tuple[SubjectCosts, Wants | None, tuple[str, ...]]
 NO_CONSTRAINTS: Constraints = ((), None, ())
 
 
-class LimitCapacity(NamedTuple):
+class LimitAllowance(NamedTuple):
     """The capacity that a limit allows: concurrency, rate and burst."""
 
     concurrency: float = ENDLESS
@@ -42,31 +42,31 @@ class KeyGroups:
 
     def __init__(self, state: State, jobs: Mapping[Constraints, int]) -> None:
         self._tables = state.tables
-        self.capacities: dict[Subject, LimitCapacity] = {}
+        self.capacities: dict[LimitSubject, LimitAllowance] = {}
         self.grouped: dict[Constraints, Constraints] = {}
         if len(jobs) > KEYS_MAX:
             self._group_constraints(jobs, self._assign_groups(jobs))
 
-    def _assign_groups(self, jobs: Mapping[Constraints, int]) -> dict[Subject, Subject]:
+    def _assign_groups(self, jobs: Mapping[Constraints, int]) -> dict[LimitSubject, LimitSubject]:
         """Returns the group of each key value or lock that is not modelled individually."""
-        job_counts = Counter[Subject]()
+        job_counts = Counter[LimitSubject]()
         for (key_costs, _, locks), count in jobs.items():
             for subject, _ in key_costs:
                 job_counts[subject] += count
             for name in locks:
-                job_counts[lock(name)] += count
-        groups = defaultdict[tuple[str, LimitCapacity], list[Subject]](list)
+                job_counts[lock_subject(name)] += count
+        groups = defaultdict[tuple[str, LimitAllowance], list[LimitSubject]](list)
         for subject, _ in job_counts.most_common()[KEYS_MAX:]:
             groups[subject.name, self.capacity_of(subject)].append(subject)
-        group_by_subject: dict[Subject, Subject] = {}
+        group_by_subject: dict[LimitSubject, LimitSubject] = {}
         for number, ((name, capacity), members) in enumerate(groups.items()):
-            group = Subject("key", name, f"\0{number}")
-            self.capacities[group] = LimitCapacity(*(each * len(members) for each in capacity))
+            group = LimitSubject("key", name, f"\0{number}")
+            self.capacities[group] = LimitAllowance(*(each * len(members) for each in capacity))
             group_by_subject.update(dict.fromkeys(members, group))
         return group_by_subject
 
     def _group_constraints(
-        self, jobs: Mapping[Constraints, int], group_by_subject: Mapping[Subject, Subject]
+        self, jobs: Mapping[Constraints, int], group_by_subject: Mapping[LimitSubject, LimitSubject]
     ) -> None:
         groups = defaultdict[Constraints, list[Constraints]](list)
         for constraints in jobs:
@@ -77,7 +77,9 @@ class KeyGroups:
                     for each, cost in key_costs
                 ]
             )
-            locks = tuple([group_by_subject.get(each, each).value for each in map(lock, locks)])
+            locks = tuple(
+                [group_by_subject.get(each, each).value for each in map(lock_subject, locks)]
+            )
             groups[key_costs, requirements, locks].append(constraints)
         for (key_costs, requirements, locks), members in groups.items():
             count = sum(map(jobs.__getitem__, members))
@@ -87,29 +89,30 @@ class KeyGroups:
             ]
             self.grouped.update(dict.fromkeys(members, (tuple(mean_costs), requirements, locks)))
 
-    def capacity_of(self, subject: Subject) -> LimitCapacity:
+    def capacity_of(self, subject: LimitSubject) -> LimitAllowance:
         """Returns the capacity of a group, a key value or a lock."""
         if subject in self.capacities:
             return self.capacities[subject]
         if subject.name != LOCK_KEY_NAME:
             capacities = [
-                _limit_capacity(each.limit) for each in key_demands(self._tables, ((subject, 1),))
+                _limit_capacity(each.limit)
+                for each in key_limit_checks(self._tables, ((subject, 1),))
             ]
-            return LimitCapacity(
-                *map(min, zip(LimitCapacity(), *capacities, strict=True))
+            return LimitAllowance(
+                *map(min, zip(LimitAllowance(), *capacities, strict=True))
             )  # its limit and its breaker
         row = self._tables.locks.by_name.get(subject.value)
-        return LimitCapacity(row.size if row is not None else 1)
+        return LimitAllowance(row.size if row is not None else 1)
 
 
-def lock(name: str) -> Subject:
-    return Subject("key", LOCK_KEY_NAME, name)
+def lock_subject(name: str) -> LimitSubject:
+    return LimitSubject("key", LOCK_KEY_NAME, name)
 
 
-def _limit_capacity(limit: Limit) -> LimitCapacity:
+def _limit_capacity(limit: Limit) -> LimitAllowance:
     concurrency, rate = 0 if limit.paused_ms else limit.concurrency or ENDLESS, limit.rate
     if not rate.count:
-        return LimitCapacity(concurrency)
-    return LimitCapacity(
+        return LimitAllowance(concurrency)
+    return LimitAllowance(
         concurrency, MS_NS / rate.interval_ns, rate.tolerance_ns / rate.interval_ns
     )

@@ -15,7 +15,12 @@ from msgspec import Struct
 
 from cluster.insight.forecast.child_job_wait_model import ASSUMED_WAIT_NOTE, UNLINKED_CHILDREN_NOTE
 from cluster.insight.forecast.dependency_graph import TrackedRun
-from cluster.insight.forecast.discrete_time_model import Answer, ModelInput, QueueProjection, run
+from cluster.insight.forecast.discrete_time_model import (
+    ModelInput,
+    ModelOutput,
+    QueueProjection,
+    run_model,
+)
 from cluster.insight.forecast.simulation_input import ForecastInput
 
 SEARCH_CPU_S = 2.0  # CPU time limit of the search for more slots
@@ -77,7 +82,7 @@ class ForecastResult(Struct, array_like=True):
     workers_change: bool = False  # the number of workers usually changes within the horizon
 
 
-Goal = Callable[[Answer], bool]
+Goal = Callable[[ModelOutput], bool]
 
 
 def run_forecast(forecast_input: ForecastInput, now_ms: int) -> ForecastResult:
@@ -144,7 +149,7 @@ def _delayed(jobs_by_due_ms: dict[float, int], horizon_ms: float, count: int) ->
     return counts
 
 
-def _is_late(tracked_run: TrackedRun, simulation: Answer, horizon_ms: float) -> bool | None:
+def _is_late(tracked_run: TrackedRun, simulation: ModelOutput, horizon_ms: float) -> bool | None:
     """Returns whether a run misses its deadline, or None if that is unknown or it has no
     deadline."""
     ended_ms = simulation.ended_ms[tracked_run.part]
@@ -163,7 +168,9 @@ def _grouped(tracked_runs: list[TrackedRun]) -> list[list[TrackedRun]]:
     return [*groups.values()]
 
 
-def _run_to_report(group: list[TrackedRun], simulation: Answer, horizon_ms: float) -> TrackedRun:
+def _run_to_report(
+    group: list[TrackedRun], simulation: ModelOutput, horizon_ms: float
+) -> TrackedRun:
     """Picks the run to report. For a schedule, it is the first late run, or else the next run. For
     workflows, it is the last to finish, preferring late ones."""
     late = [each for each in group if _is_late(each, simulation, horizon_ms)] or group
@@ -176,7 +183,7 @@ def _run_to_report(group: list[TrackedRun], simulation: Answer, horizon_ms: floa
 def _run_result(
     forecast_input: ForecastInput,
     group: list[TrackedRun],
-    simulation: Answer,
+    simulation: ModelOutput,
     now_ms: int,
     slot_search: _SlotSearch,
     uncertainties: Uncertainties,
@@ -219,12 +226,12 @@ class _SlotSearch:
 
     def __init__(self, model_input: ModelInput) -> None:
         self._input = model_input
-        self._cache: defaultdict[int, dict[int, Answer]] = defaultdict(dict)
+        self._cache: defaultdict[int, dict[int, ModelOutput]] = defaultdict(dict)
         self._cpu_deadline_s = time.thread_time() + SEARCH_CPU_S
         self._wall_deadline_s = time.monotonic() + SEARCH_TIMEOUT_S
-        self.baseline = run(model_input)
+        self.baseline = run_model(model_input)
 
-    def _simulate_with(self, pool: int, slots: int) -> Answer | None:
+    def _simulate_with(self, pool: int, slots: int) -> ModelOutput | None:
         if not slots:
             return self.baseline
         cached = self._cache[pool]
@@ -234,7 +241,7 @@ class _SlotSearch:
                 or time.monotonic() > self._wall_deadline_s
             ):
                 return None
-            cached[slots] = run(self._input, {pool: slots})
+            cached[slots] = run_model(self._input, {pool: slots})
         return cached[slots]
 
     def find(self, queue: str, meets_goal: Goal) -> int | None:

@@ -15,9 +15,9 @@ from msgspec import Struct
 from cluster.history.hourly_and_daily_totals import HOUR_MS
 from cluster.insight.forecast.arrival_prediction import STEP_MS, STEPS_PER_HOUR, Lane
 from cluster.insight.forecast.child_job_discovery import RunTraces
-from cluster.insight.forecast.child_job_wait_model import ChildWaits
-from cluster.insight.forecast.dependency_graph import Parts, TrackedRun
-from cluster.insight.forecast.discrete_time_model import JobCohort, ModelInput, Running
+from cluster.insight.forecast.child_job_wait_model import ChildWaitModel
+from cluster.insight.forecast.dependency_graph import DependencyGraph, TrackedRun
+from cluster.insight.forecast.discrete_time_model import JobCohort, ModelInput, RunningCohort
 from cluster.insight.forecast.excluded_queues_and_tasks import is_excluded
 from cluster.insight.forecast.historical_job_statistics import RunStatistics
 from cluster.insight.forecast.job_classification import JobKinds
@@ -25,7 +25,7 @@ from cluster.insight.forecast.key_and_lock_grouping import NO_CONSTRAINTS, Const
 from cluster.insight.forecast.worker_pools import ForecastPools
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import KeyRow
-from cluster.machine.jobs.storage.waiting_job_ranges import QueueEntry, all_spans, part_of
+from cluster.machine.jobs.storage.waiting_job_ranges import QueueEntry, all_spans, sub_span
 from cluster.machine.state import State
 from cluster.machine.tables import Job, SpecRow
 
@@ -107,8 +107,8 @@ class _InputBuilder:
         self._state, self._statistics, self._pools = state, statistics, pools
         self._now_ms, self._horizon_ms, self._exclusions = now_ms, horizon_ms, exclusions
         self.kinds = JobKinds(state, pools, statistics, now_ms)
-        self.parts = Parts(state, self.kinds, now_ms, horizon_ms)
-        self._child_waits = ChildWaits(state, self.kinds, self.parts, now_ms, exclusions)
+        self.parts = DependencyGraph(state, self.kinds, now_ms, horizon_ms)
+        self._child_waits = ChildWaitModel(state, self.kinds, self.parts, now_ms, exclusions)
         self._bucket_ms = max(horizon_ms / TIME_BUCKETS, 1.0)
         self._specs: dict[int, SpecRow] = {}
         self._constraints: dict[int, Constraints] = {}
@@ -161,7 +161,7 @@ class _InputBuilder:
                     bisect_right(boundaries, span.id) : bisect_left(boundaries, span.end)
                 ]
                 for start, end in pairwise([span.id, *inside, span.end]):
-                    self._read_span(part_of(span, start, end))
+                    self._read_span(sub_span(span, start, end))
 
     # -- jobs ------------------------------------------------------------------------------------
 
@@ -259,7 +259,7 @@ class _InputBuilder:
                 self._waiting[spec_id, grouped[constraints], part, bucket] += jobs
             self._running = [(job, grouped[constraints]) for job, constraints in self._running]
 
-    def build_cohorts(self) -> list[Running]:
+    def build_cohorts(self) -> list[RunningCohort]:
         """Converts the counted jobs into simulation input by kind, and returns the running jobs."""
         self._group_constraints()
         for (spec_id, constraints, part, bucket), jobs in self._waiting.items():
@@ -279,7 +279,7 @@ class _InputBuilder:
                 not_yet_due[due_ms] = not_yet_due.get(due_ms, 0) + jobs
             else:
                 self.due[spec.lane[0]] += jobs
-        busy, running = Counter[int](), list[Running]()
+        busy, running = Counter[int](), list[RunningCohort]()
         for job, constraints in self._running:
             if id(job.spec_row) in self._excluded_specs:
                 continue
@@ -312,13 +312,13 @@ class _InputBuilder:
             self.parts.all[part].jobs += 1
         return part
 
-    def _running_job(self, job: Job, kind: int, pool: int) -> Running:
+    def _running_job(self, job: Job, kind: int, pool: int) -> RunningCohort:
         runs_ms, ran_ms = self.kinds.all[kind].runs_ms, self._now_ms - job.started_ms
         longer = [each for each in runs_ms if each > ran_ms]
         # A job that has outlasted all known run times is assumed to end soon.
         remaining_ms = longer[job.id % len(longer)] - ran_ms if longer else self._bucket_ms
         remaining_ms = min(remaining_ms, job.spec_row.spec.timeout_ms)
-        return Running(kind, pool, remaining_ms, 1, self._add_to_part(job), max(ran_ms, 0.0))
+        return RunningCohort(kind, pool, remaining_ms, 1, self._add_to_part(job), max(ran_ms, 0.0))
 
     # -- what will come --------------------------------------------------------------------------
 

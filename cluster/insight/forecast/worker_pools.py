@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS
 from cluster.history.worker_counts import Queues, WorkerCount
-from cluster.insight.forecast.discrete_time_model import Pool
+from cluster.insight.forecast.discrete_time_model import ModelPool
 from cluster.insight.scaling.recommendation_service import pool_names
 from cluster.insight.scaling.worker_pools import LabelledPools
 from cluster.machine.queue_and_task_controls import QueueSet
@@ -35,7 +35,7 @@ class RequestedSize(NamedTuple):
     workers: int
 
 
-class Viewer(NamedTuple):
+class CallerVisibility(NamedTuple):
     """The caller's visibility. A pool is visible if `visible_queues` includes all its queues (None
     means all). Names are shown without the tenant's `prefix`."""
 
@@ -43,7 +43,7 @@ class Viewer(NamedTuple):
     prefix: str = ""
 
 
-UNRESTRICTED_VIEWER = Viewer()
+UNRESTRICTED_VIEWER = CallerVisibility()
 
 
 class WorkerGroup(NamedTuple):
@@ -83,7 +83,7 @@ class ForecastPools:
         size_predictor: PoolSizePredictor,
         horizon_ms: float,
         pool_sizes: Sequence[RequestedSize] = (),
-        viewer: Viewer = UNRESTRICTED_VIEWER,
+        viewer: CallerVisibility = UNRESTRICTED_VIEWER,
     ) -> None:  # fmt: skip
         rows = [row for row in state.tables.workers.values() if not row.draining]
         labelled, keys = LabelledPools(state), dict.fromkeys(pool_of(row.spec) for row in rows)
@@ -116,12 +116,12 @@ class ForecastPools:
         for group in self.groups:
             workers_by_queues[group.queues] += len(group.rows)
         self.uncertain_from_ms: dict[int, float] = {}
-        self.pools: list[Pool] = []
+        self.pools: list[ModelPool] = []
         for index, group in enumerate(self.groups):
             slots, workers = sum(row.spec.slots for row in group.rows), len(group.rows)
             if index in factors:
                 slots, workers = round(slots * factors[index]), round(workers * factors[index])
-                self.pools.append(Pool(group.name, slots, workers))
+                self.pools.append(ModelPool(group.name, slots, workers))
                 continue
             current_workers = workers_by_queues[group.queues]
             prediction = size_predictor.predict(group.queues, current_workers, horizon_ms)
@@ -129,7 +129,7 @@ class ForecastPools:
                 self.uncertain_from_ms[index] = prediction.uncertain_from_ms
             each = slots / current_workers if current_workers else group.slots
             changes = tuple((at_ms, count * each) for at_ms, count in prediction.changes)
-            self.pools.append(Pool(group.name, slots, workers, changes))
+            self.pools.append(ModelPool(group.name, slots, workers, changes))
 
     def _factors(self, pool_sizes: Sequence[RequestedSize]) -> dict[int, float]:
         """Returns the scale factor for each resized group of workers, by index."""
@@ -176,7 +176,7 @@ def _groups_of_departed_workers(state: State, present: Set[Queues]) -> Iterator[
         yield WorkerGroup("", queues, spec.tasks, spec.labels, [], spec.slots)
 
 
-def _names(pools: Iterable[PoolKey], viewer: Viewer) -> dict[PoolKey, str]:
+def _names(pools: Iterable[PoolKey], viewer: CallerVisibility) -> dict[PoolKey, str]:
     """Returns the names of the visible pools, as `/v1/scaling` gives them."""
     visible_pools = {
         (label, tuple(queue.removeprefix(viewer.prefix) for queue in queues), tasks): pool

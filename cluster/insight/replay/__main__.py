@@ -16,16 +16,16 @@ from typing import Any
 import msgspec
 
 from cluster.backup import BackupError
-from cluster.backup.log_archive import utc
+from cluster.backup.log_archive import format_utc
 from cluster.backup.writable_check import require_writable
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
-from quorate.wire.parsing.timestamp_or_time_of_day import MomentError, past_moment
-from quorate.wire.self_cleaning_temp_folders import OwnFolder
+from quorate.wire.parsing.timestamp_or_time_of_day import MomentError, parse_past_timestamp
+from quorate.wire.self_cleaning_temp_folders import LockedTempFolder
 
-from .anonymize_log import Masks
-from .bisect import BisectResult, TimeRange, find
+from .anonymize_log import Pseudonymizer
+from .bisect import BisectResult, TimeRange, bisect_log
 from .condition_language import ConditionError, parse_condition
-from .incident_file import default_condition, export, unpack
+from .incident_file import default_condition, export_incident, unpack_incident
 from .operator_actions import OperatorAction, describe_action
 from .recorded_log import IdlePeriod, RecordedLog, open_recorded_log, with_backup, with_idle_end
 from .upgrade_rehearsal import DigestMark, rehearse
@@ -36,7 +36,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     args = _parser().parse_args(argv)
     gc.freeze()
     try:
-        with OwnFolder("quorate-past-") as folder:
+        with LockedTempFolder("quorate-past-") as folder:
             result, code = args.run(args, folder)
     except (ConditionError, MomentError) as error:
         print(f"quorate: {error}", file=sys.stderr)
@@ -112,7 +112,7 @@ def _range(args: argparse.Namespace) -> TimeRange:
 
 
 def _parse_time_ms(text: str) -> int:
-    return round(past_moment(text).timestamp() * 1000)
+    return round(parse_past_timestamp(text).timestamp() * 1000)
 
 
 def _open_log(args: argparse.Namespace, time_range: TimeRange, scratch: Path) -> RecordedLog:
@@ -121,7 +121,7 @@ def _open_log(args: argparse.Namespace, time_range: TimeRange, scratch: Path) ->
     oldest = recorded_log.starts[0].at_ms
     if time_range.to_ms < oldest:
         raise BackupError(
-            f"{recorded_log.where} reaches back to {utc(oldest)} only, which is after the "
+            f"{recorded_log.where} reaches back to {format_utc(oldest)} only, which is after the "
             "requested time range: give a folder of backups with their log"
         )
     return with_idle_end(recorded_log, time_range.to_ms, IdlePeriod(*args.quiet))
@@ -142,16 +142,16 @@ def _export(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], in
     if args.data is None:
         return {}, 0
     recorded_log = _open_log(args, time_range, scratch)
-    masks = None if args.open else Masks()
+    masks = None if args.open else Pseudonymizer()
     until = args.until or default_condition(recorded_log, time_range)
-    incident = export(recorded_log, until, time_range, args.into, scratch, masks)
-    with OwnFolder("quorate-past-") as folder:
+    incident = export_incident(recorded_log, until, time_range, args.into, scratch, masks)
+    with LockedTempFolder("quorate-past-") as folder:
         result = replay_incident(args.into, folder)
     return {
         "to_file": str(args.into),
         **msgspec.to_builtins(incident),
         "shows_it": _reproduces(result),
-        "log_from": utc(recorded_log.starts[0].at_ms),
+        "log_from": format_utc(recorded_log.starts[0].at_ms),
     }, 0
 
 
@@ -181,7 +181,11 @@ def _rehearse(args: argparse.Namespace, scratch: Path) -> tuple[dict[str, Any], 
         recorded_log = with_backup(recorded_log, args.state, scratch)
     rehearsal = rehearse(recorded_log, marks)
     result = msgspec.to_builtins(rehearsal)
-    result |= {"good": rehearsal.is_good, "level_known": HIGHEST_LEVEL, "at": utc(rehearsal.at_ms)}
+    result |= {
+        "good": rehearsal.is_good,
+        "level_known": HIGHEST_LEVEL,
+        "at": format_utc(rehearsal.at_ms),
+    }
     return result, int(not rehearsal.is_good)
 
 
@@ -192,7 +196,7 @@ def _reproduces(result: dict[str, Any]) -> bool:
 def replay_incident(file: Path, scratch: Path) -> dict[str, Any]:
     """Replays an incident file and reports whether its condition still occurs with this release,
     which may have fixed it. Raises BackupError."""
-    incident, folder = unpack(file, scratch)
+    incident, folder = unpack_incident(file, scratch)
     mismatched_indexes: list[int] = []
     recorded_log = open_recorded_log(str(folder), scratch)._replace(
         is_strict=False, differs=mismatched_indexes
@@ -207,24 +211,24 @@ def replay_incident(file: Path, scratch: Path) -> dict[str, Any]:
 def search_result(recorded_log: RecordedLog, until: str, time_range: TimeRange) -> dict[str, Any]:
     """Searches the log and returns the JSON result. It has `outcome`, or `already_at` if the
     condition held from the start."""
-    outcome = find(recorded_log, until, time_range)
-    result: dict[str, Any] = {"until": until, "log_from": utc(recorded_log.starts[0].at_ms)}
+    outcome = bisect_log(recorded_log, until, time_range)
+    result: dict[str, Any] = {"until": until, "log_from": format_utc(recorded_log.starts[0].at_ms)}
     if isinstance(outcome, BisectResult):
         return result | {
             "found": True,
             "already_at": None,
-            "at": utc(outcome.at_ms),
+            "at": format_utc(outcome.at_ms),
             "index": outcome.index,
             "times": outcome.times,
-            "first_at": utc(outcome.first_ms),
+            "first_at": format_utc(outcome.first_ms),
             "did": [_action_json(action) for action in outcome.did],
             "before": [_action_json(action) for action in outcome.before],
             "submitted": [each._asdict() for each in outcome.arrived],
         }
-    since = utc(outcome.already_ms) if outcome.already_ms else None
+    since = format_utc(outcome.already_ms) if outcome.already_ms else None
     before = [_action_json(action) for action in outcome.before]
     if time_range.from_ms > recorded_log.starts[0].at_ms:
-        result["looked_from"] = utc(round(time_range.from_ms))
+        result["looked_from"] = format_utc(round(time_range.from_ms))
     return result | {
         "found": False,
         "already_at": since,
@@ -235,7 +239,7 @@ def search_result(recorded_log: RecordedLog, until: str, time_range: TimeRange) 
 
 def _action_json(action: OperatorAction) -> dict[str, Any]:
     return {
-        "at": utc(action.at_ms),
+        "at": format_utc(action.at_ms),
         "by": action.by or None,
         "what": describe_action(action),
         "index": action.index or None,

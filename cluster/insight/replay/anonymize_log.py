@@ -25,7 +25,7 @@ from cluster.machine.cells import CopyDirectory
 from cluster.machine.commands import Batch, Unreadable, decode_command
 from cluster.machine.jobs.commands import ChangeJob, Remade
 from cluster.machine.jobs.created_by_tag import CREATOR_TAG_PREFIX
-from cluster.machine.jobs.storage.snapshot_columns import NUMBER_FIELDS, joined_payloads
+from cluster.machine.jobs.storage.snapshot_columns import NUMBER_FIELDS, split_payloads
 
 T = TypeVar("T")
 
@@ -44,7 +44,10 @@ UNMASKED_NAME_TYPES = (
 )  # fmt: skip
 UNMASKED_TYPE_FIELDS = {("CorrectCost", "key"), ("MoveIncident", "to"), ("ScheduleEntry", "id")} | {
     *((kind, "name") for kind in UNMASKED_NAME_TYPES),
-    *((kind, "reason") for kind in ("Missed", "ScheduleEvent", "PutSchedule", "PutLinkedSchedule")),
+    *(
+        (kind, "reason")
+        for kind in ("MissedRange", "ScheduleEvent", "PutSchedule", "PutLinkedSchedule")
+    ),
     *((kind, "name") for kind in ("Cell", "Identity", "PutCell")),
     *((kind, "parent") for kind in ("Cell", "PutCell")),
     *((kind, "cell") for kind in ("Placement", "PlaceTenant")),
@@ -82,7 +85,7 @@ PSEUDONYM_TRIES = 16
 FEISTEL_ROUNDS = 4
 
 
-class Masks:
+class Pseudonymizer:
     """Replaces words with pseudonyms under a random key, so that every export uses different
     ones."""
 
@@ -223,7 +226,7 @@ class Masks:
         if isinstance(row, Signed):
             inner = decode_command(msgspec.Raw(row.command))
             changed["command"] = msgspec.msgpack.encode(self._mask_value(inner, False))
-        if (payloads := joined_payloads(row)) is not None:  # Mask equal payloads equally.
+        if (payloads := split_payloads(row)) is not None:  # Mask equal payloads equally.
             changed["payloads"] = b"".join(map(self.data, payloads))
         if isinstance(row, Entry | NoteAct):
             changed["target"] = self._mask_target(row.target)

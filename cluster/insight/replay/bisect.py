@@ -21,8 +21,8 @@ from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 
 from .condition_language import NamedResource, OldestJobCondition, parse_condition, similar_names
-from .operator_actions import CLUSTER, ActionCollector, OperatorAction
-from .recorded_log import RecordedLog, StartingState, Step, replay
+from .operator_actions import CLUSTER_ACTOR, ActionCollector, OperatorAction
+from .recorded_log import AppliedEntry, RecordedLog, StartingState, replay
 
 MINUTE_MS = 60_000
 MINUTES_KEPT = 10
@@ -68,7 +68,7 @@ class SubmissionCounter:
         steps."""
         if schedule:
             return f"schedule {schedule}"
-        return CLUSTER if views.access_activation(self._state) is not None else ""
+        return CLUSTER_ACTOR if views.access_activation(self._state) is not None else ""
 
     def top_submitters(self) -> list[SubmitterCount]:
         """Returns the top submitters of the last minutes, largest first."""
@@ -123,7 +123,7 @@ class BisectResult(Struct, frozen=True):
     first_ms: int
 
 
-class NotFound(Struct, frozen=True):
+class BisectNotFound(Struct, frozen=True):
     """The condition never changed to true. `already_ms` is the start of the search if it held from
     then, or else 0. `before_entry` are related actions, newest first. `similar_names` suggests
     names if the condition's name does not exist at the end of the log."""
@@ -140,7 +140,9 @@ class _Interval(NamedTuple):
     following: StartingState | None
 
 
-def find(recorded_log: RecordedLog, text: str, time_range: TimeRange) -> BisectResult | NotFound:
+def bisect_log(
+    recorded_log: RecordedLog, text: str, time_range: TimeRange
+) -> BisectResult | BisectNotFound:
     """Finds the last time that the condition `text` became true. Raises BackupError and
     ConditionError."""
     starts = [each for each in recorded_log.starts if each.at_ms <= time_range.to_ms]
@@ -166,7 +168,7 @@ def find(recorded_log: RecordedLog, text: str, time_range: TimeRange) -> BisectR
         if isinstance(result, BisectResult):
             break
         earlier = _search(recorded_log, text, interval, interval.start.load(), time_range)
-        if isinstance(earlier, NotFound):  # the last interval has the most complete actions
+        if isinstance(earlier, BisectNotFound):  # the last interval has the most complete actions
             earlier = replace(result, already_ms=earlier.already_ms)
         result = earlier
     return result
@@ -207,7 +209,7 @@ class _ConditionWatch:
             ActionCollector(state),
             SubmissionCounter(state, self._condition.about),
         )
-        self._result: BisectResult | NotFound = NotFound()
+        self._result: BisectResult | BisectNotFound = BisectNotFound()
         self._holds: bool | None = None
 
     def begin(self, at_ms: int) -> None:
@@ -215,9 +217,9 @@ class _ConditionWatch:
         self._holds = (
             self._condition.holds(self._state) or self._wait_exceeded_ms(at_ms) is not None
         )
-        self._result = NotFound(at_ms if self._holds else 0)
+        self._result = BisectNotFound(at_ms if self._holds else 0)
 
-    def before_entry(self, step: Step) -> None:
+    def before_entry(self, step: AppliedEntry) -> None:
         """Checks, before an entry is applied, whether the searched time range began or the
         condition became true in the idle time since the previous entry."""
         from_ms, to_ms = self._time_range
@@ -229,7 +231,7 @@ class _ConditionWatch:
                 self._record_onset(step.index, max(at_ms, self._state.now_ms), [])
         self._actions.observe(step)
 
-    def after_entry(self, step: Step) -> None:
+    def after_entry(self, step: AppliedEntry) -> None:
         entry_actions = self._actions.collect(step)
         self._submissions.count_entry()
         if self._holds is None:
@@ -269,7 +271,7 @@ class _ConditionWatch:
         )
         self._holds = True
 
-    def result(self) -> BisectResult | NotFound:
+    def result(self) -> BisectResult | BisectNotFound:
         if isinstance(self._result, BisectResult):
             return self._result
         resource = self._condition.about
@@ -283,7 +285,7 @@ class _ConditionWatch:
 
 def _search(
     recorded_log: RecordedLog, text: str, interval: _Interval, state: State, time_range: TimeRange
-) -> BisectResult | NotFound:
+) -> BisectResult | BisectNotFound:
     watch = _ConditionWatch(text, state, time_range)
     if max(state.now_ms, interval.start.at_ms) >= time_range.from_ms:
         watch.begin(interval.start.at_ms)

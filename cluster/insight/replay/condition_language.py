@@ -13,8 +13,8 @@ from typing import NamedTuple, Protocol, get_args
 
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
-from cluster.machine.limits.table import Subject
-from cluster.machine.queue_and_task_controls import Kind
+from cluster.machine.limits.table import LimitSubject
+from cluster.machine.queue_and_task_controls import ControlKind
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
@@ -69,7 +69,7 @@ def similar_names(state: State, resource: NamedResource) -> list[str]:
     return [*close, *sorted(names - set(close))][:SUGGESTIONS_MAX]
 
 
-class Condition(Protocol):
+class BisectCondition(Protocol):
     """A predicate on one state, evaluated repeatedly as the replay advances."""
 
     @property
@@ -78,7 +78,7 @@ class Condition(Protocol):
     def holds(self, state: State) -> bool: ...
 
 
-def parse_condition(text: str) -> Condition:
+def parse_condition(text: str) -> BisectCondition:
     """Parses a condition. Raises ConditionError if it is invalid."""
     match = CONDITION.fullmatch(text)
     if match is None or not match[2]:
@@ -135,7 +135,7 @@ def _parse_resource(name: str, kind: str) -> NamedResource:
     first, _, rest = name.partition(" ")
     return (
         NamedResource(first, rest.strip())
-        if first in get_args(Kind) and rest
+        if first in get_args(ControlKind) and rest
         else NamedResource(kind, name)
     )
 
@@ -211,8 +211,8 @@ def _workers(state: State, about: NamedResource) -> float:
 
 
 def _concurrency(state: State, about: NamedResource) -> float:
-    kind: Kind = "task" if about.kind == "task" else "queue"
-    return state.tables.limits.find(Subject(kind, about.name)).concurrency or UNLIMITED
+    kind: ControlKind = "task" if about.kind == "task" else "queue"
+    return state.tables.limits.find(LimitSubject(kind, about.name)).concurrency or UNLIMITED
 
 
 COUNT_READERS: dict[str, Callable[[State, NamedResource], float]] = {

@@ -18,10 +18,10 @@ import msgspec
 from msgspec import Struct
 
 from cluster.backup import BackupError, Manifest
-from cluster.backup.log_archive import LogArchiveWriter, stamp_ms, utc
+from cluster.backup.log_archive import LogArchiveWriter, entry_time_ms, format_utc
 from cluster.backup.manifest import STATE
-from cluster.backup.tar_format import CHUNK_BYTES, size_and_checksum, stream
-from cluster.consensus import write_copy
+from cluster.backup.tar_format import CHUNK_BYTES, size_and_checksum, stream_tar
+from cluster.consensus import write_snapshot_copy
 from cluster.consensus_settings import release
 from cluster.machine import snapshot
 from cluster.machine.access.views import tenants
@@ -29,14 +29,14 @@ from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, decode_batch, encode_batch
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.edit_pending_jobs import version_of
+from cluster.machine.jobs.edit_pending_jobs import job_version
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 
-from .anonymize_log import Masks
+from .anonymize_log import Pseudonymizer
 from .bisect import TimeRange
 from .condition_language import ConditionError, parse_condition
-from .recorded_log import RecordedLog, StartingState, Step, replay
+from .recorded_log import AppliedEntry, RecordedLog, StartingState, replay
 
 METADATA_FILE = "incident.json"
 FOLDER = "log"
@@ -45,7 +45,7 @@ ENTRIES_AT_ONCE = 1_000
 COMPRESSION = 6  # the highest level takes five times as long for no gain
 
 
-class Incident(Struct, frozen=True, kw_only=True):
+class IncidentMetadata(Struct, frozen=True, kw_only=True):
     """An incident file's metadata. `until` is the condition, as for `quorate bisect`. Times are RFC
     3339. `release` wrote the file, and a reader must support feature level `level`."""
 
@@ -58,14 +58,14 @@ class Incident(Struct, frozen=True, kw_only=True):
     level: int = 0
 
 
-def export(
+def export_incident(
     recorded_log: RecordedLog,
     until: str,
     time_range: TimeRange,
     output_path: Path,
     scratch: Path,
-    masks: Masks | None,
-) -> Incident:
+    masks: Pseudonymizer | None,
+) -> IncidentMetadata:
     """Writes an incident file for a time range, unmasked if `masks` is None. Raises BackupError and
     OSError."""
     starts = [
@@ -97,7 +97,7 @@ def _anonymised(info: tarfile.TarInfo) -> tarfile.TarInfo:
     return info
 
 
-def masked_condition(until: str, masks: Masks) -> str:
+def masked_condition(until: str, masks: Pseudonymizer) -> str:
     """Returns the condition with its name masked as in the file."""
     name = parse_condition(until).about.name
     return until.replace(name, masks.name(name))
@@ -106,11 +106,11 @@ def masked_condition(until: str, masks: Masks) -> str:
 class MaskedState:
     """A masked copy of a state, kept in step with the original."""
 
-    def __init__(self, source: State, masks: Masks) -> None:
+    def __init__(self, source: State, masks: Pseudonymizer) -> None:
         """Masks a snapshot of `source`. Raises ValueError if it cannot be masked."""
         self._source = source
         self._masks = masks
-        self.chunks = [*snapshot.changed(snapshot.dump(source), masks.of)]
+        self.chunks = [*snapshot.map_records(snapshot.dump(source), masks.of)]
         self.state = snapshot.load(self.chunks)
         masks.version_of = self._version
 
@@ -125,17 +125,17 @@ class MaskedState:
         if (
             original_job is None
             or masked_job is None
-            or version_of(self._source, original_job) != version
+            or job_version(self._source, original_job) != version
         ):
             return version
-        return version_of(self.state, masked_job)
+        return job_version(self.state, masked_job)
 
 
 class _IncidentWriter:
     """Writes the incident's state and log. With masking, it replays the masked log on a
     `MaskedState`, so that the digests match the file's content."""
 
-    def __init__(self, folder: Path, state: State, masks: Masks | None) -> None:
+    def __init__(self, folder: Path, state: State, masks: Pseudonymizer | None) -> None:
         self._folder = folder
         self._source = state
         self._masks = masks
@@ -194,20 +194,20 @@ def _write(
     until: str,
     time_range: TimeRange,
     folder: Path,
-    masks: Masks | None,
-) -> Incident:
+    masks: Pseudonymizer | None,
+) -> IncidentMetadata:
     state = start.load()
     copy = _IncidentWriter(folder, state, masks)
     if masks is not None:
         masks.tenants |= tenants(state)
         for _, _, entry in recorded_log.entries(start.index):
-            if stamp_ms(entry) > time_range.to_ms:
+            if entry_time_ms(entry) > time_range.to_ms:
                 break
             masks.learn_tenants(decode_batch(entry))
     since_ms = max(state.now_ms, start.at_ms)
     last_index = start.index
 
-    def observe(step: Step) -> None:
+    def observe(step: AppliedEntry) -> None:
         nonlocal since_ms
         if not copy.begun and step.batch.now_ms >= time_range.from_ms:
             since_ms = state.now_ms or step.batch.now_ms
@@ -227,9 +227,10 @@ def _write(
             "time range"
         )
     copy.close()
-    return Incident(
-        until=until if masks is None else masked_condition(until, masks), since=utc(since_ms),
-        to=utc(state.now_ms), entries=copy.entries, masked=masks is not None,
+    return IncidentMetadata(
+        until=until if masks is None else masked_condition(until, masks),
+        since=format_utc(since_ms),
+        to=format_utc(state.now_ms), entries=copy.entries, masked=masks is not None,
         release=release(), level=state.level,
     )  # fmt: skip
 
@@ -239,7 +240,7 @@ def _write_state(
 ) -> None:
     path = folder / STATE
     with path.open("wb") as file:
-        write_copy(file, ANONYMOUS_CLUSTER_ID, index, state.epoch, chunks)
+        write_snapshot_copy(file, ANONYMOUS_CLUSTER_ID, index, state.epoch, chunks)
     with path.open("rb") as file:
         manifest = Manifest(
             cluster_id=ANONYMOUS_CLUSTER_ID.hex(), node_id="", release="", index=index,
@@ -249,11 +250,11 @@ def _write_state(
             parts={STATE: size_and_checksum(file)},
         )  # fmt: skip
         with (folder / f"full-{index:020d}-{at_ms:014d}.tar").open("wb") as tar_file:
-            tar_file.writelines(stream(manifest, {STATE: file}))
+            tar_file.writelines(stream_tar(manifest, {STATE: file}))
     path.unlink()
 
 
-def unpack(path: Path, scratch: Path) -> tuple[Incident, Path]:
+def unpack_incident(path: Path, scratch: Path) -> tuple[IncidentMetadata, Path]:
     """Extracts an incident file. Returns its metadata and the folder with its backup and log.
     Raises BackupError."""
     folder = scratch / FOLDER
@@ -265,7 +266,7 @@ def unpack(path: Path, scratch: Path) -> tuple[Incident, Path]:
                 raise BackupError(
                     f"{path} is not a log recording: create one with `quorate incident export`"
                 )
-            incident = msgspec.json.decode(_content(tar, first).read(), type=Incident)
+            incident = msgspec.json.decode(_content(tar, first).read(), type=IncidentMetadata)
             for member in tar:
                 if member.name == METADATA_FILE:
                     continue

@@ -14,9 +14,9 @@ from typing import Any
 import msgspec
 from msgspec import Struct
 
-from cluster.backup.log_archive import utc
+from cluster.backup.log_archive import format_utc
 from cluster.machine import views
-from cluster.machine.access.tenant_task_names import display_name, tenant_task_name
+from cluster.machine.access.tenant_task_names import task_display_name, tenant_task_name
 from cluster.machine.audit.apply_and_audit import AUDITED
 from cluster.machine.audit.trail import Entry, NoteAct, Signed
 from cluster.machine.commands import decode_command
@@ -24,13 +24,13 @@ from cluster.machine.limits.table import Rate, rate_text
 from cluster.machine.queue_and_task_controls import ALL_QUEUES
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.undo.deleted_schedules import schedule_of
+from cluster.machine.undo.deleted_schedules import decode_schedule
 from cluster.machine.undo.log import LIST_ONLY_KINDS, Undo, UndoEntry
 from cluster.machine.workers.table import RegisterWorker, RemoveWorker
-from quorate.wire.parsing.app_release_label import RELEASE
+from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 
 from .condition_language import NamedResource
-from .recorded_log import Step
+from .recorded_log import AppliedEntry
 
 ACTIONS_MAX = 10_000
 SPECS_SCANNED_MAX = 10_000
@@ -38,7 +38,7 @@ KEYED_SCANNED_MAX = 10_000  # the oldest jobs that have keys
 JOBS_SCANNED_MAX = 20  # jobs sampled from a bulk command
 REGISTER = "register"  # a worker
 CHANGE = "change"
-CLUSTER = "the cluster"  # by itself: it removes lost workers, for instance
+CLUSTER_ACTOR = "the cluster"  # by itself: it removes lost workers, for instance
 
 
 class OperatorAction(Struct, frozen=True):
@@ -110,7 +110,7 @@ class ActionCollector:
         }
         self.actions.extend(_from_audit_entry(entry, 0, ()) for entry in state.tables.audit.rows())
 
-    def observe(self, step: Step) -> None:
+    def observe(self, step: AppliedEntry) -> None:
         """Captures the state that the entry's audited commands are about to change."""
         self._pending = []
         for command in step.batch.commands:
@@ -134,7 +134,7 @@ class ActionCollector:
             inner, is_signed, target, _to_json_types(before), resources, undo_entry
         )
 
-    def collect(self, step: Step) -> list[OperatorAction]:
+    def collect(self, step: AppliedEntry) -> list[OperatorAction]:
         """Records and returns the actions of the entry that was just applied."""
         if not self._pending:
             return []
@@ -154,7 +154,7 @@ class ActionCollector:
             if pending.before == after and after is not None:
                 continue  # it was refused, or changed nothing
             is_lost = isinstance(pending.command, RemoveWorker) and pending.command.lost
-            by = CLUSTER if is_lost or views.access_activation(state) is not None else ""
+            by = CLUSTER_ACTOR if is_lost or views.access_activation(state) is not None else ""
             resources = (
                 pending.things
                 | _target_resource(pending.target)
@@ -174,17 +174,17 @@ class ActionCollector:
         previous_spec = self._latest_specs.get(spec.queues)
         return previous_spec is None or (
             previous_spec.tasks,
-            previous_spec.labels.get(RELEASE),
+            previous_spec.labels.get(RELEASE_LABEL),
         ) != (
             spec.tasks,
-            spec.labels.get(RELEASE),
+            spec.labels.get(RELEASE_LABEL),
         )
 
     def _registration_action(self, index: int, spec: WorkerSpec) -> OperatorAction:
         previous_spec = self._latest_specs.get(spec.queues, spec)
         self._latest_specs[spec.queues] = spec
         details = {
-            "release": spec.labels.get(RELEASE),
+            "release": spec.labels.get(RELEASE_LABEL),
             "with": sorted({*spec.tasks} - {*previous_spec.tasks}),
             "without": sorted({*previous_spec.tasks} - {*spec.tasks}),
         }
@@ -192,7 +192,7 @@ class ActionCollector:
         resources |= {NamedResource("task", name) for name in (*spec.tasks, *previous_spec.tasks)}
         target, now_ms = f"worker {spec.name}", self._state.now_ms
         return OperatorAction(
-            index, now_ms, CLUSTER, REGISTER, target, None, details, frozenset(resources)
+            index, now_ms, CLUSTER_ACTOR, REGISTER, target, None, details, frozenset(resources)
         )
 
     def _continues_bulk_request(self, command: Any) -> bool:
@@ -224,7 +224,7 @@ class ActionCollector:
                 continue
             still_in_effect = action.settings - changed
             changed |= still_in_effect
-            is_removal = action.by == CLUSTER and action.action != REGISTER
+            is_removal = action.by == CLUSTER_ACTOR and action.action != REGISTER
             removals += is_removal
             if still_in_effect or (
                 len(found) < limit and (not is_removal or removals <= limit // 3)
@@ -242,7 +242,9 @@ def _limit_scopes(state: State, resource: NamedResource) -> Iterator[NamedResour
             yield from (NamedResource("queue", spec.queue), NamedResource("queue", ALL_QUEUES))
             yield NamedResource("tenant", tenant if dot else "default")
             yield NamedResource("task", spec.name)
-            yield NamedResource("task", display_name(tenant_task_name((spec.queue, spec.name))))
+            yield NamedResource(
+                "task", task_display_name(tenant_task_name((spec.queue, spec.name)))
+            )
     jobs = state.tables.jobs
     for job_id, row in islice(state.tables.job_keys.jobs.items(), KEYED_SCANNED_MAX):
         job = jobs.find(job_id)
@@ -337,7 +339,7 @@ def _restored_resources(state: State, command: Undo) -> Iterator[NamedResource]:
     if page is None or page.kind in LIST_ONLY_KINDS:
         return
     if page.kind == "schedule":
-        schedule = schedule_of(page.data)
+        schedule = decode_schedule(page.data)
         yield NamedResource("schedule", schedule.id)
         specs = [schedule.spec]
     else:
@@ -433,7 +435,7 @@ def _format_value(name: str, value: Any) -> str:
         rate = Rate(*value)
         return f"{rate_text(rate)}" + (f" ({rate.burst} at once)" if rate.burst else "")
     if name.endswith("_ms") and isinstance(value, int):
-        return utc(value) if value > 1 << 40 else f"{value / 1000:g} s"
+        return format_utc(value) if value > 1 << 40 else f"{value / 1000:g} s"
     if isinstance(value, list) and all(isinstance(each, str) for each in value):
         value = ", ".join(value)
     text = "nothing" if none_if_empty(value) is None else str(value)

@@ -16,23 +16,23 @@ from typing import NamedTuple, TypeVar
 from msgspec import Struct, structs
 
 from cluster.backup import BackupError
-from cluster.backup.archived_log_coverage import digest_of
+from cluster.backup.archived_log_coverage import backup_digest
 from cluster.backup.listing import ListedBackup, folder_of, has_log, list_backups
-from cluster.backup.log_archive import archived_entries, stamp_ms, utc
-from cluster.backup.object_store import fetched_log, is_url, local_copy
-from cluster.backup.open_compressed_backup import open_bundle
+from cluster.backup.log_archive import archived_entries, entry_time_ms, format_utc
+from cluster.backup.object_store import fetch_archived_log, is_url, local_copy
+from cluster.backup.open_compressed_backup import open_backup_file
 from cluster.backup.raft_log_download import BACKUPS, is_log_export, unpack_log
 from cluster.backup.restore import load_state
 from cluster.consensus import ConsensusStartError, SnapshotFile, SnapshotFileError
-from cluster.consensus.log.compacted_log_archive import FIRST_INDEX, FOLDER
-from cluster.consensus.log.offline_reader import chunks_of, read_folder
+from cluster.consensus.log.compacted_log_archive import ARCHIVE_FOLDER, FIRST_INDEX
+from cluster.consensus.log.offline_reader import read_data_folder, read_snapshot_chunks
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, decode_batch, encode_batch
 from cluster.machine.state import State
-from cluster.step_result_spilling import StepStore
+from cluster.step_result_spilling import StepResultSpiller
 
-Entry = tuple[int, int | None, bytes]
+RecordedEntry = tuple[int, int | None, bytes]
 
 T = TypeVar("T")
 IDENTITY_FILE = "identity.json"
@@ -62,7 +62,7 @@ class RecordedLog(NamedTuple):
     differs: list[int] | None = None
 
 
-class Step(Struct, frozen=True):
+class AppliedEntry(Struct, frozen=True):
     """A replayed log entry. `digest` is the cluster's digest after it, if that was recorded."""
 
     index: int
@@ -74,9 +74,9 @@ def replay(
     recorded_log: RecordedLog,
     start: StartingState,
     state: State,
-    observe: Callable[[Step], None] = lambda step: None,
+    observe: Callable[[AppliedEntry], None] = lambda step: None,
     next_start: StartingState | None = None,
-) -> Iterator[Step]:
+) -> Iterator[AppliedEntry]:
     """Applies the entries after `start` to `state`, up to `next_start` or the end, and yields each.
     Calls `observe` before each entry. Raises BackupError if an entry is missing or, in strict mode,
     a digest differs."""
@@ -84,7 +84,7 @@ def replay(
     for index, digest, entry in with_progress(recorded_log.entries(start.index)):
         if next_start is not None and index > next_start.index:
             break
-        step = Step(index, decode_batch(entry), digest)
+        step = AppliedEntry(index, decode_batch(entry), digest)
         observe(step)
         apply(state, step.batch)
         if digest is not None and state.digest != digest:
@@ -109,7 +109,7 @@ def _digest_mismatch(
         f"the log in {recorded_log.where} does not lead from entry {last_index} to {index}: the "
         f"replayed digest is {state.digest:08x}, but the cluster's was {digest:08x}. "
         "Entries are missing, or this release applies them differently; limit the range "
-        f"to before {utc(state.now_ms)}, or give another log"
+        f"to before {format_utc(state.now_ms)}, or give another log"
     )
 
 
@@ -129,7 +129,7 @@ def open_recorded_log(location: str, scratch: Path) -> RecordedLog:
 
 def _of_node(root: Path) -> RecordedLog:
     try:
-        data_folder = read_folder(root)
+        data_folder = read_data_folder(root)
     except (ConsensusStartError, OSError) as error:
         raise BackupError(str(error)) from error
 
@@ -155,7 +155,7 @@ def _of_node(root: Path) -> RecordedLog:
     ]
     if data_folder.is_complete:
         first = next((entry for _, _, entry in entries(FIRST_INDEX)), None)
-        at_ms = 0 if first is None else stamp_ms(first)
+        at_ms = 0 if first is None else entry_time_ms(first)
         starts.insert(0, StartingState(FIRST_INDEX, at_ms, State, lambda: 0))
     if not starts:
         raise BackupError(
@@ -169,18 +169,20 @@ def _readers(file: SnapshotFile) -> tuple[Callable[[], State], Callable[[], int]
 
 
 def _load(file: SnapshotFile) -> State:
-    return _read(file, partial(snapshot.load, spill=StepStore().spill_now))
+    return _read(file, partial(snapshot.load, spill=StepResultSpiller().spill_now))
 
 
 def _digest(file: SnapshotFile) -> int:
-    return _read(file, snapshot.digest_in)
+    return _read(file, snapshot.read_digest)
 
 
 def _read(file: SnapshotFile, reader: Callable[[Iterator[bytes]], T]) -> T:
     # it moves there once two newer snapshots exist
-    archived_path = file.path.parent.parent / FOLDER / file.path.name
+    archived_path = file.path.parent.parent / ARCHIVE_FOLDER / file.path.name
     try:
-        return reader(chunks_of(file if file.path.exists() else replace(file, path=archived_path)))
+        return reader(
+            read_snapshot_chunks(file if file.path.exists() else replace(file, path=archived_path))
+        )
     except FileNotFoundError as error:
         raise BackupError(
             f"the snapshot {file.path} has just been replaced by a newer one: try again"
@@ -208,7 +210,7 @@ def _of_backups(location: str, scratch: Path) -> RecordedLog:
             f"the location {backup_folder} has no archived log (log-....kept), so there is nothing "
             "to replay"
         )
-    folder = fetched_log(backup_folder, scratch, backups[0].index)
+    folder = fetch_archived_log(backup_folder, scratch, backups[0].index)
     starts = [_of_backup(backup, scratch) for backup in backups]
     return RecordedLog(backup_folder, starts, lambda after: archived_entries(folder, after))
 
@@ -228,15 +230,15 @@ def _of_backup(backup: ListedBackup, scratch: Path) -> StartingState:
 
 
 def _load_backup(backup: ListedBackup, scratch: Path) -> State:
-    with open_bundle(local_copy(backup.at, scratch)) as bundle:
+    with open_backup_file(local_copy(backup.at, scratch)) as bundle:
         return load_state(bundle)[0]
 
 
 def _digest_of_backup(backup: ListedBackup, scratch: Path) -> int:
-    return digest_of(backup, scratch)[1]
+    return backup_digest(backup, scratch)[1]
 
 
-def with_progress(entries: Iterator[Entry]) -> Iterator[Entry]:
+def with_progress(entries: Iterator[RecordedEntry]) -> Iterator[RecordedEntry]:
     """Yields the entries unchanged, and shows the replay's progress on a terminal. The status line
     has the current entry's index and time, and is cleared at the end."""
     if not sys.stderr.isatty():
@@ -246,7 +248,7 @@ def with_progress(entries: Iterator[Entry]) -> Iterator[Entry]:
     try:
         for entry in entries:
             if time.monotonic() > next_s:
-                line = f"log entry {entry[0]:,}, of {utc(stamp_ms(entry[2]))}"
+                line = f"log entry {entry[0]:,}, of {format_utc(entry_time_ms(entry[2]))}"
                 print(f"\r{line.ljust(width)}", end="", file=sys.stderr, flush=True)
                 width, next_s = len(line), time.monotonic() + PROGRESS_INTERVAL_S
             yield entry
@@ -274,7 +276,7 @@ def with_idle_end(recorded_log: RecordedLog, to_ms: float, idle_period: IdlePeri
     def entries(after: int) -> Iterator[tuple[int, int | None, bytes]]:
         last_entry, next_entry = None, None
         for each in recorded_log.entries(after):
-            if stamp_ms(each[2]) > to_ms:
+            if entry_time_ms(each[2]) > to_ms:
                 next_entry = each
                 break
             after, _, last_entry = each

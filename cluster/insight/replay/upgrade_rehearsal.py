@@ -26,7 +26,7 @@ from cluster.machine.schedules.snapshot_format import schedule_entry
 from cluster.machine.state import State
 from cluster.timerwheel import Timer
 
-from .recorded_log import RecordedLog, StartingState, Step, replay
+from .recorded_log import AppliedEntry, RecordedLog, StartingState, replay
 
 COMMANDS_MAX = 10
 
@@ -42,7 +42,7 @@ class DigestMark(Struct, frozen=True):
     digest: int
 
 
-class Field(Struct, frozen=True):
+class DivergedField(Struct, frozen=True):
     """A field whose replayed value differs from the cluster's. `entry` and `command` changed it
     last, and `first_entry` and `first_command` first. They are None if the log did not change
     it."""
@@ -77,7 +77,7 @@ class RehearsalResult(Struct):
     bugs: list[str] = []
     differs: DigestMark | None = None
     commands: list[str] = []
-    fields: list[Field] = []
+    fields: list[DivergedField] = []
     level: int = 0
     at_ms: int = 0
     is_short: bool = False
@@ -124,7 +124,7 @@ def rehearse(recorded_log: RecordedLog, reported: Iterable[DigestMark]) -> Rehea
     bugs: list[str] = []
     Strictness.report = lambda bug: bugs.append(f"{type(bug).__name__}: {bug}")
 
-    def observe(step: Step) -> None:
+    def observe(step: AppliedEntry) -> None:
         if not result.differs:
             marks.compare_before(step.index, state.digest)
         comparison.compare_before(step.index, state)
@@ -165,7 +165,7 @@ class _SnapshotComparison:
     def __init__(self, later_starts: Sequence[StartingState], result: RehearsalResult) -> None:
         self._remaining_snapshots = [*later_starts]
         self._result = result
-        self.differences: list[Difference] = []
+        self.differences: list[StateDifference] = []
 
     @property
     def has_remaining(self) -> bool:
@@ -177,12 +177,12 @@ class _SnapshotComparison:
         while self._remaining_snapshots and self._remaining_snapshots[0].index < index:
             reported = self._remaining_snapshots.pop(0)
             if self._result.differs or not self._remaining_snapshots:
-                self.differences = [*differences(state, reported.load())]
+                self.differences = [*diff_states(state, reported.load())]
                 self._result.states += 1
                 self._remaining_snapshots = []
 
 
-def _commands(step: Step) -> list[str]:
+def _commands(step: AppliedEntry) -> list[str]:
     return [*dict.fromkeys(map(name_of, step.batch.commands))][:COMMANDS_MAX]
 
 
@@ -190,22 +190,22 @@ def _fields(
     recorded_log: RecordedLog,
     start: StartingState,
     result: RehearsalResult,
-    field_differences: Sequence[Difference],
-) -> list[Field]:
+    field_differences: Sequence[StateDifference],
+) -> list[DivergedField]:
     """Returns the fields in which the replayed state differs from the cluster's, each with the
     commands that changed it. The most recently changed field comes first."""
     last_index = result.differs.index if result.differs else result.last
-    field_origins = origins(
+    field_origins = find_field_origins(
         recorded_log, start, last_index, [each.place for each in field_differences]
     )
     fields = [
-        Field(*each.place, each.here, each.there, *field_origins.get(each.place, ()))
+        DivergedField(*each.place, each.here, each.there, *field_origins.get(each.place, ()))
         for each in field_differences
     ]
     return sorted(fields, key=lambda each: -(each.entry or 0))
 
 
-class Origin(NamedTuple):
+class FieldOrigin(NamedTuple):
     """The log entry and command that changed a field last, and those that changed it first."""
 
     entry: int
@@ -238,15 +238,15 @@ def name_of(command: object) -> str:
     return type(command).__name__
 
 
-def origins(
+def find_field_origins(
     recorded_log: RecordedLog,
     start: StartingState,
     last_index: int,
     locations: Sequence[StateLocation],
-) -> dict[StateLocation, Origin]:
+) -> dict[StateLocation, FieldOrigin]:
     """Finds the commands that changed fields whose replayed values differ from the cluster's. It
     replays from `start` through entry `last_index`, and omits places that did not change."""
-    state, found = start.load(), dict[StateLocation, Origin]()
+    state, found = start.load(), dict[StateLocation, FieldOrigin]()
     values = {location: value_at(state, location) for location in locations}
     for index, _, entry in recorded_log.entries(start.index):
         if index > last_index:
@@ -262,7 +262,7 @@ def origins(
 def _record_changes(
     state: State,
     values: dict[StateLocation, str | None],
-    field_origins: dict[StateLocation, Origin],
+    field_origins: dict[StateLocation, FieldOrigin],
     entry: int,
     command: str,
 ) -> None:
@@ -270,7 +270,7 @@ def _record_changes(
         current = value_at(state, location)
         if current != before:
             first = field_origins[location][2:] if location in field_origins else (entry, command)
-            values[location], field_origins[location] = current, Origin(entry, command, *first)
+            values[location], field_origins[location] = current, FieldOrigin(entry, command, *first)
 
 
 # -- state diff ------------------------------------------------------------------------------------
@@ -289,7 +289,7 @@ class StateLocation(NamedTuple):
     field: str
 
 
-class Difference(NamedTuple):
+class StateDifference(NamedTuple):
     """The value at a place in this release's state (`here`) and in the cluster's (`there`)."""
 
     place: StateLocation
@@ -297,7 +297,7 @@ class Difference(NamedTuple):
     there: str
 
 
-def differences(replayed: State, recorded: State) -> Iterator[Difference]:
+def diff_states(replayed: State, recorded: State) -> Iterator[StateDifference]:
     """Yields where the replayed state differs from the cluster's, at most DIFFERENCES_PER_KIND_MAX
     times per kind of row. Comparing equal states takes a second per million jobs."""
     if _checksum(replayed) == _checksum(recorded):
@@ -326,19 +326,21 @@ def _checksum(state: State) -> int:
     return checksum
 
 
-def _differences_of_kind(kind: str, replayed: State, recorded: State) -> Iterator[Difference]:
+def _differences_of_kind(kind: str, replayed: State, recorded: State) -> Iterator[StateDifference]:
     for replayed_row, recorded_row in zip_longest(_rows(replayed, kind), _rows(recorded, kind)):
         if replayed_row is None or recorded_row is None or replayed_row[0] != recorded_row[0]:
             name, is_replayed = (replayed_row or recorded_row)[0], replayed_row is not None
             if replayed_row is not None and _row(recorded, kind, replayed_row[0]) is not None:
                 name, is_replayed = (recorded_row or replayed_row)[0], False
             texts = ("is there", "is missing")
-            yield Difference(
+            yield StateDifference(
                 StateLocation(kind, name, ""), *(texts if is_replayed else texts[::-1])
             )
             return  # later rows are no longer aligned
         for field, *values in _differing_fields(replayed_row[1], recorded_row[1], ""):
-            yield Difference(StateLocation(kind, replayed_row[0], field), *map(_as_text, values))
+            yield StateDifference(
+                StateLocation(kind, replayed_row[0], field), *map(_as_text, values)
+            )
 
 
 def _differing_fields(replayed: Any, recorded: Any, path: str) -> Iterator[tuple[str, Any, Any]]:

@@ -20,7 +20,7 @@ from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
 
 if TYPE_CHECKING:
     from cluster.history.background_writer import History
-    from cluster.history.sqlite_store import Store
+    from cluster.history.sqlite_store import HistoryDatabase
 
 log = logging.getLogger("quorate.scaling")
 
@@ -60,7 +60,7 @@ def expected_jobs(arrivals: Counter[int], step: int) -> float:
     return max(daily, weekly)
 
 
-def read_buckets(store: Store, now_ms: int) -> list[EncodedTotals]:
+def read_buckets(store: HistoryDatabase, now_ms: int) -> list[EncodedTotals]:
     """Reads the hourly totals that contain the arrivals at this time of day on earlier days."""
     return [
         bucket

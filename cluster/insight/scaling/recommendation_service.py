@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from zlib import crc32
 
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
-from cluster.insight.scaling.run_time_estimates import ReadTotals, RunTimes
+from cluster.insight.scaling.run_time_estimates import ReadTotals, RunTimeEstimates
 from cluster.insight.scaling.slot_demand import (
     DemandGroup,
     SlotDemand,
@@ -21,7 +21,7 @@ from cluster.insight.scaling.slot_demand import (
     count_waiting,
 )
 from cluster.insight.scaling.worker_pools import LabelledPools, UnlabelledPools, build_pools
-from cluster.machine.time.jobs_due_soon import Kind, count_due_until
+from cluster.machine.time.jobs_due_soon import JobProfile, count_due_until
 from cluster.machine.workers.job_requirements import RESOURCE_PREFIX
 from cluster.machine.workers.remembered_pools import PoolKey, pool_of
 from cluster.machine.workers.table import WorkerRow
@@ -46,8 +46,8 @@ IDLE_FACTOR = 50  # computing takes at most a fiftieth of the time, per target
 TARGETS_MAX = 5  # target waits whose results are cached
 POOLS_SHOWN_MAX = 100  # in metrics
 
-Writer = Callable[[], Iterable["Metric"]]
-Needs = dict[PoolKey, SlotDemand]
+MetricSource = Callable[[], Iterable["Metric"]]
+PoolDemands = dict[PoolKey, SlotDemand]
 
 
 class StartupTimes:
@@ -85,7 +85,7 @@ class _CachedDemands(NamedTuple):
     """A cached scaling recommendation. `changes` is the count of worker changes when it was
     computed."""
 
-    found: Needs
+    found: PoolDemands
     until_ms: int
     changes: int
 
@@ -103,7 +103,7 @@ def pool_names(keys: Iterable[PoolKey]) -> dict[PoolKey, str]:
     }
 
 
-class Scaling:
+class ScalingService:
     """A node's scaling service. On a follower, results are only as current as its replica."""
 
     def __init__(
@@ -123,19 +123,21 @@ class Scaling:
         self._ready = ready
         self.clock = clock
         self._target_s = target_s
-        self.times = RunTimes(read_totals, clock)
+        self.times = RunTimeEstimates(read_totals, clock)
         raft.on_effects(self.times.learn, "jobs_finished")
         self._worker_changes = 0  # of workers
         raft.on_effects(self._on_workers, "workers_changed")
         self._startup_times = StartupTimes()
         self._cache: dict[float, _CachedDemands] = {}  # by target
         self._computing = asyncio.Lock()
-        self._refresh: asyncio.Task[Needs] | None = None
+        self._refresh: asyncio.Task[PoolDemands] | None = None
 
     def _on_workers(self, effects: Effects, _index: int) -> None:
         self._worker_changes += 1
 
-    async def recommend(self, target_s: float = 0, *, check_worker_changes: bool = False) -> Needs:
+    async def recommend(
+        self, target_s: float = 0, *, check_worker_changes: bool = False
+    ) -> PoolDemands:
         """Returns what each pool needs so that no job waits longer than `target_s` (0 means the
         configured target). With `check_worker_changes`, bypasses the cache if workers have
         changed."""
@@ -151,7 +153,7 @@ class Scaling:
             changes = self._worker_changes
             await self.times.refresh()
             expected = await self._expected_arrivals()
-            slices = Slices(self.clock)
+            slices = TimeSlicer(self.clock)
             demands = await self._compute_demands(slices, target_s, expected)
             if target_s == self._target_s:
                 self._startup_times.observe(demands, self._raft.now_ms)
@@ -165,8 +167,8 @@ class Scaling:
             return demands
 
     async def _compute_demands(
-        self, slices: Slices, target_s: float, expected: ExpectedArrivals
-    ) -> Needs:
+        self, slices: TimeSlicer, target_s: float, expected: ExpectedArrivals
+    ) -> PoolDemands:
         state, now_ms = self._raft.state, self._raft.now_ms
         groups = await slices.run(count_waiting(self._ready, state))
         due_soon = await slices.run(count_due_until(state, now_ms + STARTUP_MAX_MS))
@@ -211,7 +213,7 @@ class Scaling:
         return nsmallest(count, active, key=lambda row: (len(row.running), -row.id)), draining
 
     async def _workers_of(self, pool: PoolKey) -> list[WorkerRow]:
-        slices, unlabelled = Slices(self.clock), UnlabelledPools()
+        slices, unlabelled = TimeSlicer(self.clock), UnlabelledPools()
         rows = list(self._raft.state.tables.workers.values())
         if pool[0]:
             return await self._labelled_workers(pool, rows, slices)
@@ -227,7 +229,7 @@ class Scaling:
         return workers
 
     async def _labelled_workers(
-        self, pool: PoolKey, rows: list[WorkerRow], slices: Slices
+        self, pool: PoolKey, rows: list[WorkerRow], slices: TimeSlicer
     ) -> list[WorkerRow]:
         """Returns the workers of a pool that is defined by a `pool` label. The caller's API key was
         checked against the pool's queues, so a worker that has just come with other queues is left
@@ -242,7 +244,7 @@ class Scaling:
 
     # -- metrics ---------------------------------------------------------------------------------
 
-    def take(self) -> Writer:
+    def take(self) -> MetricSource:
         """Returns a metrics writer for the cached result, and starts a refresh for the next
         scrape."""
         if not self._raft.is_leader:
@@ -253,7 +255,7 @@ class Scaling:
         return lambda: _metrics(cached.found) if cached is not None else ()
 
 
-def _relevant_labels(kinds: Iterable[Kind]) -> set[str]:
+def _relevant_labels(kinds: Iterable[JobProfile]) -> set[str]:
     """Returns the worker labels that these job kinds require, avoid or use as resources."""
     labels = set[str]()
     for wants in {kind.wants for kind in kinds if kind.wants is not None}:
@@ -262,7 +264,7 @@ def _relevant_labels(kinds: Iterable[Kind]) -> set[str]:
     return labels
 
 
-def _metrics(demands: Needs) -> Iterable[Metric]:
+def _metrics(demands: PoolDemands) -> Iterable[Metric]:
     slots = gauge("quorate_pool_slots", "Slots of a pool of workers", labels=["pool", "kind"])
     workers = gauge("quorate_pool_workers", "Workers of a pool", labels=["pool", "kind"])
     names = pool_names(demands)

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import NamedTuple
 
 from cluster.clock import Clock
-from cluster.history.hourly_and_daily_totals import DAY_MS, Key, Total
+from cluster.history.hourly_and_daily_totals import DAY_MS, JobTotals, TotalsKey
 from cluster.history.record_types import HistoryError
 from cluster.machine.effects import Effects
 
@@ -27,7 +27,7 @@ RECENT_MAX = 10_000  # tasks and lanes
 RECENT_MS = 600_000  # a moving average expires this long after its last job
 HISTORY_WEIGHT, WEIGHT_MAX = 20, 200  # in jobs: the history's weight, and the cap on the total
 
-ReadTotals = Callable[[int, int, str], Awaitable[Mapping[Key, Total]]]
+ReadTotals = Callable[[int, int, str], Awaitable[Mapping[TotalsKey, JobTotals]]]
 Lane = tuple[str, str]
 
 
@@ -37,7 +37,7 @@ class MovingAverage(NamedTuple):
     ended_ms: int
 
 
-class RunTimes:
+class RunTimeEstimates:
     """Mean run times by queue and task. A task's other queues are the fallback for a new queue."""
 
     def __init__(self, read: ReadTotals, clock: Clock) -> None:
@@ -128,8 +128,10 @@ class RunTimes:
             self._reading = None
 
 
-def _mean_run_times(totals: Mapping[Key, Total]) -> tuple[dict[Lane, float], dict[str, float]]:
-    lanes, tasks = defaultdict[Lane, Total](Total), defaultdict[str, Total](Total)
+def _mean_run_times(
+    totals: Mapping[TotalsKey, JobTotals],
+) -> tuple[dict[Lane, float], dict[str, float]]:
+    lanes, tasks = defaultdict[Lane, JobTotals](JobTotals), defaultdict[str, JobTotals](JobTotals)
     for key, total in totals.items():
         for aggregate in (lanes[key.queue, key.name], tasks[key.name]) if key.name else ():
             aggregate.ran += total.ran

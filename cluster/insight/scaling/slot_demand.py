@@ -16,16 +16,16 @@ from cluster.actors.dispatch.queues.key_blocked_jobs import KeyQueue
 from cluster.actors.dispatch.queues.lanes import Lane
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.history.hourly_and_daily_totals import DUE_STEP_MS
-from cluster.insight.scaling.run_time_estimates import RunTimes
-from cluster.insight.scaling.worker_pools import Pool, WorkerPools
-from cluster.machine.base.yielding_generators import Steps
-from cluster.machine.jobs.assignment_limit_checks import Demand, demands, key_demands
+from cluster.insight.scaling.run_time_estimates import RunTimeEstimates
+from cluster.insight.scaling.worker_pools import ScalingPool, WorkerPools
+from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.jobs.assignment_limit_checks import LimitCheck, key_limit_checks, limit_checks
 from cluster.machine.jobs.keys.limit_key_table import KeyRow
-from cluster.machine.limits.table import Subject
+from cluster.machine.limits.table import LimitSubject
 from cluster.machine.state import State
-from cluster.machine.time.jobs_due_soon import Kind
+from cluster.machine.time.jobs_due_soon import JobProfile
 from cluster.machine.workers.remembered_pools import PoolKey
-from cluster.policy.dispatch import Facts, may_start
+from cluster.policy.dispatch import GateInputs, may_start
 
 KINDS_PER_YIELD = 100  # job kinds processed between yields to the event loop
 
@@ -33,7 +33,7 @@ KINDS_PER_YIELD = 100  # job kinds processed between yields to the event loop
 class SlotDemand:
     """One pool's demand for slots."""
 
-    def __init__(self, pool: Pool, lead_ms: int) -> None:
+    def __init__(self, pool: ScalingPool, lead_ms: int) -> None:
         self.pool = pool
         self.lead_ms = lead_ms
         self.slots = 0.0  # for jobs that are waiting or due soon
@@ -71,15 +71,17 @@ def compute_demands(
     state: State,
     pools: WorkerPools,
     groups: Iterable[DemandGroup],
-    times: RunTimes,
+    times: RunTimeEstimates,
     target_s: float,
     now_ms: int,
     lead_ms: Callable[[PoolKey], int],
-) -> Steps[dict[PoolKey, SlotDemand]]:
+) -> Yielding[dict[PoolKey, SlotDemand]]:
     pool_demands = {pool: SlotDemand(pool, lead_ms(key)) for key, pool in pools.pools.items()}
     occupancy = yield from _estimate_occupancy(state, pools, pool_demands, times, target_s)
-    limits = LimitCapacity(state, occupancy)
-    shared = Counter[tuple[Pool, Pool]]()  # the first pool's demand that the second could serve
+    limits = LimitHeadroom(state, occupancy)
+    shared = Counter[
+        tuple[ScalingPool, ScalingPool]
+    ]()  # the first pool's demand that the second could serve
     for count, group in enumerate(groups, 1):
         if not count % KINDS_PER_YIELD:
             yield
@@ -116,17 +118,17 @@ def add_expected_slots(
     pools: WorkerPools,
     pool_demands: Mapping[PoolKey, SlotDemand],
     expected: Mapping[tuple[str, str], Mapping[int, float]],
-    times: RunTimes,
+    times: RunTimeEstimates,
     now_ms: int,
-) -> Steps[None]:
+) -> Yielding[None]:
     """Sets each pool's `expected_slots`: enough to keep up with the busiest 10-minute step from now
     until a new worker would be ready. `expected` has the jobs by lane and step."""
     slots = Counter[tuple[SlotDemand, int]]()
-    limits: dict[int, LimitCapacity] = {}
+    limits: dict[int, LimitHeadroom] = {}
     for count, (lane, steps) in enumerate(expected.items(), 1):
         if not count % KINDS_PER_YIELD:
             yield
-        kind = Kind(*lane)
+        kind = JobProfile(*lane)
         offer = pools.known_offer(kind)
         demand = None if offer is None else pool_demands.get(offer.pool.key)
         if demand is None:
@@ -135,7 +137,7 @@ def add_expected_slots(
         for step in range(now_ms // DUE_STEP_MS, (now_ms + demand.lead_ms) // DUE_STEP_MS + 1):
             if jobs := steps.get(step):
                 if step not in limits:
-                    limits[step] = LimitCapacity(state, {})
+                    limits[step] = LimitHeadroom(state, {})
                 requested = jobs * min(run_s * 1000 / DUE_STEP_MS, 1)
                 granted, _ = limits[step].reserve(DemandGroup(kind, jobs), requested, run_s)
                 slots[demand, step] += granted  # type: ignore[assignment]
@@ -144,7 +146,8 @@ def add_expected_slots(
 
 
 def _shift_demand(
-    pool_demands: dict[Pool, SlotDemand], shared: Mapping[tuple[Pool, Pool], float]
+    pool_demands: dict[ScalingPool, SlotDemand],
+    shared: Mapping[tuple[ScalingPool, ScalingPool], float],
 ) -> None:
     """Moves demand to other pools whose busy slots will soon be free, to avoid scaling up
     needlessly."""
@@ -160,14 +163,14 @@ def _shift_demand(
 def _estimate_occupancy(
     state: State,
     pools: WorkerPools,
-    pool_demands: dict[Pool, SlotDemand],
-    times: RunTimes,
+    pool_demands: dict[ScalingPool, SlotDemand],
+    times: RunTimeEstimates,
     target_s: float,
-) -> Steps[dict[str, float]]:
+) -> Yielding[dict[str, float]]:
     """Estimates how many of each pool's slots the running jobs keep during the target wait, and
     stores that in `occupied`. Returns `occupied_fraction` by task."""
     occupancy: dict[str, float] = {}
-    running, occupied = Counter[Pool](), dict[Pool, float]()
+    running, occupied = Counter[ScalingPool](), dict[ScalingPool, float]()
     for count, row in enumerate(list(state.tables.task_names.values()), 1):
         if not count % KINDS_PER_YIELD:
             yield
@@ -194,13 +197,13 @@ class DemandGroup(NamedTuple):
     """A group of similar jobs. A nonzero `due_ms` means that they are not due yet. `values` is the
     estimated number of key values that the group stands for, each with its own limits."""
 
-    kind: Kind
+    kind: JobProfile
     jobs: float
     due_ms: int = 0
     values: float = 1.0
 
 
-def count_waiting(ready: ReadyQueues, state: State) -> Steps[list[DemandGroup]]:
+def count_waiting(ready: ReadyQueues, state: State) -> Yielding[list[DemandGroup]]:
     """Returns the jobs that are due and unassigned, in groups."""
     groups, tables = list[DemandGroup](), state.tables
     for count, lane in enumerate(list(islice(ready.lanes(), LANES_MAX)), 1):
@@ -212,15 +215,17 @@ def count_waiting(ready: ReadyQueues, state: State) -> Steps[list[DemandGroup]]:
         if not jobs:
             continue
         if isinstance(lane, KeyQueue):
-            groups.append(DemandGroup(Kind.of(lane.key, lane.row), jobs))
+            groups.append(DemandGroup(JobProfile.of(lane.key, lane.row), jobs))
         elif tables.job_keys.jobs:
             groups += yield from _group_by_keys(lane, jobs, tables.job_keys.jobs)
         else:
-            groups.append(DemandGroup(Kind(*lane.key), jobs))
+            groups.append(DemandGroup(JobProfile(*lane.key), jobs))
     return groups
 
 
-def _group_by_keys(lane: Lane, jobs: int, keyed: Mapping[int, KeyRow]) -> Steps[list[DemandGroup]]:
+def _group_by_keys(
+    lane: Lane, jobs: int, keyed: Mapping[int, KeyRow]
+) -> Yielding[list[DemandGroup]]:
     samples, weights = Counter[KeyRow | None](), Counter[KeyRow | None]()
     for entry in [*islice(chain.from_iterable(entries for _, entries in lane.levels), SAMPLE_SIZE)]:
         ids = range(entry.id, entry.end, max((entry.end - entry.id) // SAMPLE_SIZE, 1))
@@ -234,7 +239,7 @@ def _group_by_keys(lane: Lane, jobs: int, keyed: Mapping[int, KeyRow]) -> Steps[
     for row, weight in weights.items():
         share = weight * scale
         groups.append(
-            DemandGroup(Kind.of(lane.key, row), share, 0, share if samples[row] == 1 else 1.0)
+            DemandGroup(JobProfile.of(lane.key, row), share, 0, share if samples[row] == 1 else 1.0)
         )
         if not len(groups) % LANES_PER_YIELD:
             yield
@@ -242,7 +247,7 @@ def _group_by_keys(lane: Lane, jobs: int, keyed: Mapping[int, KeyRow]) -> Steps[
     return groups
 
 
-class LimitCapacity:
+class LimitHeadroom:
     """Tracks the capacity that limits leave for waiting jobs, as each group uses some of it.
 
     `blocked` is, by task, the share of the target wait for which running jobs keep their slots.
@@ -251,19 +256,19 @@ class LimitCapacity:
     def __init__(self, state: State, occupancy: Mapping[str, float]) -> None:
         self._tables = state.tables
         self._occupancy = occupancy
-        self._slots: dict[Subject, float] = {}
-        self._starts: dict[Subject, float] = {}  # per second
+        self._slots: dict[LimitSubject, float] = {}
+        self._starts: dict[LimitSubject, float] = {}  # per second
 
     def reserve(self, group: DemandGroup, slots: float, run_s: float) -> tuple[float, str]:
         """Reserves up to `slots` for a group. Returns the slots that it can use and the gate that
         blocks the rest."""
         kind, tables = group.kind, self._tables
         queue_paused, task_paused = tables.controls.pauses(kind.queue, kind.name)
-        if not may_start(Facts(queue_paused, task_paused)):
+        if not may_start(GateInputs(queue_paused, task_paused)):
             return 0.0, "queue_paused" if queue_paused else "task_paused"
-        limit_demands = demands(tables, (kind.queue, kind.name))
+        limit_demands = limit_checks(tables, (kind.queue, kind.name))
         if kind.asks:
-            limit_demands += key_demands(tables, kind.asks)
+            limit_demands += key_limit_checks(tables, kind.asks)
         granted, gate = slots, ""
         for demand in limit_demands:
             headroom = self._headroom(demand, kind.name, run_s) * group.values
@@ -278,7 +283,7 @@ class LimitCapacity:
                 self._starts[subject] -= granted / group.values / run_s * cost
         return granted, gate
 
-    def _headroom(self, demand: Demand, name: str, run_s: float) -> float:
+    def _headroom(self, demand: LimitCheck, name: str, run_s: float) -> float:
         limit, subject, running, cost = demand
         if limit.paused_ms:
             return 0.0

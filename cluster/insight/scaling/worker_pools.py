@@ -7,11 +7,11 @@ from collections.abc import Iterable, Iterator, Mapping, Set
 from itertools import chain
 from typing import NamedTuple
 
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
-from cluster.machine.time.jobs_due_soon import Kind
+from cluster.machine.time.jobs_due_soon import JobProfile
 from cluster.machine.workers.job_requirements import (
     RESOURCE_PREFIX,
     Wants,
@@ -26,7 +26,7 @@ ANY = "*"
 DEFAULT_SLOTS = 16  # assumed for a pool that never had a worker; the worker's default
 
 
-class Pool:
+class ScalingPool:
     """Workers that are scaled together. `past_slots` is the slot count of an earlier worker, or 0
     if the pool never had one."""
 
@@ -46,13 +46,13 @@ class Pool:
         )
 
 
-class Offer(NamedTuple):
+class WorkerCapabilities(NamedTuple):
     """The queues and labels of some workers of a pool, which decide the jobs that they accept. A
     job counts towards the most specialised offer with the fewest resources (lowest `rank`), so that
     a plain job does not start a GPU worker."""
 
     rank: tuple[object, ...]
-    pool: Pool
+    pool: ScalingPool
     queues: frozenset[str]
     labels: Mapping[str, str]
 
@@ -76,18 +76,20 @@ class WorkerPools:
     """All worker pools. `running_s` is the longest current run time seen for each task."""
 
     def __init__(self) -> None:
-        self.pools: dict[PoolKey, Pool] = {}
+        self.pools: dict[PoolKey, ScalingPool] = {}
         self.running_s: dict[str, float] = {}
-        self._offers: dict[str, list[Offer]] = {}  # by task
-        self._past_offers: dict[str, list[Offer]] = {}  # offers of departed or draining workers
-        self._past_offers_by_queue: dict[str, list[Offer]] = {}
+        self._offers: dict[str, list[WorkerCapabilities]] = {}  # by task
+        self._past_offers: dict[
+            str, list[WorkerCapabilities]
+        ] = {}  # offers of departed or draining workers
+        self._past_offers_by_queue: dict[str, list[WorkerCapabilities]] = {}
         self._queues: set[str] = set()  # queues that a worker serves now
         self._seen_offers: set[tuple[object, ...]] = set()
 
-    def choose_offer(self, kind: Kind) -> Offer | None:
-        """Chooses the pool to scale up for jobs of this kind, and returns the matching `Offer` of
-        its workers. Current workers are preferred to departed ones. Returns None if more workers
-        would not help."""
+    def choose_offer(self, kind: JobProfile) -> WorkerCapabilities | None:
+        """Chooses the pool to scale up for jobs of this kind, and returns the matching
+        `WorkerCapabilities` of its workers. Current workers are preferred to departed ones. Returns
+        None if more workers would not help."""
         if (kind.queue, kind.name) == NOTIFICATION_LANE:
             return None
         if (offer := self.known_offer(kind)) is not None:
@@ -96,16 +98,16 @@ class WorkerPools:
             return None
         return self._fallback_offer(kind)
 
-    def known_offer(self, kind: Kind) -> Offer | None:
-        """Returns the best `Offer` for jobs of this kind among the current and departed workers
-        that have offered the task, or None."""
+    def known_offer(self, kind: JobProfile) -> WorkerCapabilities | None:
+        """Returns the best `WorkerCapabilities` for jobs of this kind among the current and
+        departed workers that have offered the task, or None."""
         for offers in (self._offers, self._past_offers):
             for offer in offers.get(kind.name, ()):
                 if offer.accepts(kind.queue, kind.wants):
                     return offer
         return None
 
-    def _fallback_offer(self, kind: Kind) -> Offer | None:
+    def _fallback_offer(self, kind: JobProfile) -> WorkerCapabilities | None:
         """Picks a pool for a task that no worker has offered, in a queue that no worker serves: the
         pool that served the queue before, or else a new pool."""
         for offer in chain(
@@ -116,31 +118,31 @@ class WorkerPools:
         if kind.wants is not None:
             return None
         key = "", (kind.queue,), ()
-        pool = self.pools.setdefault(key, Pool(key))
-        return Offer((), pool, frozenset(key[1]), {})
+        pool = self.pools.setdefault(key, ScalingPool(key))
+        return WorkerCapabilities((), pool, frozenset(key[1]), {})
 
-    def other_pools(self, kind: Kind, chosen: Offer) -> Iterator[Pool]:
+    def other_pools(self, kind: JobProfile, chosen: WorkerCapabilities) -> Iterator[ScalingPool]:
         """Yields the other current pools that also accept such jobs."""
         for offer in self._offers.get(kind.name, ()):
             if offer.pool is not chosen.pool and offer.accepts(kind.queue, kind.wants):
                 yield offer.pool
 
-    def of_task(self, name: str) -> Iterator[Pool]:
+    def of_task(self, name: str) -> Iterator[ScalingPool]:
         return (offer.pool for offer in self._offers.get(name, ()))
 
     def _add(
         self, key: PoolKey, spec: WorkerSpec, relevant_labels: Set[str], *, is_past: bool
-    ) -> Pool:
+    ) -> ScalingPool:
         pool = self.pools.get(key)
         if pool is None:
-            pool = self.pools[key] = Pool(key, spec.slots)
+            pool = self.pools[key] = ScalingPool(key, spec.slots)
         labels = {name: spec.labels[name] for name in relevant_labels if name in spec.labels}
         offer_key = key, spec.queues, spec.tasks, tuple(sorted(labels.items())), is_past
         if offer_key not in self._seen_offers:
             self._seen_offers.add(offer_key)
             resources = sum(name.startswith(RESOURCE_PREFIX) for name in spec.labels)
             rank = resources, ANY in spec.queues, len(spec.queues), len(spec.tasks), key
-            new_offer = Offer(rank, pool, frozenset(spec.queues), labels)
+            new_offer = WorkerCapabilities(rank, pool, frozenset(spec.queues), labels)
             for name in spec.tasks:
                 (self._past_offers if is_past else self._offers).setdefault(name, []).append(
                     new_offer
@@ -156,7 +158,7 @@ def _is_scalable(spec: WorkerSpec) -> bool:
     return spec.tasks != (NOTIFICATION_LANE[1],)
 
 
-def build_pools(state: State, relevant_labels: Set[str], now_ms: int) -> Steps[WorkerPools]:
+def build_pools(state: State, relevant_labels: Set[str], now_ms: int) -> Yielding[WorkerPools]:
     """Builds the pools from the state. `relevant_labels` are the labels that some job requires or
     avoids."""
     pools, unlabelled, jobs = WorkerPools(), UnlabelledPools(), state.tables.jobs

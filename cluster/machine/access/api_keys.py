@@ -14,16 +14,16 @@ from msgspec.structs import replace
 from cluster.machine.access.role_types import Role
 from cluster.machine.access.tenants import TOO_MANY_TENANTS, tenants_max
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
-from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.tenant_row_quotas import Usage, table_full_message
+from cluster.machine.base.tenant_row_quotas import TenantUsage, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 KEYS_MAX, KEYS_SHARE = 10_000, 100
 EXPIRED_KEY_RETENTION_MS = 30 * 86_400_000  # so that an error can say that the key has expired
@@ -102,7 +102,7 @@ class EndGrace(Struct, array_like=True, frozen=True, gc=False, tag=69):
     """End the grace period, so that every request needs a key from now on."""
 
 
-class Keys(Rows[str, Key]):
+class Keys(KeyedTable[str, Key]):
     """The table of API keys. `cache_token` is replaced on every change, to invalidate caches."""
 
     section = "keys"
@@ -113,7 +113,7 @@ class Keys(Rows[str, Key]):
     def __init__(self) -> None:
         super().__init__()
         self.cache_token = object()
-        self.usage = Usage()
+        self.usage = TenantUsage()
         self.tenants: dict[str, int] = {}  # the number of keys of each tenant that has any
 
     def find(self, key_id: str) -> Key | None:
@@ -188,7 +188,7 @@ class Openings:
     def load(self, rows: Iterable[Any]) -> None:
         self.opening = next(iter(rows), None)
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         row = self.opening
         if row is not None:
             grace_until_ms = shift.correct_due(row.grace_until_ms, row.since_ms)

@@ -15,7 +15,7 @@ from msgspec import Meta, Struct
 from cluster.machine.access.role_types import TenantName
 from cluster.machine.access.tenants import TOO_MANY_TENANTS, tenants_max
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
-from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Ms
@@ -49,7 +49,7 @@ class SetPayloadKey(Struct, array_like=True, frozen=True, gc=False, tag=90):
     expected: Box = b""
 
 
-class PayloadKeys(Rows[str, PayloadKey]):
+class PayloadKeys(KeyedTable[str, PayloadKey]):
     """The table of data keys, by tenant."""
 
     section = "payload_keys"

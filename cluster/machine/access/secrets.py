@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
-from cluster.machine.base.named_resources import NamedRows, forget_named
+from cluster.machine.base.named_resources import NamedTable, tenant_row_deleter
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.tenant_row_quotas import table_full_message
@@ -72,7 +72,7 @@ class BindSecret(Struct, array_like=True, frozen=True, gc=False, tag=200):
     box: Annotated[bytes, Meta(max_length=BOX_BYTES_MAX)] = b""
 
 
-class Secrets(NamedRows[Secret]):
+class Secrets(NamedTable[Secret]):
     """The table of secrets, by name."""
 
     section = "secrets"
@@ -83,7 +83,7 @@ class Secrets(NamedRows[Secret]):
         assert all(row.box for row in self.rows()), "a secret without a value"
 
 
-class SecretBindings(NamedRows[Binding]):
+class SecretBindings(NamedTable[Binding]):
     """The table of the tasks that may use each secret. Invariant: every row belongs to a secret, so
     the limits of `Secrets` bound this table too."""
 
@@ -124,25 +124,25 @@ def bind_secret(state: State, command: BindSecret, effects: Effects) -> Result:
 
 
 def _unbind(state: State, name: str) -> None:
-    if tasks_of(state, name) is not None:
+    if tasks_bound_to(state, name) is not None:
         state.tables[SecretBindings].drop(name)
 
 
-def tasks_of(state: State, name: str) -> tuple[str, ...] | None:
+def tasks_bound_to(state: State, name: str) -> tuple[str, ...] | None:
     """Return the tasks to which the secret is bound, or None if every task may use it."""
     binding = state.tables[SecretBindings].find(name)
     return None if binding is None else binding.tasks
 
 
 def _audit_view(state: State, command: SetSecret | BindSecret) -> tuple[str, Any]:
-    row, tasks = state.tables[Secrets].find(command.name), tasks_of(state, command.name)
+    row, tasks = state.tables[Secrets].find(command.name), tasks_bound_to(state, command.name)
     bound = {} if tasks is None else {"tasks": list(tasks)}
     return f"secret {command.name}", row and {"changed_ms": row.changed_ms, **bound}
 
 
 def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    yield from forget_named(Secrets)(state, tenant, effects)
-    yield from forget_named(SecretBindings)(state, tenant, effects)
+    yield from tenant_row_deleter(Secrets)(state, tenant, effects)
+    yield from tenant_row_deleter(SecretBindings)(state, tenant, effects)
 
 
 RESOURCE_TYPE = ResourceType(

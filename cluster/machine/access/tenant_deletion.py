@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from cluster.machine.access.tenants import DropTenant
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Result
 from cluster.machine.effects import Effects
-from cluster.machine.limits.table import Subject
+from cluster.machine.limits.table import LimitSubject
 from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.state import State
 
@@ -19,7 +19,7 @@ DELETIONS_PER_YIELD = 500
 
 
 @reduces(DropTenant)
-def drop_tenant(state: State, command: DropTenant, effects: Effects) -> Steps[Result]:
+def drop_tenant(state: State, command: DropTenant, effects: Effects) -> Yielding[Result]:
     tenant = command.tenant
     for resource_type in RESOURCE_TYPES:
         for count, _ in enumerate(
@@ -27,5 +27,5 @@ def drop_tenant(state: State, command: DropTenant, effects: Effects) -> Steps[Re
         ):
             if count % DELETIONS_PER_YIELD == 0:
                 yield
-    effects.limits_changed.append(state.tables.limits.find(Subject("tenant", tenant)))
+    effects.limits_changed.append(state.tables.limits.find(LimitSubject("tenant", tenant)))
     return DONE

@@ -14,31 +14,32 @@ if TYPE_CHECKING:
 TENANT_SEPARATOR = "\x1f"
 
 
-def qualified_name(tenant: str, task: str) -> str:
+def qualified_task_name(tenant: str, task: str) -> str:
     return f"{tenant}{TENANT_SEPARATOR}{task}"
 
 
 def tenant_task_name(lane: tuple[str, str]) -> str:
     """Return the tenant-qualified task name of a lane, or "" if its queue has no tenant."""
     tenant, dot, _ = lane[0].partition(".")
-    return qualified_name(tenant, lane[1]) if dot else ""
+    return qualified_task_name(tenant, lane[1]) if dot else ""
 
 
 def task_owner(task: str) -> str:
-    """Return the tenant in a name that `qualified_name` has made, or "" for a plain task name."""
+    """Return the tenant in a name that `qualified_task_name` has made, or "" for a plain task
+    name."""
     tenant, separator, _ = task.partition(TENANT_SEPARATOR)
     return tenant if separator else ""
 
 
-def display_name(task: str) -> str:
+def task_display_name(task: str) -> str:
     """Return a qualified task name for display, as `tenant.task`, like the name of a queue."""
     return task.replace(TENANT_SEPARATOR, ".")
 
 
-def audited_name(state: State, task: str) -> str:
-    return display_name(task) if state.has_holds else task
+def task_name_for_audit(state: State, task: str) -> str:
+    return task_display_name(task) if state.has_holds else task
 
 
 def tenant_task_prefix(state: State, tenant: str) -> str:
     """Return the prefix of all qualified task names of a tenant."""
-    return qualified_name(tenant, "") if state.has_holds else "\0"  # "\0" matches no name.
+    return qualified_task_name(tenant, "") if state.has_holds else "\0"  # "\0" matches no name.

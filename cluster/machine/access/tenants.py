@@ -12,7 +12,7 @@ from msgspec import Struct
 
 from cluster.machine.access.role_types import TenantName
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
-from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType, all_but_name
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Count
@@ -57,7 +57,7 @@ class DropTenant(Struct, array_like=True, frozen=True, gc=False, tag=91):
     tenant: TenantName
 
 
-class Tenants(Rows[str, Tenant]):
+class Tenants(KeyedTable[str, Tenant]):
     """The table of quotas."""
 
     section = "tenants"

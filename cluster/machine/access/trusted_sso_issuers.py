@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from cluster.machine.access.role_types import Role
 from cluster.machine.base.feature_levels import LEVEL_6
-from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType, all_but_name
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Ms
@@ -63,7 +63,7 @@ class SetSignOn(Struct, array_like=True, frozen=True, gc=False, tag=74):
     sign_on: SignOn
 
 
-class SignOns(Rows[str, SignOn]):
+class SignOns(KeyedTable[str, SignOn]):
     """The table of sign-on configurations, by name."""
 
     section = "sign_ons"

@@ -11,7 +11,7 @@ from cluster.machine.access.secrets import Secrets
 from cluster.machine.access.trusted_sso_issuers import SignOns
 from cluster.machine.audit.deleted_definitions import AuditDefinitions
 from cluster.machine.audit.trail import AuditShares
-from cluster.machine.base.dict_with_sorted_index import ITEMS_PER_YIELD, Search
+from cluster.machine.base.dict_with_sorted_index import ITEMS_PER_YIELD, YieldingSearch
 from cluster.machine.state import State
 
 
@@ -30,7 +30,7 @@ def tenants(state: State) -> set[str]:
     return names
 
 
-def job_counts_by_tenant(state: State) -> Search[dict[str, tuple[int, int]]]:
+def job_counts_by_tenant(state: State) -> YieldingSearch[dict[str, tuple[int, int]]]:
     """Count the pending and running jobs of every tenant. This takes a single pass over the queues,
     because a tenant may have thousands of them."""
     counts: dict[str, tuple[int, int]] = {}
@@ -45,13 +45,13 @@ def job_counts_by_tenant(state: State) -> Search[dict[str, tuple[int, int]]]:
     return counts
 
 
-def running(state: State, tenant: str) -> int:
+def tenant_running_count(state: State, tenant: str) -> int:
     """Return the number of running jobs in all queues of a tenant."""
     prefix, queues = f"{tenant}.", state.tables.queues.values()
     return sum([queue.running for queue in queues if queue.name.startswith(prefix)])
 
 
-def pending(state: State, tenant: str) -> int:
+def tenant_pending_count(state: State, tenant: str) -> int:
     """Return the number of pending jobs in all queues of a tenant."""
     prefix = f"{tenant}."
     return sum(

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from cluster.machine.alerts.table import escalations
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_9, LEVEL_12
-from cluster.machine.base.named_resources import Name, NamedRows, forget_named
+from cluster.machine.base.named_resources import NamedTable, ResourceName, tenant_row_deleter
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import SEALED_GROWTH, ResourceType
 from cluster.machine.base.tenant_row_quotas import table_full_message
@@ -32,8 +32,8 @@ class Channel(Struct, array_like=True, frozen=True, gc=False):
     to fail, or 0 if the last one succeeded.
     """
 
-    name: Name
-    kind: Name
+    name: ResourceName
+    kind: ResourceName
     url: SealedText = ""
     secret: SealedText = ""
     sender: Text = ""
@@ -47,7 +47,7 @@ class Channel(Struct, array_like=True, frozen=True, gc=False):
 class SetChannel(Struct, array_like=True, frozen=True, gc=False, tag=101):
     """Create or change a channel. Without `channel`, the channel of this name is deleted."""
 
-    name: Name
+    name: ResourceName
     channel: Channel | None = None
 
 
@@ -55,12 +55,12 @@ class NoteDelivery(Struct, array_like=True, frozen=True, gc=False, tag=104):
     """Record the outcome of a delivery. An empty `error` means success. The command is ignored if
     the channel has changed since `changed_ms`."""
 
-    channel: Name
+    channel: ResourceName
     changed_ms: Ms
     error: Text = ""
 
 
-class Channels(NamedRows[Channel]):
+class Channels(NamedTable[Channel]):
     """The table of notification channels, by name."""
 
     section = "channels"
@@ -111,7 +111,7 @@ RESOURCE_TYPE = ResourceType(
     # The audit trail omits the URL and the credentials, which are secret.
     shown=lambda row: {"kind": row.kind, "changed_ms": row.changed_ms},
     of_tenants=("channel",),
-    forget=forget_named(Channels),
+    forget=tenant_row_deleter(Channels),
     sealed={SetChannel: ("url", "secret", "sender", "receivers")},
     sealed_since=LEVEL_12,
     refusals={

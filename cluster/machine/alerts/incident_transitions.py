@@ -9,11 +9,11 @@ from cluster.machine.alerts.table import (
     OPEN_MAX,
     OPEN_SHARE,
     AcknowledgeIncident,
+    AlertTransition,
     EscalateIncident,
     Incident,
-    Move,
     MoveIncident,
-    responses,
+    incident_responses,
     store_incident,
 )
 from cluster.machine.base.reducer_registry import reduces
@@ -25,7 +25,7 @@ from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.state import State
 
 ABSENT, PENDING, FIRING = "absent", "young", "firing"
-LEGAL_TRANSITIONS: dict[str, tuple[Move, ...]] = {
+LEGAL_TRANSITIONS: dict[str, tuple[AlertTransition, ...]] = {
     ABSENT: ("pending", "firing"),
     PENDING: ("firing", "over"),
     FIRING: ("reminder", "over"),
@@ -67,7 +67,7 @@ def move_incident(state: State, command: MoveIncident, effects: Effects) -> Resu
 
 @reduces(AcknowledgeIncident)
 def acknowledge_incident(state: State, command: AcknowledgeIncident, effects: Effects) -> Result:
-    row, table = _firing_incident(state, command.incident_id), responses(state)
+    row, table = _firing_incident(state, command.incident_id), incident_responses(state)
     if row is None or row.alert != command.alert or table.of(row.id).acknowledged_ms:
         return Rejected.STALE_VERSION
     now_ms = max(state.now_ms, 1)
@@ -81,7 +81,7 @@ def acknowledge_incident(state: State, command: AcknowledgeIncident, effects: Ef
 
 @reduces(EscalateIncident)
 def escalate_incident(state: State, command: EscalateIncident, effects: Effects) -> Result:
-    row, table = _firing_incident(state, command.incident_id), responses(state)
+    row, table = _firing_incident(state, command.incident_id), incident_responses(state)
     if row is None or table.of(row.id).acknowledged_ms or table.of(row.id).escalated_ms:
         return Rejected.STALE_VERSION
     for incident in state.tables.incidents.announced_with(row):

@@ -13,10 +13,10 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_9, LEVEL_12
-from cluster.machine.base.named_resources import Name, NamedRows
-from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.named_resources import NamedTable, ResourceName
+from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType, all_but_name
-from cluster.machine.base.tenant_row_quotas import Usage, prefix_owner, table_full_message
+from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.schedule_timing_types import Count, Ms
@@ -32,7 +32,7 @@ JOBS_KEPT = 100  # ids of notification jobs kept per incident
 
 Text = Annotated[str, Meta(max_length=2_200)]
 Key = Annotated[str, Meta(max_length=40)]
-Move = Literal["pending", "firing", "reminder", "over"]
+AlertTransition = Literal["pending", "firing", "reminder", "over"]
 
 
 class Alert(Struct, array_like=True, frozen=True, gc=False):
@@ -42,15 +42,15 @@ class Alert(Struct, array_like=True, frozen=True, gc=False):
     separately.
     """
 
-    name: Name
-    watch: Name
+    name: ResourceName
+    watch: ResourceName
     limit: float
     scope: Annotated[str, Meta(max_length=20)] = ""
     subject: Annotated[str, Meta(max_length=300)] = ""
     window_ms: Ms = 0
     for_ms: Ms = 0  # how long the condition must hold before the alert fires
     quiet_ms: Ms = 0  # how long the condition must be absent before the incident closes
-    notify: tuple[Name, ...] = ()
+    notify: tuple[ResourceName, ...] = ()
     note: Text = ""
     changed_ms: Ms = 0
     succeeded_ms: Ms = 0  # the last recorded success, for alerts on a missing success
@@ -68,7 +68,7 @@ class Incident(Struct, array_like=True, frozen=True, gc=False):
     """
 
     id: int
-    alert: Name
+    alert: ResourceName
     subject: str
     text: str
     began_ms: Ms
@@ -78,16 +78,16 @@ class Incident(Struct, array_like=True, frozen=True, gc=False):
     moves: Count = 0
     job_ids: tuple[int, ...] = ()
     key: Key = ""
-    notified: tuple[Name, ...] = ()
+    notified: tuple[ResourceName, ...] = ()
 
 
 class Escalation(Struct, array_like=True, frozen=True, gc=False):
     """The channels that are notified if nobody acknowledges an incident of the alert `name` within
     `after_ms` of its firing."""
 
-    name: Name
+    name: ResourceName
     after_ms: Ms
-    notify: tuple[Name, ...]
+    notify: tuple[ResourceName, ...]
 
 
 class IncidentResponse(Struct, array_like=True, frozen=True, gc=False):
@@ -104,24 +104,24 @@ class SetAlert(Struct, array_like=True, frozen=True, gc=False, tag=100):
     """Create or change an alert. Without `alert`, the alert of this name is deleted, and its
     incidents end."""
 
-    name: Name
+    name: ResourceName
     alert: Alert | None = None
 
 
 class SetEscalatingAlert(Struct, array_like=True, frozen=True, gc=False, tag=280):
     """Create or change an alert that escalates. A later `SetAlert` removes the escalation."""
 
-    name: Name
+    name: ResourceName
     alert: Alert
     after_ms: Ms
-    escalate_to: tuple[Name, ...]
+    escalate_to: tuple[ResourceName, ...]
 
 
 class AcknowledgeIncident(Struct, array_like=True, frozen=True, gc=False, tag=281):
     """Record that somebody is working on a firing incident, and on the incidents that were
     announced in the same message. The first acknowledgement wins."""
 
-    alert: Name
+    alert: ResourceName
     incident_id: int
     by: Text
     messages: JobGroup | None = None
@@ -135,7 +135,7 @@ class EscalateIncident(Struct, array_like=True, frozen=True, gc=False, tag=282):
     """
 
     incident_id: int
-    channels: tuple[Name, ...]
+    channels: tuple[ResourceName, ...]
     messages: JobGroup | None = None
 
 
@@ -146,24 +146,24 @@ class MoveIncident(Struct, array_like=True, frozen=True, gc=False, tag=102):
     `notified`, if given, replace the fields of the incident.
     """
 
-    alert: Name
+    alert: ResourceName
     subject: Annotated[str, Meta(max_length=300)]
-    to: Move
+    to: AlertTransition
     moves: Count  # the expected number of earlier transitions; 0 for a new incident
     text: Text = ""
     messages: JobGroup | None = None
     key: Key = ""
-    notified: tuple[Name, ...] = ()
+    notified: tuple[ResourceName, ...] = ()
 
 
 class NoteSuccess(Struct, array_like=True, frozen=True, gc=False, tag=103):
     """Note when a task last succeeded, so that a cluster that was down still knows it."""
 
-    alert: Name
+    alert: ResourceName
     at_ms: Ms
 
 
-class Alerts(NamedRows[Alert]):
+class Alerts(NamedTable[Alert]):
     """The table of alert rules, by name."""
 
     section = "alerts"
@@ -172,7 +172,7 @@ class Alerts(NamedRows[Alert]):
     timestamp_fields = ("changed_ms", "succeeded_ms")
 
 
-class Escalations(Rows[str, Escalation]):
+class Escalations(KeyedTable[str, Escalation]):
     """The escalations by alert name. A row lives only as long as its alert."""
 
     section = "alert_escalations"
@@ -188,7 +188,7 @@ class Escalations(Rows[str, Escalation]):
         self._rows.pop(name, None)
 
 
-class IncidentResponses(Rows[int, IncidentResponse]):
+class IncidentResponses(KeyedTable[int, IncidentResponse]):
     """Acknowledgements and escalations by incident id. A row lives only as long as its incident."""
 
     section = "incident_responses"
@@ -206,7 +206,7 @@ class IncidentResponses(Rows[int, IncidentResponse]):
         self._rows.pop(incident_id, None)
 
 
-class Incidents(Rows[int, Incident]):
+class Incidents(KeyedTable[int, Incident]):
     """Open incidents and the last closed ones, in the order in which they began."""
 
     section = "incidents"
@@ -217,7 +217,7 @@ class Incidents(Rows[int, Incident]):
         super().__init__()
         self.by_id = self._rows
         self.open: dict[tuple[str, str], int] = {}
-        self.usage = Usage()  # of open incidents
+        self.usage = TenantUsage()  # of open incidents
 
     def find(self, alert: str, subject: str) -> Incident | None:
         """Return the open incident of this alert and subject, or None."""
@@ -266,7 +266,7 @@ class Incidents(Rows[int, Incident]):
 def store_incident(state: State, row: Incident) -> None:
     """Store an incident, and drop the response to any closed incident that it evicts."""
     if (evicted := state.tables.incidents.store(row)) is not None:
-        responses(state).discard(evicted)
+        incident_responses(state).discard(evicted)
 
 
 @reduces(SetAlert)
@@ -322,7 +322,7 @@ def escalations(state: State) -> Escalations:
     return state.tables[Escalations]
 
 
-def responses(state: State) -> IncidentResponses:
+def incident_responses(state: State) -> IncidentResponses:
     return state.tables[IncidentResponses]
 
 
@@ -330,7 +330,7 @@ def _audit_view(
     state: State, command: SetAlert | SetEscalatingAlert | AcknowledgeIncident
 ) -> tuple[str, Any]:
     if isinstance(command, AcknowledgeIncident):
-        is_acknowledged = bool(responses(state).of(command.incident_id).acknowledged_ms)
+        is_acknowledged = bool(incident_responses(state).of(command.incident_id).acknowledged_ms)
         details = {"incident": str(command.incident_id), "acknowledged": is_acknowledged}
         return f"alert {command.alert}", details
     row, escalation = alerts(state).find(command.name), escalations(state).find(command.name)
@@ -363,7 +363,7 @@ def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator
         yield
     if state.level >= LEVEL_12:
         for incident_id in state.tables.incidents.forget_closed(prefix):
-            responses(state).discard(incident_id)
+            incident_responses(state).discard(incident_id)
 
 
 RESOURCE_TYPE = ResourceType(

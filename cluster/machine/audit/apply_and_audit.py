@@ -10,13 +10,13 @@ import msgspec
 
 from cluster.machine import commands as c
 from cluster.machine.audit.deleted_definitions import AuditDefinitions, Definition
-from cluster.machine.audit.trail import NULL, AuditShares, NoteAct, Signed
+from cluster.machine.audit.trail import JSON_NULL, AuditShares, NoteAct, Signed
 from cluster.machine.base.reducer_registry import REDUCERS, reduces
 from cluster.machine.base.resource_type import AuditView
 from cluster.machine.base.yielding_generators import run_to_end
-from cluster.machine.command_results import DONE, PerJob, Rejected, Result, Scheduled
+from cluster.machine.command_results import DONE, PerJobCodes, Rejected, Result, ScheduleSaved
 from cluster.machine.effects import Effects
-from cluster.machine.feature_level_support import LEVEL_9, is_known
+from cluster.machine.feature_level_support import LEVEL_9, is_allowed_at_level
 from cluster.machine.jobs.resource_type import jobs_audit_target
 from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.state import State
@@ -37,7 +37,7 @@ AUDITED: dict[type, tuple[str, AuditView]] = {
 @reduces(Signed)
 def apply_signed(state: State, command: Signed, effects: Effects) -> Result:
     inner: Any = c.decode_command(msgspec.Raw(command.command))
-    if type(inner) not in AUDITED or not is_known(type(inner), state.level):
+    if type(inner) not in AUDITED or not is_allowed_at_level(type(inner), state.level):
         return Rejected.UNDECODABLE
     action, describe = AUDITED[type(inner)]
     after: Any
@@ -47,14 +47,14 @@ def apply_signed(state: State, command: Signed, effects: Effects) -> Result:
     result: Result = run_to_end(outcome) if isinstance(outcome, Generator) else outcome
     if isinstance(result, Rejected):
         return result
-    if isinstance(result, PerJob):
+    if isinstance(result, PerJobCodes):
         changed = [i for i, code in zip(inner.job_ids, result.codes, strict=True) if not code]
         if not changed:
             return result
         target, after = jobs_audit_target(changed), {"jobs": len(changed)}
         if command.jobs:
             after["asked"] = command.jobs
-    elif isinstance(result, Scheduled) and not inner.schedule_id:
+    elif isinstance(result, ScheduleSaved) and not inner.schedule_id:
         with_schedule_id = msgspec.structs.replace(inner, schedule_id=result.schedule_id)
         target, after = describe(state, with_schedule_id)
     else:
@@ -67,7 +67,7 @@ def apply_signed(state: State, command: Signed, effects: Effects) -> Result:
 
 @reduces(NoteAct)
 def note_act(state: State, command: NoteAct, effects: Effects) -> Result:
-    _write(state, command.by, command.action, command.target, NULL, NULL)
+    _write(state, command.by, command.action, command.target, JSON_NULL, JSON_NULL)
     return DONE
 
 

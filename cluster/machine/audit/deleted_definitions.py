@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import Struct
 
 if TYPE_CHECKING:
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 BYTES_MAX = 16 << 20  # all definitions together; the oldest are evicted
 
@@ -56,7 +56,7 @@ class AuditDefinitions:
     def find(self, number: int) -> bytes | None:
         return next((row.text for row in reversed(self._rows) if row.number == number), None)
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         """Do nothing: the rows have no timestamps."""
 
     def check(self) -> None:

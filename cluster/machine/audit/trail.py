@@ -21,12 +21,12 @@ from msgspec.structs import replace
 from cluster.schedule_timing_types import Count
 
 if TYPE_CHECKING:
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 
 ENTRIES_MAX = 10_000  # Older entries are evicted. Export the trail to keep more.
 LABEL_CHARACTERS_MAX = 200
-NULL = b"null"
+JSON_NULL = b"null"
 
 _encode = msgspec.json.Encoder().encode
 
@@ -41,8 +41,8 @@ class Entry(Struct, array_like=True, frozen=True, gc=False):
     by: str
     action: str
     target: str
-    before: bytes = NULL
-    after: bytes = NULL
+    before: bytes = JSON_NULL
+    after: bytes = JSON_NULL
     digest: bytes = b""
 
     @property
@@ -132,7 +132,7 @@ class Audit:
                 found.append(entry)
         return found
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         """Do nothing: entries keep their original timestamps."""
 
     def check(self) -> None:
@@ -153,7 +153,7 @@ class Audit:
 SHARES_MAX = 10_000  # entries of all tenants together
 
 
-def tenant_in(signature: str) -> str:
+def signature_tenant(signature: str) -> str:
     """Return the tenant in a signature `name (tenant.key)`, or "" for a cluster-wide key."""
     return signature.rpartition(" (")[2].rpartition(".")[0]
 
@@ -183,7 +183,7 @@ class AuditShares:
 
     def load(self, rows: Iterable[Any]) -> None:
         for row in rows:
-            self._by_tenant.setdefault(tenant_in(row.by), deque()).append(row)
+            self._by_tenant.setdefault(signature_tenant(row.by), deque()).append(row)
             self._count += 1
 
     def keep(self, entry: Entry) -> None:
@@ -198,7 +198,7 @@ class AuditShares:
             if not self._by_tenant[largest_tenant]:
                 del self._by_tenant[largest_tenant]
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         """Do nothing: as in the trail, entries keep their original timestamps."""
 
     def check(self) -> None:
@@ -207,4 +207,6 @@ class AuditShares:
         for tenant, entries in self._by_tenant.items():
             numbers = [entry.number for entry in entries]
             assert numbers == sorted(set(numbers)), f"entries of {tenant!r} are out of order"
-            assert {tenant_in(entry.by) for entry in entries} == {tenant}, "an entry is misfiled"
+            assert {signature_tenant(entry.by) for entry in entries} == {tenant}, (
+                "an entry is misfiled"
+            )

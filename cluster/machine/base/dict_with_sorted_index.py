@@ -16,7 +16,7 @@ from sortedcontainers import SortedList
 K = TypeVar("K")
 V = TypeVar("V")
 T = TypeVar("T")
-Search = Generator[None, None, T]  # a generator that yields to the event loop
+YieldingSearch = Generator[None, None, T]  # a generator that yields to the event loop
 
 ITEMS_PER_YIELD = 500
 PENDING_MIN = 1_000  # pending changes that are tolerated, however small the table is
@@ -57,7 +57,7 @@ class PaginatedDict(dict[K, V]):
         """Whether the sorted index is up to date, so that `keys_from` may be used."""
         return self._pending is not None and not self._pending
 
-    def update_index(self) -> Search[None]:
+    def update_index(self) -> YieldingSearch[None]:
         while not self.is_indexed:
             if self._pending is None:
                 self._pending = dict.fromkeys(self)
@@ -77,7 +77,7 @@ class PaginatedDict(dict[K, V]):
         return keys
 
 
-def settle(tables: Collection[PaginatedDict[Any, Any]]) -> Search[None]:
+def update_indexes(tables: Collection[PaginatedDict[Any, Any]]) -> YieldingSearch[None]:
     """Bring the indexes of all these tables up to date. One may change while another is updated."""
     while not all(table.is_indexed for table in tables):
         for table in tables:
@@ -90,10 +90,10 @@ def names_after(
     limit: int,
     prefixes: Iterable[str] = ("",),
     names: Iterable[str] = (),
-) -> Search[list[str]]:
+) -> YieldingSearch[list[str]]:
     """Return up to `limit` sorted names after `after` from any of these tables. A name must start
     with one of `prefixes` or be listed in `names`."""
-    yield from settle(tables)
+    yield from update_indexes(tables)
     ranges: list[Iterable[str]] = [sorted(n for n in names if any(n in table for table in tables))]
     for prefix in prefixes:
         for table in tables:

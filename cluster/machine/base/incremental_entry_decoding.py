@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 from msgspec import Raw, Struct
 
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.commands import (
     Batch,
     Command,
@@ -54,7 +54,7 @@ SUBMISSIONS: dict[object, tuple[type[Submission], Callable[[Raw], JobGroup]]] = 
 _decode_submission = msgspec.msgpack.Decoder(_RawSubmission).decode
 
 
-def decode_in_steps(data: bytes) -> Steps[Batch]:
+def decode_in_steps(data: bytes) -> Yielding[Batch]:
     """Decode a batch like `decode_batch`, but yield between the parts of a large entry."""
     if len(data) <= LARGE_BYTES:
         return decode_batch(data)
@@ -72,7 +72,7 @@ def decode_in_steps(data: bytes) -> Steps[Batch]:
     return Batch(batch.epoch, batch.now_ms, commands, batch.setbacks)
 
 
-def _decode_large(raw: Raw) -> Steps[Submission | None]:
+def _decode_large(raw: Raw) -> Yielding[Submission | None]:
     """Decode a large submission in chunks. Returns None for a command that should be decoded
     whole."""
     if len(raw) <= LARGE_BYTES:

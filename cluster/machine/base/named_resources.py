@@ -13,9 +13,9 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedDict
 
-from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import DeleteTenantRows, ResourceType
-from cluster.machine.base.tenant_row_quotas import Usage, prefix_owner, table_full_message
+from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import Count
 
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
 
 # Longer than the API allows, because the stored name starts with the tenant's name.
-Name = Annotated[str, Meta(min_length=1, max_length=250)]
+ResourceName = Annotated[str, Meta(min_length=1, max_length=250)]
 Row = TypeVar("Row", bound=Struct)
 
 
-class NamedRows(Rows[str, Row]):
+class NamedTable(KeyedTable[str, Row]):
     """A table sorted by name. It holds `rows_max` rows, and beyond that limit each tenant still has
     room for `rows_share` rows of its own: see `tenant_row_quotas`."""
 
@@ -39,7 +39,7 @@ class NamedRows(Rows[str, Row]):
     def __init__(self) -> None:
         super().__init__()
         self._rows = self.by_name = SortedDict()
-        self.usage = Usage()
+        self.usage = TenantUsage()
 
     def find(self, name: str) -> Row | None:
         return self._rows.get(name)
@@ -86,14 +86,14 @@ class Put(Struct, Generic[Row], array_like=True, frozen=True, gc=False):
 
 
 class Delete(Struct, array_like=True, frozen=True, gc=False):
-    name: Name
+    name: ResourceName
     expected_version: Count = 0
 
 
 def named_resource_type(
     name: str,
     level: int,
-    table: type[NamedRows[Any]],
+    table: type[NamedTable[Any]],
     put: type[Put[Any]],
     delete: type[Delete],
     **more: Any,
@@ -132,14 +132,14 @@ def named_resource_type(
         tables=(table,),
         audited={put: "store", delete: "delete"},
         of_tenants=(name,),
-        forget=forget_named(table),
-        refusals=named_refusals(name, f"unknown_{name}", table),
+        forget=tenant_row_deleter(table),
+        refusals=named_table_errors(name, f"unknown_{name}", table),
         **more,
     )
 
 
-def named_refusals(
-    name: str, unknown_code: str, table: type[NamedRows[Any]]
+def named_table_errors(
+    name: str, unknown_code: str, table: type[NamedTable[Any]]
 ) -> dict[Rejected, tuple[str, str]]:
     return {
         Rejected.UNKNOWN: (unknown_code, f"no {name} has this name"),
@@ -150,7 +150,7 @@ def named_refusals(
     }
 
 
-def forget_named(table: type[Any]) -> DeleteTenantRows:
+def tenant_row_deleter(table: type[Any]) -> DeleteTenantRows:
     """Return a function that deletes a tenant's rows, which are those with the tenant's name
     prefix."""
 

@@ -7,8 +7,13 @@ from itertools import islice, takewhile
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from cluster.machine.base.dict_with_sorted_index import ITEMS_PER_YIELD, Search, names_after, settle
-from cluster.machine.limits.table import Subject
+from cluster.machine.base.dict_with_sorted_index import (
+    ITEMS_PER_YIELD,
+    YieldingSearch,
+    names_after,
+    update_indexes,
+)
+from cluster.machine.limits.table import LimitSubject
 from cluster.machine.task_declarations import declarations
 
 if TYPE_CHECKING:
@@ -18,7 +23,9 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-def first_by(rows: Sequence[T], key: Callable[[T], Any], limit: int) -> Search[list[T]]:
+def first_rows_by(
+    rows: Sequence[T], key: Callable[[T], Any], limit: int
+) -> YieldingSearch[list[T]]:
     """Return the first `limit` rows in the order of `key`, for which no index exists. Rows whose
     key is None are omitted."""
     found: list[tuple[Any, T]] = []
@@ -37,7 +44,7 @@ def known_queues(
     limit: int,
     prefixes: Collection[str] = ("",),
     names: Collection[str] = (),
-) -> Search[list[str]]:
+) -> YieldingSearch[list[str]]:
     """Return a page of the names of queues that have jobs, recently had jobs, or have settings. The
     arguments are those of `names_after`."""
     tables = state.tables
@@ -52,7 +59,7 @@ def known_tasks(
     beginnings: Collection[str] = ("",),
     *,
     only_limited: bool = False,
-) -> Search[list[str]]:
+) -> YieldingSearch[list[str]]:
     """Return a page of the names of tasks that are paused, limited or declared."""
     limited = state.tables.controls.tasks, state.tables.limits.tasks
     tables = limited if only_limited else (*limited, declarations(state).tasks)
@@ -61,13 +68,13 @@ def known_tasks(
 
 def key_limits(
     state: State, prefix: str, after: tuple[str, str], limit: int
-) -> Search[list[Limit]]:
+) -> YieldingSearch[list[Limit]]:
     """Return a page of the limits on keys that start with `prefix`, sorted by key and value."""
     table = state.tables.limits.by_subject
-    yield from settle([table])
-    cursor = Subject("key", *after)
+    yield from update_indexes([table])
+    cursor = LimitSubject("key", *after)
     subjects = takewhile(
         lambda subject: subject.kind == "key" and subject.name.startswith(prefix),
-        table.keys_from(max(cursor, Subject("key", prefix))),
+        table.keys_from(max(cursor, LimitSubject("key", prefix))),
     )
     return [table[each] for each in islice((s for s in subjects if s > cursor), limit)]

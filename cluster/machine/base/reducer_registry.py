@@ -22,17 +22,17 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 if TYPE_CHECKING:
-    from cluster.machine.base.yielding_generators import Steps
+    from cluster.machine.base.yielding_generators import Yielding
     from cluster.machine.command_results import Result
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 C = TypeVar("C")
 K = TypeVar("K")
 Row = TypeVar("Row", bound=Struct)
-R = TypeVar("R", bound="Result | Steps[Result]")
-Reducer: TypeAlias = "Callable[[State, Any, Effects], Result | Steps[Result]]"
+R = TypeVar("R", bound="Result | Yielding[Result]")
+Reducer: TypeAlias = "Callable[[State, Any, Effects], Result | Yielding[Result]]"
 REDUCERS: dict[type, Reducer] = {}
 
 
@@ -68,7 +68,7 @@ class Table(Protocol):
     def load(self, rows: Iterable[Any]) -> None:
         """Add rows from a snapshot, in their order."""
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         """Correct the table's timestamps when replicated time is set back: see
         `time.state_timestamp_correction`."""
 
@@ -91,14 +91,14 @@ class RecordTable(Protocol):
     def load(self, record: Any) -> None:
         """Add the rows of the next snapshot record."""
 
-    def set_back(self, shift: Shift) -> None: ...
+    def set_back(self, shift: ClockCorrection) -> None: ...
     def check(self) -> None: ...
 
 
 AnyTable: TypeAlias = Table | RecordTable
 
 
-class Rows(ABC, Generic[K, Row]):
+class KeyedTable(ABC, Generic[K, Row]):
     """A base class for tables with one row per key, in insertion order. `timestamp_fields` names
     the fields with timestamps of past events, which `set_back` corrects."""
 
@@ -123,7 +123,7 @@ class Rows(ABC, Generic[K, Row]):
     def put(self, row: Row) -> None:
         """Insert or replace a row."""
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         for row in [*self._rows.values()]:
             times = {
                 field: at_ms for field in self.timestamp_fields if (at_ms := getattr(row, field))
@@ -139,10 +139,10 @@ class Rows(ABC, Generic[K, Row]):
         """Check nothing by default, because independent rows have no invariants."""
 
 
-def counted(table: AnyTable) -> Sized:
+def sized_view(table: AnyTable) -> Sized:
     """Return an object whose `len` is the table's row count. It is the underlying dict where
     possible, because the digest counts all tables often and a Python `__len__` is slow."""
-    if type(table).__len__ is Rows.__len__:
+    if type(table).__len__ is KeyedTable.__len__:
         rows: Sized = table._rows  # type: ignore[union-attr]
         return rows
     return table

@@ -15,7 +15,7 @@ ROWS_PER_RECORD = 1_000
 RECORD_BYTES_TARGET = 4 << 20
 
 
-def lists(rows: Iterable[Row]) -> Iterator[list[Row]]:
+def batch_rows(rows: Iterable[Row]) -> Iterator[list[Row]]:
     """Yield the rows in lists of at most `ROWS_PER_RECORD`."""
     iterator = iter(rows)
     while chunk := list(islice(iterator, ROWS_PER_RECORD)):
@@ -27,8 +27,8 @@ def chunks_by_weight(
     weight: Callable[[list[Row]], int],
     target: int = RECORD_BYTES_TARGET,
 ) -> Iterator[list[Row]]:
-    """Yield the rows like `lists`, but halve any list whose weight exceeds `target`."""
-    for chunk in lists(rows):
+    """Yield the rows like `batch_rows`, but halve any list whose weight exceeds `target`."""
+    for chunk in batch_rows(rows):
         yield from _halved(chunk, weight, target)
 
 

@@ -25,7 +25,7 @@ def prefix_owner(name: str) -> str:
     return owner if dot else ""
 
 
-class Usage:
+class TenantUsage:
     """The rows, or the bytes, that each owner has in one table. The table keeps it up to date.
 
     Invariant: `total` is the sum of `by_owner`, which has no zeros."""
@@ -68,7 +68,7 @@ class Usage:
 def table_full_message(
     resource_name: str, limit: int, share: int, advice: str = "Delete one first."
 ) -> str:
-    """Return the message for a request that `Usage.has_room` refuses."""
+    """Return the message for a request that `TenantUsage.has_room` refuses."""
     return (
         f"The cluster holds its limit of {limit:,} {resource_name}, and this tenant has used its "
         f"guaranteed share of {share:,}. Nothing was stored. {advice}"

@@ -1,4 +1,5 @@
-"""Helpers for `Steps`: generators that split long work and yield so that the event loop can run."""
+"""Helpers for `Yielding`: generators that split long work and yield so that the event loop can
+run."""
 
 from __future__ import annotations
 
@@ -9,10 +10,10 @@ if TYPE_CHECKING:
     from cluster.machine.command_results import Result
 
 T = TypeVar("T")
-Steps = Generator[None, None, T]
+Yielding = Generator[None, None, T]
 
 
-def run_to_end(work: Steps[T]) -> T:
+def run_to_end(work: Yielding[T]) -> T:
     """Run the generator to its end and return its result."""
     while True:
         try:
@@ -22,7 +23,7 @@ def run_to_end(work: Steps[T]) -> T:
             return answer
 
 
-def run_if_no_yield(work: Steps[T]) -> T | None:
+def run_if_no_yield(work: Yielding[T]) -> T | None:
     """Return the generator's result if it finishes without yielding. Otherwise close it and return
     None."""
     try:
@@ -34,7 +35,7 @@ def run_if_no_yield(work: Steps[T]) -> T | None:
     return None
 
 
-def in_steps(result: Result | Steps[Result]) -> Steps[Result]:
+def as_yielding(result: Result | Yielding[Result]) -> Yielding[Result]:
     """Return a reducer's result, running the reducer's generator if it returned one."""
     if isinstance(result, Generator):
         return (yield from result)

@@ -8,10 +8,10 @@ from __future__ import annotations
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.reducer_registry import Rows
+from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.durable.step_journal import Wait
 from cluster.machine.jobs.links.commands import Callback
-from cluster.machine.jobs.links.notify_dependents_of_job_end import Watcher, WatcherIndex
+from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher, WatcherIndex
 
 # Watcher kinds. CALLS fires when a called job ends. CALLERS fires when a caller ends, and cancels
 # its open calls. UNDOS fires once the caller's attempt has really stopped, and undoes its completed
@@ -22,7 +22,7 @@ CALLS, CALLERS, UNDOS = "calls", "callers", "undos"
 class Called(Struct, array_like=True, frozen=True, gc=False):
     """One call of a child job by a durable function.
 
-    `wait` is the caller's wait for the job. `is_visible_to_caller` is true if the call created the
+    `wait` is the caller's wait for the job. `is_own` is true if the call created the
     job. `outcome` is set when the job completes, and is passed to `undo`. `has_failed` is true if
     the job is or was a dead letter.
     """
@@ -53,7 +53,7 @@ class Caller(Struct, array_like=True, gc=False):
     calls: dict[int, Called]
 
 
-class Callers(Rows[int, Caller]):
+class Callers(KeyedTable[int, Caller]):
     section = "callers"
     row = Caller
 
@@ -99,9 +99,9 @@ class Callers(Rows[int, Caller]):
     def put(self, row: Caller) -> None:
         self._rows[row.job_id] = row
         for kind in (CALLERS, UNDOS):
-            self._watched.add(row.job_id, Watcher(kind, row.job_id))
+            self._watched.add(row.job_id, JobWatcher(kind, row.job_id))
         for job_id in row.calls:
-            self._watched.add(job_id, Watcher(CALLS, row.job_id))
+            self._watched.add(job_id, JobWatcher(CALLS, row.job_id))
 
     def add(self, caller: int, job_id: int, called: Called) -> None:
         if caller not in self._rows:
@@ -110,7 +110,7 @@ class Callers(Rows[int, Caller]):
         existing = calls.setdefault(job_id, called)  # A unique key may name a known job.
         if existing.is_abandoned:
             calls[job_id] = replace(called, is_own=existing.is_own)
-        self._watched.add(job_id, Watcher(CALLS, caller))
+        self._watched.add(job_id, JobWatcher(CALLS, caller))
 
     def complete(self, row: Caller, job_id: int, outcome: bytes) -> None:
         """Record that a call has completed. The call is kept only if it has an undo."""
@@ -131,21 +131,21 @@ class Callers(Rows[int, Caller]):
 
     def remove(self, row: Caller, job_id: int) -> None:
         del row.calls[job_id]
-        self._watched.drop(job_id, Watcher(CALLS, row.job_id))
+        self._watched.drop(job_id, JobWatcher(CALLS, row.job_id))
 
     def drop(self, job_id: int) -> None:
         row = self._rows.pop(job_id, None)
         if row is None:
             return
         for kind in (CALLERS, UNDOS):
-            self._watched.drop(job_id, Watcher(kind, job_id))
+            self._watched.drop(job_id, JobWatcher(kind, job_id))
         for each in row.calls:
-            self._watched.drop(each, Watcher(CALLS, job_id))
+            self._watched.drop(each, JobWatcher(CALLS, job_id))
 
     def check(self) -> None:
         for row in self._rows.values():
             for job_id, called in row.calls.items():
-                is_watched = Watcher(CALLS, row.job_id) in self._watched.of(job_id)
+                is_watched = JobWatcher(CALLS, row.job_id) in self._watched.of(job_id)
                 assert is_watched or called.outcome, (
                     f"job {row.job_id} does not watch its call, job {job_id}"
                 )

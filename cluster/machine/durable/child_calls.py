@@ -17,18 +17,18 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_12
-from cluster.machine.base.yielding_generators import Steps, in_steps, run_to_end
+from cluster.machine.base.yielding_generators import Yielding, as_yielding, run_to_end
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.durable.child_call_table import CALLERS, CALLS, UNDOS, Called, Caller
 from cluster.machine.durable.cleanup_on_cancel import ask_to_stop, begin_clean_up
 from cluster.machine.durable.step_journal import ENDED, JOB_UNSUCCESSFUL, Call, Function, Wait
 from cluster.machine.durable.steps_kept_on_retry import (
-    REPAIRED,
+    REPAIRED_MARK,
     mark_undone,
     records_before_last_step,
     trim_for_retry,
 )
-from cluster.machine.durable.wakeups import end_wait, functions
+from cluster.machine.durable.wakeups import durable_functions, end_wait
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import (
@@ -46,7 +46,7 @@ from cluster.machine.jobs.links.dependencies_and_callbacks import (
 )
 from cluster.machine.jobs.links.notify_dependents_of_job_end import (
     IMMEDIATE_WATCHER_KINDS,
-    Watcher,
+    JobWatcher,
     on_end,
     on_purge,
     on_revival,
@@ -61,12 +61,14 @@ OUTCOME_TEXTS = {lifecycle.COMPLETED: "has completed", lifecycle.FAILED: "has fa
 IMMEDIATE_WATCHER_KINDS.add(CALLERS)
 
 
-def call(state: State, job: Job, row: Function, move: Call, effects: Effects) -> Rejected | int:
+def call_child(
+    state: State, job: Job, row: Function, move: Call, effects: Effects
+) -> Rejected | int:
     """Apply a function's call of a child job: create the child, or find the job that has its unique
     key, and open a wait for its end. Return 0 or the rejection."""
     tables, first_new_id = state.tables, state.next_job_id
     if move.end is not None:
-        functions(state).open(row, replace(move.wait, opened_ms=state.now_ms))
+        durable_functions(state).open(row, replace(move.wait, opened_ms=state.now_ms))
         end_wait(state, row, row.waits[-1], move.end.kind, bytes(move.end.value), effects)
         return 0
     child_id = _create_child(state, job, move, effects)
@@ -77,14 +79,14 @@ def call(state: State, job: Job, row: Function, move: Call, effects: Effects) ->
     wait = replace(move.wait, awaited_job=child_id, opened_ms=state.now_ms)
     letter = tables.dead.get(child_id)
     if letter is not None:  # A dead letter still holds the unique key.
-        functions(state).open(row, wait)
+        durable_functions(state).open(row, wait)
         error = letter.error_type, letter.error_message
         outcome = outcome_json(Finished(letter.job, letter.finished_ms, None, *error))
         end_wait(state, row, wait, JOB_UNSUCCESSFUL, outcome, effects)
         return 0
     if child_id not in tables.jobs:
         return Rejected.JOB_OVER
-    functions(state).open(row, wait)
+    durable_functions(state).open(row, wait)
     is_own = child_id >= first_new_id
     undo = move.undo and with_compensation_queue(
         state, move.undo, tables.jobs[child_id].spec_row.spec.queue
@@ -117,7 +119,7 @@ def _create_child(state: State, job: Job, move: Call, effects: Effects) -> int |
     if group.spec.priority > job.spec_row.spec.priority:
         group = replace(group, spec=replace(group.spec, priority=job.spec_row.spec.priority))
     first_new_id = state.next_job_id
-    result = run_to_end(in_steps(submit_linked(state, SubmitLinked([group]), effects)))
+    result = run_to_end(as_yielding(submit_linked(state, SubmitLinked([group]), effects)))
     state.new_jobs, state.submitted = NO_JOBS, None
     if not isinstance(result, Submitted):
         assert isinstance(result, Rejected)
@@ -139,7 +141,7 @@ def _create_child(state: State, job: Job, move: Call, effects: Effects) -> int |
 
 
 @on_end(CALLS)
-def call_ended(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> None:
+def call_ended(state: State, watcher: JobWatcher, finished: Finished, effects: Effects) -> None:
     callers, job = state.tables.callers, finished.job
     row = callers.get(watcher.id)
     called, outcome = row.calls[job.id], outcome_json(finished)
@@ -153,7 +155,7 @@ def call_ended(state: State, watcher: Watcher, finished: Finished, effects: Effe
         callers.fail(row, job.id)
     else:
         callers.remove(row, job.id)
-    function = functions(state).find(watcher.id)
+    function = durable_functions(state).find(watcher.id)
     if function is None:
         return
     waits = [wait for wait in function.waits if wait.awaited_job == job.id]
@@ -197,17 +199,17 @@ def _replace_failure_record(state: State, row: Function, called: Called, outcome
             kind=ENDED,
             value=outcome,
             at_ms=state.now_ms,
-            event_number=REPAIRED * (n < handled_records),
+            event_number=REPAIRED_MARK * (n < handled_records),
         )
         if each.kind == JOB_UNSUCCESSFUL and each.name == called.wait.name
         else each
         for n, each in enumerate(row.records)
     )
-    functions(state).put_records(row, records)
+    durable_functions(state).put_records(row, records)
 
 
 @on_purge(CALLS)
-def forget_call(state: State, watcher: Watcher, job_id: int, payload: bytes) -> None:
+def forget_call(state: State, watcher: JobWatcher, job_id: int, payload: bytes) -> None:
     callers = state.tables.callers
     callers.remove(callers.get(watcher.id), job_id)
 
@@ -216,28 +218,30 @@ def forget_call(state: State, watcher: Watcher, job_id: int, payload: bytes) -> 
 
 
 @on_revival(CALLERS)
-def reopen_waits(state: State, watcher: Watcher, job_id: int) -> None:
+def reopen_waits(state: State, watcher: JobWatcher, job_id: int) -> None:
     """Reopen a retried caller's waits for its unfinished calls. A failed call may have been retried
     too, and must not be made a second time."""
-    row = functions(state).find(job_id)
+    row = durable_functions(state).find(job_id)
     for called_id, called in state.tables.callers.get(job_id).calls.items():
         if row is None or called_id not in state.tables.jobs or called.is_abandoned:
             continue
         journal_names = {*(each.name for each in row.records), *(each.name for each in row.waits)}
         if called.wait.name not in journal_names:
-            functions(state).open(row, replace(called.wait, opened_ms=state.now_ms))
+            durable_functions(state).open(row, replace(called.wait, opened_ms=state.now_ms))
 
 
 @on_end(CALLERS)
 def cancel_open_calls(
-    state: State, watcher: Watcher, finished: Finished, effects: Effects
-) -> Steps[None]:
+    state: State, watcher: JobWatcher, finished: Finished, effects: Effects
+) -> Yielding[None]:
     """Cancel the unfinished calls of a caller that has ended."""
     caller_outcome = OUTCOME_TEXTS.get(finished.job.state, "was cancelled")
     yield from cancel_calls(state, watcher.id, caller_outcome, effects)
 
 
-def cancel_calls(state: State, caller: int, caller_outcome: str, effects: Effects) -> Steps[None]:
+def cancel_calls(
+    state: State, caller: int, caller_outcome: str, effects: Effects
+) -> Yielding[None]:
     """Cancel the calls of this caller that have not ended."""
     row = state.tables.callers.find(caller)
     live_ids = [i for i in row.calls if i in state.tables.jobs] if row is not None else []
@@ -251,13 +255,13 @@ def cancel_calls(state: State, caller: int, caller_outcome: str, effects: Effect
 def _cancel(state: State, row: Caller, job_id: int, caller_outcome: str, effects: Effects) -> None:
     """Close the caller's waits for a job and cancel the job, unless someone else submitted it or
     another function takes it over."""
-    called, function = row.calls[job_id], functions(state).find(row.job_id)
+    called, function = row.calls[job_id], durable_functions(state).find(row.job_id)
     if called.is_abandoned:
         return
     if function is not None:
         for wait in function.waits:
             if wait.awaited_job == job_id:
-                functions(state).close(function, wait)
+                durable_functions(state).close(function, wait)
     should_cancel = called.is_own and not _transfer_ownership(state, row, job_id)
     job = state.mutable_job(job_id) if should_cancel else None
     may_need_undo = called.undo is not None and state.level >= LEVEL_12
@@ -278,7 +282,7 @@ def _transfer_ownership(state: State, row: Caller, job_id: int) -> bool:
     """Make another function that waits for this child job its owner, so that the child need not be
     cancelled. Return whether there is such a function."""
     for other in state.tables.callers.callers_of(job_id) if state.level >= LEVEL_12 else ():
-        function = functions(state).find(other.job_id)
+        function = durable_functions(state).find(other.job_id)
         waits = function.waits if function is not None and other is not row else ()
         if other.job_id in state.tables.jobs and any(w.awaited_job == job_id for w in waits):
             _make_owner(other, job_id)
@@ -286,16 +290,16 @@ def _transfer_ownership(state: State, row: Caller, job_id: int) -> bool:
     return False
 
 
-def close(state: State, row: Function, wait: Wait, effects: Effects) -> None:
+def close_cancelled_wait(state: State, row: Function, wait: Wait, effects: Effects) -> None:
     """Close a wait that the function has cancelled, and cancel the call that it was for."""
-    functions(state).close(row, wait)
+    durable_functions(state).close(row, wait)
     caller, job_id = state.tables.callers.find(row.job_id), wait.awaited_job
     if job_id and caller is not None and all(job_id != each.awaited_job for each in row.waits):
         _cancel(state, caller, job_id, "needs it no more", effects)
 
 
 @on_end(UNDOS)
-def undo(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> Steps[None]:
+def undo(state: State, watcher: JobWatcher, finished: Finished, effects: Effects) -> Yielding[None]:
     """Undo the completed calls of a caller that failed or was cancelled. The undos run one at a
     time, the latest call first, because later calls may depend on earlier ones."""
     callers, has_failed = state.tables.callers, finished.job.state == lifecycle.FAILED
@@ -322,7 +326,7 @@ def undo(state: State, watcher: Watcher, finished: Finished, effects: Effects) -
         _prepare_retry(state, row, completed, last_undo)
 
 
-def _create_undos(state: State, completed: list[Called], effects: Effects) -> Steps[int]:
+def _create_undos(state: State, completed: list[Called], effects: Effects) -> Yielding[int]:
     """Create a chain of undo jobs, each waiting for the previous one. Return the last id, or 0."""
     previous_id = 0
     for count, called in enumerate(completed, 1):

@@ -75,7 +75,7 @@ def cancel_awaits_report(state: State, job_id: int) -> bool:
     return any(row.calls[job_id].undo is not None for row in callers)
 
 
-def may_finish(state: State, job_id: int) -> bool:
+def is_uninterruptible(state: State, job_id: int) -> bool:
     """Return whether this job is a call with an undo that was asked to stop. Its worker must not
     interrupt it, because work that it has done would then never be undone."""
     job = state.tables.jobs.row(job_id) if len(state.tables.callers) else None

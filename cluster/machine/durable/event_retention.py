@@ -22,12 +22,12 @@ from functools import cache
 from msgspec.structs import replace
 
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.step_journal import ROW_BYTES, Function, Wait
 from cluster.machine.durable.table import PastEvent, PastEvents
 from cluster.machine.durable.unconsumed_event_backlogs import (
-    PREFIX,
+    BACKLOG_PREFIX,
     READERS_PRUNED_FROM,
     AwaitedTopics,
     Backlog,
@@ -74,7 +74,7 @@ def _fits_tenant(state: State, tenant: str, size: int) -> bool:
     return usage.has_room(state, tenant, size, limit=BYTES_MAX, share=BYTES_SHARE)
 
 
-def make_room(state: State, name: str, payload_bytes: int) -> Steps[Rejected | None]:
+def make_room(state: State, name: str, payload_bytes: int) -> Yielding[Rejected | None]:
     """Evict stored events of the sender's tenant until a new event fits. Return the rejection if
     only events that must stay are left."""
     if has_room(state, name, payload_bytes):
@@ -160,7 +160,7 @@ def _store(state: State, row: Backlog) -> None:
         due_ms = min(due_ms, now_ms + EVICTION_RETRY_MS)
     if not row.check_ms or due_ms < row.check_ms:
         row.check_ms = due_ms
-        state.timers.expire_key(PREFIX + row.name, due_ms)
+        state.timers.expire_key(BACKLOG_PREFIX + row.name, due_ms)
     table.index(row)
 
 
@@ -203,13 +203,13 @@ def expire_events(state: State, name: str, due_ms: int, effects: Effects) -> Non
     _store(state, row)
 
 
-def note_wait(state: State, wait: Wait) -> None:
+def protect_topics(state: State, wait: Wait) -> None:
     """Protect events of the topics of this wait from eviction from now on."""
     for name in wait.events:
         state.tables[AwaitedTopics].add(name, tenant_of(state, name))
 
 
-def note_read(state: State, job_id: int, name: str, number: int) -> None:
+def record_read(state: State, job_id: int, name: str, number: int) -> None:
     """Note that a function received this event, so that later events of the name are kept."""
     table = state.tables[Backlogs]
     row = table.by_name.get(name)
@@ -254,7 +254,7 @@ def migrate_past_events(state: State) -> None:
         append_event(state, event)
     for job_id, function in sorted(state.tables.functions.by_job.items()):
         for wait in function.waits:
-            note_wait(state, wait)
+            protect_topics(state, wait)
         for name, number in (function.event_positions or {}).items():
             state.tables[AwaitedTopics].add(name, tenant_of(state, name))
-            note_read(state, job_id, name, number)
+            record_read(state, job_id, name, number)

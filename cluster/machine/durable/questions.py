@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from sortedcontainers import SortedDict, SortedList
 
 from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
-from cluster.machine.base.reducer_registry import Rows
+from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs.storage.submit_commands import JobGroup
@@ -26,7 +26,7 @@ from cluster.schedule_timing_types import Count, Id, Ms
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 ROW_BYTES = 1_000  # overhead of a question, in addition to its texts
 ENDED_MAX = 10_000  # ended questions that are kept
@@ -90,7 +90,7 @@ class TellQuestion(Struct, array_like=True, frozen=True, gc=False, tag=146):
     messages: JobGroup | None = None
 
 
-class Questions(Rows[int, Question]):
+class Questions(KeyedTable[int, Question]):
     """The table of open questions, oldest first, and of the most recently ended ones."""
 
     section, row = "questions", Question
@@ -154,7 +154,7 @@ class Questions(Rows[int, Question]):
                 )
             )
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         for row in [*self.rows()]:
             corrected = replace(
                 row, asked_ms=shift.correct_past(row.asked_ms),

@@ -11,10 +11,10 @@ from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.base.yielding_generators import Steps, run_to_end
-from cluster.machine.command_results import DONE, PerJob, Rejected, Result
+from cluster.machine.base.yielding_generators import Yielding, run_to_end
+from cluster.machine.command_results import DONE, PerJobCodes, Rejected, Result
 from cluster.machine.durable import event_retention as retention
-from cluster.machine.durable.child_calls import call, cancel_calls, close
+from cluster.machine.durable.child_calls import call_child, cancel_calls, close_cancelled_wait
 from cluster.machine.durable.questions import (
     ANSWERED,
     AnswerQuestion,
@@ -35,7 +35,7 @@ from cluster.machine.durable.step_journal import (
     GiveBack,
     JournalOperation,
     Leave,
-    MailboxMove,
+    MailboxOperation,
     Record,
     Renew,
     Save,
@@ -43,7 +43,7 @@ from cluster.machine.durable.step_journal import (
 )
 from cluster.machine.durable.steps_kept_on_retry import seed_journal
 from cluster.machine.durable.table import Functions
-from cluster.machine.durable.wakeups import end_wait, functions, next_event, take_event
+from cluster.machine.durable.wakeups import durable_functions, end_wait, next_event, take_event
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group
@@ -103,7 +103,7 @@ def continue_as_new(
     """Restart the function with a new payload and an empty journal (continue-as-new), which bounds
     its size. Open calls are cancelled, and completed calls will never be undone, even if the
     function fails later."""
-    table = functions(state)
+    table = durable_functions(state)
     run_to_end(cancel_calls(state, job.id, "began again without it", effects))
     state.tables.callers.forget_calls(job.id)
     table.by_job[job.id] = row
@@ -115,7 +115,7 @@ def continue_as_new(
     suspend_attempt(state, job, state.now_ms, effects)
 
 
-def ask(state: State, job: Job, wait: Wait, question: Question) -> Wait:
+def store_question(state: State, job: Job, wait: Wait, question: Question) -> Wait:
     """Store a new question, and return the wait with the id of that question set."""
     number = state.next_job_id  # Questions take their ids from the sequence of job ids.
     state.next_job_id += 1
@@ -130,14 +130,14 @@ def ask(state: State, job: Job, wait: Wait, question: Question) -> Wait:
 
 
 @reduces(AnswerQuestion)
-def answer(state: State, command: AnswerQuestion, effects: Effects) -> Result:
+def apply_answer(state: State, command: AnswerQuestion, effects: Effects) -> Result:
     table = questions(state)
     row = table.find(command.question_id)
     if row is None:
         return Rejected.UNKNOWN
     if row.end or (row.due_ms and row.due_ms <= state.now_ms):
         return Rejected.ENDED
-    function = functions(state).by_job[row.job_id]
+    function = durable_functions(state).by_job[row.job_id]
     wait = function.wait(row.wait)
     assert wait is not None, "an open question has no wait"
     table.end(row.id, ANSWERED, command.by, state.now_ms)
@@ -160,7 +160,9 @@ def notify_question(state: State, command: TellQuestion, effects: Effects) -> Re
 
 
 @reduces(AdvanceFunctions)
-def advance(state: State, command: AdvanceFunctions, effects: Effects) -> Steps[Result]:
+def advance_functions(
+    state: State, command: AdvanceFunctions, effects: Effects
+) -> Yielding[Result]:
     """Apply the moves in order. After one move of a job is rejected, its later moves are rejected
     too. Otherwise a command that is repeated after a lost response could not tell which moves were
     applied."""
@@ -176,7 +178,7 @@ def advance(state: State, command: AdvanceFunctions, effects: Effects) -> Steps[
                 codes.append(int(code))
                 continue
             codes.append(0)
-    return PerJob(codes)
+    return PerJobCodes(codes)
 
 
 def _apply_move(
@@ -206,7 +208,7 @@ def _apply_move(
         code = _save(state, table, job, row, move)
     elif isinstance(move, GiveBack) and move.record and state.level >= LEVEL_12:
         code = note_unclaimed(row, job.attempt, move.record)
-    elif isinstance(move, MailboxMove):
+    elif isinstance(move, MailboxOperation):
         code = delivery.apply_move(state, job, move, effects)
         if not code:
             table.by_job[job.id] = row  # The row remembers the number of this move.
@@ -235,7 +237,7 @@ def _apply_control_move(
     state: State, job: Job, row: Function, move: Await | Leave | Close | Call | Renew,
     effects: Effects,
 ) -> Rejected | int:  # fmt: skip
-    table = functions(state)
+    table = durable_functions(state)
     if isinstance(move, Leave):
         if sum(record.kind not in SELF_SAVED_KINDS for record in row.records) != move.known:
             return Rejected.NOT_READY
@@ -248,7 +250,7 @@ def _apply_control_move(
         return _open_wait(state, job, row, move, effects)
     if isinstance(move, Close):
         if (wait := row.wait(move.wait)) is not None:
-            close(state, row, wait, effects)
+            close_cancelled_wait(state, row, wait, effects)
         return 0
     if isinstance(move, Renew):
         if (reason := cancellation_reason(state, job)) is not None:  # Renewing would lose it.
@@ -259,13 +261,13 @@ def _apply_control_move(
         return 0
     if rejection := _check_limits(table, row, move.wait.size, state.level):
         return rejection
-    return call(state, job, row, move, effects)
+    return call_child(state, job, row, move, effects)
 
 
 def _open_wait(
     state: State, job: Job, row: Function, move: Await, effects: Effects
 ) -> Rejected | int:
-    table, question = functions(state), move.question
+    table, question = durable_functions(state), move.question
     weight = 0 if question is None else question.size
     wait = replace(move.wait, opened_ms=state.now_ms, weight=weight)
     if rejection := _check_limits(table, row, wait.size, state.level):
@@ -275,10 +277,10 @@ def _open_wait(
         delivery.receive(state, row, wait, effects)
         return 0
     if wait.events and state.level >= LEVEL_12:
-        retention.note_wait(state, wait)
+        retention.protect_topics(state, wait)
         if retention.report_loss(state, row, wait):
             return Rejected.EVENTS_LOST
-    table.open(row, wait if question is None else ask(state, job, wait, question))
+    table.open(row, wait if question is None else store_question(state, job, wait, question))
     _deliver_past_event(state, row, row.waits[-1], effects)
     return 0
 

@@ -47,7 +47,7 @@ EVENTS_MAX = 20  # event names per wait
 LARGE_VALUE_BYTES = 256  # From this length on, a node keeps the value of a record on disk.
 ROW_BYTES = 200  # overhead of a record or wait, in addition to its texts
 
-Text = Annotated[bytes, Meta(max_length=100 << 20)]
+StepValueBytes = Annotated[bytes, Meta(max_length=100 << 20)]
 EventName = Annotated[str, Meta(min_length=1, max_length=250)]
 
 if TYPE_CHECKING:  # Lets the type checker find code that mistakes a file handle for bytes.
@@ -57,7 +57,7 @@ if TYPE_CHECKING:  # Lets the type checker find code that mistakes a file handle
         def __bytes__(self) -> bytes: ...
 
 else:
-    Value = Text
+    Value = StepValueBytes
 
 
 def _read_value(value: object) -> bytes:
@@ -77,10 +77,10 @@ class Record(Struct, array_like=True, frozen=True, gc=False):
     In a node's state, a large `value` may be a handle to a file (see
     `cluster.step_result_spilling`). Its `len()` is free. `bytes()` may read from disk, so the
     machine does that only in rare cases, and the API reads through
-    `step_result_spilling.with_values`. Encode records with `encode_with_values`.
+    `step_result_spilling.load_spilled`. Encode records with `encode_with_values`.
     """
 
-    name: Text
+    name: StepValueBytes
     kind: Count
     value: Value = b""
     began: Count = 0
@@ -103,7 +103,7 @@ class Wait(Struct, array_like=True, frozen=True, gc=False):
     """
 
     number: Id
-    name: Text
+    name: StepValueBytes
     due_ms: Ms = 0
     events: Annotated[tuple[EventName, ...], Meta(max_length=EVENTS_MAX)] = ()
     began: Count = 0
@@ -215,7 +215,7 @@ class Renew(_Move, array_like=True, frozen=True, gc=False, tag=5):
     """Restart the function with this payload and an empty journal (continue-as-new). The function
     keeps its position in each sequence of events."""
 
-    payload: Text
+    payload: StepValueBytes
 
 
 class Reply(_Move, array_like=True, frozen=True, gc=False, tag=241):
@@ -223,7 +223,7 @@ class Reply(_Move, array_like=True, frozen=True, gc=False, tag=241):
     rejection."""
 
     message_id: Id
-    value: Text
+    value: StepValueBytes
     rejects: bool = False
 
 
@@ -231,7 +231,7 @@ class Publish(_Move, array_like=True, frozen=True, gc=False, tag=242):
     """Publish a named value of the function's state to everyone who may read its payloads."""
 
     name: EventName
-    value: Text
+    value: StepValueBytes
 
 
 class CloseMailbox(_Move, array_like=True, frozen=True, gc=False, tag=243):
@@ -249,8 +249,8 @@ class GiveBack(_Move, array_like=True, frozen=True, gc=False, tag=244):
     record: Count = 0
 
 
-MailboxMove = Reply | Publish | CloseMailbox | GiveBack
-JournalOperation = Save | Await | Leave | Close | Call | Renew | MailboxMove
+MailboxOperation = Reply | Publish | CloseMailbox | GiveBack
+JournalOperation = Save | Await | Leave | Close | Call | Renew | MailboxOperation
 
 
 class Begin(_Move, array_like=True, frozen=True, gc=False, tag=6):

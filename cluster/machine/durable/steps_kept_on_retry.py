@@ -31,9 +31,9 @@ FAILURE_KINDS = (TRIED, FAILED, JOB_UNSUCCESSFUL)
 REFUSE, REPEAT, KEEP = range(3)
 # The `event_number` of the record of a call that failed, was followed by steps, and has completed
 # since.
-REPAIRED = 1
+REPAIRED_MARK = 1
 # The `event_number` of the record of a call that was undone when its caller failed for good.
-UNDONE = 2
+UNDONE_MARK = 2
 
 
 def has_begun(state: State, job_id: int) -> bool:
@@ -57,7 +57,7 @@ def mark_undone(state: State, job_id: int, names: Container[bytes]) -> None:
     table = state.tables.functions
     if (row := table.find(job_id)) is not None:
         records = tuple(
-            replace(each, event_number=UNDONE)
+            replace(each, event_number=UNDONE_MARK)
             if each.kind == ENDED and each.name in names
             else each
             for each in row.records
@@ -82,11 +82,11 @@ def why_not_retryable(state: State, job_id: int, failed_steps: int = REFUSE) -> 
 
 
 def _is_repaired(record: Record) -> bool:
-    return record.kind == ENDED and record.event_number == REPAIRED
+    return record.kind == ENDED and record.event_number == REPAIRED_MARK
 
 
 def _is_undone(record: Record) -> bool:
-    return record.kind == ENDED and record.event_number == UNDONE
+    return record.kind == ENDED and record.event_number == UNDONE_MARK
 
 
 def trim_for_retry(

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
-from cluster.machine.base.tenant_row_quotas import Usage, prefix_owner
+from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from cluster.machine.durable.questions import Questions
 from cluster.machine.durable.step_journal import (
     LARGE_VALUE_BYTES,
@@ -30,7 +30,7 @@ from cluster.machine.durable.step_journal import (
 
 if TYPE_CHECKING:
     from cluster.machine.jobs.storage.rows import Job
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 # Below feature level 12, BYTES_MAX limits all records. From then on it limits the part that is in
 # the memory of every node, and large values, which are on disk, have a limit of their own.
@@ -39,7 +39,7 @@ LARGE_BYTES_MAX = 64 << 30
 # A tenant may use this multiple of the space that is still free. A single tenant can thus fill four
 # fifths, and later tenants always find some room.
 FREE_SPACE_FACTOR = 4
-PREFIX = "p:"  # marks past events among the expiry timer keys
+PAST_EVENT_PREFIX = "p:"  # marks past events among the expiry timer keys
 EVENTS_PER_NAME_MAX = 1_000  # events kept per name
 EVENT_BYTES_MAX = 64 << 20  # all kept events together
 
@@ -60,7 +60,7 @@ class Functions:
         self._waiting: dict[str, int | dict[int, None]] = {}
         self.size_bytes = 0
         self.bytes_by_tenant = Counter[str]()  # by tenant
-        self.large_usage = Usage()  # the part of those bytes that is in large values
+        self.large_usage = TenantUsage()  # the part of those bytes that is in large values
         # Hints for the node's step store, which resets them. They are not replicated state.
         # `new_large_values` maps each job with new large values to the index of its first such
         # record. The counters are the bytes of those values, and the bytes of deleted values.
@@ -214,7 +214,7 @@ class Functions:
         row = self.by_job.get(job_id)
         return row is not None and row.away == attempt > 0
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         for row in self.by_job.values():
             row.left_ms = shift.correct_past(row.left_ms)
             self.put_records(row, tuple(_set_back(each, shift) for each in row.records))
@@ -234,7 +234,7 @@ class Functions:
             sizes[row.tenant] += row.size
         assert sizes == self.bytes_by_tenant, "the step bytes per tenant are wrong"
         assert sizes.total() == self.size_bytes, "the total of step bytes is wrong"
-        large = Usage()
+        large = TenantUsage()
         for row in self.by_job.values():
             large.add(row.tenant, _large_bytes(row.records))
         assert large.by_owner == self.large_usage.by_owner, "the bytes of large values are wrong"
@@ -264,7 +264,7 @@ def _large_bytes(records: Sequence[Record]) -> int:
     return sum([size for each in records if (size := len(each.value)) >= LARGE_VALUE_BYTES])
 
 
-def _set_back(record: Record, shift: Shift) -> Record:
+def _set_back(record: Record, shift: ClockCorrection) -> Record:
     at_ms = shift.correct_past(record.at_ms)
     if record.kind == SLEPT:  # The sleep may not have ended yet.
         at_ms = shift.correct_due(record.at_ms, record.at_ms - record.took_ms)
@@ -331,7 +331,9 @@ class PastEvents:
             self._add(event)
 
     def expiries(self) -> Iterator[tuple[str, int]]:
-        return ((PREFIX + event.name, event.expires_ms) for event in self._by_number.values())
+        return (
+            (PAST_EVENT_PREFIX + event.name, event.expires_ms) for event in self._by_number.values()
+        )
 
     def next_number(self) -> int:
         self.last_number += 1
@@ -383,7 +385,7 @@ class PastEvents:
         while name in self.by_name:
             self._drop_first(name)
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         for event in self.take_all():
             expires_ms = shift.correct_due(event.expires_ms, shift.from_ms)
             self._add(replace(event, expires_ms=expires_ms))

@@ -17,15 +17,15 @@ from msgspec import Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedList
 
-from cluster.machine.base.reducer_registry import Rows
+from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
-from cluster.machine.base.tenant_row_quotas import Usage
+from cluster.machine.base.tenant_row_quotas import TenantUsage
 from cluster.machine.durable.table import PastEvent
 
 if TYPE_CHECKING:
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
-PREFIX = "b:"  # marks backlogs among the expiry timer keys
+BACKLOG_PREFIX = "b:"  # marks backlogs among the expiry timer keys
 TOPICS_MAX = 500  # topics remembered per tenant
 TOPIC_CHARACTERS_MAX = 60
 READERS_PRUNED_FROM = 64
@@ -81,7 +81,7 @@ class Backlogs:
 
     def __init__(self) -> None:
         self.by_name: dict[str, Backlog] = {}
-        self.usage = Usage()  # bytes, by tenant
+        self.usage = TenantUsage()  # bytes, by tenant
         self._evictable = SortedList()  # (tenant, topic, rank, name) of the spare backlogs
         self._topic_bytes: dict[tuple[str, str], int] = {}  # of the spare backlogs
         self._topics_by_size = SortedList()  # (tenant, -bytes, topic)
@@ -110,7 +110,7 @@ class Backlogs:
             self.index(row)
 
     def expiries(self) -> Iterator[tuple[str, int]]:
-        return ((PREFIX + row.name, row.check_ms) for row in self.by_name.values())
+        return ((BACKLOG_PREFIX + row.name, row.check_ms) for row in self.by_name.values())
 
     def index(self, row: Backlog) -> None:
         self.usage.add(row.tenant, row.size)
@@ -145,7 +145,7 @@ class Backlogs:
     def drop(self, name: str) -> None:
         self.unindex(self.by_name.pop(name))
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         for row in self.by_name.values():
             row.check_ms = shift.correct_due(row.check_ms, shift.from_ms)
             row.events = [
@@ -189,7 +189,7 @@ class Topics(Struct, array_like=True, frozen=True, gc=False):
     topics: tuple[str, ...]
 
 
-class AwaitedTopics(Rows[str, Topics]):
+class AwaitedTopics(KeyedTable[str, Topics]):
     """The topics that functions have waited for. They distinguish events that functions need from
     events that only workflows and rules use."""
 

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.step_journal import RECEIVED, Function, Record, Wait
-from cluster.machine.durable.table import PREFIX, Functions, PastEvent, PastEvents
+from cluster.machine.durable.table import PAST_EVENT_PREFIX, Functions, PastEvent, PastEvents
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
@@ -17,7 +17,7 @@ from cluster.machine.state import State
 DELIVERIES_PER_YIELD = 500
 
 
-def functions(state: State) -> Functions:
+def durable_functions(state: State) -> Functions:
     return state.tables.functions
 
 
@@ -33,7 +33,7 @@ def end_wait(
 ) -> None:
     """End a wait with a record. Notify the function's worker if the job is running, or make the job
     due if the function has suspended."""
-    table, job = functions(state), state.mutable_job(row.job_id)
+    table, job = durable_functions(state), state.mutable_job(row.job_id)
     took_ms = max(state.now_ms - wait.opened_ms, 0)
     attempt = 0 if job is None else job.attempt
     table.close(row, wait)
@@ -51,7 +51,7 @@ def end_wait(
         make_due_now(state, job, effects)
 
 
-def deliver_event(state: State, event: Event, ttl_ms: int, effects: Effects) -> Steps[int]:
+def deliver_event(state: State, event: Event, ttl_ms: int, effects: Effects) -> Yielding[int]:
     """Deliver an event to the functions that wait for it, and keep it for later waits. Return the
     number of functions that received it."""
     if state.level < LEVEL_10:
@@ -64,8 +64,8 @@ def deliver_event(state: State, event: Event, ttl_ms: int, effects: Effects) -> 
         retention.append_event(state, past_event)
     elif ttl_ms:
         events.put(past_event)
-        state.timers.expire_key(PREFIX + event.name, event.expires_ms)
-    for count, row in enumerate(functions(state).waiting_for(event.name), 1):
+        state.timers.expire_key(PAST_EVENT_PREFIX + event.name, event.expires_ms)
+    for count, row in enumerate(durable_functions(state).waiting_for(event.name), 1):
         if count % DELIVERIES_PER_YIELD == 0:
             yield
         wait = next(
@@ -94,11 +94,11 @@ def next_event(state: State, row: Function, name: str) -> PastEvent | None:
 
 def take_event(state: State, row: Function, wait: Wait, event: PastEvent, effects: Effects) -> None:
     row.event_positions = {**(row.event_positions or {}), event.name: event.number}
-    retention.note_read(state, row.job_id, event.name, event.number)
+    retention.record_read(state, row.job_id, event.name, event.number)
     name = next(name for name in wait.events if name == event.name)  # Share one string object.
     end_wait(state, row, wait, RECEIVED, event.payload, effects, name, event.number)
 
 
-def forget_event(state: State, name: str, due_ms: int, effects: Effects) -> None:
+def drop_expired_events(state: State, name: str, due_ms: int, effects: Effects) -> None:
     """Drop the expired events of this name. This is a timer handler."""
     state.tables[PastEvents].expire(name, due_ms)

@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from itertools import chain, compress, groupby, repeat
 
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.base.yielding_generators import Steps
-from cluster.machine.command_results import NONE_REFUSED, PerJob, Rejected, Result, Settled
+from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.command_results import NONE_REFUSED, PerJobCodes, Rejected, Result, Settled
 from cluster.machine.commands import AssignJobs, AssignMany, CompleteJobs, CompleteMany
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle, per_job_cost_totals
@@ -33,7 +33,9 @@ COMPLETE = lifecycle.transitions("complete")
 
 
 @reduces(AssignJobs)
-def assign_in_steps(state: State, command: AssignJobs, effects: Effects) -> Result | Steps[Result]:
+def assign_in_steps(
+    state: State, command: AssignJobs, effects: Effects
+) -> Result | Yielding[Result]:
     """Assign jobs, and yield to the event loop whenever the batch has assigned many."""
     assigned, assigned_before = effects.jobs_assigned, len(effects.jobs_assigned)
     result = assign_jobs(state, command, effects)
@@ -45,7 +47,7 @@ def assign_in_steps(state: State, command: AssignJobs, effects: Effects) -> Resu
     )
 
 
-def _yield_then_return(result: Result) -> Steps[Result]:
+def _yield_then_return(result: Result) -> Yielding[Result]:
     yield
     return result
 
@@ -83,7 +85,9 @@ def _worker_id_per_job(worker_ids: Sequence[int], counts: Sequence[int]) -> list
 
 
 @reduces(CompleteJobs)
-def complete_jobs(state: State, command: CompleteJobs, effects: Effects) -> Result | Steps[Result]:
+def complete_jobs(
+    state: State, command: CompleteJobs, effects: Effects
+) -> Result | Yielding[Result]:
     """Complete the jobs whose success one worker has reported."""
     worker_ids = [command.worker_id] * len(command.job_ids)
     if len(worker_ids) > JOBS_PER_YIELD:
@@ -180,7 +184,9 @@ def _remove_completed(
 
 
 @reduces(CompleteMany)
-def complete_many(state: State, command: CompleteMany, effects: Effects) -> Result | Steps[Result]:
+def complete_many(
+    state: State, command: CompleteMany, effects: Effects
+) -> Result | Yielding[Result]:
     worker_ids = _worker_id_per_job(command.worker_ids, command.counts)
     if len(worker_ids) > JOBS_PER_YIELD:
         return _complete_in_steps(state, command, worker_ids, effects)
@@ -196,12 +202,12 @@ def _completion_result(command: CompleteJobs | CompleteMany, refused: list[int])
     codes = [0] * len(command.job_ids)
     for index in refused:
         codes[index] = Rejected.STALE_ATTEMPT
-    return PerJob(codes)
+    return PerJobCodes(codes)
 
 
 def _complete_in_steps(
     state: State, command: CompleteJobs | CompleteMany, worker_ids: list[int], effects: Effects
-) -> Steps[Result]:
+) -> Yielding[Result]:
     refused: list[int] = []
     for start in range(0, len(worker_ids), JOBS_PER_YIELD):
         if start:

@@ -14,7 +14,7 @@ from cluster.machine.access.tenant_task_names import tenant_task_name
 from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, SubjectCosts
 from cluster.machine.jobs.storage.rows import SpecRow
-from cluster.machine.limits.table import MS_NS, Limit, Subject
+from cluster.machine.limits.table import MS_NS, Limit, LimitSubject
 from cluster.machine.state import State
 from cluster.machine.tables import Tables
 from cluster.machine.workers.job_requirements import Wants, meets_requirements
@@ -25,7 +25,7 @@ _name_of, _running_of = attrgetter("name"), attrgetter("running")
 Admit = Callable[[SpecRow, Sequence[int], Sequence[int]], Sequence[int]]
 
 
-def admission(state: State) -> Admit | None:
+def admission_filter(state: State) -> Admit | None:
     """Return a function, valid for one command, that takes a spec, job ids and their workers and
     returns the ids that may start. Returns None if there are no pauses, limits or keys, so that all
     may."""
@@ -36,7 +36,7 @@ def admission(state: State) -> Admit | None:
     return None
 
 
-def consecutive(ids: Sequence[int]) -> Iterator[Sequence[int]]:
+def consecutive_runs(ids: Sequence[int]) -> Iterator[Sequence[int]]:
     """Split ids into runs of consecutive numbers."""
     first = 0
     for index in range(1, len(ids) + 1):
@@ -45,16 +45,16 @@ def consecutive(ids: Sequence[int]) -> Iterator[Sequence[int]]:
             first = index
 
 
-class Demand(NamedTuple):
+class LimitCheck(NamedTuple):
     """One limit that applies to a job, with the data needed to check it. `running` jobs count
     against `subject` now, and the job counts as `cost` starts under the rate limit."""
 
     limit: Limit
-    subject: Subject
+    subject: LimitSubject
     running: int
     cost: int = 1
 
-    def without_rate_cost(self) -> Demand:
+    def without_rate_cost(self) -> LimitCheck:
         """Return this demand for a resumed function, which does not count against rate limits."""
         return self if self.subject.kind == "breaker" else self._replace(cost=0)
 
@@ -66,50 +66,50 @@ class Demand(NamedTuple):
         return self.limit.headroom(self.running, free_ns, now_ns, self.cost)
 
 
-def demands(tables: Tables, lane: tuple[str, str]) -> list[Demand]:
+def limit_checks(tables: Tables, lane: tuple[str, str]) -> list[LimitCheck]:
     """Return the limits and open breakers that apply to a queue and task, including the
     tenant's."""
     limits = tables.limits
-    found: list[Demand] = []
+    found: list[LimitCheck] = []
     if (limit := limits.queues.get(lane[0])) is not None:
         queue = tables.queues.get(lane[0])
-        found.append(Demand(limit, limit.subject, queue.running if queue is not None else 0))
+        found.append(LimitCheck(limit, limit.subject, queue.running if queue is not None else 0))
     if (limit := limits.tasks.get(lane[1])) is not None:
         task = tables.task_names.get(lane[1])
-        found.append(Demand(limit, limit.subject, task.running if task is not None else 0))
+        found.append(LimitCheck(limit, limit.subject, task.running if task is not None else 0))
     if tables.breakers.open:
-        found += _probe_demands(tables, Subject("breaker", lane[1]))
+        found += _probe_demands(tables, LimitSubject("breaker", lane[1]))
     if limits.knows_tenants and (limits.tenant_tasks or tables.breakers.open):
         tenant_task = tenant_task_name(lane)
         if (limit := limits.tenant_tasks.get(tenant_task)) is not None:
-            found.append(Demand(limit, limit.subject, tables.tenants_running[tenant_task]))
-        found += _probe_demands(tables, Subject("breaker", tenant_task))
+            found.append(LimitCheck(limit, limit.subject, tables.tenants_running[tenant_task]))
+        found += _probe_demands(tables, LimitSubject("breaker", tenant_task))
     tenant, dot, _ = lane[0].partition(".") if limits.tenants else ("", "", "")
     if dot and (limit := limits.tenants.get(tenant)) is not None:
-        found.append(Demand(limit, limit.subject, tables.tenants_running[tenant]))
+        found.append(LimitCheck(limit, limit.subject, tables.tenants_running[tenant]))
     return found
 
 
-def _probe_demands(tables: Tables, subject: Subject) -> list[Demand]:
+def _probe_demands(tables: Tables, subject: LimitSubject) -> list[LimitCheck]:
     """Return the demand of an open circuit breaker, which allows one probe job at a time."""
     row = tables.breakers.open.get(subject)
-    return [] if row is None else [Demand(row.limit, subject, 1 if row.probe_id else 0)]
+    return [] if row is None else [LimitCheck(row.limit, subject, 1 if row.probe_id else 0)]
 
 
-def key_demands(tables: Tables, asks: SubjectCosts) -> list[Demand]:
+def key_limit_checks(tables: Tables, asks: SubjectCosts) -> list[LimitCheck]:
     """Return the limits and open breakers that apply to a job with these keys."""
     limits, runs = tables.limits, tables.job_keys.runs
     found = [
-        Demand(limit, subject, runs(subject), cost)
+        LimitCheck(limit, subject, runs(subject), cost)
         for subject, cost in (asks if limits.keys else ())
         if (limit := limits.of_key(subject)) is not None
     ]
     for subject, _ in asks if tables.breakers.open else ():
-        found += _probe_demands(tables, Subject("breaker", subject.name, subject.value))
+        found += _probe_demands(tables, LimitSubject("breaker", subject.name, subject.value))
     return found
 
 
-def has_room(tables: Tables, worker_id: int, wants: Wants) -> bool:
+def worker_can_run(tables: Tables, worker_id: int, wants: Wants) -> bool:
     """Return whether the worker has the labels and free resources that a job requires."""
     labels = tables.workers[worker_id].spec.labels
     return (
@@ -142,7 +142,7 @@ class _Admission:
             or (self._can_stop_all and controls.is_globally_paused(spec_row.lane))
         ):
             return ()
-        limit_demands = demands(tables, spec_row.lane) if self._is_limited else []
+        limit_demands = limit_checks(tables, spec_row.lane) if self._is_limited else []
         if limit_demands and self._is_resuming(ids):
             limit_demands = [demand.without_rate_cost() for demand in limit_demands]
         admitted, headroom = ids, len(ids)
@@ -220,9 +220,9 @@ class _Admission:
 
     def _try_admit(self, row: KeyRow, job_id: int, worker_id: int) -> bool:
         tables = self._tables
-        if row.wants is not None and not has_room(tables, worker_id, row.wants):
+        if row.wants is not None and not worker_can_run(tables, worker_id, row.wants):
             return False
-        limit_demands = key_demands(tables, row.asks)
+        limit_demands = key_limit_checks(tables, row.asks)
         if self._is_resuming((job_id,)):
             limit_demands = [demand.without_rate_cost() for demand in limit_demands]
         if not all(demand.headroom(tables, self._now_ns) for demand in limit_demands):
@@ -230,7 +230,7 @@ class _Admission:
         self._record_starts(limit_demands, (job_id,))
         return True
 
-    def _record_starts(self, limit_demands: list[Demand], admitted: Sequence[int]) -> None:
+    def _record_starts(self, limit_demands: list[LimitCheck], admitted: Sequence[int]) -> None:
         """Record these starts in the rate limiters. Under an open breaker the first job becomes the
         probe. From level 10 on, a start with cost 0 is not recorded. Below that level,
         recording it raises if there is no debt, on all members alike."""

@@ -15,14 +15,14 @@ from cluster.machine.base.column_validation import check_same_length
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.tenant_row_quotas import Usage, prefix_owner
+from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from cluster.machine.command_results import NONE_REFUSED, Result, Settled
 from cluster.machine.jobs import lifecycle
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 STORED_BYTES_MAX = 24 * 1024  # leaves room for encryption
 TOTAL_BYTES_MAX = 256 << 20  # every node keeps them in memory; further ones are refused
@@ -59,7 +59,7 @@ class Checkpoints:
         self.states: dict[int, bytes] = {}  # by job; read-only outside this class
         self._attempts: dict[int, int] = {}  # by job: the attempt that saved it
         self._owners: dict[int, str] = {}  # by job, unless the owner is ""
-        self.usage = Usage()  # in bytes
+        self.usage = TenantUsage()  # in bytes
 
     def __len__(self) -> int:
         return len(self.states)
@@ -110,7 +110,7 @@ class Checkpoints:
             self.usage.add(self._owners.pop(job_id, ""), -len(self.states.pop(job_id)))
             del self._attempts[job_id]
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         """Do nothing, because checkpoints have no timestamps."""
 
     def check(self) -> None:

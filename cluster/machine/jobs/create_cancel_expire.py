@@ -87,7 +87,7 @@ def _create_mixed(state: State, group: MixedGroup, ids: range, effects: Effects)
     return ids
 
 
-def create_run(
+def create_schedule_run(
     state: State, spec: JobSpec, payload: bytes, schedule_id: str, nominal_ms: int, effects: Effects
 ) -> Job:
     """Create one ready run of a schedule. This inlines `create_group`, because thousands of

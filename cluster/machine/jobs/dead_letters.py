@@ -17,40 +17,40 @@ from sortedcontainers import SortedDict
 from cluster.machine.base.feature_levels import LEVEL_10
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
-from cluster.machine.base.yielding_generators import in_steps
-from cluster.machine.command_results import PerJob, Rejected, Result
+from cluster.machine.base.yielding_generators import as_yielding
+from cluster.machine.command_results import PerJobCodes, Rejected, Result
 from cluster.machine.durable.steps_kept_on_retry import REFUSE, trim_for_retry, why_not_retryable
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import pin_release
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     can_reacquire,
     drop_cache_key,
-    reacquire,
+    reacquire_unique,
 )
 from cluster.machine.jobs.links import notify_dependents_of_job_end
-from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, new_row
+from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, copy_row
 from cluster.machine.jobs.storage.snapshot_columns import (
     JobColumns,
-    at,
     column_values,
+    decode_job_extra,
+    decode_job_rows,
     estimated_bytes,
     expand_job_columns,
+    expand_runs,
     job_columns,
-    job_extra,
-    job_rows,
-    repeated,
+    row_at,
 )
-from cluster.machine.mailboxes.table import retire as retire_mailbox
+from cluster.machine.mailboxes.table import start_retention as retire_mailbox
 from cluster.machine.shared_value_types import JobChanges, JobSpec, changed_spec
 from cluster.machine.time.correct_one_timestamp import is_user_chosen, set_extra_back
 from cluster.machine.time.replicated_timers import DUE, EXPIRE
 from cluster.schedule_timing_types import Count, Id, Ms
 
 if TYPE_CHECKING:
-    from cluster.machine.base.yielding_generators import Steps
+    from cluster.machine.base.yielding_generators import Yielding
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
     from cluster.machine.views import JobFilter
 
 
@@ -156,17 +156,17 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
         return letter
 
     def records(self) -> Iterator[DeadColumns]:
-        return map(columns_of, chunks_by_weight(self.values(), letter_weight))
+        return map(encode_dead_letters, chunks_by_weight(self.values(), dead_letter_bytes))
 
     def load(self, columns: DeadColumns) -> None:
-        self.update(zip(columns.jobs.ids, letters_in(columns), strict=True))
+        self.update(zip(columns.jobs.ids, decode_dead_letters(columns), strict=True))
 
     def loaded(self) -> None:
         """Rebuild the indexes after loading a snapshot, in order of failure instead of by id."""
         for letter in sorted(self.values(), key=lambda letter: letter.finished_ms):
             self._queue(letter)
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         self.changes += 1
         for job_id, letter in self.items():
             if letter.finished_ms > shift.to_ms:
@@ -184,12 +184,12 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
         assert all(self.by_queue.values()), "a queue without dead letters is kept"
 
 
-def letter_weight(letters: Sequence[DeadJob]) -> int:
+def dead_letter_bytes(letters: Sequence[DeadJob]) -> int:
     texts = sum(len(letter.log) + len(letter.error_message) for letter in letters)
     return texts + estimated_bytes([letter.job for letter in letters])
 
 
-def letters_in(columns: DeadColumns) -> Iterator[DeadJob]:
+def decode_dead_letters(columns: DeadColumns) -> Iterator[DeadJob]:
     """Decode dead letters from a snapshot. They get private queue rows, because they count in no
     queue."""
     queues: dict[str, QueueRow] = {}
@@ -198,18 +198,18 @@ def letters_in(columns: DeadColumns) -> Iterator[DeadJob]:
         for spec in columns.specs
     ]
     count = len(columns.jobs.ids)
-    rows = job_rows(
-        columns.jobs, [at(spec_rows, n) for n in column_values(columns.jobs.specs, count)]
+    rows = decode_job_rows(
+        columns.jobs, [row_at(spec_rows, n) for n in column_values(columns.jobs.specs, count)]
     )
     for position, extra in zip(columns.jobs.extra_at, columns.jobs.extras, strict=True):
-        at(rows, position).extra = job_extra(extra)
+        row_at(rows, position).extra = decode_job_extra(extra)
     return map(
         DeadJob, rows, columns.finished_ms, columns.error_types, columns.error_messages,
         columns.logs,
     )  # fmt: skip
 
 
-def columns_of(letters: Sequence[DeadJob]) -> DeadColumns:
+def encode_dead_letters(letters: Sequence[DeadJob]) -> DeadColumns:
     """Encode dead letters as columns for a snapshot."""
     jobs = [letter.job for letter in letters]
     spec_by_row = {id(job.spec_row): job.spec_row.spec for job in jobs}  # hashing a spec is slow
@@ -238,14 +238,14 @@ def expand_dead_columns(
         representatives.logs,
     )
     return DeadColumns(
-        representatives.specs, jobs, *(repeated(column, counts) for column in outcome_columns)
+        representatives.specs, jobs, *(expand_runs(column, counts) for column in outcome_columns)
     )
 
 
-def set_letter_back(letter: DeadJob, shift: Shift) -> DeadJob:
+def set_letter_back(letter: DeadJob, shift: ClockCorrection) -> DeadJob:
     """Return a copy with corrected timestamps. The history may still be reading the original
     row."""
-    job = new_row(letter.job)
+    job = copy_row(letter.job)
     job.created_ms, job.started_ms = (
         shift.correct_past(job.created_ms),
         shift.correct_past(job.started_ms),
@@ -258,12 +258,12 @@ def set_letter_back(letter: DeadJob, shift: Shift) -> DeadJob:
 
 
 @reduces(RetryFunctions)
-def retry_functions(state: State, command: RetryFunctions, effects: Effects) -> Steps[Result]:
-    return (yield from in_steps(retry_jobs(state, command, effects)))
+def retry_functions(state: State, command: RetryFunctions, effects: Effects) -> Yielding[Result]:
+    return (yield from as_yielding(retry_jobs(state, command, effects)))
 
 
 @reduces(RetryJobs)
-def retry_jobs(state: State, command: RetryJobs, effects: Effects) -> Steps[Result]:
+def retry_jobs(state: State, command: RetryJobs, effects: Effects) -> Yielding[Result]:
     codes, undo_log = list[int](), state.tables.undo_log
     undo_log.current_entry_id = command.undo_id
     for start in range(0, len(command.job_ids), LETTERS_PER_YIELD):
@@ -274,7 +274,7 @@ def retry_jobs(state: State, command: RetryJobs, effects: Effects) -> Steps[Resu
         codes += [_retry_one(state, job_id, command, effects) for job_id in chunk]
         if before_image is not None:
             undo_log.record_replayed(state, before_image)
-    return PerJob(codes)
+    return PerJobCodes(codes)
 
 
 def _retry_one(state: State, job_id: int, command: RetryJobs, effects: Effects) -> int:
@@ -283,7 +283,7 @@ def _retry_one(state: State, job_id: int, command: RetryJobs, effects: Effects) 
         return int(_why_not_dead(state, job_id))
     rejection = replay_refusal(state, dead, command)
     if rejection is None:
-        revive(state, dead, command, effects)
+        revive_dead_letter(state, dead, command, effects)
     return int(rejection or 0)
 
 
@@ -307,7 +307,7 @@ def _why_not_dead(state: State, job_id: int) -> Rejected:
     return Rejected.UNKNOWN_JOB
 
 
-def revive(
+def revive_dead_letter(
     state: State,
     dead: DeadJob,
     command: RetryJobs,
@@ -317,7 +317,7 @@ def revive(
 ) -> None:
     """Turn a dead letter into a live job, optionally with another spec. Its attempt number keeps
     counting, and its failure count is reset."""
-    job, tables = new_row(dead.job), state.tables
+    job, tables = copy_row(dead.job), state.tables
     tables.dead.drop(job.id)
     state.totals.revived += 1
     effects.has_replays = True
@@ -346,7 +346,7 @@ def revive(
             job.extra.expires_at_ms = expires_at_ms
             job.extra.expire_timer = state.timers.add(expires_at_ms, EXPIRE, [job.id])
         if job.extra.unique_key:
-            reacquire(state, job.extra.unique_key, job.id)
+            reacquire_unique(state, job.extra.unique_key, job.id)
         if job.extra.schedule_id:
             tables.add_run(job.extra.schedule_id, job.id)
     tables.jobs.add_restored(job)
@@ -378,7 +378,7 @@ def resume_dead_letter(state: State, job_id: int, effects: Effects) -> bool:
     extra = dead.job.extra
     if extra is not None and not can_reacquire(state, extra, job_id):
         return False
-    revive(state, dead, RetryJobs([job_id]), effects)
+    revive_dead_letter(state, dead, RetryJobs([job_id]), effects)
     return True
 
 
@@ -410,7 +410,7 @@ def _extra_without_limits(extra: JobExtra) -> JobExtra:
     )
 
 
-def forget_dead(state: State, job_id: int) -> DeadJob | None:
+def delete_dead_letter(state: State, job_id: int) -> DeadJob | None:
     """Delete a dead letter with all its side data and return it, or return None if there is
     none."""
     tables = state.tables
@@ -428,7 +428,7 @@ def forget_dead(state: State, job_id: int) -> DeadJob | None:
 
 
 @reduces(PurgeDead)
-def purge_dead(state: State, command: PurgeDead, effects: Effects) -> Steps[Result]:
+def purge_dead(state: State, command: PurgeDead, effects: Effects) -> Yielding[Result]:
     codes, undo_log = list[int](), state.tables.undo_log
     undo_log.current_entry_id = command.undo_id
     for job_id in command.job_ids:
@@ -438,11 +438,11 @@ def purge_dead(state: State, command: PurgeDead, effects: Effects) -> Steps[Resu
             if command.undo_id:
                 chunk = command.job_ids[len(codes) : len(codes) + LETTERS_PER_YIELD]
                 yield from undo_log.keep(state, "purged", undo_log.letters(state, chunk))
-        letter = forget_dead(state, job_id)
+        letter = delete_dead_letter(state, job_id)
         codes.append(0 if letter is not None else int(_why_not_dead(state, job_id)))
         if letter is not None and state.tables.watched:
-            notify_dependents_of_job_end.purged(state, job_id, letter.job.payload)
-    return PerJob(codes)
+            notify_dependents_of_job_end.notify_purged(state, job_id, letter.job.payload)
+    return PerJobCodes(codes)
 
 
 # -- listing ---------------------------------------------------------------------------------------
@@ -466,7 +466,9 @@ class Failure(Struct, frozen=True, gc=False):
     finished_ms: int
 
 
-def failures(state: State, job_filter: JobFilter, before_id: int = 0) -> Iterator[list[Failure]]:
+def scan_dead_letters(
+    state: State, job_filter: JobFilter, before_id: int = 0
+) -> Iterator[list[Failure]]:
     """Yield the matching dead letters with ids below `before_id` (0: no bound), newest first, in
     chunks that may be empty. The caller may yield to the event loop between chunks."""
     # keeps the spec row alive, so its id() is not reused

@@ -21,10 +21,10 @@ from cluster.machine.command_results import DONE, Result
 from cluster.schedule_timing_types import Count
 
 if TYPE_CHECKING:
-    from cluster.machine.base.yielding_generators import Steps
+    from cluster.machine.base.yielding_generators import Yielding
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 JOBS_PER_YIELD = 1_000  # jobs that get their notes between yields
 NOTES_PER_YIELD = 1_000  # notes that are searched between yields
@@ -51,17 +51,17 @@ _decode_all = msgspec.json.Decoder(list[Notes]).decode
 _WORD = re.compile(r"\w+")
 
 
-def texts_of(notes: Iterable[Notes]) -> list[bytes]:
+def note_texts(notes: Iterable[Notes]) -> list[bytes]:
     """Return the `text` of many notes, encoded in one call. JSON text has no line breaks."""
     lines = _encode_lines([*notes]).split(b"\n")[:-1]
     return [b"" if line == b"{}" else line for line in lines]
 
 
-def read_notes(text: bytes) -> Notes:
+def decode_notes(text: bytes) -> Notes:
     return _decode(text) if text else NO_NOTES
 
 
-def words_of(text: str) -> list[str]:
+def split_search_words(text: str) -> list[str]:
     """Split text into the lower-case words that a search compares."""
     return _WORD.findall(text.lower())
 
@@ -90,7 +90,7 @@ class Search(Struct, frozen=True, gc=False):
         for name, value in self.metadata:
             if notes.metadata.get(name) != value:
                 return False
-        return not self.words or {*self.words} <= {*words_of(notes.description)}
+        return not self.words or {*self.words} <= {*split_search_words(notes.description)}
 
     def may_fit(self, texts: Iterable[bytes]) -> bool:
         """Return False if none of these texts can match, by scanning them all in one pass."""
@@ -108,11 +108,11 @@ class Search(Struct, frozen=True, gc=False):
         return [*(f"{name}\n{value}" for name, value in self.metadata), *self.words]
 
 
-def terms_of(texts: Iterable[bytes]) -> set[str]:
+def index_terms(texts: Iterable[bytes]) -> set[str]:
     """Return the index terms of these notes: words, and metadata pairs joined by a line break."""
     notes = _decode_all(b"[%b]" % b",".join(texts))
     pairs = {*chain.from_iterable([each.metadata.items() for each in notes])}
-    words = [words_of(each.description) for each in notes if each.description]
+    words = [split_search_words(each.description) for each in notes if each.description]
     return {f"{name}\n{value}" for name, value in pairs}.union(*words)
 
 
@@ -151,7 +151,7 @@ class JobNotes:
         else:
             self.by_job.pop(job_id, None)
 
-    def put_all(self, job_ids: range, command: NoteJobs) -> Steps[None]:
+    def put_all(self, job_ids: range, command: NoteJobs) -> Yielding[None]:
         """Set the notes of many new jobs from a command."""
         texts, text_numbers = (b"", *command.texts), command.places
         for start in range(0, min(len(job_ids), len(text_numbers)), JOBS_PER_YIELD):
@@ -180,7 +180,7 @@ class JobNotes:
             found = [i for i, text in zip(chunk, texts, strict=True) if fits(text)]
             yield found[::-1]
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         """Do nothing, because notes have no timestamps."""
 
     def check(self) -> None:
@@ -203,7 +203,7 @@ class NoteJobs(Struct, array_like=True, frozen=True, gc=False, tag=147):
 
 
 @reduces(NoteJobs)
-def note_jobs(state: State, command: NoteJobs, effects: Effects) -> Steps[Result]:
+def attach_notes(state: State, command: NoteJobs, effects: Effects) -> Yielding[Result]:
     """Attach the notes. A job that already existed under its unique key keeps its own. A job that
     was skipped on submission gets them in its `Finished` effect."""
     submitted, notes = state.submitted, state.tables.job_notes

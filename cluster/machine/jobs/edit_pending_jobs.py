@@ -13,14 +13,14 @@ import msgspec
 
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import run_to_end
-from cluster.machine.command_results import DONE, PerJob, Rejected, Result
+from cluster.machine.command_results import DONE, PerJobCodes, Rejected, Result
 from cluster.machine.durable.child_calls import cancel_calls
 from cluster.machine.durable.steps_kept_on_retry import has_begun, trim_for_retry
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import ChangeJob, HoldJobs, Remade, RemakeJobs
-from cluster.machine.jobs.dead_letters import RetryJobs, replay_refusal, revive
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import drop_cache_key, hold_unique
+from cluster.machine.jobs.dead_letters import RetryJobs, replay_refusal, revive_dead_letter
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import acquire_unique, drop_cache_key
 from cluster.machine.jobs.links.priority_inheritance import (
     PENDING,
     SHORT_DELAY_MS,
@@ -35,7 +35,7 @@ from cluster.machine.tables import Job
 from cluster.machine.time.replicated_timers import DUE
 
 if TYPE_CHECKING:
-    from cluster.machine.base.yielding_generators import Steps
+    from cluster.machine.base.yielding_generators import Yielding
     from cluster.machine.jobs.dead_letters import DeadJob
     from cluster.machine.jobs.keys.limit_key_table import JobKey
     from cluster.machine.shared_value_types import JobSpec
@@ -46,7 +46,7 @@ if TYPE_CHECKING:
 _encode = msgspec.msgpack.Encoder().encode
 
 
-def version_of(state: State, job: Job) -> int:
+def job_version(state: State, job: Job) -> int:
     """Return a job's version: a nonzero checksum of its changeable fields and its attempt
     number."""
     keys = state.tables.job_keys.jobs.get(job.id)
@@ -67,7 +67,7 @@ def change_job(state: State, command: ChangeJob, effects: Effects) -> Result:
         return Rejected.NOT_READY
     if command.changes.payload is not None and has_begun(state, job.id):
         return Rejected.NOT_READY  # Its steps have acted on the old payload.
-    if command.expected_version not in (0, version_of(state, job)):
+    if command.expected_version not in (0, job_version(state, job)):
         return Rejected.STALE_VERSION
     changes_time_or_queue = command.run_at_ms is not None or command.changes.queue is not None
     if changes_time_or_queue and job.run_at_ms == lifecycle.BLOCKED_DUE_MS:
@@ -88,7 +88,7 @@ def replace_payload(state: State, job: Job, payload: bytes, effects: Effects) ->
     return trim_for_retry(state, job.id, drop_all=True) and is_suspended
 
 
-def run_at(state: State, job: Job, run_at_ms: int) -> None:
+def set_due_time(state: State, job: Job, run_at_ms: int) -> None:
     """Set the due time of a pending job that is not ready, to at least `SHORT_DELAY_MS` from
     now."""
     state.timers.release(job)
@@ -115,7 +115,7 @@ def _change(state: State, job: Job, command: ChangeJob, effects: Effects) -> Non
     if command.notes is not None:
         tables.job_notes.put(job.id, command.notes)
     if run_at_ms is not None:
-        run_at(state, job, run_at_ms)
+        set_due_time(state, job, run_at_ms)
 
 
 # -- replace job definition ------------------------------------------------------------------------
@@ -149,7 +149,7 @@ def current_definition(state: State, job_id: int) -> CurrentDefinition | None:
         return None
     keys, wants = state.tables.job_keys.of(job_id), state.tables.job_keys.wants(job_id)
     unique_key = row.extra.unique_key if row.extra is not None else ""
-    notes, version = state.tables.job_notes.of(job_id), version_of(state, row)
+    notes, version = state.tables.job_notes.of(job_id), job_version(state, row)
     return CurrentDefinition(
         row.spec_row.spec, row.payload, keys, wants, notes, unique_key, version
     )
@@ -161,7 +161,7 @@ def spec_of(state: State, job_id: int) -> JobSpec | None:
 
 
 @reduces(HoldJobs)
-def hold_jobs(state: State, command: HoldJobs, effects: Effects) -> Steps[Result]:
+def hold_jobs(state: State, command: HoldJobs, effects: Effects) -> Yielding[Result]:
     codes = list[int]()
     for job_id in command.job_ids:
         if codes and len(codes) % HOLDS_PER_YIELD == 0:
@@ -178,13 +178,13 @@ def hold_jobs(state: State, command: HoldJobs, effects: Effects) -> Steps[Result
                 if mutable_job.state == lifecycle.READY
                 else mutable_job
             )
-            run_at(state, mutable_job, command.until_ms)
+            set_due_time(state, mutable_job, command.until_ms)
         codes.append(0 if mutable_job is not None else int(Rejected.NOT_READY))
-    return PerJob(codes)
+    return PerJobCodes(codes)
 
 
 @reduces(RemakeJobs)
-def remake_jobs(state: State, command: RemakeJobs, effects: Effects) -> Steps[Result]:
+def remake_jobs(state: State, command: RemakeJobs, effects: Effects) -> Yielding[Result]:
     codes = list[int]()
     for definition in command.jobs:
         if codes and len(codes) % REMAKES_PER_YIELD == 0:
@@ -196,7 +196,7 @@ def remake_jobs(state: State, command: RemakeJobs, effects: Effects) -> Steps[Re
         else:
             rejection = _remake(state, definition, spec, effects)
         codes.append(int(rejection or 0))
-    return PerJob(codes)
+    return PerJobCodes(codes)
 
 
 def _remake(state: State, definition: Remade, spec: JobSpec, effects: Effects) -> Rejected | None:
@@ -206,7 +206,7 @@ def _remake(state: State, definition: Remade, spec: JobSpec, effects: Effects) -
         return Rejected.FINISHED if was_created else Rejected.UNKNOWN_JOB
     if job.state not in PENDING or (definition.payload is not None and has_begun(state, job.id)):
         return Rejected.NOT_READY
-    if version_of(state, job) != definition.before:
+    if job_version(state, job) != definition.before:
         return Rejected.STALE_VERSION
     old_spec = job.spec_row.spec
     if job.run_at_ms == lifecycle.BLOCKED_DUE_MS and spec.queue != old_spec.queue:
@@ -220,12 +220,12 @@ def _remake(state: State, definition: Remade, spec: JobSpec, effects: Effects) -
     if definition.unique_key and mutable_job.extra is not None and mutable_job.extra.unique_key:
         _free_key(state, mutable_job.extra, mutable_job.id)
         mutable_job.extra.unique_key = definition.unique_key
-        hold_unique(state, definition.unique_key, mutable_job.id)
+        acquire_unique(state, definition.unique_key, mutable_job.id)
     was_suspended = definition.payload is not None and replace_payload(
         state, mutable_job, definition.payload, effects
     )
     if was_suspended or definition.is_held:
-        run_at(state, mutable_job, 0)
+        set_due_time(state, mutable_job, 0)
     change_spec(state, mutable_job, spec)
     if spec.priority != old_spec.priority:
         raise_priority(state, awaited_jobs(state, mutable_job.id), spec.priority, effects)
@@ -236,7 +236,7 @@ def _remake(state: State, definition: Remade, spec: JobSpec, effects: Effects) -
 def _replay(
     state: State, dead: DeadJob, definition: Remade, spec: JobSpec, effects: Effects
 ) -> Rejected | None:
-    if version_of(state, dead.job) != definition.before:
+    if job_version(state, dead.job) != definition.before:
         return Rejected.STALE_VERSION
     retry = RetryJobs([definition.job_id], 0, JobChanges(definition.payload))
     if (rejection := replay_refusal(state, dead, retry)) is not None:
@@ -247,7 +247,7 @@ def _replay(
     if definition.unique_key and extra is not None and extra.unique_key:
         _free_key(state, extra, definition.job_id)
         unique_key = definition.unique_key
-    revive(state, dead, retry, effects, spec, unique_key)
+    revive_dead_letter(state, dead, retry, effects, spec, unique_key)
     _attach_needs(state, definition)
     return None
 

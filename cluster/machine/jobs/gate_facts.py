@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, NamedTuple
 
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.assignment_limit_checks import Demand, demands, key_demands
+from cluster.machine.jobs.assignment_limit_checks import LimitCheck, key_limit_checks, limit_checks
 from cluster.machine.jobs.keys.limit_key_table import subject_costs
 from cluster.machine.limits.table import MS_NS
 from cluster.machine.state import State
@@ -30,14 +30,14 @@ class GateFacts(NamedTuple):
 
 def gate_facts(state: State, queue: str, name: str) -> GateFacts:
     tables = state.tables
-    blocking = _blocking_kinds(state, demands(tables, (queue, name)))
+    blocking = _blocking_kinds(state, limit_checks(tables, (queue, name)))
     return GateFacts(
         tables.workers.totals.offers(queue, name), *tables.controls.pauses(queue, name),
         "queue" in blocking, "task" in blocking, "breaker" in blocking, "tenant" in blocking,
     )  # fmt: skip
 
 
-def _blocking_kinds(state: State, limit_demands: list[Demand]) -> set[str]:
+def _blocking_kinds(state: State, limit_demands: list[LimitCheck]) -> set[str]:
     """Return the kinds of the limits that allow no start now."""
     now_ns = state.now_ms * MS_NS
     return {each.subject.kind for each in limit_demands if not each.headroom(state.tables, now_ns)}
@@ -72,7 +72,9 @@ def add_gate_facts(state: State, views: list[JobView], *, also_waiting: bool = F
                 view.is_queue_full, view.is_name_full, view.is_broken,
                 view.is_tenant_full,
             ) = facts_by_lane[lane]  # fmt: skip
-            blocking = _blocking_kinds(state, key_demands(state.tables, subject_costs(view.keys)))
+            blocking = _blocking_kinds(
+                state, key_limit_checks(state.tables, subject_costs(view.keys))
+            )
             view.is_key_full = "key" in blocking
             view.is_broken = view.is_broken or "breaker" in blocking
             if view.wants is not None and view.is_offered:

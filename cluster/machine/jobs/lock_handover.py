@@ -9,11 +9,11 @@ from zlib import crc32
 
 import msgspec
 
-from cluster.machine.base.yielding_generators import Steps, run_to_end
+from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_8
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.ending.worker_gone import is_suspect
+from cluster.machine.jobs.ending.worker_gone import is_crash_suspect
 from cluster.machine.jobs.lock_queues import SUFFIX_SEPARATOR, Turn
 from cluster.machine.locks import release_job_hold, take_for_job
 from cluster.machine.state import State
@@ -43,7 +43,7 @@ def acquire_locks(state: State, job: Job, effects: Effects) -> None:
 
 def hand_over_locks(
     state: State, effects: Effects, ended_from: int, ready_from: int
-) -> Steps[None]:
+) -> Yielding[None]:
     """After a command, release the locks of ended attempts and queue the newly ready jobs for
     theirs."""
     lock_queues = state.tables.lock_queues
@@ -82,7 +82,7 @@ def hand_over_locks(
 
 def _release_all(
     state: State, job_ids: Iterable[int], changed_locks: dict[str, None], effects: Effects
-) -> Steps[None]:
+) -> Yielding[None]:
     """Release the locks of these jobs' ended attempts, and add the lock names to
     `changed_locks`."""
     lock_queues = state.tables.lock_queues
@@ -97,7 +97,7 @@ def _release_all(
                 release_job_hold(state, name, job_id, effects)
 
 
-def _split_lanes(state: State, changed_locks: dict[str, None], effects: Effects) -> Steps[None]:
+def _split_lanes(state: State, changed_locks: dict[str, None], effects: Effects) -> Yielding[None]:
     """Move jobs that wait for locks into separate wait queues once their limit keys are known, so
     that a job at its limit does not block others. The jobs keep their positions, and their lock
     names are added to `changed_locks`."""
@@ -123,7 +123,7 @@ def _lane_suffix(state: State, job: Job) -> str:
     this job in particular: its keys, its worker requirements or quarantine."""
     if state.level < LEVEL_8:
         return ""
-    if is_suspect(job):  # it runs in quarantine
+    if is_crash_suspect(job):  # it runs in quarantine
         return f"{SUFFIX_SEPARATOR}suspect {job.id % KEY_PARTITIONS}"
     row = state.tables.job_keys.jobs.get(job.id)
     if row is None:
@@ -134,7 +134,7 @@ def _lane_suffix(state: State, job: Job) -> str:
     )
 
 
-def _update_queue_heads(state: State, names: Iterable[str], effects: Effects) -> Steps[None]:
+def _update_queue_heads(state: State, names: Iterable[str], effects: Effects) -> Yielding[None]:
     """For the first job of each wait queue of these locks, make it ready if it may start, or park
     it."""
     lock_queues, to_visit, visited = state.tables.lock_queues, deque(names), 0

@@ -17,13 +17,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 if TYPE_CHECKING:
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 Lane = tuple[str, str, int]  # queue, task, priority
 NO_LANE: Lane = ("", "", 0)
 SUFFIX_SEPARATOR = "\0"  # separates a lane's task name from the suffix of a split wait queue
 # Not a plain dict, whose first key is slow to find after many deletions.
-Line = OrderedDict[int, None]
+WaitQueue = OrderedDict[int, None]
 
 
 class Turn(Struct, array_like=True, frozen=True, gc=False):
@@ -50,7 +50,7 @@ class LockQueues:
 
     def __init__(self) -> None:
         self.by_job: dict[int, Turn] = {}
-        self._wait_queues: dict[str, dict[Lane, Line]] = {}
+        self._wait_queues: dict[str, dict[Lane, WaitQueue]] = {}
 
     def __len__(self) -> int:
         return len(self.by_job)
@@ -80,7 +80,7 @@ class LockQueues:
     def _enqueue(self, row: Turn) -> None:
         for name in row.wants:
             wait_queues = self._wait_queues.setdefault(name, {})
-            wait_queues.setdefault(row.lane, Line())[row.job_id] = None
+            wait_queues.setdefault(row.lane, WaitQueue())[row.job_id] = None
 
     def leave(self, job_id: int) -> None:
         """Remove the job from all wait queues."""
@@ -128,7 +128,7 @@ class LockQueues:
                 ):
                     yield head
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         """Do nothing, because wait queues have no timestamps."""
 
     def check(self) -> None:

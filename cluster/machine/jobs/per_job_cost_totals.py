@@ -21,12 +21,17 @@ if TYPE_CHECKING:
     from cluster.machine.effects import Finished
     from cluster.machine.state import State
     from cluster.machine.tables import Job, Tables
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
     from cluster.machine.workers.table import WorkerRow
 
 ZERO_COST = Spent()
 USES_KEPT_MAX = 50  # the latest attempts of each job
-WASTED = ("failed", "timeout", "lost", "released")  # outcomes after which the work is repeated
+WASTED_OUTCOMES = (
+    "failed",
+    "timeout",
+    "lost",
+    "released",
+)  # outcomes after which the work is repeated
 
 
 class SpentByJob(Struct, array_like=True, frozen=True, gc=False):
@@ -58,7 +63,7 @@ class Spending(dict[int, SpentByJob]):
         other_uses = [each for each in row.uses if each.attempt != use.attempt]
         self[job_id] = replace(row, uses=(*other_uses[1 - USES_KEPT_MAX :], use))
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         """Do nothing, because costs have no timestamps."""
 
     def check(self) -> None:
@@ -139,7 +144,7 @@ def charge_failed_attempt(
         spending[job.id] = replace(row, spent=(row.spent or ZERO_COST) + spent)
 
 
-def with_spent(tables: Tables, finished: Finished, *, is_dead: bool = False) -> Finished:
+def with_cost(tables: Tables, finished: Finished, *, is_dead: bool = False) -> Finished:
     """Return `finished` with the job's total cost and resource use."""
     spending, job_id = tables.spending, finished.job.id
     row = spending.get(job_id) if is_dead else spending.pop(job_id, None)

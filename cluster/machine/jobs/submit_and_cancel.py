@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.base.yielding_generators import Steps
-from cluster.machine.command_results import PerJob, Rejected, Result, Submitted
+from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.command_results import PerJobCodes, Rejected, Result, Submitted
 from cluster.machine.commands import (
     IN_ORDER_POLICIES,
     ON_CONFLICT_REJECT,
@@ -41,11 +41,11 @@ ROWS_PER_YIELD = 1_000  # yield after a mixed group that is larger than this
 
 
 @reduces(SubmitJobs)
-def submit_jobs(state: State, command: SubmitJobs, effects: Effects) -> Result | Steps[Result]:
+def submit_jobs(state: State, command: SubmitJobs, effects: Effects) -> Result | Yielding[Result]:
     """Create jobs and return their ids. A known idempotency key returns the earlier result."""
     state.new_jobs, state.submitted = NO_JOBS, None
     if command.request_key:
-        earlier_result = unique_and_idempotency_keys.find_request(state, command)
+        earlier_result = unique_and_idempotency_keys.find_prior_result(state, command)
         if earlier_result is not None:
             return earlier_result
     if len(command.groups) != 1 or command.groups[0].unique_keys is not None:
@@ -65,7 +65,7 @@ def _record_submission(
     return result
 
 
-def _submit_in_steps(state: State, command: SubmitJobs, effects: Effects) -> Steps[Result]:
+def _submit_in_steps(state: State, command: SubmitJobs, effects: Effects) -> Yielding[Result]:
     first_id = state.next_job_id
     ids: list[int] | None = None
     for count, group in enumerate(command.groups, 1):
@@ -85,12 +85,14 @@ def _submit_in_steps(state: State, command: SubmitJobs, effects: Effects) -> Ste
 
 
 @reduces(SubmitMixed)
-def submit_mixed(state: State, command: SubmitMixed, effects: Effects) -> Result | Steps[Result]:
+def submit_mixed(state: State, command: SubmitMixed, effects: Effects) -> Result | Yielding[Result]:
     key, fingerprint, ttl_ms = command.request_key, command.fingerprint, command.request_ttl_ms
     return submit_jobs(state, SubmitJobs([*command.groups], key, fingerprint, ttl_ms), effects)
 
 
-def _create_unique(state: State, group: JobGroup, ids: list[int], effects: Effects) -> Steps[None]:
+def _create_unique(
+    state: State, group: JobGroup, ids: list[int], effects: Effects
+) -> Yielding[None]:
     """Create jobs one by one under their unique keys, and append their ids to `ids` (0:
     refused)."""
     assert group.unique_keys is not None
@@ -139,7 +141,7 @@ def _create_one_unique(
         assert job is not None
         extra = extra_of(job)
         extra.unique_key, extra.unique_ttl_ms = key, group.unique_ttl_ms
-        unique_and_idempotency_keys.hold_unique(state, key, job_id)
+        unique_and_idempotency_keys.acquire_unique(state, key, job_id)
     return job_id
 
 
@@ -166,7 +168,7 @@ def _calls_to_stop(state: State, job_ids: list[int]) -> set[int]:
 
 
 @reduces(CancelJobs)
-def cancel_jobs(state: State, command: CancelJobs, effects: Effects) -> Steps[Result]:
+def cancel_jobs(state: State, command: CancelJobs, effects: Effects) -> Yielding[Result]:
     codes, undo_log = list[int](), state.tables.undo_log
     undo_log.current_entry_id = command.undo_id
     for start in range(0, len(command.job_ids), CANCELLATIONS_PER_YIELD):
@@ -174,11 +176,11 @@ def cancel_jobs(state: State, command: CancelJobs, effects: Effects) -> Steps[Re
             yield
         chunk = command.job_ids[start : start + CANCELLATIONS_PER_YIELD]
         codes += yield from _cancel(state, replace(command, job_ids=chunk), effects)
-    return PerJob(codes)
+    return PerJobCodes(codes)
 
 
 @bulk_fast_paths.cancel.with_fallback_in_steps
-def _cancel(state: State, command: CancelJobs, effects: Effects) -> Steps[list[int]]:
+def _cancel(state: State, command: CancelJobs, effects: Effects) -> Yielding[list[int]]:
     """Record jobs in the undo log and cancel them. Return a result code for each job."""
     ids, undo_log = command.job_ids, state.tables.undo_log
     jobs = state.mutable_jobs(ids)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from cluster.machine.jobs.assignment_limit_checks import Demand, demands, key_demands
-from cluster.machine.jobs.edit_pending_jobs import version_of
+from cluster.machine.jobs.assignment_limit_checks import LimitCheck, key_limit_checks, limit_checks
+from cluster.machine.jobs.edit_pending_jobs import job_version
 from cluster.machine.jobs.keys.limit_key_table import subject_costs
 from cluster.machine.jobs.links.priority_inheritance import PENDING
 from cluster.machine.limits.table import MS_NS
@@ -21,10 +21,10 @@ def live_row(state: State, job_id: int) -> Job | None:
 def version(state: State, job_id: int) -> int:
     """Return the version of a job, for a conditional change, or 0 if the job cannot be changed."""
     job = state.tables.jobs.get(job_id)
-    return version_of(state, job) if job is not None and job.state in PENDING else 0
+    return job_version(state, job) if job is not None and job.state in PENDING else 0
 
 
-def waits_for(state: State, job_id: int) -> tuple[int, ...]:
+def blocking_job_ids(state: State, job_id: int) -> tuple[int, ...]:
     """Return the jobs that must complete before this one."""
     return state.tables.dependents.open_dependencies(job_id)
 
@@ -35,10 +35,12 @@ def is_behind_dead_letter(state: State, job_id: int) -> bool:
     return state.tables.dependents.predecessor(job_id) in state.tables.dead
 
 
-def limits_of(state: State, view: JobView) -> list[Demand]:
+def limits_of(state: State, view: JobView) -> list[LimitCheck]:
     """Return all limits that apply to this job."""
     lane = view.spec.queue, view.spec.name
-    return demands(state.tables, lane) + key_demands(state.tables, subject_costs(view.keys))
+    return limit_checks(state.tables, lane) + key_limit_checks(
+        state.tables, subject_costs(view.keys)
+    )
 
 
 def has_concurrency_limit(state: State, view: JobView) -> bool:
@@ -46,13 +48,13 @@ def has_concurrency_limit(state: State, view: JobView) -> bool:
     return any(demand.limit.concurrency for demand in limits_of(state, view))
 
 
-def blocking_limits(state: State, view: JobView, now_ms: int) -> list[Demand]:
+def blocking_limits(state: State, view: JobView, now_ms: int) -> list[LimitCheck]:
     """Return the limits that block this job now."""
     limit_demands = limits_of(state, view)
     return [demand for demand in limit_demands if not demand.headroom(state.tables, now_ms * MS_NS)]
 
 
-def opens_ms(state: State, demand: Demand) -> int:
+def next_start_ms(state: State, demand: LimitCheck) -> int:
     """Return when a rate limit allows the next start, or 0 if a pause or concurrency limit blocks
     it."""
     limit, subject, running, cost = demand
@@ -72,7 +74,7 @@ def earliest_start_ms(state: State, view: JobView, jobs_ahead: int) -> int:
     return start_ms
 
 
-def taken_locks(state: State, job_id: int) -> list[Lock]:
+def blocking_locks(state: State, job_id: int) -> list[Lock]:
     """Return the locks that the job needs and that have too few free places."""
     lock_row, locks = state.tables.lock_queues.get(job_id), state.tables.locks
     wants = lock_row.wants.items() if lock_row is not None else ()

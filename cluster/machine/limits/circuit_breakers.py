@@ -17,23 +17,23 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.access.tenant_task_names import (
-    audited_name,
+    task_name_for_audit,
     tenant_task_name,
     tenant_task_prefix,
 )
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
-from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.tenant_row_quotas import Usage, table_full_message
+from cluster.machine.base.tenant_row_quotas import TenantUsage, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.machine.limits.table import MS_NS, Limit, Name, Rate, Subject, Value
+from cluster.machine.limits.table import MS_NS, Limit, LimitSubject, Name, Rate, Value
 from cluster.schedule_timing_types import Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
     from cluster.machine.tables import Job, Tables
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 BREAKERS_MAX, BREAKERS_SHARE = 100_000, 1_000
 PROBE_MS = 30_000  # the default pause between probes
@@ -53,8 +53,8 @@ class Breaker(Struct, array_like=True, frozen=True, gc=False):
     probe_id: int = 0  # the running probe job
 
     @property
-    def subject(self) -> Subject:
-        return Subject("breaker", self.name, self.value)
+    def subject(self) -> LimitSubject:
+        return LimitSubject("breaker", self.name, self.value)
 
     @property
     def limit(self) -> Limit:
@@ -64,9 +64,9 @@ class Breaker(Struct, array_like=True, frozen=True, gc=False):
         return Limit("breaker", self.name, self.value, 1, rate)
 
 
-def breaker_of(subject: Subject) -> Subject:
+def breaker_of(subject: LimitSubject) -> LimitSubject:
     """Return the subject that identifies the breaker of a task or key value."""
-    return Subject("breaker", subject.name, subject.value)
+    return LimitSubject("breaker", subject.name, subject.value)
 
 
 class SetBreaker(Struct, array_like=True, frozen=True, gc=False, tag=54):
@@ -79,7 +79,7 @@ class SetBreaker(Struct, array_like=True, frozen=True, gc=False, tag=54):
     note: str = ""
 
 
-class Breakers(Rows[Subject, Breaker]):
+class Breakers(KeyedTable[LimitSubject, Breaker]):
     """The table of circuit breakers. `open` indexes the open ones, and `probes` maps each running
     probe job to its breakers."""
 
@@ -88,12 +88,12 @@ class Breakers(Rows[Subject, Breaker]):
 
     def __init__(self) -> None:
         super().__init__()
-        self.open: dict[Subject, Breaker] = {}
-        self.probes: dict[int, list[Subject]] = {}
-        self.usage = Usage()
-        self._by_owner: dict[str, dict[Subject, None]] = {}  # in the order of `_rows`
+        self.open: dict[LimitSubject, Breaker] = {}
+        self.probes: dict[int, list[LimitSubject]] = {}
+        self.usage = TenantUsage()
+        self._by_owner: dict[str, dict[LimitSubject, None]] = {}  # in the order of `_rows`
 
-    def make_room(self, state: State, subject: Subject) -> bool:
+    def make_room(self, state: State, subject: LimitSubject) -> bool:
         """Return whether there is room for a new breaker. If the table is full, evict the owner's
         breaker with the oldest last failure, provided that it is closed."""
         if self.usage.has_room(state, subject.owner, 1, limit=BREAKERS_MAX, share=BREAKERS_SHARE):
@@ -105,7 +105,7 @@ class Breakers(Rows[Subject, Breaker]):
         self.drop(oldest)
         return True
 
-    def find(self, subject: Subject) -> Breaker | None:
+    def find(self, subject: LimitSubject) -> Breaker | None:
         return self._rows.get(subject)
 
     def put(self, row: Breaker) -> None:
@@ -118,7 +118,7 @@ class Breakers(Rows[Subject, Breaker]):
         if row.probe_id:
             self.probes.setdefault(row.probe_id, []).append(row.subject)
 
-    def drop(self, subject: Subject) -> None:
+    def drop(self, subject: LimitSubject) -> None:
         row = self._rows.pop(subject, None)
         if row is None:
             return
@@ -133,11 +133,11 @@ class Breakers(Rows[Subject, Breaker]):
             if not probed_subjects:
                 del self.probes[row.probe_id]
 
-    def start_probe(self, subject: Subject, job_id: int) -> None:
+    def start_probe(self, subject: LimitSubject, job_id: int) -> None:
         """Record that this job is the breaker's probe."""
         self.put(replace(self._rows[subject], probe_id=job_id))
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         for row in [*self.open.values()]:
             self.put(replace(row, opened_ms=shift.correct_past(row.opened_ms)))
 
@@ -152,7 +152,7 @@ class Breakers(Rows[Subject, Breaker]):
         assert all(row.in_a_row or row.opened_ms for row in rows), "an empty breaker is stored"
 
 
-def _breakers_of(tables: Tables, job: Job) -> Iterator[tuple[Subject, Limit | None]]:
+def _breakers_of(tables: Tables, job: Job) -> Iterator[tuple[LimitSubject, Limit | None]]:
     """Yield the breakers that this job may open or close, each with the limit that configures
     it."""
     name, limits = job.spec_row.spec.name, tables.limits
@@ -160,7 +160,7 @@ def _breakers_of(tables: Tables, job: Job) -> Iterator[tuple[Subject, Limit | No
     if limits.knows_tenants and (tenant_task := tenant_task_name(job.spec_row.lane)):
         names.append(tenant_task)
     for subject, limit in (
-        *((Subject("task", each), limits.tasks.get(each)) for each in names),
+        *((LimitSubject("task", each), limits.tasks.get(each)) for each in names),
         *((each, limits.of_key(each)) for each, _ in tables.job_keys.asks(job.id)),
     ):
         rule = limit if limit is not None and limit.breaker else None
@@ -236,7 +236,7 @@ def set_breaker(state: State, command: SetBreaker, effects: Effects) -> Result:
     """Open or close a breaker manually. Opening an open breaker changes nothing. A manually opened
     breaker also closes when a probe succeeds."""
     table, limits = state.tables.breakers, state.tables.limits
-    limit_subject = Subject(command.kind, command.name, command.value)
+    limit_subject = LimitSubject(command.kind, command.name, command.value)
     subject = breaker_of(limit_subject)
     row = table.find(subject) or Breaker(subject.name, subject.value)
     if not command.is_open:
@@ -257,10 +257,10 @@ def set_breaker(state: State, command: SetBreaker, effects: Effects) -> Result:
 
 
 def _audit_view(state: State, command: SetBreaker) -> tuple[str, Any]:
-    subject = Subject(command.kind, command.name, command.value)
+    subject = LimitSubject(command.kind, command.name, command.value)
     row = state.tables.breakers.find(breaker_of(subject))
     details = {"opened_ms": row.opened_ms, "note": row.note} if row is not None else None
-    return f"breaker of {audited_name(state, ' '.join(subject).strip())}", details
+    return f"breaker of {task_name_for_audit(state, ' '.join(subject).strip())}", details
 
 
 def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:

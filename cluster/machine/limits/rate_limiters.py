@@ -20,26 +20,27 @@ from cluster.machine.limits.table import (
     DEBT_MAX_NS,
     LATENESS_MS,
     MS_NS,
-    Kind,
+    LimitSubject,
     Name,
     Ns,
     Rate,
-    Subject,
+    SubjectKind,
     Value,
 )
 from cluster.schedule_timing_types import Ms
 
 if TYPE_CHECKING:
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 CATCH_UP_MAX_NS = 100 * MS_NS  # or one interval; a start that is later than this is not caught up
 
 
 class Owed(Struct, array_like=True, frozen=True, gc=False):
-    """The state of one rate limiter (`Debt`) in a snapshot. Its debt is paid off at `free_ms` plus
-    `rest_ns`. The last start was at `started_ms`, under a rate with this interval and tolerance."""
+    """The state of one rate limiter (`RateLimiterState`) in a snapshot. Its debt is paid off at
+    `free_ms` plus `rest_ns`. The last start was at `started_ms`, under a rate with this interval
+    and tolerance."""
 
-    kind: Kind
+    kind: SubjectKind
     name: Name
     value: Value
     free_ms: Ms
@@ -51,7 +52,7 @@ class Owed(Struct, array_like=True, frozen=True, gc=False):
     recent: tuple[Ms, ...] = ()
 
 
-class Debt(NamedTuple):
+class RateLimiterState(NamedTuple):
     """The state of one rate limiter, whose debt is paid off at `free_ns`. For rates that allow one
     start at a time, the next start may come `early_ns` sooner, and `recent` holds the times of up
     to one period's starts."""
@@ -80,7 +81,9 @@ class Debt(NamedTuple):
             next_ns = max(next_ns, (self.recent[-rate.count] + after_ms) * MS_NS)
         return next_ns
 
-    def with_starts(self, previous: Debt | None, rate: Rate, units: int, now_ns: int) -> Debt:
+    def with_starts(
+        self, previous: RateLimiterState | None, rate: Rate, units: int, now_ns: int
+    ) -> RateLimiterState:
         """Return this limiter state with the `units` new starts added to `recent`. If they came
         late, set `early_ns` so that the next start can make up for the delay."""
         early_ns, recent = 0, (self.started_ms,) * min(units, rate.count)
@@ -115,7 +118,7 @@ class RateLimiters:
     row = Owed
 
     def __init__(self) -> None:
-        self._debts: OrderedDict[Subject, Debt] = OrderedDict()
+        self._debts: OrderedDict[LimitSubject, RateLimiterState] = OrderedDict()
         self.catches_up = False  # whether late starts are caught up, from level 11 on
 
     def __len__(self) -> int:
@@ -130,16 +133,16 @@ class RateLimiters:
     def load(self, rows: Iterable[Any]) -> None:
         for row in rows:
             free_ns = row.free_ms * MS_NS + row.rest_ns
-            self._debts[Subject(row.kind, row.name, row.value)] = Debt(
+            self._debts[LimitSubject(row.kind, row.name, row.value)] = RateLimiterState(
                 free_ns, row.started_ms, row.interval_ns, row.tolerance_ns, row.early_ns, row.recent
             )
 
-    def free_ns(self, subject: Subject, rate: Rate) -> int:
+    def free_ns(self, subject: LimitSubject, rate: Rate) -> int:
         """Return the earliest time of the subject's next start under this rate."""
         debt = self._debts.get(subject)
         return 0 if debt is None else debt.next_ns(rate)
 
-    def record(self, subject: Subject, rate: Rate, units: int, now_ns: int) -> bool:
+    def record(self, subject: LimitSubject, rate: Rate, units: int, now_ns: int) -> bool:
         """Record `units` starts. Returns whether they were late enough that the next start may come
         much sooner than one interval from now."""
         previous = self._debts.get(subject)
@@ -158,27 +161,29 @@ class RateLimiters:
         expected_ns = now_ns + units * rate.interval_ns
         return expected_ns - new_debt.next_ns(rate) > LATENESS_MS * MS_NS
 
-    def _add_debt(self, subject: Subject, rate: Rate, units: int, now_ns: int) -> Debt:
+    def _add_debt(
+        self, subject: LimitSubject, rate: Rate, units: int, now_ns: int
+    ) -> RateLimiterState:
         previous = self._debts.get(subject)
         free_ns = 0 if previous is None else previous.free_ns_under(rate)
         owed_ns = max(free_ns - now_ns, 0) + units * rate.interval_ns
         free_ns = now_ns + min(max(owed_ns, 0), DEBT_MAX_NS)
-        debt = Debt(free_ns, now_ns // MS_NS, rate.interval_ns, rate.tolerance_ns)
+        debt = RateLimiterState(free_ns, now_ns // MS_NS, rate.interval_ns, rate.tolerance_ns)
         self._debts[subject] = debt
         return debt
 
-    def correct(self, subject: Subject, rate: Rate, units: int, now_ns: int) -> None:
+    def correct(self, subject: LimitSubject, rate: Rate, units: int, now_ns: int) -> None:
         """Adjust the debt by `units`, which may be negative, after a job has reported its actual
         cost."""
         self._add_debt(subject, rate, units, now_ns)
         if self._debts[subject].free_ns <= now_ns:
             self.forget(subject)
 
-    def forget(self, subject: Subject) -> None:
+    def forget(self, subject: LimitSubject) -> None:
         """Reset the subject's rate limiter."""
         self._debts.pop(subject, None)
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         """Adjust the debts after the clock was set back. Each debt lasts as long as before, counted
         from the corrected time."""
         for subject, debt in self._debts.items():

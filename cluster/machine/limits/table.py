@@ -18,21 +18,21 @@ from msgspec.structs import replace
 
 from cluster.machine.access.tenant_task_names import (
     TENANT_SEPARATOR,
-    audited_name,
+    task_name_for_audit,
     task_owner,
     tenant_task_prefix,
 )
 from cluster.machine.base.dict_with_sorted_index import PaginatedDict
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_11, LEVEL_12
-from cluster.machine.base.reducer_registry import Rows, reduces
+from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
-from cluster.machine.base.tenant_row_quotas import Usage, prefix_owner, table_full_message
+from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.schedule_timing_types import COUNT_MAX, Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
-    from cluster.machine.jobs.keys.limit_key_table import Places
+    from cluster.machine.jobs.keys.limit_key_table import KeyUsages
     from cluster.machine.state import State
 
 LIMITS_MAX, LIMITS_SHARE = 100_000, 1_000
@@ -47,17 +47,17 @@ SHOWN_IF_SET = (
 )  # fmt: skip
 
 # No stored limit has the kind "breaker": see `circuit_breakers`.
-Kind = Literal["queue", "task", "key", "tenant", "breaker"]
+SubjectKind = Literal["queue", "task", "key", "tenant", "breaker"]
 Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARACTERS_MAX)]
 Value = Annotated[str, Meta(max_length=NAME_CHARACTERS_MAX)]
 Ns = Annotated[int, Meta(ge=0, le=DEBT_MAX_NS)]
 
 
-class Subject(NamedTuple):
+class LimitSubject(NamedTuple):
     """The target of a limit: a queue, a task, a tenant, or one `value` of the key `name`. For a
     key, an empty `value` means every value that has no limit of its own."""
 
-    kind: Kind
+    kind: SubjectKind
     name: str
     value: str = ""
 
@@ -132,7 +132,7 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
     queue, `fair_by` is the key whose values share the queue fairly. For such a value, `weight` is
     its share (0: the default)."""
 
-    kind: Kind
+    kind: SubjectKind
     name: Name
     value: Value = ""
     concurrency: Count = 0
@@ -148,8 +148,8 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
     sticky_by: Value = ""  # for a queue: jobs with equal values of this key use the same worker
 
     @property
-    def subject(self) -> Subject:
-        return Subject(self.kind, self.name, self.value)
+    def subject(self) -> LimitSubject:
+        return LimitSubject(self.kind, self.name, self.value)
 
     @property
     def is_default(self) -> bool:
@@ -205,7 +205,7 @@ class Limit(Struct, array_like=True, frozen=True, gc=False):
 class SetLimit(Struct, array_like=True, frozen=True, gc=False, tag=50):
     """Change the options of a limit. None leaves an option unchanged, and 0 removes it."""
 
-    kind: Kind
+    kind: SubjectKind
     name: Name
     value: Value = ""
     concurrency: Count | None = None
@@ -221,7 +221,7 @@ class SetLimit(Struct, array_like=True, frozen=True, gc=False, tag=50):
     sticky_by: Value | None = None
 
 
-class Limits(Rows[Subject, Limit]):
+class Limits(KeyedTable[LimitSubject, Limit]):
     """The table of limits, with indexes by queue, task, tenant and key for the assignment path."""
 
     section = "limits"
@@ -230,7 +230,7 @@ class Limits(Rows[Subject, Limit]):
 
     def __init__(self) -> None:
         super().__init__()
-        self._rows = self.by_subject = PaginatedDict[Subject, Limit]()
+        self._rows = self.by_subject = PaginatedDict[LimitSubject, Limit]()
         self.queues = PaginatedDict[str, Limit]()
         self.tasks = PaginatedDict[str, Limit]()
         self.tenants: dict[str, Limit] = {}
@@ -240,17 +240,17 @@ class Limits(Rows[Subject, Limit]):
         self._for_all_values: dict[str, Limit] = {}  # each key's limit for all values
         # Whether a value's own limit inherits from the limit for all values (from LEVEL_7 on).
         self.inherits_options = False
-        self._merged: dict[Subject, Limit] = {}  # cache for `of_key`
+        self._merged: dict[LimitSubject, Limit] = {}  # cache for `of_key`
         # Each key's concurrency limit per value, or 0 if some value has a limit of its own.
         self.key_concurrency: dict[str, int] = {}
         self.breakers = 0  # the number of limits with a circuit breaker
         self.keys_with_rate_or_pause = 0  # the number of key limits with a rate or a pause
-        self.usage = Usage()
+        self.usage = TenantUsage()
 
-    def find(self, subject: Subject) -> Limit:
+    def find(self, subject: LimitSubject) -> Limit:
         return self._rows.get(subject) or Limit(*subject)
 
-    def of_key(self, subject: Subject) -> Limit | None:
+    def of_key(self, subject: LimitSubject) -> Limit | None:
         """Return the limit for one value of a key: its own, or else the one for all values."""
         if subject.name not in self.keys:
             return None
@@ -262,7 +262,7 @@ class Limits(Rows[Subject, Limit]):
             merged = self._merged[subject] = value_limit.filled_in(fallback)
         return merged
 
-    def allows_one_more(self, usages: Places, *, count_uncommitted: bool = False) -> bool:
+    def allows_one_more(self, usages: KeyUsages, *, count_uncommitted: bool = False) -> bool:
         """Return whether the concurrency limits of these key values allow one more job. Valid only
         if no key limit has a rate or a pause. `count_uncommitted` also counts assignments that are
         not yet committed."""
@@ -346,7 +346,7 @@ class Limits(Rows[Subject, Limit]):
 @reduces(SetLimit)
 def set_limit(state: State, command: SetLimit, effects: Effects) -> Result:
     table = state.tables.limits
-    old = table.find(Subject(command.kind, command.name, command.value))
+    old = table.find(LimitSubject(command.kind, command.name, command.value))
     # A tenant cannot keep an admin from setting its quotas by filling the table itself.
     is_quota = command.kind == "tenant" and state.level >= LEVEL_12
     if (
@@ -383,14 +383,14 @@ def set_limit(state: State, command: SetLimit, effects: Effects) -> Result:
 
 
 def _audit_view(state: State, command: SetLimit) -> tuple[str, Any]:
-    subject = Subject(command.kind, command.name, command.value)
+    subject = LimitSubject(command.kind, command.name, command.value)
     row = state.tables.limits.find(subject)
     details = {"concurrency": row.concurrency, "rate": to_builtins(row.rate)}
     if row.breaker:
         details["breaker"] = row.breaker
     if state.level >= LEVEL_11:
         details |= {name: value for name in SHOWN_IF_SET if (value := getattr(row, name))}
-    name = audited_name(state, " ".join(subject).strip())
+    name = task_name_for_audit(state, " ".join(subject).strip())
     return f"limit of {name}", None if row.is_default else details
 
 

@@ -18,7 +18,7 @@ from cluster.machine.durable.step_journal import (
     RECEIVED,
     Function,
     GiveBack,
-    MailboxMove,
+    MailboxOperation,
     Publish,
     Reply,
     Wait,
@@ -26,7 +26,10 @@ from cluster.machine.durable.step_journal import (
 from cluster.machine.durable.wakeups import end_wait
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.ending.failed_attempts import cancellation_reason
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request, remember_request
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
+    find_prior_result,
+    remember_request,
+)
 from cluster.machine.jobs.links.commands import SubmitLinked
 from cluster.machine.jobs.links.dependencies_and_callbacks import submit_linked
 from cluster.machine.mailboxes import table as limits
@@ -111,7 +114,7 @@ def take_message(state: State, job_id: int, topics: Container[str]) -> Message |
     return message
 
 
-def apply_move(state: State, job: Job, move: MailboxMove, effects: Effects) -> Rejected | int:
+def apply_move(state: State, job: Job, move: MailboxOperation, effects: Effects) -> Rejected | int:
     """Apply a mailbox move and return 0, or the rejection. These moves are idempotent."""
     if state.level < LEVEL_12:
         return Rejected.UNDECODABLE
@@ -202,7 +205,7 @@ def _is_awaited(state: State, message: Message) -> bool:
 def send_message(state: State, command: SendMessage, effects: Effects) -> Result:
     """Store and deliver a message. A rejected command changes nothing and creates no job."""
     request = SubmitJobs([], command.request_key, command.fingerprint, command.request_ttl_ms)
-    if command.request_key and (earlier_result := find_request(state, request)) is not None:
+    if command.request_key and (earlier_result := find_prior_result(state, request)) is not None:
         return earlier_result
     job_id = recipient(state, command.groups[0]) if command.groups else command.job_id
     is_new = bool(command.groups) and not job_id

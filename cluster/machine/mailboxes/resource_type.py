@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
-from cluster.machine.durable.step_journal import EventName, Text
+from cluster.machine.durable.step_journal import EventName, StepValueBytes
 from cluster.machine.jobs.description_and_metadata import NoteText
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.jobs.links.commands import LinkedGroup
@@ -33,7 +33,7 @@ class SendMessage(Struct, array_like=True, frozen=True, gc=False, tag=240):
     job_id: Id
     queue: str
     topic: EventName
-    payload: Text
+    payload: StepValueBytes
     expects_reply: bool = False
     request_key: str = ""
     fingerprint: Id = 0

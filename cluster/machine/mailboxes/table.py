@@ -11,12 +11,12 @@ from msgspec.structs import replace
 from sortedcontainers import SortedList
 
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
-from cluster.machine.base.tenant_row_quotas import Usage
+from cluster.machine.base.tenant_row_quotas import TenantUsage
 from cluster.machine.durable.step_journal import COMPLETED, Record
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.notify_dependents_of_job_end import (
     IMMEDIATE_WATCHER_KINDS,
-    Watcher,
+    JobWatcher,
     WatcherIndex,
     on_end,
 )
@@ -24,7 +24,7 @@ from cluster.machine.jobs.links.notify_dependents_of_job_end import (
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects, Finished
     from cluster.machine.state import State
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 
 TOPIC_PREFIX = "\x1e"  # marks a topic in `Wait.events`; never part of an event name
@@ -116,7 +116,7 @@ class Mailboxes:
 
     def __init__(self, watched: WatcherIndex) -> None:
         self.by_job: dict[int, Mailbox] = {}
-        self.live_bytes, self.ended_bytes = Usage(), Usage()
+        self.live_bytes, self.ended_bytes = TenantUsage(), TenantUsage()
         # The retired mailboxes of each tenant, in eviction order.
         self._ended: dict[str, SortedList] = {}
         self._watched = watched
@@ -143,7 +143,7 @@ class Mailboxes:
             self._ended.setdefault(mailbox.tenant, SortedList()).add(_eviction_key(mailbox))
         else:
             self.live_bytes.add(mailbox.tenant, mailbox.size)
-            self._watched.add(mailbox.job_id, Watcher(WATCHER, mailbox.job_id))
+            self._watched.add(mailbox.job_id, JobWatcher(WATCHER, mailbox.job_id))
 
     def drop(self, mailbox: Mailbox) -> None:
         del self.by_job[mailbox.job_id]
@@ -154,7 +154,7 @@ class Mailboxes:
                 del self._ended[mailbox.tenant]
         else:
             self.live_bytes.add(mailbox.tenant, -mailbox.size)
-            self._watched.drop(mailbox.job_id, Watcher(WATCHER, mailbox.job_id))
+            self._watched.drop(mailbox.job_id, JobWatcher(WATCHER, mailbox.job_id))
 
     def set_expiry(self, mailbox: Mailbox, expires_ms: int) -> None:
         """Set when a mailbox is deleted. 0 makes it the mailbox of a live job again."""
@@ -216,7 +216,7 @@ class Mailboxes:
                 self.grow(mailbox, new.size - old.size)
         mailbox.unread = dict(sorted(mailbox.unread.items()))
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         for mailbox in [*self.by_job.values()]:
             for messages in (mailbox.unread, mailbox.received):
                 messages.update({key: _set_back(each, shift) for key, each in messages.items()})
@@ -229,7 +229,7 @@ class Mailboxes:
                 )
 
     def check(self) -> None:
-        live, ended = Usage(), Usage()
+        live, ended = TenantUsage(), TenantUsage()
         for job_id, mailbox in self.by_job.items():
             parts = [mailbox.unread, mailbox.received, mailbox.published]
             size = ROW_BYTES + sum([each.size for part in parts for each in part.values()])  # type: ignore[attr-defined]
@@ -251,7 +251,7 @@ def _weight(mailboxes: Sequence[Mailbox]) -> int:
     return sum([mailbox.size for mailbox in mailboxes])
 
 
-def _set_back(message: Message, shift: Shift) -> Message:
+def _set_back(message: Message, shift: ClockCorrection) -> Message:
     return replace(
         message,
         sent_ms=shift.correct_past(message.sent_ms),
@@ -267,15 +267,15 @@ IMMEDIATE_WATCHER_KINDS.add(WATCHER)
 
 
 @on_end(WATCHER)
-def job_ended(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> None:
+def job_ended(state: State, watcher: JobWatcher, finished: Finished, effects: Effects) -> None:
     """Retire the mailbox of a job that has ended. A dead letter keeps its mailbox for a retry."""
     if finished.job.state != lifecycle.FAILED:
         table = state.tables.mailboxes
         table.release_unclaimed(table.by_job[watcher.id], finished.job.attempt)
-        retire(state, watcher.id)
+        start_retention(state, watcher.id)
 
 
-def retire(state: State, job_id: int) -> None:
+def start_retention(state: State, job_id: int) -> None:
     """Start the retention period of a mailbox whose job has ended and is not a dead letter."""
     table = state.tables.mailboxes
     mailbox = table.by_job.get(job_id)

@@ -10,7 +10,7 @@ from cluster.machine.base.column_validation import is_increasing
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.shared_value_types import JobChanges, JobSpec, Overlap
 from cluster.machine.workflows.commands import StepPlan, SubmitWorkflow
-from cluster.schedule_timing_types import Count, Id, Missed, Ms, Plan
+from cluster.schedule_timing_types import Count, Id, MissedRange, Ms, TimingPlan
 from quorate.wire.parsing.size_limits import STEPS_MAX
 
 BACKFILL_NOMINALS_MAX = 10_000
@@ -32,7 +32,7 @@ class PutSchedule(Struct, array_like=True, frozen=True, gc=False, tag=9):
     replace: bool = False
     queue_timeout_ms: Ms = 0
     total_timeout_ms: Ms = 0
-    plan: Plan | None = None
+    plan: TimingPlan | None = None
     overlap: Overlap = "allow_all"
     max_executions: Count = 0  # 0: no limit
     next_nominal_ms: Ms = 0  # 0: equal to the fire time
@@ -116,7 +116,7 @@ class ResumeSchedule(Struct, array_like=True, frozen=True, gc=False, tag=11):
     schedule_id: str
     next_fire_ms: Ms
     next_nominal_ms: Ms = 0
-    missed: list[Missed] = []
+    missed: list[MissedRange] = []
     expected_version: Count = 0  # 0: any
 
 
@@ -138,7 +138,7 @@ class FireSchedule(Struct, array_like=True, frozen=True, gc=False, tag=12):
     next_nominal_ms: Ms = 0
     launches: list[Ms] | None = None
     late: list[Ms] = []
-    missed: list[Missed] = []
+    missed: list[MissedRange] = []
     version: Count = 0  # of the definition that was evaluated; 0: any
     ended: str = ""
 
@@ -234,7 +234,7 @@ class ReplanSchedule(Struct, array_like=True, frozen=True, gc=False, tag=23):
     next_fire_ms: Ms
     next_nominal_ms: Ms
     reason: str
-    missed: list[Missed] = []
+    missed: list[MissedRange] = []
 
 
 class SetReleases(Struct, array_like=True, frozen=True, gc=False, tag=24):

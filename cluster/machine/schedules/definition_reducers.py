@@ -7,7 +7,14 @@ from __future__ import annotations
 
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.command_results import DONE, Fired, Rejected, Result, Scheduled, Versioned
+from cluster.machine.command_results import (
+    DONE,
+    Rejected,
+    Result,
+    ScheduleFired,
+    ScheduleSaved,
+    ScheduleVersioned,
+)
 from cluster.machine.commands import (
     DeleteSchedule,
     PauseSchedule,
@@ -33,8 +40,8 @@ from cluster.machine.schedules.launching import (
     end_schedule,
     forget_used_starts,
     is_used_up,
-    plan_next,
-    plan_of,
+    legacy_plan,
+    set_next_occurrence,
 )
 from cluster.machine.schedules.overlap import offer_manual
 from cluster.machine.schedules.recent_history import record_event, record_missed
@@ -74,7 +81,7 @@ def put_schedule(state: State, command: PutSchedule, effects: Effects) -> Result
         _skip_due_occurrence(state, row, old, effects)
         _inherit(state, row, old)
     schedules[schedule_id] = row
-    links.store(state, command, schedule_id)
+    links.store_links(state, command, schedule_id)
     omissions = command.omissions if isinstance(command, PutOpenSchedule) else None
     state.tables[ScheduleOmissionTable].store(schedule_id, omissions)
     pipeline = command if isinstance(command, PutPipelineSchedule) else None
@@ -92,8 +99,8 @@ def put_schedule(state: State, command: PutSchedule, effects: Effects) -> Result
             None  # The next occurrence was computed with a wrong clock.
         )
     if state.level < LEVEL_5:
-        return Scheduled(schedule_id)
-    return Versioned(schedule_id, row.version)
+        return ScheduleSaved(schedule_id)
+    return ScheduleVersioned(schedule_id, row.version)
 
 
 def _put_refusal(state: State, command: PutSchedule, old: ScheduleRow | None) -> Rejected | None:
@@ -149,7 +156,7 @@ def _new_row(state: State, command: PutSchedule, schedule_id: str) -> ScheduleRo
         state.now_ms,
         command.queue_timeout_ms,
         command.total_timeout_ms,
-        plan=command.plan or plan_of(command.cron, command.every_ms, command.next_fire_ms),
+        plan=command.plan or legacy_plan(command.cron, command.every_ms, command.next_fire_ms),
         overlap=command.overlap,
         max_executions=command.max_executions,
         changed_ms=state.now_ms,
@@ -205,7 +212,7 @@ def _plan_first(
     if is_used_up(row):
         end_schedule(state, row, MAX_EXECUTIONS, effects)
     elif not row.paused:
-        plan_next(state, row, fire_ms, nominal_ms)
+        set_next_occurrence(state, row, fire_ms, nominal_ms)
         row.ended = "" if fire_ms else EXHAUSTED
     state.schedules_freed[row.id] = None
 
@@ -293,7 +300,7 @@ def trigger_schedule(state: State, command: TriggerSchedule, effects: Effects) -
         row.starts = {**(row.starts or {}), state.now_ms: min(command.start_ms, state.now_ms)}
     run_id = offer_manual(state, row, command.changes, command.overlap, effects)
     forget_used_starts(row)
-    return Fired(run_id)
+    return ScheduleFired(run_id)
 
 
 @reduces(DeleteSchedule)

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from cluster.machine.base.column_validation import is_increasing
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.command_results import DONE, Fired, Rejected, Result
+from cluster.machine.command_results import DONE, Rejected, Result, ScheduleFired
 from cluster.machine.commands import FireSchedule, ReplanSchedule, SetReleases
 from cluster.machine.effects import Effects
 from cluster.machine.schedules.commands import FireDatedSchedule
@@ -19,12 +19,12 @@ from cluster.machine.schedules.launching import (
     clear_next_occurrence,
     end_schedule,
     forget_used_starts,
-    plan_next,
+    set_next_occurrence,
 )
 from cluster.machine.schedules.overlap import (
     NON_QUEUEING_POLICIES,
-    add_late,
     offer_planned,
+    queue_catchup,
     release,
 )
 from cluster.machine.schedules.recent_history import record_event, record_missed
@@ -71,10 +71,10 @@ def fire_schedule(state: State, command: FireSchedule, effects: Effects) -> Resu
         effects.schedule_lags_ms.append(state.now_ms - command.expected_fire_ms)
     if row.ended != MAX_EXECUTIONS:
         if command.next_fire_ms:
-            plan_next(state, row, command.next_fire_ms, command.next_nominal_ms)
+            set_next_occurrence(state, row, command.next_fire_ms, command.next_nominal_ms)
         else:
             end_schedule(state, row, command.ended or EXHAUSTED, effects)
-    return Fired(first_id)
+    return ScheduleFired(first_id)
 
 
 def _not_run_yet(
@@ -135,14 +135,14 @@ def _offer_occurrences(
     go first, so that late ones do not displace them.
     """
     if late and row.overlap not in NON_QUEUEING_POLICIES:
-        add_late(state, row, late, effects)
+        queue_catchup(state, row, late, effects)
         release(state, row, effects)
     first_id = 0
     for nominal_ms in launches:
         job_id = offer_planned(state, row, nominal_ms, effects)
         first_id = first_id or job_id
     if late and row.overlap in NON_QUEUEING_POLICIES:
-        add_late(state, row, late, effects)
+        queue_catchup(state, row, late, effects)
     if row.waiting is not None:
         state.schedules_freed[row.id] = None
     return first_id
@@ -172,7 +172,7 @@ def replan_schedule(state: State, command: ReplanSchedule, effects: Effects) -> 
     )  # fmt: skip
     if command.next_fire_ms:
         row.ended = ""
-        plan_next(state, row, command.next_fire_ms, command.next_nominal_ms)
+        set_next_occurrence(state, row, command.next_fire_ms, command.next_nominal_ms)
     elif not row.ended:
         end_schedule(state, row, EXHAUSTED, effects)
     return DONE

@@ -13,7 +13,7 @@ from cluster.machine.schedules.overlap import (
     next_backfill_position,
 )
 from cluster.machine.schedules.recent_history import EVENTS_MAX, OUTCOMES_MAX, outcomes
-from cluster.machine.schedules.run_outcome_tracking import nominal_of
+from cluster.machine.schedules.run_outcome_tracking import run_nominal_ms
 from cluster.machine.schedules.start_and_stop_backfills import KEPT_MAX, OPEN_MAX
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, ScheduleRow, Waiting
@@ -139,7 +139,7 @@ def _check_backfill(state: State, row: ScheduleRow, backfill: Backfill) -> None:
             assert len(runs.active) <= runs.max_parallel, f"{name}: too many runs"
             is_done = is_done and (runs.is_stopped or not runs.active)
     assert is_done == (backfill.finished_ms > 0), f"{name}: wrong finished_ms"
-    active = {nominal_of(state, each) for each in state.tables.runs.get(row.id, ())}
+    active = {run_nominal_ms(state, each) for each in state.tables.runs.get(row.id, ())}
     assert next_backfill_position(state, row, backfill, active) is None, (
         f"{name}: an occurrence waits although it could start"
     )

@@ -6,7 +6,11 @@ from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.commands import JobChanges
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.create_cancel_expire import attach_time_limits, create_run, extra_of
+from cluster.machine.jobs.create_cancel_expire import (
+    attach_time_limits,
+    create_schedule_run,
+    extra_of,
+)
 from cluster.machine.schedules.recent_history import record_event
 from cluster.machine.schedules.runs_by_occurrence import RunRecord
 from cluster.machine.schedules.side_tables import attach_links
@@ -18,7 +22,7 @@ from cluster.machine.workflows.advancing import advance
 from cluster.machine.workflows.commands import SubmitWorkflow
 from cluster.machine.workflows.submit_pause_cancel_retry import add_workflow
 from cluster.machine.workflows.table import Workflow
-from cluster.schedule_timing_types import Plan, Trigger
+from cluster.schedule_timing_types import TimingPlan, Trigger
 from quorate.wire.schedule_logical_time import LogicalTime
 
 MAX_EXECUTIONS = "max_executions"
@@ -97,7 +101,7 @@ def _create_job(
     if changes is not UNCHANGED:
         spec = changed_spec(spec, changes)
         payload = changes.payload if changes.payload is not None else payload
-    job = create_run(state, spec, payload, row.id, logical.nominal_ms, effects)
+    job = create_schedule_run(state, spec, payload, row.id, logical.nominal_ms, effects)
     job_id = job.id
     if logical.start_ms:  # The commands of older feature levels have no data intervals.
         extra_of(job).logical = logical
@@ -138,7 +142,7 @@ def is_used_up(row: ScheduleRow) -> bool:
     return 0 < row.max_executions <= row.executions
 
 
-def plan_next(state: State, row: ScheduleRow, fire_ms: int, nominal_ms: int) -> None:
+def set_next_occurrence(state: State, row: ScheduleRow, fire_ms: int, nominal_ms: int) -> None:
     """Set the timer for the next occurrence. With `fire_ms` 0, there is no next occurrence."""
     clear_next_occurrence(state, row)
     row.next_fire_ms = fire_ms
@@ -179,9 +183,9 @@ def drop_planned(state: State, row: ScheduleRow, reason: str, effects: Effects) 
             del queue[:]
 
 
-def plan_of(cron: str, every_ms: int, next_fire_ms: int) -> Plan:
+def legacy_plan(cron: str, every_ms: int, next_fire_ms: int) -> TimingPlan:
     """Build the plan of a schedule that the first release stored. Its intervals are measured from
     one fire time to the next."""
     if cron or not every_ms:
-        return Plan((Trigger(cron=cron),))
-    return Plan((Trigger(every_ms=every_ms, anchor_ms=next_fire_ms % every_ms),))
+        return TimingPlan((Trigger(cron=cron),))
+    return TimingPlan((Trigger(every_ms=every_ms, anchor_ms=next_fire_ms % every_ms),))

@@ -24,15 +24,15 @@ from cluster.machine.durable.cleanup_on_cancel import begin_clean_up, has_clean_
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one, extra_of
-from cluster.machine.jobs.ending.cancel_while_running import end_run
+from cluster.machine.jobs.ending.cancel_while_running import release_schedule_run
 from cluster.machine.jobs.ending.failed_attempts import cancellation_reason
 from cluster.machine.schedules.launching import MAX_EXECUTIONS, UNCHANGED, drop_planned, launch
 from cluster.machine.schedules.recent_history import record_event
 from cluster.machine.schedules.run_outcome_tracking import (
     created_ms_of,
-    nominal_of,
+    on_run_ended,
     overlapping_runs,
-    run_ended,
+    run_nominal_ms,
 )
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, ManualRun, ScheduleRow, Waiting, new_waiting
@@ -197,7 +197,7 @@ def _terminate(state: State, job_id: int, effects: Effects) -> bool:
     if job is not None:
         cancel_one(state, job, REPLACED_TEXT, effects)
     if job_id in state.tables.stopping.by_job:
-        end_run(state, job_id)
+        release_schedule_run(state, job_id)
     return job is not None
 
 
@@ -221,7 +221,9 @@ def _ask_to_stop(state: State, job_id: int, effects: Effects) -> bool:
     return True
 
 
-def stop_overdue(state: State, due_ms: int, job_ids: Sequence[int], effects: Effects) -> None:
+def cancel_overdue_runs(
+    state: State, due_ms: int, job_ids: Sequence[int], effects: Effects
+) -> None:
     """Cancel the runs that were asked to stop and whose grace period has ended. This is a timer
     handler."""
     for job_id in job_ids:
@@ -235,7 +237,7 @@ def stop_overdue(state: State, due_ms: int, job_ids: Sequence[int], effects: Eff
 # -- offering ------------------------------------------------------------------------------------
 
 
-def waiting_of(row: ScheduleRow) -> Waiting:
+def ensure_waiting(row: ScheduleRow) -> Waiting:
     if row.waiting is None:
         row.waiting = new_waiting()
     return row.waiting
@@ -248,7 +250,7 @@ def offer_planned(state: State, row: ScheduleRow, nominal_ms: int, effects: Effe
         return 0
     if row.overlap == "allow_all" or not overlapping_runs(state, row):
         return launch(state, row, nominal_ms, effects, "launched")
-    queue = waiting_of(row).buffer
+    queue = ensure_waiting(row).buffer
     return POLICIES[row.overlap](state, Offer(row, "launched", nominal_ms, queue), effects)
 
 
@@ -257,14 +259,14 @@ def offer_manual(
 ) -> int:
     if overlap == "allow_all" or not overlapping_runs(state, row):
         return launch(state, row, state.now_ms, effects, "triggered", changes)
-    queue = waiting_of(row).manual
+    queue = ensure_waiting(row).manual
     offer = Offer(row, "triggered", state.now_ms, queue, changes)
     return POLICIES[overlap](state, offer, effects)
 
 
-def add_late(state: State, row: ScheduleRow, late: Sequence[int], effects: Effects) -> None:
+def queue_catchup(state: State, row: ScheduleRow, late: Sequence[int], effects: Effects) -> None:
     """Queue late occurrences for catch-up, oldest first. Beyond LATE_MAX the oldest are dropped."""
-    queue = waiting_of(row).late
+    queue = ensure_waiting(row).late
     queue.extend(late)
     record_event(
         state, row, effects, "catchup", nominal_ms=late[0], last_ms=late[-1], count=len(late)
@@ -283,7 +285,7 @@ def add_late(state: State, row: ScheduleRow, late: Sequence[int], effects: Effec
 # -- when there is room --------------------------------------------------------------------------
 
 
-def settle(state: State, effects: Effects) -> None:
+def settle_ended_runs(state: State, effects: Effects) -> None:
     """Record the runs that ended in this command, then start the occurrences that waited."""
     while state.runs_ended or state.schedules_freed:
         _record_ends(state)
@@ -299,7 +301,7 @@ def _record_ends(state: State) -> None:
     for job in ended:
         extra = job.extra
         assert extra is not None
-        run_ended(state, extra.schedule_id, job.id, job.state, extra.nominal_ms)
+        on_run_ended(state, extra.schedule_id, job.id, job.state, extra.nominal_ms)
 
 
 def release(state: State, row: ScheduleRow, effects: Effects) -> None:
@@ -350,10 +352,12 @@ def _start_backfill_runs(
     queue = backfill.buffer if backfill.per_minute else backfill.waiting
     if queue and backfill_has_room(state, row, backfill):
         runs = state.tables.runs.get(row.id, ()) if backfill.max_parallel else ()
-        active = {nominal_of(state, each) for each in runs}
+        active = {run_nominal_ms(state, each) for each in runs}
         # A deleted schedule with this id may have left runs. They do not run the current
         # definition, so the backfill waits for them and then runs their dates too.
-        blocked = {nominal_of(state, r) for r in runs if created_ms_of(state, r) < row.created_ms}
+        blocked = {
+            run_nominal_ms(state, r) for r in runs if created_ms_of(state, r) < row.created_ms
+        }
         while (position := next_backfill_position(state, row, backfill, blocked)) is not None:
             offer = Offer(row, "backfilled", queue.pop(position), queue, backfill=backfill)
             if reason := _skip_reason(state, offer, active):
@@ -394,7 +398,7 @@ def _skip_reason(state: State, offer: Offer, active: Container[int]) -> str:
 # -- backfills with a rate -----------------------------------------------------------------------
 
 
-def tick(state: State, row: ScheduleRow, backfill: Backfill, effects: Effects) -> None:
+def advance_backfill(state: State, row: ScheduleRow, backfill: Backfill, effects: Effects) -> None:
     """Pass the next occurrence of a rate-limited backfill to the overlap policy, and set the timer
     for the following one. The interval is measured from now, so that a stalled cluster causes no
     burst."""
@@ -416,7 +420,9 @@ def tick(state: State, row: ScheduleRow, backfill: Backfill, effects: Effects) -
     finish_if_done(state, row, backfill, effects)
 
 
-def backfills_due(state: State, due_ms: int, schedule_ids: Sequence[str], effects: Effects) -> None:
+def advance_due_backfills(
+    state: State, due_ms: int, schedule_ids: Sequence[str], effects: Effects
+) -> None:
     """Advance each rate-limited backfill that is due by one occurrence. A schedule with two due
     backfills is listed twice. This is a timer handler."""
     for schedule_id in dict.fromkeys(schedule_ids):
@@ -425,7 +431,7 @@ def backfills_due(state: State, due_ms: int, schedule_ids: Sequence[str], effect
             continue
         for backfill in list(row.waiting.backfills.values()):
             if backfill.next_ms == due_ms:
-                tick(state, row, backfill, effects)
+                advance_backfill(state, row, backfill, effects)
 
 
 def finish_if_done(state: State, row: ScheduleRow, backfill: Backfill, effects: Effects) -> None:

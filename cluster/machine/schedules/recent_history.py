@@ -16,8 +16,8 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import ScheduleEvent
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow, nominal_times
-from cluster.machine.time.correct_one_timestamp import Shift
-from cluster.schedule_timing_types import Missed
+from cluster.machine.time.correct_one_timestamp import ClockCorrection
+from cluster.schedule_timing_types import MissedRange
 
 EVENTS_MAX = 20
 OUTCOMES_MAX = 20
@@ -91,7 +91,7 @@ def _can_merge(last: ScheduleEvent, event: ScheduleEvent) -> bool:
 
 
 def record_missed(
-    state: State, row: ScheduleRow, missed: Sequence[Missed], effects: Effects
+    state: State, row: ScheduleRow, missed: Sequence[MissedRange], effects: Effects
 ) -> None:
     """Record occurrences that the leader decided not to launch."""
     for each in missed:
@@ -102,7 +102,7 @@ def record_missed(
         )  # fmt: skip
 
 
-def note_outcome(
+def record_outcome(
     row: ScheduleRow,
     run_id: int,
     outcome: int,
@@ -128,7 +128,7 @@ def note_outcome(
         del recent[first : first + _FIELDS]
 
 
-def shift_outcomes(recent: array[int], shift: Shift) -> None:
+def shift_outcomes(recent: array[int], shift: ClockCorrection) -> None:
     """Adjust the end times after the cluster's time was set back."""
     for index in range(_FIELDS - 1, len(recent), _FIELDS):
         recent[index] = shift.correct_past(recent[index])

@@ -11,7 +11,7 @@ from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd, encode_outcome
 from cluster.machine.jobs.links.dependencies_and_callbacks import start_callback
-from cluster.machine.schedules.recent_history import note_outcome
+from cluster.machine.schedules.recent_history import record_outcome
 from cluster.machine.schedules.runs_by_occurrence import ScheduleRuns
 from cluster.machine.state import State
 from cluster.machine.tables import BackfillRuns, ScheduleRow
@@ -38,7 +38,7 @@ def _backfill_runs(row: ScheduleRow) -> list[BackfillRuns]:
     return [each.runs for each in backfills if each.runs is not None]
 
 
-def nominal_of(state: State, run_id: int) -> int:
+def run_nominal_ms(state: State, run_id: int) -> int:
     """Return the nominal time of an active run."""
     tables = state.tables
     workflow = tables.workflows.by_id.get(run_id)
@@ -61,14 +61,16 @@ def created_ms_of(state: State, run_id: int) -> int:
     return (stopping.letter.job if stopping is not None else tables.jobs[run_id]).created_ms
 
 
-def run_ended(state: State, schedule_id: str, run_id: int, outcome: int, nominal_ms: int) -> None:
+def on_run_ended(
+    state: State, schedule_id: str, run_id: int, outcome: int, nominal_ms: int
+) -> None:
     """Record that a run has ended in the job state `outcome`."""
     state.tables.drop_run(schedule_id, run_id)
     row = state.tables.schedules.get(schedule_id)
     if row is None:
         return
     keeps_success = state.level >= LEVEL_9
-    note_outcome(row, run_id, outcome, nominal_ms, state.now_ms, keeps_success=keeps_success)
+    record_outcome(row, run_id, outcome, nominal_ms, state.now_ms, keeps_success=keeps_success)
     if schedule_id in state.tables.run_index.by_id:
         _update_run_index(state, schedule_id, run_id, outcome, nominal_ms)
     if row.waiting is not None:
@@ -93,10 +95,12 @@ def _update_run_index(
         record.ended_ms = 0 if outcome == lifecycle.RUNNING else state.now_ms
 
 
-def workflow_ended(state: State, workflow: Workflow, effects: Effects) -> None:
+def on_workflow_ended(state: State, workflow: Workflow, effects: Effects) -> None:
     """Record the end of a scheduled workflow, and start the schedule's follow-up job."""
     assert workflow.logical is not None
-    run_ended(state, workflow.schedule_id, workflow.id, workflow.state, workflow.logical.nominal_ms)
+    on_run_ended(
+        state, workflow.schedule_id, workflow.id, workflow.state, workflow.logical.nominal_ms
+    )
     links = state.tables.schedule_links.find(workflow.schedule_id)
     callback = links.on_success if workflow.state == lifecycle.COMPLETED else links.on_failure
     if callback is not None:
@@ -105,7 +109,7 @@ def workflow_ended(state: State, workflow: Workflow, effects: Effects) -> None:
         start_callback(state, callback, encode_outcome(end), effects, workflow.logical)
 
 
-def workflow_reopened(state: State, workflow: Workflow) -> None:
+def on_workflow_reopened(state: State, workflow: Workflow) -> None:
     """Count a retried workflow as an active run of its schedule again."""
     assert workflow.logical is not None
     state.tables.add_run(workflow.schedule_id, workflow.id)

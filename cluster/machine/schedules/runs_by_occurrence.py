@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from cluster.machine.base.reducer_registry import Rows
-from cluster.machine.base.tenant_row_quotas import Usage, prefix_owner
+from cluster.machine.base.reducer_registry import KeyedTable
+from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 # When the cluster has RECORDS_MAX records, a schedule with more than an equal share stops growing,
 # unless its tenant has at most RECORDS_SHARE records.
@@ -54,7 +54,7 @@ class ScheduleRuns(Struct, array_like=True, gc=False):
     records: list[RunRecord]
 
 
-class RunIndex(Rows[str, ScheduleRuns]):
+class RunIndex(KeyedTable[str, ScheduleRuns]):
     """The table of run records, by schedule id."""
 
     section = "schedule_runs"
@@ -63,7 +63,7 @@ class RunIndex(Rows[str, ScheduleRuns]):
     def __init__(self) -> None:
         super().__init__()
         self.by_id = self._rows
-        self._usage = Usage()
+        self._usage = TenantUsage()
 
     def put(self, row: ScheduleRuns) -> None:
         self.drop(row.schedule_id)
@@ -117,7 +117,7 @@ class RunIndex(Rows[str, ScheduleRuns]):
         del records[:excess]
         self._usage.add(owner, 1 - excess)
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         for row in self._rows.values():
             for record in row.records:
                 record.started_ms = shift.correct_past(record.started_ms)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from cluster.machine.base.reducer_registry import Rows
+from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.jobs.links.tables import Callbacks
 from cluster.machine.schedules.commands import (
@@ -36,7 +36,7 @@ class ScheduleLinks(Struct, array_like=True, frozen=True, gc=False):
         return self.on_success is None and self.on_failure is None and self.needs is None
 
 
-class ScheduleLinkTable(Rows[str, ScheduleLinks]):
+class ScheduleLinkTable(KeyedTable[str, ScheduleLinks]):
     section = "schedule_links"
     row = ScheduleLinks
 
@@ -63,7 +63,7 @@ class ScheduleWorkflow(Struct, array_like=True, frozen=True, gc=False):
     workflow: ScheduledWorkflow
 
 
-class ScheduleWorkflowTable(Rows[str, ScheduleWorkflow]):
+class ScheduleWorkflowTable(KeyedTable[str, ScheduleWorkflow]):
     """The workflows that schedules start, by schedule id."""
 
     section = "schedule_workflows"
@@ -87,7 +87,7 @@ class ScheduleWorkflowTable(Rows[str, ScheduleWorkflow]):
             self.put(ScheduleWorkflow(schedule_id, workflow))
 
 
-def store(state: State, command: PutSchedule, schedule_id: str) -> None:
+def store_links(state: State, command: PutSchedule, schedule_id: str) -> None:
     """Store the callbacks, locks, keys and notes that a schedule gives to its runs, or delete them
     if the command has none."""
     table = state.tables.schedule_links
@@ -124,7 +124,7 @@ class ScheduleOmissions(Struct, array_like=True, frozen=True, gc=False):
     omissions: Omissions
 
 
-class ScheduleOmissionTable(Rows[str, ScheduleOmissions]):
+class ScheduleOmissionTable(KeyedTable[str, ScheduleOmissions]):
     """The table of omitted options, by schedule. A schedule that was stored below feature level 12
     has no row. `writes` is local to this replica, and only tells the leader that something has
     changed."""

@@ -17,7 +17,7 @@ from cluster.machine.tables import (
     new_waiting,
     nominal_times,
 )
-from cluster.schedule_timing_types import Plan
+from cluster.schedule_timing_types import TimingPlan
 
 
 class BackfillEntry(Struct, array_like=True, gc=False):
@@ -52,7 +52,7 @@ class ScheduleEntry(Struct, array_like=True, gc=False):
     run_count: int
     skipped_count: int
     timer: bool
-    plan: Plan
+    plan: TimingPlan
     overlap: str
     max_executions: int
     executions: int
@@ -82,7 +82,7 @@ class ScheduleEntry(Struct, array_like=True, gc=False):
 NO_WAITING = new_waiting()
 
 
-def weight(rows: Sequence[ScheduleRow]) -> int:
+def estimate_size(rows: Sequence[ScheduleRow]) -> int:
     """Estimate the bytes that these rows take in a snapshot."""
     return sum(len(row.payload) + 9 * _waiting_count(row.waiting) for row in rows)
 

@@ -7,7 +7,7 @@ from cluster.machine.command_results import DONE, BackfillStarted, Rejected, Res
 from cluster.machine.commands import StartBackfill, StopBackfill
 from cluster.machine.effects import Effects
 from cluster.machine.schedules.commands import CancelBackfill, StartDatedBackfill
-from cluster.machine.schedules.overlap import cancel_run, tick, waiting_of
+from cluster.machine.schedules.overlap import advance_backfill, cancel_run, ensure_waiting
 from cluster.machine.schedules.recent_history import record_event
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, BackfillRuns, Waiting, nominal_times
@@ -24,7 +24,7 @@ def start_backfill(state: State, command: StartBackfill, effects: Effects) -> Re
         return Rejected.UNKNOWN_SCHEDULE
     if command.nominals[-1] > state.now_ms:
         return Rejected.STALE_FIRE
-    waiting = waiting_of(row)
+    waiting = ensure_waiting(row)
     if sum(not each.finished_ms for each in waiting.backfills.values()) >= OPEN_MAX:
         return Rejected.FULL
     _evict_finished(waiting)
@@ -48,7 +48,7 @@ def start_backfill(state: State, command: StartBackfill, effects: Effects) -> Re
         last_ms=command.nominals[-1], count=backfill.total, reason=command.note,
     )  # fmt: skip
     if command.per_minute:
-        tick(state, row, backfill, effects)
+        advance_backfill(state, row, backfill, effects)
     state.schedules_freed[row.id] = None
     return BackfillStarted(backfill.id)
 

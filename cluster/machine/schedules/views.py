@@ -7,8 +7,8 @@ from itertools import islice
 
 from msgspec import Struct
 
-from cluster.machine.base.dict_with_sorted_index import Search
-from cluster.machine.base.pagination import first_by
+from cluster.machine.base.dict_with_sorted_index import YieldingSearch
+from cluster.machine.base.pagination import first_rows_by
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.queue_and_task_controls import QueueSet
@@ -17,7 +17,7 @@ from cluster.machine.schedules.recent_history import outcomes
 from cluster.machine.shared_value_types import JobSpec, ScheduleEvent
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, BackfillRuns, ScheduleRow
-from cluster.schedule_timing_types import Plan
+from cluster.schedule_timing_types import TimingPlan
 from quorate.wire.schedule_logical_time import LogicalTime
 
 
@@ -53,7 +53,7 @@ class ScheduleView(Struct, gc=False):
     skipped_count: int
     queue_timeout_ms: int
     total_timeout_ms: int
-    plan: Plan
+    plan: TimingPlan
     overlap: str
     max_executions: int
     executions: int
@@ -130,14 +130,14 @@ def _is_in_queues(state: State, queues: QueueSet | None, row: ScheduleRow) -> bo
 
 def next_schedules(
     state: State, limit: int, queues: QueueSet | None = None
-) -> Search[list[ScheduleView]]:
+) -> YieldingSearch[list[ScheduleView]]:
     """Return the schedules that fire next, the soonest first."""
 
     def sort_key(row: ScheduleRow) -> tuple[int, str] | None:
         is_shown = row.next_fire_ms and not row.paused and _is_in_queues(state, queues, row)
         return (row.next_fire_ms, row.id) if is_shown else None
 
-    soonest = yield from first_by(list(dict.values(state.tables.schedules)), sort_key, limit)
+    soonest = yield from first_rows_by(list(dict.values(state.tables.schedules)), sort_key, limit)
     return [_schedule(state, row) for row in soonest]
 
 
@@ -204,7 +204,7 @@ def calendar_days(state: State) -> Mapping[str, frozenset[int]]:
     return state.tables.calendars.days
 
 
-def missed(state: State) -> dict[str, int]:
+def missed_counts(state: State) -> dict[str, int]:
     """Count the occurrences that were not run since the cluster began, by reason."""
     return dict(state.missed_occurrences)
 

@@ -13,7 +13,7 @@ from itertools import chain
 import msgspec
 
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.durable.questions import Questions
 from cluster.machine.event_rules import Rules
 from cluster.machine.incoming_webhooks import Hooks
@@ -45,7 +45,7 @@ def queues_of(tables: Tables, job_ids: Iterable[int]) -> Iterator[str]:
     return filter(None, (queue_of(tables, job_id) for job_id in job_ids))
 
 
-def find_crossings(state: State, tenants: Iterable[str]) -> Steps[list[str]]:
+def find_split_blockers(state: State, tenants: Iterable[str]) -> Yielding[list[str]]:
     """Describe up to CROSSINGS_MAX workers, jobs and other resources that link these tenants to the
     rest of the cell, and so prevent a split. The state does not change."""
     moved, crossings, checked = frozenset(tenants), list[str](), 0
@@ -120,13 +120,13 @@ def _workflows(tables: Tables) -> Iterator[Link]:
     """Yield each live workflow with the names that it refers to. A finished workflow counts while
     it has dead letters, because a retry would resume it."""
     for row in tables.workflows.by_id.values():
-        jobs = [*queues_of(tables, jobs_of(row))]
+        jobs = [*queues_of(tables, watched_job_ids(row))]
         if jobs or row.state == lifecycle.RUNNING:
             schedule = filter(None, [row.schedule_id])
             yield f"the workflow {row.id}", chain(jobs, _step_names(row.plans), schedule)
 
 
-def jobs_of(row: Workflow) -> Iterator[int]:
+def watched_job_ids(row: Workflow) -> Iterator[int]:
     """Yield the ids of the jobs that a workflow watches."""
     for step in row.steps:
         yield from filter(None, (step.job_id, step.undo_id, *step.bad, *step.undo_bad))

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from cluster.machine import cells
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.base.yielding_generators import Steps, run_to_end
+from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.cell_split_table import (
     BeginSplit,
     CancelSplit,
@@ -78,11 +78,11 @@ def end_split(state: State, command: EndSplit, effects: Effects) -> Result:
 
 
 @reduces(SplitOff)
-def split_off(state: State, command: SplitOff, effects: Effects) -> Steps[Result]:
+def split_off(state: State, command: SplitOff, effects: Effects) -> Yielding[Result]:
     """Move the tenants to the new cell, and delete their data on the members that stay. A member of
-    the new cell keeps all data and applies no later entry; `found_cell` then deletes the other
-    tenants."""
-    from cluster.machine.splitting.cross_tenant_references import find_crossings
+    the new cell keeps all data and applies no later entry; `initialize_new_cell` then deletes the
+    other tenants."""
+    from cluster.machine.splitting.cross_tenant_references import find_split_blockers
     from cluster.machine.splitting.tenant_removal import remove_tenants
 
     row = splits(state).current
@@ -98,7 +98,7 @@ def split_off(state: State, command: SplitOff, effects: Effects) -> Steps[Result
         or ineligible_tenants(state, row.tenants)
     ):
         return Rejected.NOT_READY
-    if (yield from find_crossings(state, row.tenants)):
+    if (yield from find_split_blockers(state, row.tenants)):
         return Rejected.IN_USE
     splits(state).put(replace(row, stage="founding", cut_ms=max(state.now_ms, 1)))
     for tenant in row.tenants:
@@ -112,7 +112,7 @@ def split_off(state: State, command: SplitOff, effects: Effects) -> Steps[Result
 
 
 @reduces(DropMoved)
-def drop_moved(state: State, command: DropMoved, effects: Effects) -> Steps[Result]:
+def drop_moved(state: State, command: DropMoved, effects: Effects) -> Yielding[Result]:
     """Delete the data of tenants that live in other cells, which a restore has brought back. A job
     of another tenant that depended on a moved job at the time of the backup stays, and waits until
     somebody cancels it."""
@@ -138,7 +138,7 @@ def _restart_derived_state(state: State, effects: Effects) -> None:
         hints.clear()
 
 
-def found_cell(state: State) -> None:
+def initialize_new_cell(state: State) -> None:
     """Turn the state at which a member of the new cell has stopped into the new cell's first state.
     The result is the same on all members."""
     from cluster.machine.splitting.tenant_removal import keep_only_tenants

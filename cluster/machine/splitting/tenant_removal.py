@@ -15,9 +15,9 @@ from itertools import chain
 from msgspec.structs import replace
 
 from cluster.machine.access.secrets import SecretBindings, Secrets
-from cluster.machine.alerts.table import escalations, responses
+from cluster.machine.alerts.table import escalations, incident_responses
 from cluster.machine.base.tenant_row_quotas import prefix_owner
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.checkins import Checkins
 from cluster.machine.commands import DeleteSchedule
 from cluster.machine.durable.questions import Questions
@@ -30,7 +30,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.has_side_table_entries import have_side_data
 from cluster.machine.jobs.keys.outbox_deduplication import Relays
 from cluster.machine.jobs.storage import create_delay_discard
-from cluster.machine.limits.table import Limit, Subject
+from cluster.machine.limits.table import Limit, LimitSubject
 from cluster.machine.queue_and_task_controls import Control
 from cluster.machine.schedules.definition_reducers import delete_schedule
 from cluster.machine.splitting.cross_tenant_references import queue_of, queues_of
@@ -43,7 +43,7 @@ from cluster.machine.workers.remembered_pools import PastPools
 REMOVALS_PER_YIELD = 500
 
 
-class Removal:
+class TenantRemoval:
     """The removal of `tenants`, or with `is_inverse` of everything else.
 
     Work without a tenant stays in the old cell. Settings without a tenant, such as a limit on a
@@ -215,7 +215,7 @@ class Removal:
                 del incidents.by_id[row.id]
             else:
                 incidents.drop(row)
-            responses(state).discard(row.id)
+            incident_responses(state).discard(row.id)
             yield
         for name in [row.name for row in escalations(state).rows() if self._is_removed(row.name)]:
             escalations(state).discard(name)
@@ -235,7 +235,9 @@ class Removal:
         ]:
             tables.breakers.drop(row.subject)
             yield
-        for subject in [Subject(each.kind, each.name, each.value) for each in tables.starts.rows()]:
+        for subject in [
+            LimitSubject(each.kind, each.name, each.value) for each in tables.starts.rows()
+        ]:
             if self._removes_setting(subject.owner):
                 tables.starts.forget(subject)
             yield
@@ -265,29 +267,29 @@ class Removal:
 
 
 # The steps of a removal in their order, each with the snapshot sections from which it deletes.
-REMOVAL_STEPS: dict[Callable[[Removal], Iterator[None]], tuple[str, ...]] = {
-    Removal.unique_keys: ("uniques",),
-    Removal.links: ("dependents", "callbacks", "callers", "mailboxes"),
-    Removal.workflows: ("workflows",),
-    Removal.jobs: (
+REMOVAL_STEPS: dict[Callable[[TenantRemoval], Iterator[None]], tuple[str, ...]] = {
+    TenantRemoval.unique_keys: ("uniques",),
+    TenantRemoval.links: ("dependents", "callbacks", "callers", "mailboxes"),
+    TenantRemoval.workflows: ("workflows",),
+    TenantRemoval.jobs: (
         *("dead", "stopping", "job_keys", "job_notes", "spending", "checkpoints", "functions"),
         "turns",
     ),
-    Removal.workers: ("workers", "past_pools"),
-    Removal.schedules: (
+    TenantRemoval.workers: ("workers", "past_pools"),
+    TenantRemoval.schedules: (
         "schedule_links",
         "schedule_omissions",
         "schedule_workflows",
         "schedule_runs",
     ),
-    Removal.named_rows: (
+    TenantRemoval.named_rows: (
         *("locks", "events", "alerts", "channels", "checkins", "hooks", "rules", "past_events"),
         *("backlogs", "secrets", "secret_bindings", "declarations", "templates", "questions"),
     ),
-    Removal.incidents: ("incidents", "incident_responses", "alert_escalations"),
-    Removal.limits: ("controls", "limits", "breakers", "starts"),
-    Removal.tenants: ("tenants", "payload_keys", "asked_topics", "relays"),
-    Removal.undo_log: ("undo_log",),
+    TenantRemoval.incidents: ("incidents", "incident_responses", "alert_escalations"),
+    TenantRemoval.limits: ("controls", "limits", "breakers", "starts"),
+    TenantRemoval.tenants: ("tenants", "payload_keys", "asked_topics", "relays"),
+    TenantRemoval.undo_log: ("undo_log",),
 }
 # The sections that both cells keep, and why.
 KEPT_SECTIONS = {
@@ -304,17 +306,17 @@ KEPT_SECTIONS = {
 }
 
 
-def remove_tenants(state: State, tenants: Iterable[str]) -> Steps[None]:
+def remove_tenants(state: State, tenants: Iterable[str]) -> Yielding[None]:
     """Remove these tenants' data, yielding to the event loop from time to time."""
-    return _run(Removal(state, tenants, is_inverse=False))
+    return _run(TenantRemoval(state, tenants, is_inverse=False))
 
 
-def keep_only_tenants(state: State, tenants: Iterable[str]) -> Steps[None]:
+def keep_only_tenants(state: State, tenants: Iterable[str]) -> Yielding[None]:
     """Remove all work except that of these tenants."""
-    return _run(Removal(state, tenants, is_inverse=True))
+    return _run(TenantRemoval(state, tenants, is_inverse=True))
 
 
-def _run(removal: Removal) -> Steps[None]:
+def _run(removal: TenantRemoval) -> Yielding[None]:
     for count, _ in enumerate(chain.from_iterable(step(removal) for step in REMOVAL_STEPS), 1):
         if count % REMOVALS_PER_YIELD == 0:
             yield

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
-from cluster.machine.time.forward_jump_records import Leap
+from cluster.machine.time.forward_jump_records import ForwardJump
 
 if TYPE_CHECKING:
     from cluster.machine.jobs.storage.rows import JobExtra
@@ -30,14 +30,14 @@ def mark_as_computed(at_ms: int) -> int:
     return at_ms + 1 if at_ms and is_user_chosen(at_ms) else at_ms
 
 
-class Shift(NamedTuple):
+class ClockCorrection(NamedTuple):
     """A correction of the clock from `from_ms` back to `to_ms`. According to `jumps`, the clock has
     been wrong since `since_ms`. The timestamp 0 means none and is never changed."""
 
     from_ms: int
     to_ms: int
     since_ms: int = 0
-    jumps: tuple[Leap, ...] = ()
+    jumps: tuple[ForwardJump, ...] = ()
 
     def correct_past(self, at_ms: int) -> int:
         """Correct the timestamp of a past event. It moves back only if it now lies in the
@@ -53,7 +53,9 @@ class Shift(NamedTuple):
         return max(at_ms - (self.from_ms - self.to_ms), 1)
 
 
-def set_extra_back(extra: JobExtra, created_ms: int, waits_since_ms: int, shift: Shift) -> None:
+def set_extra_back(
+    extra: JobExtra, created_ms: int, waits_since_ms: int, shift: ClockCorrection
+) -> None:
     if not is_user_chosen(extra.expires_at_ms):
         extra.expires_at_ms = shift.correct_due(extra.expires_at_ms, waits_since_ms)
     extra.deadline_ms = shift.correct_due(extra.deadline_ms, created_ms)
@@ -62,7 +64,7 @@ def set_extra_back(extra: JobExtra, created_ms: int, waits_since_ms: int, shift:
         extra.attempts = _corrected_attempts(extra.attempts, shift)
 
 
-def _corrected_attempts(attempts: Iterable[Attempt], shift: Shift) -> list[Attempt]:
+def _corrected_attempts(attempts: Iterable[Attempt], shift: ClockCorrection) -> list[Attempt]:
     return [
         replace(
             attempt,

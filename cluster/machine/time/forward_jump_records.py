@@ -13,10 +13,12 @@ from operator import sub
 JUMP_MIN_MS = 60_000  # an occurrence that is less late than this counts as on time
 JUMPS_MAX = 100  # the shortest are dropped first, and then count as normal time
 
-Leap = tuple[int, int]  # the last timestamp before the jump and the first after it
+ForwardJump = tuple[int, int]  # the last timestamp before the jump and the first after it
 
 
-def with_jump(jumps: Sequence[Leap], before_ms: int, after_ms: int) -> tuple[Leap, ...]:
+def with_jump(
+    jumps: Sequence[ForwardJump], before_ms: int, after_ms: int
+) -> tuple[ForwardJump, ...]:
     """Return the jumps with a new one appended, dropping the shortest if there are too many."""
     extended = [*jumps, (before_ms, after_ms)]
     if len(extended) > JUMPS_MAX:
@@ -25,13 +27,13 @@ def with_jump(jumps: Sequence[Leap], before_ms: int, after_ms: int) -> tuple[Lea
     return tuple(extended)
 
 
-def jump_spanning(jumps: Sequence[Leap], now_ms: int) -> Leap | None:
+def jump_spanning(jumps: Sequence[ForwardJump], now_ms: int) -> ForwardJump | None:
     """Return the recorded jump that spans this timestamp, or None."""
     spanning = (jump for jump in jumps if 0 < jump[0] <= now_ms < jump[1])
     return next(spanning, None)
 
 
-def jumps_until(jumps: Sequence[Leap], now_ms: int) -> tuple[tuple[Leap, ...], int]:
+def jumps_until(jumps: Sequence[ForwardJump], now_ms: int) -> tuple[tuple[ForwardJump, ...], int]:
     """Prepare setting time back to `now_ms`. Return the forward jumps that end by then, and the
     time at which the clock went wrong: the start of the jump over `now_ms`, or else `now_ms`."""
     kept = tuple(jump for jump in jumps if jump[1] <= now_ms)
@@ -39,7 +41,9 @@ def jumps_until(jumps: Sequence[Leap], now_ms: int) -> tuple[tuple[Leap, ...], i
     return kept, spanning[0] if spanning is not None else now_ms
 
 
-def intervals_without_jumps(jumps: Sequence[Leap], after_ms: int, until_ms: int) -> Iterator[Leap]:
+def intervals_without_jumps(
+    jumps: Sequence[ForwardJump], after_ms: int, until_ms: int
+) -> Iterator[ForwardJump]:
     """Yield the first and last timestamp of each part of (after, until] that no jump skipped."""
     first_ms = after_ms + 1
     for before_ms, next_ms in jumps:

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, SubjectCosts, subject_costs
 from cluster.machine.time.replicated_timers import SCHEDULE, TimerGroup
 from cluster.machine.workers.job_requirements import Wants
@@ -19,7 +19,7 @@ SCANNED_MAX = 10  # members of a timer to inspect for one that still waits
 SPAN_MS = 5_000  # the width of the time buckets in which jobs are counted
 
 
-class Kind(NamedTuple):
+class JobProfile(NamedTuple):
     """The properties of a job that decide which workers may take it and which limits apply."""
 
     queue: str
@@ -28,14 +28,14 @@ class Kind(NamedTuple):
     wants: Wants | None = None
 
     @classmethod
-    def of(cls, lane: tuple[str, str], row: KeyRow | None) -> Kind:
+    def of(cls, lane: tuple[str, str], row: KeyRow | None) -> JobProfile:
         return cls(*lane) if row is None else cls(*lane, row.asks, row.wants)
 
 
-DueCounts = Counter[tuple[Kind, int]]  # job counts by kind and start of the time bucket
+DueCounts = Counter[tuple[JobProfile, int]]  # job counts by kind and start of the time bucket
 
 
-def count_due_until(state: State, until_ms: int) -> Steps[DueCounts]:
+def count_due_until(state: State, until_ms: int) -> Yielding[DueCounts]:
     """Count the jobs that will be due by `until_ms`. The count is approximate: the state may change
     at a yield, and jobs that share a timer are assumed to be like the first of them."""
     counts = DueCounts()
@@ -51,17 +51,19 @@ def count_due_until(state: State, until_ms: int) -> Steps[DueCounts]:
     return counts
 
 
-def _due_jobs(state: State, group: TimerGroup, until_ms: int) -> Iterator[tuple[Kind, int]]:
+def _due_jobs(state: State, group: TimerGroup, until_ms: int) -> Iterator[tuple[JobProfile, int]]:
     tables = state.tables
     if group.kind == SCHEDULE:
         for schedule_id in group.members:
             yield from _estimated_runs(state, str(schedule_id), until_ms)
     else:
         for entry, job_count in tables.jobs.sample_due(group, SCANNED_MAX):
-            yield Kind.of(entry.spec_row.lane, tables.job_keys.jobs.get(entry.id)), job_count
+            yield JobProfile.of(entry.spec_row.lane, tables.job_keys.jobs.get(entry.id)), job_count
 
 
-def _estimated_runs(state: State, schedule_id: str, until_ms: int) -> Iterator[tuple[Kind, int]]:
+def _estimated_runs(
+    state: State, schedule_id: str, until_ms: int
+) -> Iterator[tuple[JobProfile, int]]:
     """Estimate a schedule's runs until `until_ms` from the interval between its last and next
     run. Of a workflow, only the first steps count."""
     row = state.tables.schedules.get(schedule_id)
@@ -77,4 +79,4 @@ def _estimated_runs(state: State, schedule_id: str, until_ms: int) -> Iterator[t
     for spec, needs in jobs:
         keys = needs.keys if needs is not None else None
         asks, wants = (subject_costs(keys.keys), keys.wants) if keys is not None else ((), None)
-        yield Kind(spec.queue, spec.name, asks, wants), 1 + max(further_runs, 0)
+        yield JobProfile(spec.queue, spec.name, asks, wants), 1 + max(further_runs, 0)

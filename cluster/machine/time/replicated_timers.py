@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.schedule_timing_types import key_bucket
 from cluster.timerwheel import Timer, TimerWheel
 
@@ -146,9 +146,9 @@ class Timers:
             for member in group.members
         ]
 
-    def take_due(self, now_ms: int) -> Steps[DueTimers]:
-        """Remove and return all due timers, for `in_order`. It yields, because there may be a
-        million."""
+    def take_due(self, now_ms: int) -> Yielding[DueTimers]:
+        """Remove and return all due timers, for `in_firing_order`. It yields, because there may be
+        a million."""
         due: DueTimers = {}
         span_index, span = -1, NO_TIMERS_BY_TIME
         timers = yield from self.wheel.advance_in_steps(now_ms)
@@ -164,7 +164,7 @@ class Timers:
         return due
 
 
-def in_order(due: DueTimers) -> Iterator[tuple[int, int, list[Any]]]:
+def in_firing_order(due: DueTimers) -> Iterator[tuple[int, int, list[Any]]]:
     """Yield `(due_ms, kind, members)` in an order that does not depend on how the groups were
     formed, so that a replica loaded from a snapshot fires timers in the same order."""
     for _, span in sorted(due.items()):

@@ -29,10 +29,14 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import REQUEST, UNIQU
 from cluster.machine.jobs.storage import create_delay_discard
 from cluster.machine.schedules.launching import EXHAUSTED
 from cluster.machine.schedules.recent_history import OUTCOMES_MAX, outcomes, shift_outcomes
-from cluster.machine.schedules.run_outcome_tracking import nominal_of
+from cluster.machine.schedules.run_outcome_tracking import run_nominal_ms
 from cluster.machine.state import State
 from cluster.machine.tables import Job, JobEntry, ScheduleRow, nominal_times
-from cluster.machine.time.correct_one_timestamp import Shift, is_user_chosen, set_extra_back
+from cluster.machine.time.correct_one_timestamp import (
+    ClockCorrection,
+    is_user_chosen,
+    set_extra_back,
+)
 from cluster.machine.time.forward_jump_records import (
     JUMP_MIN_MS,
     intervals_without_jumps,
@@ -50,7 +54,7 @@ from cluster.machine.time.replicated_timers import (
     STOP,
     Timers,
 )
-from cluster.schedule_timing_types import Plan, Trigger
+from cluster.schedule_timing_types import TimingPlan, Trigger
 
 POSTPONE = lifecycle.transitions("postpone")
 POSTPONE_RETRY = lifecycle.transitions("postpone_retry")
@@ -59,10 +63,10 @@ WAITING = (lifecycle.SCHEDULED, lifecycle.RETRYING)
 TIMER_FIELDS = {EXPIRE: "expire_timer", DEADLINE: "deadline_timer", STOP: "stop_timer"}
 
 
-def set_back(state: State, to_ms: int) -> None:
+def rewind_time(state: State, to_ms: int) -> None:
     """Set replicated time back to `to_ms`, which must be earlier than the current time."""
     jumps, since_ms = jumps_until(state.forward_jumps, to_ms)
-    shift = Shift(state.now_ms, to_ms, since_ms, state.forward_jumps)
+    shift = ClockCorrection(state.now_ms, to_ms, since_ms, state.forward_jumps)
     state.forward_jumps = (
         with_jump(jumps, since_ms, to_ms) if to_ms - since_ms >= JUMP_MIN_MS else jumps
     )
@@ -90,7 +94,7 @@ class DueTimeCorrection(NamedTuple):
     moves: bool  # its due time moves back, which keeps the remaining delay
 
 
-def due_time_correction(entry: JobEntry, shift: Shift) -> DueTimeCorrection:
+def due_time_correction(entry: JobEntry, shift: ClockCorrection) -> DueTimeCorrection:
     if entry.state == lifecycle.RUNNING or entry.run_at_ms <= shift.to_ms:
         return DueTimeCorrection(False, False)
     decided_at_wrong_time = _decided_ms(entry, shift) > shift.to_ms
@@ -100,7 +104,7 @@ def due_time_correction(entry: JobEntry, shift: Shift) -> DueTimeCorrection:
     return DueTimeCorrection(False, decided_at_wrong_time and not keeps_due_time)
 
 
-def _decided_ms(entry: JobEntry, shift: Shift) -> int:
+def _decided_ms(entry: JobEntry, shift: ClockCorrection) -> int:
     """Return when the job's due time was decided."""
     if not entry.attempt:
         return entry.created_ms
@@ -117,7 +121,7 @@ def _is_suspended(entry: JobEntry) -> bool:
     return entry.state != lifecycle.RUNNING and number < entry.attempt
 
 
-def _set_job_back(state: State, entry: JobEntry, shift: Shift) -> None:
+def _set_job_back(state: State, entry: JobEntry, shift: ClockCorrection) -> None:
     correction, decided_ms = due_time_correction(entry, shift), _decided_ms(entry, shift)
     if correction.waits_again:
         _postpone(state, entry)
@@ -134,7 +138,7 @@ def _set_job_back(state: State, entry: JobEntry, shift: Shift) -> None:
     entry.created_ms = shift.correct_past(entry.created_ms)
 
 
-def _set_dependents_back(state: State, shift: Shift) -> None:
+def _set_dependents_back(state: State, shift: ClockCorrection) -> None:
     """Correct the due times of jobs that wait for dependencies."""
     table, live = state.tables.dependents, state.tables.jobs
     for row in [row for row in table.rows() if row.run_at_ms > shift.to_ms]:
@@ -151,7 +155,7 @@ def _postpone(state: State, entry: JobEntry) -> None:
     state.tables.count_by_spec(entry.spec_row, state_after, entry.live)
 
 
-def _set_tables_back(state: State, shift: Shift) -> None:
+def _set_tables_back(state: State, shift: ClockCorrection) -> None:
     tables = state.tables
     for table in tables.standalone.values():
         table.set_back(shift)
@@ -241,7 +245,7 @@ class TimerWheelBuilder:
 def set_time_back(state: State, command: SetTimeBack, effects: Effects) -> Result:
     if command.setbacks != state.setbacks or not 0 < command.to_ms < state.now_ms:
         return Rejected.CONFLICT
-    set_back(state, command.to_ms)
+    rewind_time(state, command.to_ms)
     return DONE
 
 
@@ -255,7 +259,7 @@ EARLY_RUN_RETENTION_MS = 31 * 86_400_000
 SPANS_MAX = 1_000  # the earliest are kept; only waiting backfills produce this many
 
 
-def set_schedule_back(state: State, row: ScheduleRow, shift: Shift) -> None:
+def set_schedule_back(state: State, row: ScheduleRow, shift: ClockCorrection) -> None:
     """Correct a schedule's timestamps and progress. The caller recreates its timers."""
     if row.accounted_ms > shift.to_ms:
         # A schedule that was created while the clock was wrong had no earlier occurrences.
@@ -282,7 +286,7 @@ def set_schedule_back(state: State, row: ScheduleRow, shift: Shift) -> None:
         backfill.next_ms = shift.correct_due(backfill.next_ms, shift.from_ms)
 
 
-def _with_corrected_anchors(plan: Plan, shift: Shift) -> Plan:
+def _with_corrected_anchors(plan: TimingPlan, shift: ClockCorrection) -> TimingPlan:
     """Return a schedule's plan with the implicit start times (anchors) of its intervals moved back
     with the clock. Such an interval starts when it was defined and has no earlier occurrences."""
 
@@ -310,7 +314,7 @@ def _forget_waiting(row: ScheduleRow, after_ms: int) -> None:
 
 
 def _merge_early_runs(
-    state: State, row: ScheduleRow, shift: Shift, after_ms: int
+    state: State, row: ScheduleRow, shift: ClockCorrection, after_ms: int
 ) -> array[int] | None:
     """Return the ranges of nominal times after `after_ms` that have run or are about to run."""
     spans = sorted(
@@ -328,14 +332,14 @@ def _merge_early_runs(
 
 
 def _accounted_intervals(
-    state: State, row: ScheduleRow, shift: Shift, after_ms: int
+    state: State, row: ScheduleRow, shift: ClockCorrection, after_ms: int
 ) -> Iterator[tuple[int, int]]:
     yield from _early_run_spans(row)
     recent_outcomes = list(outcomes(row))
     for _, _, nominal_ms, _ in recent_outcomes:
         yield nominal_ms, nominal_ms
     for run_id in state.tables.runs.get(row.id, ()):
-        nominal_ms = nominal_of(state, run_id)
+        nominal_ms = run_nominal_ms(state, run_id)
         yield nominal_ms, nominal_ms
     waiting = row.waiting
     for backfill in waiting.backfills.values() if waiting is not None else ():

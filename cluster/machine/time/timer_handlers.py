@@ -6,13 +6,13 @@ from collections.abc import Callable
 from typing import Any
 
 from cluster.machine import locks
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.checkins import TIMER_PREFIX as CHECKIN
 from cluster.machine.checkins import on_due_timer
 from cluster.machine.durable import event_retention as retention
-from cluster.machine.durable.table import PREFIX as PAST_EVENT
-from cluster.machine.durable.unconsumed_event_backlogs import PREFIX as BACKLOG
-from cluster.machine.durable.wakeups import forget_event
+from cluster.machine.durable.table import PAST_EVENT_PREFIX as PAST_EVENT
+from cluster.machine.durable.unconsumed_event_backlogs import BACKLOG_PREFIX as BACKLOG
+from cluster.machine.durable.wakeups import drop_expired_events
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import fail_pending_job
@@ -21,13 +21,13 @@ from cluster.machine.jobs.ending.failed_attempts import (
     clean_up_after_deadline,
     make_due_now,
 )
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import forget_keys
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import expire_keys
 from cluster.machine.jobs.storage.create_delay_discard import DUE_HANDLERS
 from cluster.machine.locks import PREFIX as LOCK
 from cluster.machine.mailboxes import table as mailboxes
 from cluster.machine.mailboxes.table import PREFIX as MAILBOX
 from cluster.machine.published_event_table import PREFIX as EVENT
-from cluster.machine.schedules.overlap import backfills_due, stop_overdue
+from cluster.machine.schedules.overlap import advance_due_backfills, cancel_overdue_runs
 from cluster.machine.state import State
 from cluster.machine.time.replicated_timers import (
     BACKFILL,
@@ -40,7 +40,7 @@ from cluster.machine.time.replicated_timers import (
 )
 from cluster.machine.undo.log import PREFIX as UNDO
 from cluster.machine.workflows.event_delivery import expire_wait
-from cluster.machine.workflows.table import AWAITED
+from cluster.machine.workflows.table import WAIT_TIMER_PREFIX
 
 EXPIRED = lifecycle.transitions("expire")
 KEYS_PER_YIELD = 100  # keys between yields; each may start a workflow step
@@ -48,14 +48,14 @@ KEYS_PER_YIELD = 100  # keys between yields; each may start a workflow step
 
 def fire(
     state: State, due_ms: int, kind: int, members: list[Any], effects: Effects
-) -> Steps[None] | None:
+) -> Yielding[None] | None:
     """Fire the timers of one kind and due time. Returns a generator if the handler works in steps.
     Members that no longer wait for the timer are skipped."""
     return _TIMER_HANDLERS[kind](state, due_ms, members, effects)
 
 
-def _keys_due(state: State, due_ms: int, members: list[Any], effects: Effects) -> Steps[None]:
-    for count, prefixed_key in enumerate(forget_keys(state, due_ms), 1):
+def _keys_due(state: State, due_ms: int, members: list[Any], effects: Effects) -> Yielding[None]:
+    for count, prefixed_key in enumerate(expire_keys(state, due_ms), 1):
         if count % KEYS_PER_YIELD == 0:
             yield
         steps = EXPIRY_HANDLERS[prefixed_key[:2]](state, prefixed_key[2:], due_ms, effects)
@@ -74,12 +74,12 @@ def _undo_expired(state: State, undo_id: str, due_ms: int, effects: Effects) -> 
 
 
 # The expiry handler of each table, by the prefix of the table's timer keys.
-EXPIRY_HANDLERS: dict[str, Callable[[State, str, int, Effects], Steps[None] | None]] = {
+EXPIRY_HANDLERS: dict[str, Callable[[State, str, int, Effects], Yielding[None] | None]] = {
     LOCK: locks.expire,
     EVENT: _event_expired,
-    AWAITED: expire_wait,
+    WAIT_TIMER_PREFIX: expire_wait,
     CHECKIN: on_due_timer,
-    PAST_EVENT: forget_event,
+    PAST_EVENT: drop_expired_events,
     BACKLOG: retention.expire_events,
     MAILBOX: mailboxes.expire,
     UNDO: _undo_expired,
@@ -136,13 +136,13 @@ def _jobs_deadline(state: State, due_ms: int, members: list[int], effects: Effec
             effects.jobs_overdue.append((job.id, job.attempt))
 
 
-_TIMER_HANDLERS: dict[int, Callable[[State, int, list[Any], Effects], Steps[None] | None]] = {
+_TIMER_HANDLERS: dict[int, Callable[[State, int, list[Any], Effects], Yielding[None] | None]] = {
     **DUE_HANDLERS,
     OVERDUE: _jobs_overdue,
     EXPIRE: _jobs_expired,
     DEADLINE: _jobs_deadline,
     SCHEDULE: _schedules_due,
     KEYS: _keys_due,
-    BACKFILL: backfills_due,
-    STOP: stop_overdue,
+    BACKFILL: advance_due_backfills,
+    STOP: cancel_overdue_runs,
 }

@@ -17,7 +17,12 @@ from cluster.machine.base.feature_levels import LEVEL_11
 from cluster.machine.durable.child_call_table import CALLS, Caller
 from cluster.machine.durable.step_journal import Function, encode_with_values
 from cluster.machine.jobs.checkpoints import Checkpoint
-from cluster.machine.jobs.dead_letters import DeadColumns, DeadJob, columns_of, letters_in
+from cluster.machine.jobs.dead_letters import (
+    DeadColumns,
+    DeadJob,
+    decode_dead_letters,
+    encode_dead_letters,
+)
 from cluster.machine.jobs.has_side_table_entries import has_any, have_side_data
 from cluster.machine.jobs.links.commands import Needs
 from cluster.machine.jobs.links.tables import CALLBACKS, Callbacks, Dependents
@@ -66,7 +71,7 @@ class BeforeImage(Struct, array_like=True, gc=False):
         )  # fmt: skip
 
     def jobs(self) -> list[DeadJob]:
-        return list(letters_in(self.letters))
+        return list(decode_dead_letters(self.letters))
 
     def encoded(self) -> bytes:
         """Encode the image. Empty `spent` and `called` are omitted, as in earlier releases."""
@@ -76,7 +81,7 @@ class BeforeImage(Struct, array_like=True, gc=False):
     def only(self, job_ids: Collection[int]) -> BeforeImage:
         """Return a copy that lists only these jobs."""
         letters = [letter for letter in self.jobs() if letter.job.id in job_ids]
-        return msgspec.structs.replace(self, letters=columns_of(letters))
+        return msgspec.structs.replace(self, letters=encode_dead_letters(letters))
 
     def without_queues(self, prefix: str | tuple[str, ...]) -> BeforeImage:
         """Return a copy that holds nothing of the jobs in queues with this prefix."""
@@ -87,7 +92,7 @@ class BeforeImage(Struct, array_like=True, gc=False):
             return not kept_ids.isdisjoint(range(row.first, row.first + row.count))
 
         return BeforeImage(
-            columns_of(letters),
+            encode_dead_letters(letters),
             needs={i: each for i, each in self.needs.items() if i in kept_ids},
             waits=[row for row in self.waits if covers_any(row)],
             callbacks=[row for row in self.callbacks if covers_any(row)],
@@ -134,7 +139,7 @@ def queues_in(data: bytes) -> set[str]:
     return {spec.queue for spec in _decode_specs(_decode_head(data).letters.specs)}
 
 
-def letters_of(jobs: Iterable[Job], now_ms: int, error_type: str) -> list[DeadJob]:
+def as_dead_letters(jobs: Iterable[Job], now_ms: int, error_type: str) -> list[DeadJob]:
     """Wrap live jobs as dead letters, the format in which a before-image stores jobs. `error_type`
     is SKIPPED, or "" for a cancellation."""
     return [DeadJob(job, now_ms, error_type, "") for job in jobs]
@@ -151,7 +156,7 @@ def before_image_of(
     """Take the before-image of these jobs. `waits` supplies dependency rows that have already left
     the state."""
     tables = state.tables
-    image = BeforeImage(columns_of(letters), {}, [*waits], [], {}, [], [], [], {})
+    image = BeforeImage(encode_dead_letters(letters), {}, [*waits], [], {}, [], [], [], {})
     job_ids = {letter.job.id for letter in letters}
     if have_side_data(tables, job_ids):
         _add_needs(state, letters, image)

@@ -57,7 +57,7 @@ def record_deleted_schedule(state: State, undo_id: int, row: ScheduleRow) -> Non
     log.write_page(UndoPage(0, 0, "schedule", 1, data))
 
 
-def schedule_of(data: bytes) -> ScheduleEntry:
+def decode_schedule(data: bytes) -> ScheduleEntry:
     return _decode(data).entry
 
 

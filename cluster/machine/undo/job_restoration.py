@@ -12,24 +12,24 @@ from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_11
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.command_results import Numbered, Rejected, Result, Undone
+from cluster.machine.command_results import CreatedId, Rejected, Result, UndoResult
 from cluster.machine.durable.step_journal import JOB_UNSUCCESSFUL
 from cluster.machine.durable.steps_kept_on_retry import trim_for_retry
-from cluster.machine.effects import UNDONE, Finished
+from cluster.machine.effects import UNDONE_ERROR_TYPE, Finished
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one
-from cluster.machine.jobs.ending.outcome_json_for_dependents import status_in
-from cluster.machine.jobs.ending.side_data_for_history import with_needs
+from cluster.machine.jobs.ending.outcome_json_for_dependents import outcome_status
+from cluster.machine.jobs.ending.side_data_for_history import with_side_data
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
+    acquire_unique,
     can_reacquire,
-    hold_unique,
     live_predecessor,
     release_unique,
 )
-from cluster.machine.jobs.links.notify_dependents_of_job_end import Watcher, notify_revived
+from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher, notify_revived
 from cluster.machine.jobs.links.priority_inheritance import PENDING
 from cluster.machine.jobs.links.tables import CALLBACKS
-from cluster.machine.jobs.per_job_cost_totals import with_spent
+from cluster.machine.jobs.per_job_cost_totals import with_cost
 from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.mailboxes.table import WATCHER as MAILBOXES
 from cluster.machine.time.correct_one_timestamp import is_user_chosen, mark_as_computed
@@ -41,7 +41,7 @@ from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, W
 from cluster.machine.workflows.which_failures_are_handled import would_begin_without
 
 if TYPE_CHECKING:
-    from cluster.machine.base.yielding_generators import Steps
+    from cluster.machine.base.yielding_generators import Yielding
     from cluster.machine.durable.child_call_table import Caller
     from cluster.machine.durable.step_journal import Function
     from cluster.machine.effects import Effects
@@ -66,11 +66,11 @@ def begin_undo(state: State, command: BeginUndo, effects: Effects) -> Result:
     entry = UndoEntry(undo_id, state.now_ms, command.action, command.by, command.tenant)
     state.tables[UndoLog].open(state, entry)
     state.timers.expire_key(f"{PREFIX}{undo_id}", state.now_ms + RETENTION_MS)
-    return Numbered(undo_id)
+    return CreatedId(undo_id)
 
 
 @reduces(Undo)
-def undo(state: State, command: Undo, effects: Effects) -> Steps[Result]:
+def undo(state: State, command: Undo, effects: Effects) -> Yielding[Result]:
     log = state.tables[UndoLog]
     page = log.take(command.undo_id, command.page)
     if page is None or page.kind == "left":
@@ -82,7 +82,7 @@ def undo(state: State, command: Undo, effects: Effects) -> Steps[Result]:
         if rejection:
             log.restore(page)
         log.count_undone(page.undo_id, not rejection)
-        return rejection or Undone([], [])
+        return rejection or UndoResult([], [])
     if page.kind == "followed":
         codes = yield from _cancel_follow_ups(state, page.named(), effects)
         return _result_of(log, page, codes)
@@ -95,10 +95,10 @@ def undo(state: State, command: Undo, effects: Effects) -> Steps[Result]:
 @bulk_fast_paths.restore.with_fallback_in_steps
 def _restore_page(
     state: State, command: Undo, page: UndoPage, before_image: BeforeImage, effects: Effects
-) -> Steps[Undone]:
+) -> Yielding[UndoResult]:
     """Restore the jobs of a page. Jobs that cannot be restored yet stay in the undo log."""
     log = state.tables[UndoLog]
-    side_data = SideData.of(state, page, before_image, command.completed)
+    side_data = UndoPageData.of(state, page, before_image, command.completed)
     letters = sorted(before_image.jobs(), key=lambda letter: letter.job.id)
     if _RESTORERS[page.kind] is _revert_replay and state.level >= LEVEL_11:
         missing_ids = {
@@ -118,8 +118,8 @@ def _restore_page(
 
 @bulk_fast_paths.restore_rows.with_fallback_in_steps
 def _restore_jobs(
-    state: State, page: UndoPage, letters: list[DeadJob], side_data: SideData, effects: Effects
-) -> Steps[dict[int, int]]:
+    state: State, page: UndoPage, letters: list[DeadJob], side_data: UndoPageData, effects: Effects
+) -> Yielding[dict[int, int]]:
     """Restore each job, and return the result codes by job id."""
     codes, restorer = dict[int, int](), _RESTORERS[page.kind]
     for letter in letters:
@@ -145,18 +145,18 @@ def _report_undone(page: UndoPage, codes: dict[int, int], effects: Effects) -> N
             job.run_at_ms = letter.finished_ms
         is_skipped = letter.error_type == SKIPPED
         job.state = lifecycle.SKIPPED if is_skipped else lifecycle.CANCELLED
-        effects.jobs_undone.append(Finished(job, letter.finished_ms, error_type=UNDONE))
+        effects.jobs_undone.append(Finished(job, letter.finished_ms, error_type=UNDONE_ERROR_TYPE))
 
 
-def _result_of(log: UndoLog, page: UndoPage, codes: dict[int, int]) -> Undone:
+def _result_of(log: UndoLog, page: UndoPage, codes: dict[int, int]) -> UndoResult:
     unrestorable = {
         job_id: code for job_id, code in codes.items() if code and code not in TEMPORARY_REJECTIONS
     }
     log.record_unrestorable(page.undo_id, unrestorable)
-    return Undone([*codes], [*codes.values()])
+    return UndoResult([*codes], [*codes.values()])
 
 
-def _cancel_follow_ups(state: State, ids: list[int], effects: Effects) -> Steps[dict[int, int]]:
+def _cancel_follow_ups(state: State, ids: list[int], effects: Effects) -> Yielding[dict[int, int]]:
     """Cancel the follow-up jobs that have not started, without triggering their callbacks."""
     codes = dict[int, int]()
     for job_id in ids:
@@ -185,7 +185,7 @@ def _forget_callbacks(state: State, job_id: int) -> None:
 
 
 def _restore_cancelled(
-    state: State, letter: DeadJob, side_data: SideData, effects: Effects
+    state: State, letter: DeadJob, side_data: UndoPageData, effects: Effects
 ) -> Rejected | None:
     job, tables = letter.job, state.tables
     dependency_row = side_data.dependency_row_of(state, job)
@@ -270,7 +270,7 @@ def _restore_timers(state: State, job: Job, extra: JobExtra, cancelled_for_ms: i
         extra.deadline_ms = max(extra.deadline_ms + cancelled_for_ms, state.now_ms + 1)
         extra.deadline_timer = state.timers.add(extra.deadline_ms, DEADLINE, [job.id])
     if (key := extra.unique_key) and not _is_held_behind(state, key, job.id):
-        hold_unique(state, key, job.id)
+        acquire_unique(state, key, job.id)
     if extra.schedule_id:
         state.tables.add_run(extra.schedule_id, job.id)
 
@@ -284,14 +284,14 @@ def _records_to_keep(function: Function, since_ms: int | None) -> int:
         if (
             record.kind != JOB_UNSUCCESSFUL
             or record.at_ms < since_ms
-            or status_in(bytes(record.value)) != "cancelled"
+            or outcome_status(bytes(record.value)) != "cancelled"
         ):
             break
         count -= 1
     return count
 
 
-def _restore_side_tables(state: State, job_id: int, side_data: SideData) -> None:
+def _restore_side_tables(state: State, job_id: int, side_data: UndoPageData) -> None:
     """Restore a job's side-table data, which left the state with the job."""
     tables, before_image = state.tables, side_data.before_image
     if (needs := before_image.needs.get(job_id)) is not None:
@@ -328,7 +328,7 @@ def _restore_side_tables(state: State, job_id: int, side_data: SideData) -> None
 
 
 def _restore_purged(
-    state: State, letter: DeadJob, side_data: SideData, effects: Effects
+    state: State, letter: DeadJob, side_data: UndoPageData, effects: Effects
 ) -> Rejected | None:
     """Restore a purged dead letter."""
     job_id, tables = letter.job.id, state.tables
@@ -343,7 +343,7 @@ def _restore_purged(
 
 
 def _revert_replay(
-    state: State, letter: DeadJob, side_data: SideData, effects: Effects
+    state: State, letter: DeadJob, side_data: UndoPageData, effects: Effects
 ) -> Rejected | None:
     """Turn a replayed job back into its dead letter, without triggering callbacks."""
     job_id, tables = letter.job.id, state.tables
@@ -386,13 +386,13 @@ def _report_dead_again(state: State, letter: DeadJob, effects: Effects) -> None:
         letter.job, letter.finished_ms, None, letter.error_type, letter.error_message, letter.log,
         is_repeat=True,
     )  # fmt: skip
-    failure = with_spent(state.tables, with_needs(state.tables, failure), is_dead=True)
+    failure = with_cost(state.tables, with_side_data(state.tables, failure), is_dead=True)
     if not isinstance(effects.jobs_dead_again, list):
         effects.jobs_dead_again = []
     effects.jobs_dead_again.append((len(effects.jobs_finished), failure))
 
 
-_RESTORERS: dict[str, Callable[[State, DeadJob, SideData, Effects], Rejected | None]] = {
+_RESTORERS: dict[str, Callable[[State, DeadJob, UndoPageData, Effects], Rejected | None]] = {
     "cancelled": _restore_cancelled,
     "purged": _restore_purged,
     "replayed": _revert_replay,
@@ -406,7 +406,7 @@ _RESTORERS: dict[str, Callable[[State, DeadJob, SideData, Effects], Rejected | N
 TEMPORARY_REJECTIONS = frozenset((Rejected.IN_USE, Rejected.JOB_OVER, Rejected.FINISHED))
 
 
-class SideData(NamedTuple):
+class UndoPageData(NamedTuple):
     """The working data for undoing one page: its side-table data, indexed by job id."""
 
     before_image: BeforeImage
@@ -425,7 +425,7 @@ class SideData(NamedTuple):
     @classmethod
     def of(
         cls, state: State, page: UndoPage, before_image: BeforeImage, completed: list[int]
-    ) -> SideData:
+    ) -> UndoPageData:
         is_cancellation = page.kind == "cancelled" and state.level >= LEVEL_11
         since_ms = state.tables.undo_log.entries[page.undo_id].at_ms if is_cancellation else None
         waits = {
@@ -465,14 +465,14 @@ def predict_unrestorable(state: State, page: UndoPage) -> dict[int, int]:
         page.before_image(),
         why_not_restorable if page.kind == "cancelled" else why_replay_not_revertible,
     )
-    side_data = SideData.of(state, page, before_image, [])
+    side_data = UndoPageData.of(state, page, before_image, [])
     codes = {each.job.id: check(state, each, side_data) for each in before_image.jobs()}
     return {
         job_id: code for job_id, code in codes.items() if code and code not in TEMPORARY_REJECTIONS
     }
 
 
-def why_not_restorable(state: State, letter: DeadJob, side_data: SideData) -> Rejected | None:
+def why_not_restorable(state: State, letter: DeadJob, side_data: UndoPageData) -> Rejected | None:
     """Return why a cancelled job cannot be restored, or None."""
     job, extra, tables = letter.job, letter.job.extra, state.tables
     if job.id in tables.jobs or job.id in tables.dead:
@@ -518,7 +518,7 @@ def _is_key_free(
     return holder == live_predecessor(state, extra.unique_key, job_id)
 
 
-def _can_rejoin(state: State, job_id: int, side_data: SideData) -> bool:
+def _can_rejoin(state: State, job_id: int, side_data: UndoPageData) -> bool:
     """Return whether the job's workflow or durable function can continue if the job is restored."""
     if job_id in side_data.callers:
         undo_ids = state.tables.undo_log.compensation_ids(job_id)
@@ -535,7 +535,9 @@ def _can_rejoin(state: State, job_id: int, side_data: SideData) -> bool:
     return False
 
 
-def _has_compensation_started(state: State, undo_ids: Sequence[int], side_data: SideData) -> bool:
+def _has_compensation_started(
+    state: State, undo_ids: Sequence[int], side_data: UndoPageData
+) -> bool:
     """Return whether any of these compensation jobs has started. Those that have are added to
     `side_data.begun`."""
     started = started_jobs(state, undo_ids)
@@ -544,7 +546,7 @@ def _has_compensation_started(state: State, undo_ids: Sequence[int], side_data: 
 
 
 def why_replay_not_revertible(
-    state: State, letter: DeadJob, side_data: SideData
+    state: State, letter: DeadJob, side_data: UndoPageData
 ) -> Rejected | None:
     """Return why a replayed job cannot become a dead letter again, or None."""
     job_id, tables = letter.job.id, state.tables
@@ -612,7 +614,7 @@ def reattach_dead_letter(state: State, job_id: int, flow_id: int, step_index: in
     if step_index >= 0 and flow.plans[step_index].is_group:
         flow.steps[step_index].bad[job_id] = b""  # The dead letter holds the payload.
         state.tables.workflows.update_size(flow)
-    state.tables.watched.add(job_id, Watcher(WORKFLOWS, flow_id, step_index))
+    state.tables.watched.add(job_id, JobWatcher(WORKFLOWS, flow_id, step_index))
     return True
 
 
@@ -646,7 +648,7 @@ def rejoin_workflow(
         if flow.plans[step_index].is_group:
             flow.steps[step_index].bad[job_id] = b""  # The job holds the payload.
             state.tables.workflows.update_size(flow)
-    watched.add(job_id, Watcher(WORKFLOWS, flow_id, step_index))
+    watched.add(job_id, JobWatcher(WORKFLOWS, flow_id, step_index))
     notify_revived(state, job_id)
     return to_cancel, started
 
@@ -660,7 +662,7 @@ def _withdraw_step(
     if not step.job_id or started_jobs(state, (step.job_id,)):
         started += [step.job_id] if step.job_id else step.runs
         return
-    state.tables.watched.drop(step.job_id, Watcher(WORKFLOWS, flow.id, step_index))
+    state.tables.watched.drop(step.job_id, JobWatcher(WORKFLOWS, flow.id, step_index))
     to_cancel.append(step.job_id)
     flow.steps[step_index], flow.unjudged = Step(), True
 
@@ -670,7 +672,7 @@ def _abort_compensation(state: State, flow: Workflow) -> list[int]:
     watched, to_cancel = state.tables.watched, compensation_ids(flow)
     for step_index, (plan, step) in enumerate(zip(flow.plans, flow.steps, strict=True)):
         if step.undo_id:
-            watched.drop(step.undo_id, Watcher(WORKFLOWS, flow.id, ~step_index))
+            watched.drop(step.undo_id, JobWatcher(WORKFLOWS, flow.id, ~step_index))
         for first, (count, _) in step.undo_runs.items():
             watched.drop_run(first)
             assert plan.undo is not None

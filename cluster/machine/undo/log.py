@@ -17,27 +17,27 @@ from msgspec.structs import replace
 from cluster.machine.audit.trail import Label
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
-from cluster.machine.base.tenant_row_quotas import Usage
+from cluster.machine.base.tenant_row_quotas import TenantUsage
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.dead_letters import letter_weight
+from cluster.machine.jobs.dead_letters import dead_letter_bytes
 from cluster.machine.undo.before_image import (
     SKIPPED,
     BeforeImage,
+    as_dead_letters,
     before_image_of,
     decode_before_image,
     ids_in,
     job_checksum,
-    letters_of,
 )
 from cluster.schedule_timing_types import Count, Id
 
 if TYPE_CHECKING:
-    from cluster.machine.base.yielding_generators import Steps
+    from cluster.machine.base.yielding_generators import Yielding
     from cluster.machine.jobs.dead_letters import DeadJob
     from cluster.machine.jobs.links.tables import Dependents
     from cluster.machine.state import State
     from cluster.machine.tables import Job
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 RETENTION_MS = 3_600_000
 BYTES_MAX = 64 << 20  # all pages; the tenant that uses the most loses pages first
@@ -50,7 +50,7 @@ INDEXED_BYTES = 150  # overhead per job in the in-memory indexes
 
 LIST_ONLY_KINDS = ("followed", "left")  # page kinds whose jobs are not to be restored
 
-Kind = Literal["cancelled", "purged", "replayed", "followed", "schedule", "left"]
+UndoKind = Literal["cancelled", "purged", "replayed", "followed", "schedule", "left"]
 
 
 class BeginUndo(Struct, array_like=True, frozen=True, gc=False, tag=181):
@@ -104,7 +104,7 @@ class UndoPage(Struct, array_like=True, frozen=True, gc=False):
 
     undo_id: int
     number: int
-    kind: Kind
+    kind: UndoKind
     jobs: int
     data: bytes
     ran: tuple[int, ...] = ()
@@ -147,11 +147,11 @@ def _split_into_pages(state: State, letters: Sequence[DeadJob]) -> Iterator[list
     """Split jobs into pages by size, so that large ones do not block the event loop for long."""
     functions = state.tables.functions
     if state.level < LEVEL_12 or not functions.large_usage.total:
-        return chunks_by_weight(letters, letter_weight, PAGE_BYTES)
+        return chunks_by_weight(letters, dead_letter_bytes, PAGE_BYTES)
 
     def weight(batch: list[DeadJob]) -> int:
         rows = filter(None, (functions.find(letter.job.id) for letter in batch))
-        return letter_weight(batch) + sum([row.size for row in rows])
+        return dead_letter_bytes(batch) + sum([row.size for row in rows])
 
     return chunks_by_weight(letters, weight, PAGE_BYTES)
 
@@ -182,7 +182,7 @@ class UndoLog:
         self._compensations: dict[int, range] = {}  # function id -> its compensation jobs
         self._entry_by_stopping_job: dict[int, int] = {}  # id of a stopping job -> entry id
         self._bytes = Counter[str]()  # by tenant
-        self._counts = Usage()  # of entries
+        self._counts = TenantUsage()  # of entries
 
     def __len__(self) -> int:
         return len(self.entries) + sum(map(len, self.pages.values()))
@@ -216,18 +216,22 @@ class UndoLog:
 
     def record_live(
         self, state: State, jobs: Sequence[Job], skipped: Sequence[Dependents] = ()
-    ) -> Steps[None]:
+    ) -> Yielding[None]:
         """Record live jobs that are about to be cancelled. If they are about to be skipped instead,
         `skipped` holds their dependency rows."""
-        letters = letters_of(jobs, state.now_ms, SKIPPED if skipped else "")
+        letters = as_dead_letters(jobs, state.now_ms, SKIPPED if skipped else "")
         yield from self.keep(state, "cancelled", letters, skipped)
 
     def keep(
-        self, state: State, kind: Kind, letters: Sequence[DeadJob], waits: Sequence[Dependents] = ()
-    ) -> Steps[None]:
+        self,
+        state: State,
+        kind: UndoKind,
+        letters: Sequence[DeadJob],
+        waits: Sequence[Dependents] = (),
+    ) -> Yielding[None]:
         """Record the before-images of these jobs in the current entry."""
         old = [letter for letter in letters if letter.job.id < self.current_entry_id]
-        # see `restore_order`
+        # see `restorable_pages`
         new = [letter for letter in letters if letter.job.id > self.current_entry_id]
         for count, batch in enumerate(
             chain(_split_into_pages(state, old), _split_into_pages(state, new))
@@ -280,7 +284,7 @@ class UndoLog:
                 self.write("replayed", before_image)
 
     def write(
-        self, kind: Kind, before_image: BeforeImage, running_ids: tuple[int, ...] = ()
+        self, kind: UndoKind, before_image: BeforeImage, running_ids: tuple[int, ...] = ()
     ) -> None:
         ids = before_image.letters.jobs.ids
         self.write_page(
@@ -349,7 +353,7 @@ class UndoLog:
         pages = self.pages.get(undo_id, {}).values()
         return sorted((page for page in pages if page.kind != "left"), key=lambda page: page.turn)
 
-    def cancelled(self, job_ids: set[int]) -> Steps[set[int]]:
+    def cancelled(self, job_ids: set[int]) -> Yielding[set[int]]:
         """Return those of these jobs that an undo of some cancellation would restore."""
         found = set[int]()
         for page in [page for pages in self.pages.values() for page in pages.values()]:
@@ -448,7 +452,7 @@ class UndoLog:
         if (entry := self.entries.pop(undo_id, None)) is not None:
             self._counts.add(entry.tenant, -1)
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         """Drop all entries, because their before-images hold timestamps from the wrong clock."""
         for undo_id in [*self.entries]:
             self.drop(undo_id)

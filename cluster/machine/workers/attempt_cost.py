@@ -8,7 +8,12 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from quorate.wire.parsing.worker_price_label import PREEMPTIBLE, PRICE, REGULAR_PRICE, micros_of
+from quorate.wire.parsing.worker_price_label import (
+    PREEMPTIBLE_LABEL,
+    PRICE_LABEL,
+    REGULAR_PRICE,
+    parse_price_micros,
+)
 
 PER_MICRO = 1_000_000  # a short job costs less than a millionth of a currency unit
 HOUR_MS = 3_600_000
@@ -43,7 +48,7 @@ class Use(Struct, array_like=True, frozen=True, gc=False):
     slotless_ms: int = 0  # time without a slot, which is not charged
 
 
-class Rate(NamedTuple):
+class WorkerPrice(NamedTuple):
     """A worker's price. `micros` is the hourly price of all `slots`, in millionths."""
 
     micros: int
@@ -68,23 +73,27 @@ class Rate(NamedTuple):
         return min(micros * PER_MICRO * duration_ms // (HOUR_MS * self.slots), PAID_MAX)
 
 
-def rate_of(labels: Mapping[str, str], slots: int) -> Rate | None:
+def price_of(labels: Mapping[str, str], slots: int) -> WorkerPrice | None:
     """Return a worker's price from its labels, or None if it has none."""
-    price = labels.get(PRICE)
+    price = labels.get(PRICE_LABEL)
     if price is None or not slots:
         return None
-    return _rate(price, labels.get(REGULAR_PRICE, ""), labels.get(PREEMPTIBLE) == "true", slots)
+    return _rate(
+        price, labels.get(REGULAR_PRICE, ""), labels.get(PREEMPTIBLE_LABEL) == "true", slots
+    )
 
 
 @lru_cache(maxsize=1_000)
-def _rate(price: str, regular: str, is_preemptible: bool, slots: int) -> Rate | None:
+def _rate(price: str, regular: str, is_preemptible: bool, slots: int) -> WorkerPrice | None:
     """Parse the price labels. The result is cached, so equal workers share it."""
-    micros = micros_of(price)
+    micros = parse_price_micros(price)
     if micros is None:
         return None  # not a price: the user has another use for this label
-    return Rate(micros, max((micros_of(regular) or 0) - micros, 0), is_preemptible, slots)
+    return WorkerPrice(
+        micros, max((parse_price_micros(regular) or 0) - micros, 0), is_preemptible, slots
+    )
 
 
-def micros(amount: int) -> int:
+def to_micros(amount: int) -> int:
     """Round an amount of `Spent` to millionths of the currency."""
     return (amount + PER_MICRO // 2) // PER_MICRO

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from cluster.machine.limits.table import Name, Value
 from cluster.schedule_timing_types import COUNT_MAX, Count
 from quorate.wire.parsing import size_limits as limits
-from quorate.wire.parsing.app_release_label import RELEASE
+from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
@@ -50,7 +50,7 @@ class Wants(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
 def release_of(wants: Wants | None) -> str:
     """Return the release that the job requires of its worker, or "" for any."""
     for name, value in wants.requires if wants is not None else ():
-        if name == RELEASE:
+        if name == RELEASE_LABEL:
             return value
     return ""
 
@@ -58,8 +58,8 @@ def release_of(wants: Wants | None) -> str:
 def with_release(wants: Wants | None, release: str) -> Wants | None:
     """Return the requirements with the required release replaced. "" removes that requirement."""
     wants = wants or Wants()
-    others = {name: value for name, value in wants.requires if name != RELEASE}
-    requires = {**others, RELEASE: release} if release else others
+    others = {name: value for name, value in wants.requires if name != RELEASE_LABEL}
+    requires = {**others, RELEASE_LABEL: release} if release else others
     changed = replace(wants, requires=tuple(sorted(requires.items())))
     return changed if changed != Wants() else None
 
@@ -224,7 +224,7 @@ class RequirementChecker:
             worker_ids = workers.labels.values(name).get(value, ())
             if not any(self._serving_workers(workers[each] for each in worker_ids)):
                 other_values = self._sample_values(name)
-                if name == RELEASE:
+                if name == RELEASE_LABEL:
                     available = (
                         f"; the available workers have {other_values}" if other_values else ""
                     )

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
-from cluster.machine.base.reducer_registry import Rows
+from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.schedule_timing_types import Ms
@@ -42,7 +42,7 @@ class PastPool(Struct, array_like=True, frozen=True, gc=False):
     left_ms: Ms
 
 
-class PastPools(Rows[PoolKey, PastPool]):
+class PastPools(KeyedTable[PoolKey, PastPool]):
     """The pools from which a worker has left, most recent last. A pool may still have other
     workers."""
 

@@ -19,15 +19,15 @@ from cluster.machine.command_results import DONE, Registered, Rejected, Result
 from cluster.machine.jobs.storage.running_jobs import RunningJobs
 from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.shared_value_types import WorkerSpec
-from cluster.machine.workers.attempt_cost import Rate, rate_of
+from cluster.machine.workers.attempt_cost import WorkerPrice, price_of
 from cluster.machine.workers.remembered_pools import PastPools
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
-Offer = tuple[tuple[str, ...], tuple[str, ...]]
+QueuesAndTasks = tuple[tuple[str, ...], tuple[str, ...]]
 LABEL_NAMES_MAX = 1_000  # indexed label names, which users choose freely
 
 
@@ -82,14 +82,14 @@ class UpdateWorker(Struct, array_like=True, frozen=True, gc=False, tag=18):
 
 class WorkerTotals:
     """Totals over all registered workers, updated incrementally because there may be a hundred
-    thousand. Draining workers count only towards `slots`."""
+    thousand. Draining workers count only towards `total_slots`."""
 
     __slots__ = ("_offers", "active", "slots")
 
     def __init__(self) -> None:
         self.slots = 0
         self.active = 0
-        self._offers: dict[Offer, int] = {}  # (queues, tasks) -> active workers
+        self._offers: dict[QueuesAndTasks, int] = {}  # (queues, tasks) -> active workers
 
     def add(self, row: WorkerRow) -> None:
         self._count(row, +1)
@@ -139,7 +139,7 @@ class WorkerTotals:
     __hash__ = None  # type: ignore[assignment]
 
 
-class WorkerLabels:
+class WorkerLabelIndex:
     """Indexes workers by label. A label is indexed only from its first lookup on."""
 
     def __init__(self, workers: Mapping[int, WorkerRow]) -> None:
@@ -177,7 +177,7 @@ class WorkerLabels:
                     del values[value]
 
     def check(self) -> None:
-        rebuilt = WorkerLabels(self._workers)
+        rebuilt = WorkerLabelIndex(self._workers)
         for name, values in self._by_name.items():
             assert values == rebuilt.values(name), f"the index of label {name} is wrong"
 
@@ -191,8 +191,8 @@ class Workers(dict[int, WorkerRow]):
     def __init__(self) -> None:
         super().__init__()
         self.totals = WorkerTotals()
-        self.labels = WorkerLabels(self)
-        self.rates: dict[int, Rate] = {}  # prices of the workers that have one
+        self.labels = WorkerLabelIndex(self)
+        self.rates: dict[int, WorkerPrice] = {}  # prices of the workers that have one
 
     def add(self, row: WorkerRow) -> None:
         self[row.id] = row
@@ -209,7 +209,7 @@ class Workers(dict[int, WorkerRow]):
         self.labels.add(row)
 
     def _update_rate(self, row: WorkerRow) -> None:
-        rate = rate_of(row.spec.labels, row.spec.slots)
+        rate = price_of(row.spec.labels, row.spec.slots)
         if rate is not None:
             self.rates[row.id] = rate
         else:
@@ -231,7 +231,7 @@ class Workers(dict[int, WorkerRow]):
             running = dict.fromkeys(w.running, 0)  # the loader fills in the attempt numbers
             self.add(WorkerRow(w.id, w.spec, w.registered_ms, w.draining, attempts=running))
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         for row in self.values():
             row.registered_ms = shift.correct_past(row.registered_ms)
 
@@ -241,7 +241,7 @@ class Workers(dict[int, WorkerRow]):
             totals.add(row)
         assert totals == self.totals, "workers are not counted right"
         self.labels.check()
-        rates = {row.id: rate_of(row.spec.labels, row.spec.slots) for row in self.values()}
+        rates = {row.id: price_of(row.spec.labels, row.spec.slots) for row in self.values()}
         assert self.rates == {worker_id: rate for worker_id, rate in rates.items() if rate}
 
 
@@ -318,12 +318,12 @@ def worker_count(state: State) -> int:
     return len(state.tables.workers)
 
 
-def active_workers(state: State) -> int:
+def active_worker_count(state: State) -> int:
     """Return the number of workers that are not draining."""
     return state.tables.workers.totals.active
 
 
-def slots(state: State) -> int:
+def total_slots(state: State) -> int:
     """Return the slots of all registered workers."""
     return state.tables.workers.totals.slots
 

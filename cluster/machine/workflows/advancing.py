@@ -9,11 +9,11 @@ import msgspec
 from msgspec import Raw
 from msgspec.structs import replace
 
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.feature_level_support import LEVEL_7, LEVEL_9, LEVEL_12
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.dead_letters import forget_dead
+from cluster.machine.jobs.dead_letters import delete_dead_letter
 from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     JobEnd,
     encode_outcome,
@@ -26,21 +26,21 @@ from cluster.machine.jobs.links.dependencies_and_callbacks import (
 )
 from cluster.machine.jobs.links.notify_dependents_of_job_end import (
     RETRY_VETOES,
-    Watcher,
+    JobWatcher,
     on_end,
     on_purge,
     on_revival,
 )
 from cluster.machine.jobs.storage.submit_commands import JobGroup
-from cluster.machine.schedules.run_outcome_tracking import workflow_ended, workflow_reopened
+from cluster.machine.schedules.run_outcome_tracking import on_workflow_ended, on_workflow_reopened
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import ITEM, StepPlan
+from cluster.machine.workflows.commands import MAP_ITEM_REF, StepPlan
 from cluster.machine.workflows.compensation import (
+    compensate_items,
     count_end_in_range,
-    create_undo,
+    create_undo_jobs,
     keep_for_undo,
-    undo_ended,
-    undo_items,
+    on_undo_ended,
 )
 from cluster.machine.workflows.job_tags import with_workflow_tags
 from cluster.machine.workflows.step_ending import (
@@ -51,13 +51,13 @@ from cluster.machine.workflows.step_ending import (
     is_outcome_read,
 )
 from cluster.machine.workflows.step_readiness import (
-    StepError,
-    Verdict,
+    StepStartError,
+    StepVerdict,
     check_nesting_depth,
     inputs_of,
     items_of,
-    items_output,
     judge_with_nesting,
+    map_step_output,
     payload_of,
     payload_parts,
     payloads_of,
@@ -85,7 +85,7 @@ COMPLETED, FAILED = lifecycle.COMPLETED, lifecycle.FAILED
 
 def advance(
     state: State, flow: Workflow, effects: Effects, changed_step: int | None = None
-) -> Steps[None]:
+) -> Yielding[None]:
     """Start the steps that are ready, skip those that can never start, and end a finished workflow.
 
     If only one step has changed, pass it as `changed_step`, so that only its dependents are
@@ -96,7 +96,7 @@ def advance(
         yield from start_queued_reruns(state, flow.schedule_id, effects)
 
 
-def start_queued_reruns(state: State, schedule_id: str, effects: Effects) -> Steps[None]:
+def start_queued_reruns(state: State, schedule_id: str, effects: Effects) -> Yielding[None]:
     """Start the queued reruns of a schedule, earliest date first, as far as their limits allow."""
     by_id = state.tables.workflows.by_id
     while True:
@@ -113,7 +113,7 @@ def start_queued_reruns(state: State, schedule_id: str, effects: Effects) -> Ste
             flow.steps
         ):  # A dead letter may have been retried meanwhile.
             if step.state == RUNNING and flow.plans[step_index].is_group:
-                yield from create_items(state, flow, step_index, effects)
+                yield from create_item_jobs(state, flow, step_index, effects)
         yield from _advance(state, flow, effects, None)
 
 
@@ -127,7 +127,7 @@ def dequeue_rerun(state: State, flow: Workflow) -> None:
 
 def _advance(
     state: State, flow: Workflow, effects: Effects, changed_step: int | None
-) -> Steps[None]:
+) -> Yielding[None]:
     byte_budget = START_PAYLOAD_BYTES_MAX if state.level >= LEVEL_7 else UNBOUNDED
     graph = state.tables.workflows.graphs[flow.id]
     if changed_step is None or flow.unjudged or flow.cancelled is not None or state.level < LEVEL_7:
@@ -154,7 +154,7 @@ def _advance(
 
 def _advance_dependents(
     state: State, flow: Workflow, changed_step: int, byte_budget: int, effects: Effects
-) -> Steps[int]:
+) -> Yielding[int]:
     """Evaluate the dependents of a changed step. Return the payload bytes of the started steps."""
     followers, payload_bytes = state.tables.workflows.graphs[flow.id].followers, 0
     pending = [*followers[changed_step]]  # sorted, and therefore a valid heap
@@ -173,7 +173,7 @@ def _advance_dependents(
 
 def _advance_step(
     state: State, flow: Workflow, step_index: int, byte_budget: int, effects: Effects
-) -> Steps[int]:
+) -> Yielding[int]:
     """Start, skip, fail or cancel a step if its state calls for it. Return the payload bytes of its
     new jobs. `byte_budget` is the remaining byte budget."""
     plan, step = flow.plans[step_index], flow.steps[step_index]
@@ -195,14 +195,14 @@ def _advance_step(
             verdict, cause = judge_with_nesting(state.level, flow, graph, step_index)
         else:
             verdict, cause = step_verdict(flow, plan)
-    except StepError as error:
+    except StepStartError as error:
         end_step(state, flow, step_index, FAILED, str(error))
         return 0
-    if verdict is Verdict.SKIP:
+    if verdict is StepVerdict.SKIP:
         end_step(state, flow, step_index, lifecycle.SKIPPED, cause)
-    elif verdict is Verdict.START and is_late:
+    elif verdict is StepVerdict.START and is_late:
         end_step(state, flow, step_index, FAILED, TIMEOUT_REASON)
-    elif verdict is Verdict.START and not (
+    elif verdict is StepVerdict.START and not (
         flow.paused_ms or state.tables.stopping.has_workflow(flow.id)
     ):
         return (yield from _start_step(state, flow, step_index, byte_budget, effects))
@@ -214,7 +214,7 @@ def _advance_step(
 
 def _start_step(
     state: State, flow: Workflow, step_index: int, byte_budget: int, effects: Effects
-) -> Steps[int]:
+) -> Yielding[int]:
     """Start a step and return the payload bytes of its jobs. `byte_budget` is the remaining
     budget."""
     yield
@@ -226,10 +226,10 @@ def _start_step(
     try:
         if byte_budget <= 0:
             detail = f"the steps that begin with it are given over {START_PAYLOAD_BYTES_MAX} bytes"
-            raise StepError(f"{detail}: return references to large results")
+            raise StepStartError(f"{detail}: return references to large results")
         if plan.is_group:
             size = yield from prepare_map_items(state.level, flow, step_index)
-            yield from create_items(state, flow, step_index, effects)
+            yield from create_item_jobs(state, flow, step_index, effects)
             if not step.total:
                 _end_map_step(state, flow, step_index)
             return size
@@ -239,11 +239,11 @@ def _start_step(
         if plan.is_whole:
             end_nested_workflow(state, flow, step_index, payload)
             return len(payload)
-    except StepError as error:
+    except StepStartError as error:
         end_step(state, flow, step_index, FAILED, str(error))
         return 0
     (step.job_id,) = _create_jobs(state, flow, plan, [payload], effects)
-    state.tables.watched.add(step.job_id, Watcher(WORKFLOWS, flow.id, step_index))
+    state.tables.watched.add(step.job_id, JobWatcher(WORKFLOWS, flow.id, step_index))
     return len(payload)
 
 
@@ -281,7 +281,9 @@ def _create_jobs(
 
 
 @on_end(WORKFLOWS)
-def job_ended(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> Steps[None]:
+def job_ended(
+    state: State, watcher: JobWatcher, finished: Finished, effects: Effects
+) -> Yielding[None]:
     flow, step_index, job = state.tables.workflows.by_id[watcher.id], watcher.place, finished.job
     if job.state != FAILED:  # A dead letter can be retried, so it stays watched.
         state.tables.watched.drop(job.id, watcher)
@@ -290,7 +292,7 @@ def job_ended(state: State, watcher: Watcher, finished: Finished, effects: Effec
         start_outcome_callback(state, ended_plan, finished, effects)
     if step_index < 0:
         if flow.plans[~step_index].is_group:
-            undo_ended(state, flow, ~step_index, job, effects)
+            on_undo_ended(state, flow, ~step_index, job, effects)
         else:
             flow.steps[~step_index].undo = job.state
         _end_if_finished(state, flow, effects)
@@ -326,7 +328,9 @@ def _error_of(flow: Workflow, finished: Finished) -> str:
 # -- a step for each item ------------------------------------------------------------------------
 
 
-def create_items(state: State, flow: Workflow, step_index: int, effects: Effects) -> Steps[None]:
+def create_item_jobs(
+    state: State, flow: Workflow, step_index: int, effects: Effects
+) -> Yielding[None]:
     """Create jobs for a map step's next items, up to its parallelism limit. With a high limit, wait
     until a whole batch fits."""
     plan, step, watched = flow.plans[step_index], flow.steps[step_index], state.tables.watched
@@ -341,7 +345,7 @@ def create_items(state: State, flow: Workflow, step_index: int, effects: Effects
             return
         payloads = take_payloads(state.level, flow, step_index, count)
         ids = _create_jobs(state, flow, plan, payloads, effects)
-        watched.add_run(ids[0], count, Watcher(WORKFLOWS, flow.id, step_index))
+        watched.add_run(ids[0], count, JobWatcher(WORKFLOWS, flow.id, step_index))
         step.runs[ids[0]] = (count, count)
         step.open += count
         yield
@@ -349,7 +353,7 @@ def create_items(state: State, flow: Workflow, step_index: int, effects: Effects
 
 def _item_ended(
     state: State, flow: Workflow, step_index: int, finished: Finished, effects: Effects
-) -> Steps[None]:
+) -> Yielding[None]:
     step, job, watched = flow.steps[step_index], finished.job, state.tables.watched
     if job.id not in step.bad:
         count_end_in_range(state, step.runs, job.id)
@@ -361,14 +365,14 @@ def _item_ended(
     else:
         step.bad[job.id] = b"" if job.state == FAILED else job.payload
         if job.state == FAILED:
-            watched.add(job.id, Watcher(WORKFLOWS, flow.id, step_index))
+            watched.add(job.id, JobWatcher(WORKFLOWS, flow.id, step_index))
         if len(step.errors) < ERRORS_KEPT:
             step.errors.append((job.id, _error_of(flow, finished)[:REASON_CHARACTERS_MAX]))
     is_stopping = flow.cancelled is not None or (
         state.level >= LEVEL_9 and _deadline_forbids(flow, flow.plans[step_index], state.now_ms)
     )
     if not is_stopping:
-        yield from create_items(state, flow, step_index, effects)
+        yield from create_item_jobs(state, flow, step_index, effects)
     if not step.open and (is_stopping or not step.unstarted_items):
         _end_map_step(state, flow, step_index)
 
@@ -387,7 +391,7 @@ def _end_map_step(state: State, flow: Workflow, step_index: int) -> None:
         elif step.unstarted_items:
             reason = TIMEOUT_REASON
     if is_outcome_read(state, flow, step_index):
-        output = items_output(state.level, flow, step_index, failed)
+        output = map_step_output(state.level, flow, step_index, failed)
         name, status = flow.plans[step_index].id, lifecycle.STATUS[state_after]
         step.outcome = encode_outcome(JobEnd("", name, status, 0, None, reason or None, output))
     end_step(state, flow, step_index, state_after, reason)
@@ -412,7 +416,7 @@ def _end_if_finished(state: State, flow: Workflow, effects: Effects) -> None:
     state.tables.workflows.end(flow)
     effects.others_ended.append(flow.id)
     if flow.schedule_id:
-        workflow_ended(state, flow, effects)
+        on_workflow_ended(state, flow, effects)
 
 
 def _advance_compensation(state: State, flow: Workflow, effects: Effects) -> bool:
@@ -443,15 +447,15 @@ def _advance_compensation(state: State, flow: Workflow, effects: Effects) -> boo
     plan, step = flow.plans[step_index], flow.steps[step_index]
     if plan.is_group:
         step.undo = COMPLETED
-        undo_items(state, flow, step_index, effects)
+        compensate_items(state, flow, step_index, effects)
         return _advance_compensation(state, flow, effects)
-    (step.undo_id,) = create_undo(state, flow, plan, [step.outcome], effects)
+    (step.undo_id,) = create_undo_jobs(state, flow, plan, [step.outcome], effects)
     step.undo = RUNNING
-    state.tables.watched.add(step.undo_id, Watcher(WORKFLOWS, flow.id, ~step_index))
+    state.tables.watched.add(step.undo_id, JobWatcher(WORKFLOWS, flow.id, ~step_index))
     return True
 
 
-def _was_undone(state: State, watcher: Watcher) -> bool:
+def _was_undone(state: State, watcher: JobWatcher) -> bool:
     """Veto the retry of a step in an undone workflow: a refunded order must not be shipped. The
     undo jobs themselves may be retried."""
     return watcher.place >= 0 and state.tables.workflows.by_id[watcher.id].undoes
@@ -461,7 +465,7 @@ RETRY_VETOES[WORKFLOWS] = _was_undone
 
 
 @on_revival(WORKFLOWS)
-def dead_letter_retried(state: State, watcher: Watcher, job_id: int) -> None:
+def dead_letter_retried(state: State, watcher: JobWatcher, job_id: int) -> None:
     """Reopen a step whose dead letter was retried, so that its dependents wait for it again."""
     flow, step_index = state.tables.workflows.by_id[watcher.id], watcher.place
     if step_index < 0:
@@ -508,7 +512,7 @@ def reset_skipped_waits(state: State, flow: Workflow) -> None:
 def reset_step(state: State, flow: Workflow, step_index: int) -> None:
     """Reset a step to waiting, and remove its failed jobs from the dead letters."""
     for job_id in state.tables.workflows.unwatch_jobs(flow, step_index):
-        forget_dead(state, job_id)
+        delete_dead_letter(state, job_id)
     if step_index in state.tables.workflows.graphs[flow.id].lists:
         copy_unread_items(state.level, flow, step_index)
     if flow.steps[step_index].started_ms and state.level >= LEVEL_12:
@@ -525,12 +529,12 @@ def reopen(state: State, flow: Workflow) -> None:
     state.tables.workflows.reopen(flow)
     flow.state, flow.ended_ms = RUNNING, 0
     if flow.schedule_id:
-        workflow_reopened(state, flow)
+        on_workflow_reopened(state, flow)
     hold_key(state, flow)
 
 
 @on_purge(WORKFLOWS)
-def dead_letter_purged(state: State, watcher: Watcher, job_id: int, payload: bytes) -> None:
+def dead_letter_purged(state: State, watcher: JobWatcher, job_id: int, payload: bytes) -> None:
     """Update a workflow when one of its dead letters is purged. The payload of a map step's item is
     kept, because a retry of the workflow needs it."""
     flow = state.tables.workflows.by_id[watcher.id]
@@ -561,7 +565,7 @@ COMMON_SEPARATORS = (
 _decode = msgspec.json.Decoder(list[Raw]).decode
 
 
-def prepare_map_items(level: int, flow: Workflow, step_index: int) -> Steps[int]:
+def prepare_map_items(level: int, flow: Workflow, step_index: int) -> Yielding[int]:
     """Prepare the items of a map step that starts, and return the total bytes of their payloads.
     Raises StepError."""
     plan, step = flow.plans[step_index], flow.steps[step_index]
@@ -592,7 +596,7 @@ def prepare_map_items(level: int, flow: Workflow, step_index: int) -> Steps[int]
 
 def _checked_size(size: int) -> int:
     if size > ITEMS_BYTES_MAX:
-        raise StepError(f"its items have {size} bytes; {ITEMS_BYTES_MAX} are allowed")
+        raise StepStartError(f"its items have {size} bytes; {ITEMS_BYTES_MAX} are allowed")
     return size
 
 
@@ -600,7 +604,7 @@ def _constant_parts(plan: StepPlan, inputs: dict[int, bytes]) -> list[list[bytes
     """Return the constant parts of the payload, before, between and after the uses of the item."""
     ends = [
         -1,
-        *(at for at, step_index in enumerate(plan.inputs) if step_index == ITEM),
+        *(at for at, step_index in enumerate(plan.inputs) if step_index == MAP_ITEM_REF),
         len(plan.inputs),
     ]
     parts = [
@@ -616,7 +620,7 @@ def _items_json(flow: Workflow, plan: StepPlan) -> bytes:
     return plan.items if plan.each is None else flow.steps[plan.each].outcome
 
 
-def _chunk_offsets(flow: Workflow, plan: StepPlan, items: list[Raw]) -> Steps[list[int]]:
+def _chunk_offsets(flow: Workflow, plan: StepPlan, items: list[Raw]) -> Yielding[list[int]]:
     """Return the byte offsets that divide a map step's JSON list into chunks of READ_AT_ONCE items:
     the start of the list, and the end of each chunk."""
     text = _items_json(flow, plan)

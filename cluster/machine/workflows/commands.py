@@ -13,7 +13,7 @@ from cluster.schedule_timing_types import Count, Ms
 from quorate.wire.parsing.size_limits import STEPS_MAX
 from quorate.wire.schedule_logical_time import LogicalTime
 
-ITEM = -1  # in `StepPlan.inputs`: the current item of a map step
+MAP_ITEM_REF = -1  # in `StepPlan.inputs`: the current item of a map step
 
 
 def outcome_ref(step: int) -> int:
@@ -96,7 +96,7 @@ class StepPlan(Struct, array_like=True, frozen=True, gc=False):
         input_steps = [
             input_ref if input_ref >= 0 else -2 - input_ref
             for input_ref in self.inputs
-            if input_ref != ITEM
+            if input_ref != MAP_ITEM_REF
         ]
         input_steps += [edge.step for edge in self.after if edge.when is not None]
         return input_steps if self.each is None else [*input_steps, self.each]

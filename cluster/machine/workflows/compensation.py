@@ -10,7 +10,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.outcome_json_for_dependents import outcome_json
 from cluster.machine.jobs.links.compensation_queue_choice import with_compensation_queue
 from cluster.machine.jobs.links.dependencies_and_callbacks import create_callbacks
-from cluster.machine.jobs.links.notify_dependents_of_job_end import Watcher
+from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workflows.commands import StepPlan
@@ -43,7 +43,7 @@ def keep_for_undo(plan: StepPlan, step: Step, finished: Finished) -> None:
     step.done_bytes += len(outcome)
 
 
-def create_undo(
+def create_undo_jobs(
     state: State, flow: Workflow, plan: StepPlan, outcomes: list[bytes], effects: Effects
 ) -> range:
     """Create one undo job for each of these outcomes of a step."""
@@ -53,7 +53,7 @@ def create_undo(
     return create_callbacks(state, undo, outcomes, effects, flow.logical)
 
 
-def undo_items(state: State, flow: Workflow, step_index: int, effects: Effects) -> None:
+def compensate_items(state: State, flow: Workflow, step_index: int, effects: Effects) -> None:
     """Create the next batch of compensation jobs for a map step's completed items, if any are
     left."""
     step = flow.steps[step_index]
@@ -61,15 +61,17 @@ def undo_items(state: State, flow: Workflow, step_index: int, effects: Effects) 
     if not outcomes:
         return
     del step.done[-len(outcomes) :]
-    ids = create_undo(state, flow, flow.plans[step_index], outcomes, effects)
-    watcher = Watcher(WORKFLOWS, flow.id, ~step_index)
+    ids = create_undo_jobs(state, flow, flow.plans[step_index], outcomes, effects)
+    watcher = JobWatcher(WORKFLOWS, flow.id, ~step_index)
     state.tables.watched.add_run(ids[0], len(ids), watcher)
     step.undo_runs[ids[0]] = (len(ids), len(ids))
     step.undo_open += len(ids)
     step.undo = RUNNING
 
 
-def undo_ended(state: State, flow: Workflow, step_index: int, job: Job, effects: Effects) -> None:
+def on_undo_ended(
+    state: State, flow: Workflow, step_index: int, job: Job, effects: Effects
+) -> None:
     step = flow.steps[step_index]
     if job.id not in step.undo_bad:
         count_end_in_range(state, step.undo_runs, job.id)
@@ -79,9 +81,9 @@ def undo_ended(state: State, flow: Workflow, step_index: int, job: Job, effects:
     else:
         step.undo_bad[job.id] = b""
         if job.state == lifecycle.FAILED:
-            state.tables.watched.add(job.id, Watcher(WORKFLOWS, flow.id, ~step_index))
+            state.tables.watched.add(job.id, JobWatcher(WORKFLOWS, flow.id, ~step_index))
     if step.undo_open:
         return
-    undo_items(state, flow, step_index, effects)
+    compensate_items(state, flow, step_index, effects)
     if not step.undo_open:
         step.undo = lifecycle.FAILED if step.undo_bad else lifecycle.COMPLETED

@@ -5,8 +5,14 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.base.yielding_generators import Steps
-from cluster.machine.command_results import DONE, Delivered, DeliveredBefore, Rejected, Result
+from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.command_results import (
+    DONE,
+    EventAlreadyDelivered,
+    EventDelivered,
+    Rejected,
+    Result,
+)
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.wakeups import deliver_event
 from cluster.machine.effects import Effects
@@ -18,7 +24,7 @@ from cluster.machine.state import State
 from cluster.machine.workflows.advancing import advance
 from cluster.machine.workflows.step_ending import complete_step
 from cluster.machine.workflows.submit_pause_cancel_retry import end_pause
-from cluster.machine.workflows.table import AWAITED, PAUSE, RUNNING
+from cluster.machine.workflows.table import PAUSE_INDEX, RUNNING, WAIT_TIMER_PREFIX
 from cluster.machine.workflows.wait_steps import end_timed_out_wait
 from cluster.schedule_timing_types import key_bucket
 
@@ -33,7 +39,7 @@ RECEIPT_PREFIX = "\x1devent "
 
 
 @reduces(SendEvent)
-def send_event(state: State, command: SendEvent, effects: Effects) -> Steps[Result]:
+def send_event(state: State, command: SendEvent, effects: Effects) -> Yielding[Result]:
     if command.ttl_ms or state.level < LEVEL_10:
         rejection = yield from _make_room(state, command.name, len(command.payload))
         if rejection is not None:
@@ -42,12 +48,12 @@ def send_event(state: State, command: SendEvent, effects: Effects) -> Steps[Resu
 
 
 @reduces(PublishEvent)
-def publish_event(state: State, command: PublishEvent, effects: Effects) -> Steps[Result]:
+def publish_event(state: State, command: PublishEvent, effects: Effects) -> Yielding[Result]:
     key = command.request_key
     if key and (earlier_result := stored_result(state, key, command.fingerprint)) is not None:
         return earlier_result
     result = yield from (_deliver if command.job_ids else send_event)(state, command, effects)
-    if key and isinstance(result, Delivered):
+    if key and isinstance(result, EventDelivered):
         expires_ms = max(state.now_ms + command.request_ttl_ms, 1)
         state.tables.requests[RECEIPT_PREFIX + key] = KeyRecord(
             command.fingerprint,
@@ -60,7 +66,9 @@ def publish_event(state: State, command: PublishEvent, effects: Effects) -> Step
     return result
 
 
-def stored_result(state: State, key: str, fingerprint: int) -> DeliveredBefore | Rejected | None:
+def stored_result(
+    state: State, key: str, fingerprint: int
+) -> EventAlreadyDelivered | Rejected | None:
     """Return the stored result for this idempotency key, a rejection if the key was used for a
     different request, or None. In the stored receipt, `first` holds the event's expiry time."""
     requests = state.tables.requests
@@ -69,11 +77,11 @@ def stored_result(state: State, key: str, fingerprint: int) -> DeliveredBefore |
         return Rejected.KEY_MISMATCH
     if receipt is None:
         return None
-    return DeliveredBefore(receipt.count, receipt.first, receipt.ids or [])
+    return EventAlreadyDelivered(receipt.count, receipt.first, receipt.ids or [])
 
 
 @reduces(MakeRoomForEvent)
-def make_room(state: State, command: MakeRoomForEvent, effects: Effects) -> Steps[Result]:
+def make_room(state: State, command: MakeRoomForEvent, effects: Effects) -> Yielding[Result]:
     return (yield from _make_room(state, command.name, command.payload_bytes)) or DONE
 
 
@@ -84,7 +92,7 @@ def has_room(state: State, name: str, payload_bytes: int) -> bool:
     )
 
 
-def _make_room(state: State, name: str, payload_bytes: int) -> Steps[Rejected | None]:
+def _make_room(state: State, name: str, payload_bytes: int) -> Yielding[Rejected | None]:
     fits = state.tables.events.has_room(state, name, payload_bytes)
     if state.level < LEVEL_12:
         return None if fits else Rejected.FULL
@@ -93,7 +101,7 @@ def _make_room(state: State, name: str, payload_bytes: int) -> Steps[Rejected | 
     return (yield from retention.make_room(state, name, payload_bytes))
 
 
-def _deliver(state: State, command: SendEvent, effects: Effects) -> Steps[Result]:
+def _deliver(state: State, command: SendEvent, effects: Effects) -> Yielding[Result]:
     events, name = state.tables.events, command.name
     row = Event(name, command.payload, state.now_ms, state.now_ms + command.ttl_ms)
     waiting, is_consumed = _receivers(state, name)
@@ -116,7 +124,7 @@ def _deliver(state: State, command: SendEvent, effects: Effects) -> Steps[Result
         # unless functions want them, too. They are still kept while there is room.
         retained_event = replace(row, expires_ms=state.now_ms)
     delivered = yield from deliver_event(state, retained_event, command.ttl_ms, effects)
-    return Delivered(len(waiting) + delivered, row.expires_ms)
+    return EventDelivered(len(waiting) + delivered, row.expires_ms)
 
 
 def _receivers(state: State, name: str) -> tuple[list[tuple[int, int]], bool]:
@@ -135,12 +143,12 @@ def _receivers(state: State, name: str) -> tuple[list[tuple[int, int]], bool]:
     return receivers, bool(consumers)
 
 
-def expire_wait(state: State, key: str, due_ms: int, effects: Effects) -> Steps[None]:
+def expire_wait(state: State, key: str, due_ms: int, effects: Effects) -> Yielding[None]:
     """End a step's wait or a workflow's pause, unless the timer is out of date. This is a timer
     handler."""
     workflow_id, step_index = map(int, key.split("/"))
     flow = state.tables.workflows.by_id.get(workflow_id)
-    if step_index == PAUSE:
+    if step_index == PAUSE_INDEX:
         if flow is not None and state.level >= LEVEL_9:
             yield from end_pause(state, flow, effects)
         return
@@ -152,7 +160,7 @@ def expire_wait(state: State, key: str, due_ms: int, effects: Effects) -> Steps[
         return
     if wait.event and state.now_ms - step.due_ms > OUTAGE_THRESHOLD_MS:
         step.due_ms = state.now_ms + OUTAGE_GRACE_MS
-        state.timers.expire_key(AWAITED + key, step.due_ms)
+        state.timers.expire_key(WAIT_TIMER_PREFIX + key, step.due_ms)
         return
     end_timed_out_wait(state, flow, step_index)
     yield from advance(state, flow, effects, step_index)

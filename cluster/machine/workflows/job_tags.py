@@ -12,12 +12,12 @@ from cluster.machine.workflows.table import Workflow
 def with_workflow_tags(spec: JobSpec, flow: Workflow, plan: StepPlan) -> JobSpec:
     """Return the spec with the tags by which the jobs of a workflow or step can be listed."""
     workflow_tags = dict.fromkeys(
-        (f"workflow:{flow.id}", tag_of(flow, plan), results_tag(flow, plan))
+        (f"workflow:{flow.id}", step_tag(flow, plan), results_tag(flow, plan))
     )
     return replace(spec, tags=(*spec.tags, *workflow_tags))
 
 
-def tag_of(flow: Workflow, plan: StepPlan) -> str:
+def step_tag(flow: Workflow, plan: StepPlan) -> str:
     """Return the tag that all jobs of a step carry."""
     return f"workflow:{flow.id}/{plan.id}"
 
@@ -27,5 +27,5 @@ def results_tag(flow: Workflow, plan: StepPlan) -> str:
     so that later steps do not read the results of the earlier run as well."""
     for step_index, count in flow.reruns.items() if plan.is_group else ():
         if flow.plans[step_index].id == plan.id:
-            return f"{tag_of(flow, plan)}/{count + 1}"
-    return tag_of(flow, plan)
+            return f"{step_tag(flow, plan)}/{count + 1}"
+    return step_tag(flow, plan)

@@ -16,14 +16,18 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.durable.cleanup_on_cancel import has_clean_up
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one
-from cluster.machine.jobs.dead_letters import forget_dead
-from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd, as_json, encode_outcome
+from cluster.machine.jobs.dead_letters import delete_dead_letter
+from cluster.machine.jobs.ending.outcome_json_for_dependents import (
+    JobEnd,
+    encode_outcome,
+    output_as_json,
+)
 from cluster.machine.state import State
 from cluster.machine.workflows.advancing import (
     advance,
@@ -35,7 +39,7 @@ from cluster.machine.workflows.advancing import (
 from cluster.machine.workflows.commands import MarkStep, RerunSteps
 from cluster.machine.workflows.dag_index import Graph
 from cluster.machine.workflows.step_ending import end_step, is_outcome_read
-from cluster.machine.workflows.step_readiness import items_output
+from cluster.machine.workflows.step_readiness import map_step_output
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS_MAX, Step, Workflow
 from cluster.machine.workflows.unique_keys import holder
 from cluster.machine.workflows.which_failures_are_handled import FAILED_STATES, NOT_NEEDED
@@ -158,7 +162,7 @@ def _have_room(state: State, flows: Collection[Workflow]) -> bool:
 
 
 @reduces(RerunSteps)
-def rerun_steps(state: State, command: RerunSteps, effects: Effects) -> Steps[Result]:
+def rerun_steps(state: State, command: RerunSteps, effects: Effects) -> Yielding[Result]:
     table = state.tables.workflows
     work: list[tuple[Workflow, list[int]]] = []
     for workflow_id in dict.fromkeys(command.workflow_ids):
@@ -184,7 +188,7 @@ def rerun_steps(state: State, command: RerunSteps, effects: Effects) -> Steps[Re
 
 
 @reduces(MarkStep)
-def mark_step(state: State, command: MarkStep, effects: Effects) -> Steps[Result]:
+def mark_step(state: State, command: MarkStep, effects: Effects) -> Yielding[Result]:
     table = state.tables.workflows
     flow = table.by_id.get(command.workflow_id)
     if flow is None:
@@ -222,7 +226,9 @@ def _reopen(state: State, flow: Workflow, max_parallel: int) -> None:
         flow.paused_ms, flow.deadline_ms = max(state.now_ms, 1), 0
 
 
-def _clear(state: State, flow: Workflow, step_indexes: list[int], effects: Effects) -> Steps[None]:
+def _clear(
+    state: State, flow: Workflow, step_indexes: list[int], effects: Effects
+) -> Yielding[None]:
     """Cancel the jobs of these steps and reset the steps to waiting. The last step goes first, so
     that no map step copies its items out of an earlier step's output just before its own reset."""
     for step_index in reversed(step_indexes):
@@ -232,7 +238,7 @@ def _clear(state: State, flow: Workflow, step_indexes: list[int], effects: Effec
 
 def _stop_step(
     state: State, flow: Workflow, step_index: int, reason: str, effects: Effects
-) -> Steps[None]:
+) -> Yielding[None]:
     """Detach a step from its jobs or its wait, and cancel the jobs. The step's output may be
     discarded afterwards."""
     tables, step = state.tables, flow.steps[step_index]
@@ -240,7 +246,7 @@ def _stop_step(
         copy_unread_items(state.level, flow, step_index, of_all=True)
     tables.workflows.stop_awaiting(flow, step_index)
     for job_id in tables.workflows.unwatch_jobs(flow, step_index):
-        forget_dead(state, job_id)
+        delete_dead_letter(state, job_id)
     for first in step.runs:
         tables.watched.drop_run(first)
     for count, job_id in enumerate(_job_ids(step), 1):
@@ -263,9 +269,9 @@ def _mark(state: State, flow: Workflow, step_index: int, command: MarkStep) -> N
         errors=old.errors, done=old.done, done_bytes=old.done_bytes, marked=True,
     )  # fmt: skip
     if not command.skips and (command.output or is_outcome_read(state, flow, step_index)):
-        output = Raw(as_json(command.output or None))
+        output = Raw(output_as_json(command.output or None))
         if plan.is_group:
-            output = items_output(state.level, flow, step_index, step.total - step.completed)
+            output = map_step_output(state.level, flow, step_index, step.total - step.completed)
         step.outcome = encode_outcome(JobEnd("", plan.id, "completed", 0, None, None, output))
     reason = f"marked as {'skipped' if command.skips else 'completed'}"
     reason += f" by {command.by}" if command.by else ""

@@ -16,7 +16,7 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     encode_outcome,
     escape_for_payload,
 )
-from cluster.machine.workflows.commands import ITEM, Edge, StepPlan
+from cluster.machine.workflows.commands import MAP_ITEM_REF, Edge, StepPlan
 from cluster.machine.workflows.dag_index import Graph
 from cluster.machine.workflows.job_tags import results_tag
 from cluster.machine.workflows.output_conditions import STORED_KEY, UNEVALUABLE_PREFIX
@@ -43,17 +43,17 @@ class _Output(Struct):
 _decode_output = msgspec.json.Decoder(_Output).decode
 
 
-class Verdict(IntEnum):
+class StepVerdict(IntEnum):
     WAIT = 0
     START = 1
     SKIP = 2
 
 
-class StepError(Exception):
+class StepStartError(Exception):
     """A step cannot start as it was defined. The message becomes its failure reason."""
 
 
-def step_verdict(flow: Workflow, plan: StepPlan) -> tuple[Verdict, str]:
+def step_verdict(flow: Workflow, plan: StepPlan) -> tuple[StepVerdict, str]:
     """Decide from its dependencies whether a waiting step starts, keeps waiting or is skipped. Also
     return the first cause of a skip. Raises StepError if a condition cannot be evaluated."""
     needed = plan.join or len(plan.after)
@@ -68,7 +68,7 @@ def step_verdict(flow: Workflow, plan: StepPlan) -> tuple[Verdict, str]:
             message = (
                 f"nobody can tell whether step {flow.plans[edge.step].id} returned {edge.when}"
             )
-            raise StepError(f"{message}: {TOO_LARGE}")
+            raise StepStartError(f"{message}: {TOO_LARGE}")
         if is_fulfilled(edge, step):
             fulfilled += 1
         elif not step.is_over:
@@ -76,13 +76,13 @@ def step_verdict(flow: Workflow, plan: StepPlan) -> tuple[Verdict, str]:
         elif not cause:
             cause = _skip_reason(flow.plans[edge.step].id, step, edge)
     if fulfilled >= needed:
-        return Verdict.START, ""
-    return (Verdict.WAIT, "") if fulfilled + waiting >= needed else (Verdict.SKIP, cause)
+        return StepVerdict.START, ""
+    return (StepVerdict.WAIT, "") if fulfilled + waiting >= needed else (StepVerdict.SKIP, cause)
 
 
 def judge_with_nesting(
     level: int, flow: Workflow, graph: Graph, step_index: int
-) -> tuple[Verdict, str]:
+) -> tuple[StepVerdict, str]:
     """Decide whether a waiting step starts, keeps waiting or is skipped, from feature level 9
     on. In addition to `step_verdict`, a nested workflow is skipped as a whole, and a map step waits
     for its list."""
@@ -92,17 +92,17 @@ def judge_with_nesting(
         if entry_step.state == lifecycle.SKIPPED and not (
             entry_step.started_ms and level >= LEVEL_12
         ):
-            return Verdict.SKIP, entry_step.reason
+            return StepVerdict.SKIP, entry_step.reason
     plan = flow.plans[step_index]
     verdict, cause = step_verdict(flow, plan)
-    if verdict is not Verdict.START or plan.each is None:
+    if verdict is not StepVerdict.START or plan.each is None:
         return verdict, cause
     source = flow.steps[plan.each]
     if source.state == lifecycle.COMPLETED:
         return verdict, cause
     if not source.is_over:
-        return Verdict.WAIT, ""
-    return Verdict.SKIP, _skip_reason(flow.plans[plan.each].id, source, Edge(plan.each))
+        return StepVerdict.WAIT, ""
+    return StepVerdict.SKIP, _skip_reason(flow.plans[plan.each].id, source, Edge(plan.each))
 
 
 def is_fulfilled(edge: Edge, step: Step) -> bool:
@@ -134,7 +134,7 @@ def _skip_reason(step_id: str, step: Step, edge: Edge) -> str:
 
 def inputs_of(level: int, flow: Workflow, plan: StepPlan) -> dict[int, bytes]:
     """Return the JSON text of each input from another step, reading repeated inputs once."""
-    input_refs = sorted(set(plan.inputs) - {ITEM})
+    input_refs = sorted(set(plan.inputs) - {MAP_ITEM_REF})
     return {
         input_ref: escape_for_payload(level, _input_json(level, flow, input_ref))
         for input_ref in input_refs
@@ -146,9 +146,9 @@ def payload_parts(plan: StepPlan, inputs: Mapping[int, bytes], item: bytes = b""
     may repeat a large output thousands of times. Raises StepError."""
     parts = [plan.texts[0]]
     for input_ref, text in zip(plan.inputs, plan.texts[1:], strict=True):
-        parts += (item if input_ref == ITEM else inputs[input_ref], text)
+        parts += (item if input_ref == MAP_ITEM_REF else inputs[input_ref], text)
     if plan.inputs and (size := sum(map(len, parts))) > PAYLOAD_BYTES_MAX:
-        raise StepError(
+        raise StepStartError(
             f"the outputs that it is given have {size} bytes; {PAYLOAD_BYTES_MAX} are "
             "allowed: return references to large results"
         )
@@ -165,9 +165,9 @@ def payload_of(level: int, flow: Workflow, plan: StepPlan, item: bytes = b"") ->
 def payloads_of(level: int, flow: Workflow, plan: StepPlan, items: list[bytes]) -> list[bytes]:
     """Build the payload for each item. The constant parts are built once, because there may be
     100,000 items. Raises StepError."""
-    if plan.inputs.count(ITEM) != 1:
+    if plan.inputs.count(MAP_ITEM_REF) != 1:
         return [payload_of(level, flow, plan, item) for item in items]
-    at = plan.inputs.index(ITEM)
+    at = plan.inputs.index(MAP_ITEM_REF)
     prefix_plan = replace(plan, texts=plan.texts[: at + 1], inputs=plan.inputs[:at])
     prefix = payload_of(level, flow, prefix_plan)
     rest = plan.inputs[at + 1 :]
@@ -185,7 +185,9 @@ def check_nesting_depth(plan: StepPlan, payloads: Iterable[bytes]) -> None:
     if brackets > (0 if plan.is_whole else UNCHECKED_BRACKETS_MAX) and any(
         map(is_too_deep, payloads)
     ):
-        raise StepError(f"what it is given is nested too deeply: {NESTED_MAX} levels are allowed")
+        raise StepStartError(
+            f"what it is given is nested too deeply: {NESTED_MAX} levels are allowed"
+        )
 
 
 def _input_json(level: int, flow: Workflow, input_ref: int) -> bytes:
@@ -214,10 +216,10 @@ def items_of(level: int, flow: Workflow, plan: StepPlan) -> list[Raw]:
         source = flow.plans[plan.each].id
         if level >= LEVEL_7 and _STORED_OUTPUT in outcome:
             message = f"nobody can go through what step {source} returned: {TOO_LARGE}"
-            raise StepError(message) from None
-        raise StepError(f"the output of step {source} is no list to go through") from None
+            raise StepStartError(message) from None
+        raise StepStartError(f"the output of step {source} is no list to go through") from None
     if len(items) > ITEMS_MAX:
-        raise StepError(f"{len(items)} items are too many: {ITEMS_MAX} are allowed")
+        raise StepStartError(f"{len(items)} items are too many: {ITEMS_MAX} are allowed")
     return items
 
 
@@ -227,7 +229,7 @@ def items_of(level: int, flow: Workflow, plan: StepPlan) -> list[Raw]:
 NULL = msgspec.Raw(b"null")
 
 
-def items_output(level: int, flow: Workflow, step_index: int, failed: int) -> msgspec.Raw:
+def map_step_output(level: int, flow: Workflow, step_index: int, failed: int) -> msgspec.Raw:
     """Return a map step's output: item counts, the first errors, and the tag of its jobs."""
     plan, step = flow.plans[step_index], flow.steps[step_index]
     counts = {"total": step.total, "completed": step.completed, "failed": failed}
@@ -242,7 +244,7 @@ def outcome_so_far(level: int, flow: Workflow, step_index: int) -> bytes:
     output = NULL
     if plan.is_group and step.state != WAITING:
         failed = step.total - step.completed - step.open - step.unstarted_items
-        output = items_output(level, flow, step_index, failed)
+        output = map_step_output(level, flow, step_index, failed)
     status = "waiting" if step.state == WAITING else lifecycle.STATUS[step.state]
     job_id = str(step.job_id) if step.job_id else ""
     name = plan.spec.name if job_id else plan.id

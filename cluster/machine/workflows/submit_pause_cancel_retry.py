@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Rejected, Result, Submitted
 from cluster.machine.durable.cleanup_on_cancel import begin_clean_up
 from cluster.machine.durable.steps_kept_on_retry import why_not_retryable
@@ -13,14 +13,17 @@ from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one
-from cluster.machine.jobs.dead_letters import forget_dead, resume_dead_letter
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request, remember_request
-from cluster.machine.jobs.links.notify_dependents_of_job_end import Watcher
+from cluster.machine.jobs.dead_letters import delete_dead_letter, resume_dead_letter
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
+    find_prior_result,
+    remember_request,
+)
+from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher
 from cluster.machine.jobs.storage.submit_commands import SubmitJobs
 from cluster.machine.state import State
 from cluster.machine.workflows.advancing import (
     advance,
-    create_items,
+    create_item_jobs,
     dequeue_rerun,
     reopen,
     reset_step,
@@ -48,11 +51,11 @@ CANCELS_PER_YIELD = 500
 
 @reduces(SubmitDatedWorkflow)
 @reduces(SubmitWorkflow)
-def submit_workflow(state: State, command: SubmitWorkflow, effects: Effects) -> Steps[Result]:
+def submit_workflow(state: State, command: SubmitWorkflow, effects: Effects) -> Yielding[Result]:
     """Start a workflow. Its id comes from the sequence of job ids."""
     table = state.tables.workflows
     request = SubmitJobs([], command.request_key, command.fingerprint, command.request_ttl_ms)
-    if command.request_key and (earlier_result := find_request(state, request)) is not None:
+    if command.request_key and (earlier_result := find_prior_result(state, request)) is not None:
         return earlier_result
     if holder_id := holder(state, command.key):
         return Submitted(holder_id, 0)
@@ -83,7 +86,7 @@ def add_workflow(state: State, command: SubmitWorkflow) -> Workflow:
 
 
 @reduces(CancelWorkflow)
-def cancel_workflow(state: State, command: CancelWorkflow, effects: Effects) -> Steps[Result]:
+def cancel_workflow(state: State, command: CancelWorkflow, effects: Effects) -> Yielding[Result]:
     flow = state.tables.workflows.by_id.get(command.workflow_id)
     if flow is None:
         return Rejected.UNKNOWN_JOB
@@ -111,7 +114,7 @@ def _job_ids(flow: Workflow) -> Iterator[int]:
 
 
 @reduces(RetryWorkflow)
-def retry_workflow(state: State, command: RetryWorkflow, effects: Effects) -> Steps[Result]:
+def retry_workflow(state: State, command: RetryWorkflow, effects: Effects) -> Yielding[Result]:
     flow = state.tables.workflows.by_id.get(command.workflow_id)
     if flow is None:
         return Rejected.UNKNOWN_JOB
@@ -182,7 +185,7 @@ def _steps_to_retry(state: State, flow: Workflow) -> set[int]:
     return to_retry or {n for n, step in enumerate(flow.steps) if step.state in FAILED_STATES}
 
 
-def _retry_items(state: State, flow: Workflow, step_index: int, effects: Effects) -> Steps[None]:
+def _retry_items(state: State, flow: Workflow, step_index: int, effects: Effects) -> Yielding[None]:
     """Rerun only the items that did not complete."""
     step, tables = flow.steps[step_index], state.tables
     retried = {
@@ -191,13 +194,13 @@ def _retry_items(state: State, flow: Workflow, step_index: int, effects: Effects
     tables.workflows.unwatch_jobs(flow, step_index)
     for job_id, payload in reversed(step.bad.items()):
         if job_id in retried:
-            tables.watched.add(job_id, Watcher(WORKFLOWS, flow.id, step_index))
+            tables.watched.add(job_id, JobWatcher(WORKFLOWS, flow.id, step_index))
             continue
-        dead = forget_dead(state, job_id)
+        dead = delete_dead_letter(state, job_id)
         step.items.append(payload if dead is None else dead.job.payload)
     step.bad, step.errors = retried, []
     step.state, step.reason, step.ended_ms = RUNNING, "", 0
-    yield from create_items(state, flow, step_index, effects)
+    yield from create_item_jobs(state, flow, step_index, effects)
 
 
 # -- pausing ---------------------------------------------------------------------------------------
@@ -206,7 +209,7 @@ def _retry_items(state: State, flow: Workflow, step_index: int, effects: Effects
 
 
 @reduces(PauseWorkflow)
-def pause_workflow(state: State, command: PauseWorkflow, effects: Effects) -> Steps[Result]:
+def pause_workflow(state: State, command: PauseWorkflow, effects: Effects) -> Yielding[Result]:
     flow = state.tables.workflows.by_id.get(command.workflow_id)
     if flow is None:
         return Rejected.UNKNOWN_JOB
@@ -222,18 +225,18 @@ def pause_workflow(state: State, command: PauseWorkflow, effects: Effects) -> St
     return DONE
 
 
-def start_held_steps(state: State, flow: Workflow, effects: Effects) -> Steps[None]:
+def start_held_steps(state: State, flow: Workflow, effects: Effects) -> Yielding[None]:
     """Start the steps and items that were held back by a pause or by old attempts that still
     ran."""
     if flow.state != RUNNING:
         return
     for step_index, step in enumerate(flow.steps):
         if step.state == RUNNING and flow.plans[step_index].is_group:
-            yield from create_items(state, flow, step_index, effects)
+            yield from create_item_jobs(state, flow, step_index, effects)
     yield from advance(state, flow, effects)
 
 
-def end_pause(state: State, flow: Workflow, effects: Effects) -> Steps[None]:
+def end_pause(state: State, flow: Workflow, effects: Effects) -> Yielding[None]:
     """End the pause of a workflow that has reached its deadline, so that its waiting steps fail.
     This is a timer handler."""
     if flow.pause_ends_ms and flow.is_late(state.now_ms):

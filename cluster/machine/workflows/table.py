@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
-from cluster.machine.base.tenant_row_quotas import Usage, prefix_owner
+from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.links.notify_dependents_of_job_end import Watcher, WatcherIndex
+from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher, WatcherIndex
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.dag_index import Graph, graph_of
 from quorate.wire.schedule_logical_time import LogicalTime
@@ -17,15 +17,15 @@ from quorate.wire.schedule_logical_time import LogicalTime
 if TYPE_CHECKING:
     from cluster.machine.jobs.ending.stopping_jobs_table import StoppingJobs
     from cluster.machine.state import State
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 WORKFLOWS = "workflows"
 WORKFLOWS_MAX, WORKFLOWS_SHARE = 100_000, 1_000  # running workflows
 KEPT_MAX = 10_000  # finished workflows; see `_next_to_evict`
 RETAINED_BYTES_MAX = 64 << 20
 
-AWAITED = "w:"  # marks waiting steps among the expiry timer keys
-PAUSE = -1  # the step index in the timer key of a pause
+WAIT_TIMER_PREFIX = "w:"  # marks waiting steps among the expiry timer keys
+PAUSE_INDEX = -1  # the step index in the timer key of a pause
 
 WAITING, RUNNING = lifecycle.SCHEDULED, lifecycle.RUNNING  # Steps use the states of jobs.
 
@@ -149,7 +149,7 @@ def _owner_of(plans: Sequence[StepPlan]) -> str:
     return prefix_owner(plans[0].spec.queue) if plans else ""
 
 
-def await_key(workflow_id: int, step_index: int) -> str:
+def wait_timer_key(workflow_id: int, step_index: int) -> str:
     return f"{workflow_id}/{step_index}"
 
 
@@ -159,7 +159,7 @@ class _RetainedRuns:
 
     def __init__(self) -> None:
         self.ids: dict[str, dict[int, None]] = {}  # in order of their end
-        self.counts, self.sizes = Usage(), Usage()
+        self.counts, self.sizes = TenantUsage(), TenantUsage()
 
     def add(self, row: Workflow, size: int) -> None:
         self.ids.setdefault(row.schedule_id, {})[row.id] = None
@@ -197,9 +197,9 @@ class WorkflowTable:
         self._finished_by_owner: dict[
             str, dict[int, None]
         ] = {}  # by owner, in the order of `_finished_sizes`
-        self._finished_bytes = Usage()
+        self._finished_bytes = TenantUsage()
         self._retained_runs: dict[str, _RetainedRuns] = {}  # by owner
-        self.usage = Usage()  # counts running workflows
+        self.usage = TenantUsage()  # counts running workflows
         self.has_shares = False  # True from level 12 on
         self.with_failed_undo: dict[
             int, None
@@ -236,13 +236,13 @@ class WorkflowTable:
         for row in rows:
             self.add(row)
             for step_index, step in enumerate(row.steps):
-                watcher = Watcher(WORKFLOWS, row.id, step_index)
+                watcher = JobWatcher(WORKFLOWS, row.id, step_index)
                 for first, (count, _) in step.runs.items():
                     self._watched.add_run(first, count, watcher)
                 for job_id in (step.job_id, *step.bad):
                     if job_id:
                         self._watched.add(job_id, watcher)
-                undo_watcher = Watcher(WORKFLOWS, row.id, ~step_index)
+                undo_watcher = JobWatcher(WORKFLOWS, row.id, ~step_index)
                 for first, (count, _) in step.undo_runs.items():
                     self._watched.add_run(first, count, undo_watcher)
                 for job_id in (step.undo_id, *step.undo_bad):
@@ -336,10 +336,10 @@ class WorkflowTable:
         step = row.steps[step_index]
         ids = [step.job_id, *step.bad]
         for job_id in ids:
-            self._watched.drop(job_id, Watcher(WORKFLOWS, row.id, step_index))
+            self._watched.drop(job_id, JobWatcher(WORKFLOWS, row.id, step_index))
         undo_ids = [step.undo_id, *step.undo_bad]
         for job_id in undo_ids:
-            self._watched.drop(job_id, Watcher(WORKFLOWS, row.id, ~step_index))
+            self._watched.drop(job_id, JobWatcher(WORKFLOWS, row.id, ~step_index))
         return [*ids, *undo_ids]
 
     # -- events ----------------------------------------------------------------------------------
@@ -363,12 +363,12 @@ class WorkflowTable:
     def expiries(self) -> Iterator[tuple[str, int]]:
         for row in self.by_id.values():
             if row.pause_ends_ms:
-                yield AWAITED + await_key(row.id, PAUSE), row.pause_ends_ms
+                yield WAIT_TIMER_PREFIX + wait_timer_key(row.id, PAUSE_INDEX), row.pause_ends_ms
             for step_index, step in enumerate(row.steps if row.state == RUNNING else ()):
                 if step.due_ms and step.state == RUNNING:
-                    yield AWAITED + await_key(row.id, step_index), step.due_ms
+                    yield WAIT_TIMER_PREFIX + wait_timer_key(row.id, step_index), step.due_ms
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         for row in self.by_id.values():
             row.created_ms, row.ended_ms = (
                 shift.correct_past(row.created_ms),

@@ -7,8 +7,8 @@ from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     UniqueRecord,
+    acquire_unique,
     expire_unique,
-    hold_unique,
 )
 from cluster.machine.state import State
 from cluster.machine.workflows.table import RUNNING, Workflow
@@ -36,7 +36,7 @@ def holder(state: State, key: str) -> int:
 def hold_key(state: State, flow: Workflow) -> None:
     """Take the key for a workflow that starts or reopens, unless another workflow holds it."""
     if flow.key and state.level >= LEVEL_9 and holder(state, flow.key) in (0, flow.id):
-        hold_unique(state, stored_key(flow.key), flow.id)
+        acquire_unique(state, stored_key(flow.key), flow.id)
 
 
 def start_key_ttl(state: State, flow: Workflow) -> None:

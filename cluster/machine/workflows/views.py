@@ -11,7 +11,7 @@ from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.output_conditions import Condition
-from cluster.machine.workflows.step_readiness import items_output, output_of
+from cluster.machine.workflows.step_readiness import map_step_output, output_of
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
 from cluster.machine.workflows.unique_keys import stored_key
 from cluster.machine.workflows.which_failures_are_handled import FAILED_STATES, unhandled_failures
@@ -25,7 +25,7 @@ class EdgeView(NamedTuple):
     when: Condition | None
 
 
-class Counts(NamedTuple):
+class MapItemCounts(NamedTuple):
     total: int
     completed: int
     failed: int
@@ -48,7 +48,7 @@ class StepView(NamedTuple):
     started_ms: int
     ended_ms: int
     output: bytes | None
-    counts: Counts | None
+    counts: MapItemCounts | None
     errors: list[tuple[int, str]]
     undo: str
     undo_job_id: int
@@ -263,7 +263,7 @@ def _output(level: int, flow: Workflow, step_index: int) -> bytes | None:
         return output_of(step)
     has_run = step.is_over and (step.total or step.state == lifecycle.COMPLETED)
     if flow.plans[step_index].is_group and has_run:
-        return bytes(items_output(level, flow, step_index, step.total - step.completed))
+        return bytes(map_step_output(level, flow, step_index, step.total - step.completed))
     return None
 
 
@@ -273,6 +273,6 @@ def _wait_reason(plan: StepPlan, step: Step) -> str:
     return f"waits for event {plan.wait.event}" if plan.wait.event else "waits for its timer"
 
 
-def _counts(step: Step) -> Counts:
+def _counts(step: Step) -> MapItemCounts:
     failed = step.total - step.completed - step.open - step.unstarted_items
-    return Counts(step.total, step.completed, failed, step.open)
+    return MapItemCounts(step.total, step.completed, failed, step.open)

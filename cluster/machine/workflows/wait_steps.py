@@ -6,7 +6,7 @@ from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from cluster.machine.workflows.step_ending import NULL, TIMEOUT_REASON, complete_step, end_step
-from cluster.machine.workflows.table import AWAITED, PAUSE, Workflow, await_key
+from cluster.machine.workflows.table import PAUSE_INDEX, WAIT_TIMER_PREFIX, Workflow, wait_timer_key
 
 
 def begin_waiting(state: State, flow: Workflow, step_index: int) -> None:
@@ -27,7 +27,9 @@ def begin_waiting(state: State, flow: Workflow, step_index: int) -> None:
         return
     state.tables.workflows.await_event(flow, step_index)
     if step.due_ms:
-        state.timers.expire_key(AWAITED + await_key(flow.id, step_index), step.due_ms)
+        state.timers.expire_key(
+            WAIT_TIMER_PREFIX + wait_timer_key(flow.id, step_index), step.due_ms
+        )
 
 
 def end_timed_out_wait(state: State, flow: Workflow, step_index: int) -> None:
@@ -45,4 +47,6 @@ def end_timed_out_wait(state: State, flow: Workflow, step_index: int) -> None:
 def arm_pause_deadline(state: State, flow: Workflow) -> None:
     """Set a timer that ends a workflow's pause at its deadline."""
     if state.level >= LEVEL_9 and flow.pause_ends_ms:
-        state.timers.expire_key(AWAITED + await_key(flow.id, PAUSE), flow.pause_ends_ms)
+        state.timers.expire_key(
+            WAIT_TIMER_PREFIX + wait_timer_key(flow.id, PAUSE_INDEX), flow.pause_ends_ms
+        )

@@ -17,20 +17,20 @@ EWMA_WEIGHT = 0.2  # weight of the latest run time in the moving average
 PRUNE_THRESHOLD_MIN = 10_000
 
 
-class Charge(NamedTuple):
+class FairShareCharge(NamedTuple):
     participant: str
     charged_ms: float
     weight: int
 
 
-class Shares:
+class FairShares:
     """The fair-share accounts of one queue. Times are virtual, in milliseconds of one slot."""
 
     def __init__(self) -> None:
         self._virtual_times_ms: dict[str, float] = {}
         self._mean_run_ms: dict[str, float] = {}
         self._virtual_now_ms = 0.0  # the virtual time of the participant served last
-        self._charges: dict[int, Charge] = {}  # by job
+        self._charges: dict[int, FairShareCharge] = {}  # by job
         self._prune_threshold = PRUNE_THRESHOLD_MIN
         self.oldest_due_ms: dict[str, int] = {}  # by task name: since when its first job is due
 
@@ -55,7 +55,9 @@ class Shares:
         virtual_ms = self._virtual_times_ms.get(participant, self._virtual_now_ms)
         self._virtual_now_ms = max(self._virtual_now_ms, virtual_ms)
         self._virtual_times_ms[participant] = virtual_ms + expected_ms * len(job_ids) / weight
-        self._charges.update(dict.fromkeys(job_ids, Charge(participant, expected_ms, weight)))
+        self._charges.update(
+            dict.fromkeys(job_ids, FairShareCharge(participant, expected_ms, weight))
+        )
         if len(self._virtual_times_ms) > self._prune_threshold:
             self._prune_idle()
 

@@ -11,7 +11,7 @@ from functools import cache
 from typing import NamedTuple, Protocol
 
 
-class Facts(NamedTuple):
+class GateInputs(NamedTuple):
     """The inputs of the gates for one job. `name` means the task name.
 
     `is_offered`: some worker serves both the queue and the task. `is_*_full`: that limit is
@@ -58,7 +58,7 @@ class Gate(NamedTuple):
     that must end before it opens. `find_holders` is None if only an operator or a new worker opens
     it."""
 
-    is_closed: Callable[[Facts], bool]
+    is_closed: Callable[[GateInputs], bool]
     find_holders: Callable[[ResourceHolders], Iterable[ExhaustedResource]] | None
 
 
@@ -83,17 +83,17 @@ GATES: dict[str, Gate] = {
 }
 
 
-def blocking_gates(facts: Facts) -> Iterator[str]:
+def blocking_gates(facts: GateInputs) -> Iterator[str]:
     """Yield the names of the gates that block the job."""
     return (name for name, gate in GATES.items() if gate.is_closed(facts))
 
 
 @cache  # There are only a few hundred distinct facts, but there may be 10,000 queues to check.
-def may_start(facts: Facts) -> bool:
+def may_start(facts: GateInputs) -> bool:
     return next(blocking_gates(facts), None) is None
 
 
-def exhausted_resources(facts: Facts, holders: ResourceHolders) -> Iterator[ExhaustedResource]:
+def exhausted_resources(facts: GateInputs, holders: ResourceHolders) -> Iterator[ExhaustedResource]:
     """Yield the resources that waiting jobs keep from this job.
 
     Yield nothing if a gate without holders, such as a pause, also blocks the job. Everything may be

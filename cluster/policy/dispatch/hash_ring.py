@@ -19,7 +19,7 @@ RING_SIZE = 1 << (64 + ID_BITS)
 CACHE_SIZE_MAX = 10_000  # cached lookups
 
 
-class Ring:
+class HashRing:
     """A hash ring of workers. The low bits of each point hold the worker's id."""
 
     def __init__(self) -> None:

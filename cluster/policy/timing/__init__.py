@@ -1,28 +1,28 @@
 """Computes when schedules fire, from cron expressions, intervals, dates, time zones and calendars.
 
-`check` validates a `Plan` once, and `walk` then yields its `Occurrence`s.
-Internally, triggers yield `Hit`s (candidate instants), which pass through holidays, windows and
-blackouts.
+`validate_plan` validates a `Plan` once, and `iter_instants` then yields its `Occurrence`s.
+Internally, triggers yield `FireCandidate`s (candidate instants), which pass through holidays,
+windows and blackouts.
 
 The functions are pure and take the time as an argument. The leader commits their results to the
 log, so the nodes' versions of tzdata and croniter never have to agree.
 """
 
-from cluster.policy.timing.candidate_fire_time_type import Note
+from cluster.policy.timing.candidate_fire_time_type import TimingNote
 from cluster.policy.timing.occurrence_iterator import (
     Occurrence,
-    Omitted,
+    OmittedInstant,
     interval_start,
+    iter_instants,
     may_omit,
     next_occurrence,
-    search,
-    walk,
+    search_in_steps,
     walk_in_steps,
 )
-from cluster.policy.timing.plan_validation import check
+from cluster.policy.timing.plan_validation import validate_plan
 from cluster.policy.timing.schedule_time_windows import OFF_PEAK
 from cluster.policy.timing.skip_or_move_on_holidays import Calendars
 from cluster.policy.timing.trigger_times import next_every_ms
 from quorate.wire.parsing.cron.errors import TimingError
-from quorate.wire.parsing.cron.fields import is_recent
-from quorate.wire.parsing.cron.zones import RELEASES, local_text
+from quorate.wire.parsing.cron.fields import needs_feature_level_5
+from quorate.wire.parsing.cron.zones import TIMING_VERSIONS, format_zoned_time

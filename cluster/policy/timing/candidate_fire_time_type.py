@@ -1,5 +1,5 @@
-"""Defines `Hit`, a candidate fire time that a schedule's trigger produces. Later filters keep a hit
-or mark it as omitted."""
+"""Defines `FireCandidate`, a candidate fire time that a schedule's trigger produces. Later filters
+keep a hit or mark it as omitted."""
 
 from __future__ import annotations
 
@@ -11,26 +11,26 @@ from typing import NamedTuple
 from msgspec import Struct
 
 
-class Note(Struct, frozen=True, gc=False):
+class TimingNote(Struct, frozen=True, gc=False):
     """Explains why an occurrence was moved, or is at an unexpected time."""
 
     code: str  # "gap", "repeated", "holiday", "deferred", "jitter"
     text: str
 
 
-class Hit(NamedTuple):
+class FireCandidate(NamedTuple):
     """A candidate instant. `reason` is empty if it runs, and otherwise says why it is omitted."""
 
     at_ms: int
-    notes: tuple[Note, ...] = ()
+    notes: tuple[TimingNote, ...] = ()
     reason: str = ""
     text: str = ""
 
 
-def merge_hits(streams: Iterable[Iterator[Hit]]) -> Iterator[Hit]:
+def merge_candidates(streams: Iterable[Iterator[FireCandidate]]) -> Iterator[FireCandidate]:
     """Merge sorted streams of hits. Hits at one instant become one, which runs if any of them
     does."""
-    pending: Hit | None = None
+    pending: FireCandidate | None = None
     for hit in merge(*streams, key=_at):
         if pending is None:
             pending = hit
@@ -52,11 +52,11 @@ def day_text(local_s: int) -> str:
     return datetime.fromtimestamp(local_s, UTC).strftime("%Y-%m-%d")
 
 
-def _at(hit: Hit) -> int:
+def _at(hit: FireCandidate) -> int:
     return hit.at_ms
 
 
-def _combine_hits(one: Hit, other: Hit) -> Hit:
+def _combine_hits(one: FireCandidate, other: FireCandidate) -> FireCandidate:
     if one.reason or other.reason:
         return other if one.reason else one
     notes = (*one.notes, *(note for note in other.notes if note not in one.notes))

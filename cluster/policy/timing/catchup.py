@@ -1,8 +1,8 @@
 """Decides whether each due occurrence is launched on time, caught up late, or recorded as missed.
 
 The plan limits the catch-up, so an outage causes no flood of runs. All other occurrences are
-counted and recorded with a reason. Counting a month of missed minutes is slow, so `decide` is a
-generator, and its caller lets other tasks run between two steps.
+counted and recorded with a reason. Counting a month of missed minutes is slow, so `decide_catchup`
+is a generator, and its caller lets other tasks run between two steps.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from typing import NamedTuple
 
 from cluster.policy.timing.occurrence_iterator import (
     Occurrence,
-    Omitted,
+    OmittedInstant,
+    iter_instants,
     may_omit,
     next_occurrence,
-    search,
-    walk,
+    search_in_steps,
     walk_in_steps,
 )
 from cluster.policy.timing.skip_or_move_on_holidays import Calendars
-from cluster.schedule_timing_types import Missed, Plan
+from cluster.schedule_timing_types import MissedRange, TimingPlan
 
 RECORDS_MAX = 100  # Beyond this number, occurrences merge into the last record of their reason.
 
@@ -35,7 +35,7 @@ TOO_OLD, CATCHUP_SKIP, MERGED, BOUND = "too_old", "catchup_skip", "merged", "bou
 PAUSED, UNCOUNTED = "paused", "uncounted"
 
 Steps = Generator[None, None, None]
-Row = tuple[str, int, int, int]  # reason, first, last, how many
+MissedRow = tuple[str, int, int, int]  # reason, first, last, how many
 DROP_REASONS = {"skip": CATCHUP_SKIP, "one": MERGED, "all": BOUND}
 
 
@@ -68,31 +68,31 @@ class MissedRecords:
         self._last_index_by_reason = {}
         return rows
 
-    def all(self) -> list[Missed]:
-        return [Missed(*row) for row in self._rows]
+    def all(self) -> list[MissedRange]:
+        return [MissedRange(*row) for row in self._rows]
 
 
-class Decision(NamedTuple):
+class CatchupDecision(NamedTuple):
     """What a schedule does with its due occurrences: `launches` start on time, `late` ones are
     caught up, and `missed` ones are only recorded. The first two are ascending nominal times, and
     `starts` has the start of the data interval for each of `late` and `launches`."""
 
     launches: list[int]
     late: list[int]
-    missed: list[Missed]
+    missed: list[MissedRange]
     next: Occurrence | None
     starts: tuple[int, ...] = ()
 
 
-def decide(
-    plan: Plan,
+def decide_catchup(
+    plan: TimingPlan,
     schedule_id: str,
     due: tuple[int, int],
     now_ms: int,
     calendars: Calendars,
     accounted_ms: int = 0,
     counted_max: int = COUNTED_MAX,
-) -> Generator[None, None, Decision]:
+) -> Generator[None, None, CatchupDecision]:
     """Decide about all occurrences from `due` (nominal time, fire time) up to `now_ms`.
 
     Instants that the plan omits between `accounted_ms` and the newest due occurrence are recorded
@@ -103,46 +103,52 @@ def decide(
         # The common case, which is cheap: schedules with the same expression share a cached result.
         next_run = next_occurrence(plan, schedule_id, due[0], calendars)
         if next_run is None or next_run.fire_ms > now_ms:
-            return Decision([due[0]], [], [], next_run)
+            return CatchupDecision([due[0]], [], [], next_run)
     builder = _DecisionBuilder(plan, schedule_id, now_ms, calendars, counted_max)
     if accounted_ms and may_omit(plan):
         yield from builder.record_omitted_between(accounted_ms, due[0])
     builder.add_occurrence(*due)
     next_run = yield from builder.process_due(due[0])
     builder.finish()
-    return Decision(builder.launches, builder.late, builder.records.all(), next_run)
+    return CatchupDecision(builder.launches, builder.late, builder.records.all(), next_run)
 
 
 def skip_paused_occurrences(
-    plan: Plan,
+    plan: TimingPlan,
     schedule_id: str,
     accounted_ms: int,
     now_ms: int,
     calendars: Calendars,
     counted_max: int = COUNTED_MAX,
-) -> Generator[None, None, Decision]:
+) -> Generator[None, None, CatchupDecision]:
     """Record all occurrences up to `now_ms` as missed during a pause, and find the next one.
 
-    Nothing is launched. Yields between steps, like `decide`.
+    Nothing is launched. Yields between steps, like `decide_catchup`.
     """
     builder = _DecisionBuilder(plan, schedule_id, now_ms, calendars, counted_max)
     builder.pause()
     next_run = yield from builder.process_due(accounted_ms)
-    return Decision([], [], builder.records.all(), next_run)
+    return CatchupDecision([], [], builder.records.all(), next_run)
 
 
-def is_interval(plan: Plan) -> bool:
+def is_interval(plan: TimingPlan) -> bool:
     """Return whether the plan is a plain interval, whose occurrences can be counted by division."""
     plain = not (may_omit(plan) or plan.windows or plan.calendars)
     return plain and len(plan.triggers) == 1 and plan.triggers[0].every_ms > 0
 
 
 class _DecisionBuilder:
-    """Accumulates one `Decision`. Late occurrences are queued, oldest first and with the omitted
-    instants between them, until enough newer ones displace them under the catch-up limit."""
+    """Accumulates one `CatchupDecision`. Late occurrences are queued, oldest first and with the
+    omitted instants between them, until enough newer ones displace them under the catch-up
+    limit."""
 
     def __init__(
-        self, plan: Plan, schedule_id: str, now_ms: int, calendars: Calendars, counted_max: int
+        self,
+        plan: TimingPlan,
+        schedule_id: str,
+        now_ms: int,
+        calendars: Calendars,
+        counted_max: int,
     ) -> None:
         self.launches: list[int] = []
         self.late: list[int] = []
@@ -156,7 +162,7 @@ class _DecisionBuilder:
         self._drop_reason = DROP_REASONS[plan.catchup]
         self._oldest_ms = now_ms - plan.catchup_window_ms
         self._on_time_ms = now_ms - ON_TIME_MS
-        self._waiting: deque[Row] = deque()  # a row without a reason is one occurrence
+        self._waiting: deque[MissedRow] = deque()  # a row without a reason is one occurrence
         self._waiting_runs = 0
 
     def pause(self) -> None:
@@ -182,7 +188,7 @@ class _DecisionBuilder:
         """Finish the decision after the last due occurrence."""
         self._flush(self._catchup_limit)
 
-    def _omit(self, row: Row) -> None:
+    def _omit(self, row: MissedRow) -> None:
         if self._waiting:
             self._waiting.append(row)
         else:
@@ -226,7 +232,7 @@ class _DecisionBuilder:
             if steps >= self._counted_max:
                 self.records.add(UNCOUNTED, instant.nominal_ms, before_ms - 1)
                 return
-            if isinstance(instant, Omitted):
+            if isinstance(instant, OmittedInstant):
                 self.records.add(instant.reason, instant.nominal_ms, instant.nominal_ms)
             yield
 
@@ -240,7 +246,7 @@ class _DecisionBuilder:
                 yield
                 if instant is None:
                     continue
-                if isinstance(instant, Omitted):
+                if isinstance(instant, OmittedInstant):
                     pending_omissions.add(instant.reason, instant.nominal_ms, instant.nominal_ms)
                     if instant.nominal_ms > self._now_ms:
                         return (yield from self._find_next(instant.nominal_ms, pending_omissions))
@@ -267,11 +273,11 @@ class _DecisionBuilder:
         Future omitted instants are skipped, because the next launch records them. If no occurrence
         is left, they are recorded now.
         """
-        next_run = yield from search(self._plan, self._id, after_ms, self._calendars)
+        next_run = yield from search_in_steps(self._plan, self._id, after_ms, self._calendars)
         if next_run is None:
-            omitted = walk(self._plan, self._id, after_ms, self._calendars)
+            omitted = iter_instants(self._plan, self._id, after_ms, self._calendars)
             for instant in islice(omitted, self._counted_max):
-                if isinstance(instant, Omitted):
+                if isinstance(instant, OmittedInstant):
                     pending_omissions.add(instant.reason, instant.nominal_ms, instant.nominal_ms)
                 yield
             self._record_omitted(pending_omissions)
@@ -302,7 +308,7 @@ class _DecisionBuilder:
         The search goes backwards from now until enough occurrences for the catch-up are left. The
         skipped range is recorded as uncounted.
         """
-        first = next(iter(walk(self._plan, self._id, after_ms, self._calendars)), None)
+        first = next(iter(iter_instants(self._plan, self._id, after_ms, self._calendars)), None)
         lookback_ms = PROBE_MS + self._plan.jitter_ms
         while first is not None and (start_ms := self._now_ms - lookback_ms) >= first.nominal_ms:
             runs = steps = 0

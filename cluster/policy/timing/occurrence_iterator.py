@@ -15,7 +15,7 @@ from zlib import crc32
 
 from msgspec import Struct, structs
 
-from cluster.policy.timing.candidate_fire_time_type import Hit, Note, clock_text
+from cluster.policy.timing.candidate_fire_time_type import FireCandidate, TimingNote, clock_text
 from cluster.policy.timing.schedule_time_windows import (
     apply_windows,
     closes_at_s,
@@ -23,12 +23,12 @@ from cluster.policy.timing.schedule_time_windows import (
     opens_at_s,
 )
 from cluster.policy.timing.skip_or_move_on_holidays import Calendars, apply_holidays, holidays_of
-from cluster.policy.timing.trigger_times import HitSource, next_every_ms, trigger_hits
-from cluster.schedule_timing_types import Plan, Trigger
-from quorate.wire.parsing.cron.days import DAY_S, YEARS_MAX, next_day
+from cluster.policy.timing.trigger_times import CandidateSource, next_every_ms, trigger_candidates
+from cluster.schedule_timing_types import TimingPlan, Trigger
+from quorate.wire.parsing.cron.days import DAY_S, YEARS_MAX, next_matching_day
 from quorate.wire.parsing.cron.errors import GaveUp
-from quorate.wire.parsing.cron.parse import Expression, depends_on_id, parse
-from quorate.wire.parsing.cron.zones import Zone, local_text, zone
+from quorate.wire.parsing.cron.parse import CronExpression, depends_on_schedule_id, parse_cron
+from quorate.wire.parsing.cron.zones import Zone, format_zoned_time, load_zone
 
 DAYS_MAX = 366  # The most days that `resume_ms` skips in one jump.
 
@@ -38,13 +38,13 @@ STEPS_MAX = 100_000  # instants examined per search: a second or two, for unusua
 HORIZON_MS = (
     (YEARS_MAX + 1) * 366 * DAY_S * 1000
 )  # A plan without a run in this period counts as ended, like a plain cron expression.
-SEARCHED_MAX = 1_000_000  # the limit for `search`, which yields between steps
+SEARCHED_MAX = 1_000_000  # the limit for `search_in_steps`, which yields between steps
 
 T = TypeVar("T")
 Steps = Generator[None, None, T]  # other tasks may run at each yield
 
 
-def resume_ms(plan: Plan, tz: Zone, hit: Hit, hash_id: str) -> int:
+def resume_ms(plan: TimingPlan, tz: Zone, hit: FireCandidate, hash_id: str) -> int:
     """Return the time from which to continue the search for the next run, after a candidate fire
     time (`hit`) that is omitted. Nothing runs in between.
 
@@ -68,7 +68,7 @@ def resume_ms(plan: Plan, tz: Zone, hit: Hit, hash_id: str) -> int:
     return max(hit.at_ms, upto_s * 1000 - 1)
 
 
-def _excluded_until_s(plan: Plan, tz: Zone, at_s: int, hash_id: str) -> int:
+def _excluded_until_s(plan: TimingPlan, tz: Zone, at_s: int, hash_id: str) -> int:
     """Return the end of the consecutive local days from `at_s` on that a schedule's `except` rule
     excludes completely, or 0.
 
@@ -80,11 +80,11 @@ def _excluded_until_s(plan: Plan, tz: Zone, at_s: int, hash_id: str) -> int:
     day = (at_s + stretch.offset_s) // DAY_S
     from_s, until_s = day * DAY_S - stretch.offset_s, (day + 1) * DAY_S - stretch.offset_s
     last_day = (next(tz.stretches(from_s - DAY_S)).end_s - until_s) // DAY_S + day - 1
-    exceptions = [parse(trigger.cron, hash_id) for trigger in plan.unless if trigger.cron]
+    exceptions = [parse_cron(trigger.cron, hash_id) for trigger in plan.unless if trigger.cron]
     for exception in exceptions:
         if (
             day <= last_day
-            and next_day(exception.days, day) == day
+            and next_matching_day(exception.days, day) == day
             and all(_covers(exception, trigger, hash_id) for trigger in plan.triggers)
         ):
             later_days = range(day + 1, min(last_day, day + DAYS_MAX) + 1)
@@ -92,7 +92,7 @@ def _excluded_until_s(plan: Plan, tz: Zone, at_s: int, hash_id: str) -> int:
                 (
                     later_day
                     for later_day in later_days
-                    if next_day(exception.days, later_day) != later_day
+                    if next_matching_day(exception.days, later_day) != later_day
                 ),
                 later_days.stop,
             )
@@ -100,11 +100,11 @@ def _excluded_until_s(plan: Plan, tz: Zone, at_s: int, hash_id: str) -> int:
     return 0
 
 
-def _covers(exception: Expression, trigger: Trigger, hash_id: str) -> bool:
+def _covers(exception: CronExpression, trigger: Trigger, hash_id: str) -> bool:
     """Return whether a schedule's `except` rule, on its days, matches every time of day at which
     the trigger can fire."""
     if trigger.cron:
-        other = parse(trigger.cron, hash_id)
+        other = parse_cron(trigger.cron, hash_id)
         return (
             set(exception.seconds) >= set(other.seconds)
             and set(exception.minutes) >= set(other.minutes)
@@ -138,10 +138,10 @@ class Occurrence(Struct, frozen=True, gc=False):
 
     nominal_ms: int
     fire_ms: int
-    notes: tuple[Note, ...] = ()
+    notes: tuple[TimingNote, ...] = ()
 
 
-class Omitted(Struct, frozen=True, gc=False):
+class OmittedInstant(Struct, frozen=True, gc=False):
     """An instant that the triggers match but that does not run. `reason` is "gap", "holiday",
     "blackout", "window" or "excluded"."""
 
@@ -150,9 +150,9 @@ class Omitted(Struct, frozen=True, gc=False):
     text: str
 
 
-def walk(
-    plan: Plan, schedule_id: str, after_ms: int, calendars: Calendars
-) -> Iterator[Occurrence | Omitted]:
+def iter_instants(
+    plan: TimingPlan, schedule_id: str, after_ms: int, calendars: Calendars
+) -> Iterator[Occurrence | OmittedInstant]:
     """Lazily yield all occurrences and omitted instants strictly after `after_ms`, in order."""
     return (
         instant
@@ -162,15 +162,21 @@ def walk(
 
 
 def walk_in_steps(
-    plan: Plan, schedule_id: str, after_ms: int, calendars: Calendars, *, skip_omitted: bool = False
-) -> Iterator[Occurrence | Omitted | None]:
-    """Iterate like `walk`, but also yield None during long searches, so that other tasks can run.
+    plan: TimingPlan,
+    schedule_id: str,
+    after_ms: int,
+    calendars: Calendars,
+    *,
+    skip_omitted: bool = False,
+) -> Iterator[Occurrence | OmittedInstant | None]:
+    """Iterate like `iter_instants`, but also yield None during long searches, so that other tasks
+    can run.
 
     Such a search happens for a run with jitter, which needs the time of the following run. With
     `skip_omitted`, most omitted instants are skipped, and the walk ends if no run comes within
     HORIZON_MS.
     """
-    pending_hit: Hit | None = None
+    pending_hit: FireCandidate | None = None
     pipeline, run_ms = _pipeline_of(plan, schedule_id, calendars), after_ms
     hits = _bounded(plan, pipeline, after_ms)
     while (hit := next(hits, None)) is not None:
@@ -184,10 +190,10 @@ def walk_in_steps(
         elif skip_omitted:
             if hit.at_ms > run_ms + HORIZON_MS:
                 return
-            from_ms = resume_ms(plan, zone(plan.timezone), hit, _key(plan, schedule_id)[1])
+            from_ms = resume_ms(plan, load_zone(plan.timezone), hit, _key(plan, schedule_id)[1])
             hits = _bounded(plan, pipeline, from_ms) if from_ms > hit.at_ms else hits
         if hit.reason:
-            yield Omitted(hit.at_ms, hit.reason, hit.text)
+            yield OmittedInstant(hit.at_ms, hit.reason, hit.text)
         elif plan.jitter_ms:
             pending_hit = hit
         else:
@@ -197,7 +203,7 @@ def walk_in_steps(
 
 
 def next_occurrence(
-    plan: Plan, schedule_id: str, after_ms: int, calendars: Calendars
+    plan: TimingPlan, schedule_id: str, after_ms: int, calendars: Calendars
 ) -> Occurrence | None:
     """Return the first occurrence strictly after `after_ms`, or None if there is none.
 
@@ -216,7 +222,7 @@ def next_occurrence(
     return _run_to_end(_jittered(plan, schedule_id, hit, None, calendars))
 
 
-def may_omit(plan: Plan) -> bool:
+def may_omit(plan: TimingPlan) -> bool:
     """Return whether the plan can omit instants that its triggers match."""
     return bool(
         plan.unless
@@ -228,8 +234,8 @@ def may_omit(plan: Plan) -> bool:
     )
 
 
-def search(
-    plan: Plan, schedule_id: str, after_ms: int, calendars: Calendars
+def search_in_steps(
+    plan: TimingPlan, schedule_id: str, after_ms: int, calendars: Calendars
 ) -> Steps[Occurrence | None]:
     """Find the next occurrence like `next_occurrence`, but yield between steps and search
     further."""
@@ -242,7 +248,7 @@ def search(
 
 
 def interval_start(
-    plan: Plan, schedule_id: str, nominal_ms: int, calendars: Calendars, guess_ms: int = 0
+    plan: TimingPlan, schedule_id: str, nominal_ms: int, calendars: Calendars, guess_ms: int = 0
 ) -> Steps[int]:
     """Return the start of a run's data interval: the last occurrence before `nominal_ms`.
 
@@ -259,7 +265,7 @@ def interval_start(
 
 
 def _previous_occurrence_ms(
-    plan: Plan, schedule_id: str, nominal_ms: int, calendars: Calendars, guess_ms: int
+    plan: TimingPlan, schedule_id: str, nominal_ms: int, calendars: Calendars, guess_ms: int
 ) -> Steps[int]:
     """Return the time of the schedule's last occurrence before `nominal_ms`. Plans can only be
     walked forwards, so this looks ever further back until it finds an occurrence, and then
@@ -294,7 +300,9 @@ def _previous_occurrence_ms(
 
 
 @lru_cache(maxsize=CACHE_NEXT_MAX)
-def _next_hit(plan: Plan, hash_id: str, holidays: frozenset[int], after_ms: int) -> Hit | None:
+def _next_hit(
+    plan: TimingPlan, hash_id: str, holidays: frozenset[int], after_ms: int
+) -> FireCandidate | None:
     """Return the next candidate fire time after `after_ms` that no holiday, window or other rule
     omits. Schedules with the same plan share the cached result."""
     until_ms = after_ms + HORIZON_MS
@@ -311,17 +319,17 @@ def _run_to_end(work: Steps[T]) -> T:
 
 
 def _search(
-    plan: Plan,
+    plan: TimingPlan,
     hash_id: str,
     holidays: frozenset[int],
     after_ms: int,
     until_ms: int,
     steps_max: int,
-) -> Steps[Hit | None]:
+) -> Steps[FireCandidate | None]:
     """Return the first candidate fire time after `after_ms` that no rule omits, or None if there is
     none up to `until_ms`."""
     pipeline = _pipeline(plan, hash_id, holidays)
-    tz = zone(plan.timezone)
+    tz = load_zone(plan.timezone)
     hits = _bounded(plan, pipeline, after_ms)
     for _ in range(steps_max):
         hit = next(hits, None)
@@ -336,7 +344,7 @@ def _search(
     raise GaveUp(f"none of the schedule's next {steps_max} planned times leads to a run")
 
 
-def _bounded(plan: Plan, hits: HitSource, after_ms: int) -> Iterator[Hit]:
+def _bounded(plan: TimingPlan, hits: CandidateSource, after_ms: int) -> Iterator[FireCandidate]:
     """Yield the candidate fire times within the plan's [start, end), at most one per instant."""
     last_ms = after_ms = max(after_ms, plan.start_ms - 1)
     for hit in hits(after_ms):
@@ -347,35 +355,35 @@ def _bounded(plan: Plan, hits: HitSource, after_ms: int) -> Iterator[Hit]:
             yield hit
 
 
-def _pipeline_of(plan: Plan, schedule_id: str, calendars: Calendars) -> HitSource:
+def _pipeline_of(plan: TimingPlan, schedule_id: str, calendars: Calendars) -> CandidateSource:
     holidays = holidays_of(plan, calendars)
     return _pipeline(*_key(plan, schedule_id), holidays)
 
 
 @lru_cache(maxsize=CACHE_PIPELINES_MAX)
-def _pipeline(plan: Plan, hash_id: str, holidays: frozenset[int]) -> HitSource:
-    tz = zone(plan.timezone)
-    hits = trigger_hits(plan, hash_id)
+def _pipeline(plan: TimingPlan, hash_id: str, holidays: frozenset[int]) -> CandidateSource:
+    tz = load_zone(plan.timezone)
+    hits = trigger_candidates(plan, hash_id)
     hits = apply_holidays(plan, tz, holidays, hits)
     hits = apply_windows(plan, tz, hits)
     return outside_blackouts(plan, tz, hits)
 
 
 @lru_cache(maxsize=CACHE_NEXT_MAX)
-def _cache_key(plan: Plan) -> tuple[Plan, bool]:
+def _cache_key(plan: TimingPlan) -> tuple[TimingPlan, bool]:
     """Return the plan without jitter and catch-up settings, as a cache key, and whether its
     instants depend on the schedule's id."""
     crons = [trigger.cron for trigger in (*plan.triggers, *plan.unless) if trigger.cron]
-    uses_id = any(map(depends_on_id, crons))
+    uses_id = any(map(depends_on_schedule_id, crons))
     return structs.replace(plan, jitter_ms=0, catchup="one", catchup_max=1), uses_id
 
 
-def _key(plan: Plan, schedule_id: str) -> tuple[Plan, str]:
+def _key(plan: TimingPlan, schedule_id: str) -> tuple[TimingPlan, str]:
     base_plan, uses_id = _cache_key(plan)
     return base_plan, schedule_id if uses_id else ""
 
 
-def _is_interval(plan: Plan) -> bool:
+def _is_interval(plan: TimingPlan) -> bool:
     return (
         len(plan.triggers) == 1
         and plan.triggers[0].every_ms > 0
@@ -385,7 +393,11 @@ def _is_interval(plan: Plan) -> bool:
 
 
 def _jittered(
-    plan: Plan, schedule_id: str, hit: Hit, following_ms: int | None, calendars: Calendars
+    plan: TimingPlan,
+    schedule_id: str,
+    hit: FireCandidate,
+    following_ms: int | None,
+    calendars: Calendars,
 ) -> Steps[Occurrence]:
     """Turn a candidate fire time into an occurrence by adding the schedule's jitter. Jitter must
     not pass the next run, which is looked up if `following_ms` is None."""
@@ -399,7 +411,7 @@ def _jittered(
     if at_ms > hit.at_ms:
         notes = (
             *notes,
-            Note(
+            TimingNote(
                 "jitter", f"{_duration_text(at_ms - hit.at_ms)} later than planned, by its jitter"
             ),
         )
@@ -412,7 +424,7 @@ def _duration_text(length_ms: int) -> str:
 
 
 def _next_run_ms(
-    plan: Plan, schedule_id: str, after_ms: int, until_ms: int, calendars: Calendars
+    plan: TimingPlan, schedule_id: str, after_ms: int, until_ms: int, calendars: Calendars
 ) -> Steps[int | None]:
     """Return the time of the next run, or None. The search may stop at `until_ms`."""
     key, holidays = _key(plan, schedule_id), holidays_of(plan, calendars)
@@ -426,7 +438,7 @@ def _next_run_ms(
     return hit.at_ms if hit is not None else None
 
 
-def outside_blackouts(plan: Plan, tz: Zone, hits: HitSource) -> HitSource:
+def outside_blackouts(plan: TimingPlan, tz: Zone, hits: CandidateSource) -> CandidateSource:
     """Wrap a source of candidate fire times so that those inside a blackout are marked as omitted.
     A blackout is a period in which a schedule launches nothing, whatever its triggers say."""
     if not plan.blackouts and not plan.blackout_windows:
@@ -434,21 +446,23 @@ def outside_blackouts(plan: Plan, tz: Zone, hits: HitSource) -> HitSource:
     return lambda after_ms: _mark_blackouts(plan, tz, hits(after_ms))
 
 
-def blackout_end_ms(plan: Plan, at_ms: int) -> int:
+def blackout_end_ms(plan: TimingPlan, at_ms: int) -> int:
     """Return the end of the blackout span that contains this instant, or 0."""
     at = bisect_right(plan.blackouts, at_ms, key=lambda span: span.from_ms)
     return plan.blackouts[at - 1].until_ms if at and at_ms < plan.blackouts[at - 1].until_ms else 0
 
 
-def _mark_blackouts(plan: Plan, tz: Zone, hits: Iterator[Hit]) -> Iterator[Hit]:
+def _mark_blackouts(
+    plan: TimingPlan, tz: Zone, hits: Iterator[FireCandidate]
+) -> Iterator[FireCandidate]:
     for hit in hits:
         text = "" if hit.reason else _blackout_text(plan, tz, hit.at_ms)
-        yield Hit(hit.at_ms, (), "blackout", text) if text else hit
+        yield FireCandidate(hit.at_ms, (), "blackout", text) if text else hit
 
 
-def _blackout_text(plan: Plan, tz: Zone, at_ms: int) -> str:
+def _blackout_text(plan: TimingPlan, tz: Zone, at_ms: int) -> str:
     if until_ms := blackout_end_ms(plan, at_ms):
-        return f"in a blackout until {local_text(until_ms, plan.timezone)}"
+        return f"in a blackout until {format_zoned_time(until_ms, plan.timezone)}"
     local_s = tz.local_s(at_ms // 1000)
     if plan.blackout_windows and is_open(plan.blackout_windows, local_s):
         return f"{clock_text(local_s)} is in a daily blackout"

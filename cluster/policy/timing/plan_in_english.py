@@ -6,11 +6,11 @@ from __future__ import annotations
 from datetime import timedelta
 
 from cluster.policy.timing.candidate_fire_time_type import clock_text
-from cluster.schedule_timing_types import Plan, Trigger, Window
+from cluster.schedule_timing_types import TimingPlan, Trigger, Window
 from quorate.wire.parsing.cron.days import DAY_S, Days
 from quorate.wire.parsing.cron.fields import LAST_YEAR
-from quorate.wire.parsing.cron.parse import Expression, parse
-from quorate.wire.parsing.cron.zones import local_text
+from quorate.wire.parsing.cron.parse import CronExpression, parse_cron
+from quorate.wire.parsing.cron.zones import format_zoned_time
 
 TIMES_SPELLED_MAX = 6
 WEEKDAYS = ("Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday")
@@ -28,7 +28,7 @@ HOLIDAY_PHRASES = {
 }
 
 
-def explain(plan: Plan, schedule_id: str = "") -> str:
+def describe_plan(plan: TimingPlan, schedule_id: str = "") -> str:
     """Describe a plan in one sentence. Without `schedule_id`, `H` is hashed from an empty id."""
     parts = [
         _join_words([_describe_trigger(trigger, plan, schedule_id) for trigger in plan.triggers])
@@ -56,26 +56,26 @@ def explain(plan: Plan, schedule_id: str = "") -> str:
             f"with {len(plan.blackouts)} blackouts" if plan.blackouts[1:] else "with a blackout"
         )
     if plan.start_ms:
-        parts.append(f"from {local_text(plan.start_ms, plan.timezone)}")
+        parts.append(f"from {format_zoned_time(plan.start_ms, plan.timezone)}")
     if plan.end_ms:
-        parts.append(f"until {local_text(plan.end_ms, plan.timezone)}")
+        parts.append(f"until {format_zoned_time(plan.end_ms, plan.timezone)}")
     if plan.jitter_ms:
         parts.append(f"up to {_describe_duration(plan.jitter_ms)} later, by jitter")
     sentence = ", ".join(parts)
     return f"{sentence[0].upper()}{sentence[1:]} ({plan.timezone})."
 
 
-def _describe_trigger(trigger: Trigger, plan: Plan, schedule_id: str) -> str:
+def _describe_trigger(trigger: Trigger, plan: TimingPlan, schedule_id: str) -> str:
     if trigger.cron:
-        return _describe_cron(parse(trigger.cron, schedule_id))
+        return _describe_cron(parse_cron(trigger.cron, schedule_id))
     if trigger.every_ms:
         return f"every {_describe_duration(trigger.every_ms).removeprefix('1 ')}"
-    times = [f"at {local_text(at_ms, plan.timezone)}" for at_ms in trigger.at_ms[:3]]
+    times = [f"at {format_zoned_time(at_ms, plan.timezone)}" for at_ms in trigger.at_ms[:3]]
     more = len(trigger.at_ms) - len(times)
     return _join_words([*times, f"at {more} more times"] if more else times)
 
 
-def _describe_cron(expression: Expression) -> str:
+def _describe_cron(expression: CronExpression) -> str:
     days, months = _describe_days(expression.days), expression.days.months
     in_months = f"in {_describe_ranges(months, MONTHS)}" if len(months) < 12 else ""
     years = expression.days.years
@@ -84,7 +84,7 @@ def _describe_cron(expression: Expression) -> str:
     return " ".join(word for word in words if word)
 
 
-def _describe_times(expression: Expression) -> str:
+def _describe_times(expression: CronExpression) -> str:
     seconds, minutes, hours = expression.seconds, expression.minutes, expression.hours
     if len(seconds) * len(minutes) * len(hours) <= TIMES_SPELLED_MAX and len(hours) < 24:
         times = [h * 3600 + m * 60 + s for h in hours for m in minutes for s in seconds]

@@ -7,13 +7,13 @@ from msgspec import structs
 from cluster.policy.timing.occurrence_iterator import next_occurrence
 from cluster.policy.timing.schedule_time_windows import OUTSIDE_CHOICES
 from cluster.policy.timing.skip_or_move_on_holidays import ON_HOLIDAY, Calendars
-from cluster.policy.timing.trigger_times import GAPS, REPEATS
-from cluster.schedule_timing_types import Plan, Span, Trigger, Window
+from cluster.policy.timing.trigger_times import DST_GAP_MODES, DST_REPEAT_MODES
+from cluster.schedule_timing_types import TimeSpan, TimingPlan, Trigger, Window
 from quorate.wire.parsing.cron.days import DAY_S
 from quorate.wire.parsing.cron.errors import GaveUp, TimingError
-from quorate.wire.parsing.cron.fields import tidy
-from quorate.wire.parsing.cron.parse import parse
-from quorate.wire.parsing.cron.zones import END_S, zone
+from quorate.wire.parsing.cron.fields import normalize_whitespace
+from quorate.wire.parsing.cron.parse import parse_cron
+from quorate.wire.parsing.cron.zones import END_S, load_zone
 
 CATCHUPS = ("skip", "one", "all")
 TRIGGERS_MAX = 32
@@ -26,9 +26,11 @@ JITTER_MS_MAX = 86_400_000
 ALL_WEEKDAYS = tuple(range(7))
 
 
-def check(plan: Plan, schedule_id: str, now_ms: int, calendars: Calendars) -> Plan:
+def validate_plan(
+    plan: TimingPlan, schedule_id: str, now_ms: int, calendars: Calendars
+) -> TimingPlan:
     """Validate a plan and return it in normalised form. Raises TimingError."""
-    zone(plan.timezone)
+    load_zone(plan.timezone)
     _check_choices(plan)
     plan = structs.replace(
         plan,
@@ -53,10 +55,10 @@ def check(plan: Plan, schedule_id: str, now_ms: int, calendars: Calendars) -> Pl
     return plan
 
 
-def _check_choices(plan: Plan) -> None:
+def _check_choices(plan: TimingPlan) -> None:
     for value, choices, field in (
-        (plan.gap, GAPS, "/dst/gap"),
-        (plan.repeat, REPEATS, "/dst/overlap"),
+        (plan.gap, DST_GAP_MODES, "/dst/gap"),
+        (plan.repeat, DST_REPEAT_MODES, "/dst/overlap"),
         (plan.on_holiday, ON_HOLIDAY, "/on_holiday"),
         (plan.outside, OUTSIDE_CHOICES, "/outside_window"),
         (plan.catchup, CATCHUPS, "/catchup"),
@@ -72,7 +74,7 @@ def _check_choices(plan: Plan) -> None:
         )
 
 
-def _check_bounds(plan: Plan) -> None:
+def _check_bounds(plan: TimingPlan) -> None:
     if plan.end_ms and plan.end_ms <= plan.start_ms:
         raise TimingError(
             "end_at is not after start_at, so the schedule could never fire", "/end_at"
@@ -109,10 +111,10 @@ def _checked_trigger(trigger: Trigger, schedule_id: str, field: str) -> Trigger:
         )
     if trigger.cron:
         try:
-            parse(trigger.cron, schedule_id)
+            parse_cron(trigger.cron, schedule_id)
         except TimingError as error:
             raise TimingError(str(error), f"{field}/schedule") from None
-        return Trigger(cron=tidy(trigger.cron))
+        return Trigger(cron=normalize_whitespace(trigger.cron))
     if len(trigger.at_ms) > TIMES_MAX:
         raise TimingError(
             f"a schedule's `at` list can have at most {TIMES_MAX} times", f"{field}/at"
@@ -166,23 +168,23 @@ def _checked_window(window: Window, field: str) -> Window:
     return structs.replace(window, weekdays=() if weekdays == ALL_WEEKDAYS else weekdays)
 
 
-def _checked_blackouts(spans: tuple[Span, ...]) -> tuple[Span, ...]:
+def _checked_blackouts(spans: tuple[TimeSpan, ...]) -> tuple[TimeSpan, ...]:
     """Validate blackout spans, and return them sorted with overlapping ones merged."""
     if len(spans) > SPANS_MAX:
         raise TimingError(f"at most {SPANS_MAX} blackouts fit into one schedule", "/blackouts")
-    merged: list[Span] = []
+    merged: list[TimeSpan] = []
     for index, span in enumerate(spans):
         if span.until_ms <= span.from_ms:
             raise TimingError("this blackout must end after it starts", f"/blackouts/{index}/to")
     for span in sorted(spans, key=lambda span: span.from_ms):
         if merged and span.from_ms <= merged[-1].until_ms:
-            merged[-1] = Span(merged[-1].from_ms, max(merged[-1].until_ms, span.until_ms))
+            merged[-1] = TimeSpan(merged[-1].from_ms, max(merged[-1].until_ms, span.until_ms))
         else:
             merged.append(span)
     return tuple(merged)
 
 
-def _never_fires_error(plan: Plan, now_ms: int) -> TimingError:
+def _never_fires_error(plan: TimingPlan, now_ms: int) -> TimingError:
     if plan.end_ms and plan.end_ms <= now_ms:
         return TimingError("end_at has passed, so the schedule would never fire", "/end_at")
     if all(trigger.at_ms and trigger.at_ms[-1] <= now_ms for trigger in plan.triggers):
@@ -201,7 +203,7 @@ def _never_fires_error(plan: Plan, now_ms: int) -> TimingError:
     )
 
 
-def _too_sparse_error(plan: Plan, gave_up: GaveUp) -> TimingError:
+def _too_sparse_error(plan: TimingPlan, gave_up: GaveUp) -> TimingError:
     restrictions = _restrictions(plan)
     names = " and ".join(name for _, name in restrictions)
     return TimingError(
@@ -211,7 +213,7 @@ def _too_sparse_error(plan: Plan, gave_up: GaveUp) -> TimingError:
     )
 
 
-def _restrictions(plan: Plan) -> list[tuple[str, str]]:
+def _restrictions(plan: TimingPlan) -> list[tuple[str, str]]:
     """Return the field and description of each setting that can exclude instants."""
     reasons = [
         ("/except", "the exceptions", plan.unless),

@@ -4,9 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from cluster.policy.timing.candidate_fire_time_type import Hit, Note, clock_text, day_text
-from cluster.policy.timing.trigger_times import HitSource
-from cluster.schedule_timing_types import Plan, Window
+from cluster.policy.timing.candidate_fire_time_type import (
+    FireCandidate,
+    TimingNote,
+    clock_text,
+    day_text,
+)
+from cluster.policy.timing.trigger_times import CandidateSource
+from cluster.schedule_timing_types import TimingPlan, Window
 from quorate.wire.parsing.cron.days import DAY_S, weekday
 from quorate.wire.parsing.cron.zones import Zone
 
@@ -81,7 +86,7 @@ def closed_since_s(windows: tuple[Window, ...], tz: Zone, at_s: int) -> int:
     return at_s - DAYS_AHEAD_MAX * DAY_S
 
 
-def apply_windows(plan: Plan, tz: Zone, hits: HitSource) -> HitSource:
+def apply_windows(plan: TimingPlan, tz: Zone, hits: CandidateSource) -> CandidateSource:
     """Wrap a source of candidate fire times so that those outside the schedule's time windows are
     skipped or deferred."""
     if not plan.windows:
@@ -92,20 +97,20 @@ def apply_windows(plan: Plan, tz: Zone, hits: HitSource) -> HitSource:
 
 
 def _drop_outside_windows(
-    windows: tuple[Window, ...], tz: Zone, hits: Iterator[Hit]
-) -> Iterator[Hit]:
+    windows: tuple[Window, ...], tz: Zone, hits: Iterator[FireCandidate]
+) -> Iterator[FireCandidate]:
     for hit in hits:
         local_s = tz.local_s(hit.at_ms // 1000)
         if hit.reason or is_open(windows, local_s):
             yield hit
         else:
             text = f"{clock_text(local_s)} is outside the windows: skipped"
-            yield Hit(hit.at_ms, (), "window", text)
+            yield FireCandidate(hit.at_ms, (), "window", text)
 
 
 def _defer_outside_windows(
-    windows: tuple[Window, ...], tz: Zone, hits: HitSource, after_ms: int
-) -> Iterator[Hit]:
+    windows: tuple[Window, ...], tz: Zone, hits: CandidateSource, after_ms: int
+) -> Iterator[FireCandidate]:
     """Yield candidate fire times, deferring those outside the windows to the next opening.
 
     The walk starts at the last closing, because the fire times since then still wait. All that wait
@@ -124,7 +129,7 @@ def _defer_outside_windows(
                     yield hit
                 continue
             if at_ms > after_ms:
-                yield Hit(at_ms, (*hit.notes, note))
+                yield FireCandidate(at_ms, (*hit.notes, note))
             from_ms = at_ms
             break
         else:
@@ -132,8 +137,8 @@ def _defer_outside_windows(
 
 
 def _next_opening(
-    windows: tuple[Window, ...], tz: Zone, hit: Hit
-) -> tuple[int | None, Note | None]:
+    windows: tuple[Window, ...], tz: Zone, hit: FireCandidate
+) -> tuple[int | None, TimingNote | None]:
     """Return when a candidate fire time runs: unchanged inside a window, otherwise at the next
     opening (None: never). Also return a note if it is deferred."""
     local_s = tz.local_s(hit.at_ms // 1000)
@@ -147,7 +152,7 @@ def _next_opening(
     if opening_s // DAY_S != local_s // DAY_S:
         planned, opens = f"{planned} on {day_text(local_s)}", f"{opens} on {day_text(opening_s)}"
     text = f"{planned} is outside the windows, runs at {opens}"
-    return run_at_s * 1000, Note("deferred", text)
+    return run_at_s * 1000, TimingNote("deferred", text)
 
 
 def _contains(window: Window, day: int, second: int) -> bool:

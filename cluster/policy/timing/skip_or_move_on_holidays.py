@@ -13,14 +13,14 @@ from functools import lru_cache
 from msgspec import Struct
 
 from cluster.policy.timing.candidate_fire_time_type import (
-    Hit,
-    Note,
+    FireCandidate,
+    TimingNote,
     clock_text,
     day_text,
-    merge_hits,
+    merge_candidates,
 )
-from cluster.policy.timing.trigger_times import HitSource
-from cluster.schedule_timing_types import Plan
+from cluster.policy.timing.trigger_times import CandidateSource
+from cluster.schedule_timing_types import TimingPlan
 from quorate.wire.parsing.cron.days import DAY_S, SATURDAY, weekday
 from quorate.wire.parsing.cron.zones import END_S, Zone
 
@@ -30,7 +30,7 @@ ON_HOLIDAY = ("run", "skip", "previous", "next")
 DAYS_MOVED_MAX = 366
 
 
-class Group(Struct, frozen=True):
+class HolidayGroup(Struct, frozen=True):
     """A working day (`target`) and the adjacent days off, which together are the days [first,
     last].
 
@@ -43,7 +43,7 @@ class Group(Struct, frozen=True):
     target: int | None
 
 
-def holidays_of(plan: Plan, calendars: Calendars) -> frozenset[int]:
+def holidays_of(plan: TimingPlan, calendars: Calendars) -> frozenset[int]:
     """Return the holidays of all calendars of a plan. `check` has verified that they exist."""
     if not plan.calendars:
         return frozenset()
@@ -56,7 +56,9 @@ def _union(calendars: tuple[frozenset[int], ...]) -> frozenset[int]:
     return frozenset().union(*calendars)
 
 
-def apply_holidays(plan: Plan, tz: Zone, holidays: frozenset[int], hits: HitSource) -> HitSource:
+def apply_holidays(
+    plan: TimingPlan, tz: Zone, holidays: frozenset[int], hits: CandidateSource
+) -> CandidateSource:
     """Wrap a source of candidate fire times so that those on holidays are kept, skipped or moved,
     as the plan says."""
     if plan.on_holiday == "run" or not holidays:
@@ -66,20 +68,20 @@ def apply_holidays(plan: Plan, tz: Zone, holidays: frozenset[int], hits: HitSour
     return lambda after_ms: _move_off_holidays(plan.on_holiday, tz, holidays, hits, after_ms)
 
 
-def group_of(day: int, holidays: frozenset[int], on_holiday: str) -> Group:
+def holiday_group(day: int, holidays: frozenset[int], on_holiday: str) -> HolidayGroup:
     """Return the working day to which a holiday on `day` would move its runs, together with the
     days off that share that working day."""
     direction = 1 if on_holiday == "next" else -1
     target = _working_day(day, holidays, direction)
     if target is None:
-        return Group(day, day, None)
+        return HolidayGroup(day, day, None)
     adjacent_working_day = _working_day(target - direction, holidays, -direction)
     far_end = (
         target - direction * DAYS_MOVED_MAX
         if adjacent_working_day is None
         else adjacent_working_day + direction
     )
-    return Group(min(far_end, target), max(far_end, target), target)
+    return HolidayGroup(min(far_end, target), max(far_end, target), target)
 
 
 def _working_day(day: int, holidays: frozenset[int], direction: int) -> int | None:
@@ -91,7 +93,9 @@ def _working_day(day: int, holidays: frozenset[int], direction: int) -> int | No
     return None
 
 
-def _skip_holidays(tz: Zone, holidays: frozenset[int], hits: Iterator[Hit]) -> Iterator[Hit]:
+def _skip_holidays(
+    tz: Zone, holidays: frozenset[int], hits: Iterator[FireCandidate]
+) -> Iterator[FireCandidate]:
     for hit in hits:
         local_s = tz.local_s(hit.at_ms // 1000)
         if hit.reason or local_s // DAY_S not in holidays:
@@ -101,16 +105,16 @@ def _skip_holidays(tz: Zone, holidays: frozenset[int], hits: Iterator[Hit]) -> I
 
 
 def _move_off_holidays(
-    on_holiday: str, tz: Zone, holidays: frozenset[int], hits: HitSource, after_ms: int
-) -> Iterator[Hit]:
+    on_holiday: str, tz: Zone, holidays: frozenset[int], hits: CandidateSource, after_ms: int
+) -> Iterator[FireCandidate]:
     day = tz.local_s(after_ms // 1000) // DAY_S
-    from_ms = _start_ms(tz, group_of(day, holidays, on_holiday).first) - 1
+    from_ms = _start_ms(tz, holiday_group(day, holidays, on_holiday).first) - 1
     while True:
         hit = next(hits(from_ms), None)
         if hit is None:
             return
         day = tz.local_s(hit.at_ms // 1000) // DAY_S
-        group = group_of(day, holidays, on_holiday)
+        group = holiday_group(day, holidays, on_holiday)
         first, last = max(group.first, 0), group.last
         if last * DAY_S >= END_S:
             return
@@ -118,15 +122,15 @@ def _move_off_holidays(
             _moved_hits(tz, hits, source, group.target if source in holidays else source, after_ms)
             for source in range(first, last + 1)
         ]
-        for moved in merge_hits(streams):
+        for moved in merge_candidates(streams):
             if moved.at_ms > after_ms:
                 yield moved
         from_ms = max(from_ms + 1, _start_ms(tz, last + 1) - 1)
 
 
 def _moved_hits(
-    tz: Zone, hits: HitSource, source: int, target: int | None, after_ms: int
-) -> Iterator[Hit]:
+    tz: Zone, hits: CandidateSource, source: int, target: int | None, after_ms: int
+) -> Iterator[FireCandidate]:
     """Yield the candidate fire times of day `source`, moved to day `target`. Those up to `after_ms`
     may be missing."""
     days = 0 if target is None else target - source
@@ -144,18 +148,20 @@ def _moved_hits(
             yield _omitted_for_holiday(hit, local_s, "no working day within a year")
             continue
         run_at_s = tz.instant_s(local_s + days * DAY_S)
-        yield Hit(run_at_s * 1000 + ms, (*hit.notes, _note(local_s, tz.local_s(run_at_s))))
+        yield FireCandidate(
+            run_at_s * 1000 + ms, (*hit.notes, _note(local_s, tz.local_s(run_at_s)))
+        )
 
 
-def _note(local_s: int, run_at_s: int) -> Note:
-    return Note(
+def _note(local_s: int, run_at_s: int) -> TimingNote:
+    return TimingNote(
         "holiday",
         f"{day_text(local_s)} is a holiday, {clock_text(local_s)} runs on {day_text(run_at_s)}",
     )
 
 
-def _omitted_for_holiday(hit: Hit, local_s: int, detail: str) -> Hit:
-    return Hit(hit.at_ms, (), "holiday", f"{day_text(local_s)} is a holiday: {detail}")
+def _omitted_for_holiday(hit: FireCandidate, local_s: int, detail: str) -> FireCandidate:
+    return FireCandidate(hit.at_ms, (), "holiday", f"{day_text(local_s)} is a holiday: {detail}")
 
 
 def _start_ms(tz: Zone, day: int) -> int:

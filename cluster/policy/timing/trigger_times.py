@@ -1,5 +1,5 @@
-"""Produces the candidate fire times (`Hit`s) of a schedule's cron, interval and date triggers, and
-marks those that its `except` rules exclude."""
+"""Produces the candidate fire times (`FireCandidate`s) of a schedule's cron, interval and date
+triggers, and marks those that its `except` rules exclude."""
 
 from __future__ import annotations
 
@@ -9,17 +9,19 @@ from collections.abc import Callable, Iterator
 from msgspec import Struct
 
 from cluster.policy.timing.candidate_fire_time_type import (
-    Hit,
-    Note,
+    FireCandidate,
+    TimingNote,
     clock_text,
     day_text,
-    merge_hits,
+    merge_candidates,
 )
-from cluster.schedule_timing_types import Plan, Trigger
-from quorate.wire.parsing.cron.parse import Expression, parse
-from quorate.wire.parsing.cron.zones import Stretch, Zone, zone
+from cluster.schedule_timing_types import TimingPlan, Trigger
+from quorate.wire.parsing.cron.parse import CronExpression, parse_cron
+from quorate.wire.parsing.cron.zones import OffsetInterval, Zone, load_zone
 
-HitSource = Callable[[int], Iterator[Hit]]  # from an instant (exclusive) to the hits after it
+CandidateSource = Callable[
+    [int], Iterator[FireCandidate]
+]  # from an instant (exclusive) to the hits after it
 
 
 def next_every_ms(anchor_ms: int, every_ms: int, after_ms: int) -> int:
@@ -30,25 +32,27 @@ def next_every_ms(anchor_ms: int, every_ms: int, after_ms: int) -> int:
     return anchor_ms + ((after_ms - anchor_ms) // every_ms + 1) * every_ms
 
 
-def trigger_hits(plan: Plan, schedule_id: str) -> HitSource:
+def trigger_candidates(plan: TimingPlan, schedule_id: str) -> CandidateSource:
     """Return a function that yields the candidate fire times of all of a plan's triggers, with
     those that an `except` rule matches marked as excluded. Raises TimingError for an invalid
     expression."""
-    tz = zone(plan.timezone)
+    tz = load_zone(plan.timezone)
     sources = [_source(trigger, plan, tz, schedule_id) for trigger in plan.triggers]
     exceptions = [_source(trigger, plan, tz, schedule_id) for trigger in plan.unless]
     if len(sources) == 1 and not exceptions:
         return sources[0]
 
-    def hits(after_ms: int) -> Iterator[Hit]:
-        union = merge_hits([source(after_ms) for source in sources])
+    def hits(after_ms: int) -> Iterator[FireCandidate]:
+        union = merge_candidates([source(after_ms) for source in sources])
         if not exceptions:
             yield from union
             return
         excluded = _Exclusions(exceptions)
         for hit in union:
             if not hit.reason and excluded.has(hit.at_ms):
-                yield Hit(hit.at_ms, (), "excluded", "the schedule's `except` excludes this time")
+                yield FireCandidate(
+                    hit.at_ms, (), "excluded", "the schedule's `except` excludes this time"
+                )
             else:
                 yield hit
 
@@ -59,7 +63,7 @@ class _Exclusions:
     """Tests whether a schedule's `except` rules exclude a fire time. The tested times must
     increase, so that each rule is iterated at most once."""
 
-    def __init__(self, exceptions: list[HitSource]) -> None:
+    def __init__(self, exceptions: list[CandidateSource]) -> None:
         self._exceptions = exceptions
         self._upcoming: list[int | None] = [-1] * len(exceptions)
 
@@ -75,27 +79,31 @@ class _Exclusions:
         return upcoming_ms == at_ms
 
 
-def _source(trigger: Trigger, plan: Plan, tz: Zone, schedule_id: str) -> HitSource:
+def _source(trigger: Trigger, plan: TimingPlan, tz: Zone, schedule_id: str) -> CandidateSource:
     if trigger.cron:
-        expression = parse(trigger.cron, schedule_id)
+        expression = parse_cron(trigger.cron, schedule_id)
         real_time = expression.wildcard and not plan.dst_explicit
-        rule = Rule(plan.gap, plan.repeat) if plan.dst_explicit else Rule(real_time=real_time)
+        rule = (
+            DstPolicy(plan.gap, plan.repeat)
+            if plan.dst_explicit
+            else DstPolicy(real_time=real_time)
+        )
         return lambda after_ms: cron_hits(expression, tz, rule, after_ms)
     if trigger.every_ms:
         return lambda after_ms: _interval_hits(trigger.anchor_ms, trigger.every_ms, after_ms)
     return lambda after_ms: _date_hits(trigger.at_ms, after_ms)
 
 
-def _interval_hits(anchor_ms: int, every_ms: int, after_ms: int) -> Iterator[Hit]:
+def _interval_hits(anchor_ms: int, every_ms: int, after_ms: int) -> Iterator[FireCandidate]:
     at_ms = next_every_ms(anchor_ms, every_ms, after_ms)
     while True:
-        yield Hit(at_ms)
+        yield FireCandidate(at_ms)
         at_ms += every_ms
 
 
-def _date_hits(times_ms: tuple[int, ...], after_ms: int) -> Iterator[Hit]:
+def _date_hits(times_ms: tuple[int, ...], after_ms: int) -> Iterator[FireCandidate]:
     for at_ms in times_ms[bisect_right(times_ms, after_ms) :]:
-        yield Hit(at_ms)
+        yield FireCandidate(at_ms)
 
 
 # -- daylight saving time --------------------------------------------------------------------------
@@ -108,11 +116,11 @@ def _date_hits(times_ms: tuple[int, ...], after_ms: int) -> Iterator[Hit]:
 # The code works to the second through stretches of constant UTC offset, so two clock changes in one
 # step are no special case.
 
-GAPS = ("run", "skip", "shift")
-REPEATS = ("first", "second", "both")
+DST_GAP_MODES = ("run", "skip", "shift")
+DST_REPEAT_MODES = ("first", "second", "both")
 
 
-class Rule(Struct, frozen=True, gc=False):
+class DstPolicy(Struct, frozen=True, gc=False):
     """How a cron trigger treats the local times that daylight saving time skips (`gap`) or repeats.
     With `real_time`, skipped times are not made up, and times in a repeated hour run twice."""
 
@@ -125,7 +133,7 @@ class _CronCursor:
     """Finds a cron expression's next local time. The result is cached, because it is asked for
     again in each period between two clock changes."""
 
-    def __init__(self, expression: Expression) -> None:
+    def __init__(self, expression: CronExpression) -> None:
         self._expression = expression
         self._from_s, self._found_s = 0, 0
 
@@ -138,7 +146,9 @@ class _CronCursor:
         return found_s
 
 
-def cron_hits(expression: Expression, zone: Zone, rule: Rule, after_ms: int) -> Iterator[Hit]:
+def cron_hits(
+    expression: CronExpression, zone: Zone, rule: DstPolicy, after_ms: int
+) -> Iterator[FireCandidate]:
     """Yield a cron expression's fire times strictly after `after_ms`. Stop only if none comes
     within fifty years."""
     cursor = _CronCursor(expression)
@@ -149,12 +159,14 @@ def cron_hits(expression: Expression, zone: Zone, rule: Rule, after_ms: int) -> 
             return
         regular = _regular_hits(cursor, stretch, rule, first_s)
         if stretch.offset_s > stretch.before_s and not rule.real_time:
-            yield from merge_hits([_gap_hits(cursor, stretch, rule, first_s), regular])
+            yield from merge_candidates([_gap_hits(cursor, stretch, rule, first_s), regular])
         else:
             yield from regular
 
 
-def _regular_hits(cursor: _CronCursor, stretch: Stretch, rule: Rule, first_s: int) -> Iterator[Hit]:
+def _regular_hits(
+    cursor: _CronCursor, stretch: OffsetInterval, rule: DstPolicy, first_s: int
+) -> Iterator[FireCandidate]:
     """Yield a cron expression's fire times in one period of constant UTC offset (`stretch`). In an
     hour that the clock repeats, `rule` decides whether the first time, the second or both fire."""
     offset_s = stretch.offset_s
@@ -167,15 +179,19 @@ def _regular_hits(cursor: _CronCursor, stretch: Stretch, rule: Rule, first_s: in
     while local_s is not None and local_s < end_s:
         is_second_pass, is_first_pass = local_s < second_pass_until_s, local_s >= first_pass_from_s
         if not (is_second_pass or is_first_pass):
-            yield Hit((local_s - offset_s) * 1000)
+            yield FireCandidate((local_s - offset_s) * 1000)
         elif rule.real_time or not (
             rule.repeat == "first" if is_second_pass else rule.repeat == "second"
         ):
-            yield Hit((local_s - offset_s) * 1000, (_repeated_note(local_s, is_second_pass),))
+            yield FireCandidate(
+                (local_s - offset_s) * 1000, (_repeated_note(local_s, is_second_pass),)
+            )
         local_s = cursor.next_s(local_s)
 
 
-def _gap_hits(cursor: _CronCursor, stretch: Stretch, rule: Rule, first_s: int) -> Iterator[Hit]:
+def _gap_hits(
+    cursor: _CronCursor, stretch: OffsetInterval, rule: DstPolicy, first_s: int
+) -> Iterator[FireCandidate]:
     """Yield a cron expression's fire times for the local times that the clock skipped at the start
     of `stretch`, as when daylight saving time begins. `rule` moves them or marks them as
     omitted."""
@@ -183,29 +199,33 @@ def _gap_hits(cursor: _CronCursor, stretch: Stretch, rule: Rule, first_s: int) -
     if rule.gap == "run":
         local_s = cursor.next_s(stretch.start_s - 1 + stretch.before_s)
         if first_s < stretch.start_s and local_s is not None and local_s < end_s:
-            yield Hit(stretch.start_s * 1000, (_gap_note(local_s, end_s),))
+            yield FireCandidate(stretch.start_s * 1000, (_gap_note(local_s, end_s),))
         return
     local_s = cursor.next_s(first_s + stretch.before_s)
     while local_s is not None and local_s < end_s:
         at_s = local_s - stretch.before_s
         if rule.gap == "shift":
-            yield Hit(at_s * 1000, (_gap_note(local_s, at_s + stretch.offset_s),))
+            yield FireCandidate(at_s * 1000, (_gap_note(local_s, at_s + stretch.offset_s),))
         else:
-            yield Hit(at_s * 1000, (), "gap", f"{_nonexistent_time_message(local_s)}: skipped")
+            yield FireCandidate(
+                at_s * 1000, (), "gap", f"{_nonexistent_time_message(local_s)}: skipped"
+            )
         local_s = cursor.next_s(local_s)
 
 
-def _repeated_note(local_s: int, is_second_pass: bool) -> Note:
+def _repeated_note(local_s: int, is_second_pass: bool) -> TimingNote:
     which = "second" if is_second_pass else "first"
-    return Note(
+    return TimingNote(
         "repeated",
         f"{clock_text(local_s)} comes twice on {day_text(local_s)}, this is the {which} time",
     )
 
 
-def _gap_note(local_s: int, run_at_s: int) -> Note:
+def _gap_note(local_s: int, run_at_s: int) -> TimingNote:
     day = "" if day_text(local_s) == day_text(run_at_s) else f" on {day_text(run_at_s)}"
-    return Note("gap", f"{_nonexistent_time_message(local_s)}, runs at {clock_text(run_at_s)}{day}")
+    return TimingNote(
+        "gap", f"{_nonexistent_time_message(local_s)}, runs at {clock_text(run_at_s)}{day}"
+    )
 
 
 def _nonexistent_time_message(local_s: int) -> str:

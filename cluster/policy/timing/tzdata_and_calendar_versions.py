@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 from urllib.parse import quote, unquote
 
-from cluster.schedule_timing_types import Plan
+from cluster.schedule_timing_types import TimingPlan
 
 CALENDARS_SEPARATOR = "; calendars "
 
@@ -73,7 +73,7 @@ class VersionChange(NamedTuple):
     def __bool__(self) -> bool:
         return bool(self.tzdata or self.cron or self.calendars)
 
-    def affects(self, plan: Plan) -> bool:
+    def affects(self, plan: TimingPlan) -> bool:
         """Return whether this change may move the plan's occurrences."""
         sources = (*plan.triggers, *plan.unless)
         return (

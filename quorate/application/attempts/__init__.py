@@ -3,6 +3,7 @@
 The worker and its pool processes share this code, so a job is reported in the same way wherever it
 runs.
 
-`WorkDone` holds the attempt's checkpoint, from which the next attempt resumes. `JobLogger` writes
-to a `BoundedLog`, which drops its oldest lines first. `exception_reports` describes a failure.
+`AttemptCheckpoint` holds the attempt's checkpoint, from which the next attempt resumes. `JobLogger`
+writes to a `BoundedLog`, which drops its oldest lines first. `exception_reports` describes a
+failure.
 """

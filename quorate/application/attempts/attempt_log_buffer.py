@@ -8,8 +8,8 @@ from collections import deque
 from collections.abc import MutableMapping
 from typing import TYPE_CHECKING, Any
 
-from ...clients.texts import logged_text
-from ...wire.parsing.text_encodings import DROPPED
+from ...clients.texts import format_log_message
+from ...wire.parsing.text_encodings import TRUNCATION_NOTICE
 
 if TYPE_CHECKING:
     from ..context import Context
@@ -43,7 +43,7 @@ class BoundedLog:
         with self._lock:
             lines = list(self._lines)
         if self._dropped:
-            lines.insert(0, DROPPED)
+            lines.insert(0, TRUNCATION_NOTICE)
         return "\n".join(lines)
 
 
@@ -64,7 +64,7 @@ class JobLogger(logging.LoggerAdapter[logging.Logger]):
 
     def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
         """Logs at `level`; the job's log gets the line whatever the logger's level is."""
-        text = logged_text(lambda: str(msg) % args if args else str(msg), msg, args)
+        text = format_log_message(lambda: str(msg) % args if args else str(msg), msg, args)
         self._context.log(f"{logging.getLevelName(level)} {text}")
         if self.isEnabledFor(level):
             text_msg, kwargs_ = self.process(msg, kwargs)

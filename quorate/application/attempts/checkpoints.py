@@ -1,7 +1,7 @@
 """Checkpoints, from which the next attempt of a job resumes (`ctx.checkpoint`, `ctx.step`).
 
-The cluster stores one JSON value for each job: {"state": ..., "steps": {name: ...}}. `WorkDone`
-passes each new value to a callback, which sends it.
+The cluster stores one JSON value for each job: {"state": ..., "steps": {name: ...}}.
+`AttemptCheckpoint` passes each new value to a callback, which sends it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class CheckpointTooLarge(QuorateError, ValueError):
     code = "checkpoint_too_large"
 
 
-class StepSaved(msgspec.Struct, omit_defaults=True):
+class SavedStepState(msgspec.Struct, omit_defaults=True):
     """The stored state of one `ctx.step` block."""
 
     cursor: Any = None
@@ -34,22 +34,24 @@ class StepSaved(msgspec.Struct, omit_defaults=True):
     result: Any = None
 
 
-class Saved(msgspec.Struct):
+class SavedCheckpoint(msgspec.Struct):
     """The stored checkpoint of a job."""
 
     state: Any = None
-    steps: dict[str, StepSaved] = {}
+    steps: dict[str, SavedStepState] = {}
 
 
-class WorkDone:
+class AttemptCheckpoint:
     """The checkpoint of one attempt. It starts with the value that the previous attempt saved."""
 
     def __init__(self, left: bytes, save: Callable[[bytes], None]) -> None:
         self._save = save
         try:
-            self._saved = msgspec.json.decode(left, type=Saved) if left else Saved()
+            self._saved = (
+                msgspec.json.decode(left, type=SavedCheckpoint) if left else SavedCheckpoint()
+            )
         except msgspec.MsgspecError:  # A worker in another language wrote it.
-            self._saved = Saved(msgspec.json.decode(left))
+            self._saved = SavedCheckpoint(msgspec.json.decode(left))
 
     @property
     def state(self) -> Any:
@@ -59,17 +61,17 @@ class WorkDone:
 
     def keep(self, state: Any) -> None:
         """Saves the state. If it raises CheckpointTooLarge, the previous state is kept."""
-        self._write(Saved(state, self._saved.steps))
+        self._write(SavedCheckpoint(state, self._saved.steps))
 
     def step(self, name: str) -> Step:
         """Returns the step with this name, with its saved progress."""
-        return Step(name, self._saved.steps.get(name, StepSaved()), self._save_step)
+        return Step(name, self._saved.steps.get(name, SavedStepState()), self._save_step)
 
-    def _save_step(self, name: str, saved: StepSaved) -> None:
-        self._write(Saved(self._saved.state, {**self._saved.steps, name: saved}))
+    def _save_step(self, name: str, saved: SavedStepState) -> None:
+        self._write(SavedCheckpoint(self._saved.state, {**self._saved.steps, name: saved}))
 
-    def _write(self, saved: Saved) -> None:
-        text = payloads.encode(saved)
+    def _write(self, saved: SavedCheckpoint) -> None:
+        text = payloads.encode_payload(saved)
         if len(text) > CHECKPOINT_BYTES_MAX:
             raise CheckpointTooLarge(
                 f"the checkpoint has {len(text)} bytes of JSON, and the limit is "
@@ -89,7 +91,9 @@ class Step:
         result: A value for later steps. It is saved when the block completes.
     """
 
-    def __init__(self, name: str, saved: StepSaved, keep: Callable[[str, StepSaved], None]) -> None:
+    def __init__(
+        self, name: str, saved: SavedStepState, keep: Callable[[str, SavedStepState], None]
+    ) -> None:
         self.name = name
         self.result: Any = saved.result
         self._saved = saved
@@ -105,7 +109,7 @@ class Step:
 
     @cursor.setter
     def cursor(self, value: Any) -> None:
-        self._put(StepSaved(value))
+        self._put(SavedStepState(value))
 
     def rest(self, items: Iterable[T]) -> Iterator[T]:
         """Yields the items after the cursor and advances it. Yields nothing if the step is done."""
@@ -117,7 +121,7 @@ class Step:
             done += 1
             self.cursor = done
 
-    def _put(self, saved: StepSaved) -> None:
+    def _put(self, saved: SavedStepState) -> None:
         self._save(self.name, saved)
         self._saved = saved
 
@@ -131,4 +135,4 @@ class Step:
         trace: TracebackType | None,
     ) -> None:
         if error is None and not self.is_done:
-            self._put(StepSaved(None, True, self.result))
+            self._put(SavedStepState(None, True, self.result))

@@ -17,9 +17,9 @@ from pathlib import Path
 from types import TracebackType
 
 from ...aliases import stored_name
-from ...clients.durations import pause_seconds
-from ...clients.texts import safe
-from ...clients.texts.secret_masking import Mask, masked
+from ...clients.durations import retry_delay_seconds
+from ...clients.texts import escape_surrogates
+from ...clients.texts.secret_masking import SecretMask, mask_urls
 from ...errors import PayloadInvalid, RetryLater
 from ..context import LOG_BYTES_MAX
 
@@ -34,7 +34,7 @@ HERE = str(Path(__file__).parents[2])
 BUILT_IN = ("quorate.executors.", "quorate.worker.", "quorate.delegation.")
 THREADS = str(Path(futures.__file__).parent)
 
-NO_MASK = Mask()
+NO_MASK = SecretMask()
 
 
 class ReportedRemoteError(Exception):
@@ -46,7 +46,7 @@ class ReportedRemoteError(Exception):
     postpones = False
 
 
-def text_of(error: BaseException) -> str:
+def exception_message(error: BaseException) -> str:
     """Returns the exception's message, cut to the cluster's limit. Never raises."""
     try:
         return str(error)[:MESSAGE_CHARS_MAX]
@@ -68,14 +68,14 @@ def type_name(error: BaseException) -> str:
     return (isinstance(error, ReportedRemoteError) and error.error_type) or type(error).__name__
 
 
-def is_postponed(error: BaseException) -> bool:
+def is_retry_later(error: BaseException) -> bool:
     """Returns whether the exception defers the job (`RetryLater`) instead of failing it."""
     return isinstance(error, RetryLater) or (
         isinstance(error, ReportedRemoteError) and error.postpones
     )
 
 
-def trace_of(error: BaseException) -> str:
+def traceback_for_log(error: BaseException) -> str:
     """Returns the traceback for the job's log. It is empty for invalid payloads and built-in tasks,
     whose messages are enough."""
     if isinstance(error, PayloadInvalid):
@@ -88,7 +88,7 @@ def trace_of(error: BaseException) -> str:
 def retry_after_ms(error: BaseException) -> int | None:
     """Returns the retry delay that the exception asks for in `retry_after_seconds`, if any."""
     try:
-        seconds = pause_seconds(getattr(error, "retry_after_seconds", None))  # type: ignore
+        seconds = retry_delay_seconds(getattr(error, "retry_after_seconds", None))  # type: ignore
     except Exception:  # The attribute is missing, or a user's `__getattr__` failed.
         return None
     if isnan(seconds):
@@ -103,12 +103,14 @@ def short_traceback(error: BaseException) -> str:
 
 def _formatted(error: BaseException, frames: int | None = None) -> str:
     """Formats the exception as Python does, in bounded time however many exceptions are related."""
-    trace, related = own_trace(error), list(islice(_related(error), EXCEPTIONS_MAX + 1))
+    trace, related = user_traceback(error), list(islice(_related(error), EXCEPTIONS_MAX + 1))
     if len(related) <= EXCEPTIONS_MAX:
         with suppress(Exception):  # A user's `__getattr__` may fail when Python reads `__notes__`.
             return "".join(traceback.format_exception(type(error), error, trace, frames)).rstrip()
     lines = ["Traceback (most recent call last):\n", *traceback.format_tb(trace, frames)]
-    lines += [f"{type(each).__name__}: {text_of(each)}\n" for each in related[:EXCEPTIONS_SHOWN]]
+    lines += [
+        f"{type(each).__name__}: {exception_message(each)}\n" for each in related[:EXCEPTIONS_SHOWN]
+    ]
     if len(related) > EXCEPTIONS_MAX:
         lines.append(
             f"[more than {EXCEPTIONS_MAX} exceptions are chained or grouped with this one]"
@@ -129,7 +131,7 @@ def _related(error: BaseException) -> Iterator[BaseException]:
                 pending.append(other)
 
 
-def own_trace(error: BaseException) -> TracebackType | None:
+def user_traceback(error: BaseException) -> TracebackType | None:
     """Returns the traceback without its leading frames of Quorate and of the thread pool."""
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_code.co_filename.startswith((HERE, THREADS)):
@@ -137,7 +139,7 @@ def own_trace(error: BaseException) -> TracebackType | None:
     return trace
 
 
-def stack_of(thread: threading.Thread) -> str:
+def format_thread_stack(thread: threading.Thread) -> str:
     """Formats the current stack of a thread, without Quorate's frames. The result may be empty."""
     frame = sys._current_frames().get(thread.ident or 0)
     frames = traceback.extract_stack(frame)[-TRACEBACK_FRAMES:] if frame is not None else []
@@ -154,7 +156,7 @@ def log_failure(
     error_type: str,
     message: str,
     error: BaseException | None,
-    mask: Mask = NO_MASK,
+    mask: SecretMask = NO_MASK,
 ) -> None:
     """Logs a failed attempt at level ERROR. A pool process logs its own failures, because the
     worker receives only the text of the exception."""
@@ -172,7 +174,7 @@ def _log_failure(
     error_type: str,
     message: str,
     error: BaseException | None,
-    mask: Mask,
+    mask: SecretMask,
 ) -> None:
     logger = logging.getLogger(f"quorate.task.{task}")
     if not logger.isEnabledFor(logging.ERROR):
@@ -180,7 +182,7 @@ def _log_failure(
     job_id, attempt = key
 
     def sanitized(text: str) -> str:
-        return masked(safe(mask(text)))
+        return mask_urls(escape_surrogates(mask(text)))
 
     exc_info = _exc_info(error)
     record = logger.makeRecord(  # `Watcher.is_failure_record` recognises it by its path.
@@ -204,4 +206,4 @@ def _exc_info(
         error = error.__cause__
     if error is None or isinstance(error, PayloadInvalid) or is_built_in(error):
         return None
-    return type(error), error, own_trace(error)
+    return type(error), error, user_traceback(error)

@@ -23,7 +23,7 @@ def _note_fork() -> None:
     is_child = CURRENT.get(None) is not None
 
 
-def end_child(error: BaseException | None) -> None:
+def exit_if_forked(error: BaseException | None) -> None:
     """Exits if this process was forked by a job. Call it when the job's function has returned or
     has raised `error`."""
     if not is_child:

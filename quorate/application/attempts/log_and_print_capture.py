@@ -11,7 +11,12 @@ import sys
 from collections.abc import Mapping
 from typing import Any, TextIO
 
-from ...clients.texts.log_masking import hide, hide_in_text, text_of_record, trace_of_record
+from ...clients.texts.log_masking import (
+    mask_log_record,
+    mask_text,
+    record_message,
+    record_traceback,
+)
 from ..context import CURRENT, Context
 
 # Loggers that are not copied: those that write to the job's log themselves or describe the worker,
@@ -22,7 +27,7 @@ SHOWN_FIELDS = ("event", "level", "timestamp", "job_id", "task", "attempt", "que
 OPEN_LINES_MAX = 1000
 
 
-def keep_records() -> None:
+def capture_logs() -> None:
     """Starts copying the log records of jobs in this process to their job logs."""
     previous_factory = logging.getLogRecordFactory()
     if getattr(previous_factory, "keeps_records", False):
@@ -32,7 +37,7 @@ def keep_records() -> None:
         record = previous_factory(*args, **kwargs)
         if record.name is None:  # `logging.makeLogRecord` fills in the record later.
             return record
-        hide(record)
+        mask_log_record(record)
         get_context = CURRENT.get(None)
         if get_context is not None and not record.name.startswith(NOT_KEPT):
             get_context().log(_format_record(record))
@@ -53,18 +58,18 @@ def text_of_event(event: Mapping[str, Any]) -> str:
 def log_event(context: Context, level: str, event: Mapping[str, Any]) -> None:
     """Writes an event that a logging library prints itself to the job's log, unless the worker
     already copies everything that is printed. The message is under the key "event"."""
-    if not isinstance(sys.stdout, PrintedLines):
+    if not isinstance(sys.stdout, StdoutTee):
         context.log(f"{level.upper()} {text_of_event(event)}")
 
 
 def _format_record(record: logging.LogRecord) -> str:
     is_event = isinstance(record.msg, dict) and "event" in record.msg
-    message = text_of_event(record.msg) if is_event else text_of_record(record)  # type: ignore
-    text, trace = f"{record.levelname} {message}", trace_of_record(record)
+    message = text_of_event(record.msg) if is_event else record_message(record)  # type: ignore
+    text, trace = f"{record.levelname} {message}", record_traceback(record)
     return f"{text}\n{trace}" if trace else text
 
 
-class PrintedLines:
+class StdoutTee:
     """A wrapper of `sys.stdout` that also writes the lines that a job prints to its log."""
 
     def __init__(self, stream: TextIO) -> None:
@@ -78,7 +83,7 @@ class PrintedLines:
         get_context = CURRENT.get(None)
         if get_context is not None:
             self._capture(get_context(), text)
-        self._stream.write(hide_in_text(text))
+        self._stream.write(mask_text(text))
         return len(text)
 
     def _capture(self, context: Context, text: str) -> None:
@@ -93,13 +98,13 @@ class PrintedLines:
             context.log(rest)
 
 
-def close_line(context: Context) -> None:
+def flush_partial_line(context: Context) -> None:
     """Logs the unfinished printed line, if any, of a job that has ended."""
-    if isinstance(sys.stdout, PrintedLines):
+    if isinstance(sys.stdout, StdoutTee):
         sys.stdout.close_line(context)
 
 
-def keep_prints() -> None:
+def capture_prints() -> None:
     """Starts copying what jobs print in this process to their job logs."""
-    if not isinstance(sys.stdout, PrintedLines):
-        sys.stdout = PrintedLines(sys.stdout)
+    if not isinstance(sys.stdout, StdoutTee):
+        sys.stdout = StdoutTee(sys.stdout)

@@ -1,9 +1,10 @@
 """Durable functions: tasks whose steps are saved, and which can wait without occupying a worker.
 
-`Calls` (context_methods.py) is the API on `Context`. It delegates to one `Function`
+`DurableMethods` (context_methods.py) is the API on `Context`. It delegates to one `Function`
 (function_attempt.py) per attempt, which reads the step journal (`StepJournal`) and writes to a
-`Store`. `Waits` suspends a function that only waits: the function *leaves* its worker, and a later
-attempt replays it. A *move* is one request to the store, such as saving a result or opening a wait.
+`Store`. `OpenWaits` suspends a function that only waits: the function *leaves* its worker,
+and a later attempt replays it. A *move* is one request to the store, such as saving a result or
+opening a wait.
 
 Invariants:
 

@@ -21,7 +21,7 @@ from types import FrameType, MethodType
 from typing import Any
 from weakref import WeakSet, ref
 
-from .idle_detection import HERE, WAIT, steps_of, variables_of
+from .idle_detection import HERE, WAIT, coroutine_chain, variables_of
 
 Task = asyncio.Task[Any]
 
@@ -59,7 +59,7 @@ def _woken_by(callback: Any) -> Iterator[object]:
         yield from (cell.cell_contents for name, cell in cells if name in PASSED_ON_BY)
 
 
-class Timer:
+class AsyncioTimeout:
     """The interface for pausing and firing an asyncio timeout in the code of a durable function."""
 
     key: object  # The asyncio object that identifies it.
@@ -78,7 +78,7 @@ class Timer:
         raise NotImplementedError
 
 
-class _Timeout(Timer):
+class _Timeout(AsyncioTimeout):
     def __init__(self, timeout: asyncio.Timeout) -> None:
         self.key = timeout
         self._timeout: Any = timeout
@@ -110,7 +110,7 @@ class _Timeout(Timer):
             self._timeout.reschedule(asyncio.get_running_loop().time() + seconds)
 
 
-class _WaitTimer(Timer):
+class _WaitTimer(AsyncioTimeout):
     """The timer of `asyncio.wait` or `wait_for`, which ends a future that the task awaits."""
 
     def __init__(self, waiter: asyncio.Future[None], handle: Any, awaited: Any) -> None:
@@ -145,12 +145,12 @@ class _WaitTimer(Timer):
             self._waiter.add_done_callback(lambda _: handle.cancel(), context=Variables())
 
 
-class Timers:
+class AsyncioTimeouts:
     """Finds, pauses and fires the asyncio timeouts around the durable calls of one attempt."""
 
     def __init__(self) -> None:
         self._waiters: dict[asyncio.Future[None], _WaitTimer] = {}
-        self._paused: list[tuple[Timer, float]] = []
+        self._paused: list[tuple[AsyncioTimeout, float]] = []
 
     @cached_property
     def recorded(self) -> WeakSet[Any]:
@@ -163,20 +163,20 @@ class Timers:
         class may have paused or replaced its asyncio timer."""
         return bool(self._waiters or self._paused)
 
-    def around(self, task: Task) -> list[Timer]:
+    def around(self, task: Task) -> list[AsyncioTimeout]:
         """Returns the timers around the call that a suspended task awaits, the innermost first."""
         return self.of_tasks(with_awaiters(task))
 
-    def of_tasks(self, tasks: Iterable[Task]) -> list[Timer]:
-        timers: list[Timer] = []
+    def of_tasks(self, tasks: Iterable[Task]) -> list[AsyncioTimeout]:
+        timers: list[AsyncioTimeout] = []
         for task in tasks:
-            coroutines = takewhile(_is_outside_call, steps_of(task))
+            coroutines = takewhile(_is_outside_call, coroutine_chain(task))
             timers += reversed(
                 [timer for coroutine in coroutines for timer in self._timers_of(coroutine)]
             )
         return timers
 
-    def _timers_of(self, coroutine: Any) -> Iterator[Timer]:
+    def _timers_of(self, coroutine: Any) -> Iterator[AsyncioTimeout]:
         code = getattr(coroutine, "cr_code", None)
         if code is WAIT or (code is WAIT_FOR and "timeout_handle" in code.co_varnames):
             variables = coroutine.cr_frame.f_locals
@@ -191,7 +191,7 @@ class Timers:
             if isinstance(value, MethodType) and isinstance(value.__self__, asyncio.Timeout):
                 yield _Timeout(value.__self__)
 
-    def claim(self, timers: Sequence[Timer]) -> list[int]:
+    def claim(self, timers: Sequence[AsyncioTimeout]) -> list[int]:
         """Returns the positions of the expired timers that are not recorded yet, and marks them as
         recorded."""
         positions = [
@@ -202,7 +202,7 @@ class Timers:
         self.recorded.update(timers[position].key for position in positions)
         return positions
 
-    def fire(self, timer: Timer) -> None:
+    def fire(self, timer: AsyncioTimeout) -> None:
         """Makes a timer expire now, to replay a timeout that an earlier attempt recorded."""
         self.recorded.add(timer.key)
         timer.fire()
@@ -219,7 +219,7 @@ class Timers:
             timer.resume(max(seconds, 0.0))
 
 
-def hold(timers: Sequence[Timer], then: Callable[[], None]) -> None:
+def pause_briefly(timers: Sequence[AsyncioTimeout], then: Callable[[], None]) -> None:
     """Pauses these timers for a few event loop iterations, and then calls `then`. Meanwhile the
     result of an ended call reaches the tasks that await it. An expiry in that time could not be
     recorded, because no durable call is open."""

@@ -93,7 +93,7 @@ def _create_coroutine(
 
 def _wrong_call(error: TypeError) -> WrongCall:
     """Rewords Python's error about arguments, so that it names `ctx` instead of the class
-    `Calls`."""
+    `DurableMethods`."""
     message = f"ctx.{str(error).partition('.')[2]}"
     advice = ': say how long to wait, as in timeout="2d"' if "'timeout'" in message else ""
     return WrongCall(message + advice)
@@ -126,7 +126,7 @@ class ThreadWait:
     def value(self) -> Any:
         """Blocks and returns the call's result. Raises its error, or ThreadStopped if the job must
         end."""
-        from ..attempts.exception_reports import own_trace
+        from ..attempts.exception_reports import user_traceback
         from .interruptible_thread_call import ThreadStopped
 
         try:
@@ -150,7 +150,7 @@ class ThreadWait:
         if raised is None:
             return value
         try:
-            raise raised.with_traceback(own_trace(raised))
+            raise raised.with_traceback(user_traceback(raised))
         finally:
             del raised  # its traceback holds this frame
 
@@ -190,7 +190,7 @@ class ThreadWait:
         self._task.add_done_callback(self._on_done)
         context = self._context
         if context.threads is None:
-            context.threads = Threads()
+            context.threads = WaitingThreads()
         context.threads.begin(self, is_over=context.is_stopped)
 
     async def _run(self) -> None:
@@ -260,7 +260,7 @@ class ThreadWait:
 _CURRENT_WAIT: ContextVar[ThreadWait | None] = ContextVar("quorate_thread_wait", default=None)
 
 
-class Threads:
+class WaitingThreads:
     """The threads of one attempt that wait for durable calls. Use it only on the event loop."""
 
     def __init__(self) -> None:
@@ -289,7 +289,7 @@ class Threads:
         return [wait.thread_ended for wait in self.waits if wait.thread_ended is not None]
 
 
-def waiting_call() -> ThreadWait | None:
+def current_thread_wait() -> ThreadWait | None:
     """Returns the thread's call that the current task carries out, if any."""
     wait = _CURRENT_WAIT.get()
     return wait if wait is not None and wait.serves(asyncio.current_task()) else None

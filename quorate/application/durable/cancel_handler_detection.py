@@ -48,7 +48,7 @@ class WithItem:
     has_clean_up: bool | None = None
 
 
-class CleanUp(NamedTuple):
+class CleanUpAnalysis(NamedTuple):
     """The result of analysing a function's source for clean-up code: `finally` blocks, exception
     handlers and context managers that may make durable calls after a cancellation or an error."""
 
@@ -59,20 +59,20 @@ class CleanUp(NamedTuple):
     managers: tuple[WithItem, ...] = ()
 
 
-NONE = CleanUp()
+NONE = CleanUpAnalysis()
 # The results of `of_code`, by the id of the code, because hashing a code object visits all its
 # constants. The values keep the ids from being reused.
-_analysis_cache: dict[int, tuple[CodeType, CleanUp]] = {}
+_analysis_cache: dict[int, tuple[CodeType, CleanUpAnalysis]] = {}
 
 
-def on_stack(frame: FrameType | None, last: FrameType | None = None) -> tuple[bool, bool]:
+def stack_clean_up(frame: FrameType | None, last: FrameType | None = None) -> tuple[bool, bool]:
     """Returns whether any frame from `frame` down to `last` has clean-up code, and whether any is
     running that code now."""
     exists = is_running = False
     while frame is not None:
         cached = _analysis_cache.get(id(frame.f_code))
         if cached is None or cached[1] is not NONE:
-            has_clean_up, runs_clean_up = of_frame(frame)
+            has_clean_up, runs_clean_up = frame_clean_up(frame)
             exists, is_running = exists or has_clean_up, is_running or runs_clean_up
         if frame is last:
             break
@@ -80,7 +80,7 @@ def on_stack(frame: FrameType | None, last: FrameType | None = None) -> tuple[bo
     return exists, is_running
 
 
-def of_frame(frame: FrameType) -> tuple[bool, bool]:
+def frame_clean_up(frame: FrameType) -> tuple[bool, bool]:
     """Returns whether the frame's function has clean-up code, and whether the frame is running that
     code now. The frame may be suspended."""
     analysis, line = of_code(frame.f_code, frame.f_globals), frame.f_lineno
@@ -94,7 +94,7 @@ def of_frame(frame: FrameType) -> tuple[bool, bool]:
     ), False
 
 
-def of_code(code: CodeType, names: Names | None = None) -> CleanUp:
+def of_code(code: CodeType, names: Names | None = None) -> CleanUpAnalysis:
     """Returns the cached analysis of the code's clean-up blocks. `names` are the globals of the
     code."""
     if (cached := _analysis_cache.get(id(code))) is None:
@@ -104,18 +104,22 @@ def of_code(code: CodeType, names: Names | None = None) -> CleanUp:
     return cached[1]
 
 
-def _inspect(code: CodeType, global_names: Names) -> CleanUp:
+def _inspect(code: CodeType, global_names: Names) -> CleanUpAnalysis:
     if code.co_filename.startswith(NOT_USERS):
         # An exit stack runs the user's callbacks, and a `contextmanager` the user's generator.
         runs_users_code = code.co_name in EXITS and code.co_filename.endswith("contextlib.py")
-        return CleanUp() if runs_users_code else NONE
+        return CleanUpAnalysis() if runs_users_code else NONE
     if code.co_name in ENTERS or {"AsyncExitStack", "ExitStack"} & {*code.co_names}:
-        return CleanUp(exists=True)
-    empty_result = CleanUp() if code.co_name in EXITS else NONE  # Only NONE is skipped on a stack.
+        return CleanUpAnalysis(exists=True)
+    empty_result = (
+        CleanUpAnalysis() if code.co_name in EXITS else NONE
+    )  # Only NONE is skipped on a stack.
     if not code.co_exceptiontable or code.co_name == "<module>":
         return empty_result
     if (source := _parse(code)) is None:  # Without the source, every handler may be clean-up.
-        return CleanUp(any(each.opname == "PUSH_EXC_INFO" for each in dis.get_instructions(code)))
+        return CleanUpAnalysis(
+            any(each.opname == "PUSH_EXC_INFO" for each in dis.get_instructions(code))
+        )
     scope = _scope(code, global_names)
     lines, compensations, managers = list[range](), list[range](), list[WithItem]()
     for node in _own_nodes(source):
@@ -131,7 +135,7 @@ def _inspect(code: CodeType, global_names: Names) -> CleanUp:
                 compensations.append(_lines(node.body))
     if not (lines or compensations or managers):
         return empty_result
-    return CleanUp(bool(lines), tuple(lines), tuple(compensations), tuple(managers))
+    return CleanUpAnalysis(bool(lines), tuple(lines), tuple(compensations), tuple(managers))
 
 
 def _parse(code: CodeType) -> ast.stmt | None:
@@ -240,7 +244,7 @@ def _inspect_manager(expression: ast.expr, scope: Names) -> bool:
         generator := inspect.getattr_static(manager, "gen", None)
     ) is not None:  # `contextmanager`
         frame = getattr(generator, "ag_frame", None) or getattr(generator, "gi_frame", None)
-        return frame is not None and of_frame(frame)[0]
+        return frame is not None and frame_clean_up(frame)[0]
     else:
         factory, has_context = type(manager), False
     if factory is UNKNOWN:

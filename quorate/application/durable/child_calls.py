@@ -13,16 +13,16 @@ import msgspec
 from msgspec import UNSET, Raw
 
 from ...clients import payloads, secret_reference
-from ...clients.job_request_builder import JobRequest, job_request, texts_of
-from ...clients.large_outputs import MARK, LargeOutputs
+from ...clients.job_request_builder import JobRequest, encode_requests, job_request
+from ...clients.large_outputs import MARK, LargeOutputStore
 from ...errors import JobCancelled, JobFailed, JobSkipped, NonRetryable, QuorateError
 from . import step_names as names
 from .calls_from_sync_functions import in_thread
 from .function_attempt import Function
 from .step_names import Name
-from .step_result_encoding import read_as
+from .step_result_encoding import decode_step_result
 from .step_retries import Options
-from .step_store_interface import StepMove
+from .step_store_interface import DurableRequest
 
 if TYPE_CHECKING:
     from ..tasks import Task
@@ -59,11 +59,13 @@ class PreparedCall(NamedTuple):
     request: JobRequest
     undo: JobRequest | None
     returns: Any
-    outputs: LargeOutputs
+    outputs: LargeOutputStore
     task: Task[Any] | None
 
 
-def called(task: Task[Any] | str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> PreparedCall:
+def prepare_call(
+    task: Task[Any] | str, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> PreparedCall:
     """Validates the arguments and prepares the call. Raises the same errors as `submit`."""
     if isinstance(task, str):
         if len(args) > 1:
@@ -71,7 +73,7 @@ def called(task: Task[Any] | str, args: Sequence[Any], kwargs: Mapping[str, Any]
                 f"a call of {task!r} by its name takes one payload: pass a dict of its arguments"
             )
         request = job_request(task, args[0] if args else UNSET, kwargs)
-        return PreparedCall(request, None, Any, LargeOutputs(), None)
+        return PreparedCall(request, None, Any, LargeOutputStore(), None)
     if not hasattr(task, "undo_request"):
         raise NonRetryable(
             f"ctx.call takes a task or its name, not {task!r}: decorate it with "
@@ -91,7 +93,7 @@ async def call(function: Function, name: Name, asked: PreparedCall) -> Any:
         run = function.store.run_call or _run_in_process
         return await function.run(name, lambda: run(asked), asked.returns, Options(0))
     key = names.key_of(name)
-    record = await function.wait(name, StepMove("call"), partial(_encode_call, asked))
+    record = await function.wait(name, DurableRequest("call"), partial(_encode_call, asked))
     assert record is not None, "a call has no timeout"
     outcome = msgspec.json.decode(record.result, type=Outcome)
     if outcome.status != "completed":
@@ -102,19 +104,19 @@ async def call(function: Function, name: Name, asked: PreparedCall) -> Any:
         value = await asked.outputs.load(value, is_needed=asked.returns is not Any)
         output = msgspec.json.encode(value)
     decode = payloads.decoder_for(asked.returns, f"what job {outcome.id} returned")
-    return read_as(decode, output, key)
+    return decode_step_result(decode, output, key)
 
 
 async def _encode_call(prepared: PreparedCall) -> Raw:
     request = prepared.request
     if prepared.task is not None:
         (request,) = await prepared.task.app.client._large_payloads.offload([request])
-    text = b'{"job":%b' % texts_of([request])[0]
+    text = b'{"job":%b' % encode_requests([request])[0]
     if prepared.undo is not None:
         text += b',"undo":%b' % prepared.undo.to_json()
     if (inherited := INHERITED.get()) != INHERITED_BY_DEFAULT:
         text += b',"inherit":%b' % msgspec.json.encode(inherited)
-    return Raw(secret_reference.resolved(text + b"}"))
+    return Raw(secret_reference.encode_secret_refs(text + b"}"))
 
 
 def _error_of(outcome: Outcome) -> QuorateError:

@@ -34,7 +34,7 @@ R = TypeVar("R")
 
 
 @blocks_in_threads
-class Calls:
+class DurableMethods:
     """The durable methods of `Context`. Code between these calls runs again in every attempt."""
 
     __slots__ = ()
@@ -181,7 +181,9 @@ class Calls:
         """
         from . import child_calls
 
-        return await child_calls.call(self.function(), name, child_calls.called(task, args, kwargs))
+        return await child_calls.call(
+            self.function(), name, child_calls.prepare_call(task, args, kwargs)
+        )
 
     def renamed(self, old: Name, new: Name) -> None:
         """Declares that a step was renamed, so that a result saved as `old` is found as `new`. Call
@@ -346,7 +348,7 @@ class StepCaller:
 
     __slots__ = ("_calls", "_options")
 
-    def __init__(self, calls: Calls, options: Options) -> None:
+    def __init__(self, calls: DurableMethods, options: Options) -> None:
         self._calls = calls
         self._options = options
 
@@ -439,6 +441,6 @@ def _return_annotation(function: Callable[..., Any]) -> Any:
         returns = typing.get_type_hints(function).get("return", Any)
     except (NameError, TypeError, AttributeError):
         return Any
-    from ...clients.payloads import is_readable
+    from ...clients.payloads import is_decodable
 
-    return returns if is_readable(returns) else Any
+    return returns if is_decodable(returns) else Any

@@ -62,7 +62,7 @@ def place_of(kind: type) -> str:
     return f"{stored_name(kind.__module__)}:{kind.__qualname__}"
 
 
-def class_at(place: str) -> type | None:
+def lookup_class(place: str) -> type | None:
     """Looks up a class by its saved name, `module:qualname`. Returns None if it is not found. Only
     the modules of known database drivers are imported for that."""
     module, _, name = place.partition(":")
@@ -75,11 +75,11 @@ def class_at(place: str) -> type | None:
     return found if isinstance(found, type) else None
 
 
-class Saver:
+class FieldEncoder:
     """Converts the field values of an exception, including nested exceptions, to JSON values. All
     values of one exception share one size limit."""
 
-    def __init__(self, save_error: Callable[[BaseException, Saver], Any]) -> None:
+    def __init__(self, save_error: Callable[[BaseException, FieldEncoder], Any]) -> None:
         self._save_error = save_error
         self._path: list[int] = []  # The ids of the values that are being saved.
         self.bytes_left = BYTES_MAX
@@ -126,7 +126,7 @@ class Saver:
             return value
         if isinstance(value, Enum):
             class_path = place_of(type(value))
-            if class_at(class_path) is None and isinstance(value, (str, int)):
+            if lookup_class(class_path) is None and isinstance(value, (str, int)):
                 return self.save(value.value)  # The value compares equal to the member.
             return self.tag("enum", self.save(value.value), class_path)
         if isinstance(value, BaseException):
@@ -206,8 +206,9 @@ def _fields_of(value: Any) -> dict[str, Any] | None:
     return dict(vars(value)) if kind is SimpleNamespace else None
 
 
-class Restorer:
-    """Rebuilds the field values of an exception from the JSON values that `Saver` has produced."""
+class FieldDecoder:
+    """Rebuilds the field values of an exception from the JSON values that `FieldEncoder` has
+    produced."""
 
     def __init__(self, restore_error: Callable[[Any, Place], BaseException]) -> None:
         self._restore_error = restore_error
@@ -250,7 +251,7 @@ _BUILT_IN: dict[str, Callable[[Any], Any]] = {
 
 
 def _instance(class_path: str, value: Any, *, is_enum: bool) -> Any:
-    value_class: Any = class_at(class_path)
+    value_class: Any = lookup_class(class_path)
     if value_class is None:
         raise Unsavable(
             f"the value's class {class_path} is not imported here, or is defined inside a function"

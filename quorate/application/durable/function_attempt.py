@@ -27,31 +27,49 @@ from ...wire.durable import CLEAN_UP_NAME, CUT_OFF, STEPS_MAX, MoveAnswer, StepV
 from ...wire.parsing.flags_encoded_as_whitespace import mark_explicit_null
 from . import asyncio_timeouts, cancel_handler_detection, saved_errors, stream_chunks
 from . import step_names as names
-from .asyncio_timeouts import Timer
-from .calls_from_sync_functions import STOP_SECONDS, waiting_call
-from .idle_detection import steps_of
+from .asyncio_timeouts import AsyncioTimeout
+from .calls_from_sync_functions import STOP_SECONDS, current_thread_wait
+from .idle_detection import coroutine_chain
 from .recorded_cancels_and_timeouts import (
+    BEGAN_AFTER_TIMER,
     ERROR_OUTSIDE_STEPS,
     JOB_CANCELLED,
     TIMED_OUT,
     TOOK_OVER,
-    UNPROMPTED,
-    Decision,
+    SavedInterruption,
 )
-from .replay_order import ITERATIONS, ITERATIONS_MAX, ReplayQueue, loop_iterations
-from .step_journal import OLDER_MESSAGE, SLEPT, StepJournal
+from .replay_order import ITERATIONS, ITERATIONS_MAX, ReplayQueue, yield_to_loop
+from .step_journal import OLDER_MESSAGE, SLEEP_RESULT, StepJournal
 from .step_names import Name, StepNameError
-from .step_result_encoding import StepRefused, decoder_of, read_as, text_of
+from .step_result_encoding import (
+    StepRefused,
+    decode_step_result,
+    encode_step_result,
+    result_decoder,
+)
 from .step_retries import NO_OPTIONS, Options, StepRetries
-from .step_store_interface import ASKS, LOST, StepMove, Store, held
+from .step_store_interface import (
+    JOB_LOST_CODES,
+    OWNERSHIP_CHECK,
+    DurableRequest,
+    Store,
+    confirm_ownership,
+)
 from .step_threads import REINTERRUPT_SECONDS, STEP, StepThreads
-from .waits_and_suspension import Waits
+from .waits_and_suspension import OpenWaits
 
 if TYPE_CHECKING:
     from ..context import Context
 
 # Error codes which mean that the cluster has no capacity for the step or call right now.
-FULL = ("steps_full", "queue_full", "memory_full", "too_busy", "quota_exceeded", "overloaded")
+CAPACITY_CODES = (
+    "steps_full",
+    "queue_full",
+    "memory_full",
+    "too_busy",
+    "quota_exceeded",
+    "overloaded",
+)
 FULL_PAUSE_SECONDS = 5.0
 ENDS = ("completed", "failed", "slept", "missed")  # moves that deliver a result to the code
 # The delay before a call of a stopped function is refused, because the code may retry in a loop.
@@ -83,7 +101,7 @@ class Function:
         self.used: set[bytes] = set()
         self._journal = StepJournal(store)
         self._tasks: set[asyncio.Task[None]] = set()  # The loop holds only weak references.
-        self.timers = asyncio_timeouts.Timers()
+        self.timers = asyncio_timeouts.AsyncioTimeouts()
         self._replay_queue = ReplayQueue(
             self._journal.saved, self._journal.unprompted, self.timers.resume
         )
@@ -101,10 +119,10 @@ class Function:
         self.calls = 0  # How many calls have begun.
         self._open: dict[_Call, None] = {}  # The calls that have not ended.
         self._last_received = 0  # The number of the last result that the code has received.
-        self._unsaved_decisions: list[Decision] = []  # Made, but not saved yet.
+        self._unsaved_decisions: list[SavedInterruption] = []  # Made, but not saved yet.
         self._decision_saver: asyncio.Task[None] | None = None  # Saves them.
         # By its key, each timer of a task that awaits open calls, with those calls.
-        self._calls_by_timer: dict[object, tuple[Timer, dict[_Call, None]]] = {}
+        self._calls_by_timer: dict[object, tuple[AsyncioTimeout, dict[_Call, None]]] = {}
         self._detached: dict[_Call, None] = {}  # Open calls that the function does not await yet.
         self._watched_main: asyncio.Task[Any] | None = None  # The main task, once it made a call.
         self._newly_awaited_tasks: set[asyncio.Task[Any]] = (
@@ -149,7 +167,7 @@ class Function:
         self._is_replay_over = False  # The replay is over, and new work has begun.
         self._buffered_log_lines: list[str] = []  # Log lines that may be repeats; see `silences`.
         self.expects_past = False  # The job has saved steps that were not read yet.
-        self.waits = Waits(context, self, store)
+        self.waits = OpenWaits(context, self, store)
         store.listen(self._on_store_update)
 
     # -- journal and replay state ----------------------------------------------------------------
@@ -294,7 +312,7 @@ class Function:
         if not self.store.is_alone:
             outermost_frame = getattr(task.get_coro(), "cr_frame", None)
             # The two frames below this one are those of `run` and of its caller in this package.
-            has_clean_up, step.is_clean_up = cancel_handler_detection.on_stack(
+            has_clean_up, step.is_clean_up = cancel_handler_detection.stack_clean_up(
                 sys._getframe(3), outermost_frame
             )
             if has_clean_up:
@@ -411,7 +429,7 @@ class Function:
         if self._journal.saved or self._replay_queue.is_giving:
             await self._replay_queue.over()
         if len(self._open) > 1:
-            await loop_iterations(ITERATIONS)  # Calls that the code has just cancelled notice it.
+            await yield_to_loop(ITERATIONS)  # Calls that the code has just cancelled notice it.
         if self._calls_by_timer:
             for timer, calls in [*self._calls_by_timer.values()]:
                 if timer.has_expired():
@@ -448,12 +466,12 @@ class Function:
         ]
         if due:
             await asyncio.wait(due)
-            await loop_iterations(3 * ITERATIONS)  # The code may cancel the caller now.
+            await yield_to_loop(3 * ITERATIONS)  # The code may cancel the caller now.
 
     # -- decisions -------------------------------------------------------------------------------
 
-    def _record_decision(self, kind: str, call: _Call) -> Decision:
-        decision = Decision(kind, msgspec.json.decode(call.key), after=self._last_received)
+    def _record_decision(self, kind: str, call: _Call) -> SavedInterruption:
+        decision = SavedInterruption(kind, msgspec.json.decode(call.key), after=self._last_received)
         self._unsaved_decisions.append(decision)
         return decision
 
@@ -463,7 +481,7 @@ class Function:
 
     def _note_unprompted(self, call: _Call) -> None:
         if call.is_unprompted and self._may_have_raced(call):
-            self._record_decision(UNPROMPTED, call).seconds = self._age
+            self._record_decision(BEGAN_AFTER_TIMER, call).seconds = self._age
 
     def _may_have_raced(self, call: _Call) -> bool:
         """Returns whether this call may depend on a race: the code might not have made it if
@@ -500,7 +518,7 @@ class Function:
             return
         if self._saving_error is None:
             saved = saved_errors.encode_error(error, ERROR_OUTSIDE_STEPS)
-            move = StepMove("failed", names.key_of(ERROR_OUTSIDE_STEPS), saved, self.known)
+            move = DurableRequest("failed", names.key_of(ERROR_OUTSIDE_STEPS), saved, self.known)
             self._saving_error = self._spawn(self._send_separately(move))
             is_final = isinstance(error, (NonRetryable, *context.non_retryable))
             if not is_final and context.failures < context.max_retries:
@@ -513,7 +531,7 @@ class Function:
                 )
         await asyncio.wait((self._saving_error,))
 
-    async def _send_separately(self, move: StepMove) -> None:
+    async def _send_separately(self, move: DurableRequest) -> None:
         await self.send_move(move, is_result=False)
 
     @property
@@ -545,7 +563,7 @@ class Function:
 
     def _inspect_caller(self, call: _Call) -> None:
         """Inspects the calling code for clean-up blocks and for `asyncio.wait`."""
-        task, thread_wait = asyncio.current_task(), waiting_call()
+        task, thread_wait = asyncio.current_task(), current_thread_wait()
         assert task is not None
         call.runner = task
         if thread_wait is None:
@@ -557,7 +575,7 @@ class Function:
             # A frame that held itself in a variable would also be left to the garbage collector.
             top = sys._getframe(2) if thread_wait is None else thread_wait.frame
             outermost_frame = getattr(task.get_coro(), "cr_frame", None)
-            has_clean_up, is_running = cancel_handler_detection.on_stack(top, outermost_frame)
+            has_clean_up, is_running = cancel_handler_detection.stack_clean_up(top, outermost_frame)
             if has_clean_up:
                 self._has_clean_up = True
             if is_running:
@@ -588,11 +606,11 @@ class Function:
     def _inspect_awaiter(self, call: _Call, awaiter: asyncio.Task[Any]) -> None:
         """Marks a call as clean-up if a `finally` block or the like awaits its task, for example
         through `gather`."""
-        for coroutine in steps_of(awaiter):
+        for coroutine in coroutine_chain(awaiter):
             if frame := getattr(coroutine, "cr_frame", None) or getattr(
                 coroutine, "ag_frame", None
             ):
-                has_clean_up, is_running = cancel_handler_detection.of_frame(frame)
+                has_clean_up, is_running = cancel_handler_detection.frame_clean_up(frame)
                 self._has_clean_up = self._has_clean_up or has_clean_up
                 if is_running:
                     call.is_clean_up = True
@@ -669,7 +687,7 @@ class Function:
         if has_returned:
             call.returned = self._last_received
             self._note_expired(call)
-        asyncio_timeouts.hold(call.timers, partial(self._forget_timers, call))
+        asyncio_timeouts.pause_briefly(call.timers, partial(self._forget_timers, call))
 
     def _on_call_cancelled(self, call: _Call) -> bool:
         """Handles the cancellation of a durable call. If the function's own code caused it, for
@@ -690,7 +708,7 @@ class Function:
         if call.is_cut_off_again:
             return False
         if number := call.wait or self._journal.opened.pop(key, (0, 0.0))[0]:
-            self._keep_in_background(key, self._flush(StepMove("close", key, wait=number)))
+            self._keep_in_background(key, self._flush(DurableRequest("close", key, wait=number)))
         decision = self._record_decision(CUT_OFF, call)
         if call.is_unprompted:
             decision.seconds = self._age
@@ -699,7 +717,7 @@ class Function:
             loop.call_soon(self._note_timer, decision, call, context=Variables())
         return call.task is not None
 
-    def _note_timer(self, decision: Decision, call: _Call) -> None:
+    def _note_timer(self, decision: SavedInterruption, call: _Call) -> None:
         assert call.task is not None
         if call.task.done():
             return
@@ -711,7 +729,7 @@ class Function:
         if decision.timers or decision.outer_timers:
             decision.seconds = 0.0
 
-    async def _replay_decisions(self, call: _Call, recorded: deque[Decision]) -> None:
+    async def _replay_decisions(self, call: _Call, recorded: deque[SavedInterruption]) -> None:
         """Replays the cancellation and the timeouts (decisions) that an earlier attempt saved for
         this call. Decisions after a cancellation belong to the next call with the same name."""
         seconds = 0.0
@@ -728,13 +746,15 @@ class Function:
         if call.is_cut_off_again:
             await self._await_recorded_cancel(call, seconds)
 
-    def _apply_decision(self, call: _Call, decision: Decision, _: object) -> None:
+    def _apply_decision(self, call: _Call, decision: SavedInterruption, _: object) -> None:
         if decision.kind == JOB_CANCELLED:
             self._cancel(None)
         elif call.task is not None and (decision.timers or decision.outer_timers):
             self._spawn(self._fire_timers(call, call.task, decision))
 
-    async def _fire_timers(self, call: _Call, task: asyncio.Task[Any], decision: Decision) -> None:
+    async def _fire_timers(
+        self, call: _Call, task: asyncio.Task[Any], decision: SavedInterruption
+    ) -> None:
         for _ in range(ITERATIONS_MAX):  # The code may still be on its way to the timer.
             if call not in self._open or max(decision.outer_timers, default=-1) < len(call.timers):
                 break
@@ -792,7 +812,7 @@ class Function:
         self._background_work[key] = self._spawn(work)
         self._background_work[key].add_done_callback(forget)
 
-    def _flush(self, move: StepMove = ASKS) -> Coroutine[Any, Any, None]:
+    def _flush(self, move: DurableRequest = OWNERSHIP_CHECK) -> Coroutine[Any, Any, None]:
         """Sends a move at once, and returns a coroutine that waits for the response. Responses are
         ordered, so the default no-op move waits until all earlier moves are answered."""
         answer = asyncio.ensure_future(self.store.send_move(move))
@@ -815,10 +835,10 @@ class Function:
         if text is None:
             if (returned := threads.result()) is None:
                 return
-            text = text_of(returned[0], key)
-        await stream_chunks.settled(self._context)
+            text = encode_step_result(returned[0], key)
+        await stream_chunks.wait_for_acks(self._context)
         await self.send_move(
-            StepMove("completed", key, Raw(text), began, tries.seconds), is_result=False
+            DurableRequest("completed", key, Raw(text), began, tries.seconds), is_result=False
         )
         self._journal.saved[key] = _completed_record(text, began)
 
@@ -866,7 +886,7 @@ class Function:
         if (task := self._cancelled_task) is asyncio.current_task() and task is not None:
             task.uncancel()
         while self._context.is_cleaning_up:
-            await loop_iterations(ITERATIONS_MAX)
+            await yield_to_loop(ITERATIONS_MAX)
             branches = {call.runner: call for call in self._open if call.runner is not None}
             if not branches:
                 return
@@ -884,7 +904,7 @@ class Function:
         loop, context = asyncio.get_running_loop(), self._context
         if context.unawaited is not None and context.unawaited.may_begin():
             with suppress(asyncio.CancelledError):
-                await loop_iterations(ITERATIONS)
+                await yield_to_loop(ITERATIONS)
         self._is_finishing = True
         # No attempt follows a completed one, so the wait for abandoned steps can be limited.
         give_up_at = math.inf if has_failed else loop.time() + CUT_OFF_SECONDS
@@ -917,7 +937,7 @@ class Function:
         A cluster below feature level 12 refuses this, and then cancels the job at once."""
         with suppress(StepRefused):
             await self.send_move(
-                StepMove("clean_up", CLEAN_UP_NAME, began=self.known), is_result=False
+                DurableRequest("clean_up", CLEAN_UP_NAME, began=self.known), is_result=False
             )
         self._journal.has_clean_up = True
 
@@ -971,7 +991,7 @@ class Function:
             if self._context.cancelled:
                 return
             await asyncio.wait(running)
-            await loop_iterations(ITERATIONS_MAX)  # Its next call begins.
+            await yield_to_loop(ITERATIONS_MAX)  # Its next call begins.
 
     async def _stop_threads(self) -> None:
         """Stops the threads of cancelled steps, because clean-up must not undo a running step."""
@@ -1007,7 +1027,7 @@ class Function:
         self._cancelled_task = self._context.main_task
         if self._cancelled_task is not None:
             self._cancelled_task.cancel()
-        self._cancelling = self._spawn(loop_iterations(ITERATIONS_MAX))
+        self._cancelling = self._spawn(yield_to_loop(ITERATIONS_MAX))
 
     # -- names and moves -------------------------------------------------------------------------
 
@@ -1031,8 +1051,10 @@ class Function:
     async def begin_again(self, payload: Any) -> MoveAnswer:
         """Ends the attempt, and asks the cluster to restart the job with this payload
         (`BeginAgain`)."""
-        value = Raw(mark_explicit_null(secret_reference.resolved_payload(payloads.encode(payload))))
-        return await self.store.send_move(StepMove("again", value=value))
+        value = Raw(
+            mark_explicit_null(secret_reference.resolved_payload(payloads.encode_payload(payload)))
+        )
+        return await self.store.send_move(DurableRequest("again", value=value))
 
     def fail_for_good(self, error: BaseException) -> NoReturn:
         """Raises an error that every later attempt would raise too, and marks it as final."""
@@ -1046,7 +1068,7 @@ class Function:
             return any(map(self.has_raised, error.exceptions))
         return any(error is each for each in self._final_errors)
 
-    async def send_move(self, move: StepMove, *, is_result: bool = True) -> MoveAnswer:
+    async def send_move(self, move: DurableRequest, *, is_result: bool = True) -> MoveAnswer:
         """Sends a move to the store, and retries while the cluster is full. Raises StepRefused if
         the refusal is permanent. `is_result=False` means that no code waits for the saved value."""
         while True:
@@ -1074,12 +1096,12 @@ class Function:
             except asyncio.CancelledError:
                 self._unacknowledged.add(move.name)  # It reaches the store all the same.
                 raise
-            if answer.code in FULL:
+            if answer.code in CAPACITY_CODES:
                 await self._pause_after_refusal(move)
                 continue
             if answer.code == "again":  # Another move in the same request was refused.
                 continue
-            if answer.code in LOST:
+            if answer.code in JOB_LOST_CODES:
                 # The worker will learn that it has lost the job.
                 await self._context.wait_cancelled()
                 raise asyncio.CancelledError(answer.detail)
@@ -1087,7 +1109,7 @@ class Function:
                 f"the cluster refused the step {names.format_key(move.name)!r}: {answer.detail}"
             )
 
-    async def _pause_after_refusal(self, move: StepMove) -> None:
+    async def _pause_after_refusal(self, move: DurableRequest) -> None:
         """Pauses before a retry. The function frees its slot, as the jobs that fill the cluster may
         need it."""
         if move.kind == "call":
@@ -1099,7 +1121,7 @@ class Function:
         finally:
             self._context.waits(-1)
 
-    async def _save(self, move: StepMove) -> MoveAnswer:
+    async def _save(self, move: DurableRequest) -> MoveAnswer:
         saved = self._pending_saves[move.name] = asyncio.get_running_loop().create_future()
         try:
             return await self.store.send_move(move)
@@ -1123,7 +1145,9 @@ class Function:
         step = self._begin(name, "step")
         if self._can_use_fast_path(step):
             try:  # This is `async with step`, without its two coroutines.
-                value = await self._run_with_retries(step, call, decoder_of(returns), options, None)
+                value = await self._run_with_retries(
+                    step, call, result_decoder(returns), options, None
+                )
             except BaseException as error:
                 await step.__aexit__(type(error))
                 raise
@@ -1131,7 +1155,7 @@ class Function:
             return value
         async with step:
             await self._enter(step)
-            decode = decoder_of(returns)
+            decode = result_decoder(returns)
             record = self._take_record(step)
             if record is None or record.status == "retrying":
                 await self._prepare_new_work(step)
@@ -1139,7 +1163,7 @@ class Function:
             await self._replay(step, record.number)
             if record.status == "failed":
                 self.fail_for_good(saved_errors.restore_error(record.result))
-            return read_as(decode, bytes(record.result), step.key)
+            return decode_step_result(decode, bytes(record.result), step.key)
 
     async def _run_with_retries(
         self,
@@ -1179,17 +1203,19 @@ class Function:
                         raise restored_error.with_traceback(
                             error.__traceback__
                         ) from restored_error.__cause__
-                    stream_chunks.void(self._context, key)
+                    stream_chunks.invalidate_chunks(self._context, key)
                     await self._wait_before_retry(step, self.store.time() + answer.seconds)
                     continue
                 finally:
                     STEP.reset(token)
-                text = text_of(value, key)
+                text = encode_step_result(value, key)
                 if self._context.has_sent and (chunks := self._context.sending) is not None:
                     await chunks.taken()  # A replay of the step sends no chunks.
                 if self._unacknowledged:
                     self._unacknowledged.discard(key)
-                await self.send_move(StepMove("completed", key, Raw(text), began, tries.seconds))
+                await self.send_move(
+                    DurableRequest("completed", key, Raw(text), began, tries.seconds)
+                )
             except asyncio.CancelledError:
                 self._cancelled_steps.add(key)
                 if text is not None and key in self._unacknowledged:
@@ -1198,14 +1224,14 @@ class Function:
                     self._threads.add(threads)
                     self._keep_in_background(key, self._save_late(key, threads, tries, began, text))
                 raise
-            return read_as(decode, text, key)
+            return decode_step_result(decode, text, key)
 
     async def _resume_step(self, step: _Call, tries: StepRetries, record: StepView | None) -> None:
         """Resumes a step that may have been tried before, perhaps under another name."""
         if step.key in self._cancelled_steps:
-            stream_chunks.void(self._context, step.key)
+            stream_chunks.invalidate_chunks(self._context, step.key)
         for earlier in self._journal.earlier_names(step.key):  # Its stream chunks have these names.
-            stream_chunks.void(self._context, earlier)
+            stream_chunks.invalidate_chunks(self._context, earlier)
         if record is not None:  # All tries so far have failed.
             tries.resume_from(record.result)
             await self._wait_before_retry(
@@ -1225,7 +1251,7 @@ class Function:
                 "with an empty history."
             )
         if not self.store.is_held():
-            await held(self.store, self.send_move)
+            await confirm_ownership(self.store, self.send_move)
 
     async def _wait_before_retry(self, step: _Call, until: float) -> None:
         """Waits between two tries of a step."""
@@ -1274,7 +1300,7 @@ class Function:
             return False
         return key not in journal.decisions and names.key_of(wait) not in journal.decisions
 
-    def send_in_background(self, move: StepMove) -> None:
+    def send_in_background(self, move: DurableRequest) -> None:
         """Sends an idempotent move without waiting. The attempt does not end before the
         response."""
         if not self._is_lost:
@@ -1295,10 +1321,10 @@ class Function:
         if (
             not reported <= self._unclaimed_messages
         ):  # A receive has taken one over: 0 withdraws all reports.
-            self.send_in_background(StepMove("give_back", wait=0))
+            self.send_in_background(DurableRequest("give_back", wait=0))
             reported = frozenset()
         for message_id in sorted(self._unclaimed_messages - reported):
-            self.send_in_background(StepMove("give_back", wait=message_id))
+            self.send_in_background(DurableRequest("give_back", wait=message_id))
 
     async def _return_unconsumed(self, *, begins_again: bool) -> None:
         """Gives back the messages and events that only cancelled waits received, after the function
@@ -1312,17 +1338,19 @@ class Function:
         for key, call in receives.items():  # An open receive could take a message at any time.
             number = call.wait or self._journal.opened.get(key, (0, 0.0))[0]
             if number and (key not in self._cancelled_waits or key in self._journal.opened):
-                await self.store.send_move(StepMove("close", key, wait=number))
+                await self.store.send_move(DurableRequest("close", key, wait=number))
         if receives:
             await self.poll()
         for key in {**receives, **self._cancelled_waits}:
             if (record := self._journal.saved.get(key)) is None:
                 continue
             if record.message_id:
-                await self.store.send_move(StepMove("give_back", key, wait=int(record.message_id)))
+                await self.store.send_move(
+                    DurableRequest("give_back", key, wait=int(record.message_id))
+                )
             elif begins_again and record.kind == "event" and record.status == "completed":
                 number = self._journal.origins.get(record.number, record.number)
-                await self.store.send_move(StepMove("give_back", key, known=number))
+                await self.store.send_move(DurableRequest("give_back", key, known=number))
 
     async def patched(self, name: Name) -> bool:
         """Returns whether the job takes the new code path; see `Context.patched`. Only True is
@@ -1380,7 +1408,7 @@ class Function:
             calls, began = self.calls, self.known
             if record is None:
                 self._sleeps[call] = self.store.time() + seconds, self._last_received
-                await self.send_move(StepMove("sleep", key, began=began, seconds=seconds))
+                await self.send_move(DurableRequest("sleep", key, began=began, seconds=seconds))
                 due = self.store.time() + seconds
             else:
                 due = self._journal.due_of(record)
@@ -1388,18 +1416,20 @@ class Function:
             await self.waits.until(due)
             # With concurrent calls, the order of results matters.
             if was_concurrent or self.calls != calls:
-                await self.send_move(StepMove("slept", key, Raw(SLEPT), began))
+                await self.send_move(DurableRequest("slept", key, Raw(SLEEP_RESULT), began))
 
     async def event(self, name: Name, events: tuple[str, ...], timeout: Duration) -> Event | None:
         """Waits durably for one of `events`, or returns None after `timeout`; see
         `Context.event`."""
-        record = await self.wait(name, StepMove("wait", seconds=end_of(timeout), events=events))
+        record = await self.wait(
+            name, DurableRequest("wait", seconds=wait_timeout_seconds(timeout), events=events)
+        )
         if record is None:
             return None
         return Event(record.event or "", msgspec.json.decode(record.result))
 
     async def wait(
-        self, name: Name, wanted: StepMove, value: Callable[[], Awaitable[Raw]] | None = None
+        self, name: Name, wanted: DurableRequest, value: Callable[[], Awaitable[Raw]] | None = None
     ) -> StepView | None:
         """Opens or replays a wait, and returns the record that ends it, or None after its timeout.
 
@@ -1431,7 +1461,7 @@ class Function:
         return None if record is None or record.status == "missed" else record
 
     async def _wait_for(
-        self, call: _Call, move: StepMove, value: Callable[[], Awaitable[Raw]] | None
+        self, call: _Call, move: DurableRequest, value: Callable[[], Awaitable[Raw]] | None
     ) -> StepView | None:
         key = call.key
         call.wait, due = self._journal.opened.pop(key, (0, math.inf))
@@ -1446,7 +1476,7 @@ class Function:
             due = self.store.time() + (move.seconds or math.inf)
         return await self._await_wait_result(call, due)
 
-    async def _take_over(self, call: _Call, move: StepMove) -> StepView | None:
+    async def _take_over(self, call: _Call, move: DurableRequest) -> StepView | None:
         """Passes an event or message that a cancelled wait received on to this wait, and returns
         its record, or None if none matches. A cancelled wait must not consume anything."""
         if not move.events:
@@ -1464,11 +1494,11 @@ class Function:
         record = call.result = saved.pop(source)
         call_name, source_name = msgspec.json.decode(call.key), msgspec.json.decode(source)
         await self.send_move(
-            Decision(TOOK_OVER, call_name, source=source_name, after=self.known).as_move()
+            SavedInterruption(TOOK_OVER, call_name, source=source_name, after=self.known).as_move()
         )
         return record
 
-    async def _cancelled_waits_for(self, move: StepMove) -> list[bytes]:
+    async def _cancelled_waits_for(self, move: DurableRequest) -> list[bytes]:
         """Returns the cancelled waits that hold an event or message which this wait accepts."""
         saved = self._journal.saved
         if unknown := [
@@ -1493,11 +1523,11 @@ class Function:
         key = names.key_of((OLDER_MESSAGE, number))
         self._cancelled_waits[key] = None
         self.send_in_background(
-            StepMove(
+            DurableRequest(
                 "receive", key, began=self.known, seconds=SECONDS_MIN, events=topics, wait=number
             )
         )
-        self.send_in_background(StepMove("close", key, wait=number))
+        self.send_in_background(DurableRequest("close", key, wait=number))
 
     async def _await_wait_result(self, call: _Call, due: float) -> StepView | None:
         key = call.key
@@ -1505,7 +1535,9 @@ class Function:
             await self.waits.until(due, key)
             if key in self._journal.saved or self.store.time() + EARLY_SECONDS < due:
                 continue
-            answer = await self.send_move(StepMove("missed", key, began=self.known, wait=call.wait))
+            answer = await self.send_move(
+                DurableRequest("missed", key, began=self.known, wait=call.wait)
+            )
             if answer.code != "news":
                 return None
             await self.poll()  # The result arrived at the last moment.
@@ -1544,7 +1576,7 @@ class _Call(msgspec.Struct, eq=False):
     runner: asyncio.Task[Any] | None = None
     task: asyncio.Task[Any] | None = None  # `runner`, unless that only serves a thread.
     awaiters: frozenset[asyncio.Task[Any]] = frozenset()  # The tasks that have waited for it.
-    timers: tuple[Timer, ...] = ()  # The timers under which they wait.
+    timers: tuple[AsyncioTimeout, ...] = ()  # The timers under which they wait.
     is_clean_up: bool = False  # It is made in a `finally` block or the like.
     handled: BaseException | None = None  # The exception for which that block runs.
     is_unprompted: bool = False  # It began, or was cancelled, when no result had just arrived.
@@ -1597,13 +1629,13 @@ def _completed_record(text: bytes, began: int) -> StepView:
     return StepView(None, "step", "completed", began=began, result=Raw(text))
 
 
-def _satisfies(record: StepView, move: StepMove) -> bool:
+def _satisfies(record: StepView, move: DurableRequest) -> bool:
     """Returns whether the record that ended one wait also satisfies the wait `move`."""
     kind = "message" if move.kind == "receive" else "event"
     return record.kind == kind and record.status == "completed" and record.event in move.events
 
 
-def end_of(timeout: Duration) -> float:
+def wait_timeout_seconds(timeout: Duration) -> float:
     """Converts the timeout of a wait to seconds. Raises StepRefused if it is not finite."""
     if timeout is None or timeout == math.inf:
         raise StepRefused(

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from .unsaved_error_fields import Place, Unsavable, mark_missing
 
 if TYPE_CHECKING:
-    from .exception_field_encoding import Saver
+    from .exception_field_encoding import FieldEncoder
 
 REDACTED = "[redacted]"
 HARMLESS_REQUEST_HEADERS = frozenset((
@@ -52,7 +52,7 @@ def _request_headers(items: Iterable[tuple[Any, Any]]) -> list[list[Any]]:
     ]
 
 
-def save(value: Any, saver: Saver) -> tuple[str, Any] | None:
+def save(value: Any, saver: FieldEncoder) -> tuple[str, Any] | None:
     """Converts an object of an HTTP library, such as a response, to a type tag and a JSON value.
     Returns None for any other value."""
     for base in type(value).__mro__:
@@ -66,7 +66,7 @@ def save(value: Any, saver: Saver) -> tuple[str, Any] | None:
     return None
 
 
-def _save_body(response: Any, saver: Saver) -> dict[str, Any]:
+def _save_body(response: Any, saver: FieldEncoder) -> dict[str, Any]:
     """Saves the body separately, so that a body that is too large loses neither status nor
     headers."""
     content = vars(response).get("_content")

@@ -56,7 +56,7 @@ class _TaskSnapshot(NamedTuple):
 _snapshots: list[_TaskSnapshot] = []  # the latest snapshot
 
 
-def tasks_of(context: Context, since: float = math.inf) -> list[Task]:
+def attempt_tasks(context: Context, since: float = math.inf) -> list[Task]:
     """Returns the asyncio tasks of this attempt, from a snapshot taken after `since` (loop time).
 
     Library tasks that the function neither holds nor awaits are left out. Such a task, like the
@@ -119,7 +119,7 @@ def _is_library_task(task: Task) -> bool:
 
 def _held_by(task: Task) -> Iterator[object]:
     """Yields the objects in the variables of the task's coroutines, including container items."""
-    for coroutine in steps_of(task):
+    for coroutine in coroutine_chain(task):
         for value in _referents(coroutine):
             yield value
             if isinstance(value, CONTAINERS):
@@ -134,7 +134,7 @@ def _held_by(task: Task) -> Iterator[object]:
 # -- what it does ----------------------------------------------------------------------------------
 
 
-def state_of(tasks: Collection[Task], waits: Iterable[Any]) -> int:
+def idle_state(tasks: Collection[Task], waits: Iterable[Any]) -> int:
     """Classifies a durable function by what its asyncio tasks do. Returns WAITING if they only
     await `waits` or each other, TIMED if they do so under an asyncio timer, and otherwise BUSY."""
     known_futures = {*tasks, *waits}
@@ -147,7 +147,7 @@ def state_of(tasks: Collection[Task], waits: Iterable[Any]) -> int:
 
 
 def _task_state(task: Task, known_futures: set[Any]) -> int:
-    future, coroutines = _awaited_future(task), [*steps_of(task)]
+    future, coroutines = _awaited_future(task), [*coroutine_chain(task)]
     if future is None or task.cancelling() or None in coroutines:
         return BUSY  # It is running, about to run, or opaque.
     dependencies = _dependencies(future, coroutines, known_futures)
@@ -218,7 +218,7 @@ def _closure(function: Any) -> dict[str, Any]:
     return {name: cell.cell_contents for name, cell in cells}
 
 
-def steps_of(task: Task) -> Iterator[Any]:
+def coroutine_chain(task: Task) -> Iterator[Any]:
     """Yields the task's chain of coroutines, the outermost first. None marks an opaque
     awaitable."""
     awaited: Any = task.get_coro()

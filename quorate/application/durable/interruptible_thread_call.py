@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable
 from typing import Any
 
-from ..attempts.forked_child_exit import end_child
+from ..attempts.forked_child_exit import exit_if_forked
 
 
 class ThreadStopped(BaseException):
@@ -43,7 +43,7 @@ class ThreadCall:
         except StopIteration as error:  # A future rejects it, so the job would never end.
             raise RuntimeError("the task raised StopIteration") from error
         finally:
-            end_child(sys.exception())
+            exit_if_forked(sys.exception())
             self._consume_late_interrupt()
 
     def _consume_late_interrupt(self) -> None:

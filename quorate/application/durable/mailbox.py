@@ -20,9 +20,14 @@ from ...errors import PayloadInvalid
 from ...wire.durable import Kind
 from ...wire.mailboxes import NAME_PATTERN, NAME_RULE, TOPICS_MAX, VALUE_BYTES_MAX
 from . import step_names as names
-from .function_attempt import SECONDS_MIN, end_of
-from .step_result_encoding import StepRefused, decoder_of, read_as, text_of
-from .step_store_interface import StepMove
+from .function_attempt import SECONDS_MIN, wait_timeout_seconds
+from .step_result_encoding import (
+    StepRefused,
+    decode_step_result,
+    encode_step_result,
+    result_decoder,
+)
+from .step_store_interface import DurableRequest
 
 if TYPE_CHECKING:
     from ...clients.durations import Duration
@@ -51,11 +56,11 @@ async def receive(
         raise StepRefused(f"ctx.receive takes 1 to {TOPICS_MAX} topics, and got {len(topics)}.")
     for each in topics:
         _require_name(each, "A topic")
-    decode, seconds = decoder_of(kind), end_of(timeout)
+    decode, seconds = result_decoder(kind), wait_timeout_seconds(timeout)
     parts, key = name if isinstance(name, tuple) else (name,), names.key_of(name)
     wait_name = function.next_receives.get(key, name)
     while record := await function.wait(
-        wait_name, StepMove("receive", seconds=seconds, events=topics)
+        wait_name, DurableRequest("receive", seconds=seconds, events=topics)
     ):
         message_id, text = record.message_id or "0", bytes(record.result)
         try:
@@ -66,13 +71,13 @@ async def receive(
         is_answered = function.has_saved(("reply", message_id))
         if is_answered or function.has_continued_without(rejection, wait_name, record):
             # An earlier release accepted the message, so skipping it would change the replay.
-            read_as(decode, text, names.key_of(wait_name))
+            decode_step_result(decode, text, names.key_of(wait_name))
         wait_name = function.next_receives[key] = (*parts, "after", message_id)
         try:
             await _answer(function, rejection, "reject", message_id, reason)
         except asyncio.CancelledError:  # The sender gets the rejection all the same.
             step, value = names.key_of(rejection), _encode_value(reason, rejection)
-            move = StepMove("reject", step, value, wait=int(message_id), is_shown=True)
+            move = DurableRequest("reject", step, value, wait=int(message_id), is_shown=True)
             function.send_in_background(move)
             raise
         seconds = max(seconds - record.seconds, SECONDS_MIN)
@@ -97,22 +102,24 @@ async def publish(function: Function, name: str, value: Any) -> None:
     _require_name(name, "The name of a state")
     step = function.numbered(("publish", name))
     await _send_in_step(
-        function, step, StepMove("publish", value=_encode_value(value, step), events=(name,))
+        function, step, DurableRequest("publish", value=_encode_value(value, step), events=(name,))
     )
 
 
 async def close(function: Function) -> None:
     """Closes the mailbox to further messages, as a step; see `Context.close_mailbox`."""
-    await _send_in_step(function, function.numbered("close mailbox"), StepMove("close_mailbox"))
+    await _send_in_step(
+        function, function.numbered("close mailbox"), DurableRequest("close_mailbox")
+    )
 
 
 async def _answer(function: Function, step: Name, kind: Kind, message_id: str, value: Any) -> None:
     await _send_in_step(
-        function, step, StepMove(kind, value=_encode_value(value, step), wait=int(message_id))
+        function, step, DurableRequest(kind, value=_encode_value(value, step), wait=int(message_id))
     )
 
 
-async def _send_in_step(function: Function, name: Name, move: StepMove) -> None:
+async def _send_in_step(function: Function, name: Name, move: DurableRequest) -> None:
     """Sends a move inside a step, so that a replay does not send it again. The move's value is
     passed as the step's argument, so that the test kit's `survives_interruptions` compares it."""
     move = msgspec.structs.replace(move, name=names.key_of(name), is_shown=True)
@@ -125,7 +132,7 @@ async def _send_in_step(function: Function, name: Name, move: StepMove) -> None:
 
 def _encode_value(value: Any, step: Name) -> Raw:
     key = names.key_of(step)
-    text = text_of(value, key)
+    text = encode_step_result(value, key)
     if len(text) > VALUE_BYTES_MAX:
         raise StepRefused(
             f"The value of {names.format_key(key)!r} has {len(text):,} bytes, and "

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 P = ParamSpec('P')
 R = TypeVar('R')
 
-class PlainCalls:
+class PlainDurableMethods:
 
     @overload
     def run(self, name: Name, function: Callable[P, Coroutine[Any, Any, R]], /, *args: P.args, **kwargs: P.kwargs) -> R:

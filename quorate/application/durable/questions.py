@@ -13,13 +13,13 @@ from ...clients import payloads
 from ...clients.custom_codecs import has_pydantic_model
 from ...clients.durations import Duration, to_seconds
 from ...errors import TaskDefinitionError
-from ...wire.question_answer_validation import unknown_part
+from ...wire.question_answer_validation import unsupported_feature
 from ...wire.questions import Asked
 from . import step_names as names
-from .function_attempt import end_of
+from .function_attempt import wait_timeout_seconds
 from .step_names import Name
-from .step_result_encoding import StepRefused, read_as
-from .step_store_interface import StepMove
+from .step_result_encoding import StepRefused, decode_step_result
+from .step_store_interface import DurableRequest
 
 if TYPE_CHECKING:
     from .function_attempt import Function
@@ -61,11 +61,11 @@ async def ask(
             )
         reason = str(error).replace("`$.text`", "the question").replace("`$.note`", "`text`")
         raise StepRefused(f"the question {question!r:.100} cannot be asked: {reason}") from error
-    move = StepMove("wait", seconds=end_of(timeout), question=asked)
+    move = DurableRequest("wait", seconds=wait_timeout_seconds(timeout), question=asked)
     record = await function.wait(wait_name, move)
     if record is None:
         return None
-    value = read_as(decode, bytes(record.result), names.key_of(wait_name))
+    value = decode_step_result(decode, bytes(record.result), names.key_of(wait_name))
     assert record.ended_at is not None
     return Answer(value, record.by or "", record.ended_at)
 
@@ -74,7 +74,7 @@ async def ask(
 def _schema_of(returns: Any) -> Raw:
     """Returns the JSON Schema of a type. Raises TypeError if nodes could not validate it."""
     schema = _pydantic_schema(returns) if has_pydantic_model(returns) else _plain_schema(returns)
-    if unknown := unknown_part(schema):
+    if unknown := unsupported_feature(schema):
         raise TypeError(
             f"the answer type is too complex, because nodes cannot check {unknown!r} of "
             f"{returns!r}: ask for a simpler type"

@@ -20,20 +20,20 @@ from msgspec import Raw
 from msgspec.structs import replace
 
 from ...wire.durable import CUT_OFF, StepView, decision_name
-from .step_store_interface import StepMove
+from .step_store_interface import DurableRequest
 
 TIMED_OUT = "(still waiting)"  # A timer expired, but the call went on.
 JOB_CANCELLED = "(job cancelled)"  # The function learnt here that its job was cancelled.
 TOOK_OVER = "(took over)"  # The wait got the event that a cancelled wait had received.
 # The call began although no result had just arrived, so a timer or I/O of the code has caused it.
-UNPROMPTED = "(began after a timer)"
-KINDS = (CUT_OFF, TIMED_OUT, JOB_CANCELLED, TOOK_OVER, UNPROMPTED)
+BEGAN_AFTER_TIMER = "(began after a timer)"
+KINDS = (CUT_OFF, TIMED_OUT, JOB_CANCELLED, TOOK_OVER, BEGAN_AFTER_TIMER)
 # The name of a failed step that stands for an error which no replay would raise again. It is saved
 # before clean-up steps run for that error, so that the cluster refuses a retry that skips them.
 ERROR_OUTSIDE_STEPS = "(error outside steps)"
 
 
-class Decision(msgspec.Struct, omit_defaults=True):
+class SavedInterruption(msgspec.Struct, omit_defaults=True):
     """A saved cancellation, timeout or takeover of one durable call.
 
     `of` is the name of the call. `timers` are the positions of the expired timers among those of
@@ -68,19 +68,19 @@ class Decision(msgspec.Struct, omit_defaults=True):
         call."""
         return self.seconds * 1.1 + 1.0 if self.seconds else 0.0
 
-    def as_move(self) -> StepMove:
+    def as_move(self) -> DurableRequest:
         name = decision_name(msgspec.json.encode(self.of), self.kind)
         value = msgspec.json.encode(replace(self, after=0, number=0))
-        return StepMove("completed", name, Raw(value), self.after)
+        return DurableRequest("completed", name, Raw(value), self.after)
 
 
-def decision_of(item: StepView) -> Decision | None:
+def interruption_of(item: StepView) -> SavedInterruption | None:
     """Returns the decision that a journal record holds, or None for any other record."""
     name = item.name
     if item.kind != "step" or not isinstance(name, list) or not name or name[-1] not in KINDS:
         return None
     try:
-        decision = msgspec.json.decode(item.result, type=Decision)
+        decision = msgspec.json.decode(item.result, type=SavedInterruption)
     except msgspec.DecodeError:  # A user's step happens to have such a name.
         return None
     decision.after, decision.number = item.began, item.number

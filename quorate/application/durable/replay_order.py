@@ -18,7 +18,7 @@ from contextvars import Context
 from heapq import heapify, heappop, heappush
 
 from ...wire.durable import StepView
-from .recorded_cancels_and_timeouts import Decision
+from .recorded_cancels_and_timeouts import SavedInterruption
 
 ITERATIONS = 3  # loop iterations that code needs to act on one result
 ITERATIONS_MAX = 30  # for code that has changed, or does other things first
@@ -35,7 +35,7 @@ class ReplayQueue:
     def __init__(
         self,
         saved: dict[bytes, StepView],
-        unprompted: dict[bytes, Decision] | None = None,
+        unprompted: dict[bytes, SavedInterruption] | None = None,
         on_idle: Callable[[], None] = lambda: None,
     ) -> None:
         self._unprompted = {} if unprompted is None else unprompted
@@ -91,7 +91,7 @@ class ReplayQueue:
         result for a few event loop iterations."""
         if self._delivery_task is None and not self._saved:
             return
-        await loop_iterations(ITERATIONS)
+        await yield_to_loop(ITERATIONS)
         while self._delivery_task is not None:
             await asyncio.wait((self._delivery_task,))
 
@@ -104,7 +104,7 @@ class ReplayQueue:
     async def _deliver_in_order(self) -> None:
         try:
             while self._requests:
-                await loop_iterations(ITERATIONS)
+                await yield_to_loop(ITERATIONS)
                 for _ in range(ITERATIONS_MAX):
                     if not self._expects_earlier_call(self._requests[0][0]):
                         break
@@ -116,7 +116,7 @@ class ReplayQueue:
                 future = heappop(self._requests)[2]
                 if not future.done():
                     future.set_result(None)
-            await loop_iterations(ITERATIONS)
+            await yield_to_loop(ITERATIONS)
         finally:
             self._delivery_task, self.is_giving = None, False
             if self._requests:  # A request came during the last iterations.
@@ -137,7 +137,7 @@ class ReplayQueue:
             self._changed = loop.create_future()
             if not (await asyncio.wait((self._changed,), timeout=due - loop.time()))[0]:
                 self._unprompted.pop(key, None)
-            await loop_iterations(ITERATIONS)  # The call asks for its own result.
+            await yield_to_loop(ITERATIONS)  # The call asks for its own result.
         self._awaited_key = None
 
     def _expects_earlier_call(self, position: float) -> bool:
@@ -150,6 +150,6 @@ class ReplayQueue:
         return bool(self._start_positions) and self._start_positions[0][0] < position
 
 
-async def loop_iterations(count: int) -> None:
+async def yield_to_loop(count: int) -> None:
     for _ in range(count):
         await asyncio.sleep(0)

@@ -14,9 +14,9 @@ from typing import Any
 import msgspec
 
 from ...errors import QuorateError
-from ..attempts.exception_reports import MESSAGE_CHARS_MAX, text_of, type_name
-from .exception_field_encoding import Restorer, Saver, class_at, place_of
-from .unsaved_error_fields import Field, Place, Unsavable, subclass, unsaved_argument
+from ..attempts.exception_reports import MESSAGE_CHARS_MAX, exception_message, type_name
+from .exception_field_encoding import FieldDecoder, FieldEncoder, lookup_class, place_of
+from .unsaved_error_fields import Place, Unsavable, UnsavedField, make_subclass, unsaved_argument
 
 DEPTH_MAX = 5  # of groups and causes
 ERRORS_MAX = 100  # of one group, and notes of one error
@@ -47,9 +47,9 @@ class SavedError(msgspec.Struct, omit_defaults=True):
     cause: SavedError | None = None
     step: str = ""  # Only the outermost error has it.
     bases: list[str] = []  # The base classes, for a process that lacks the class itself.
-    typed_arguments: list[Any] | None = None  # `args` as a `Saver` writes them.
+    typed_arguments: list[Any] | None = None  # `args` as a `FieldEncoder` writes them.
     typed_attributes: dict[str, Any] = {}
-    slots: dict[str, Any] = {}  # Fields outside `__dict__`, as a `Saver` writes them.
+    slots: dict[str, Any] = {}  # Fields outside `__dict__`, as a `FieldEncoder` writes them.
     unsaved: dict[str, str] = {}  # The reason for each missing field, or position in `args`.
 
 
@@ -60,7 +60,7 @@ def encode_error(error: BaseException, step: str) -> msgspec.Raw:
     """Encodes the error of this step for storage."""
     errors_left = ALL_ERRORS_MAX
 
-    def save(error: BaseException, saver: Saver, depth: int = 1) -> SavedError:
+    def save(error: BaseException, saver: FieldEncoder, depth: int = 1) -> SavedError:
         nonlocal errors_left
         errors_left -= 1
         saved_error = _to_saved_error(error, saver)
@@ -71,7 +71,7 @@ def encode_error(error: BaseException, step: str) -> msgspec.Raw:
             saved_error.cause = save(error.__cause__, saver, depth - 1)
         return saved_error
 
-    saved_error = save(error, Saver(save), DEPTH_MAX)
+    saved_error = save(error, FieldEncoder(save), DEPTH_MAX)
     saved_error.step = _encodable(step)
     return msgspec.Raw(msgspec.json.encode(saved_error))
 
@@ -80,9 +80,9 @@ def _encodable(text: str) -> str:
     return text[:MESSAGE_CHARS_MAX].encode(errors="backslashreplace").decode()
 
 
-def _to_saved_error(error: BaseException, saver: Saver) -> SavedError:
+def _to_saved_error(error: BaseException, saver: FieldEncoder) -> SavedError:
     kind = type(error)
-    message = error.message if isinstance(error, BaseExceptionGroup) else text_of(error)
+    message = error.message if isinstance(error, BaseExceptionGroup) else exception_message(error)
     saved_error = SavedError(type_name(error), _encodable(message), place_of(kind))
     saved_error.bases = [place_of(each) for each in kind.__mro__[1:] if _is_specific(each)]
     saved_error.notes = [_encodable(str(note)) for note in vars(error).get("__notes__", ())][
@@ -121,7 +121,7 @@ def _is_specific(base: type) -> bool:
     return issubclass(base, Exception) and base is not Exception
 
 
-def _save_arguments(saved_error: SavedError, error: BaseException, saver: Saver) -> None:
+def _save_arguments(saved_error: SavedError, error: BaseException, saver: FieldEncoder) -> None:
     tags_before, saved = saver.tagged, list[Any]()
     for position, value in enumerate(error.args[:ERRORS_MAX]):
         try:
@@ -144,7 +144,9 @@ def _fields_of(error: BaseException) -> tuple[dict[str, Any], dict[str, Any], di
     slots, withheld = dict[str, Any](), dict[str, str]()
     for base in type(error).__mro__:
         for name, member in vars(base).items():
-            if isinstance(member, Field) and name not in attributes:  # A copy is saved again.
+            if (
+                isinstance(member, UnsavedField) and name not in attributes
+            ):  # A copy is saved again.
                 withheld[name] = member.reason
             elif isinstance(member, MemberDescriptorType) and not name.startswith("__"):
                 with suppress(AttributeError):
@@ -174,7 +176,7 @@ def _is_data(base: type, name: str) -> bool:
     return base is not BaseExceptionGroup and (base, name) != (AttributeError, "obj")
 
 
-def _save_validation_error(fault: Mapping[str, Any], saver: Saver) -> dict[str, Any]:
+def _save_validation_error(fault: Mapping[str, Any], saver: FieldEncoder) -> dict[str, Any]:
     """Saves one validation error of pydantic. Earlier releases ignore the key `typed`."""
     saved = {"type": fault["type"], "msg": _encodable(fault["msg"]), "loc": [*fault["loc"]]}
     for name in fault.keys() & {"input", "ctx"}:
@@ -207,13 +209,13 @@ def _from_saved_error(saved_error: SavedError, at: Place) -> Exception:
     return error
 
 
-_restore = Restorer(
+_restore = FieldDecoder(
     lambda saved, at: _from_saved_error(msgspec.convert(saved, SavedError), at)
 ).restore
 
 
 def _exception_class(class_path: str) -> type[Exception] | None:
-    found = class_at(class_path)
+    found = lookup_class(class_path)
     return found if found is not None and issubclass(found, Exception) else None
 
 
@@ -242,7 +244,9 @@ class _RestoredFields:
             except Unsavable as unsavable:
                 self.unsaved[name] = str(unsavable)
             except Exception as error:
-                self.unsaved[name] = f"restoring it raised {type(error).__name__}: {text_of(error)}"
+                self.unsaved[name] = (
+                    f"restoring it raised {type(error).__name__}: {exception_message(error)}"
+                )
         return values
 
     def error(self, kind: type[Exception], arguments: Sequence[Any], text: str | None) -> Exception:
@@ -250,7 +254,7 @@ class _RestoredFields:
         if `text` has to replace the result of `str`."""
         error, read_only = self._instantiate(kind, arguments)
         members: dict[str, Any] = {
-            name: Field(name, self._at.inside(name), self.unsaved.get(name, ""))
+            name: UnsavedField(name, self._at.inside(name), self.unsaved.get(name, ""))
             for name in (*self.unsaved, *read_only)
         }
         if text is not None:
@@ -263,7 +267,7 @@ class _RestoredFields:
             (stored,),
         )  # Pickle cannot find the subclass.
         try:
-            return self._instantiate(subclass(kind, members), arguments)[0]
+            return self._instantiate(make_subclass(kind, members), arguments)[0]
         except Exception:  # The class forbids subclasses. `except` must still find the error.
             return error
 
@@ -302,12 +306,12 @@ def _rebuild_as(saved_error: SavedError, kind: type[Exception] | None, at: Place
     arguments = parts.arguments if has_arguments else [saved_error.message]
     with suppress(Exception):
         error = parts.error(kind, arguments, None)
-        if _encodable(text_of(error)) == saved_error.message:
+        if _encodable(exception_message(error)) == saved_error.message:
             return error
     if not saved_error.step and not at.step:  # Earlier releases did not save all that `str` needs.
         with suppress(Exception):
             error = parts.error(kind, [saved_error.message], None)
-            if text_of(error) == saved_error.message:
+            if exception_message(error) == saved_error.message:
                 return error
     for candidate_arguments in (arguments, [saved_error.message]):
         with suppress(Exception):
@@ -333,7 +337,7 @@ def _stand_in(saved_error: SavedError, parts: _RestoredFields) -> Exception:
     for base in filter(None, map(_exception_class, saved_error.bases)):
         if not issubclass(kind, base):
             with suppress(Exception):
-                kind = subclass(kind, {}, base)
+                kind = make_subclass(kind, {}, base)
     text = f"{saved_error.type}: {saved_error.message}"
     parts.attributes["error_type"] = saved_error.type
     with suppress(Exception):

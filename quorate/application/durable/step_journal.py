@@ -15,16 +15,16 @@ from msgspec.structs import replace
 from ...wire.durable import UNCLAIMED_EVENT, StepView
 from . import step_names as names
 from .recorded_cancels_and_timeouts import (
+    BEGAN_AFTER_TIMER,
     ERROR_OUTSIDE_STEPS,
     TOOK_OVER,
-    UNPROMPTED,
-    Decision,
-    decision_of,
+    SavedInterruption,
+    interruption_of,
 )
 from .step_names import Name
 from .step_store_interface import Store
 
-SLEPT = b"true"  # The result of a sleep whose end was saved, because other calls were open.
+SLEEP_RESULT = b"true"  # The result of a sleep whose end was saved, because other calls were open.
 
 # The first part of the name of a receive that only looks for an older message than a cancelled
 # receive has got. No call has that name, so its message is for whichever receive takes it over.
@@ -39,8 +39,10 @@ class StepJournal:
         self._store = store
         self.saved: dict[bytes, StepView] = {}  # records that were not replayed yet
         self.opened: dict[bytes, tuple[int, float]] = {}  # open waits: number and deadline
-        self.decisions: dict[bytes, deque[Decision]] = {}  # by call, those not replayed yet
-        self.unprompted: dict[bytes, Decision] = {}  # by call, those not made again yet
+        self.decisions: dict[
+            bytes, deque[SavedInterruption]
+        ] = {}  # by call, those not replayed yet
+        self.unprompted: dict[bytes, SavedInterruption] = {}  # by call, those not made again yet
         self.has_outside_error = False  # See `ERROR_OUTSIDE_STEPS`.
         self.unclaimed: list[bytes] = []  # See `OLDER_MESSAGE` and `UNCLAIMED_EVENT`.
         self.inherited = 0  # So many records are events from before `BeginAgain`.
@@ -107,7 +109,7 @@ class StepJournal:
             self.has_clean_up = True
         elif item.name == ERROR_OUTSIDE_STEPS:
             self.has_outside_error = True
-        elif (decision := decision_of(item)) is None:
+        elif (decision := interruption_of(item)) is None:
             if item.kind != "cancellation":
                 self.saved[key] = item
             if item.kind == "step":
@@ -117,7 +119,7 @@ class StepJournal:
             elif isinstance(item.name, list) and item.name[:1] == [UNCLAIMED_EVENT]:
                 self.unclaimed.append(key)
                 self.inherited += 1
-        elif decision.kind == UNPROMPTED:
+        elif decision.kind == BEGAN_AFTER_TIMER:
             self.unprompted[self._key_of(decision.of)] = decision
         elif decision.kind != TOOK_OVER:
             self.decisions.setdefault(self._key_of(decision.of), deque()).append(decision)
@@ -172,7 +174,7 @@ class StepJournal:
     def place_of(self, slept: StepView) -> float:
         """Returns the position in the journal at which a replay ends this sleep. If only the
         sleep's start was saved, the position is derived from the time of its end."""
-        if bytes(slept.result) == SLEPT or slept.ended_at is None:
+        if bytes(slept.result) == SLEEP_RESULT or slept.ended_at is None:
             return slept.number
         index = bisect_right(self._end_times, slept.ended_at)
         return self._numbers[index - 1] + 0.5 if index else 0.5

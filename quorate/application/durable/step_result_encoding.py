@@ -18,7 +18,7 @@ class StepRefused(NonRetryable):
     code = "step_refused"
 
 
-def decoder_of(returns: Any) -> payloads.Decoder:
+def result_decoder(returns: Any) -> payloads.Decoder:
     try:
         return _cached_decoder(returns)
     except TypeError:  # an annotation that cannot be hashed
@@ -31,7 +31,7 @@ def _cached_decoder(returns: Any) -> payloads.Decoder:
     return payloads.decoder_for(returns, "what a step returns")
 
 
-def text_of(value: Any, key: bytes) -> bytes:
+def encode_step_result(value: Any, key: bytes) -> bytes:
     try:
         return payloads.encode_result(value)
     except (TypeError, ValueError, QuorateError) as error:
@@ -41,7 +41,7 @@ def text_of(value: Any, key: bytes) -> bytes:
         ) from error
 
 
-def read_as(decode: payloads.Decoder, text: bytes, key: bytes) -> Any:
+def decode_step_result(decode: payloads.Decoder, text: bytes, key: bytes) -> Any:
     try:
         return decode(text)
     except PayloadInvalid as error:

@@ -11,10 +11,15 @@ import msgspec
 from msgspec import Raw
 
 from ...errors import NonRetryable
-from ..attempts.exception_reports import is_postponed, retry_after_ms, text_of, type_name
+from ..attempts.exception_reports import (
+    exception_message,
+    is_retry_later,
+    retry_after_ms,
+    type_name,
+)
 from . import saved_errors
 from . import step_names as names
-from .step_store_interface import StepMove
+from .step_store_interface import DurableRequest
 
 if TYPE_CHECKING:
     from ..context import Context
@@ -64,14 +69,14 @@ class StepRetries(msgspec.Struct):
         seconds = self._options.timeout_seconds
         return call() if seconds is None else _with_timeout(seconds, call)
 
-    def failed(self, error: Exception, began: int) -> StepMove | None:
+    def failed(self, error: Exception, began: int) -> DurableRequest | None:
         """Returns the move that records a failed try. Returns None if the try was being cancelled,
         whatever it raised, and then the step runs again later."""
         if _cancellations() > self._cancellations:
             if self._context.cancelled:
                 raise asyncio.CancelledError from error
             return None
-        is_counted = not is_postponed(error)
+        is_counted = not is_retry_later(error)
         self._count += is_counted
         max_retries = self._options.max_retries
         if max_retries is None:
@@ -79,8 +84,8 @@ class StepRetries(msgspec.Struct):
         is_final = isinstance(error, (NonRetryable, *self._context.non_retryable))
         if is_final or (is_counted and self._count > max_retries):
             saved = saved_errors.encode_error(error, names.format_key(self._key))
-            return StepMove("failed", self._key, saved, began, self.seconds)
-        message, kind = text_of(error), type_name(error)
+            return DurableRequest("failed", self._key, saved, began, self.seconds)
+        message, kind = exception_message(error), type_name(error)
         self._context.log(
             f"step {names.format_key(self._key)} "
             + (f"failed, try {self._count}: {kind}: " if is_counted else "is postponed: ")
@@ -89,7 +94,7 @@ class StepRetries(msgspec.Struct):
         encoded = Raw(msgspec.json.encode(RetryState(self._count, kind, message)))
         after_ms = retry_after_ms(error)
         pause = None if after_ms is None else after_ms / 1000
-        return StepMove(
+        return DurableRequest(
             "tried", self._key, encoded, began, self.seconds, known=self._count, pause=pause
         )
 

@@ -20,10 +20,14 @@ from ...wire.questions import Asked
 if TYPE_CHECKING:
     from ..context import Context
 
-LOST = ("stale_attempt", "unknown_job", "not_cancellable")  # The attempt no longer owns the job.
+JOB_LOST_CODES = (
+    "stale_attempt",
+    "unknown_job",
+    "not_cancellable",
+)  # The attempt no longer owns the job.
 
 
-class StepMove(Struct, frozen=True):
+class DurableRequest(Struct, frozen=True):
     """A move: one request of a function to its store. It mirrors `quorate.wire.durable.Move`."""
 
     kind: Kind
@@ -39,7 +43,9 @@ class StepMove(Struct, frozen=True):
     is_shown: bool = False  # People can see the value, so secrets in it are masked.
 
 
-ASKS = StepMove("close")  # A no-op that checks ownership of the job: no wait has number 0.
+OWNERSHIP_CHECK = DurableRequest(
+    "close"
+)  # A no-op that checks ownership of the job: no wait has number 0.
 
 
 class SuspendTimeouts(NamedTuple):
@@ -99,23 +105,25 @@ class Store(Protocol):
         """Returns the output to report to the cluster: the output itself, or a reference to it."""
         return output
 
-    def send_move(self, move: StepMove) -> Awaitable[MoveAnswer]:
+    def send_move(self, move: DurableRequest) -> Awaitable[MoveAnswer]:
         """Sends a move. The result is done once the move is committed or refused. Order is
         preserved."""
 
 
-async def held(store: Store, send: Callable[[StepMove], Awaitable[MoveAnswer]]) -> MoveAnswer:
+async def confirm_ownership(
+    store: Store, send: Callable[[DurableRequest], Awaitable[MoveAnswer]]
+) -> MoveAnswer:
     """Waits until the cluster confirms that this attempt still owns the job, and returns the last
     response, which may be a refusal. Without this check, a step could start although another
     attempt has already run it."""
     asked_at, answer = None, MoveAnswer()
     while not answer.code and not store.is_held(asked_at):
         asked_at = asyncio.get_running_loop().time()
-        answer = await send(ASKS)
+        answer = await send(OWNERSHIP_CHECK)
     return answer
 
 
-class NoStore(Store):
+class NullStepStorage(Store):
     """The store of a task that is called directly. It saves nothing, so every step runs."""
 
     is_alone = True
@@ -123,7 +131,7 @@ class NoStore(Store):
     async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
         return StepsAnswer([])
 
-    async def send_move(self, move: StepMove) -> MoveAnswer:
+    async def send_move(self, move: DurableRequest) -> MoveAnswer:
         if move.kind in ("wait", "receive"):
             message = (
                 "this wait can never end, because the task was called directly instead "
@@ -160,7 +168,7 @@ class StepRecords:
         """Saves a completed step, and returns when the cluster has committed it. With `mask`, the
         job's secrets are masked in the saved value."""
         text = Raw(encode_result(value))
-        move = StepMove("completed", json.encode(name), text, self._count, is_shown=mask)
+        move = DurableRequest("completed", json.encode(name), text, self._count, is_shown=mask)
         await self._function.send_move(move)
         self._count += 1
 

@@ -15,7 +15,7 @@ from msgspec import Struct
 
 REINTERRUPT_SECONDS = 5.0  # between two attempts to interrupt a thread
 
-Outcome = tuple[Any, BaseException | None]
+ValueOrError = tuple[Any, BaseException | None]
 
 
 class StepStopped(BaseException):
@@ -32,11 +32,11 @@ class StepThread:
         self._call = ThreadCall(function, StepStopped)  # It also converts StopIteration.
         self.has_started = False
         loop = asyncio.get_running_loop()
-        self.ended: asyncio.Future[Outcome] = loop.run_in_executor(
+        self.ended: asyncio.Future[ValueOrError] = loop.run_in_executor(
             None, copy_context().run, self._run
         )
 
-    def _run(self) -> Outcome:
+    def _run(self) -> ValueOrError:
         self.has_started = True
         try:
             return self._call(), None
@@ -56,7 +56,7 @@ class StepThreads(Struct, eq=False):
     has_nested_steps: bool = False  # Then the value of a thread is not the value of the step.
 
     @property
-    def running(self) -> list[asyncio.Future[Outcome]]:
+    def running(self) -> list[asyncio.Future[ValueOrError]]:
         return [thread.ended for thread in self.left if not thread.ended.done()]
 
     def interrupt(self) -> None:

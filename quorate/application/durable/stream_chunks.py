@@ -58,7 +58,7 @@ def send(context: Context, piece: Any) -> Awaitable[None]:
     return context.pass_piece(step, text)
 
 
-class Group(NamedTuple):
+class ChunkGroup(NamedTuple):
     """Consecutive stream chunks of one step that are sent together. If `restarts` is set, the group
     has no chunks and says that the step runs again, which invalidates its earlier chunks."""
 
@@ -163,11 +163,11 @@ class ChunkBuffer:
         self._first_number += count
         self.next_to_send = max(self.next_to_send, self._first_number)
 
-    def unsent(self) -> Iterator[Group]:
+    def unsent(self) -> Iterator[ChunkGroup]:
         """Yields the unsent chunks in groups, and marks them as sent."""
         while (at := self.next_to_send - self._first_number) < len(self._retained):
             group, size = (
-                Group(
+                ChunkGroup(
                     self.next_to_send, [], self._retained[at].step, self._retained[at].text is None
                 ),
                 0,
@@ -225,7 +225,7 @@ class ChunkBuffer:
         return self._retained[-1].end - self._retained[0].end if self._retained else 0
 
 
-def void(context: Context, step: bytes) -> None:
+def invalidate_chunks(context: Context, step: bytes) -> None:
     """Invalidates the chunks of a step that is about to run again."""
     if (buffer := context.sending) is not None:
         buffer.put(step, None)
@@ -233,7 +233,7 @@ def void(context: Context, step: bytes) -> None:
         context.pass_piece(step, None)
 
 
-async def settled(context: Context) -> None:
+async def wait_for_acks(context: Context) -> None:
     """Waits until all chunks are acknowledged. A step is saved only then, as a replay sends
     nothing."""
     if (buffer := context.sending) is not None:

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Any
 from ..context import Context
 
 if TYPE_CHECKING:
-    from .plain_calls import PlainCalls
+    from .plain_calls import PlainDurableMethods
 
-    class _Plain(PlainCalls, Context):  # type: ignore[misc]
+    class _Plain(PlainDurableMethods, Context):  # type: ignore[misc]
         def send(self, piece: Any) -> None: ...  # type: ignore[override]
 else:
     _Plain = Context

@@ -30,7 +30,7 @@ class Place(NamedTuple):
         )
 
 
-class Field:
+class UnsavedField:
     """A descriptor for a field of a restored exception that is missing or was read-only. Reading it
     raises FieldNotSaved, unless a value has been assigned on the instance."""
 
@@ -51,7 +51,7 @@ class Field:
 class UnsavedArgument(str):
     """Takes the place of an item of `args` that could not be saved."""
 
-    _field: Field
+    _field: UnsavedField
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
@@ -61,21 +61,21 @@ class UnsavedArgument(str):
 
 def unsaved_argument(text: str, at: Place, reason: str) -> str:
     argument = UnsavedArgument(text)
-    argument._field = Field("", at, reason)
+    argument._field = UnsavedField("", at, reason)
     return argument
 
 
-def subclass(kind: type, members: Mapping[str, Any], *more_bases: type) -> Any:
+def make_subclass(kind: type, members: Mapping[str, Any], *more_bases: type) -> Any:
     """Creates a subclass of `kind` with the same name and these extra attributes, so that a
     restored object can raise FieldNotSaved for its missing fields."""
     names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
-    missing = [each for each in members.values() if isinstance(each, Field) and each.reason]
+    missing = [each for each in members.values() if isinstance(each, UnsavedField) and each.reason]
     if missing and (base_getattr := getattr(kind, "__getattr__", None)) is not None:
 
         def __getattr__(self: Any, name: str) -> Any:
             """Calls the base class's `__getattr__`, but raises FieldNotSaved if the lookup needs a
             field that was not saved."""
-            if isinstance(field := members.get(name), Field):
+            if isinstance(field := members.get(name), UnsavedField):
                 raise field.at.error(field.reason)
             try:
                 return base_getattr(self, name)
@@ -91,6 +91,7 @@ def mark_missing(instance: Any, at: Place, reasons: Mapping[str, str]) -> None:
     for name in reasons:
         vars(instance).pop(name, None)
     fields = {
-        name: Field(name, at.inside(name.lstrip("_")), reason) for name, reason in reasons.items()
+        name: UnsavedField(name, at.inside(name.lstrip("_")), reason)
+        for name, reason in reasons.items()
     }
-    instance.__class__ = subclass(type(instance), fields)
+    instance.__class__ = make_subclass(type(instance), fields)

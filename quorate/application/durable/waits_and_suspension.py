@@ -17,8 +17,8 @@ from contextvars import Context as Variables
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from ...errors import QuorateError
-from .idle_detection import BUSY, SEEN_SECONDS, TIMED, WAITING, state_of, tasks_of
-from .step_store_interface import LOST, StepMove, Store
+from .idle_detection import BUSY, SEEN_SECONDS, TIMED, WAITING, attempt_tasks, idle_state
+from .step_store_interface import JOB_LOST_CODES, DurableRequest, Store
 
 if TYPE_CHECKING:
     from ..context import Context
@@ -39,7 +39,7 @@ class Suspension(NamedTuple):
     tasks: list[asyncio.Task[Any]]
 
 
-class Waits:
+class OpenWaits:
     """The open waits of one attempt. All times are on the store's clock."""
 
     def __init__(self, context: Context, function: Function, store: Store) -> None:
@@ -112,7 +112,7 @@ class Waits:
         if thread_futures is None or self._function.timers.are_hidden:
             return False
         return (
-            state_of(tasks_of(self._context), [*self._due_times, *thread_futures, *others])
+            idle_state(attempt_tasks(self._context), [*self._due_times, *thread_futures, *others])
             == WAITING
         )
 
@@ -169,8 +169,8 @@ class Waits:
             return None
         if away_seconds < self._store.suspend_timeouts.away_seconds_min and not is_stopping:
             return None
-        tasks = tasks_of(context, since)
-        state = state_of(tasks, [*self._due_times, *thread_futures])
+        tasks = attempt_tasks(context, since)
+        state = idle_state(tasks, [*self._due_times, *thread_futures])
         if self._function.timers.are_hidden:
             state = min(state, TIMED)
         if state == TIMED and not is_stopping:
@@ -197,14 +197,14 @@ class Waits:
             and not self._ended_while_suspending
             and not self._function.has_unsaved_decisions
         ):
-            move = StepMove(
+            move = DurableRequest(
                 "leave", known=self._function.ended_waits, seconds=suspension.away_seconds
             )
             try:
                 code = (await self._store.send_move(move)).code
             except QuorateError as error:
                 code = error.code
-            if code in ("", *LOST):
+            if code in ("", *JOB_LOST_CODES):
                 self.has_left = True
                 self._context.leave(suspension.tasks)
                 return

@@ -7,8 +7,8 @@ from argparse import Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ..command_helpers import Shown, ask, first_of, rows
-from ..options import Commands, UsageError, leaf, with_client
+from ..command_helpers import Printer, add_client_command, fetch_first, table_printer
+from ..options import Subparsers, UsageError, add_subcommand, with_client
 from ..output import print_done
 
 if TYPE_CHECKING:
@@ -18,9 +18,9 @@ if TYPE_CHECKING:
 COLUMNS = ("number", "at", "by", "action", "target", "after")
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    listing = ask(verbs, "list", run_list, "list the latest changes, newest first")
+    listing = add_client_command(verbs, "list", run_list, "list the latest changes, newest first")
     listing.add_argument(
         "--limit", type=int, default=50, help="the maximum number of rows (default: 50)"
     )
@@ -31,8 +31,10 @@ def add(verbs: Commands) -> None:
             "keys without a tenant"
         ),
     )
-    export = leaf(verbs, "export", run_export, "append new entries to a file, oldest first")
-    deleted = ask(
+    export = add_subcommand(
+        verbs, "export", run_export, "append new entries to a file, oldest first"
+    )
+    deleted = add_client_command(
         verbs,
         "deleted",
         run_deleted,
@@ -44,7 +46,9 @@ def add(verbs: Commands) -> None:
         default=500,
         help="how many recent audit log entries to search for deletions (default: 500)",
     )
-    verify = leaf(verbs, "verify", run_verify, "check that no entry is missing or was altered")
+    verify = add_subcommand(
+        verbs, "verify", run_verify, "check that no entry is missing or was altered"
+    )
     for parser in (export, verify):
         parser.add_argument(
             "file",
@@ -54,19 +58,19 @@ def add(verbs: Commands) -> None:
         )
 
 
-async def run_list(client: Client, args: Namespace) -> Shown:
+async def run_list(client: Client, args: Namespace) -> Printer:
     """Runs `quorate audit list`."""
     if args.limit < 1:
         raise UsageError("--limit must be at least 1")
     entries = await _newest(client, args.limit, args.tenant)
-    return rows([_entry_row(entry) for entry in entries], COLUMNS)
+    return table_printer([_entry_row(entry) for entry in entries], COLUMNS)
 
 
-async def run_deleted(client: Client, args: Namespace) -> Shown:
+async def run_deleted(client: Client, args: Namespace) -> Printer:
     """Runs `quorate audit deleted`. The `definition` field is valid input for `schedules apply`."""
-    entries = await first_of(client, "/v1/audit", {}, args.limit)
+    entries = await fetch_first(client, "/v1/audit", {}, args.limit)
     deletions = [each for each in entries if each.get("definition") is not None]
-    return rows(deletions, ("at", "by", "action", "target", "definition"))
+    return table_printer(deletions, ("at", "by", "action", "target", "definition"))
 
 
 def run_export(args: argparse.Namespace) -> int:
@@ -85,7 +89,7 @@ def run_export(args: argparse.Namespace) -> int:
 
 def run_verify(args: argparse.Namespace) -> int:
     """Runs `quorate audit verify`."""
-    from ...clients.resources.audit_verification import faults
+    from ...clients.resources.audit_verification import find_audit_problems
 
     exported = _read_export(args.file) if args.file is not None else []
     cluster_entries = with_client(args, lambda client: _entries_since(client, None))
@@ -97,7 +101,7 @@ def run_verify(args: argparse.Namespace) -> int:
         *exported,
         *(entry for entry in cluster_entries if (entry.number or 0) >= last_number),
     ]
-    problems = faults(entries)
+    problems = find_audit_problems(entries)
     if (
         cluster_entries and (oldest := cluster_entries[0].number or first_number) < first_number
     ):  # An export starts at the oldest entry.

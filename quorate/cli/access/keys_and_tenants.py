@@ -9,8 +9,15 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from ...wire.api_keys import ROLES
-from ..command_helpers import Shown, ask, done, item, plain, rows
-from ..options import Commands, UsageError, leaf, seconds, size, with_client
+from ..command_helpers import (
+    Printer,
+    add_client_command,
+    item_printer,
+    table_printer,
+    text_printer,
+    to_dicts,
+)
+from ..options import Subparsers, UsageError, add_subcommand, parse_size_flag, seconds, with_client
 from ..output import complain, json_choice, print_done, print_item
 from . import login
 
@@ -55,9 +62,11 @@ WORKERS_SHOWN = 10
 QUEUES_SHOWN = 10
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    init = leaf(verbs, "init", run_init, "require API keys from now on, and print the first key")
+    init = add_subcommand(
+        verbs, "init", run_init, "require API keys from now on, and print the first key"
+    )
     init.add_argument("--name", help="the name of the API key's owner")
     init.add_argument(
         "--grace",
@@ -65,10 +74,14 @@ def add(verbs: Commands) -> None:
         help="how long requests without an API key may still submit and run jobs (default: 1h if "
         "workers are registered, else 0)",
     )
-    ask(verbs, "status", run_status, "show whether keys are required, and which key you are using")
-    ask(verbs, "close", run_close, "end the grace period, so that every request needs a key")
-    ask(verbs, "list", run_list, "list the keys")
-    create = leaf(verbs, "create", run_create, "create a key and print it")
+    add_client_command(
+        verbs, "status", run_status, "show whether keys are required, and which key you are using"
+    )
+    add_client_command(
+        verbs, "close", run_close, "end the grace period, so that every request needs a key"
+    )
+    add_client_command(verbs, "list", run_list, "list the keys")
+    create = add_subcommand(verbs, "create", run_create, "create a key and print it")
     create.add_argument("name", help="the name of the API key's owner")
     create.add_argument("--role", choices=ROLES, required=True)
     create.add_argument(
@@ -94,8 +107,12 @@ def add(verbs: Commands) -> None:
             "and operators)"
         ),
     )
-    ask(verbs, "tenants", run_tenants, "list the tenants with their quotas and usage")
-    quotas = ask(verbs, "quotas", run_quotas, "show a tenant's quotas, or change the given ones")
+    add_client_command(
+        verbs, "tenants", run_tenants, "list the tenants with their quotas and usage"
+    )
+    quotas = add_client_command(
+        verbs, "quotas", run_quotas, "show a tenant's quotas, or change the given ones"
+    )
     quotas.add_argument("tenant")
     for name, parse, help_text in (
         (
@@ -110,22 +127,24 @@ def add(verbs: Commands) -> None:
             _positive_int,
             "submission requests per key and minute; a batch counts as one (default: 1000)",
         ),
-        ("bytes", size, "submitted bytes per minute, such as 50MB"),
+        ("bytes", parse_size_flag, "submitted bytes per minute, such as 50MB"),
         ("weight", _positive_int, "the tenant's relative share of shared workers (default: 1)"),
     ):
         quotas.add_argument(
             f"--{name}", type=_or_none(parse), default=argparse.SUPPRESS, help=help_text
         )
-    encrypt = leaf(
+    encrypt = add_subcommand(
         verbs, "encrypt", run_encrypt, "encrypt the payloads, outputs and logs of a tenant's jobs"
     )
     encrypt.add_argument("--off", action="store_true", help="stop encrypting the tenant's new data")
-    delete = ask(
+    delete = add_client_command(
         verbs, "delete", run_delete, "delete a tenant: its keys, secrets, settings and jobs"
     )
     for parser in (encrypt, delete):
         parser.add_argument("tenant")
-    rotate = leaf(verbs, "rotate", run_rotate, "replace a key's secret, and print the new one")
+    rotate = add_subcommand(
+        verbs, "rotate", run_rotate, "replace a key's secret, and print the new one"
+    )
     rotate.add_argument(
         "--overlap",
         type=seconds,
@@ -133,7 +152,7 @@ def add(verbs: Commands) -> None:
         help="how long the API key's old secret stays valid (default: 1d)",
     )
     login.add(verbs)
-    revoke = ask(verbs, "revoke", run_revoke, "revoke a key immediately")
+    revoke = add_client_command(verbs, "revoke", run_revoke, "revoke a key immediately")
     for parser in (rotate, revoke):
         parser.add_argument("id", help="the API key's id, as `quorate access list` shows it")
 
@@ -172,20 +191,20 @@ def run_init(args: Namespace) -> int:
     return 0
 
 
-async def run_status(client: Client, args: Namespace) -> Shown:
+async def run_status(client: Client, args: Namespace) -> Printer:
     """Runs `quorate access status`."""
-    return item(await client.access.status())
+    return item_printer(await client.access.status())
 
 
-async def run_close(client: Client, args: Namespace) -> Shown:
+async def run_close(client: Client, args: Namespace) -> Printer:
     """Runs `quorate access close`."""
     view = await client.access.close()
-    return done("the grace period has ended: every request now needs a key", view)
+    return text_printer("the grace period has ended: every request now needs a key", view)
 
 
-async def run_list(client: Client, args: Namespace) -> Shown:
+async def run_list(client: Client, args: Namespace) -> Printer:
     """Runs `quorate access list`."""
-    return rows(await client.access.keys(), COLUMNS)
+    return table_printer(await client.access.keys(), COLUMNS)
 
 
 def run_create(args: Namespace) -> int:
@@ -208,9 +227,9 @@ def run_create(args: Namespace) -> int:
     return print_key(args, new_key)
 
 
-async def run_tenants(client: Client, args: Namespace) -> Shown:
+async def run_tenants(client: Client, args: Namespace) -> Printer:
     """Runs `quorate access tenants`."""
-    tenants = plain(await client.access.tenants())
+    tenants = to_dicts(await client.access.tenants())
     table_rows = [
         {
             **tenant,
@@ -219,10 +238,10 @@ async def run_tenants(client: Client, args: Namespace) -> Shown:
         }
         for tenant in tenants
     ]
-    return rows(table_rows, TENANT_COLUMNS)
+    return table_printer(table_rows, TENANT_COLUMNS)
 
 
-async def run_quotas(client: Client, args: Namespace) -> Shown:
+async def run_quotas(client: Client, args: Namespace) -> Printer:
     """Runs `quorate access quotas`. Quotas that are not given stay unchanged."""
     from msgspec.structs import replace
 
@@ -232,7 +251,7 @@ async def run_quotas(client: Client, args: Namespace) -> Shown:
     view = await client.access.tenant(args.tenant)
     if changes:
         view = await client.access.set_quotas(args.tenant, replace(view.quotas, **changes))
-    return item(view)
+    return item_printer(view)
 
 
 def run_encrypt(args: Namespace) -> int:
@@ -256,14 +275,14 @@ def run_encrypt(args: Namespace) -> int:
     return 0
 
 
-async def run_delete(client: Client, args: Namespace) -> Shown:
+async def run_delete(client: Client, args: Namespace) -> Printer:
     """Runs `quorate access delete`."""
     await client.access.delete_tenant(args.tenant)
     message = (
         f"tenant {args.tenant} is deleted: if its payloads were encrypted, remove its "
         "line from encryption_key_file, so that they cannot be recovered from a backup"
     )
-    return done(message, {"name": args.tenant, "deleted": True})
+    return text_printer(message, {"name": args.tenant, "deleted": True})
 
 
 def run_rotate(args: Namespace) -> int:
@@ -272,17 +291,17 @@ def run_rotate(args: Namespace) -> int:
     return print_key(args, new_key)
 
 
-async def run_revoke(client: Client, args: Namespace) -> Shown:
+async def run_revoke(client: Client, args: Namespace) -> Printer:
     """Runs `quorate access revoke`."""
     await client.access.revoke(args.id)
-    return done(f"key {args.id} is revoked", {"id": args.id, "revoked": True})
+    return text_printer(f"key {args.id} is revoked", {"id": args.id, "revoked": True})
 
 
 def print_key(args: Namespace, made: NewKey) -> int:
     """Prints a new key. Unless --json or QUORATE_JSON asks for JSON, only the key goes to stdout,
     so that it can be redirected to a file."""
     if json_choice(args):
-        print_item(args, plain(made))
+        print_item(args, to_dicts(made))
         return 0
     print(made.key, flush=True)
     _note(f"key {made.id} of role {made.role} for {made.name}; it is shown only now")

@@ -10,9 +10,16 @@ import time
 from typing import TYPE_CHECKING, Any
 from urllib.parse import parse_qs, urlencode, urlsplit
 
-from ...wire.parsing.url_credential_masking import without_user
-from ..command_helpers import Shown, ask, done, item, plain, rows
-from ..options import Commands, UsageError, leaf, seconds, with_client
+from ...wire.parsing.url_credential_masking import strip_userinfo
+from ..command_helpers import (
+    Printer,
+    add_client_command,
+    item_printer,
+    table_printer,
+    text_printer,
+    to_dicts,
+)
+from ..options import Subparsers, UsageError, add_subcommand, seconds, with_client
 
 if TYPE_CHECKING:
     from ...clients.client import Client
@@ -27,9 +34,9 @@ DONE = (
 )
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    login = leaf(
+    login = add_subcommand(
         verbs, "login", run_login, "sign on in a browser or with a token, and print an API key"
     )
     login.add_argument(
@@ -40,7 +47,9 @@ def add(verbs: Commands) -> None:
         action="store_true",
         help=f"read a token (JWT) from {TOKEN_VARIABLE} or standard input, as in CI",
     )
-    sign_on = ask(verbs, "sign-on", run_sign_on, "list or configure single sign-on providers")
+    sign_on = add_client_command(
+        verbs, "sign-on", run_sign_on, "list or configure single sign-on providers"
+    )
     sign_on.add_argument("name", nargs="?", help="the name of the sign-on provider to change")
     sign_on.add_argument("--issuer", help="the issuer URL, as it appears in the provider's tokens")
     sign_on.add_argument(
@@ -91,7 +100,7 @@ def run_login(args: argparse.Namespace) -> int:
 
 
 async def _status_and_node_url(client: Any) -> Any:
-    return await client.access.status(), without_user(client.transport.node)
+    return await client.access.status(), strip_userinfo(client.transport.node)
 
 
 def _sign_on_in_browser(node: str, name: str) -> str:
@@ -128,18 +137,18 @@ def _sign_on_in_browser(node: str, name: str) -> str:
     return keys[0]
 
 
-async def run_sign_on(client: Client, args: argparse.Namespace) -> Shown:
+async def run_sign_on(client: Client, args: argparse.Namespace) -> Printer:
     """Runs `quorate access sign-on`."""
     from ...clients.resources.access import SignOn
 
     if args.name is None:
-        providers = plain(await client.access.sign_ons())
+        providers = to_dicts(await client.access.sign_ons())
         for row in providers:
             row["grants"] = [" ".join(_grant_row(grant)) for grant in row["grants"]]
-        return rows(providers, COLUMNS)
+        return table_printer(providers, COLUMNS)
     if args.delete:
         await client.access.delete_sign_on(args.name)
-        return done(f"sign-on provider {args.name} is deleted", {"name": args.name})
+        return text_printer(f"sign-on provider {args.name} is deleted", {"name": args.name})
     if not (args.issuer and args.client_id and args.allow):
         raise UsageError(
             "to set a sign-on provider, give --issuer, --client-id and --allow; to remove it, "
@@ -152,7 +161,7 @@ async def run_sign_on(client: Client, args: argparse.Namespace) -> Shown:
         client_secret=args.client_secret,
         session_seconds=args.session,
     )
-    return item(await client.access.set_sign_on(args.name, sign_on))
+    return item_printer(await client.access.set_sign_on(args.name, sign_on))
 
 
 def _grant_row(grant: dict[str, Any]) -> tuple[str, str]:

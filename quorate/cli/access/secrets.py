@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from ...wire.parsing.text_encodings import decode_secret
 from ..generated_crud_commands import add_delete, add_list
-from ..options import Commands, UsageError, leaf, with_client
+from ..options import Subparsers, UsageError, add_subcommand, with_client
 from ..output import complain, print_done
 
 if TYPE_CHECKING:
@@ -20,10 +20,12 @@ FOR = "the tasks that may use the secret, separated by commas; '*' for all, '' f
 COLUMNS = ("name", "tasks", "changed_at")
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
     add_list(verbs, "secrets", COLUMNS, "list the secrets; nobody can read their values")
-    set_parser = leaf(verbs, "set", run_set, "store a secret, which is read from standard input")
+    set_parser = add_subcommand(
+        verbs, "set", run_set, "store a secret, which is read from standard input"
+    )
     set_parser.add_argument("name")
     set_parser.add_argument(
         "--file", type=Path, help="read the secret from this file instead of standard input"
@@ -31,7 +33,9 @@ def add(verbs: Commands) -> None:
     set_parser.add_argument(
         "--for", dest="tasks", type=_parse_task_names, action="extend", help=FOR
     )
-    bind = leaf(verbs, "bind", run_bind, "change which tasks may use a secret; its value stays")
+    bind = add_subcommand(
+        verbs, "bind", run_bind, "change which tasks may use a secret; its value stays"
+    )
     bind.add_argument("name")
     bind.add_argument(
         "--for", dest="tasks", type=_parse_task_names, action="extend", required=True, help=FOR

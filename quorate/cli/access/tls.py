@@ -13,8 +13,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ...errors import QuorateError
-from ...utils.atomic_files import create, make_folder
-from ..options import Commands, UsageError, leaf, option
+from ...utils.atomic_files import create_synced_file, make_synced_folder
+from ..options import Subparsers, UsageError, add_subcommand, option
 from ..output import print_done, print_item
 
 if TYPE_CHECKING:
@@ -27,9 +27,9 @@ CA_DAYS = 3650
 NODE_DAYS = 365
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    ca = leaf(
+    ca = add_subcommand(
         verbs,
         "ca",
         run_ca,
@@ -45,7 +45,7 @@ def add(verbs: Commands) -> None:
         default=CA_DAYS,
         help=f"how many days the certificate authority is valid (default: {CA_DAYS})",
     )
-    cert = leaf(verbs, "cert", run_cert, "issue the certificate of a node", ["--json"])
+    cert = add_subcommand(verbs, "cert", run_cert, "issue the certificate of a node", ["--json"])
     option(
         cert,
         "--ca",
@@ -79,7 +79,7 @@ def add(verbs: Commands) -> None:
         default=NODE_DAYS,
         help=f"how many days the certificate is valid (default: {NODE_DAYS})",
     )
-    show = leaf(verbs, "show", run_show, "print the details of a certificate", ["--json"])
+    show = add_subcommand(verbs, "show", run_show, "print the details of a certificate", ["--json"])
     show.add_argument("file", type=Path)
 
 
@@ -152,7 +152,7 @@ def _check_copy(path: Path, authority_pem: bytes) -> None:
 def _copy_authority(path: Path, authority_pem: bytes) -> Path:
     """Copies ca.crt next to the node's certificate, so that the node needs only one folder."""
     if not path.exists():
-        create(path, authority_pem, 0o644)
+        create_synced_file(path, authority_pem, 0o644)
     return path
 
 
@@ -200,15 +200,15 @@ def _read(path: Path) -> bytes:
 def _write_pair(pair: Pair, crt: Path, key: Path) -> tuple[Path, Path]:
     """Writes the certificate and its key: either both files or neither. Raises UsageError instead
     of overwriting a file, because a cluster may be using that file."""
-    make_folder(crt.parent)
+    make_synced_folder(crt.parent)
     for path in (crt, key):
         if path.exists():
             raise UsageError(
                 f"the file {path} exists and is not overwritten: move it or choose --out"
             )
-    create(key, pair.key_pem(), 0o600)
+    create_synced_file(key, pair.key_pem(), 0o600)
     try:
-        create(crt, pair.certificate_pem(), 0o644)
+        create_synced_file(crt, pair.certificate_pem(), 0o644)
     except OSError:
         with contextlib.suppress(OSError):
             key.unlink()

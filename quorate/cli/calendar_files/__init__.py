@@ -3,8 +3,8 @@ the attachments of a saved mail.
 
 Files are read in the client. The cluster receives only dates, so it needs none of the libraries.
 
-Each format's reader produces `Event`s. `Wanted` selects the events that count as holidays, and
-`Found` holds the resulting dates. An unreadable file raises `CalendarRefused`.
+Each format's reader produces `Event`s. `CalendarOptions` selects the events that count as holidays,
+and `ImportedDates` holds the resulting dates. An unreadable file raises `CalendarRefused`.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class CalendarRefused(ValueError):
     """The file cannot be read. The message says where the problem is and what to do."""
 
 
-class Wanted(Struct, frozen=True, kw_only=True):
+class CalendarOptions(Struct, frozen=True, kw_only=True):
     """The import options, which select the events that count as holidays and say how to read
     ambiguous dates."""
 
@@ -58,14 +58,14 @@ class Event(Struct, frozen=True):
     is_whole: bool = True
 
 
-class Found(Struct):
+class ImportedDates(Struct):
     """The imported dates with their labels, in order. `notes` say what was left out or assumed."""
 
     days: dict[date, str]
     notes: list[str]
 
 
-def read_calendar(raw: bytes, wanted: Wanted, this_year: int) -> Found:
+def read_calendar(raw: bytes, wanted: CalendarOptions, this_year: int) -> ImportedDates:
     """Returns the holidays in a file. Raises CalendarRefused, or ImportError if the packages for
     ICS are not installed."""
     if not raw.strip():
@@ -76,7 +76,9 @@ def read_calendar(raw: bytes, wanted: Wanted, this_year: int) -> Found:
     from . import email_attachments
 
     notes: list[str] = []
-    texts = [_decode(part, charset, notes) for part, charset in email_attachments.parts_of(raw)]
+    texts = [
+        _decode(part, charset, notes) for part, charset in email_attachments.calendar_parts(raw)
+    ]
     calendars = [text for text in texts if "BEGIN:VCALENDAR" in text[:10_000].upper()]
     if misplaced_value := wanted.dates if calendars else wanted.timezone:
         flag, kind = ("--dates", "CSV") if calendars else ("--timezone", "ICS")
@@ -84,19 +86,19 @@ def read_calendar(raw: bytes, wanted: Wanted, this_year: int) -> Found:
             f"{flag} {misplaced_value} is for {kind} calendar files only: leave it out"
         )
     if calendars:
-        from .ics import events_of
+        from .ics import parse_ics_events
 
-        events = [*events_of(calendars, wanted, this_year, notes)]
+        events = [*parse_ics_events(calendars, wanted, this_year, notes)]
     else:
         if any(text.lstrip()[:1] == "<" for text in texts):
             raise CalendarRefused(
                 "the file is a web page, not a calendar: download the ICS or CSV file that it "
                 "links to"
             )
-        from .csv_holidays import events_of as events_of_table
+        from .csv_holidays import parse_csv_events as events_of_table
 
         events = [event for text in texts for event in events_of_table(text, wanted.dates)]
-    return Found(_days_of(events, wanted, notes), notes)
+    return ImportedDates(_days_of(events, wanted, notes), notes)
 
 
 def _decode(raw: bytes, charset: str, notes: list[str]) -> str:
@@ -124,7 +126,9 @@ def _repair_fold(line: re.Match[bytes]) -> bytes:
     return joined + b"\n " * (len(line[0].splitlines()) - len(joined.splitlines()))
 
 
-def _days_of(events: Iterable[Event], options: Wanted, notes: list[str]) -> dict[date, str]:
+def _days_of(
+    events: Iterable[Event], options: CalendarOptions, notes: list[str]
+) -> dict[date, str]:
     all_events = [*events]
     chosen = [event for event in all_events if _matches_filter(event, options)]
     if all_events and not chosen:
@@ -147,14 +151,14 @@ def _days_of(events: Iterable[Event], options: Wanted, notes: list[str]) -> dict
     return {day: _join_labels(labels[day]) for day in sorted(labels)}
 
 
-def _matches_filter(event: Event, options: Wanted) -> bool:
+def _matches_filter(event: Event, options: CalendarOptions) -> bool:
     category = options.category.casefold()
     return options.only.casefold() in event.label.casefold() and (
         not category or any(category == each.casefold() for each in event.categories)
     )
 
 
-def _no_match_message(events: list[Event], options: Wanted) -> str:
+def _no_match_message(events: list[Event], options: CalendarOptions) -> str:
     if options.category:
         category_names = _format_names(name for event in events for name in event.categories)
         if not category_names:

@@ -37,7 +37,7 @@ MIDNIGHT, DAY_END = time(), time(23, 59)
 Row = tuple[int, list[str]]  # A row's line number and cells.
 
 
-def events_of(text: str, dates: Order) -> list[Event]:
+def parse_csv_events(text: str, dates: Order) -> list[Event]:
     """Parses the rows into events. Raises CalendarRefused, which names each invalid row."""
     rows = _rows_of(text)
     header_rows, columns = _columns_of(rows)

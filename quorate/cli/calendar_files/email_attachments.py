@@ -17,7 +17,7 @@ TYPES = ("text/calendar", "application/ics", "text/csv")
 ENDINGS = (".ics", ".ical", ".vcs", ".csv")
 
 
-def parts_of(raw: bytes) -> list[tuple[bytes, str]]:
+def calendar_parts(raw: bytes) -> list[tuple[bytes, str]]:
     """Returns the attached calendars, each with its declared character set. A file that is not a
     mail is returned as the only part."""
     if _IS_MAIL.match(raw[:HEAD_BYTES]) is None:

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from . import CalendarRefused, Event, Wanted, one_line
+from . import CalendarOptions, CalendarRefused, Event, one_line
 from .csv_holidays import days_between
 
 if TYPE_CHECKING:
@@ -39,8 +39,8 @@ _QUOTED_PRINTABLE = re.compile(
 )
 
 
-def events_of(
-    texts: Iterable[str], wanted: Wanted, this_year: int, notes: list[str]
+def parse_ics_events(
+    texts: Iterable[str], wanted: CalendarOptions, this_year: int, notes: list[str]
 ) -> Iterator[Event]:
     """Parses an ICS file into events. Raises CalendarRefused with the line number, or ImportError
     with the install command."""

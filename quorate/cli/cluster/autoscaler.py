@@ -24,7 +24,7 @@ from msgspec.structs import replace
 from ...errors import AccessDenied, Conflict, NotFound, QuorateError, Unavailable
 from ...wire.locks import TTL_SECONDS_MAX
 from ...wire.parsing.job_fields import LABEL_CHARACTERS_MAX
-from ...wire.parsing.pool_minimum_schedule import Minimums
+from ...wire.parsing.pool_minimum_schedule import PoolMinimums
 from ...wire.scaling import PoolView
 from ..options import UsageError
 from ..output import complain
@@ -110,7 +110,7 @@ class PoolLocks:
             complain(text)
 
 
-class Bounds(NamedTuple):
+class ScalingLimits(NamedTuple):
     """The scaling limits of each pool. `step` is the largest change at a time, or 0 for no limit.
     `calm_seconds` is the cooldown before scaling down. `minimums` raise the minimum by time of
     day."""
@@ -119,10 +119,10 @@ class Bounds(NamedTuple):
     maximum: int = 100
     step: int = 0
     calm_seconds: float = 600.0
-    minimums: Minimums = Minimums()
+    minimums: PoolMinimums = PoolMinimums()
 
 
-class Command:
+class ResizeCommand:
     """The user's resize command, a command line with placeholders. The placeholders are filled in
     after the line is split into words, so a value can never become more than one argument."""
 
@@ -172,10 +172,10 @@ class Command:
         return code == 0
 
 
-class Size:
+class PoolSize:
     """Tracks the target size of one pool. `requested` is the size last passed to the command."""
 
-    def __init__(self, bounds: Bounds, present: int, now_s: float) -> None:
+    def __init__(self, bounds: ScalingLimits, present: int, now_s: float) -> None:
         self._bounds = bounds
         self._demand_maxima = deque(
             [(now_s, present)]
@@ -201,14 +201,14 @@ class Size:
         return max(self.requested - step, min(self.requested + step, target))
 
 
-class Actuator:
+class PoolResizer:
     """Polls the pools and resizes them. A slow command delays only its own pool."""
 
     def __init__(
         self,
         client: Client,
-        command: Command,
-        bounds: Bounds,
+        command: ResizeCommand,
+        bounds: ScalingLimits,
         pools: Sequence[str] = (),
         *,
         target_seconds: float | None = None,
@@ -224,7 +224,7 @@ class Actuator:
         self._poll_interval_s = every_seconds
         self._pool_locks = PoolLocks(client, every_seconds)
         self._seen_pools: set[str] = set()  # Pools that the cluster has reported.
-        self._sizes: dict[str, Size] = {}
+        self._sizes: dict[str, PoolSize] = {}
         self._resize_tasks: dict[str, asyncio.Task[None]] = {}
 
     async def run(self) -> None:
@@ -293,7 +293,7 @@ class Actuator:
         now_s = asyncio.get_running_loop().time()
         size = self._sizes.get(view.pool)
         if size is None:
-            size = self._sizes[view.pool] = Size(self._bounds, view.workers, now_s)
+            size = self._sizes[view.pool] = PoolSize(self._bounds, view.workers, now_s)
         elif not is_ours:
             size.requested, size.is_new = view.workers, True
         return size.next(view.wanted_workers, now_s)

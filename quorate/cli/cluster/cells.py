@@ -10,8 +10,15 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from ..command_helpers import Shown, ask, done, item, plain, rows
-from ..options import Commands, UsageError, option, seconds, with_client
+from ..command_helpers import (
+    Printer,
+    add_client_command,
+    item_printer,
+    table_printer,
+    text_printer,
+    to_dicts,
+)
+from ..options import Subparsers, UsageError, option, seconds, with_client
 from ..output import complain, print_rows, wants_json
 
 if TYPE_CHECKING:
@@ -22,10 +29,10 @@ POLL_SECONDS = 0.25
 COLUMNS = ("name", "status", "tenants", "pending", "running", "dead", "workers", "leader")
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    ask(verbs, "list", run_list, "list the cells with their load and their warnings")
-    adding = ask(
+    add_client_command(verbs, "list", run_list, "list the cells with their load and their warnings")
+    adding = add_client_command(
         verbs, "add", run_add, "make an unused cluster a cell, or register a cell's new addresses"
     )
     adding.add_argument("name")
@@ -38,12 +45,18 @@ def add(verbs: Commands) -> None:
         scope="cells",
         help="file with an admin API key of the cluster to add, if it does not accept your key",
     )
-    removing = ask(verbs, "remove", run_remove, "remove a cell in which no tenant lives")
+    removing = add_client_command(
+        verbs, "remove", run_remove, "remove a cell in which no tenant lives"
+    )
     removing.add_argument("name")
-    placing = ask(verbs, "place", run_place, "choose the cell of a tenant that has no keys yet")
+    placing = add_client_command(
+        verbs, "place", run_place, "choose the cell of a tenant that has no keys yet"
+    )
     placing.add_argument("tenant")
     placing.add_argument("name", help="the name of the cell in which the tenant will live")
-    split = ask(verbs, "split", run_split, "move tenants into a new cell while they work")
+    split = add_client_command(
+        verbs, "split", run_split, "move tenants into a new cell while they work"
+    )
     split.add_argument(
         "name",
         help="the cell to split; without other options, show the progress of its current split",
@@ -58,8 +71,8 @@ def add(verbs: Commands) -> None:
     )
     text = "how long to wait; the cluster continues the split afterwards (default: 3600)"
     option(split, "--timeout", scope="split", type=seconds, default=3600.0, help=text)
-    ask(verbs, "tenants", run_tenants, "list the tenants with their cells")
-    ask(
+    add_client_command(verbs, "tenants", run_tenants, "list the tenants with their cells")
+    add_client_command(
         verbs,
         "confirm",
         run_confirm,
@@ -67,12 +80,12 @@ def add(verbs: Commands) -> None:
     )
 
 
-async def run_list(client: Client, args: Namespace) -> Shown:
+async def run_list(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cells list`."""
     cells = await client.cells.list()
 
     def show(args: Namespace) -> None:
-        print_rows(args, plain(cells), COLUMNS)
+        print_rows(args, to_dicts(cells), COLUMNS)
         for cell in () if wants_json(args) else cells:
             for warning in cell.warnings:
                 print(f"{cell.name}: {warning}")
@@ -80,27 +93,29 @@ async def run_list(client: Client, args: Namespace) -> Shown:
     return show
 
 
-async def run_add(client: Client, args: Namespace) -> Shown:
+async def run_add(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cells add`."""
     file = args.its_key_file
     key = Path(file).read_text(encoding="utf-8-sig").strip() if file else None
     cell = await client.cells.add(args.name, args.urls, key)
-    return done(" ".join([f"The cell {cell.name} is {cell.status}.", *cell.warnings]), cell)
+    return text_printer(" ".join([f"The cell {cell.name} is {cell.status}.", *cell.warnings]), cell)
 
 
-async def run_remove(client: Client, args: Namespace) -> Shown:
+async def run_remove(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cells remove`."""
     await client.cells.remove(args.name)
-    return done(f"The cell {args.name} was removed. Stop its nodes now.", {"name": args.name})
+    return text_printer(
+        f"The cell {args.name} was removed. Stop its nodes now.", {"name": args.name}
+    )
 
 
-async def run_place(client: Client, args: Namespace) -> Shown:
+async def run_place(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cells place`."""
     placed = await client.cells.place(args.tenant, args.name)
-    return done(f"The tenant {placed.tenant} lives in the cell {placed.cell}.", placed)
+    return text_printer(f"The tenant {placed.tenant} lives in the cell {placed.cell}.", placed)
 
 
-async def run_split(client: Client, args: Namespace) -> Shown:
+async def run_split(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cells split`."""
     from ...errors import QuorateError
 
@@ -108,13 +123,13 @@ async def run_split(client: Client, args: Namespace) -> Shown:
     if any(split_flags) and (args.cancel or not all(split_flags)):
         raise UsageError("Give --into, --tenants and --members together, or give --cancel alone.")
     if not any(split_flags) and not args.cancel:
-        return item(await client.cells.split_status(args.name))
+        return item_printer(await client.cells.split_status(args.name))
     if args.cancel:
         into = (await client.cells.split_status(args.name)).into
         await client.cells.cancel_split(args.name)
         await _await_split(client, args, into)
         text = "The split was cancelled. Stop the new nodes, and delete their data folders."
-        return done(text, {"cell": args.name, "into": into, "stage": "cancelled"})
+        return text_printer(text, {"cell": args.name, "into": into, "stage": "cancelled"})
     tenants, members = (
         [*filter(None, map(str.strip, each.split(",")))] for each in split_flags[1:]
     )
@@ -125,7 +140,7 @@ async def run_split(client: Client, args: Namespace) -> Shown:
         f"The cell {split.into} now has the tenants {', '.join(split.tenants)}. Take a full backup "
         f"of both {split.cell} and {split.into}."
     )
-    return done(text, split)
+    return text_printer(text, split)
 
 
 async def _await_split(client: Client, args: Namespace, into: str) -> SplitView | None:
@@ -157,18 +172,18 @@ async def _await_split(client: Client, args: Namespace, into: str) -> SplitView 
     )
 
 
-async def run_tenants(client: Client, args: Namespace) -> Shown:
+async def run_tenants(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cells tenants`."""
-    return rows(await client.cells.placements(), ("tenant", "cell"))
+    return table_printer(await client.cells.placements(), ("tenant", "cell"))
 
 
-async def run_confirm(client: Client, args: Namespace) -> Shown:
+async def run_confirm(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cells confirm`."""
     cell = await client.cells.confirm()
-    return done(f"The cell {cell.name} is {cell.status}.", cell)
+    return text_printer(f"The cell {cell.name} is {cell.status}.", cell)
 
 
-def run_in_all(command: Callable[[Namespace], int | None], args: Namespace) -> int:
+def run_in_all_cells(command: Callable[[Namespace], int | None], args: Namespace) -> int:
     """Runs a command in one cell after another, for `--cell all`. A cell that fails does not stop
     the others, but the exit code is then 1."""
     from ...errors import QuorateError

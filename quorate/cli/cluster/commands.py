@@ -10,8 +10,15 @@ from typing import TYPE_CHECKING, Any
 
 from ...errors import Conflict, HistoryAtRisk, QuorateError
 from .. import backup
-from ..command_helpers import Shown, ask, done, item, plain, rows
-from ..options import Commands, UsageError, option, seconds
+from ..command_helpers import (
+    Printer,
+    add_client_command,
+    item_printer,
+    table_printer,
+    text_printer,
+    to_dicts,
+)
+from ..options import Subparsers, UsageError, option, seconds
 from ..output import (
     complain,
     print_item,
@@ -30,25 +37,31 @@ LEADER_SECONDS = 2.0
 PEER_COLUMNS = ("id", "skew_seconds", "round_trip_ms", "age_seconds", "refused", "releases")
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    ask(verbs, "status", run_status, "show the members, the leader and the Raft term")
-    transfer = ask(verbs, "transfer", run_transfer, "hand leadership to another node")
+    add_client_command(
+        verbs, "status", run_status, "show the members, the leader and the Raft term"
+    )
+    transfer = add_client_command(
+        verbs, "transfer", run_transfer, "hand leadership to another node"
+    )
     option(
         transfer,
         "--to",
         scope="transfer",
         help="the new leader (default: the most up-to-date follower)",
     )
-    ask(verbs, "members", run_members, "list the members, and whether each is a voter or a learner")
-    add = ask(
+    add_client_command(
+        verbs, "members", run_members, "list the members, and whether each is a voter or a learner"
+    )
+    add = add_client_command(
         verbs, "add", run_add, "add a node or promote a learner, and wait until it is a voter"
     )
     add.add_argument("id", help="host:port at which the other nodes reach the new node")
     option(add, "--learner", scope="add", action="store_true", help="add a non-voting replica")
-    remove = ask(verbs, "remove", run_remove, "remove a node permanently")
+    remove = add_client_command(verbs, "remove", run_remove, "remove a node permanently")
     remove.add_argument("id")
-    replace = ask(
+    replace = add_client_command(
         verbs, "replace", run_replace, "add a node, wait until it is a voter, then remove another"
     )
     replace.add_argument("old", help="the member to remove, whether or not it is running")
@@ -80,8 +93,10 @@ def add(verbs: Commands) -> None:
         )
     standby_region.add(verbs)
     _add_upgrade(verbs)
-    backup.taking(ask(verbs, "backup", backup.run_take, "take a backup of the running cluster"))
-    overload_parser = ask(
+    backup.taking(
+        add_client_command(verbs, "backup", backup.run_take, "take a backup of the running cluster")
+    )
+    overload_parser = add_client_command(
         verbs, "overload", run_overload, "show or set the leader's load shedding stage"
     )
     option(
@@ -94,7 +109,7 @@ def add(verbs: Commands) -> None:
             "of finished jobs, 3 also refuses new jobs; auto lets the leader decide"
         ),
     )
-    clock = ask(
+    clock = add_client_command(
         verbs, "clock", run_clock, "show the leader's clock and the clock skew of the other nodes"
     )
     option(
@@ -120,7 +135,7 @@ def add(verbs: Commands) -> None:
     )
 
 
-async def run_status(client: Client, args: Namespace) -> Shown:
+async def run_status(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cluster status`."""
     import asyncio
 
@@ -129,7 +144,7 @@ async def run_status(client: Client, args: Namespace) -> Shown:
         with suppress(QuorateError, TimeoutError):
             async with asyncio.timeout(LEADER_SECONDS):
                 _add_lag(view, await client.cluster(consistency="leader"))
-    return item(view) if wants_json(args) else partial(_print_status, view)
+    return item_printer(view) if wants_json(args) else partial(_print_status, view)
 
 
 def _has_learners(view: Mapping[str, Any]) -> bool:
@@ -162,16 +177,16 @@ def _is_table(value: Any) -> bool:
     return isinstance(value, list) and bool(value) and all(isinstance(i, dict) for i in value)
 
 
-async def run_members(client: Client, args: Namespace) -> Shown:
+async def run_members(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cluster members`."""
     response = await client.transport.json("GET", "/v1/cluster/members")
     extra_columns = [
         n for n in ("region", "lag_seconds") if any(m.get(n) for m in response["members"])
     ]
-    return rows(response["members"], (*MEMBER_COLUMNS, *extra_columns))
+    return table_printer(response["members"], (*MEMBER_COLUMNS, *extra_columns))
 
 
-async def run_add(client: Client, args: Namespace) -> Shown:
+async def run_add(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cluster add`."""
     standing = "learner"
     try:
@@ -190,23 +205,23 @@ async def run_add(client: Client, args: Namespace) -> Shown:
         member = await client.members.wait_voting(args.id, args.timeout, on_silence=complain)
         standing = member.standing
     text = "joining as a voter" if standing == "joining" else f"a {standing}"
-    return done(f"{args.id} is {text}", {"id": args.id, "standing": standing})
+    return text_printer(f"{args.id} is {text}", {"id": args.id, "standing": standing})
 
 
-async def run_remove(client: Client, args: Namespace) -> Shown:
+async def run_remove(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cluster remove`."""
     removal = client.members.remove(args.id, timeout=args.timeout, on_risk=HistoryCopyProgress())
     await _remove_or_force(args, client, args.id, removal)
-    return done(f"removed {args.id}", {"id": args.id, "removed": True})
+    return text_printer(f"removed {args.id}", {"id": args.id, "removed": True})
 
 
-async def run_replace(client: Client, args: Namespace) -> Shown:
+async def run_replace(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cluster replace`."""
     removal = client.members.replace(
         args.old, args.new, args.timeout, on_risk=HistoryCopyProgress(), on_silence=complain
     )
     await _remove_or_force(args, client, args.old, removal)
-    return done(f"{args.new} replaces {args.old}", {"added": args.new, "removed": args.old})
+    return text_printer(f"{args.new} replaces {args.old}", {"added": args.new, "removed": args.old})
 
 
 async def _remove_or_force(
@@ -239,34 +254,36 @@ class HistoryCopyProgress:
             complain(f"the other nodes have fetched {percent} % of the history")
 
 
-async def run_transfer(client: Client, args: Namespace) -> Shown:
+async def run_transfer(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cluster transfer`."""
     response = await client.transfer_leadership(args.to)
     leader = response.get("leader") or response.get("leader_id")
     if isinstance(leader, Mapping):
         leader = leader.get("id") or leader.get("http")
-    return done(f"leader is {leader}" if leader else "leadership handed over", response)
+    return text_printer(f"leader is {leader}" if leader else "leadership handed over", response)
 
 
-async def run_overload(client: Client, args: Namespace) -> Shown:
+async def run_overload(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cluster overload`."""
     if args.stage is None:
-        return item(await client.overload.get())
-    return item(await client.overload.set(None if args.stage == "auto" else int(args.stage)))
+        return item_printer(await client.overload.get())
+    return item_printer(
+        await client.overload.set(None if args.stage == "auto" else int(args.stage))
+    )
 
 
-async def run_clock(client: Client, args: Namespace) -> Shown:
+async def run_clock(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cluster clock`."""
     if args.correct:
         return await _correct_clock(client, args)
     if args.dry_run:
         raise UsageError("--dry-run requires --correct")
     if args.accept:
-        view = plain(await client.clock.accept())
+        view = to_dicts(await client.clock.accept())
     else:
         level = client.transport.consistency or "leader"
-        view = plain(await client.clock.get(consistency=level))
-    return item(view) if wants_json(args) else partial(_print_clock, view)
+        view = to_dicts(await client.clock.get(consistency=level))
+    return item_printer(view) if wants_json(args) else partial(_print_clock, view)
 
 
 def _print_clock(view: dict[str, Any], args: Namespace) -> None:
@@ -277,7 +294,7 @@ def _print_clock(view: dict[str, Any], args: Namespace) -> None:
         print_rows(args, peers, PEER_COLUMNS)
 
 
-async def _correct_clock(client: Client, args: Namespace) -> Shown:
+async def _correct_clock(client: Client, args: Namespace) -> Printer:
     if args.accept:
         raise UsageError("--correct already accepts the clock: omit --accept")
     view = await client.clock.correct(dry_run=args.dry_run)
@@ -285,7 +302,7 @@ async def _correct_clock(client: Client, args: Namespace) -> Shown:
     def show(args: Namespace) -> None:
         if not wants_json(args):
             print(_correction_text(view))
-        print_item(args, plain(view))
+        print_item(args, to_dicts(view))
 
     return show
 
@@ -298,9 +315,9 @@ def _correction_text(view: ClockCorrectionView) -> str:
     return "nothing to set back: the cluster's time matches the leader's clock"
 
 
-def _add_upgrade(verbs: Commands) -> None:
+def _add_upgrade(verbs: Subparsers) -> None:
     """Adds the `upgrade` subcommand to `quorate cluster`."""
-    parser = ask(
+    parser = add_client_command(
         verbs,
         "upgrade",
         run_upgrade,
@@ -323,10 +340,10 @@ def _add_upgrade(verbs: Commands) -> None:
     )
 
 
-async def run_upgrade(client: Client, args: Namespace) -> Shown:
+async def run_upgrade(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cluster upgrade`, the irreversible last step of an upgrade."""
     response = await client.upgrade(args.to, dry_run=args.dry_run)
-    return done(_upgrade_summary(response), response)
+    return text_printer(_upgrade_summary(response), response)
 
 
 def _upgrade_summary(response: dict[str, Any]) -> str:

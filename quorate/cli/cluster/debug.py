@@ -5,13 +5,15 @@ from __future__ import annotations
 import argparse
 import time
 
-from ..options import Commands, leaf, with_client
+from ..options import Subparsers, add_subcommand, with_client
 from ..output import print_done
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    bundle = leaf(verbs, "bundle", run_bundle, "save the diagnostics of every node in one archive")
+    bundle = add_subcommand(
+        verbs, "bundle", run_bundle, "save the diagnostics of every node in one archive"
+    )
     bundle.add_argument(
         "file", nargs="?", help="the archive to create (default: quorate-debug-<time>.tar.gz)"
     )

@@ -6,8 +6,8 @@ import argparse
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from ..command_helpers import plain
-from ..options import UsageError, command, leaf, option, seconds, with_client
+from ..command_helpers import to_dicts
+from ..options import UsageError, add_subcommand, command, option, seconds, with_client
 from ..output import print_rows
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ def add(parser: argparse.ArgumentParser) -> None:
     description = (
         "autoscale: keep running, and call a command whenever a pool needs more or fewer workers"
     )
-    run_parser = leaf(verbs, "run", run_actuator, description)
+    run_parser = add_subcommand(verbs, "run", run_actuator, description)
     _add_target(run_parser)
     option(
         run_parser,
@@ -79,7 +79,7 @@ def run(args: argparse.Namespace) -> int:
     params = {"target_seconds": args.target, "worker_slots": args.worker_slots}
     params |= {"minimum": args.min_at or (), "timezone": args.timezone}
     pools = with_client(args, lambda client: client.scaling.get(**params))
-    print_rows(args, plain(pools), COLUMNS)
+    print_rows(args, to_dicts(pools), COLUMNS)
     return 0
 
 
@@ -88,8 +88,8 @@ def run_actuator(args: argparse.Namespace) -> int:
     import asyncio
     import signal
 
-    from ...wire.parsing.pool_minimum_schedule import parse_minimums
-    from .autoscaler import Actuator, Bounds, Command
+    from ...wire.parsing.pool_minimum_schedule import parse_pool_minimums
+    from .autoscaler import PoolResizer, ResizeCommand, ScalingLimits
 
     if not 0 <= args.min <= args.max:
         raise UsageError("the number of workers in --min must be from 0 to --max")
@@ -98,17 +98,17 @@ def run_actuator(args: argparse.Namespace) -> int:
             "the autoscaler's --step must not be negative, and its polling interval --every must "
             "not be 0"
         )
-    resize_command = Command(args.command)
+    resize_command = ResizeCommand(args.command)
     try:
-        minimums = parse_minimums(args.min_at or (), args.timezone)
+        minimums = parse_pool_minimums(args.min_at or (), args.timezone)
     except ValueError as error:
         raise UsageError(str(error)) from None
     if any(period.workers > args.max for period in minimums.periods):
         raise UsageError(f"--min-at asks for more workers than --max allows ({args.max})")
-    bounds = Bounds(args.min, args.max, args.step, args.calm, minimums)
+    bounds = ScalingLimits(args.min, args.max, args.step, args.calm, minimums)
 
     async def work(client: Client) -> None:
-        actuator = Actuator(
+        actuator = PoolResizer(
             client, resize_command, bounds, args.pool or (),
             target_seconds=args.target, worker_slots=args.worker_slots, every_seconds=args.every,
         )  # fmt: skip

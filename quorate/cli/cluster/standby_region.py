@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ...errors import AccessDenied, QuorateError, Unavailable
-from ...run_installed_module import command_of
-from ..command_helpers import Shown, ask, done
-from ..options import Commands, UsageError, leaf, option, seconds, with_client
+from ...run_installed_module import module_command_line
+from ..command_helpers import Printer, add_client_command, text_printer
+from ..options import Subparsers, UsageError, add_subcommand, option, seconds, with_client
 from ..output import complain, print_done, print_records, wants_json
 
 if TYPE_CHECKING:
@@ -41,12 +41,12 @@ WORKFLOW_ACTIONS = {
 }
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    switchover = ask(
+    switchover = add_client_command(
         verbs, "switchover", run_switchover, "move the cluster to its standby region, without loss"
     )
-    failover = ask(
+    failover = add_client_command(
         verbs, "failover", run_failover, "make the standby the primary, because the primary is lost"
     )
     for parser in (switchover, failover):
@@ -65,13 +65,17 @@ def add(verbs: Commands) -> None:
         "keys, or if the primary is reachable from here and has no standby lease; two "
         "regions may then both run jobs",
     )
-    lease = ask(verbs, "lease", run_lease, "stop the primary whenever the standby falls behind")
+    lease = add_client_command(
+        verbs, "lease", run_lease, "stop the primary whenever the standby falls behind"
+    )
     lease.add_argument(
         "period",
         help="how far the standby region may fall behind before the primary stops, e.g. 30s; or "
         "off",
     )
-    lost = leaf(verbs, "lost", run_lost, "list and recover the jobs that a failover has lost")
+    lost = add_subcommand(
+        verbs, "lost", run_lost, "list and recover the jobs that a failover has lost"
+    )
     lost.add_argument(
         "--data",
         action="append",
@@ -104,10 +108,10 @@ def add(verbs: Commands) -> None:
 # -- switchover ----------------------------------------------------------------------------------
 
 
-async def run_switchover(client: Client, args: Namespace) -> Shown:
+async def run_switchover(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cluster switchover`."""
     view = await client.switch_over(args.to, args.timeout)
-    return done(
+    return text_printer(
         f"{args.to} is the primary region, and {view['leader_id']} leads. Nothing was lost.",
         {"primary": args.to, "leader_id": view["leader_id"]},
     )
@@ -116,7 +120,7 @@ async def run_switchover(client: Client, args: Namespace) -> Shown:
 # -- failover ------------------------------------------------------------------------------------
 
 
-async def run_failover(client: Client, args: Namespace) -> Shown:
+async def run_failover(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cluster failover`."""
     response = await client.fail_over(args.to, force=args.force)
     failover = response["failover"]
@@ -145,12 +149,12 @@ async def run_failover(client: Client, args: Namespace) -> Shown:
         )
     if response["lease_lifted"]:
         lines.append("The lease is off. Set it again when the cluster has a new standby.")
-    return done("\n".join(lines), response)
+    return text_printer("\n".join(lines), response)
 
 
-async def run_lease(client: Client, args: Namespace) -> Shown:
+async def run_lease(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cluster lease`."""
-    from ...clients.switchover_and_failover import client_of, node_views
+    from ...clients.switchover_and_failover import node_views, single_node_client
 
     try:
         period = 0.0 if args.period == "off" else seconds(args.period)
@@ -162,10 +166,10 @@ async def run_lease(client: Client, args: Namespace) -> Shown:
         raise Unavailable(
             "the cluster has no leader at the moment, so the standby lease is unchanged"
         )
-    async with client_of(client, max(leaders)[1]) as leader_client:
+    async with single_node_client(client, max(leaders)[1]) as leader_client:
         view = await leader_client.transport.json("POST", "/v1/cluster/lease", {"seconds": period})
     text = f"the primary stops if the standby falls {period:g} s behind"
-    return done(text if period else "the lease is off", view)
+    return text_printer(text if period else "the lease is off", view)
 
 
 # -- lost jobs -----------------------------------------------------------------------------------
@@ -176,7 +180,7 @@ def run_lost(args: Namespace) -> int:
     ask for past failovers if none of the data folders has been fenced yet."""
     import subprocess
 
-    from ...wire.self_cleaning_temp_folders import OwnFolder
+    from ...wire.self_cleaning_temp_folders import LockedTempFolder
 
     arguments = [*args.data, *["--with-finished"] * args.with_finished]
     if args.encryption_key_file:
@@ -186,12 +190,12 @@ def run_lost(args: Namespace) -> int:
     elif args.resubmit:  # The folders may have been fenced by a rival that has lost since.
         with suppress(AccessDenied):  # A key may be allowed to submit, and not to read the status.
             arguments += with_client(args, _failover_arguments)
-    with OwnFolder("quorate-lost-") as scratch:
+    with LockedTempFolder("quorate-lost-") as scratch:
         export = Path(args.export or scratch / "jobs.ndjson")
         workflows_file = Path(args.export_workflows or scratch / "workflows.ndjson")
         arguments += ["--export", str(export), "--export-workflows", str(workflows_file)]
         # Unlike the analyses of the log, a recovery does not run at a low priority.
-        command = command_of("cluster.jobs_lost_in_failover", *arguments)
+        command = module_command_line("cluster.jobs_lost_in_failover", *arguments)
         process = subprocess.run(command, stdout=subprocess.PIPE, check=False)
         if process.returncode:
             return process.returncode

@@ -6,10 +6,10 @@ from argparse import Namespace
 from typing import TYPE_CHECKING, Any
 
 from ...clients.connection.url_paths import path_of
-from ...wire.parsing.app_release_label import RELEASE
-from ..command_helpers import Shown, all_of, ask, done, rows
-from ..options import Commands, UsageError
-from ..output import complain, counted, print_rows, wants_json
+from ...wire.parsing.app_release_label import RELEASE_LABEL
+from ..command_helpers import Printer, add_client_command, fetch_all, table_printer, text_printer
+from ..options import Subparsers, UsageError
+from ..output import complain, format_count, print_rows, wants_json
 
 if TYPE_CHECKING:
     from ...clients.client import Client
@@ -22,13 +22,15 @@ POLL_SECONDS = 1.0
 RELEASE_COLUMNS = ("release", "workers", "draining", "slots", "running", "waiting")
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    ask(verbs, "list", run_list, "list workers")
-    ask(verbs, "releases", run_releases, "count workers and waiting jobs by release")
-    drain = ask(verbs, "drain", run_drain, "let a worker finish its running jobs and exit")
+    add_client_command(verbs, "list", run_list, "list workers")
+    add_client_command(verbs, "releases", run_releases, "count workers and waiting jobs by release")
+    drain = add_client_command(
+        verbs, "drain", run_drain, "let a worker finish its running jobs and exit"
+    )
     drain.add_argument("id", nargs="?")
-    release_parser = ask(
+    release_parser = add_client_command(
         verbs, "release", run_release, "drain some workers of a pool, to scale it down"
     )
     release_parser.add_argument("pool", help="the pool's name, as `quorate scaling` shows it")
@@ -50,9 +52,9 @@ def add(verbs: Commands) -> None:
     drain.add_argument("--release", help=release_help)
 
 
-async def run_list(client: Client, args: Namespace) -> Shown:
+async def run_list(client: Client, args: Namespace) -> Printer:
     """Runs `quorate workers list`."""
-    items = await all_of(client, "/v1/workers")
+    items = await fetch_all(client, "/v1/workers")
     if not wants_json(args):
         items = [
             {
@@ -61,23 +63,23 @@ async def run_list(client: Client, args: Namespace) -> Shown:
                 "note": _problems(item),
                 "cpu": _scaled(item.get("cpu_cores"), 100, "%"),
                 "memory": _scaled(item.get("memory_bytes"), 1e-6, "MB"),
-                "release": item.get("labels", {}).get(RELEASE),
+                "release": item.get("labels", {}).get(RELEASE_LABEL),
             }
             for item in items
         ]
     return lambda args: print_rows(args, items, COLUMNS)
 
 
-async def run_releases(client: Client, args: Namespace) -> Shown:
+async def run_releases(client: Client, args: Namespace) -> Printer:
     """Runs `quorate workers releases`."""
-    return rows(
+    return table_printer(
         (await client.transport.json("GET", "/v1/workers/releases"))["items"], RELEASE_COLUMNS
     )
 
 
-async def run_release(client: Client, args: Namespace) -> Shown:
+async def run_release(client: Client, args: Namespace) -> Printer:
     """Runs `quorate workers release`."""
-    return rows(
+    return table_printer(
         await client.workers.release(args.pool, args.count, keep=args.keep),
         ("worker_id", "name", "running"),
     )
@@ -104,17 +106,17 @@ def _count(running: Any) -> Any:
     return len(running) if isinstance(running, list) else running
 
 
-async def run_drain(client: Client, args: Namespace) -> Shown:
+async def run_drain(client: Client, args: Namespace) -> Printer:
     """Runs `quorate workers drain`."""
     if (args.id is None) == (args.release is None):
         raise UsageError("give either the id of a worker or --release")
     if args.release is not None:
         count = await _drain_release(client, args.release)
-        return done(
-            f"draining {counted(count, 'worker')} of release {args.release}", {"count": count}
+        return text_printer(
+            f"draining {format_count(count, 'worker')} of release {args.release}", {"count": count}
         )
     response = await client.transport.json("POST", path_of("workers", args.id, "drain"))
-    return done(f"worker {args.id} is draining", response or {"worker_id": args.id})
+    return text_printer(f"worker {args.id} is draining", response or {"worker_id": args.id})
 
 
 async def _drain_release(client: Client, release: str) -> int:
@@ -130,7 +132,9 @@ async def _drain_release(client: Client, release: str) -> int:
             complain(f"{waiting} jobs wait for release {release}: its workers finish them first")
         is_reported = True
         await asyncio.sleep(POLL_SECONDS)
-    workers = [each for each in await client.workers.list() if each.labels.get(RELEASE) == release]
+    workers = [
+        each for each in await client.workers.list() if each.labels.get(RELEASE_LABEL) == release
+    ]
     for each in workers:
         await client.workers.drain(each.id)
     return len(workers)

@@ -12,21 +12,30 @@ from typing import TYPE_CHECKING, Any
 from ...clients.connection.own_retry_conflicts import ignore_own_conflict
 from ...clients.connection.url_paths import path_of
 from ..command_helpers import (
-    Shown,
-    ask,
-    do_each,
-    done,
-    first_of,
-    is_watched,
-    item,
-    rows,
+    Printer,
+    add_client_command,
+    add_yes_option,
+    fetch_first,
+    is_interactive,
+    item_printer,
+    run_for_each,
+    table_printer,
+    text_printer,
     wait_for_abort,
-    yes_option,
 )
-from ..options import Commands, UsageError, command, json_value, leaf, option, seconds, with_client
+from ..options import (
+    Subparsers,
+    UsageError,
+    add_subcommand,
+    command,
+    option,
+    parse_json_arg,
+    seconds,
+    with_client,
+)
 from ..output import (
     complain,
-    counted,
+    format_count,
     money,
     print_done,
     print_item,
@@ -40,12 +49,12 @@ from ..undo import bulk_undo_hint, undo_hint, undo_hint_after_interrupt
 from . import saved_steps
 from .job_options import (
     NOTES,
-    metadata_option,
-    needs_of,
-    needs_options,
-    notes_of,
-    notes_options,
-    release_of,
+    add_metadata_option,
+    add_needs_options,
+    add_notes_options,
+    needs_from_args,
+    notes_from_args,
+    release_from_args,
 )
 
 if TYPE_CHECKING:
@@ -72,12 +81,12 @@ COLUMNS = ("job_id", "name", "queue", "status", "reason", "attempt", "created_at
 CLONE_FILTERS = ("status", "queue", "name", "tag")
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    listing = ask(verbs, "list", run_list, "list jobs")
+    listing = add_client_command(verbs, "list", run_list, "list jobs")
     for name in LISTED:
         option(listing, f"--{name}", scope="list", help=f"only jobs with this {name}")
-    metadata_option(listing, "only jobs with this metadata, e.g. order=42", "list")
+    add_metadata_option(listing, "only jobs with this metadata, e.g. order=42", "list")
     option(
         listing,
         "--description",
@@ -92,14 +101,16 @@ def add(verbs: Commands) -> None:
         default=50,
         help="the maximum number of rows (default: 50)",
     )
-    show = ask(verbs, "show", run_show, "show the details of a job")
-    cancel = leaf(verbs, "cancel", run_cancel, "cancel jobs, and stop them if they are running")
-    retry = leaf(verbs, "retry", run_retry, "run failed jobs again")
-    logs = leaf(verbs, "logs", run_logs, "print the stored log of each attempt")
+    show = add_client_command(verbs, "show", run_show, "show the details of a job")
+    cancel = add_subcommand(
+        verbs, "cancel", run_cancel, "cancel jobs, and stop them if they are running"
+    )
+    retry = add_subcommand(verbs, "retry", run_retry, "run failed jobs again")
+    logs = add_subcommand(verbs, "logs", run_logs, "print the stored log of each attempt")
     follow_help = "stream new lines until the job ends"
     option(logs, "--follow", scope="logs", action="store_true", help=follow_help, short="-f")
-    timeline = ask(verbs, "timeline", run_timeline, "list the events of a job")
-    why = leaf(
+    timeline = add_client_command(verbs, "timeline", run_timeline, "list the events of a job")
+    why = add_subcommand(
         verbs, "why", run_why, "explain what a job is waiting for, or why it ran when it did"
     )
     for verb, parser in (("cancel", cancel), ("retry", retry)):
@@ -107,12 +118,12 @@ def add(verbs: Commands) -> None:
         for name in FILTERS[verb]:  # No environment variables: a filter must be explicit.
             what = "older than this, e.g. 2h" if name == "older-than" else f"with this {name}"
             parser.add_argument(f"--{name}", help=f"instead of ids: all jobs {what}")
-        metadata_option(parser, "instead of ids: all jobs with this metadata")
+        add_metadata_option(parser, "instead of ids: all jobs with this metadata")
         parser.add_argument(
             "--description", help="instead of ids: all jobs whose description contains these words"
         )
         parser.add_argument("--dry-run", action="store_true", help="only count the matching jobs")
-    yes_option(cancel)
+    add_yes_option(cancel)
     from_step_help = (
         "rerun from this step, and keep the steps that ended before it began; see `jobs steps`"
     )
@@ -120,16 +131,16 @@ def add(verbs: Commands) -> None:
     retry.add_argument(
         "--release", help="with job ids: retry on workers of this release (default: any release)"
     )
-    saved_steps.failed_steps_option(retry)
+    saved_steps.add_failed_steps_option(retry)
     saved_steps.add(verbs)
     _add_clone(verbs)
-    change = leaf(verbs, "change", run_change, "change a job before it runs")
+    change = add_subcommand(verbs, "change", run_change, "change a job before it runs")
     for parser in (show, logs, timeline, why, change):
         parser.add_argument("id")
     for flag, text in CHANGES.items():
         change.add_argument(flag, help=text, type=int if flag == "--max-retries" else str)
-    needs_options(change)
-    notes_options(change)
+    add_needs_options(change)
+    add_notes_options(change)
 
 
 def add_why(parser: argparse.ArgumentParser) -> None:
@@ -141,15 +152,15 @@ def run_change(args: argparse.Namespace) -> int:
     """Runs `quorate jobs change`."""
     priority: Any = args.priority
     options = {
-        "payload": None if args.payload is None else json_value(args.payload),
+        "payload": None if args.payload is None else parse_json_arg(args.payload),
         "queue": args.queue,
         "priority": int(priority) if priority is not None and priority.isdigit() else priority,
         "delay": args.delay,
         "run_at": args.run_at,
         "max_retries": args.max_retries,
         "timeout": args.timeout,
-        **needs_of(args),
-        **notes_of(args),
+        **needs_from_args(args),
+        **notes_from_args(args),
     }
     flags: dict[str, Any] = {name: value for name, value in options.items() if value is not None}
     if not flags:
@@ -189,18 +200,18 @@ def run_why(args: argparse.Namespace) -> int:
     return 0
 
 
-async def run_list(client: Client, args: Namespace) -> Shown:
+async def run_list(client: Client, args: Namespace) -> Printer:
     """Runs `quorate jobs list`."""
     filters: dict[str, Any] = {name: getattr(args, name) for name in (*LISTED, *NOTES)}
-    items = await first_of(client, "/v1/jobs", filters, args.limit)
-    return rows(items, COLUMNS)
+    items = await fetch_first(client, "/v1/jobs", filters, args.limit)
+    return table_printer(items, COLUMNS)
 
 
 def _get(args: argparse.Namespace, path: str) -> Any:
     return with_client(args, lambda client: client.transport.json("GET", path))
 
 
-async def run_show(client: Client, args: Namespace) -> Shown:
+async def run_show(client: Client, args: Namespace) -> Printer:
     """Runs `quorate jobs show`."""
     job = await client.transport.json("GET", path_of("jobs", args.id))
     if "output" in job:
@@ -208,7 +219,7 @@ async def run_show(client: Client, args: Namespace) -> Shown:
     if (cost := job.get("cost")) and not wants_json(args):
         job["cost"] = f"{money(cost['micros'])}, of which {money(cost['waste_micros'])} wasted"
         job["used"] = [_usage_text(each) for each in cost["used"]]
-    return item(job)
+    return item_printer(job)
 
 
 def _usage_text(attempt: Mapping[str, Any]) -> str:
@@ -251,10 +262,10 @@ async def _follow(args: argparse.Namespace, client: Client) -> int:
     return 0
 
 
-async def run_timeline(client: Client, args: Namespace) -> Shown:
+async def run_timeline(client: Client, args: Namespace) -> Printer:
     """Runs `quorate jobs timeline`."""
     timeline = await client.transport.json("GET", path_of("jobs", args.id, "timeline"))
-    return rows(timeline["events"], ("at", "event", "attempt", "worker_id", "detail"))
+    return table_printer(timeline["events"], ("at", "event", "attempt", "worker_id", "detail"))
 
 
 async def _cancel_or_retry_matching(
@@ -288,7 +299,7 @@ async def _cancel_or_retry_matching(
                 f"batch were refused: {refused[0]['detail']}"
             )
         elif verb == "retry" and not has_more:
-            saved_steps.explain_refusals(refused)
+            saved_steps.print_not_retried(refused)
 
 
 def run_cancel(args: argparse.Namespace) -> int:
@@ -309,7 +320,9 @@ def run_retry(args: argparse.Namespace) -> int:
 
 def _cancel_or_retry(args: argparse.Namespace, verb: str, past_tense: str) -> int:
     """Cancels or retries the jobs with the given ids, or all jobs that match the filter."""
-    flags = {name: getattr(args, name.replace("-", "_")) for name in FILTERS[verb]} | notes_of(args)
+    flags = {
+        name: getattr(args, name.replace("-", "_")) for name in FILTERS[verb]
+    } | notes_from_args(args)
     # Probably an unset shell variable. Ignoring it would match too many jobs.
     if "" in flags.values():
         empty = next(name for name, value in flags.items() if value == "")
@@ -325,12 +338,12 @@ def _cancel_or_retry(args: argparse.Namespace, verb: str, past_tense: str) -> in
             job_filter["older_than_seconds"] = seconds(job_filter.pop("older-than"))
         except argparse.ArgumentTypeError as error:
             raise UsageError(f"the value of --older-than is invalid: {error}") from None
-    if args.dry_run or (verb == "cancel" and job_filter and is_watched(args)):
+    if args.dry_run or (verb == "cancel" and job_filter and is_interactive(args)):
         body: dict[str, Any] = {"filter": job_filter} if job_filter else {"ids": args.ids}
         body |= {"dry_run": True, **saved_steps.failed_steps_of(args)}
         response = with_client(args, lambda c: c.transport.json("POST", f"/v1/jobs/{verb}", body))
         count, has_more = len(response["items"]), response["more"]
-        jobs = f"{'more than ' * has_more}{counted(count, 'job')}"
+        jobs = f"{'more than ' * has_more}{format_count(count, 'job')}"
         if args.dry_run or not wait_for_abort(f"{verb} {jobs}"):
             match = "matches" if count == 1 else "match"
             print_done(
@@ -350,12 +363,12 @@ def _cancel_or_retry(args: argparse.Namespace, verb: str, past_tense: str) -> in
         print_done(
             args,
             f"{past_tense} "
-            f"{counted(result['count'], 'job')}{bulk_undo_hint(args, result.get('undo'))}",
+            f"{format_count(result['count'], 'job')}{bulk_undo_hint(args, result.get('undo'))}",
             result,
         )
         return 0
 
-    retry_fields = release_of(args) if verb == "retry" else None
+    retry_fields = release_from_args(args) if verb == "retry" else None
     retry_fields = {**(retry_fields or {}), **saved_steps.failed_steps_of(args)} or None
 
     async def act_on_each(client: Client) -> int:
@@ -368,7 +381,7 @@ def _cancel_or_retry(args: argparse.Namespace, verb: str, past_tense: str) -> in
 
             async def change() -> Any:
                 nonlocal undo
-                body = None if retry_fields is None else payloads.encode(retry_fields)
+                body = None if retry_fields is None else payloads.encode_payload(retry_fields)
                 response = await transport.request(
                     "POST", f"{path}/{verb}", body, headers={UNDO: undo},
                     replayable=verb == "cancel",
@@ -384,7 +397,7 @@ def _cancel_or_retry(args: argparse.Namespace, verb: str, past_tense: str) -> in
             result = view if undo == "0" else view | {"undo": undo}
             print_done(args, f"{past_tense} job {view.get('job_id', job_id)}", result)
 
-        code = await do_each("job", args.ids, act)
+        code = await run_for_each("job", args.ids, act)
         if undo != "0" and not wants_json(args):
             print(undo_hint(undo).strip())
         return code
@@ -392,9 +405,9 @@ def _cancel_or_retry(args: argparse.Namespace, verb: str, past_tense: str) -> in
     return with_client(args, act_on_each)
 
 
-def _add_clone(verbs: Commands) -> None:
+def _add_clone(verbs: Subparsers) -> None:
     """Adds the `clone` subcommand to `quorate jobs`."""
-    clone = ask(
+    clone = add_client_command(
         verbs,
         "clone",
         run_clone,
@@ -405,7 +418,7 @@ def _add_clone(verbs: Commands) -> None:
     clone.add_argument("--from", dest="from_step", metavar="STEP", help=from_step_help)
     for name in CLONE_FILTERS:  # Like `cancel`, these flags have no environment variables.
         clone.add_argument(f"--{name}", help=f"all jobs with this {name}")
-    metadata_option(clone, "all jobs with this metadata, e.g. order=42")
+    add_metadata_option(clone, "all jobs with this metadata, e.g. order=42")
     clone.add_argument("--description", help="all jobs whose description contains these words")
     clone.add_argument(
         "--ended-within",
@@ -416,9 +429,9 @@ def _add_clone(verbs: Commands) -> None:
     clone.add_argument("--dry-run", action="store_true", help="only count the matching jobs")
 
 
-async def run_clone(client: Client, args: Namespace) -> Shown:
+async def run_clone(client: Client, args: Namespace) -> Printer:
     """Runs `quorate jobs clone`."""
-    flags = {name: getattr(args, name) for name in CLONE_FILTERS} | notes_of(args)
+    flags = {name: getattr(args, name) for name in CLONE_FILTERS} | notes_from_args(args)
     job_filter = {name: value for name, value in flags.items() if value is not None}
     if args.id is not None:
         if job_filter or args.dry_run or args.ended_within is not None:
@@ -426,7 +439,7 @@ async def run_clone(client: Client, args: Namespace) -> Shown:
                 "a job id cannot be combined with a filter, --dry-run or --ended-within"
             )
         view = await client.jobs.clone(args.id, from_step=args.from_step)
-        return done(f"job {view.job_id} is a clone of job {args.id}", view)
+        return text_printer(f"job {view.job_id} is a clone of job {args.id}", view)
     if not job_filter or "" in job_filter.values() or args.from_step is not None:
         raise UsageError(
             "give a job id, or a filter with non-empty values "
@@ -438,9 +451,9 @@ async def run_clone(client: Client, args: Namespace) -> Shown:
         since = now - timedelta(seconds=min(args.ended_within, now.timestamp() - 1))
         body["ended_since"] = since.isoformat()
     count = await _clone_matching(client, body)
-    jobs, match = counted(count, "job"), "matches" if count == 1 else "match"
+    jobs, match = format_count(count, "job"), "matches" if count == 1 else "match"
     summary = f"{jobs} {match}; nothing was changed" if args.dry_run else f"cloned {jobs}"
-    return done(summary, {"count": count})
+    return text_printer(summary, {"count": count})
 
 
 async def _clone_matching(client: Client, body: dict[str, Any]) -> int:

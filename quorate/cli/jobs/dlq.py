@@ -8,13 +8,13 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from ...clients.connection.url_paths import path_of
-from ..command_helpers import Shown, ask, first_of, item, rows
-from ..options import Commands, UsageError, json_value, leaf, option, with_client
-from ..output import complain, counted, print_done
+from ..command_helpers import Printer, add_client_command, fetch_first, item_printer, table_printer
+from ..options import Subparsers, UsageError, add_subcommand, option, parse_json_arg, with_client
+from ..output import complain, format_count, print_done
 from ..progress import progress
 from ..undo import bulk_undo_hint, undo_hint_after_interrupt
-from .job_options import metadata_option
-from .saved_steps import explain_refusals, failed_steps_of, failed_steps_option
+from .job_options import add_metadata_option
+from .saved_steps import add_failed_steps_option, failed_steps_of, print_not_retried
 
 if TYPE_CHECKING:
     from ...clients.client import Client
@@ -24,9 +24,9 @@ GROUP_COLUMNS = ("group", "count", "name", "error_type", "message", "last_at")
 COLUMNS = ("job_id", "name", "queue", "attempt", "error_type", "error_message", "finished_at")
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    listing = ask(verbs, "list", run_list, "list dead jobs")
+    listing = add_client_command(verbs, "list", run_list, "list dead jobs")
     option(listing, "--queue", scope="dlq", help="only jobs of this queue")
     option(listing, "--name", scope="dlq", help="only jobs of this task")
     option(
@@ -36,7 +36,7 @@ def add(verbs: Commands) -> None:
         help="only jobs whose error type or message contains this text",
     )
     option(listing, "--group", scope="dlq", help="only jobs of this error group; see `dlq groups`")
-    metadata_option(listing, "only jobs with this metadata, e.g. order=42", "dlq")
+    add_metadata_option(listing, "only jobs with this metadata, e.g. order=42", "dlq")
     option(
         listing,
         "--limit",
@@ -45,7 +45,9 @@ def add(verbs: Commands) -> None:
         default=50,
         help="the maximum number of rows (default: 50)",
     )
-    groups = ask(verbs, "groups", run_groups, "group dead jobs by their error, most frequent first")
+    groups = add_client_command(
+        verbs, "groups", run_groups, "group dead jobs by their error, most frequent first"
+    )
     option(
         groups,
         "--limit",
@@ -54,13 +56,13 @@ def add(verbs: Commands) -> None:
         default=50,
         help="the maximum number of rows (default: 50)",
     )
-    show = ask(verbs, "show", run_show, "show the details of a dead job")
+    show = add_client_command(verbs, "show", run_show, "show the details of a dead job")
     show.add_argument("id")
     for verb, run, text in (
         ("replay", run_replay, "run dead jobs again"),
         ("purge", run_purge, "remove jobs from the dead-letter queue"),
     ):
-        parser = leaf(verbs, verb, run, text)
+        parser = add_subcommand(verbs, verb, run, text)
         parser.add_argument("ids", nargs="*")
         option(parser, "--all", scope="dlq", action="store_true", help="select every dead job")
         option(
@@ -68,36 +70,36 @@ def add(verbs: Commands) -> None:
         )
         if verb == "replay":
             option(parser, "--merge", scope="dlq", help=MERGE)
-            failed_steps_option(parser)
+            add_failed_steps_option(parser)
 
 
-async def run_list(client: Client, args: Namespace) -> Shown:
+async def run_list(client: Client, args: Namespace) -> Printer:
     """Runs `quorate dlq list`."""
     filters = {
         "queue": args.queue, "name": args.name, "error": args.error, "group": args.group,
         "metadata": args.metadata,
     }  # fmt: skip
-    items = await first_of(client, "/v1/dlq", filters, args.limit)
-    return rows(items, COLUMNS)
+    items = await fetch_first(client, "/v1/dlq", filters, args.limit)
+    return table_printer(items, COLUMNS)
 
 
-async def run_show(client: Client, args: Namespace) -> Shown:
+async def run_show(client: Client, args: Namespace) -> Printer:
     """Runs `quorate dlq show`."""
     path = path_of("dlq", args.id)
-    return item(await client.transport.json("GET", path))
+    return item_printer(await client.transport.json("GET", path))
 
 
-async def run_groups(client: Client, args: Namespace) -> Shown:
+async def run_groups(client: Client, args: Namespace) -> Printer:
     """Runs `quorate dlq groups`."""
     path = f"/v1/dlq/groups?limit={args.limit}"
     response = await client.transport.json("GET", path)
     tenant_column = ("tenant",) if any(group.get("tenant") for group in response["items"]) else ()
-    return rows(response["items"], (*tenant_column, *GROUP_COLUMNS))
+    return table_printer(response["items"], (*tenant_column, *GROUP_COLUMNS))
 
 
 def run_replay(args: argparse.Namespace) -> int:
     """Runs `quorate dlq replay`."""
-    changes = {} if args.merge is None else {"payload_merge": json_value(args.merge)}
+    changes = {} if args.merge is None else {"payload_merge": parse_json_arg(args.merge)}
     return _post(args, "replay", "replayed", changes | failed_steps_of(args))
 
 
@@ -127,12 +129,12 @@ def _post(
         response = with_client(args, post)
     more_hint = "; there are more, run the command again" if response["more"] else ""
     summary = (
-        f"{past_tense} {counted(response['count'], 'job')}{more_hint}"
+        f"{past_tense} {format_count(response['count'], 'job')}{more_hint}"
         f"{bulk_undo_hint(args, response.get('undo'))}"
     )
     print_done(args, summary, response)
     if verb == "replay" and not args.ids:
-        explain_refusals(response["items"])
+        print_not_retried(response["items"])
     failed = [each for each in response["items"] if not each["ok"]] if args.ids else []
     for each in failed:
         complain(f"job {each['id']}: {each.get('detail') or each.get('code')}")

@@ -6,14 +6,14 @@ import argparse
 from functools import partial
 from typing import Any
 
-from ..options import UsageError, amounts_of, option, pairs_of
+from ..options import UsageError, option, parse_pairs, parse_resources
 
 OPERATORS = "!<>~"  # Other systems allow expressions like zone!=eu, which we reject.
 NOTES = ("description", "metadata")
 LABELS = {"require": "only", "avoid": "never", "prefer": "preferably"}
 
 
-def needs_options(parser: argparse.ArgumentParser, scope: str = "") -> None:
+def add_needs_options(parser: argparse.ArgumentParser, scope: str = "") -> None:
     """Adds the flags for keys, costs and worker requirements. They have environment variables only
     if `scope` is given."""
     flags = [
@@ -32,50 +32,50 @@ def needs_options(parser: argparse.ArgumentParser, scope: str = "") -> None:
     add("--release", help=release_help)
 
 
-def needs_of(args: argparse.Namespace) -> dict[str, Any]:
-    """Returns the flags of `needs_options` as arguments for `submit`. None means that a flag was
-    not given."""
+def needs_from_args(args: argparse.Namespace) -> dict[str, Any]:
+    """Returns the flags of `add_needs_options` as arguments for `submit`. None means that a flag
+    was not given."""
     return {
-        "keys": pairs_of(args.keys, "--keys", "customer=c42"),
+        "keys": parse_pairs(args.keys, "--keys", "customer=c42"),
         "costs": _costs_of(args.cost),
-        "resources": amounts_of(args.resource),
+        "resources": parse_resources(args.resource),
         "release": args.release,
         **{f"{name}s": _labels_of(getattr(args, name), f"--{name}") for name in LABELS},
     }
 
 
-def notes_options(parser: argparse.ArgumentParser, scope: str = "") -> None:
+def add_notes_options(parser: argparse.ArgumentParser, scope: str = "") -> None:
     """Adds --description and --metadata, with environment variables only if `scope` is given."""
     add = partial(option, parser, scope=scope) if scope else parser.add_argument
     add("--description", metavar="TEXT", help="a searchable description")
-    metadata_option(parser, "searchable metadata, e.g. order=42", scope)
+    add_metadata_option(parser, "searchable metadata, e.g. order=42", scope)
 
 
-def metadata_option(parser: argparse.ArgumentParser, text: str, scope: str = "") -> None:
+def add_metadata_option(parser: argparse.ArgumentParser, text: str, scope: str = "") -> None:
     add = partial(option, parser, scope=scope) if scope else parser.add_argument
     add("--metadata", action="append", metavar="NAME=VALUE", help=text)
 
 
-def notes_of(args: argparse.Namespace) -> dict[str, Any]:
+def notes_from_args(args: argparse.Namespace) -> dict[str, Any]:
     """Returns the description and metadata as arguments for `submit` or for a filter."""
-    pairs = pairs_of(args.metadata, "--metadata", "order=42")
+    pairs = parse_pairs(args.metadata, "--metadata", "order=42")
     return {"description": args.description, "metadata": pairs}
 
 
-def release_of(args: argparse.Namespace) -> dict[str, Any] | None:
+def release_from_args(args: argparse.Namespace) -> dict[str, Any] | None:
     """Returns the `release` field of a retry request, or None without --release."""
-    from ...clients.app_release import known_release
+    from ...clients.app_release import resolve_release_strict
 
     if args.release is None:
         return None
     try:
-        return {"release": known_release(args.release)}
+        return {"release": resolve_release_strict(args.release)}
     except ValueError as error:
         raise UsageError(str(error)) from None
 
 
 def _costs_of(texts: list[str] | None) -> dict[str, int] | None:
-    pairs = pairs_of(texts, "--cost", "api=1500")
+    pairs = parse_pairs(texts, "--cost", "api=1500")
     try:
         return {name: int(text) for name, text in pairs.items()} if pairs else None
     except ValueError:
@@ -85,7 +85,7 @@ def _costs_of(texts: list[str] | None) -> dict[str, int] | None:
 
 
 def _labels_of(texts: list[str] | None, flag: str) -> dict[str, str] | None:
-    pairs = pairs_of(texts, flag, "zone=eu")
+    pairs = parse_pairs(texts, flag, "zone=eu")
     for name, value in (pairs or {}).items():
         if name[-1] in OPERATORS or value[0] == "=":
             raise UsageError(

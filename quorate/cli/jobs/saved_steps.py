@@ -7,10 +7,10 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from ...wire.durable import ONLY_DEAD_FROM_STEP, SavedStep, name_text
-from ..command_helpers import Shown, ask, do_each, plain
-from ..options import Commands, UsageError, with_client
+from ..command_helpers import Printer, add_client_command, run_for_each, to_dicts
+from ..options import Subparsers, UsageError, with_client
 from ..output import complain, print_done, print_rows, wants_json
-from .job_options import release_of
+from .job_options import release_from_args
 
 if TYPE_CHECKING:
     from ...clients.client import Client
@@ -19,14 +19,14 @@ COLUMNS = ("name", "kind", "status", "took", "when", "attempt", "result")
 NAMES_SHOWN_MAX = 20
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommand to the parser."""
-    ask(
+    add_client_command(
         verbs, "steps", run_steps, "list the completed and waiting steps of a durable function"
     ).add_argument("id")
 
 
-def failed_steps_option(parser: ArgumentParser) -> None:
+def add_failed_steps_option(parser: ArgumentParser) -> None:
     """Declares --failed-steps, which `jobs retry` and `dlq replay` share."""
     parser.add_argument(
         "--failed-steps",
@@ -42,7 +42,7 @@ def failed_steps_of(args: Namespace) -> dict[str, Any]:
     return {} if choice is None else {"failed_steps": choice}
 
 
-def explain_refusals(items: Iterable[Mapping[str, Any]]) -> None:
+def print_not_retried(items: Iterable[Mapping[str, Any]]) -> None:
     """Prints the dead letters that matched a filter but were not retried, grouped by reason."""
     by_reason: dict[str, list[str]] = {}
     for each in items:
@@ -57,11 +57,11 @@ def explain_refusals(items: Iterable[Mapping[str, Any]]) -> None:
         )
 
 
-async def run_steps(client: Client, args: Namespace) -> Shown:
+async def run_steps(client: Client, args: Namespace) -> Printer:
     """Runs `quorate jobs steps`."""
     items = await client.jobs.steps(args.id)
     return lambda args: print_rows(
-        args, plain(items) if wants_json(args) else [*map(_step_row, items)], COLUMNS
+        args, to_dicts(items) if wants_json(args) else [*map(_step_row, items)], COLUMNS
     )
 
 
@@ -85,7 +85,7 @@ def retry_from(args: Namespace, step: str) -> int:
     if failed_steps_of(args):
         raise UsageError("--from already says which steps run again: leave out --failed-steps")
 
-    release = release_of(args)
+    release = release_from_args(args)
 
     async def retry(client: Client) -> int:
         async def act(job_id: str) -> None:
@@ -101,7 +101,7 @@ def retry_from(args: Namespace, step: str) -> int:
             await client.jobs.retry(job_id, from_step=step, **(release or {}))
             print_done(args, f"job {job_id} is retried and repeats these steps: {names_text}", data)
 
-        return await do_each("job", args.ids, act)
+        return await run_for_each("job", args.ids, act)
 
     return with_client(args, retry)
 

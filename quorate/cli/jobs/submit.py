@@ -7,9 +7,9 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from .. import payload_secret_references
-from ..options import UsageError, command, json_value, option, seconds, with_client
+from ..options import UsageError, command, option, parse_json_arg, seconds, with_client
 from ..output import complain, print_done, print_json, wants_json, whole_output
-from .job_options import needs_of, needs_options, notes_of, notes_options
+from .job_options import add_needs_options, add_notes_options, needs_from_args, notes_from_args
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator
@@ -77,8 +77,8 @@ def add(parser: argparse.ArgumentParser) -> None:
     option(
         parser, "--tag", scope="submit", action="append", help="a tag for the job; may be repeated"
     )
-    needs_options(parser, "submit")
-    notes_options(parser, "submit")
+    add_needs_options(parser, "submit")
+    add_notes_options(parser, "submit")
     option(
         parser,
         "--depends-on",
@@ -139,7 +139,7 @@ def _request(args: argparse.Namespace) -> JobRequest:
 
     payload: Any = UNSET
     if args.payload is not None:
-        payload = json_value(args.payload)
+        payload = parse_json_arg(args.payload)
     if args.secret:
         payload = payload_secret_references.with_secrets(
             None if payload is UNSET else payload, args.secret
@@ -157,8 +157,8 @@ def _request(args: argparse.Namespace) -> JobRequest:
         "key": args.key,
         "cache": args.cache,
         "tags": args.tag,
-        **needs_of(args),
-        **notes_of(args),
+        **needs_from_args(args),
+        **notes_from_args(args),
         "depends_on": args.depends_on,
         "locks": args.lock,
     }

@@ -12,7 +12,7 @@ import os
 import tempfile
 from pathlib import Path
 
-from ..options import UsageError, json_value, option, queue_names
+from ..options import UsageError, option, parse_json_arg, queue_names
 
 CELLS_MAX = 64
 
@@ -73,7 +73,7 @@ def run(args: argparse.Namespace) -> int:
     if args.reload and not args.app:
         raise UsageError("--reload needs an application: quorate dev module:app --reload")
     if args.first_job:
-        json_value(args.first_job.partition("=")[2] or "null")
+        parse_json_arg(args.first_job.partition("=")[2] or "null")
     queue_names(args.queues or None)  # Validate here, or each worker would fail.
     from .dev_cluster import http_ports, raft_ports
 

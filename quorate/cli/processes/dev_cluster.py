@@ -26,11 +26,11 @@ from typing import Any, TypeVar
 from ...clients.client import Client
 from ...clients.transport import DEFAULT_NODES
 from ...errors import QuorateError
-from ...run_installed_module import command_of
-from ...utils.child_processes import end_all
-from ...utils.source_change_detection import Sources
-from ..options import UsageError, json_value, variable
-from ..output import counted
+from ...run_installed_module import module_command_line
+from ...utils.child_processes import stop_processes
+from ...utils.source_change_detection import SourceWatcher
+from ..options import UsageError, env_var_name, parse_json_arg
+from ..output import format_count
 
 T = TypeVar("T")
 
@@ -82,7 +82,7 @@ async def _print_lines(name: str, output: int) -> None:
 def _child_environment() -> dict[str, str]:
     """Returns the environment for child processes: this process's environment without the variables
     of `quorate dev`. The children get their settings as flags instead."""
-    dev_variables = {variable(flag) for flag in FLAGS} | {"QUORATE_DEV_NODES", "QUORATE_NODES"}
+    dev_variables = {env_var_name(flag) for flag in FLAGS} | {"QUORATE_DEV_NODES", "QUORATE_NODES"}
     dev_variables.add("QUORATE_DEV_CELLS")
     inherited = {name: value for name, value in os.environ.items() if name not in dev_variables}
     return {**inherited, "PYTHONUNBUFFERED": "1"}
@@ -149,14 +149,19 @@ class DevCluster:
             peers = ",".join(self._raft_addresses[cell_start : cell_start + size])
             node_flags = ["--listen", raft, "--peers", peers, "--http", http, "--data", str(data)]
             await self._spawn(
-                self._nodes, f"n{index}", command_of("cluster.main", *node_flags, *access_flags)
+                self._nodes,
+                f"n{index}",
+                module_command_line("cluster.main", *node_flags, *access_flags),
             )
         if not await self._wait_until_ready():
             return
         if access_flags and not await self._unless_stopped(self._add_cells()):
             return
         await self._start_workers()
-        nodes, workers = counted(len(self._urls), "node"), counted(len(self._workers), "worker")
+        nodes, workers = (
+            format_count(len(self._urls), "node"),
+            format_count(len(self._workers), "worker"),
+        )
         counts = f"{nodes} and {workers} running"
         steps = first_steps(self._home_urls, self._args.workers, self._args.first_job)
         if (message := await self._unless_stopped(steps)) is not None:
@@ -241,7 +246,7 @@ class DevCluster:
 
     async def _reload_on_change(self) -> None:
         """Restarts the workers whenever the source code changes."""
-        sources = Sources(Path.cwd())
+        sources = SourceWatcher(Path.cwd())
         while not self._stop.is_set():
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(RELOAD_SECONDS):
@@ -346,7 +351,7 @@ class DevCluster:
         await self._stop_processes(group)
 
     async def _stop_processes(self, group: dict[str, Process]) -> None:
-        for process in await end_all(group.values(), STOP_SECONDS):
+        for process in await stop_processes(group.values(), STOP_SECONDS):
             print(f"quorate: pid {process.pid} did not stop; killed", file=sys.stderr)
 
 
@@ -368,7 +373,7 @@ async def first_steps(urls: list[str], workers: int, job: str | None) -> str:
 
 async def _run_first_job(client: Client, task: str, payload: str) -> str:
     try:
-        arguments = (json_value(payload),) if payload else ()
+        arguments = (parse_json_arg(payload),) if payload else ()
         view = await (await client.submit(task, *arguments)).wait(FIRST_JOB_SECONDS)
     except QuorateError as error:
         return f"the first job, {task}: {error}"

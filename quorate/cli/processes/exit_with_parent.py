@@ -12,7 +12,7 @@ PARENT_DEATH_SIGNAL = 1  # PR_SET_PDEATHSIG of Linux
 POLL_SECONDS = 1.0
 
 
-def end_with(parent: int, sent: signal.Signals) -> None:
+def signal_on_parent_exit(parent: int, sent: signal.Signals) -> None:
     """Arranges for this process to receive the signal `sent` when `parent` exits."""
     try:
         ctypes.CDLL(None).prctl(PARENT_DEATH_SIGNAL, sent)

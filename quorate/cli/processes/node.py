@@ -9,7 +9,7 @@ import argparse
 import os
 import sys
 
-from ...run_installed_module import command_of
+from ...run_installed_module import module_command_line
 from .worker_supervisor import fork_under_supervisor
 
 
@@ -21,4 +21,4 @@ def add(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Replaces this process with the server, and does not return."""
     fork_under_supervisor()
-    os.execv(sys.executable, command_of("cluster.main", *args.rest))
+    os.execv(sys.executable, module_command_line("cluster.main", *args.rest))

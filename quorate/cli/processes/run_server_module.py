@@ -12,7 +12,7 @@ import signal
 import sys
 from types import FrameType
 
-from quorate.cli.processes.exit_with_parent import end_with
+from quorate.cli.processes.exit_with_parent import signal_on_parent_exit
 
 NICE = 10
 
@@ -27,7 +27,7 @@ if __name__ == "__main__":
     if hasattr(os, "nice"):
         os.nice(NICE)
     signal.signal(signal.SIGTERM, _exit_on_signal)
-    end_with(os.getppid(), signal.SIGTERM)
+    signal_on_parent_exit(os.getppid(), signal.SIGTERM)
     try:
         runpy.run_module(wanted, run_name="__main__", alter_sys=True)
     except KeyboardInterrupt:

@@ -21,18 +21,18 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 from ... import extend
-from ...clients.texts.logging_setup import configure
-from ...wire.parsing.env_value_cleanup import bare
+from ...clients.texts.logging_setup import configure_logging
+from ...wire.parsing.env_value_cleanup import strip_quotes
 from ..options import (
     UsageError,
-    amounts_of,
+    add_global_options,
     command,
-    common_options,
     option,
-    pairs_of,
+    parse_pairs,
+    parse_resources,
+    parse_size_flag,
     queue_names,
     seconds,
-    size,
     use_key_file,
 )
 from .worker_supervisor import fork_under_supervisor, report_planned_exit, request_restart
@@ -71,7 +71,7 @@ def add(parser: argparse.ArgumentParser) -> None:
 
 def add_worker_options(parser: argparse.ArgumentParser) -> None:
     """Adds the flags of `quorate worker` to the parser of another program, for `run_worker`."""
-    common_options(parser, ["--nodes", "--key-file"])
+    add_global_options(parser, ["--nodes", "--key-file"])
     add_options(parser)
 
 
@@ -105,7 +105,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     option(
         parser,
         "--process-memory-max",
-        type=size,
+        type=parse_size_flag,
         help=(
             "replace a process that uses more than this much memory after a job, such as 500MB; "
             "0: never (default: 0)"
@@ -163,7 +163,11 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     )
     what = "for each command and each function that runs in a process"
     option(
-        parser, "--job-memory-max", type=size, default=0, help=f"memory limit {what}, such as 1GB"
+        parser,
+        "--job-memory-max",
+        type=parse_size_flag,
+        default=0,
+        help=f"memory limit {what}, such as 1GB",
     )
     option(
         parser,
@@ -173,7 +177,13 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         help=f"CPU time limit {what}, such as 10min",
     )
     option(parser, "--job-files-max", type=int, default=0, help=f"limit on open files {what}")
-    option(parser, "--job-file-size-max", type=size, default=0, help=f"file size limit {what}")
+    option(
+        parser,
+        "--job-file-size-max",
+        type=parse_size_flag,
+        default=0,
+        help=f"file size limit {what}",
+    )
     option(
         parser,
         "--restart",
@@ -252,7 +262,7 @@ def _process_count(text: str) -> int:
 def run(args: argparse.Namespace) -> int:
     """Runs the worker, and returns 0 after a clean shutdown."""
     queues = queue_names(args.queues or None)  # None means the queue `default`.
-    configure(args.log_level.upper(), is_json=args.log_format == "json")
+    configure_logging(args.log_level.upper(), is_json=args.log_format == "json")
     fork_under_supervisor(restarts=args.restart or bool(args.processes))
     try:
         return _work(args, queues)
@@ -272,16 +282,23 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
     from ...errors import QuorateError
     from ...executors import JobLimits
     from ...worker import DEFAULT_GRACE_SECONDS, Worker, WorkerAborted
-    from ...worker.served_tasks_and_queues import RISKS, built_in_task_warnings, unconfined
+    from ...worker.served_tasks_and_queues import (
+        BUILT_IN_TASK_RISKS,
+        built_in_task_warnings,
+        unsandboxed_tasks,
+    )
 
-    nodes = getattr(args, "nodes", None) or bare(os.environ.get("QUORATE_NODES", "")) or None
+    nodes = (
+        getattr(args, "nodes", None) or strip_quotes(os.environ.get("QUORATE_NODES", "")) or None
+    )
     app = _application(args, nodes)
     forks = app is not None and _prepare(app, _flags(args, queues))
     settings = _settings(args, app)
-    labels = pairs_of(args.label, "--label", "zone=eu")
-    resources = amounts_of(args.resource)
+    labels = parse_pairs(args.label, "--label", "zone=eu")
+    resources = parse_resources(args.resource)
     queues_by_task = {
-        name: queue_names(getattr(args, f"{name}_queues"), f"--{name}-queues") for name in RISKS
+        name: queue_names(getattr(args, f"{name}_queues"), f"--{name}-queues")
+        for name in BUILT_IN_TASK_RISKS
     }
     built_in_queues = {name: queues for name, queues in queues_by_task.items() if queues}
     worker: Worker | None = None
@@ -306,7 +323,9 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
                     args.job_file_size_max,
                 ),
                 sandbox=_sandbox(args),
-                without=[name for name in RISKS if getattr(args, f"no_{name}", False)],
+                without=[
+                    name for name in BUILT_IN_TASK_RISKS if getattr(args, f"no_{name}", False)
+                ],
                 built_in_queues=built_in_queues,
                 http_to=args.http_to,
                 containers=_container_rules(args),
@@ -329,7 +348,7 @@ def _work(args: argparse.Namespace, queues: list[str] | None) -> int:
         worker.on_hurry = partial(_start_exit_timer, worker)
         for warning in built_in_task_warnings([worker, *worker.beside]):
             logger.info("%s", warning)
-        if worker.sandbox and (unconfined_tasks := unconfined(worker)):
+        if worker.sandbox and (unconfined_tasks := unsandboxed_tasks(worker)):
             logger.warning(
                 "the sandbox does not apply to %s: these tasks do not run in their own processes",
                 ", ".join(unconfined_tasks),
@@ -398,9 +417,9 @@ def _fork_server(args: argparse.Namespace) -> ForkServer | None:
     if args.sandbox or sys.platform == "darwin":
         return None
     from ...executors.fork_server import ForkServer
-    from ...executors.process_child import serve
+    from ...executors.process_child import run_pool_process
 
-    return ForkServer(serve)
+    return ForkServer(run_pool_process)
 
 
 def _settings(args: argparse.Namespace, app: Scheduler | None) -> WorkerDefaults:
@@ -539,7 +558,7 @@ def load_module(spec: str) -> tuple[ModuleType, str]:
     if cwd not in sys.path:
         sys.path.insert(0, cwd)
     try:
-        django_setup.set_up()
+        django_setup.set_up_django()
         return importlib.import_module(module_name), name or "app"
     except ModuleNotFoundError as error:
         raise UsageError(f"cannot import {module_name!r}: {error}") from error

@@ -15,7 +15,7 @@ import signal
 import time
 from types import FrameType
 
-from .exit_with_parent import end_with
+from .exit_with_parent import signal_on_parent_exit
 
 logger = logging.getLogger("quorate.worker")
 
@@ -102,7 +102,7 @@ class _Supervisor:
                     signum, signal.default_int_handler if is_interrupt else signal.SIG_DFL
                 )
             # Killing the supervisor, whose pid is the visible one, must also kill the worker.
-            end_with(parent, signal.SIGKILL)
+            signal_on_parent_exit(parent, signal.SIGKILL)
         signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
         return self._child_pid
 

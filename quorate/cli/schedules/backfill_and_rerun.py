@@ -8,10 +8,10 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from ...clients.connection.url_paths import path_of
-from ..command_helpers import Shown, ask, done, rows
-from ..options import Commands, UsageError, leaf, option, with_client
+from ..command_helpers import Printer, add_client_command, table_printer, text_printer
+from ..options import Subparsers, UsageError, add_subcommand, option, with_client
 from ..output import print_done, print_json, wants_json
-from ..workflows import add_rerun_options, rerun_options, rerun_report
+from ..workflows import add_rerun_options, rerun_options, rerun_printer
 from . import flags
 
 if TYPE_CHECKING:
@@ -24,7 +24,7 @@ COUNTS = ("succeeded", "failed", "cancelled", "skipped", "running", "waiting")
 BACKFILL_COLUMNS = ("backfill_id", "status", "total", "launched", *COUNTS, "note")
 DATE_COLUMNS = ("date", "nominal_at", "status", "run", "runs", "started_at", "finished_at")
 STATUSES = ("running", "completed", "failed", "cancelled")
-FIRST = "the first date in the schedule's time zone, or an RFC 3339 time"
+FIRST_DATE_HELP = "the first date in the schedule's time zone, or an RFC 3339 time"
 LAST = "the last date (included), or an RFC 3339 time (excluded)"
 
 
@@ -38,11 +38,11 @@ def date_or_time(text: str) -> str:
         raise ArgumentTypeError(f"{error}; a date is written like 2026-03-01") from None
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    backfill = leaf(verbs, "backfill", run_backfill, "run the occurrences of past dates")
+    backfill = add_subcommand(verbs, "backfill", run_backfill, "run the occurrences of past dates")
     backfill.add_argument("id")
-    backfill.add_argument("start", metavar="FROM", type=date_or_time, help=FIRST)
+    backfill.add_argument("start", metavar="FROM", type=date_or_time, help=FIRST_DATE_HELP)
     backfill.add_argument("end", metavar="TO", type=date_or_time, help=LAST)
     backfill_option = partial(option, backfill, scope="backfill")
     backfill_option(
@@ -74,26 +74,34 @@ def add(verbs: Commands) -> None:
         action="store_true",
         help="show the progress until all runs have ended; exit with 1 if any did not succeed",
     )
-    rerun = ask(verbs, "rerun", run_rerun, "rerun the workflows of past dates from a step")
+    rerun = add_client_command(
+        verbs, "rerun", run_rerun, "rerun the workflows of past dates from a step"
+    )
     rerun.add_argument("id")
-    rerun.add_argument("start", metavar="FROM", type=date_or_time, help=FIRST)
+    rerun.add_argument("start", metavar="FROM", type=date_or_time, help=FIRST_DATE_HELP)
     rerun.add_argument("end", metavar="TO", type=date_or_time, help=LAST)
     add_rerun_options(rerun)
     rerun.add_argument(
         "--max-parallel", type=int, help="the maximum number of runs at a time (default: 10)"
     )
-    listing = ask(verbs, "backfills", run_backfills, "show the progress of a schedule's backfills")
+    listing = add_client_command(
+        verbs, "backfills", run_backfills, "show the progress of a schedule's backfills"
+    )
     listing.add_argument("id")
-    stop = ask(verbs, "stop-backfill", run_stop_backfill, "stop starting the runs of a backfill")
+    stop = add_client_command(
+        verbs, "stop-backfill", run_stop_backfill, "stop starting the runs of a backfill"
+    )
     stop.add_argument("id")
     stop.add_argument("number", type=int)
     option(
         stop, "--cancel-runs", scope="backfill", action="store_true",
         help="also cancel the backfill's runs that have already started",
     )  # fmt: skip
-    dates = ask(verbs, "dates", run_dates, "list a schedule's runs by date, newest first")
+    dates = add_client_command(
+        verbs, "dates", run_dates, "list a schedule's runs by date, newest first"
+    )
     dates.add_argument("id")
-    dates.add_argument("start", metavar="FROM", nargs="?", type=date_or_time, help=FIRST)
+    dates.add_argument("start", metavar="FROM", nargs="?", type=date_or_time, help=FIRST_DATE_HELP)
     dates.add_argument("end", metavar="TO", nargs="?", type=date_or_time, help=LAST)
     option(dates, "--status", scope="dates", choices=STATUSES, help="only runs with this status")
     option(
@@ -176,33 +184,33 @@ def _print_range(response: dict[str, Any], args: Namespace) -> None:
         print(f"and {response['count'] - SHOWN_MAX} more")
 
 
-async def run_rerun(client: Client, args: Namespace) -> Shown:
+async def run_rerun(client: Client, args: Namespace) -> Printer:
     """Runs `quorate schedules rerun`."""
     options = rerun_options(args)
     if args.max_parallel is not None:
         options["max_parallel"] = args.max_parallel
     steps = args.steps or ()
-    return rerun_report(
+    return rerun_printer(
         await client.schedules.rerun(args.id, args.start, args.end, *steps, **options)
     )
 
 
-async def run_backfills(client: Client, args: Namespace) -> Shown:
+async def run_backfills(client: Client, args: Namespace) -> Printer:
     """Runs `quorate schedules backfills`."""
     response = await client.transport.json("GET", path_of("schedules", args.id, "backfills"))
-    return rows(response["items"], BACKFILL_COLUMNS)
+    return table_printer(response["items"], BACKFILL_COLUMNS)
 
 
-async def run_stop_backfill(client: Client, args: Namespace) -> Shown:
+async def run_stop_backfill(client: Client, args: Namespace) -> Printer:
     """Runs `quorate schedules stop-backfill`."""
     if args.number < 1:
         raise UsageError("the backfill number must be at least 1")
     await client.schedules.stop_backfill(args.id, args.number, cancel_runs=args.cancel_runs)
     text = f"stopped backfill {args.number}{' and cancelled its runs' * args.cancel_runs}"
-    return done(text, {"backfill_id": args.number})
+    return text_printer(text, {"backfill_id": args.number})
 
 
-async def run_dates(client: Client, args: Namespace) -> Shown:
+async def run_dates(client: Client, args: Namespace) -> Printer:
     """Runs `quorate schedules dates`."""
     if args.limit is not None and args.limit < 1:
         raise UsageError("--limit must be at least 1")
@@ -219,4 +227,4 @@ async def run_dates(client: Client, args: Namespace) -> Shown:
             break
     if not wants_json(args):
         items = [{**each, "run": each["workflow_id"] or each["job_id"]} for each in items]
-    return rows(items[:limit], DATE_COLUMNS)
+    return table_printer(items[:limit], DATE_COLUMNS)

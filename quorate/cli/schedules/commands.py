@@ -10,12 +10,19 @@ from typing import TYPE_CHECKING, Any
 
 from ... import extend
 from ...clients.connection.url_paths import path_of
-from ..command_helpers import Shown, all_of, ask, done, item, rows
-from ..options import Commands, leaf, moment, option, with_client
+from ..command_helpers import (
+    Printer,
+    add_client_command,
+    fetch_all,
+    item_printer,
+    table_printer,
+    text_printer,
+)
+from ..options import Subparsers, add_subcommand, option, parse_time_flag, with_client
 from ..output import print_done, print_item, print_json, print_table, wants_json
 from ..undo import undo_hint
 from . import backfill_and_rerun, create_apply_change, flags
-from .create_apply_change import changes_of, require_one_trigger
+from .create_apply_change import changes_from_args, require_one_trigger
 
 if TYPE_CHECKING:
     from ...clients.client import Client
@@ -33,23 +40,27 @@ MARKS = {"completed": ".", "failed": "F", "cancelled": "c", "skipped": "s"}
 LEGEND = "recent runs, newest last: . completed  F failed  c cancelled  s skipped  > running"
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    ask(verbs, "list", run_list, "list schedules, with a mark for each of the last runs")
-    show = ask(verbs, "show", run_show, "show the details of a schedule")
-    pause = ask(verbs, "pause", run_pause, "pause a schedule until it is resumed")
-    resume = ask(
+    add_client_command(
+        verbs, "list", run_list, "list schedules, with a mark for each of the last runs"
+    )
+    show = add_client_command(verbs, "show", run_show, "show the details of a schedule")
+    pause = add_client_command(verbs, "pause", run_pause, "pause a schedule until it is resumed")
+    resume = add_client_command(
         verbs, "resume", run_resume, "resume a schedule, starting with its next future run"
     )
-    trigger = leaf(verbs, "trigger", run_trigger, "run a schedule once, now")
-    runs = ask(verbs, "runs", run_runs, "list a schedule's jobs, newest first")
-    timeline = ask(
+    trigger = add_subcommand(verbs, "trigger", run_trigger, "run a schedule once, now")
+    runs = add_client_command(verbs, "runs", run_runs, "list a schedule's jobs, newest first")
+    timeline = add_client_command(
         verbs,
         "timeline",
         run_timeline,
         "list a schedule's events, including skipped runs and their reasons",
     )
-    delete = ask(verbs, "delete", run_delete, "delete a schedule; its existing jobs stay")
+    delete = add_client_command(
+        verbs, "delete", run_delete, "delete a schedule; its existing jobs stay"
+    )
     for parser in (show, pause, resume, trigger, runs, timeline, delete):
         parser.add_argument("id")
     option(pause, "--note", scope="schedule", help="the reason, which is shown with the schedule")
@@ -59,7 +70,7 @@ def add(verbs: Commands) -> None:
         runs,
         "--nominal",
         scope="runs",
-        type=moment,
+        type=parse_time_flag,
         help="only the run that was scheduled for this RFC 3339 time",
     )
     for parser in (runs, timeline):
@@ -71,7 +82,7 @@ def add(verbs: Commands) -> None:
             default=50,
             help="the maximum number of rows (default: 50)",
         )
-    pruning = leaf(
+    pruning = add_subcommand(
         verbs,
         "prune",
         run_prune,
@@ -87,22 +98,24 @@ def add(verbs: Commands) -> None:
     extend.hook("schedules.import")(importing, all_but_payload, flags.fields)
 
 
-async def run_list(client: Client, args: Namespace) -> Shown:
+async def run_list(client: Client, args: Namespace) -> Printer:
     """Runs `quorate schedules list`."""
-    items = await all_of(client, "/v1/schedules", limit=PAGE)
+    items = await fetch_all(client, "/v1/schedules", limit=PAGE)
     if wants_json(args):
-        return rows(items, COLUMNS)
-    items = [{**item, "when": when(item), "recent": strip(item)} for item in items]
+        return table_printer(items, COLUMNS)
+    items = [
+        {**item, "when": format_trigger(item), "recent": format_recent_runs(item)} for item in items
+    ]
 
     def show(args: Namespace) -> None:
-        rows(items, COLUMNS)(args)
+        table_printer(items, COLUMNS)(args)
         if any(item["recent"] for item in items):
             print(LEGEND)
 
     return show
 
 
-def when(item: Mapping[str, Any]) -> str:
+def format_trigger(item: Mapping[str, Any]) -> str:
     """Formats a schedule's trigger for a table cell."""
     zone = item.get("timezone") or "UTC"
     if item.get("schedule") is not None:
@@ -115,7 +128,7 @@ def when(item: Mapping[str, Any]) -> str:
     return str(item.get("explanation") or "-")
 
 
-def strip(item: Mapping[str, Any]) -> str | None:
+def format_recent_runs(item: Mapping[str, Any]) -> str | None:
     """Returns one character for each recent run, with the newest on the right."""
     marks = [MARKS.get(each["outcome"], "?") for each in item.get("recent") or ()]
     return "".join(marks) + ">" * min(item.get("running") or 0, 3) or None
@@ -137,12 +150,14 @@ def run_prune(args: Namespace) -> int:
     return 0
 
 
-async def run_show(client: Client, args: Namespace) -> Shown:
+async def run_show(client: Client, args: Namespace) -> Printer:
     """Runs `quorate schedules show`."""
     schedule = await client.transport.json("GET", _path(args))
     if wants_json(args):
-        return item(schedule)
-    fields = {name: schedule.get(name) for name in SHOWN_FIRST} | {"recent": strip(schedule)}
+        return item_printer(schedule)
+    fields = {name: schedule.get(name) for name in SHOWN_FIRST} | {
+        "recent": format_recent_runs(schedule)
+    }
     hidden = ("id", "job_id", "paused", *fields)
     fields |= {name: value for name, value in schedule.items() if name not in hidden}
 
@@ -159,14 +174,14 @@ def _path(args: Namespace, *verbs: str) -> str:
     return path_of("schedules", args.id, *verbs)
 
 
-async def run_pause(client: Client, args: Namespace) -> Shown:
+async def run_pause(client: Client, args: Namespace) -> Printer:
     """Runs `quorate schedules pause`."""
     body = {"note": args.note} if args.note else {}
     view = await client.transport.json("POST", _path(args, "pause"), body)
-    return done(f"paused schedule {args.id}", view)
+    return text_printer(f"paused schedule {args.id}", view)
 
 
-async def run_resume(client: Client, args: Namespace) -> Shown:
+async def run_resume(client: Client, args: Namespace) -> Printer:
     """Runs `quorate schedules resume`."""
     view = await client.transport.json("POST", _path(args, "resume"), {})
     left_out = view.get("left_out") or 0
@@ -176,7 +191,7 @@ async def run_resume(client: Client, args: Namespace) -> Shown:
             f"; the pause left out {left_out}{' or more' if view.get('more') else ''} runs from "
             f"{view['left_out_first']} to {view['left_out_last']} (`backfill` makes up for them)"
         )
-    return done(text, view)
+    return text_printer(text, view)
 
 
 def run_trigger(args: Namespace) -> int:
@@ -195,39 +210,39 @@ def run_trigger(args: Namespace) -> int:
     return 0
 
 
-async def run_runs(client: Client, args: Namespace) -> Shown:
+async def run_runs(client: Client, args: Namespace) -> Printer:
     """Runs `quorate schedules runs`."""
     params = {"nominal": args.nominal, "limit": args.limit}
     response = await client.transport.json("GET", _path(args, "runs"), params=params)
-    return rows(response["items"], RUN_COLUMNS)
+    return table_printer(response["items"], RUN_COLUMNS)
 
 
-async def run_timeline(client: Client, args: Namespace) -> Shown:
+async def run_timeline(client: Client, args: Namespace) -> Printer:
     """Runs `quorate schedules timeline`."""
     params = {"limit": args.limit}
     response = await client.transport.json("GET", _path(args, "timeline"), params=params)
-    return rows(response["events"], EVENT_COLUMNS)
+    return table_printer(response["events"], EVENT_COLUMNS)
 
 
-async def run_delete(client: Client, args: Namespace) -> Shown:
+async def run_delete(client: Client, args: Namespace) -> Printer:
     """Runs `quorate schedules delete`."""
     response = await client.transport.request("DELETE", _path(args))
     undo = response.headers.get("X-Quorate-Undo")
     result = {"schedule_id": args.id, "deleted": True, "undo": undo}
-    return done(f"deleted schedule {args.id}{undo_hint(undo)}", result)
+    return text_printer(f"deleted schedule {args.id}{undo_hint(undo)}", result)
 
 
 # -- next runs and diff ----------------------------------------------------------------------------
 # `quorate schedules next | preview | diff`: preview future runs.
 
 
-def _add_previews(verbs: Commands) -> None:
+def _add_previews(verbs: Subparsers) -> None:
     """Adds the subcommands `next`, `preview` and `diff`."""
-    next_parser = ask(
+    next_parser = add_client_command(
         verbs, "next", run_next, "list the next runs, with the reason for any irregular one"
     )
     next_parser.add_argument("id")
-    preview = ask(
+    preview = add_client_command(
         verbs,
         "preview",
         run_preview,
@@ -249,7 +264,9 @@ def _add_previews(verbs: Commands) -> None:
             action="store_true",
             help="also list the runs that are skipped",
         )
-    diff = ask(verbs, "diff", run_diff, "show how `change` would affect the next runs")
+    diff = add_client_command(
+        verbs, "diff", run_diff, "show how `change` would affect the next runs"
+    )
     diff.add_argument("id")
     flags.add_timing(diff)
     option(
@@ -268,12 +285,12 @@ def _add_previews(verbs: Commands) -> None:
             parser,
             "--after",
             scope="preview",
-            type=moment,
+            type=parse_time_flag,
             help="list the runs after this RFC 3339 time (default: now)",
         )
 
 
-async def run_next(client: Client, args: Namespace) -> Shown:
+async def run_next(client: Client, args: Namespace) -> Printer:
     """Runs `quorate schedules next`."""
     omitted = "true" if args.omitted else None
     params = {"count": args.count, "after": args.after, "omitted": omitted}
@@ -281,7 +298,7 @@ async def run_next(client: Client, args: Namespace) -> Shown:
     return partial(_print_forecast, response)
 
 
-async def run_preview(client: Client, args: Namespace) -> Shown:
+async def run_preview(client: Client, args: Namespace) -> Printer:
     """Runs `quorate schedules preview`."""
     body = flags.fields(args)
     require_one_trigger(body)
@@ -319,9 +336,9 @@ def _print_occurrences(occurrences: Sequence[Mapping[str, Any]]) -> None:
         print_table(("utc", "local", "runs", "note"), rows)
 
 
-async def run_diff(client: Client, args: Namespace) -> Shown:
+async def run_diff(client: Client, args: Namespace) -> Printer:
     """Runs `quorate schedules diff`."""
-    body, params = changes_of(args), {"count": args.count, "after": args.after}
+    body, params = changes_from_args(args), {"count": args.count, "after": args.after}
     response = await client.transport.json("POST", _path(args, "diff"), body, params=params)
     return partial(_print_diff, response)
 

@@ -16,7 +16,7 @@ SEVERAL = "schedules"
 DATA = ("payload", "parameters", "each")  # These fields hold the user's own values.
 MOMENTS = ("start_at", "end_at", "anchor", "at")
 # Read-only fields that `schedules list` and `show` print with the definition.
-ANSWERED = frozenset({
+READ_ONLY_FIELDS = frozenset({
     "schedule_id", "job_id", "status", "ended_reason", "explanation", "version", "next_run",
     "next_nominal", "last_run", "last_job_id", "run_count", "skipped_count", "running",
     "running_jobs", "buffered", "recent", "created_at", "created_by", "starts",
@@ -50,7 +50,9 @@ def _definition(entry: dict[str, Any]) -> dict[str, Any]:
     if "schedule_id" not in entry:
         return entry
     fields = {
-        name: value for name, value in entry.items() if name not in ANSWERED and value is not None
+        name: value
+        for name, value in entry.items()
+        if name not in READ_ONLY_FIELDS and value is not None
     }
     return {"id": entry["schedule_id"], **fields}
 
@@ -60,9 +62,9 @@ def _to_api_format(value: Any, name: str = "") -> Any:
     format. Payloads stay unchanged. Raises ValueError."""
     items = value if isinstance(value, list) else [value]
     if name in ("windows", "blackouts") and all(isinstance(each, str) for each in items):
-        from ...clients.schedule_options import ranges
+        from ...clients.schedule_options import time_range_fields
 
-        return ranges(value)
+        return time_range_fields(value)
     if isinstance(value, dict):
         return {
             key: part if key in DATA else _to_api_format(part, key) for key, part in value.items()

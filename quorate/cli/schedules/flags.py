@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from .. import payload_secret_references
-from ..options import UsageError, json_value, option
+from ..options import UsageError, option, parse_json_arg
 from .definition_file import read_workflow
 
 SCOPE = "schedule"
@@ -213,7 +213,7 @@ def _payload(secrets: Sequence[str], text: str) -> Any:
     given."""
     from msgspec import Raw
 
-    value = payload_secret_references.with_secrets(json_value(text), secrets)
+    value = payload_secret_references.with_secrets(parse_json_arg(text), secrets)
     return Raw(b"null") if value is None else value
 
 

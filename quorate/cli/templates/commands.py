@@ -7,8 +7,15 @@ import shlex
 from argparse import Namespace
 from typing import TYPE_CHECKING, Any
 
-from ..command_helpers import Shown, ask, done, item, plain, rows
-from ..options import Commands, UsageError, leaf, option, seconds, with_client
+from ..command_helpers import (
+    Printer,
+    add_client_command,
+    item_printer,
+    table_printer,
+    text_printer,
+    to_dicts,
+)
+from ..options import Subparsers, UsageError, add_subcommand, option, seconds, with_client
 from ..output import (
     complain,
     print_done,
@@ -19,7 +26,7 @@ from ..output import (
     whole_output,
 )
 from . import file_sync
-from .file_sync import changed_lines
+from .file_sync import diff_lines
 
 if TYPE_CHECKING:
     from ...clients.client import Client
@@ -37,15 +44,19 @@ NEVER_CODE = (
 )
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    ask(verbs, "list", run_list, "list the templates")
-    show = ask(verbs, "show", run_show, "show one version of a template, by default the active one")
+    add_client_command(verbs, "list", run_list, "list the templates")
+    show = add_client_command(
+        verbs, "show", run_show, "show one version of a template, by default the active one"
+    )
     show.add_argument("name")
     option(show, "--version", scope=SCOPE, help="a version number or tag", dest="of_version")
-    history = ask(verbs, "history", run_history, "show when each version was activated, and why")
+    history = add_client_command(
+        verbs, "history", run_history, "show when each version was activated, and why"
+    )
     history.add_argument("name")
-    diff = ask(verbs, "diff", run_diff, "compare two versions")
+    diff = add_client_command(verbs, "diff", run_diff, "compare two versions")
     diff.add_argument("name")
     diff.add_argument(
         "before",
@@ -60,7 +71,7 @@ def add(verbs: Commands) -> None:
     )
     file_sync.add(verbs)
     rollback_help = "restore the parameters and options of another version (never code)"
-    rollback = ask(verbs, "rollback", run_rollback, rollback_help)
+    rollback = add_client_command(verbs, "rollback", run_rollback, rollback_help)
     rollback.add_argument("name")
     version_help = "the version to restore: a number or tag (default: the one used before)"
     rollback.add_argument("to", nargs="?", metavar="VERSION", help=version_help)
@@ -84,8 +95,10 @@ def add(verbs: Commands) -> None:
         action="store_true",
         help="rerun the jobs that failed while another version was active",
     )
-    tag = ask(verbs, "tag", run_tag, "tag a version, which also keeps it from being discarded")
-    untag = ask(verbs, "untag", run_untag, "remove a tag")
+    tag = add_client_command(
+        verbs, "tag", run_tag, "tag a version, which also keeps it from being discarded"
+    )
+    untag = add_client_command(verbs, "untag", run_untag, "remove a tag")
     for parser in (tag, untag):
         parser.add_argument("name")
         parser.add_argument("tag")
@@ -96,7 +109,7 @@ def add(verbs: Commands) -> None:
         help="the version to tag: a number or tag (default: the active one)",
     )
     _add_run_and_curl(verbs)
-    share = ask(verbs, "share", run_share, "set which tenants may use a template")
+    share = add_client_command(verbs, "share", run_share, "set which tenants may use a template")
     share.add_argument("name")
     share.add_argument(
         "tenants",
@@ -107,7 +120,7 @@ def add(verbs: Commands) -> None:
             "to stop sharing"
         ),
     )
-    delete = ask(
+    delete = add_client_command(
         verbs, "delete", run_delete, "delete a template; jobs and schedules created from it stay"
     )
     delete.add_argument("name")
@@ -116,15 +129,17 @@ def add(verbs: Commands) -> None:
     )
 
 
-async def run_list(client: Client, args: Namespace) -> Shown:
+async def run_list(client: Client, args: Namespace) -> Printer:
     """Runs `quorate templates list`."""
     templates = await client.templates.list()
     if wants_json(args):
-        return rows(templates, COLUMNS)
-    return rows([{**plain(each), "parameters": [*each.parameters]} for each in templates], COLUMNS)
+        return table_printer(templates, COLUMNS)
+    return table_printer(
+        [{**to_dicts(each), "parameters": [*each.parameters]} for each in templates], COLUMNS
+    )
 
 
-async def run_show(client: Client, args: Namespace) -> Shown:
+async def run_show(client: Client, args: Namespace) -> Printer:
     """Runs `quorate templates show`."""
     name, version = args.name, args.of_version
     view = await (
@@ -132,21 +147,30 @@ async def run_show(client: Client, args: Namespace) -> Shown:
     )
     if client.transport.hides_payloads:
         complain("this key may not see payloads, so they are shown as null")
-    return item(view)
+    return item_printer(view)
 
 
-async def run_history(client: Client, args: Namespace) -> Shown:
+async def run_history(client: Client, args: Namespace) -> Printer:
     """Runs `quorate templates history`."""
     history = await client.templates.history(args.name)
     if wants_json(args):
-        return item(history)
+        return item_printer(history)
     versions = {each.version: each for each in history.versions}
     activation_rows = [
-        {**plain(each), "active": "active" if index == 0 else None, "tags": _tags(versions, each)}
+        {
+            **to_dicts(each),
+            "active": "active" if index == 0 else None,
+            "tags": _tags(versions, each),
+        }
         for index, each in enumerate(history.activations)
     ]
     draft_rows = [
-        {**plain(each), "at": plain(each)["created_at"], "by": each.created_by, "active": "draft"}
+        {
+            **to_dicts(each),
+            "at": to_dicts(each)["created_at"],
+            "by": each.created_by,
+            "active": "draft",
+        }
         for each in history.versions
         if each.version not in {activation.version for activation in history.activations}
     ]
@@ -161,23 +185,23 @@ def _tags(versions: dict[int, Any], activation: Any) -> list[str]:
     return ["(forgotten)"] if version is None else version.tags
 
 
-async def run_diff(client: Client, args: Namespace) -> Shown:
+async def run_diff(client: Client, args: Namespace) -> Printer:
     """Runs `quorate templates diff`."""
     diff = await client.templates.diff(args.name, args.before, args.after)
 
     def show(args: Namespace) -> None:
         if wants_json(args):
-            print_item(args, plain(diff))
+            print_item(args, to_dicts(diff))
             return
         text = "nothing differs" if not diff.changes else "differs"
         print(f"template {diff.name}, version {diff.before} to {diff.after}: {text}")
-        for line in changed_lines(diff.changes):
+        for line in diff_lines(diff.changes):
             print(f"    {line}")
 
     return show
 
 
-async def run_rollback(client: Client, args: Namespace) -> Shown:
+async def run_rollback(client: Client, args: Namespace) -> Printer:
     """Runs `quorate templates rollback`."""
     view = await client.templates.rollback(
         args.name, args.to, reason=args.reason, if_version=args.if_version,
@@ -188,7 +212,7 @@ async def run_rollback(client: Client, args: Namespace) -> Shown:
     text = (
         f"template {args.name} is at version {view.active_version}{_rollback_details(args, view)}"
     )
-    return done(f"{text}\n{NEVER_CODE}", view)
+    return text_printer(f"{text}\n{NEVER_CODE}", view)
 
 
 def _rollback_details(args: Namespace, view: ActivatedTemplate) -> str:
@@ -209,40 +233,42 @@ def _rollback_details(args: Namespace, view: ActivatedTemplate) -> str:
     return text
 
 
-async def run_tag(client: Client, args: Namespace) -> Shown:
+async def run_tag(client: Client, args: Namespace) -> Printer:
     """Runs `quorate templates tag`."""
     version = args.of or (await client.templates.get(args.name)).version
     view: TemplateView = await client.templates.tag(args.name, args.tag, version)
-    return done(f"tag {args.tag} of template {args.name} is version {view.version}", view)
+    return text_printer(f"tag {args.tag} of template {args.name} is version {view.version}", view)
 
 
-async def run_untag(client: Client, args: Namespace) -> Shown:
+async def run_untag(client: Client, args: Namespace) -> Printer:
     """Runs `quorate templates untag`."""
     await client.templates.untag(args.name, args.tag)
     data = {"name": args.name, "tag": args.tag, "deleted": True}
-    return done(f"template {args.name} has no tag {args.tag}", data)
+    return text_printer(f"template {args.name} has no tag {args.tag}", data)
 
 
-async def run_share(client: Client, args: Namespace) -> Shown:
+async def run_share(client: Client, args: Namespace) -> Printer:
     """Runs `quorate templates share`."""
     view = await client.templates.share(args.name, *args.tenants)
     text = ", ".join(view.shared_with) or "nobody else"
-    return done(f"template {args.name} may be used by {text}", view)
+    return text_printer(f"template {args.name} may be used by {text}", view)
 
 
-async def run_delete(client: Client, args: Namespace) -> Shown:
+async def run_delete(client: Client, args: Namespace) -> Printer:
     """Runs `quorate templates delete`."""
     await client.templates.delete(args.name, if_version=args.if_version)
-    return done(f"template {args.name} is deleted", {"name": args.name, "deleted": True})
+    return text_printer(f"template {args.name} is deleted", {"name": args.name, "deleted": True})
 
 
 # -- instantiate -----------------------------------------------------------------------------------
 # `quorate templates run | curl`: instantiate a template, or print a curl command that does.
 
 
-def _add_run_and_curl(verbs: Commands) -> None:
+def _add_run_and_curl(verbs: Subparsers) -> None:
     """Adds the subcommands `run` and `curl`."""
-    run = leaf(verbs, "run", run_run, "create a job, schedule or workflow from a template")
+    run = add_subcommand(
+        verbs, "run", run_run, "create a job, schedule or workflow from a template"
+    )
     run.add_argument("name")
     run.add_argument(
         "values",
@@ -269,7 +295,7 @@ def _add_run_and_curl(verbs: Commands) -> None:
         action="store_true",
         help="validate and print the request, without submitting it",
     )
-    curl = ask(
+    curl = add_client_command(
         verbs, "curl", run_curl, "print a curl command that runs the template with example values"
     )
     curl.add_argument("name")
@@ -368,7 +394,7 @@ def value_of(view: TemplateView, name: str, text: str) -> Any:
         return text
 
 
-async def run_curl(client: Client, args: argparse.Namespace) -> Shown:
+async def run_curl(client: Client, args: argparse.Namespace) -> Printer:
     """Runs `quorate templates curl`."""
     view = await _version(client, args)
     credentials = client.transport.credentials

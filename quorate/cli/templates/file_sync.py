@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from ...errors import QuorateError, Unavailable, ValidationError
-from ...wire.template_digest import content_of, digest_of, floats_to_ints
+from ...wire.template_digest import canonical_content, content_digest, floats_to_ints
 from ...wire.templates import KINDS, TemplateContent
-from ..command_helpers import do_each
-from ..options import Commands, UsageError, leaf, option, with_client
+from ..command_helpers import run_for_each
+from ..options import Subparsers, UsageError, add_subcommand, option, with_client
 from ..output import complain, print_done, print_json, wants_json
 from ..toml_json_yaml_reader import YAML, read_document
 
@@ -30,13 +30,15 @@ SCOPE = "templates"
 DIFFERS = 3
 
 
-def add(verbs: Commands) -> None:
+def add(verbs: Subparsers) -> None:
     """Adds the subcommands to the parser."""
-    plan = leaf(verbs, "plan", run_plan, "show what `apply` would change, without storing anything")
-    apply = leaf(
+    plan = add_subcommand(
+        verbs, "plan", run_plan, "show what `apply` would change, without storing anything"
+    )
+    apply = add_subcommand(
         verbs, "apply", run_apply, "store the templates in the files, and make them active"
     )
-    import_parser = leaf(
+    import_parser = add_subcommand(
         verbs, "import", run_apply, "like `apply`, for files that `export` has written"
     )
     for parser in (plan, apply, import_parser):
@@ -78,7 +80,9 @@ def add(verbs: Commands) -> None:
             metavar="FILE",
             help="apply only the changes that `plan --json > FILE` recorded",
         )
-    export = leaf(verbs, "export", run_export, "write templates into a folder, one file each")
+    export = add_subcommand(
+        verbs, "export", run_export, "write templates into a folder, one file each"
+    )
     export.add_argument(
         "names", nargs="*", metavar="NAME", help="the templates to export (default: all)"
     )
@@ -91,7 +95,7 @@ def _read_template_files(args: argparse.Namespace) -> list[TemplateFile]:
             f"--prune is for folders: with the single file {single_files[0]} it would delete all "
             "other templates"
         )
-    return read_all(args.files)
+    return read_template_files(args.files)
 
 
 def run_plan(args: argparse.Namespace) -> int:
@@ -134,7 +138,7 @@ def run_apply(args: argparse.Namespace) -> int:
 
         by_name = {step.name: step for step in steps if step.does != "refused"}
         to_store = [name for name, step in by_name.items() if step.does != "deleted"]
-        code = await do_each("template", to_store, store) or code
+        code = await run_for_each("template", to_store, store) or code
         to_delete = [name for name, step in by_name.items() if step.does == "deleted"]
         if to_delete and code:
             complain(
@@ -142,12 +146,12 @@ def run_apply(args: argparse.Namespace) -> int:
                 f"{', '.join(to_delete)}"
             )
             return code
-        return await do_each("template", to_delete, delete) or code
+        return await run_for_each("template", to_delete, delete) or code
 
     return with_client(args, work)
 
 
-def _report_refused(steps: list[Step]) -> int:
+def _report_refused(steps: list[TemplateChange]) -> int:
     """Reports the templates that cannot be stored, and returns 1 if there are any."""
     refused = [step for step in steps if step.does == "refused"]
     for step in refused:
@@ -156,7 +160,11 @@ def _report_refused(steps: list[Step]) -> int:
 
 
 async def _store(
-    client: Client, args: argparse.Namespace, step: Step, content: bytes, if_version: int | None
+    client: Client,
+    args: argparse.Namespace,
+    step: TemplateChange,
+    content: bytes,
+    if_version: int | None,
 ) -> None:
     import msgspec
 
@@ -175,7 +183,7 @@ async def _store(
 
 
 def _print_outcome(
-    args: argparse.Namespace, step: Step, outcome: str, version: int = 0, active: int = 0
+    args: argparse.Namespace, step: TemplateChange, outcome: str, version: int = 0, active: int = 0
 ) -> None:
     data: dict[str, str | int] = {"name": step.name, "does": step.does}
     if version:
@@ -188,7 +196,7 @@ def run_export(args: argparse.Namespace) -> int:
     folder = Path(args.folder)
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        existing_files = read_all([args.folder]) if any(folder.iterdir()) else []
+        existing_files = read_template_files([args.folder]) if any(folder.iterdir()) else []
     except UsageError:  # The folder holds no valid set of templates.
         existing_files = []
     return with_client(args, lambda client: _export(client, args, folder, existing_files))
@@ -212,7 +220,7 @@ async def _export(
                 "your API key may not see payloads, so the exported templates would be "
                 "incomplete: use a key that may"
             )
-        content = content_in(to_builtins(view))
+        content = content_to_store(to_builtins(view))
         try:
             action = write_template(folder, name, content, existing_files)
         except (OSError, ValueError) as error:
@@ -221,7 +229,7 @@ async def _export(
         if wants_json(args):
             print_json({"name": name, "does": action})
 
-    code = await do_each("template", names, write)
+    code = await run_for_each("template", names, write)
     if not wants_json(args):
         print(f"{folder}: " + ", ".join(f"{count} {action}" for action, count in counts.items()))
     only_in_folder = (
@@ -244,7 +252,7 @@ SHOWN_CHARS = 60
 MARKS = {"new": "+", "changed": "~", "same": "=", "deleted": "-", "refused": "!"}
 
 
-class Step(msgspec.Struct, frozen=True, kw_only=True):
+class TemplateChange(msgspec.Struct, frozen=True, kw_only=True):
     """The planned change to one template. `active_version` is the value for --if-version. `version`
     is an existing version with the same content, or 0."""
 
@@ -274,7 +282,7 @@ async def _error_message(client: Client, template: TemplateFile) -> str:
 
 async def compute_plan(
     client: Client, filed: Sequence[TemplateFile], *, prunes: bool = False, is_draft: bool = False
-) -> list[Step]:
+) -> list[TemplateChange]:
     """Returns the planned change for each template, in file order. A single request compares the
     digests of all templates, so unchanged templates need no further request."""
     import asyncio  # Too slow to import for `--help`.
@@ -283,16 +291,18 @@ async def compute_plan(
     compared = await client.templates.compare({n: template.digest for n, template in valid.items()})
     semaphore = asyncio.Semaphore(AT_ONCE)
 
-    async def plan_one(template: TemplateFile) -> Step:
+    async def plan_one(template: TemplateFile) -> TemplateChange:
         details: dict[str, Any] = {
             "name": template.name,
             "file": str(template.file),
             "digest": template.digest,
         }
         if template.why:
-            return Step(does="refused", error=await _error_message(client, template), **details)
+            return TemplateChange(
+                does="refused", error=await _error_message(client, template), **details
+            )
         if template.name not in compared.differ:
-            return Step(does="same", **details)
+            return TemplateChange(does="same", **details)
         try:
             async with semaphore:
                 diff = await client.templates.plan(
@@ -301,11 +311,11 @@ async def compute_plan(
         except Unavailable:
             raise
         except QuorateError as error:
-            return Step(does="refused", error=f"{template.file}: {error}", **details)
+            return TemplateChange(does="refused", error=f"{template.file}: {error}", **details)
         action = "changed" if diff.before else "new"
         if diff.before == diff.after != 0 or (is_draft and diff.after):
             action = "same"
-        return Step(
+        return TemplateChange(
             does=action, active_version=diff.active_version, version=diff.after,
             changes=diff.changes if diff.before else [], **details,
         )  # fmt: skip
@@ -315,11 +325,11 @@ async def compute_plan(
         defined_names = {template.name for template in filed}
         to_delete = [name for name in compared.others if name not in defined_names]
         _require_overlap(steps, to_delete)
-        steps += [Step(name=name, does="deleted") for name in to_delete]
+        steps += [TemplateChange(name=name, does="deleted") for name in to_delete]
     return steps
 
 
-def _require_overlap(steps: Sequence[Step], to_delete: Sequence[str]) -> None:
+def _require_overlap(steps: Sequence[TemplateChange], to_delete: Sequence[str]) -> None:
     """Raises UsageError if --prune would delete templates and the folder contains none of the
     stored templates. The user has then probably named the wrong folder."""
     if to_delete and not any(step.does in ("changed", "same", "refused") for step in steps):
@@ -329,7 +339,7 @@ def _require_overlap(steps: Sequence[Step], to_delete: Sequence[str]) -> None:
         )
 
 
-def show_plan(args: argparse.Namespace, steps: Sequence[Step]) -> None:
+def show_plan(args: argparse.Namespace, steps: Sequence[TemplateChange]) -> None:
     """Prints the plan as a diff with a summary, or as one JSON line per template."""
     if wants_json(args):
         for step in steps:
@@ -338,7 +348,7 @@ def show_plan(args: argparse.Namespace, steps: Sequence[Step]) -> None:
     for step in steps:
         if step.does != "same":
             print(f"{MARKS[step.does]} {step.name}: {_describe(step)}")
-        for line in changed_lines(step.changes):
+        for line in diff_lines(step.changes):
             print(f"    {line}")
     counts = Counter(step.does for step in steps)
     print(
@@ -348,7 +358,7 @@ def show_plan(args: argparse.Namespace, steps: Sequence[Step]) -> None:
     )
 
 
-def _describe(step: Step) -> str:
+def _describe(step: TemplateChange) -> str:
     if step.does == "refused":
         return step.error
     if step.does == "changed":
@@ -357,7 +367,7 @@ def _describe(step: Step) -> str:
     return step.does
 
 
-def changed_lines(changes: Sequence[FieldChange]) -> Iterator[str]:
+def diff_lines(changes: Sequence[FieldChange]) -> Iterator[str]:
     """Yields a diff line for each changed, added or removed field: `~ /job/priority: 5 -> 3`."""
     for change in changes:
         if change.before is None or change.after is None:
@@ -372,11 +382,11 @@ def _short(value: Any) -> str:
     return text if len(text) <= SHOWN_CHARS else f"{text[:SHOWN_CHARS]}..."
 
 
-def seen_versions(path: str, steps: Sequence[Step]) -> Mapping[str, int]:
+def seen_versions(path: str, steps: Sequence[TemplateChange]) -> Mapping[str, int]:
     """Checks the steps against a saved plan, and returns the active version of each template.
     Raises UsageError if the changes differ from that plan."""
     try:
-        saved_steps = msgspec.json.Decoder(Step).decode_lines(Path(path).read_bytes())
+        saved_steps = msgspec.json.Decoder(TemplateChange).decode_lines(Path(path).read_bytes())
     except (OSError, msgspec.MsgspecError) as error:
         raise UsageError(
             f"--planned {path}: expected the output of `plan --json`: {error}"
@@ -420,7 +430,7 @@ class TemplateFile(NamedTuple):
     why: str = ""
 
 
-def read_all(paths: Sequence[str]) -> list[TemplateFile]:
+def read_template_files(paths: Sequence[str]) -> list[TemplateFile]:
     """Reads the templates in files and folders, each folder in name order. Raises UsageError if
     there are none, or if two files define the same template."""
     templates = [
@@ -458,15 +468,15 @@ def _read(file: Path) -> Iterator[TemplateFile]:
     for entry in document if isinstance(document, list) else [document]:
         name = str(entry.get("name") or file.stem) if isinstance(entry, dict) else file.stem
         try:
-            content = content_in(entry)
-            yield TemplateFile(name, file, content, digest_of(content))
+            content = content_to_store(entry)
+            yield TemplateFile(name, file, content, content_digest(content))
         except msgspec.ValidationError as error:
             yield TemplateFile(name, file, msgspec.json.encode(entry), why=f"{file}: {error}")
         except (msgspec.MsgspecError, ValueError) as error:
             yield TemplateFile(name, file, why=f"{file}: {error}")
 
 
-def content_in(document: Any) -> bytes:
+def content_to_store(document: Any) -> bytes:
     """Returns the content to store for a parsed file. Raises ValueError or MsgspecError."""
     if not isinstance(document, dict):
         raise ValueError("not a template: write an object with `job`, `schedule` or `workflow`")
@@ -481,7 +491,7 @@ def content_in(document: Any) -> bytes:
     request = msgspec.json.decode(msgspec.json.encode(document), type=TemplateContent)
     if (violation := request.RULES.broken(request)) is not None:
         raise ValueError(": ".join(filter(None, violation)))
-    return content_of(request)
+    return canonical_content(request)
 
 
 # -- writing -------------------------------------------------------------------------------------
@@ -496,7 +506,7 @@ def file_of(name: str) -> str:
     return f"{UNUSUAL.sub('_', name)[:80]}-{digest}.json"
 
 
-def text_of(name: str, content: bytes) -> str:
+def format_template(name: str, content: bytes) -> str:
     """Formats a template as JSON with one value per line, for readable diffs."""
     document = {"name": name, **floats_to_ints(msgspec.json.decode(content))}
     return json.dumps(document, indent=2, ensure_ascii=False) + "\n"
@@ -514,7 +524,7 @@ def write_template(folder: Path, name: str, content: bytes, there: Sequence[Temp
                 f"the template cannot be exported, because {file} exists and holds something "
                 "else: that file was not overwritten"
             )
-    elif existing.digest == digest_of(content):
+    elif existing.digest == content_digest(content):
         return "same"
     else:
         file = existing.file
@@ -525,5 +535,5 @@ def write_template(folder: Path, name: str, content: bytes, there: Sequence[Temp
                 "cannot update it, because it is not JSON or holds other templates too: remove "
                 "the template from that file and export again"
             )
-    file.write_text(text_of(name, content), encoding="utf-8", newline="\n")
+    file.write_text(format_template(name, content), encoding="utf-8", newline="\n")
     return "new" if existing is None else "changed"

@@ -53,19 +53,19 @@ R = TypeVar("R")
 
 
 def _synchronized(
-    method: Callable[Concatenate[Addresses, P], R],
-) -> Callable[Concatenate[Addresses, P], R]:
+    method: Callable[Concatenate[NodeAddresses, P], R],
+) -> Callable[Concatenate[NodeAddresses, P], R]:
     """Decorates a method to hold the lock, because threads may share a client."""
 
     @wraps(method)
-    def locked(self: Addresses, /, *args: P.args, **kwargs: P.kwargs) -> R:
+    def locked(self: NodeAddresses, /, *args: P.args, **kwargs: P.kwargs) -> R:
         with self._lock:
             return method(self, *args, **kwargs)
 
     return locked
 
 
-class Addresses:
+class NodeAddresses:
     """The base URLs that one client or worker knows. This class is thread-safe."""
 
     def __init__(self, configured: Sequence[str]) -> None:

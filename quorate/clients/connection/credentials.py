@@ -17,7 +17,7 @@ from pathlib import Path
 import aiohttp
 from yarl import URL
 
-from ...wire.parsing.env_value_cleanup import bare
+from ...wire.parsing.env_value_cleanup import strip_quotes
 from ...wire.parsing.text_encodings import decode_secret
 
 KEY_HEADER = "X-Quorate-Key"
@@ -28,14 +28,14 @@ class Credentials:
     """Supplies the API key for requests. Raises ValueError for a malformed or unreadable key."""
 
     def __init__(self, key: str | None = None) -> None:
-        self._key = key or bare(os.environ.get("QUORATE_KEY", "")) or None
-        file = bare(os.environ.get("QUORATE_KEY_FILE", ""))
+        self._key = key or strip_quotes(os.environ.get("QUORATE_KEY", "")) or None
+        file = strip_quotes(os.environ.get("QUORATE_KEY_FILE", ""))
         self._file = Path(file).expanduser() if file and not self._key else None
         self._checked_at = 0.0
         self._file_signature: tuple[float, int] | None = (
             None  # The file's modification time and size.
         )
-        self._cell = bare(os.environ.get("QUORATE_CELL", ""))
+        self._cell = strip_quotes(os.environ.get("QUORATE_CELL", ""))
         if self._key is not None:
             self._key = self._with_cell(
                 _validated_key(self._key, "the value of key= or QUORATE_KEY")
@@ -114,7 +114,7 @@ class Credentials:
         return response
 
 
-def is_refused(status: int, headers: Mapping[str, str] | None) -> bool:
+def is_auth_failure(status: int, headers: Mapping[str, str] | None) -> bool:
     """Returns whether a response says that the API key is missing or was rejected."""
     return status in (401, 403) and "Bearer" in (headers or {}).get("WWW-Authenticate", "")
 
@@ -131,7 +131,7 @@ def require_same_host(here: URL, there: URL) -> None:
 
 def _read_key_file(file: Path) -> str:
     try:
-        return bare(decode_secret(file.read_bytes()))
+        return strip_quotes(decode_secret(file.read_bytes()))
     except ValueError:
         return ""
 

@@ -13,7 +13,7 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 
-class PerLoop(Generic[T]):
+class LoopLocal(Generic[T]):
     """Holds one value per event loop. `make()` creates the value on first use. After a loop has
     closed, `retire` is called with its value, on another loop."""
 

@@ -22,7 +22,7 @@ import msgspec
 
 from ...errors import ClientClosed
 from ...wire.cluster import MembersAnswer
-from .addresses import Addresses
+from .addresses import NodeAddresses
 from .blocking_sockets import SocketPool
 from .credentials import Credentials
 from .http1 import NOT_SENT, Answer, Timeout, target_of
@@ -41,7 +41,7 @@ Get = Callable[[str, str, Timeout], Awaitable[Answer]]  # Takes a node, and a pa
 _FAILURES = (aiohttp.ClientError, TimeoutError, OSError, ValueError)
 
 
-async def read_view(answer: aiohttp.ClientResponse) -> bytes:
+async def read_cluster_body(answer: aiohttp.ClientResponse) -> bytes:
     """Reads the body of a response about the cluster. Raises ValueError if it is too long."""
     view = bytearray()
     async for chunk in answer.content.iter_chunked(1 << 16):
@@ -56,7 +56,9 @@ async def read_view(answer: aiohttp.ClientResponse) -> bytes:
 class DiscoveryTask:
     """Runs member discovery in a task, until it is closed or its owner or loop goes away."""
 
-    def __init__(self, owner: object, session: aiohttp.ClientSession, addresses: Addresses) -> None:
+    def __init__(
+        self, owner: object, session: aiohttp.ClientSession, addresses: NodeAddresses
+    ) -> None:
         loop = asyncio.get_running_loop()
 
         async def get(node: str, target: str, timeout: Timeout) -> Answer:
@@ -64,7 +66,7 @@ class DiscoveryTask:
                 total=timeout.total, sock_connect=timeout.connect
             )
             async with session.get(node + target, timeout=client_timeout) as response:
-                return Answer(response.status, response.headers, await read_view(response))
+                return Answer(response.status, response.headers, await read_cluster_body(response))
 
         discovery = _DiscoveryLoop(addresses, get, asyncio.sleep, in_parallel=True)
         task = self._task = loop.create_task(
@@ -91,7 +93,7 @@ class DiscoveryTask:
 class DiscoveryThread:
     """Runs member discovery in a thread, until `end` is called or the owner is collected."""
 
-    def __init__(self, owner: object, credentials: Credentials, addresses: Addresses) -> None:
+    def __init__(self, owner: object, credentials: Credentials, addresses: NodeAddresses) -> None:
         sockets = SocketPool(credentials, answer_bytes_max=VIEW_BYTES_MAX)
         stop_signal = threading.Lock()  # Unlike an Event, it is safe to signal from a finalizer.
         stop_signal.acquire()
@@ -122,7 +124,7 @@ class _DiscoveryLoop:
 
     def __init__(
         self,
-        addresses: Addresses,
+        addresses: NodeAddresses,
         get: Get,
         sleep: Callable[[float], Awaitable[None]],
         *,

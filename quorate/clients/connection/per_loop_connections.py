@@ -74,7 +74,7 @@ class LoopConnections:
         task.add_done_callback(_closing.discard)
 
 
-async def once(
+async def no_resend_middleware(
     request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
 ) -> aiohttp.ClientResponse:
     """Stops aiohttp from resending PUT and DELETE after a reused connection broke. This middleware

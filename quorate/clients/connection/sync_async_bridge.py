@@ -6,7 +6,7 @@ async client runs them on an event loop. The blocking client runs them in the ca
 (`sync.Runner.call`), where each wait blocks, so that the coroutine never suspends.
 
 Code that a blocking call can reach must therefore not use asyncio directly. Where it has to, it
-first awaits `on_loop()`.
+first awaits `switch_to_loop()`.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, TypeVar
 
 if TYPE_CHECKING:
-    from ..sync import Runner
+    from ..sync import BlockingRunner
 
 T = TypeVar("T")
 
 # The runner of the blocking call in progress, or None on an event loop. A context variable is
 # private to a thread, and also to a greenlet.
-RUNNER: ContextVar[Runner | None] = ContextVar("quorate_runner", default=None)
+RUNNER: ContextVar[BlockingRunner | None] = ContextVar("quorate_runner", default=None)
 
 
 def is_blocking() -> bool:
@@ -53,13 +53,13 @@ async def call_blocking(function: Callable[[], T]) -> T:
     """Calls a function that blocks. On an event loop, the function gets a thread of its own."""
     if is_blocking():
         return function()
-    from ...utils.minimal_thread_pool import run_in_daemon_thread
+    from ...utils.minimal_thread_pool import run_in_thread
 
-    return await run_in_daemon_thread(function)
+    return await run_in_thread(function)
 
 
 @types.coroutine
-def on_loop() -> Generator[None, None, None]:
+def switch_to_loop() -> Generator[None, None, None]:
     """Moves the rest of a blocking call to the client's background event loop."""
     if is_blocking():
         yield

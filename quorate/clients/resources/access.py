@@ -23,10 +23,10 @@ from ...wire.oidc_issuers import Grant, SignOn, SignOnView
 from ...wire.tenants import EncryptionAnswer, EncryptionRequest, Quotas, TenantView
 from ..connection.url_paths import path_of
 from ..durations import Duration, to_seconds
-from ..pagination import items_of
+from ..pagination import iter_items
 from ..response_types import Page
 from ..transport import Transport
-from .base import Deletable, Listed, Readable, Resource
+from .base import Deletable, Listable, Readable, Resource
 
 CELLS_BEHIND_HEADER = "X-Quorate-Cells-Behind"
 
@@ -65,15 +65,15 @@ class AuditEntry(msgspec.Struct, frozen=True, kw_only=True):
         return datetime.fromtimestamp(self.at_ms / 1000, UTC)
 
 
-class _Keys(Listed[KeyView], Deletable[KeyView]):
+class _Keys(Listable[KeyView], Deletable[KeyView]):
     path, view = "keys", KeyView
 
 
-class _SignOns(Listed[SignOnView], Deletable[SignOnView]):
+class _SignOns(Listable[SignOnView], Deletable[SignOnView]):
     path, view = "sign-on", SignOnView
 
 
-class _Tenants(Listed[TenantView], Readable[TenantView], Deletable[TenantView]):
+class _Tenants(Listable[TenantView], Readable[TenantView], Deletable[TenantView]):
     path, view = "tenants", TenantView
 
 
@@ -207,7 +207,7 @@ class Access(Resource[AccessView]):
         `tenant` selects changes made by that tenant's keys; "default" means keys without a
         tenant."""
         page_type, params = Page[AuditEntry], _without_none({"tenant": tenant})
-        async for entry in items_of(
+        async for entry in iter_items(
             self._transport, "/v1/audit", page_type, limit=page_size, **params
         ):
             yield entry

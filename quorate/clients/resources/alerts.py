@@ -8,14 +8,14 @@ from ...wire.alerts import AlertRequest, AlertView, EscalationRequest, IncidentV
 from ...wire.channels import ChannelRequest, ChannelView, DeliveryView
 from ..connection.url_paths import path_of
 from ..durations import Duration, to_seconds
-from ..pagination import items_of
+from ..pagination import iter_items
 from ..response_types import Page
-from .base import Deletable, Listed, Readable
+from .base import Deletable, Listable, Readable
 
 __all__ = ["AlertView", "Alerts", "ChannelView", "Channels", "DeliveryView", "IncidentView"]
 
 
-class Alerts(Listed[AlertView], Readable[AlertView], Deletable[AlertView]):
+class Alerts(Listable[AlertView], Readable[AlertView], Deletable[AlertView]):
     """Manages the alert rules that the cluster evaluates. Deleting an alert sends no notification
     that its incidents are resolved."""
 
@@ -64,7 +64,7 @@ class Alerts(Listed[AlertView], Readable[AlertView], Deletable[AlertView]):
     async def incidents(self) -> AsyncIterator[IncidentView]:
         """Yields recent incidents, newest first."""
         page_type = Page[IncidentView]
-        async for view in items_of(self._transport, "/v1/incidents", page_type, limit=500):
+        async for view in iter_items(self._transport, "/v1/incidents", page_type, limit=500):
             yield view
 
     async def acknowledge(self, incident_id: str) -> IncidentView:
@@ -74,7 +74,7 @@ class Alerts(Listed[AlertView], Readable[AlertView], Deletable[AlertView]):
         return await self._request(IncidentView, "POST", path, {})
 
 
-class Channels(Listed[ChannelView], Deletable[ChannelView]):
+class Channels(Listable[ChannelView], Deletable[ChannelView]):
     """Manages notification channels. Deleting a channel that an alert uses raises Conflict."""
 
     path, view = "channels", ChannelView

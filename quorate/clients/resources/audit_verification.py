@@ -25,7 +25,7 @@ def digest_of(entry: AuditEntry, before: str) -> str:
     return hashlib.sha256(b"\n".join(parts)).hexdigest()
 
 
-def faults(entries: Iterable[AuditEntry]) -> list[str]:
+def find_audit_problems(entries: Iterable[AuditEntry]) -> list[str]:
     """Verifies entries, given oldest first, and returns one message per problem. The first entry's
     digest can be checked only if it is entry 1."""
     problems: list[str] = []

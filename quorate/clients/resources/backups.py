@@ -14,12 +14,18 @@ import aiohttp
 import msgspec
 
 from ...errors import QuorateError, Unavailable
-from ...utils.atomic_files import NewFile
+from ...utils.atomic_files import AtomicFile
 from ...wire.archived_log_format import LogStreamParser
-from ...wire.self_cleaning_temp_folders import OwnFolder
-from ..connection.sync_async_bridge import on_loop
-from ..transport import CONNECT_TIMEOUT_SECONDS, Consistency, Response, Transport, refuse
-from ..upload_file_to_url import require_known, upload
+from ...wire.self_cleaning_temp_folders import LockedTempFolder
+from ..connection.sync_async_bridge import switch_to_loop
+from ..transport import (
+    CONNECT_TIMEOUT_SECONDS,
+    Consistency,
+    Response,
+    Transport,
+    error_from_response,
+)
+from ..upload_file_to_url import require_url_scheme, upload
 
 if TYPE_CHECKING:
     import tarfile
@@ -54,12 +60,12 @@ class Backups:
             QuorateError: The backup arrived damaged.
             OSError: The file cannot be written.
         """
-        await on_loop()
-        with NewFile(Path(path)) as new_file:
+        await switch_to_loop()
+        with AtomicFile(Path(path)) as new_file:
             async for chunk in self._chunks(history, consistency):
                 new_file.file.write(chunk)
             new_file.file.flush()
-            manifest = await asyncio.to_thread(check, new_file.part)
+            manifest = await asyncio.to_thread(verify_backup, new_file.part)
             await asyncio.to_thread(new_file.publish)
         return manifest
 
@@ -71,9 +77,9 @@ class Backups:
 
         Returns the backup's log `index` and `history_complete`, which is None without `history`.
         """
-        await on_loop()
-        require_known(address)
-        with OwnFolder("quorate-backup-") as folder:
+        await switch_to_loop()
+        require_url_scheme(address)
+        with LockedTempFolder("quorate-backup-") as folder:
             path = folder / "backup.tar"
             manifest = await self.save(path, history=history, consistency=consistency)
             await upload(self._transport.session(), path, address)
@@ -88,12 +94,12 @@ class Backups:
         With `since`, uses the node whose retained log or backups reach back to that time, or
         furthest. Raises as `save` does.
         """
-        await on_loop()
+        await switch_to_loop()
         params, nodes = {}, None
         if since is not None:
             params = {"since": since.isoformat()}
             nodes = await self._nodes_by_log_start(params, since)
-        with NewFile(Path(path)) as new_file:
+        with AtomicFile(Path(path)) as new_file:
             async for chunk in self._download("GET", LOG, params, nodes=nodes):
                 new_file.file.write(chunk)
             await asyncio.to_thread(new_file.publish)
@@ -101,7 +107,7 @@ class Backups:
     async def log_bytes(self, since: datetime) -> int:
         """Returns how many bytes `save_log` would write, or 0 if the node does not say. Raises
         Unavailable."""
-        await on_loop()
+        await switch_to_loop()
         node = (await self._nodes_by_log_start({"since": since.isoformat()}, since))[0]
         params = {"since": since.isoformat()}
         try:
@@ -175,7 +181,7 @@ class Backups:
                         response = Response(
                             http_response.status, http_response.headers, await http_response.read()
                         )
-                        last_error = refuse(response)
+                        last_error = error_from_response(response)
                         continue
                     async for chunk in http_response.content.iter_chunked(CHUNK_BYTES):
                         has_received = True
@@ -188,7 +194,7 @@ class Backups:
         raise last_error
 
 
-def check(path: Path) -> dict[str, Any]:
+def verify_backup(path: Path) -> dict[str, Any]:
     """Verifies a backup against its manifest and returns the manifest. Raises QuorateError."""
     import tarfile
 

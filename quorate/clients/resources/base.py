@@ -13,7 +13,7 @@ from typing import Generic, ParamSpec, Protocol, TypeVar
 
 from .. import payloads
 from ..connection.url_paths import path_of
-from ..pagination import items_of
+from ..pagination import iter_items
 from ..response_types import Page, read
 from ..transport import ATTEMPT_TIMEOUT_SECONDS, Consistency, Transport
 
@@ -26,7 +26,7 @@ SMALL_BULK_MAX = 1_000  # Bulk operations on up to this many jobs get the normal
 MANY_SECONDS = 60.0  # The timeout for larger ones, which the cluster runs in parts.
 
 
-def seconds_for(ids: Sequence[str] | None) -> float:
+def bulk_timeout_seconds(ids: Sequence[str] | None) -> float:
     """Returns the timeout for a bulk operation on `ids`. None means all jobs matching a filter."""
     return MANY_SECONDS if ids is None or len(ids) > SMALL_BULK_MAX else ATTEMPT_TIMEOUT_SECONDS
 
@@ -57,7 +57,7 @@ class Resource(Generic[V]):
         answer_seconds: float = ATTEMPT_TIMEOUT_SECONDS,
     ) -> T:
         """Sends `body` as JSON through `Transport.request`, and decodes the response as `view`."""
-        raw = None if body is None else payloads.encode(body)
+        raw = None if body is None else payloads.encode_payload(body)
         response = await self._transport.request(
             method, path, raw, params=params, headers=headers, replayable=replayable,
             answer_seconds=answer_seconds,
@@ -74,7 +74,7 @@ class Resource(Generic[V]):
         return await self._request(self.view, "PUT", self._item_path(name), body)
 
 
-class Listed(Resource[V]):
+class Listable(Resource[V]):
     """A resource whose items can be listed."""
 
     async def list(self, *, consistency: Consistency | None = None) -> Sequence[V]:
@@ -83,10 +83,10 @@ class Listed(Resource[V]):
 
     def _all(self, **params: object) -> AsyncIterator[V]:
         page_type: type[Page[V]] = Page[self.view]  # type: ignore[name-defined]
-        return items_of(self._transport, f"/v1/{self.path}", page_type, **params)
+        return iter_items(self._transport, f"/v1/{self.path}", page_type, **params)
 
 
-class Paged(Listed[V]):
+class Pageable(Listable[V]):
     """A resource whose items can also be iterated page by page."""
 
     async def iterate(
@@ -118,14 +118,15 @@ class Deletable(Resource[V]):
 
 
 class Settable(Protocol[P, V_co]):
-    """The protocol that gives `Named.set` the parameters `P` of the resource's request type."""
+    """The protocol that gives `CrudResource.set` the parameters `P` of the resource's request
+    type."""
 
     @property
     def request(self) -> Callable[P, object]: ...
     async def _put(self, name: str, body: object) -> V_co: ...
 
 
-class Named(Listed[V], Readable[V], Deletable[V]):
+class CrudResource(Listable[V], Readable[V], Deletable[V]):
     """A resource with `list`, `get`, `set` and `delete`. The arguments of `set` are the fields of
     the class attribute `request`."""
 

@@ -16,7 +16,7 @@ from ...wire.calendars import (
     CalendarView,
     ImportRequest,
 )
-from ..pagination import items_of
+from ..pagination import iter_items
 from ..transport import Consistency
 from .base import Deletable, Readable
 
@@ -51,7 +51,7 @@ class Calendars(Readable[CalendarView], Deletable[CalendarView]):
         """Returns all calendars, ordered by name."""
         page_type, params = Page[CalendarSummary], {"consistency": consistency}
         return [
-            each async for each in items_of(self._transport, "/v1/calendars", page_type, **params)
+            each async for each in iter_items(self._transport, "/v1/calendars", page_type, **params)
         ]
 
     async def create(self, name: str, days: Days = (), *, description: str = "") -> CalendarView:

@@ -14,7 +14,7 @@ from ...wire.cells import (
     TenantCellView,
 )
 from ..connection.url_paths import path_of
-from ..transport import node_list
+from ..transport import parse_node_urls
 from .base import Readable
 
 ADD_SECONDS = 30.0
@@ -37,7 +37,7 @@ class Cells(Readable[CellView]):
             nodes: API URLs of the cluster. One is enough.
             key: An admin key of that cluster, if it does not accept this client's key.
         """
-        body = CellRequest(node_list(nodes), key)
+        body = CellRequest(parse_node_urls(nodes), key)
         return await self._request(
             CellView, "PUT", self._item_path(name), body, answer_seconds=ADD_SECONDS
         )

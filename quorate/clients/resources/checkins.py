@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from ...wire.checkins import CheckinRequest, CheckinView
-from .base import Named
+from .base import CrudResource
 
 
-class Checkins(Named[CheckinView]):
+class Checkins(CrudResource[CheckinView]):
     """Manages check-ins, which track external runs that are missing, failed or too slow. An alert
     that watches `checkins` sends the notifications."""
 

@@ -21,10 +21,10 @@ from typing import Any
 import aiohttp
 import msgspec
 
-from ...utils.atomic_files import NewFile
-from ...wire.parsing.url_credential_masking import without_user
-from ..connection.sync_async_bridge import on_loop
-from ..texts.secret_masking import masked
+from ...utils.atomic_files import AtomicFile
+from ...wire.parsing.url_credential_masking import strip_userinfo
+from ..connection.sync_async_bridge import switch_to_loop
+from ..texts.secret_masking import mask_urls
 from ..transport import CONNECT_TIMEOUT_SECONDS, Transport
 
 ASK_SECONDS = 10.0
@@ -63,7 +63,7 @@ class DebugBundles:
         The bundle is a gzipped tar file that only its owner can read. It covers the configured
         nodes and all members that they report. Raises OSError if the file cannot be written.
         """
-        await on_loop()
+        await switch_to_loop()
         nodes = await self._collect()
         manifest = _manifest(nodes)
         await asyncio.to_thread(_write, Path(path), nodes, manifest)
@@ -77,7 +77,7 @@ class DebugBundles:
             nodes = await asyncio.gather(
                 *(self._query_node(url) for url in pending_urls[:NODES_MAX])
             )
-            files_by_url |= {without_user(node.url): node for node in nodes}
+            files_by_url |= {strip_userinfo(node.url): node for node in nodes}
             reported_urls = [url for node in nodes for url in _member_urls(node)]
             pending_urls = [url for url in dict.fromkeys(reported_urls) if url not in files_by_url]
         return list(files_by_url.values())
@@ -98,7 +98,7 @@ class DebugBundles:
                         node.troubles[name] = f"cut at {ANSWER_BYTES_MAX} bytes"
                         break
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            node.troubles[name] = f"no answer: {masked(str(error)) or type(error).__name__}"
+            node.troubles[name] = f"no answer: {mask_urls(str(error)) or type(error).__name__}"
             return
         node.answers[name] = bytes(body)  # Error responses are useful too, such as that of /readyz.
         if response.status >= 400:
@@ -114,7 +114,7 @@ def _member_urls(node: NodeFiles) -> list[str]:
 
 
 def _folder(url: str) -> str:
-    return re.sub(r"[^A-Za-z0-9.]+", "-", without_user(url).partition("://")[2]).strip("-")
+    return re.sub(r"[^A-Za-z0-9.]+", "-", strip_userinfo(url).partition("://")[2]).strip("-")
 
 
 def _manifest(nodes: list[NodeFiles]) -> dict[str, Any]:
@@ -125,7 +125,7 @@ def _manifest(nodes: list[NodeFiles]) -> dict[str, Any]:
         "quorate": __version__,
         "nodes": [
             {
-                "url": masked(node.url),
+                "url": mask_urls(node.url),
                 "folder": _folder(node.url),
                 "answered": bool(node.answers),
                 "troubles": node.troubles,
@@ -137,7 +137,7 @@ def _manifest(nodes: list[NodeFiles]) -> dict[str, Any]:
 
 def _write(path: Path, nodes: list[NodeFiles], manifest: Mapping[str, Any]) -> None:
     """Writes the archive atomically, and replaces an existing file."""
-    with NewFile(path) as new_file:
+    with AtomicFile(path) as new_file:
         with tarfile.open(fileobj=new_file.file, mode="w:gz") as tar:
             _add(tar, "bundle.json", msgspec.json.format(msgspec.json.encode(manifest)))
             for node in nodes:

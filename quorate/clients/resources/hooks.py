@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from ...wire.hooks import HookRequest, HookView
-from .base import Named
+from .base import CrudResource
 
 
-class Hooks(Named[HookView]):
+class Hooks(CrudResource[HookView]):
     """Manages incoming webhooks. Each delivery starts one job, even if the sender repeats it."""
 
     path, view, request = "hooks", HookView, HookRequest

@@ -10,7 +10,7 @@ import msgspec
 
 from ..current_job import waiting_for_others
 from ..response_types import JobView
-from .job_progress_stream import EventCursor, events_of
+from .job_progress_stream import EventCursor, stream_events
 
 if TYPE_CHECKING:
     from ...wire.durable import Name
@@ -61,7 +61,7 @@ class Stream(Generic[R]):
     async def __aiter__(self) -> AsyncIterator[Any]:
         if self._finished_job is None:
             with waiting_for_others():
-                async for kind, data in events_of(
+                async for kind, data in stream_events(
                     self._transport, self._handle.id, self._cursor, self._query
                 ):
                     if kind == "end":

@@ -11,9 +11,9 @@ import aiohttp
 import msgspec
 
 from ...errors import Unavailable
-from ...wire.parsing.log_tail_diff import added
+from ...wire.parsing.log_tail_diff import appended_text
 from ..response_types import JobView, Progress
-from ..transport import CONNECT_TIMEOUT_SECONDS, Response, Transport, refuse
+from ..transport import CONNECT_TIMEOUT_SECONDS, Response, Transport, error_from_response
 
 SILENT_SECONDS = 40.0  # Nodes send keepalives more often than this.
 PAUSE_SECONDS = 0.2
@@ -58,7 +58,7 @@ class _Deduplicator:
                 self._delivered_logs.get(attempt, ""),
                 full_log,
             )
-            text = added(delivered, full_log).removeprefix("\n")
+            text = appended_text(delivered, full_log).removeprefix("\n")
             if not text:
                 return None
             self._delivered_logs[attempt] = full_log
@@ -79,9 +79,10 @@ class _Deduplicator:
 
 
 async def follow(transport: Transport, job_id: str) -> AsyncIterator[JobEvent]:
-    """Yields a job's events without duplicates until the job ends. Raises as `events_of` does."""
+    """Yields a job's events without duplicates until the job ends. Raises as `stream_events`
+    does."""
     deduplicator = _Deduplicator()
-    async for kind, data in events_of(transport, job_id):
+    async for kind, data in stream_events(transport, job_id):
         if kind == CONNECTED:
             deduplicator.reconnected()
         elif (event := deduplicator.read(kind, data)) is not None:
@@ -94,7 +95,7 @@ class EventCursor:
     last_id = ""
 
 
-async def events_of(
+async def stream_events(
     transport: Transport, job_id: str, seen: EventCursor | None = None, query: str = ""
 ) -> AsyncIterator[tuple[str, bytes]]:
     """Yields (kind, data) for each server-sent event of a job up to "end", and CONNECTED before
@@ -115,7 +116,7 @@ async def events_of(
                 node + path, timeout=timeout, headers=headers
             ) as response:
                 if response.status >= 400:
-                    error = refuse(
+                    error = error_from_response(
                         Response(response.status, response.headers, await response.read())
                     )
                     if not isinstance(error, Unavailable):

@@ -14,13 +14,13 @@ from ...wire.dead_letters import DeadAnswer, PurgeRequest
 from ...wire.durable import Name, SavedStep, name_text
 from ...wire.jobs import FailedSteps, JobView, LogEntry, Logs, Timeline, TimelineEvent, Why
 from .. import payloads
-from ..app_release import known_release
+from ..app_release import resolve_release_strict
 from ..connection.own_retry_conflicts import ignore_own_conflict
 from ..job_request_builder import SubmitOptions, option_fields
-from ..pagination import walk
+from ..pagination import paginate
 from ..response_types import read
 from ..transport import ATTEMPT_TIMEOUT_SECONDS, Consistency
-from .base import Resource, seconds_for
+from .base import Resource, bulk_timeout_seconds
 from .job_progress_stream import JobEvent, follow
 
 CANCELLED = "cancelled"
@@ -39,7 +39,7 @@ def _selection(ids: Iterable[str] | None, filters: Mapping[str, Any]) -> BulkReq
     return BulkRequest(ids=list(ids))
 
 
-def pairs_of(metadata: Mapping[str, str] | None) -> list[str] | None:
+def metadata_query(metadata: Mapping[str, str] | None) -> list[str] | None:
     """Encodes a metadata filter as `name:value` strings for a query string."""
     return None if metadata is None else [f"{name}:{value}" for name, value in metadata.items()]
 
@@ -87,7 +87,7 @@ class Jobs(Resource[JobView]):
             "queue": queue,
             "name": name,
             "tag": tag,
-            "metadata": pairs_of(metadata),
+            "metadata": metadata_query(metadata),
             "description": description,
             "unique_key": key,
         }
@@ -96,7 +96,7 @@ class Jobs(Resource[JobView]):
 
     async def iterate(self, **filters: Any) -> AsyncIterator[JobView]:
         """Yields all jobs that match the filters of `list`, across pages."""
-        async for item in walk(lambda cursor: self.list(cursor=cursor, **filters)):
+        async for item in paginate(lambda cursor: self.list(cursor=cursor, **filters)):
             yield item
 
     async def cancel(self, job_id: str) -> JobView:
@@ -185,7 +185,7 @@ class Jobs(Resource[JobView]):
                 Page[SavedStep], "GET", path, params={**params, "after": cursor}
             )
 
-        return _merge_sleep_records([step async for step in walk(page_at)])
+        return _merge_sleep_records([step async for step in paginate(page_at)])
 
     async def logs(
         self, job_id: str, *, consistency: Consistency | None = None
@@ -244,8 +244,10 @@ class Jobs(Resource[JobView]):
         response, because a second response would omit the jobs that the first request changed."""
         id_list = None if ids is None else list(ids)
         selection = _selection(id_list, filters)
-        body = payloads.encode({**msgspec.to_builtins(selection), **more} if more else selection)
-        seconds = ATTEMPT_TIMEOUT_SECONDS if verb == "status" else seconds_for(id_list)
+        body = payloads.encode_payload(
+            {**msgspec.to_builtins(selection), **more} if more else selection
+        )
+        seconds = ATTEMPT_TIMEOUT_SECONDS if verb == "status" else bulk_timeout_seconds(id_list)
         is_replayable = verb == "status" or (verb == "cancel" and id_list is not None)
         response = await self._transport.request(
             "POST", f"/v1/jobs/{verb}", body, params=params, replayable=is_replayable,
@@ -281,7 +283,7 @@ def _changes(
     others = {name: value for name, value in options.items() if name != "release"}
     fields = option_fields(others)
     if (release := options.get("release")) is not None:
-        fields["release"] = known_release(release)
+        fields["release"] = resolve_release_strict(release)
     if from_step is not None:
         fields["from_step"] = from_step
     if payload is not None:
@@ -326,7 +328,11 @@ class DeadLetters(Resource[JobView]):
         selection = {"all": True} if id_list is None else {"ids": id_list}
         body = {**selection, **(_changes(payload, changes) or {}), **_failed_steps(failed_steps)}
         response = await self._transport.json(
-            "POST", "/v1/dlq/replay", body, replayable=False, answer_seconds=seconds_for(id_list)
+            "POST",
+            "/v1/dlq/replay",
+            body,
+            replayable=False,
+            answer_seconds=bulk_timeout_seconds(id_list),
         )
         return dict(response)
 
@@ -336,6 +342,11 @@ class DeadLetters(Resource[JobView]):
         body = PurgeRequest(all=True) if id_list is None else PurgeRequest(ids=[*id_list])
         path = "/v1/dlq/purge"
         response = await self._request(
-            DeadAnswer, "POST", path, body, replayable=False, answer_seconds=seconds_for(id_list)
+            DeadAnswer,
+            "POST",
+            path,
+            body,
+            replayable=False,
+            answer_seconds=bulk_timeout_seconds(id_list),
         )
         return response.count

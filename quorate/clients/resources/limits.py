@@ -7,12 +7,12 @@ from urllib.parse import quote
 
 from ...wire.limits import BreakerRequest, KeyPauseRequest, LimitRequest, LimitView
 from ..transport import Consistency
-from .base import Paged
+from .base import Pageable
 
 __all__ = ["LimitView", "Limits"]
 
 
-class Limits(Paged[LimitView]):
+class Limits(Pageable[LimitView]):
     """Manages limits per key. For queues and tasks, use `client.queues` and `client.task_names`."""
 
     path, view = "limits", LimitView

@@ -16,7 +16,7 @@ from ...wire.locks import LockHolder, LockRenewal, LockRequest, LockSize, LockVi
 from ..current_job import CURRENT
 from ..durations import Duration, to_seconds
 from ..wait_reports_for_deadlocks import LOCK_OWNERS, detecting_deadlock
-from .base import Paged, Readable
+from .base import Pageable, Readable
 
 if TYPE_CHECKING:
     from ..client import Client
@@ -28,7 +28,7 @@ RENEWALS = 3  # The number of renewals per lease.
 WAIT_SECONDS = 20.0  # The length of one long poll.
 
 
-class Locks(Paged[LockView], Readable[LockView]):
+class Locks(Pageable[LockView], Readable[LockView]):
     """Manages locks. A lock exists only while it is held or has a size above 1. `get` raises
     NotFound for any other name."""
 

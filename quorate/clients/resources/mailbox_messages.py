@@ -24,8 +24,8 @@ from ..connection.url_paths import path_of
 from ..current_job import waiting_for_others
 from ..durations import Duration, to_seconds
 from ..handle import WAIT_SECONDS, Handle
-from ..job_request_builder import HasId, JobRequest, texts_of
-from ..pagination import items_of
+from ..job_request_builder import HasId, JobRequest, encode_requests
+from ..pagination import iter_items
 from ..response_types import Page
 from ..transport import ATTEMPT_TIMEOUT_SECONDS, Consistency
 from .base import Resource
@@ -85,7 +85,7 @@ class Messages(Resource[MessageView]):
         atomic step unless a job has its key. Calls with the same `idempotency_key` send one
         message. Raises MailboxClosed if the job has ended or takes no more messages, MailboxFull
         if there is no room, and NotFound if there is no such job."""
-        text = payloads.encode(payload)
+        text = payloads.encode_payload(payload)
         if isinstance(payload, Raw):  # Text that is more than one value could add fields.
             _decode_as(text, Raw, "the message")
         body = {"payload": Raw(text), "topic": topic, "expects_reply": expects_reply}
@@ -104,7 +104,7 @@ class Messages(Resource[MessageView]):
     ) -> SentMessage:
         large_payloads = self._client._large_payloads
         (offloaded,) = await large_payloads.offload((job,))
-        body = {**body, "job": Raw(texts_of([offloaded])[0])}
+        body = {**body, "job": Raw(encode_requests([offloaded])[0])}
         deadline, pause = sync_async_bridge.now() + CLOSED_SECONDS, PAUSE_SECONDS
         while True:
             try:
@@ -187,7 +187,7 @@ class Messages(Resource[MessageView]):
         message_label = f"message {message_id}"
         if view.status == "replied":
             return _decode_as(
-                payloads.encode(view.output), returns, f"the reply to {message_label}"
+                payloads.encode_payload(view.output), returns, f"the reply to {message_label}"
             )
         if view.status == "rejected":
             raise MessageRejected(str(view.output), job_id=job_id, message_id=message_id)
@@ -219,7 +219,7 @@ class Messages(Resource[MessageView]):
         view = await self.published(of, name, wait=wait)
         if view.published_at is None:
             return None
-        return _decode_as(payloads.encode(view.payload), returns, f"the state {name!r}")
+        return _decode_as(payloads.encode_payload(view.payload), returns, f"the state {name!r}")
 
     async def published(self, of: Address, name: str, *, wait: Duration | None = 0) -> StateView:
         """Returns a published value with its publication time, which is None if there is no
@@ -240,12 +240,14 @@ class Messages(Resource[MessageView]):
     ) -> AsyncIterator[MessageView]:
         """Yields the messages in the mailbox of a job, oldest first."""
         path = path_of("jobs", await self._job_id(of), "messages")
-        async for view in items_of(self._transport, path, Page[MessageView], status=status):
+        async for view in iter_items(self._transport, path, Page[MessageView], status=status):
             yield view
 
     async def undelivered(self) -> AsyncIterator[MessageView]:
         """Yields the messages whose jobs have ended without receiving them, oldest first."""
-        async for view in items_of(self._transport, "/v1/messages/undelivered", Page[MessageView]):
+        async for view in iter_items(
+            self._transport, "/v1/messages/undelivered", Page[MessageView]
+        ):
             yield view
 
     async def _job_id(self, address: Address) -> str:

@@ -10,10 +10,10 @@ import msgspec
 from ...wire.questions import AnswerRequest, QuestionView
 from .. import payloads
 from ..transport import Consistency
-from .base import Listed, Readable
+from .base import Listable, Readable
 
 
-class Questions(Listed[QuestionView], Readable[QuestionView]):
+class Questions(Listable[QuestionView], Readable[QuestionView]):
     """Lists and answers open questions, ordered by age. A question closes when it is answered, when
     it times out, or when its job ends."""
 
@@ -50,6 +50,6 @@ class Questions(Listed[QuestionView], Readable[QuestionView]):
             ValidationError: The value does not have the expected type.
             Conflict: The question was already answered.
         """
-        body = AnswerRequest(msgspec.Raw(payloads.encode(value)))
+        body = AnswerRequest(msgspec.Raw(payloads.encode_payload(value)))
         path = self._item_path(question_id, "answer")
         return await self._request(QuestionView, "POST", path, body, replayable=False)

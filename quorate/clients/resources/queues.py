@@ -11,14 +11,14 @@ from ...wire.limits import BreakerRequest
 from ...wire.parsing.job_fields import TaskOptions
 from ...wire.queues import PurgedQueue, PurgeQueueRequest, QueueChange, QueuePauseRequest, QueueView
 from ...wire.tasks import DeclareAnswer, DeclareRequest, NameChange, TaskNameView
-from .base import MANY_SECONDS, Listed, Paged, Readable
+from .base import MANY_SECONDS, Listable, Pageable, Readable
 
 __all__ = ["QueueView", "Queues", "TaskNameView", "TaskNames"]
 
 T = TypeVar("T")
 
 
-class Queues(Paged[QueueView], Readable[QueueView]):
+class Queues(Pageable[QueueView], Readable[QueueView]):
     """Manages queues. Queues need not be created: an unused name reads as an empty queue. A queue
     keeps its settings while it has no jobs."""
 
@@ -90,7 +90,7 @@ class Queues(Paged[QueueView], Readable[QueueView]):
         return total
 
 
-class TaskNames(Listed[TaskNameView], Readable[TaskNameView]):
+class TaskNames(Listable[TaskNameView], Readable[TaskNameView]):
     """Manages settings per task name, across all queues. `list` returns the tasks that are paused,
     limited or have declared options."""
 

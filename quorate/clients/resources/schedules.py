@@ -35,7 +35,7 @@ from ...wire.schedules import (
 from ...wire.workflows import RerunAnswer
 from ..durations import Duration, to_date_or_time, to_rfc3339
 from ..job_request_builder import Priority, option_fields
-from ..pagination import items_of
+from ..pagination import iter_items
 from ..schedule_options import (
     Moment,
     Overlap,
@@ -154,7 +154,9 @@ class Schedules(Resource[ScheduleView]):
     ) -> AsyncIterator[ScheduleView]:
         """Yields all schedules in order of id, fetching one page at a time."""
         params = {"limit": PAGE_SCHEDULES, "consistency": consistency}
-        async for view in items_of(self._transport, "/v1/schedules", Page[ScheduleView], **params):
+        async for view in iter_items(
+            self._transport, "/v1/schedules", Page[ScheduleView], **params
+        ):
             yield view
 
     async def get(

@@ -7,12 +7,12 @@ from collections.abc import Iterable
 from msgspec import UNSET
 
 from ...wire.secrets import SecretRequest, SecretView
-from .base import Deletable, Listed
+from .base import Deletable, Listable
 
 __all__ = ["SecretView", "Secrets"]
 
 
-class Secrets(Listed[SecretView], Deletable[SecretView]):
+class Secrets(Listable[SecretView], Deletable[SecretView]):
     """Manages secrets. A worker receives a secret with each job that refers to it, and masks the
     value in its reports. Jobs that refer to a deleted secret fail."""
 

@@ -29,11 +29,11 @@ from ...wire.templates import (
 )
 from ...wire.workflows import WorkflowView
 from .. import payloads
-from ..child_jobs import claim
+from ..child_jobs import track_children
 from ..durations import Duration, to_seconds
 from ..handle import Handle
 from ..response_types import read
-from .base import Named
+from .base import CrudResource
 from .workflows import Run
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ CREATED = 201
 ACTIVATION_SECONDS = 60.0  # An activation may update thousands of jobs.
 
 
-class Templates(Named[TemplateView]):
+class Templates(CrudResource[TemplateView]):
     path, view, request = "templates", TemplateView, TemplateRequest
 
     def __init__(self, client: Client) -> None:
@@ -226,16 +226,16 @@ class Templates(Named[TemplateView]):
             None if delay is None else to_seconds(delay),
         )  # fmt: skip
         path = self._item_path(name, "submit")
-        response = await self._transport.request("POST", path, payloads.encode(body))
+        response = await self._transport.request("POST", path, payloads.encode_payload(body))
         created = response.json()
         client = self._client
         if "steps" in created:
             view = read(response.body, WorkflowView)
-            claim(client.workflows._cancel_all, [(view.id, key)])
+            track_children(client.workflows._cancel_all, [(view.id, key)])
             return Run(client.workflows, view.id, view)
         if "schedule_id" in created and "attempt" not in created:
             return read(response.body, ScheduleView)
         handle = Handle[Any](client, created["job_id"])
         handle.is_new = response.status == CREATED
-        claim(client.jobs.cancel_many, [(handle.id, key)])
+        track_children(client.jobs.cancel_many, [(handle.id, key)])
         return handle

@@ -8,10 +8,10 @@ from typing import Any
 from ...wire.scaling import PoolReleaseRequest, ReleasedAnswer, ReleasedView
 from ...wire.workers import ReleasesAnswer, ReleaseView, WorkerView
 from ..transport import Consistency
-from .base import Listed
+from .base import Listable
 
 
-class Workers(Listed[WorkerView]):
+class Workers(Listable[WorkerView]):
     """Lists, drains and removes workers."""
 
     path, view = "workers", WorkerView

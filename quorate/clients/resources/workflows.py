@@ -37,17 +37,23 @@ from ...wire.workflows import (
     WorkflowView,
 )
 from .. import payloads
-from ..child_jobs import BAD, awaited, claim, is_repeated
+from ..child_jobs import UNSUCCESSFUL, as_awaited_child, is_retry_attempt, track_children
 from ..connection import sync_async_bridge
 from ..connection.own_retry_conflicts import ignore_own_conflict
-from ..current_job import CURRENT, as_data, comes_first, inherited_time, waiting_for_others
+from ..current_job import (
+    CURRENT,
+    comes_first,
+    escape_placeholders,
+    inherited_time,
+    waiting_for_others,
+)
 from ..durations import Duration, to_seconds
-from ..job_request_builder import FIRST, JobRequest
-from ..large_outputs import LargeOutputs
+from ..job_request_builder import MOST_URGENT, JobRequest
+from ..large_outputs import LargeOutputStore
 from ..large_payloads import LargePayloads
-from ..pagination import walk
+from ..pagination import paginate
 from ..response_types import read
-from ..submission_batching import is_about_trace
+from ..submission_batching import is_traceparent_error
 from ..submission_telemetry_hooks import current_traceparent, submission_telemetry
 from ..transport import Consistency, Response, Transport
 from ..wait_reports_for_deadlocks import detecting_deadlock
@@ -77,7 +83,7 @@ class Workflows(Resource[WorkflowView]):
 
     path, view = "workflows", WorkflowView
 
-    def __init__(self, transport: Transport, large_outputs: LargeOutputs) -> None:
+    def __init__(self, transport: Transport, large_outputs: LargeOutputStore) -> None:
         super().__init__(transport)
         self.large_outputs = large_outputs
         self._large_payloads = LargePayloads(transport, large_outputs)
@@ -105,7 +111,7 @@ class Workflows(Resource[WorkflowView]):
         graph: Any = await self._large_payloads.steps(list(steps))
         body = WorkflowRequest(name, graph, key, keys=None if keys is None else dict(keys))
         if priority is not None or comes_first():
-            body.priority = FIRST if priority is None else priority  # type: ignore[assignment]
+            body.priority = MOST_URGENT if priority is None else priority  # type: ignore[assignment]
         body.logical_time = inherited_time()  # type: ignore[assignment]
         if key_ttl is not None:
             body.key_ttl_seconds = to_seconds(key_ttl)
@@ -115,22 +121,22 @@ class Workflows(Resource[WorkflowView]):
             body.traceparent = current_traceparent() or None
             response = await self._post(body)
         view = read(response.body, WorkflowView)
-        if response.status == 200 and view.status in BAD and is_repeated():
+        if response.status == 200 and view.status in UNSUCCESSFUL and is_retry_attempt():
             view = await self._retry_or_resubmit(view, body)
-        claim(self._cancel_all, [(view.id, key)])
+        track_children(self._cancel_all, [(view.id, key)])
         return view
 
     async def _post(self, body: WorkflowRequest) -> Response:
         try:
             return await self._transport.request(
-                "POST", "/v1/workflows", as_data(payloads.encode(body))
+                "POST", "/v1/workflows", escape_placeholders(payloads.encode_payload(body))
             )
         except ValidationError as error:
-            if not is_about_trace(error):
+            if not is_traceparent_error(error):
                 raise
         body.traceparent = None  # Older nodes reject this field.
         return await self._transport.request(
-            "POST", "/v1/workflows", as_data(payloads.encode(body))
+            "POST", "/v1/workflows", escape_placeholders(payloads.encode_payload(body))
         )
 
     async def _retry_or_resubmit(self, view: WorkflowView, body: WorkflowRequest) -> WorkflowView:
@@ -191,7 +197,7 @@ class Workflows(Resource[WorkflowView]):
 
     async def iterate(self, **filters: Any) -> AsyncIterator[WorkflowSummary]:
         """Yields all workflows that match the filters of `list`, across pages."""
-        async for item in walk(lambda cursor: self.list(cursor=cursor, **filters)):
+        async for item in paginate(lambda cursor: self.list(cursor=cursor, **filters)):
             yield item
 
     async def cancel(self, workflow_id: str) -> WorkflowView:
@@ -251,7 +257,7 @@ class Workflows(Resource[WorkflowView]):
     ) -> WorkflowView:
         """Ends a step as completed or skipped without running it, and lets the workflow continue.
         Pass `output` if a later step reads the completed step's result."""
-        raw_output = UNSET if output is UNSET else Raw(payloads.encode(output))
+        raw_output = UNSET if output is UNSET else Raw(payloads.encode_payload(output))
         return await self._act(workflow_id, "mark", MarkRequest(step, status, raw_output))
 
     async def _act(
@@ -340,7 +346,7 @@ class Run:
             TooManyWaiting: The caller is a job, and waiting jobs occupy all capacity.
         """
         transport = self._workflows._transport
-        with waiting_for_others(), awaited(self._workflows._cancel_all, self.id):
+        with waiting_for_others(), as_awaited_child(self._workflows._cancel_all, self.id):
             try:
                 async with detecting_deadlock(transport, timeout, workflow_id=self.id):
                     return await self._wait(timeout)

@@ -1,8 +1,8 @@
 """Makes text from tasks safe to encode and log: escapes invalid Unicode and masks secrets.
 
 Python represents bytes that are not UTF-8, for example in a file name, as lone surrogates. Encoders
-reject those, so `safe` escapes them: "\\udce9" becomes six characters. `secret_masking.Mask` hides
-secrets, and `log_masking` applies the masks to logging.
+reject those, so `escape_surrogates` escapes them: "\\udce9" becomes six characters.
+`secret_masking.SecretMask` hides secrets, and `log_masking` applies the masks to logging.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from io import TextIOWrapper
 from typing import Any
 
 
-def safe(text: str) -> str:
+def escape_surrogates(text: str) -> str:
     """Returns `text` with its lone surrogates replaced by backslash escapes."""
     if text.isascii():
         return text
@@ -25,7 +25,7 @@ def safe(text: str) -> str:
     return text
 
 
-def logged_text(make: Callable[[], str], message: object, arguments: object) -> str:
+def format_log_message(make: Callable[[], str], message: object, arguments: object) -> str:
     """Formats a log message with `make`, and falls back to the raw message and arguments. Like
     `logging` itself, it never raises for a bad format string."""
     for formatter in (make, lambda: f"{message} {arguments}", lambda: str(message)):
@@ -34,18 +34,20 @@ def logged_text(make: Callable[[], str], message: object, arguments: object) -> 
     return f"(a {type(message).__name__} without a text)"
 
 
-def print_any_text() -> None:
+def make_stdout_lenient() -> None:
     """Makes stdout escape unencodable characters, so that `print` cannot fail a job."""
     if isinstance(sys.stdout, TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")
 
 
-def safe_parts(value: Any) -> Any:
-    """Applies `safe` to every string in nested lists, tuples and dicts."""
+def escape_surrogates_deep(value: Any) -> Any:
+    """Applies `escape_surrogates` to every string in nested lists, tuples and dicts."""
     if isinstance(value, str):
-        return safe(value)
+        return escape_surrogates(value)
     if isinstance(value, dict):
-        return {safe_parts(key): safe_parts(part) for key, part in value.items()}
+        return {
+            escape_surrogates_deep(key): escape_surrogates_deep(part) for key, part in value.items()
+        }
     if isinstance(value, (list, tuple)):
-        return [safe_parts(part) for part in value]
+        return [escape_surrogates_deep(part) for part in value]
     return value

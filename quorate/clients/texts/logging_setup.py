@@ -10,15 +10,15 @@ from typing import Any
 import msgspec
 
 from ... import extend
-from . import safe_parts
-from .log_masking import hide_in_json
+from . import escape_surrogates_deep
+from .log_masking import mask_json_line
 
-TEXT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
+LOG_FORMAT = "%(asctime)s %(levelname)s %(name)s: %(message)s"
 # The standard attributes of a record. All others come from `extra=`.
 USUAL = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 
 
-class JsonLines(logging.Formatter):
+class JsonLogFormatter(logging.Formatter):
     """Formats log records as JSON with time, level, logger, message and the fields of `extra=`."""
 
     def format(self, record: logging.LogRecord) -> str:
@@ -36,27 +36,29 @@ class JsonLines(logging.Formatter):
         if record.stack_info:
             line["stack"] = record.stack_info
         try:
-            return hide_in_json(msgspec.json.encode(line, enc_hook=str)).decode()
+            return mask_json_line(msgspec.json.encode(line, enc_hook=str)).decode()
         except UnicodeEncodeError:
-            parts = safe_parts(msgspec.to_builtins(line, enc_hook=str))
-            return hide_in_json(msgspec.json.encode(parts)).decode()
+            parts = escape_surrogates_deep(msgspec.to_builtins(line, enc_hook=str))
+            return mask_json_line(msgspec.json.encode(parts)).decode()
 
 
-def configure(level: int | str, *, is_json: bool) -> None:
+def configure_logging(level: int | str, *, is_json: bool) -> None:
     """Sets up logging for a Quorate program, unless the application has already configured it."""
     handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(JsonLines() if is_json else logging.Formatter(TEXT))
+    handler.setFormatter(JsonLogFormatter() if is_json else logging.Formatter(LOG_FORMAT))
     if is_json:
         handler.addFilter(extend.hook("logging.job_fields")(outside=None))
     logging.basicConfig(level=level, handlers=[handler])
 
 
-def is_default_handler(handler: logging.Handler) -> bool:
-    """Returns whether the handler has one of the formats that `configure` sets up."""
+def is_default_log_handler(handler: logging.Handler) -> bool:
+    """Returns whether the handler has one of the formats that `configure_logging` sets up."""
     formatter = handler.formatter
-    return isinstance(formatter, JsonLines) or getattr(formatter, "_fmt", None) == TEXT
+    return isinstance(formatter, JsonLogFormatter) or getattr(formatter, "_fmt", None) == LOG_FORMAT
 
 
-def is_json() -> bool:
+def is_json_logging() -> bool:
     """Returns whether the root logger writes JSON lines."""
-    return any(isinstance(each.formatter, JsonLines) for each in logging.getLogger().handlers)
+    return any(
+        isinstance(each.formatter, JsonLogFormatter) for each in logging.getLogger().handlers
+    )

@@ -15,9 +15,9 @@ from urllib.parse import quote, quote_plus
 
 import msgspec
 
-from ...wire.parsing.url_credential_masking import HIDDEN, without_credentials
+from ...wire.parsing.url_credential_masking import HIDDEN, mask_url_credentials
 
-masked = without_credentials
+mask_urls = mask_url_credentials
 
 
 SECRETS_MAX = 1_000  # the oldest are forgotten
@@ -26,7 +26,7 @@ SEARCHED_PREFIXES_MAX = (
 )
 
 
-class Mask:
+class SecretMask:
     """Hides known secrets in text, in all their common encodings.
 
     One thread may add secrets while other threads mask text, so loops iterate over copies.

@@ -22,10 +22,10 @@ from ...extend import compute_keys, signature_of
 from ..outbox.database_drivers import (
     CONNECT_SECONDS,
     Database,
+    configure_mysql,
+    configure_postgresql,
+    configure_sqlite,
     mysql_timeouts,
-    of_mysql,
-    of_postgresql,
-    of_sqlite,
 )
 from ..outbox.table import MYSQL, POSTGRESQL, REFUSED, SQLITE, TABLE
 from .django_tasks_imports import (
@@ -241,9 +241,9 @@ def after_commit(aliases: list[str], do: Callable[[], None]) -> None:
 # outbox.
 
 KINDS = {
-    "postgresql": (POSTGRESQL, of_postgresql),
-    "mysql": (MYSQL, of_mysql),  # Django also uses this name for MariaDB.
-    "sqlite": (SQLITE, of_sqlite),
+    "postgresql": (POSTGRESQL, configure_postgresql),
+    "mysql": (MYSQL, configure_mysql),  # Django also uses this name for MariaDB.
+    "sqlite": (SQLITE, configure_sqlite),
 }
 
 

@@ -17,14 +17,14 @@ from ...errors import QuorateError
 PER_SECOND = 20.0
 
 
-class Ack(NamedTuple):
+class AckedSubmission(NamedTuple):
     """An acknowledged submission, with its monotonic time."""
 
     at: float
     job_id: str
 
 
-class Load:
+class BackgroundLoad:
     """Submits one job every 50 ms until it is stopped."""
 
     def __init__(self, client: Client, queue: str, **options: Any) -> None:
@@ -35,7 +35,7 @@ class Load:
         self._in_flight: set[asyncio.Task[None]] = set()
         self._task: asyncio.Task[None] | None = None
         self._acked = asyncio.Event()
-        self.acks: list[Ack] = []
+        self.acks: list[AckedSubmission] = []
         self.refused: list[str] = []
 
     def start(self) -> None:
@@ -64,7 +64,7 @@ class Load:
         except QuorateError as error:
             self.refused.append(str(error))
             return
-        self.acks.append(Ack(time.monotonic(), handle.id))
+        self.acks.append(AckedSubmission(time.monotonic(), handle.id))
         self._acked.set()
 
     async def until_ack_after(self, moment: float) -> None:

@@ -12,13 +12,13 @@ from pathlib import Path
 from ...clients.client import Client
 from . import job_comparison as compare
 from . import pass_criteria, submit_and_sample_jobs
-from .background_load import Ack, Load
+from .background_load import AckedSubmission, BackgroundLoad
 from .base import Drill
 from .drill_context import DrillContext
 from .pass_criteria import Criterion
-from .restored_cluster import Region, freeze, newest_backup, offline
-from .step import DrillError, Step
-from .submit_and_sample_jobs import Counts, Jobs
+from .restored_cluster import RestoredCluster, capture_backup, newest_backup, run_backup_tool
+from .step import DrillError, DrillStep
+from .submit_and_sample_jobs import ClusterJobCounts, Jobs
 from .worker_pool import WorkerPool
 
 REGION_RETRY_SECONDS = 60.0
@@ -43,7 +43,7 @@ class RestoreDrill(Drill):
 
     def __init__(self, context: DrillContext) -> None:
         super().__init__(context)
-        self.region = Region(context.folder, self.nodes)
+        self.region = RestoredCluster(context.folder, self.nodes)
         self.away = Client(self.region.urls, retry_seconds=REGION_RETRY_SECONDS)
         # Without this, a restored cell would forward the drill's requests to the live `home`.
         self.away.transport.credentials.choose_cell(context.cell)
@@ -56,8 +56,8 @@ class RestoreDrill(Drill):
         self.lost_at = 0.0  # Monotonic time of the simulated loss.
         self.restored: Jobs = {}  # The sampled jobs in the restored cluster.
         self.later: Jobs = {}  # The sampled jobs in the live cluster, after the backup.
-        self.later_counts: Counts | None = None
-        self.away_counts: Counts | None = None
+        self.later_counts: ClusterJobCounts | None = None
+        self.away_counts: ClusterJobCounts | None = None
 
     async def leave(self) -> None:
         await self.restored_workers.stop()
@@ -91,7 +91,7 @@ class RestoreDrill(Drill):
     async def check_file(self) -> str | None:
         """Verifies the whole file, which must reach the log index of the baseline. Its job counts
         are from a different time, so they are not checked."""
-        details = await offline("verify", str(self.backup))
+        details = await run_backup_tool("verify", str(self.backup))
         assert self.counts
         criterion = pass_criteria.at_least(
             "log index of the file", self.counts.log_index, details["index"]
@@ -138,7 +138,7 @@ class RestoreDrill(Drill):
         report = self.context.report
         report.rto_seconds = time.monotonic() - self.lost_at
         report.rto_of = "from the loss until a job had run in the restored cluster"
-        self.context.judge(pass_criteria.within("RTO", report.rto_seconds, self.rto_goal))
+        self.context.judge(pass_criteria.duration_within("RTO", report.rto_seconds, self.rto_goal))
         return None
 
     async def compare_restored(self) -> str | None:
@@ -155,7 +155,11 @@ class RestoreDrill(Drill):
         for criterion in count_criteria(self.counts, self.later_counts, self.away_counts):
             judge(criterion)
         schedule = await self.away.schedules.get(self.context.queue)
-        judge(pass_criteria.holds("the drill's schedule, restored", "drill.quick", schedule.name))
+        judge(
+            pass_criteria.values_equal(
+                "the drill's schedule, restored", "drill.quick", schedule.name
+            )
+        )
         return None
 
     async def test_restored(self) -> str | None:
@@ -177,7 +181,9 @@ class RestoreDrill(Drill):
         return None
 
 
-def count_criteria(before: Counts, later: Counts, restored: Counts) -> list[Criterion]:
+def count_criteria(
+    before: ClusterJobCounts, later: ClusterJobCounts, restored: ClusterJobCounts
+) -> list[Criterion]:
     """Returns the criteria for live jobs and dead letters. `before` and `later` are the live
     cluster's counts before and after the restore point.
 
@@ -209,22 +215,28 @@ class BackupDrill(RestoreDrill):
     name = "backup"
     summary = "A backup of the live cluster, restored into one node on the drill's machine."
 
-    def steps(self) -> Sequence[Step]:
+    def steps(self) -> Sequence[DrillStep]:
         return (
-            Step("baseline", "start two workers on the drill's queue", self.start_workers),
-            Step("baseline", "submit jobs of every kind", self.fill),
-            Step("baseline", "record counts and a random sample of jobs", self.record_baseline),
-            Step("fault", "take a backup, then treat the cluster as lost", self.take_and_lose),
-            Step("recovery", "verify the backup file", self.check_file),
-            Step("recovery", "restore it into one local node", self.restore),
-            Step("recovery", "start the node", self.start),
-            Step("recovery", "start workers there, run a job", self.begin_work),
-            Step("validation", "read the live jobs again", self.resample),
-            Step("validation", "compare the restored jobs and counts", self.compare_restored),
-            Step("validation", "check that no acknowledged job is lost", self.check_acknowledged),
-            Step("validation", "check that the live cluster is unchanged", self.compare),
-            Step("validation", "run the test jobs in the restored cluster", self.test_restored),
-            Step("failback", "stop the restored node", self.give_up),
+            DrillStep("baseline", "start two workers on the drill's queue", self.start_workers),
+            DrillStep("baseline", "submit jobs of every kind", self.fill),
+            DrillStep(
+                "baseline", "record counts and a random sample of jobs", self.record_baseline
+            ),
+            DrillStep("fault", "take a backup, then treat the cluster as lost", self.take_and_lose),
+            DrillStep("recovery", "verify the backup file", self.check_file),
+            DrillStep("recovery", "restore it into one local node", self.restore),
+            DrillStep("recovery", "start the node", self.start),
+            DrillStep("recovery", "start workers there, run a job", self.begin_work),
+            DrillStep("validation", "read the live jobs again", self.resample),
+            DrillStep("validation", "compare the restored jobs and counts", self.compare_restored),
+            DrillStep(
+                "validation", "check that no acknowledged job is lost", self.check_acknowledged
+            ),
+            DrillStep("validation", "check that the live cluster is unchanged", self.compare),
+            DrillStep(
+                "validation", "run the test jobs in the restored cluster", self.test_restored
+            ),
+            DrillStep("failback", "stop the restored node", self.give_up),
         )
 
     async def take_and_lose(self) -> str | None:
@@ -248,7 +260,7 @@ LOAD_SECONDS = 5.0
 KEPT_LOG_GOAL_SECONDS = 5.0  # The log is archived once a second.
 
 
-class DisasterRecovery(RestoreDrill):
+class DisasterRecoveryDrill(RestoreDrill):
     """Checks that only jobs submitted after the recovery point are lost."""
 
     name = "dr"
@@ -261,28 +273,34 @@ class DisasterRecovery(RestoreDrill):
     def __init__(self, context: DrillContext) -> None:
         super().__init__(context)
         # Delayed, so that the jobs stay pending: a backup without history has no finished jobs.
-        self.load = Load(
+        self.load = BackgroundLoad(
             self.client, context.queue, delay=timedelta(minutes=context.options.minutes)
         )
 
-    def steps(self) -> Sequence[Step]:
-        own_backup = (Step("baseline", "take a backup", self.take),)
+    def steps(self) -> Sequence[DrillStep]:
+        own_backup = (DrillStep("baseline", "take a backup", self.take),)
         return (
-            Step("baseline", "start two workers on the drill's queue", self.start_workers),
-            Step("baseline", "submit jobs of every kind", self.fill),
-            Step("baseline", "record counts and a random sample of jobs", self.record_baseline),
+            DrillStep("baseline", "start two workers on the drill's queue", self.start_workers),
+            DrillStep("baseline", "submit jobs of every kind", self.fill),
+            DrillStep(
+                "baseline", "record counts and a random sample of jobs", self.record_baseline
+            ),
             *(own_backup if self.kept is None else ()),
-            Step("baseline", "keep submitting jobs", self.continue_load),
-            Step("fault", "treat the live cluster as lost", self.lose),
-            Step("recovery", "restore three local nodes", self.restore),
-            Step("recovery", "start them", self.start),
-            Step("recovery", "start workers there, run a job", self.begin_work),
-            Step("validation", "read the live jobs again", self.resample),
-            Step("validation", "compare the restored jobs and counts", self.compare_restored),
-            Step("validation", "check which acknowledged jobs are lost", self.check_acknowledged),
-            Step("validation", "check that the live cluster is unchanged", self.compare),
-            Step("validation", "run the test jobs in the restored cluster", self.test_restored),
-            Step("failback", "stop the restored cluster", self.give_up),
+            DrillStep("baseline", "keep submitting jobs", self.continue_load),
+            DrillStep("fault", "treat the live cluster as lost", self.lose),
+            DrillStep("recovery", "restore three local nodes", self.restore),
+            DrillStep("recovery", "start them", self.start),
+            DrillStep("recovery", "start workers there, run a job", self.begin_work),
+            DrillStep("validation", "read the live jobs again", self.resample),
+            DrillStep("validation", "compare the restored jobs and counts", self.compare_restored),
+            DrillStep(
+                "validation", "check which acknowledged jobs are lost", self.check_acknowledged
+            ),
+            DrillStep("validation", "check that the live cluster is unchanged", self.compare),
+            DrillStep(
+                "validation", "run the test jobs in the restored cluster", self.test_restored
+            ),
+            DrillStep("failback", "stop the restored cluster", self.give_up),
         )
 
     async def leave(self) -> None:
@@ -300,14 +318,14 @@ class DisasterRecovery(RestoreDrill):
         not count."""
         if self.kept is not None:
             frozen = self.context.folder / "kept"
-            await asyncio.to_thread(freeze, self.kept, frozen)
+            await asyncio.to_thread(capture_backup, self.kept, frozen)
             self.kept = frozen
         self.lost_at = time.monotonic()
         await self.load.stop()
         return f"{len(self.accepted)} jobs were accepted in the last {LOAD_SECONDS:g} s"
 
     @property
-    def accepted(self) -> list[Ack]:
+    def accepted(self) -> list[AckedSubmission]:
         """The submissions that were acknowledged before the loss."""
         return [ack for ack in self.load.acks if ack.at <= self.lost_at]
 
@@ -323,7 +341,7 @@ class DisasterRecovery(RestoreDrill):
         lost_ack_times = [ack.at for ack in acks if ack.job_id not in statuses]
         report.rpo_jobs = len(lost_ack_times) + len(set(drill_job_ids) - set(statuses))
         report.rpo_seconds = self.lost_at - min(lost_ack_times) if lost_ack_times else 0.0
-        judge(pass_criteria.within("RPO", report.rpo_seconds, self._rpo_goal()))
+        judge(pass_criteria.duration_within("RPO", report.rpo_seconds, self._rpo_goal()))
         return None
 
     def _rpo_goal(self) -> float:

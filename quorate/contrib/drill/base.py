@@ -10,11 +10,11 @@ from ...clients.response_types import FINISHED
 from . import job_comparison as compare
 from . import pass_criteria, submit_and_sample_jobs
 from .drill_context import SHARE_OF_SUCCESS, DrillContext
-from .step import Step
-from .submit_and_sample_jobs import Counts, Jobs, TestJobs
+from .step import DrillStep
+from .submit_and_sample_jobs import ClusterJobCounts, Jobs, TestJobs
 
 TEST_JOBS_SECONDS = 300.0
-RUNNING = 8
+RUNNING_JOB_COUNT = 8
 
 
 class Drill:
@@ -29,9 +29,9 @@ class Drill:
         self.client = context.client
         self.before: Jobs = {}  # the drill's own jobs
         self.others: Jobs = {}  # A random sample of the cluster's other jobs.
-        self.counts: Counts | None = None
+        self.counts: ClusterJobCounts | None = None
 
-    def steps(self) -> Sequence[Step]:
+    def steps(self) -> Sequence[DrillStep]:
         """Returns the drill's steps, in order."""
         raise NotImplementedError
 
@@ -52,7 +52,7 @@ class Drill:
 
     async def fill(self) -> str | None:
         """Submits test jobs in every state."""
-        await self.context.test_jobs.fill(RUNNING, str(self.context.release))
+        await self.context.test_jobs.fill(RUNNING_JOB_COUNT, str(self.context.release))
         return ", ".join(f"{len(ids)} {kind}" for kind, ids in self.context.test_jobs.ids.items())
 
     async def record_baseline(self) -> str | None:
@@ -63,7 +63,7 @@ class Drill:
             self.client, self.context.test_jobs.all_ids
         )
         max_job_id = int(self.context.announcement)
-        sampled_ids = await submit_and_sample_jobs.draw(
+        sampled_ids = await submit_and_sample_jobs.random_job_ids(
             self.client, max_job_id, options.sample, self.live_only
         )
         self.others = await submit_and_sample_jobs.fetch(self.client, sampled_ids)
@@ -84,13 +84,15 @@ class Drill:
         """Reads the baseline's jobs again, and compares their fields and their counts by status."""
         drill_jobs = await submit_and_sample_jobs.fetch(self.client, self.before)
         others = await submit_and_sample_jobs.fetch(self.client, self.others)
-        before, after = map(compare.by_status, (self.before.values(), drill_jobs.values()))
+        before, after = map(compare.count_by_status, (self.before.values(), drill_jobs.values()))
         judge = self.context.judge
         judge(pass_criteria.same_counts("counts of the drill's jobs", before, after))
         untouched = {i: job for i, job in self.before.items() if i not in self.touched}
         judge(
             pass_criteria.no_differences(
-                "the drill's jobs", len(untouched), compare.unchanged(untouched, drill_jobs)
+                "the drill's jobs",
+                len(untouched),
+                compare.strict_differences(untouched, drill_jobs),
             )
         )
         judge(
@@ -111,7 +113,7 @@ class Drill:
         options, target_client = self.context.options, client or self.client
         batch, count = TestJobs(target_client, self.context.queue, options.minutes), options.jobs
         await batch.submit("test", "drill.quick", list(range(count)))
-        status_counts = await submit_and_sample_jobs.until_status(
+        status_counts = await submit_and_sample_jobs.wait_for_status(
             target_client, batch.ids["test"], FINISHED, TEST_JOBS_SECONDS
         )
         self.context.judge(
@@ -123,7 +125,7 @@ class Drill:
         """Releases the running jobs, and checks that they complete."""
         self.context.release.touch()
         ids = self.context.test_jobs.ids["running"]
-        status_counts = await submit_and_sample_jobs.until_status(
+        status_counts = await submit_and_sample_jobs.wait_for_status(
             client or self.client, ids, FINISHED, 60.0
         )
         self.context.judge(

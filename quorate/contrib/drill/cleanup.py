@@ -13,7 +13,7 @@ PAGE = 500
 ROUNDS_MAX = 1_000
 
 
-async def clean(client: Client, queue: str) -> list[str]:
+async def clean_up_queue(client: Client, queue: str) -> list[str]:
     """Cancels the jobs of `queue`, purges its dead letters and deletes the schedule of the same
     name. Returns a description of each leftover. Finished jobs stay in the history."""
     with contextlib.suppress(NotFound):

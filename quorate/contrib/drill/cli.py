@@ -15,7 +15,7 @@ from ...extend import Subcommands, UsageError, option, print_done, seconds, with
 if TYPE_CHECKING:
     from ...clients.client import Client
     from .drill_context import Options
-    from .report import Report
+    from .report import DrillReport
 
 RETRY_SECONDS = 130.0  # The client must outlast the failure that is rehearsed.
 DRILLS = (
@@ -164,7 +164,7 @@ def _add_restore_options(parser: argparse.ArgumentParser, name: str) -> None:
 
 def run_drill(args: argparse.Namespace) -> int:
     """Runs a drill and prints its report. Returns 0 only if it passed."""
-    from .report import PASS, markdown, write
+    from .report import PASS, format_markdown, write_report
 
     options = _options(args)
     folder = Path(args.report) if args.report else None
@@ -174,13 +174,13 @@ def run_drill(args: argparse.Namespace) -> int:
     is_saved = True
     if folder is not None:
         try:
-            markdown_path, _ = write(report, folder)
+            markdown_path, _ = write_report(report, folder)
             _print_progress(f"report: {markdown_path}")
         except OSError as error:  # The report is still printed.
             is_saved = False
             _print_progress(f"the report could not be written: {error}")
     try:
-        print_done(args, markdown(report), report)
+        print_done(args, format_markdown(report), report)
         sys.stdout.flush()
     except OSError:  # stdout is closed, but the exit code still gives the verdict.
         _discard_output(sys.stdout)
@@ -233,11 +233,11 @@ def _parse_command_option(name: str, line: str) -> Sequence[str]:
     This runs before the drill starts, because an error after the leader is killed would be too
     late.
     """
-    from .kill_and_restart_leader import parse
+    from .kill_and_restart_leader import parse_command_line
     from .step import DrillError
 
     try:
-        return parse(line)
+        return parse_command_line(line)
     except DrillError as error:
         raise UsageError(f"the value of --{name.replace('_', '-')} is invalid: {error}") from None
 
@@ -254,11 +254,11 @@ def _validate_kept_log(folder: str) -> Path:
     return Path(folder)
 
 
-async def _run(client: Client, name: str, options: Options) -> Report:
+async def _run(client: Client, name: str, options: Options) -> DrillReport:
     import asyncio
 
     from .drill_context import DrillContext
-    from .runner import SCRIPTS, run
+    from .runner import SCRIPTS, execute_drill
 
     loop = asyncio.get_running_loop()
 
@@ -269,17 +269,17 @@ async def _run(client: Client, name: str, options: Options) -> Report:
         for signum in stop_signals:
             loop.add_signal_handler(signum, context.abort, f"signal {signum.name}")
 
-    return await run(SCRIPTS[name], client, options, _print_progress, on_start)
+    return await execute_drill(SCRIPTS[name], client, options, _print_progress, on_start)
 
 
 def run_abort(args: argparse.Namespace) -> None:
     """Runs `quorate drill abort`."""
-    from .running_drill_marker import end_all
-    from .submit_and_sample_jobs import stay_in_cell
+    from .running_drill_marker import abort_all_drills
+    from .submit_and_sample_jobs import pin_to_cell
 
     async def end_in_cell(client: Client) -> dict[str, Any]:
-        await stay_in_cell(client)
-        return await end_all(client)
+        await pin_to_cell(client)
+        return await abort_all_drills(client)
 
     ended = with_client(args, end_in_cell)
     text = f"ended: {', '.join(ended['queues'])}" if ended["queues"] else "no drill is running"

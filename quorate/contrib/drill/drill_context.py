@@ -12,7 +12,7 @@ import aiohttp
 
 from ...clients.client import Client
 from .pass_criteria import Criterion
-from .report import Report
+from .report import DrillReport
 from .submit_and_sample_jobs import TestJobs
 from .worker_pool import WorkerPool
 
@@ -45,7 +45,7 @@ class DrillContext:
         options: Options,
         queue: str,
         folder: Path,
-        report: Report,
+        report: DrillReport,
         print_progress: Callable[[str], None],
         cell: str = "",
     ) -> None:

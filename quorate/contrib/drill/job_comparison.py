@@ -21,11 +21,11 @@ MOVING = frozenset(
 VOLATILE_FIELDS = frozenset({"reason", "next_run", "progress"})
 
 
-def by_status(jobs: Iterable[Job]) -> dict[str, int]:
+def count_by_status(jobs: Iterable[Job]) -> dict[str, int]:
     return dict(Counter(str(job["status"]) for job in jobs))
 
 
-def unchanged(before: Jobs, after: Jobs) -> list[str]:
+def strict_differences(before: Jobs, after: Jobs) -> list[str]:
     """Compares jobs that must not have changed. Returns one line per different field or missing
     job."""
     return _compare_jobs(before, after, lambda a, b: _field_differences(a, b, VOLATILE_FIELDS))
@@ -57,7 +57,7 @@ def restore_differences(first: Jobs, second: Jobs, restored: Jobs) -> list[str]:
     not_running = {i: job for i, job in stable.items() if i not in running}
     changed = {i: job for i, job in first.items() if i not in stable}
     return (
-        unchanged(not_running, restored)
+        strict_differences(not_running, restored)
         + _compare_jobs(running, restored, _lost_attempt_differences)
         + _compare_jobs(changed, restored, lambda a, b: _field_differences(a, b, MOVING))
     )

@@ -21,7 +21,7 @@ POLL_SECONDS = 0.02
 SHIELDED = ("/bin/sh", "-c", 'trap "" INT HUP; exec "$@"', "sh")
 
 
-def parse(line: str) -> tuple[str, ...]:
+def parse_command_line(line: str) -> tuple[str, ...]:
     """Splits a command line. Raises DrillError unless it names an executable program."""
     try:
         argv = tuple(shlex.split(line))
@@ -34,7 +34,7 @@ def parse(line: str) -> tuple[str, ...]:
     return argv
 
 
-class Command:
+class OperatorCommand:
     """A running operator command. It is not an asyncio subprocess, which would be killed when it is
     garbage collected: a start command that never returns may be the node itself."""
 

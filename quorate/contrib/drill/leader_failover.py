@@ -10,11 +10,11 @@ from typing import Any, Literal
 
 from ...errors import QuorateError
 from . import pass_criteria, submit_and_sample_jobs
-from .background_load import Load, longest_gap
+from .background_load import BackgroundLoad, longest_gap
 from .base import Drill
 from .drill_context import DrillContext
-from .kill_and_restart_leader import Command
-from .step import DrillError, Step
+from .kill_and_restart_leader import OperatorCommand
+from .step import DrillError, DrillStep
 from .worker_attempt_log import Run
 
 WATCH_SECONDS = 5.0  # Observation time before and after the fault.
@@ -23,7 +23,7 @@ RESTART_SECONDS = 10.0  # Until the start command is repeated.
 POLL_SECONDS = 0.05
 
 
-class Failover(Drill):
+class LeaderFailoverDrill(Drill):
     """Checks that no acknowledged job is lost, running jobs continue, and the outage is short."""
 
     name = "failover"
@@ -31,26 +31,28 @@ class Failover(Drill):
 
     def __init__(self, context: DrillContext) -> None:
         super().__init__(context)
-        self.load = Load(self.client, context.queue)
+        self.load = BackgroundLoad(self.client, context.queue)
         self.leader = ("", "")  # Id and HTTP address of the original leader.
         self.fault_at = 0.0
-        self.killing: Command | None = None
+        self.killing: OperatorCommand | None = None
 
-    def steps(self) -> Sequence[Step]:
+    def steps(self) -> Sequence[DrillStep]:
         kill = self.context.options.kill_command
         fault = "kill the leader with the operator's command" if kill else "hand leadership over"
         return (
-            Step("baseline", "start two workers on the drill's queue", self.start_workers),
-            Step("baseline", "submit jobs of every kind", self.fill),
-            Step("baseline", "record counts and a random sample of jobs", self.record_baseline),
-            Step("baseline", "run light load without a fault", self.begin_load),
-            Step("fault", fault, self.kill if kill else self.hand_over),
-            Step("recovery", "wait for another leader and for submissions", self.wait),
-            Step("validation", "check the gaps and the acknowledged jobs", self.check_load),
-            Step("validation", "compare jobs and counts", self.compare),
-            Step("validation", "let the running jobs end", self.release_running_jobs),
-            Step("validation", "run the test jobs", self.run_test_jobs),
-            Step("failback", "return leadership to the original leader", self.fail_back),
+            DrillStep("baseline", "start two workers on the drill's queue", self.start_workers),
+            DrillStep("baseline", "submit jobs of every kind", self.fill),
+            DrillStep(
+                "baseline", "record counts and a random sample of jobs", self.record_baseline
+            ),
+            DrillStep("baseline", "run light load without a fault", self.begin_load),
+            DrillStep("fault", fault, self.kill if kill else self.hand_over),
+            DrillStep("recovery", "wait for another leader and for submissions", self.wait),
+            DrillStep("validation", "check the gaps and the acknowledged jobs", self.check_load),
+            DrillStep("validation", "compare jobs and counts", self.compare),
+            DrillStep("validation", "let the running jobs end", self.release_running_jobs),
+            DrillStep("validation", "run the test jobs", self.run_test_jobs),
+            DrillStep("failback", "return leadership to the original leader", self.fail_back),
         )
 
     async def leave(self) -> None:
@@ -84,8 +86,8 @@ class Failover(Drill):
         self.killing = self._command("kill", self.context.options.kill_command)
         return await self.killing.done()
 
-    def _command(self, name: str, argv: Sequence[str]) -> Command:
-        return Command([*argv, *self.leader], self.context.folder / f"{name}-command.log")
+    def _command(self, name: str, argv: Sequence[str]) -> OperatorCommand:
+        return OperatorCommand([*argv, *self.leader], self.context.folder / f"{name}-command.log")
 
     async def wait(self) -> str | None:
         deadline = self.fault_at + self.rto_goal
@@ -120,16 +122,16 @@ class Failover(Drill):
         gap = longest_gap((ack.at for ack in acks), self.fault_at, acks[-1].at)
         report.rto_seconds = gap
         report.rto_of = "longest time without an accepted submission"
-        judge(pass_criteria.within("RTO", gap, goal))
+        judge(pass_criteria.duration_within("RTO", gap, goal))
         ids = [ack.job_id for ack in acks]
-        status_counts = await submit_and_sample_jobs.until_status(
+        status_counts = await submit_and_sample_jobs.wait_for_status(
             self.client, ids, ("completed",), self.load_timeout_seconds
         )
         starts = first_starts(self.context.pool.runs(), ids)
         last_start = max(starts) if len(starts) == len(ids) else time.monotonic()
         gap = longest_gap(starts, self.fault_at, last_start)
-        judge(pass_criteria.within("longest time without a job start", gap, goal))
-        judge(pass_criteria.holds("submissions that failed", 0, len(self.load.refused)))
+        judge(pass_criteria.duration_within("longest time without a job start", gap, goal))
+        judge(pass_criteria.values_equal("submissions that failed", 0, len(self.load.refused)))
         statuses = await submit_and_sample_jobs.statuses(self.client, ids)
         report.rpo_jobs = len(set(ids) - set(statuses))
         judge(pass_criteria.nothing_lost("RPO", ids, statuses))
@@ -159,7 +161,9 @@ class Failover(Drill):
                 current_leader = await self._current_leader("leader")
             if current_leader == leader or time.monotonic() > deadline:
                 break
-        self.context.judge(pass_criteria.holds("leader after failback", leader, current_leader))
+        self.context.judge(
+            pass_criteria.values_equal("leader after failback", leader, current_leader)
+        )
         if start_error is not None:
             raise start_error
         return detail if current_leader == leader else transfer_error

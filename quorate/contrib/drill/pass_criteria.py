@@ -63,7 +63,7 @@ def succeeded(name: str, submitted: int, statuses: Mapping[str, int], share: flo
     return Criterion(name, f"more than {share:.0%} completed", found, rate > share)
 
 
-def within(
+def duration_within(
     name: str, found: float | None, goal: float, why_none: str = "did not happen in that time"
 ) -> Criterion:
     """Passes if a duration in seconds was measured and is below its goal."""
@@ -138,6 +138,6 @@ def _timeline_violations(
 ENDS = frozenset({"completed", "cancelled", "skipped", "dead_letter"})
 
 
-def holds(name: str, wanted: object, found: object) -> Criterion:
+def values_equal(name: str, wanted: object, found: object) -> Criterion:
     """Passes if the two values are equal."""
     return Criterion(name, str(wanted), str(found), wanted == found)

@@ -13,7 +13,7 @@ from .pass_criteria import Criterion, seconds_text
 PASS, FAIL, ABORTED = "PASS", "FAIL", "ABORTED"
 
 
-class StepRecord(msgspec.Struct):
+class DrillStepResult(msgspec.Struct):
     """The outcome and duration of one step."""
 
     phase: str
@@ -23,7 +23,7 @@ class StepRecord(msgspec.Struct):
     detail: str = ""
 
 
-class Report(msgspec.Struct, kw_only=True):
+class DrillReport(msgspec.Struct, kw_only=True):
     """The result of a drill. Times are UTC. RTO and RPO are None if they were not measured."""
 
     drill: str
@@ -36,12 +36,12 @@ class Report(msgspec.Struct, kw_only=True):
     rto_of: str = ""
     rpo_jobs: int | None = None
     rpo_seconds: float | None = None
-    steps: list[StepRecord] = []
+    steps: list[DrillStepResult] = []
     criteria: list[Criterion] = []
     notes: list[str] = []
 
 
-def verdict(criteria: Sequence[Criterion], steps: Sequence[StepRecord]) -> str:
+def verdict(criteria: Sequence[Criterion], steps: Sequence[DrillStepResult]) -> str:
     """Returns PASS only if all steps ran and all criteria passed. An aborted drill whose failback
     failed is FAIL, so that nobody mistakes it for a harmless early stop."""
     has_failure = any(not c.passed for c in criteria) or any(s.outcome == "failed" for s in steps)
@@ -51,7 +51,7 @@ def verdict(criteria: Sequence[Criterion], steps: Sequence[StepRecord]) -> str:
     return PASS if done and criteria and all(c.passed for c in criteria) else FAIL
 
 
-def markdown(report: Report) -> str:
+def format_markdown(report: DrillReport) -> str:
     """Formats the report as Markdown."""
     lines = [
         f"# Drill {report.drill}: {report.verdict}",
@@ -90,20 +90,20 @@ def _in_parentheses(text: str) -> str:
     return f" ({text})" if text else ""
 
 
-def _rpo(report: Report) -> str:
+def _rpo(report: DrillReport) -> str:
     if report.rpo_jobs is None:
         return "was not measured"
     age = "" if report.rpo_seconds is None else f", {seconds_text(report.rpo_seconds)} of work"
     return f"{report.rpo_jobs} acknowledged jobs lost{age}"
 
 
-def write(report: Report, folder: Path) -> tuple[Path, Path]:
+def write_report(report: DrillReport, folder: Path) -> tuple[Path, Path]:
     """Writes the Markdown and JSON files into `folder`, creating it, and returns their paths.
     Raises OSError."""
     folder.mkdir(parents=True, exist_ok=True)
     day = report.began[:10]
     stem = folder / f"{day}-{report.drill}-{report.id.rpartition('-')[2]}"
     markdown_path, json_path = stem.with_suffix(".md"), stem.with_suffix(".json")
-    markdown_path.write_text(markdown(report), encoding="utf-8")
+    markdown_path.write_text(format_markdown(report), encoding="utf-8")
     json_path.write_bytes(msgspec.json.format(msgspec.json.encode(report), indent=2) + b"\n")
     return markdown_path, json_path

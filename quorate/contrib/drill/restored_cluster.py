@@ -20,23 +20,25 @@ import aiohttp
 import msgspec
 
 from ...extend import ChildProcess, stop_children
-from ...run_installed_module import command_of
+from ...run_installed_module import module_command_line
 from .step import DrillError
-from .worker_pool import environment
+from .worker_pool import clean_environment
 
 HOST = "127.0.0.1"
 READY_SECONDS = 600.0  # a large state takes its time to load
 STOP_SECONDS = 15.0
 POLL_SECONDS = 0.05
 SETTLED_SECONDS = 60.0  # A file that is unchanged for this long is complete.
-FULL = re.compile(r"full-\d{20}-\d{14}\.tar")
+FULL_BACKUP_NAME = re.compile(r"full-\d{20}-\d{14}\.tar")
 LOG = re.compile(r"log-(\d{20})(?:-\d{20})?-([0-9a-f]{16})\.kept")  # first index, writer
 
 
 def newest_backup(folder: Path) -> Path:
     """Returns the newest full backup in a cluster's backup folder. Raises DrillError if it has
     none."""
-    full_backups = sorted(path for path in folder.iterdir() if FULL.fullmatch(path.name))
+    full_backups = sorted(
+        path for path in folder.iterdir() if FULL_BACKUP_NAME.fullmatch(path.name)
+    )
     if not full_backups:
         raise DrillError(
             f"the folder {folder} has no full backup (full-*.tar): pass the cluster's own folder, "
@@ -45,7 +47,7 @@ def newest_backup(folder: Path) -> Path:
     return full_backups[-1]
 
 
-def freeze(folder: Path, into: Path) -> None:
+def capture_backup(folder: Path, into: Path) -> None:
     """Captures the newest backup in `folder`, and the archived log after it, in the folder `into`.
 
     The cluster is not really lost and keeps archiving its log, but the drill must not restore those
@@ -87,7 +89,7 @@ def _log_after(folder: Path, index: int) -> list[Path]:
     ]
 
 
-class Region:
+class RestoredCluster:
     """Local nodes that are restored, started and stopped together."""
 
     def __init__(self, folder: Path, nodes: int) -> None:
@@ -101,7 +103,12 @@ class Region:
             peers = ["--peers", ",".join(raft_addresses)] if nodes > 1 else []
             self._flags.append([*flags, *peers, "--log-level", "warning"])
         self._nodes = [
-            ChildProcess(f"node-{i}", command_of("cluster.main", *flags), folder, environment())
+            ChildProcess(
+                f"node-{i}",
+                module_command_line("cluster.main", *flags),
+                folder,
+                clean_environment(),
+            )
             for i, flags in enumerate(self._flags, 1)
         ]
 
@@ -110,7 +117,7 @@ class Region:
         log_flags = [] if kept_log is None else ["--log", str(kept_log)]
         result: dict[str, Any] = {}
         for flags in self._flags:  # Sequentially, since each loads the whole state into memory.
-            result = await offline("restore", str(backup), *log_flags, "--", *flags)
+            result = await run_backup_tool("restore", str(backup), *log_flags, "--", *flags)
         return result
 
     async def start(self) -> None:
@@ -135,14 +142,14 @@ class Region:
         await stop_children(self._nodes, STOP_SECONDS)
 
 
-async def offline(*arguments: str) -> dict[str, Any]:
+async def run_backup_tool(*arguments: str) -> dict[str, Any]:
     """Runs `python -m cluster.backup` and returns its JSON. The SDK does not import the server."""
     process = await asyncio.create_subprocess_exec(
-        *command_of("cluster.backup", *arguments),
+        *module_command_line("cluster.backup", *arguments),
         stdin=DEVNULL,
         stdout=PIPE,
         stderr=PIPE,
-        env=environment(),
+        env=clean_environment(),
     )
     try:
         out, err = await process.communicate()

@@ -19,7 +19,7 @@ from datetime import timedelta
 from ...clients.client import Client
 from ...clients.response_types import JobView
 from ...errors import Conflict, NotFound, Unavailable
-from .cleanup import clean
+from .cleanup import clean_up_queue
 from .step import DrillError
 
 TAG = "quorate-drill"
@@ -27,7 +27,7 @@ NAME = "drill.announcement"
 POLL_SECONDS = 1.0
 
 
-async def announce(client: Client, drill: str, queue: str, minutes: float) -> str:
+async def submit_marker_job(client: Client, drill: str, queue: str, minutes: float) -> str:
     """Submits the marker job and returns its id. Raises DrillError if another drill is running."""
     payload = {
         "drill": drill,
@@ -74,7 +74,7 @@ async def _abandoned_queues(client: Client) -> set[str]:
     }
 
 
-async def until_withdrawn(client: Client, job_id: str) -> str:
+async def wait_for_marker_end(client: Client, job_id: str) -> str:
     """Waits until the marker job has ended, and returns the reason."""
     while True:
         try:
@@ -91,7 +91,7 @@ async def until_withdrawn(client: Client, job_id: str) -> str:
         await asyncio.sleep(POLL_SECONDS)
 
 
-async def end_all(client: Client) -> dict[str, list[str]]:
+async def abort_all_drills(client: Client) -> dict[str, list[str]]:
     """Cancels every marker job and cleans up after killed drills. Returns their queues."""
     queues = []
     for job in await running_markers(client):
@@ -100,7 +100,7 @@ async def end_all(client: Client) -> dict[str, list[str]]:
         queues.append(job.queue)
     queues += sorted(await _abandoned_queues(client) - set(queues))
     for queue in queues:
-        await clean(client, queue)
+        await clean_up_queue(client, queue)
     if queues:  # The workers of a killed drill may still be running.
         for worker in await client.workers.list():
             if set(worker.queues) <= set(queues):

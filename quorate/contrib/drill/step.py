@@ -1,4 +1,4 @@
-"""The `Step` type from which drills are built, and `DrillError`."""
+"""The `DrillStep` type from which drills are built, and `DrillError`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ...errors import QuorateError
 Phase = Literal["baseline", "fault", "recovery", "validation", "failback"]
 
 
-class Step(NamedTuple):
+class DrillStep(NamedTuple):
     """One action of a drill. Steps of the `failback` phase run even after a failure or an abort."""
 
     phase: Phase

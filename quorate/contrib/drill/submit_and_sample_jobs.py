@@ -27,7 +27,7 @@ POLL_SECONDS = 0.1
 QUICK, DELAYED, FAILING = 40, 20, 4
 
 
-class Counts(NamedTuple):
+class ClusterJobCounts(NamedTuple):
     """The job counts of the whole cluster at one time."""
 
     by_status: dict[str, int]
@@ -72,7 +72,7 @@ class Counts(NamedTuple):
         return self.buried - self.dead_letters
 
 
-async def stay_in_cell(client: Client) -> str:
+async def pin_to_cell(client: Client) -> str:
     """Directs all requests of `client` to one cell: the chosen one, or else that of the node that
     it calls. Otherwise, a drill would back up one cell and submit its jobs to another. Returns the
     cell, or "" if the cluster has no cells or the key's tenant determines the cell."""
@@ -84,9 +84,9 @@ async def stay_in_cell(client: Client) -> str:
     return credentials.cell
 
 
-async def counts(client: Client) -> Counts:
+async def counts(client: Client) -> ClusterJobCounts:
     stats = await client.stats(consistency="linearizable")
-    return Counts(
+    return ClusterJobCounts(
         dict(stats["jobs_by_status"]), dict(stats["totals"]), stats["dead_letters"], stats["index"]
     )
 
@@ -119,7 +119,7 @@ async def statuses(client: Client, ids: Sequence[str]) -> dict[str, str]:
     return status_by_id
 
 
-async def draw(client: Client, top: int, wanted: int, live_only: bool) -> list[str]:
+async def random_job_ids(client: Client, top: int, wanted: int, live_only: bool) -> list[str]:
     """Returns up to `wanted` random ids below `top`, from all queues. `live_only` excludes finished
     jobs."""
     min_id = max(1, top - top % IDS_PER_CELL)  # Lower ids belong to other cells.
@@ -135,7 +135,7 @@ async def draw(client: Client, top: int, wanted: int, live_only: bool) -> list[s
     return random.sample(ids, min(len(ids), wanted))
 
 
-async def until_status(
+async def wait_for_status(
     client: Client, ids: Sequence[str], wanted: Collection[str], seconds: float
 ) -> dict[str, int]:
     """Waits until all jobs have a wanted status or the time is up, and returns counts by status."""
@@ -202,7 +202,7 @@ class TestJobs:
         await self.submit("running", "drill.hold", [until_file] * running)
         status_by_kind = {"completed": "completed", "failed": "failed", "running": "running"}
         for kind, status in status_by_kind.items():
-            status_counts = await until_status(self._client, self.ids[kind], (status,), 60.0)
+            status_counts = await wait_for_status(self._client, self.ids[kind], (status,), 60.0)
             if set(status_counts) - {status}:
                 raise DrillError(
                     f"the drill's test jobs did not all reach the status {status}; their "

@@ -12,15 +12,15 @@ from ...errors import Conflict, QuorateError
 from . import pass_criteria, submit_and_sample_jobs
 from .background_load import longest_gap
 from .drill_context import DrillContext
-from .kill_and_restart_leader import Command
-from .leader_failover import BACK_SECONDS, WATCH_SECONDS, Failover
-from .step import DrillError, Step
+from .kill_and_restart_leader import OperatorCommand
+from .leader_failover import BACK_SECONDS, WATCH_SECONDS, LeaderFailoverDrill
+from .step import DrillError, DrillStep
 
 RPO_SECONDS = 300.0
 AGAIN_SECONDS = 1.0
 
 
-class Switchover(Failover):
+class SwitchoverDrill(LeaderFailoverDrill):
     """Checks that a switchover loses nothing and interrupts no job, and then switches back."""
 
     name = "switchover"
@@ -33,30 +33,32 @@ class Switchover(Failover):
         self.primary = ""
         self.old_members: list[dict[str, Any]] = []
 
-    def steps(self) -> Sequence[Step]:
+    def steps(self) -> Sequence[DrillStep]:
         return (
             *self._baseline_steps(),
-            Step("fault", f"switch over to {self.standby}", self.switch),
-            Step("recovery", "wait for submissions", self.wait_for_service),
-            Step("validation", "check the gaps and the acknowledged jobs", self.check_load),
+            DrillStep("fault", f"switch over to {self.standby}", self.switch),
+            DrillStep("recovery", "wait for submissions", self.wait_for_service),
+            DrillStep("validation", "check the gaps and the acknowledged jobs", self.check_load),
             *self._validation_steps(),
-            Step("failback", "switch back to the original region", self.switch_back),
+            DrillStep("failback", "switch back to the original region", self.switch_back),
         )
 
-    def _baseline_steps(self) -> Sequence[Step]:
+    def _baseline_steps(self) -> Sequence[DrillStep]:
         return (
-            Step("baseline", "check the standby", self.check_standby),
-            Step("baseline", "start two workers on the drill's queue", self.start_workers),
-            Step("baseline", "submit jobs of every kind", self.fill),
-            Step("baseline", "record counts and a random sample of jobs", self.record_baseline),
-            Step("baseline", "run light load without a fault", self.begin_load),
+            DrillStep("baseline", "check the standby", self.check_standby),
+            DrillStep("baseline", "start two workers on the drill's queue", self.start_workers),
+            DrillStep("baseline", "submit jobs of every kind", self.fill),
+            DrillStep(
+                "baseline", "record counts and a random sample of jobs", self.record_baseline
+            ),
+            DrillStep("baseline", "run light load without a fault", self.begin_load),
         )
 
-    def _validation_steps(self) -> Sequence[Step]:
+    def _validation_steps(self) -> Sequence[DrillStep]:
         return (
-            Step("validation", "compare jobs and counts", self.compare),
-            Step("validation", "let the running jobs end", self.release_running_jobs),
-            Step("validation", "run the test jobs", self.run_test_jobs),
+            DrillStep("validation", "compare jobs and counts", self.compare),
+            DrillStep("validation", "let the running jobs end", self.release_running_jobs),
+            DrillStep("validation", "run the test jobs", self.run_test_jobs),
         )
 
     @property
@@ -109,11 +111,13 @@ class Switchover(Failover):
                     raise
                 await asyncio.sleep(AGAIN_SECONDS)
         primary = view["regions"]["primary"]
-        self.context.judge(pass_criteria.holds("primary after failback", self.primary, primary))
+        self.context.judge(
+            pass_criteria.values_equal("primary after failback", self.primary, primary)
+        )
         return f"{view['leader_id']} leads"
 
 
-class RegionFailover(Switchover):
+class RegionFailoverDrill(SwitchoverDrill):
     """Kills the primary region with the operator's command, fails over, and measures the loss. The
     failover is real: the old nodes can return only with empty data folders."""
 
@@ -125,20 +129,22 @@ class RegionFailover(Switchover):
         super().__init__(context)
         self.has_failed_over = False
 
-    def steps(self) -> Sequence[Step]:
+    def steps(self) -> Sequence[DrillStep]:
         return (
             *self._baseline_steps(),
-            Step("fault", "kill the primary's nodes with the operator's command", self.kill),
-            Step("recovery", f"fail over to {self.standby}", self.take_over),
-            Step("recovery", "wait for submissions", self.wait_for_service),
-            Step("validation", "measure the recovery time and point", self.check_load),
+            DrillStep("fault", "kill the primary's nodes with the operator's command", self.kill),
+            DrillStep("recovery", f"fail over to {self.standby}", self.take_over),
+            DrillStep("recovery", "wait for submissions", self.wait_for_service),
+            DrillStep("validation", "measure the recovery time and point", self.check_load),
             *self._validation_steps(),
-            Step("failback", "bring the old nodes back, and switch back", self.fail_back),
+            DrillStep("failback", "bring the old nodes back, and switch back", self.fail_back),
         )
 
     async def _run_for_old_members(self, name: str, argv: Sequence[str]) -> None:
         log = self.context.folder / f"{name}-command.log"
-        commands = [Command([*argv, m["id"], m["http"] or ""], log) for m in self.old_members]
+        commands = [
+            OperatorCommand([*argv, m["id"], m["http"] or ""], log) for m in self.old_members
+        ]
         for command in commands:
             await command.done()
 
@@ -162,7 +168,7 @@ class RegionFailover(Switchover):
         report, judge, acks = self.context.report, self.context.judge, self.load.acks
         report.rto_seconds = longest_gap((ack.at for ack in acks), self.fault_at, acks[-1].at)
         report.rto_of = "longest time without an accepted submission"
-        judge(pass_criteria.within("RTO", report.rto_seconds, self.rto_goal))
+        judge(pass_criteria.duration_within("RTO", report.rto_seconds, self.rto_goal))
         statuses = await submit_and_sample_jobs.statuses(self.client, [ack.job_id for ack in acks])
         lost_ack_times = [ack.at for ack in acks if ack.job_id not in statuses]
         surviving_ack_times = [
@@ -178,9 +184,9 @@ class RegionFailover(Switchover):
             else 0.0
         )
         goal = self.context.options.rpo_seconds or RPO_SECONDS
-        judge(pass_criteria.within("RPO", report.rpo_seconds, goal))
-        judge(pass_criteria.holds("submissions that failed", 0, len(self.load.refused)))
-        status_counts = await submit_and_sample_jobs.until_status(
+        judge(pass_criteria.duration_within("RPO", report.rpo_seconds, goal))
+        judge(pass_criteria.values_equal("submissions that failed", 0, len(self.load.refused)))
+        status_counts = await submit_and_sample_jobs.wait_for_status(
             self.client, [*statuses], ("completed",), BACK_SECONDS
         )
         judge(

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from quorate import Context, NonRetryable, Scheduler
-from quorate.contrib.drill.worker_attempt_log import JOURNAL_VARIABLE, note
+from quorate.contrib.drill.worker_attempt_log import JOURNAL_VARIABLE, log_attempt_event
 
 POLL_SECONDS = 0.05
 POLL_PARENT_SECONDS = 1.0
@@ -37,24 +37,24 @@ if JOURNAL_VARIABLE in os.environ:  # Only in a drill's worker.
 @app.task(name="drill.quick")
 async def quick(value: Any, ctx: Context) -> Any:
     """Returns its argument."""
-    note("begin", ctx.job_id, ctx.attempt)
-    note("end", ctx.job_id, ctx.attempt)
+    log_attempt_event("begin", ctx.job_id, ctx.attempt)
+    log_attempt_event("end", ctx.job_id, ctx.attempt)
     return value
 
 
 @app.task(name="drill.hold")
 async def hold(until: str, ctx: Context) -> int:
     """Runs until the file `until` appears, and returns the attempt number."""
-    note("begin", ctx.job_id, ctx.attempt)
+    log_attempt_event("begin", ctx.job_id, ctx.attempt)
     while not Path(until).exists():  # noqa: ASYNC110  (another process makes it)
         await asyncio.sleep(POLL_SECONDS)
-    note("end", ctx.job_id, ctx.attempt)
+    log_attempt_event("end", ctx.job_id, ctx.attempt)
     return ctx.attempt
 
 
 @app.task(name="drill.fail")
 async def fail(value: Any, ctx: Context) -> None:
     """Fails without retries, so that the job becomes a dead letter."""
-    note("begin", ctx.job_id, ctx.attempt)
-    note("end", ctx.job_id, ctx.attempt)
+    log_attempt_event("begin", ctx.job_id, ctx.attempt)
+    log_attempt_event("end", ctx.job_id, ctx.attempt)
     raise NonRetryable("this job of a drill fails on purpose")

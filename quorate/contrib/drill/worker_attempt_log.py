@@ -26,11 +26,11 @@ class Run:
     outcome: str = ""  # what the worker was going to report
 
 
-def worker_of(pid: int) -> str:
+def worker_label(pid: int) -> str:
     return f"pid {pid}"
 
 
-def note(event: str, job_id: str, attempt: int, outcome: str = "") -> None:
+def log_attempt_event(event: str, job_id: str, attempt: int, outcome: str = "") -> None:
     """Appends an event, `begin` or `end`, to the attempt log."""
     line = f"{event} {time.monotonic():.6f} {os.getpid()} {job_id} {attempt} {outcome}\n"
     file = os.open(os.environ[JOURNAL_VARIABLE], os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
@@ -46,7 +46,7 @@ def read(file: Path) -> list[Run]:
     open_runs: dict[tuple[str, int, str], Run] = {}
     for line in file.read_text().splitlines() if file.exists() else ():
         event, timestamp, pid, job_id, attempt, *outcome = line.split()
-        key = (job_id, int(attempt), worker_of(int(pid)))
+        key = (job_id, int(attempt), worker_label(int(pid)))
         if event == "begin":
             open_runs[key] = Run(*key, begun_s=float(timestamp))
             runs.append(open_runs[key])

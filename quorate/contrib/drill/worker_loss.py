@@ -9,13 +9,13 @@ from collections.abc import Sequence
 from ...extend import ChildProcess
 from . import pass_criteria, submit_and_sample_jobs
 from .base import Drill
-from .step import DrillError, Step
-from .worker_attempt_log import worker_of
+from .step import DrillError, DrillStep
+from .worker_attempt_log import worker_label
 
 POLL_SECONDS = 0.02
 
 
-class WorkerLoss(Drill):
+class WorkerLossDrill(Drill):
     """Checks that the killed worker's jobs lose one attempt, rerun elsewhere and end exactly
     once."""
 
@@ -26,18 +26,20 @@ class WorkerLoss(Drill):
     held: frozenset[str] = frozenset()
     killed_at = 0.0
 
-    def steps(self) -> Sequence[Step]:
+    def steps(self) -> Sequence[DrillStep]:
         return (
-            Step("baseline", "start two workers on the drill's queue", self.start_workers),
-            Step("baseline", "submit jobs of every kind", self.fill),
-            Step("baseline", "record counts and a random sample of jobs", self.record_baseline),
-            Step("fault", "kill -9 a worker that runs jobs", self.kill),
-            Step("recovery", "wait until its jobs run elsewhere", self.wait),
-            Step("validation", "compare jobs and counts", self.compare),
-            Step("validation", "let the running jobs end", self.release_running_jobs),
-            Step("validation", "check that every job ended once", self.check_ends),
-            Step("validation", "run the test jobs", self.run_test_jobs),
-            Step("failback", "start a worker in its place", self.replace),
+            DrillStep("baseline", "start two workers on the drill's queue", self.start_workers),
+            DrillStep("baseline", "submit jobs of every kind", self.fill),
+            DrillStep(
+                "baseline", "record counts and a random sample of jobs", self.record_baseline
+            ),
+            DrillStep("fault", "kill -9 a worker that runs jobs", self.kill),
+            DrillStep("recovery", "wait until its jobs run elsewhere", self.wait),
+            DrillStep("validation", "compare jobs and counts", self.compare),
+            DrillStep("validation", "let the running jobs end", self.release_running_jobs),
+            DrillStep("validation", "check that every job ended once", self.check_ends),
+            DrillStep("validation", "run the test jobs", self.run_test_jobs),
+            DrillStep("failback", "start a worker in its place", self.replace),
         )
 
     async def kill(self) -> str | None:
@@ -69,14 +71,14 @@ class WorkerLoss(Drill):
             recovery_seconds,
             "from the kill until all its jobs ran again",
         )
-        self.context.judge(pass_criteria.within("RTO", recovery_seconds, self.rto_goal))
+        self.context.judge(pass_criteria.duration_within("RTO", recovery_seconds, self.rto_goal))
         return f"{len(restart_times)} of {len(self.held)} jobs run again"
 
     def _restart_times(self) -> dict[str, float]:
         """Maps each job of the killed worker to its start time on another worker."""
         start_times: dict[str, float] = {}
         for run in self.context.pool.runs():
-            if run.job_id in self.held and run.worker != worker_of(self.victim.pid):
+            if run.job_id in self.held and run.worker != worker_label(self.victim.pid):
                 start_times.setdefault(run.job_id, run.begun_s)
         return start_times
 
@@ -95,10 +97,14 @@ class WorkerLoss(Drill):
         jobs = await submit_and_sample_jobs.fetch(self.client, test_jobs.ids["running"])
         attempts = {str(job["attempt"]) for i, job in jobs.items() if i in self.held}
         other_attempts = {str(job["attempt"]) for i, job in jobs.items() if i not in self.held}
-        judge(pass_criteria.holds("attempts of the dead worker's jobs", "2", ", ".join(attempts)))
+        judge(
+            pass_criteria.values_equal(
+                "attempts of the dead worker's jobs", "2", ", ".join(attempts)
+            )
+        )
         if other_attempts:
             judge(
-                pass_criteria.holds(
+                pass_criteria.values_equal(
                     "attempts of the other jobs that ran", "1", ", ".join(other_attempts)
                 )
             )

@@ -20,7 +20,7 @@ STOP_SECONDS = 10.0
 KEY_VARIABLES = ("QUORATE_KEY", "QUORATE_KEY_FILE")
 
 
-def environment(**more: str) -> Mapping[str, str]:
+def clean_environment(**more: str) -> Mapping[str, str]:
     """Returns our environment without the QUORATE_ variables, plus `more`."""
     inherited = {k: v for k, v in os.environ.items() if not k.startswith("QUORATE_")}
     return {**inherited, "PYTHONUNBUFFERED": "1", **more}
@@ -51,7 +51,7 @@ class WorkerPool:
         # Addresses may contain a password, and arguments are visible in the process list.
         keys = {name: os.environ[name] for name in KEY_VARIABLES if name in os.environ}
         keys |= {"QUORATE_CELL": self._cell} if self._cell else {}
-        env = environment(
+        env = clean_environment(
             **keys,
             **{JOURNAL_VARIABLE: str(self._attempt_log), "QUORATE_NODES": ",".join(self._nodes)},
         )
@@ -74,7 +74,7 @@ class WorkerPool:
 
     def running_on(self, worker: ChildProcess) -> set[str]:
         """Returns the ids of the jobs that the worker has started and not finished."""
-        name = journal.worker_of(worker.pid)
+        name = journal.worker_label(worker.pid)
         return {run.job_id for run in self.runs() if run.worker == name and run.ended_s is None}
 
     async def stop(self) -> None:

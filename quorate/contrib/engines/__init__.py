@@ -5,11 +5,11 @@ log. If that worker dies, the program continues, and another worker that can rea
 reattaches to it.
 
 * `Engine` (base.py) is the interface that the subpackages `containers`, `kubernetes`, `dask` and
-  `ray` implement. `base.run` starts or adopts the work and follows it to its end.
-* `Incarnation` (external_run_tracking.py) records the start and the outcome of each run in the
+  `ray` implement. `base.run_on_engine` starts or adopts the work and follows it to its end.
+* `ExternalRun` (external_run_tracking.py) records the start and the outcome of each run in the
   cluster.
-* `Transcript` (program_output_parser.py) turns the program's output into the job's log, progress,
-  checkpoints and result.
+* `ProgramOutput` (program_output_parser.py) turns the program's output into the job's log,
+  progress, checkpoints and result.
 * `OrphanCleaner` (orphan_cleanup.py) removes work that no job needs any more.
 * The subpackage `executors` connects each engine to the worker as a built-in task.
 

@@ -1,8 +1,9 @@
 """Runs a job on an external engine, where the work continues even if the Quorate worker dies.
 
-Each engine implements `Engine` for one job. `run` does the rest for all engines: it starts the work
-or adopts it, follows its log, and turns its end into the job's outcome. `quorate.attached`
-describes what the program receives and which messages it can send through its log.
+Each engine implements `Engine` for one job. `run_on_engine` does the rest for all engines: it
+starts the work or adopts it, follows its log, and turns its end into the job's outcome.
+`quorate.attached` describes what the program receives and which messages it can send through its
+log.
 
 Invariants:
 
@@ -31,8 +32,8 @@ import msgspec
 from ...application.context import Context
 from ...errors import NonRetryable, RetryLater
 from ...extend import StepRecords
-from .external_run_tracking import Incarnation, Outcome, StartRecord
-from .program_output_parser import INPUT_BYTES_MAX, Transcript, place_of, variables_of
+from .external_run_tracking import ExternalRun, Outcome, StartRecord
+from .program_output_parser import INPUT_BYTES_MAX, ProgramOutput, encode_as_env_vars, place_of
 
 logger = logging.getLogger("quorate.worker")
 
@@ -50,7 +51,7 @@ ELSEWHERE_PAUSE_SECONDS = 5.0
 T = TypeVar("T")
 
 
-class Line(NamedTuple):
+class OutputLine(NamedTuple):
     """A line of the program's output.
 
     `place` is the position after the line, in the engine's own format of at most 100 characters.
@@ -62,14 +63,14 @@ class Line(NamedTuple):
     is_restart: bool = False
 
 
-def restart_notice(place: str) -> Line:
+def restart_notice(place: str) -> OutputLine:
     """Returns the log line that marks a restart of the program by the engine. Only the run after
     this line decides the outcome.
     """
-    return Line("[quorate: the engine has started the program again]", place, is_restart=True)
+    return OutputLine("[quorate: the engine has started the program again]", place, is_restart=True)
 
 
-class Ended(NamedTuple):
+class ProgramExit(NamedTuple):
     """How the work ended.
 
     `reason` is set if something other than the program ended it, such as the memory limit. `retry`
@@ -109,12 +110,12 @@ class Engine(Protocol):
         and starts with a letter.
         """
 
-    def lines(self, name: str, after: str) -> AsyncIterator[Line]:
+    def lines(self, name: str, after: str) -> AsyncIterator[OutputLine]:
         """Yields the output after the position `after`, until the work has ended and its whole log
         is read.
         """
 
-    async def ended(self, name: str) -> Ended:
+    async def ended(self, name: str) -> ProgramExit:
         """Reports how the work ended. If somebody deleted the work, `reason` says so."""
 
     async def stop(self, name: str, grace_seconds: float) -> None:
@@ -136,7 +137,7 @@ class WorkRefused(NonRetryable):
     code = "work_refused"
 
 
-async def run(
+async def run_on_engine(
     context: Context,
     engine: Engine,
     payload: Any,
@@ -148,14 +149,14 @@ async def run(
 
     The program receives `payload`. After SIGTERM it has `grace_seconds` (at most 20) to exit.
     `needs_result` is for programs that always report a result, so that its absence is a failure."""
-    incarnation = await Incarnation.of(context)
+    incarnation = await ExternalRun.of(context)
     outcome = incarnation.outcome
     if outcome is None:
         if incarnation.begun is not None and incarnation.begun.where != engine.where:
             outcome = _defer_to_other_worker(context, incarnation.begun.where, engine.where)
         else:
             start_record = await incarnation.begin(engine.where)
-            transcript = Transcript(
+            transcript = ProgramOutput(
                 context,
                 incarnation.number,
                 start_record.mark,
@@ -195,7 +196,7 @@ async def _watch(
     context: Context,
     engine: Engine,
     start_record: StartRecord,
-    transcript: Transcript,
+    transcript: ProgramOutput,
     payload: Any,
     grace_seconds: float,
 ) -> Outcome:
@@ -228,13 +229,13 @@ async def _watch(
 class _Follower:
     """Copies the log into the transcript. `follow` is called again after each EngineUnavailable."""
 
-    def __init__(self, engine: Engine, name: str, transcript: Transcript) -> None:
+    def __init__(self, engine: Engine, name: str, transcript: ProgramOutput) -> None:
         self._engine = engine
         self._name = name
         self._transcript = transcript
         self._deadline: float | None = None  # Set while the log is unreadable.
 
-    async def follow(self) -> Ended:
+    async def follow(self) -> ProgramExit:
         engine, transcript = self._engine, self._transcript
         while True:
             try:
@@ -354,9 +355,9 @@ async def _environment(
         "QUORATE_TASK": context.name,
         "QUORATE_QUEUE": context.queue,
         "QUORATE_MARK": mark,
-        **variables_of("QUORATE_METADATA", metadata),
-        **variables_of("QUORATE_PAYLOAD", payload),
-        **variables_of("QUORATE_CHECKPOINT", checkpoint),
+        **encode_as_env_vars("QUORATE_METADATA", metadata),
+        **encode_as_env_vars("QUORATE_PAYLOAD", payload),
+        **encode_as_env_vars("QUORATE_CHECKPOINT", checkpoint),
     }
     if context.logical_time is not None:
         environment |= context.logical_time.environment()

@@ -8,13 +8,13 @@ from ...executors import ContainerRules, Engines
 async def require_engines(containers: ContainerRules, engines: Engines) -> None:
     """Raises QuorateError if a configured engine cannot be used."""
     if containers.images:
-        from .containers.docker_api_client import require_engine
+        from .containers.docker_api_client import require_docker
 
-        await require_engine()
+        await require_docker()
     if engines.kubernetes:
-        from .kubernetes.credentials import find_access
+        from .kubernetes.credentials import find_api_credentials
 
-        find_access()
+        find_api_credentials()
     if engines.dask:
         from .dask.engine import require_dask
 

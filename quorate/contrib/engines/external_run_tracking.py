@@ -55,7 +55,7 @@ class Outcome(msgspec.Struct, omit_defaults=True):
     postpones: bool = False  # The program asked to be deferred.
 
 
-def job_mark(job_number: int, created_at: datetime | None) -> str:
+def job_identity_hash(job_number: int, created_at: datetime | None) -> str:
     """Returns a short hash of a job's id and creation time. It distinguishes jobs with the same id,
     which occur after a restore and in other clusters.
     """
@@ -87,7 +87,7 @@ class Name(NamedTuple):
         return _key(self.number, part)
 
 
-class Incarnation:
+class ExternalRun:
     """The current run of a job's work on an engine, or the run that is about to start."""
 
     def __init__(self, context: Context) -> None:
@@ -101,7 +101,7 @@ class Incarnation:
         self.outcome: Outcome | None = None  # Saved, but not yet reported as the job's end.
 
     @classmethod
-    async def of(cls, context: Context) -> Incarnation:
+    async def of(cls, context: Context) -> ExternalRun:
         incarnation = cls(context)
         steps = await incarnation._read()
         while (start_step := steps.get(_key(incarnation.number))) is not None:
@@ -136,7 +136,7 @@ class Incarnation:
         """
         context = self._context
         if self.begun is None:
-            mark = job_mark(context.job_number, self._created_at)
+            mark = job_identity_hash(context.job_number, self._created_at)
             name = Name.make(context.job_number, mark, self.number)
             self.begun = StartRecord(name.text, f"quorate:{secrets.token_hex(12)}:", where)
             await self._records.save(_step_name(self.number), self.begun)

@@ -22,8 +22,8 @@ from ...wire.bulk_operations import IDS_MAX, BulkAnswer
 from ...wire.durable import StepsAnswer
 from ...wire.jobs import FINISHED
 from .base import EngineUnavailable
-from .executors.base import Delegated
-from .external_run_tracking import Name, StartRecord, job_mark
+from .executors.base import EngineExecutor
+from .external_run_tracking import Name, StartRecord, job_identity_hash
 
 logger = logging.getLogger("quorate.worker")
 
@@ -36,7 +36,7 @@ async def end_leftovers(executors: Iterable[Executor], connect: Callable[..., Tr
     """Periodically removes orphaned work until it is cancelled. `connect` creates a transport with
     the worker's nodes and key."""
     delegated = [
-        each for each in executors if isinstance(each, Delegated) and each.cleans_up_orphans
+        each for each in executors if isinstance(each, EngineExecutor) and each.cleans_up_orphans
     ]
     if not delegated:
         return
@@ -61,7 +61,7 @@ async def end_leftovers(executors: Iterable[Executor], connect: Callable[..., Tr
 class OrphanCleaner:
     """Finds and removes the orphaned work on one engine."""
 
-    def __init__(self, executor: Delegated, transport: Transport) -> None:
+    def __init__(self, executor: EngineExecutor, transport: Transport) -> None:
         self._executor = executor
         self._transport = transport
         self._previous_orphans = set[str]()  # The orphans that the previous full check found.
@@ -112,7 +112,9 @@ class OrphanCleaner:
         except NotFound:
             return None
         steps = read(response.body, StepsAnswer)
-        is_ours = steps.created_at and name.mark == job_mark(name.job_number, steps.created_at)
+        is_ours = steps.created_at and name.mark == job_identity_hash(
+            name.job_number, steps.created_at
+        )
         return steps if is_ours else None
 
     async def _has_stopped(self, name: Name) -> bool:

@@ -88,7 +88,7 @@ def place_of(context: Context) -> Place:
         return Place()
 
 
-class Transcript:
+class ProgramOutput:
     """The output that one attempt has read."""
 
     def __init__(
@@ -308,7 +308,7 @@ BEGUN_MAX = 100  # Incomplete messages that are kept; a process may die in the m
 RESULT_PREFIX = '{"result"'
 
 
-class Failure(NamedTuple):
+class ProgramFailure(NamedTuple):
     """The failure of a program.
 
     `kind` is the exception's type. `retry` is a boolean or a delay in seconds.
@@ -324,12 +324,12 @@ FORMS: Mapping[str, Any] = {  # The types of messages. Others may be any JSON va
     "closed": int,
     "progress": tuple[float | None, str | None],
     "used": tuple[str, Annotated[int, msgspec.Meta(ge=0)]],
-    "failure": Failure,
+    "failure": ProgramFailure,
 }
 _LINE = re.compile(r"([0-9a-f-]{3,40})([+.])(.*)", re.DOTALL)
 
 
-def variables_of(name: str, value: Any) -> Mapping[str, str]:
+def encode_as_env_vars(name: str, value: Any) -> Mapping[str, str]:
     """Encodes a value as JSON, and splits it over the environment variables `name_0`, `name_1` and
     so on. The JSON is ASCII, because images vary in encoding.
     """

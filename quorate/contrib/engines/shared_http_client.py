@@ -20,12 +20,12 @@ ANSWER_SECONDS = 30.0
 CONNECT_SECONDS = 10.0
 SILENT_SECONDS = 310.0  # Longer than any watch.
 BUSY_SECONDS_MAX = 30.0  # The longest Retry-After that is honoured.
-TEMPORARY = (408, 429, 502, 503, 504)
+TEMPORARY_STATUSES = (408, 429, 502, 503, 504)
 
 Query = Mapping[str, str | int]
 
 
-class Reply(NamedTuple):
+class EngineResponse(NamedTuple):
     """A complete response. `body` is its JSON value, or its text if it is not JSON."""
 
     status: int
@@ -49,7 +49,7 @@ class HttpApi:
     """
 
     engine = ""
-    temporary_statuses: tuple[int, ...] = TEMPORARY
+    temporary_statuses: tuple[int, ...] = TEMPORARY_STATUSES
 
     def __init__(
         self, url: str, token: Callable[[], str], tls: ssl.SSLContext | None = None
@@ -61,15 +61,15 @@ class HttpApi:
 
     async def call(
         self, method: str, path: str, body: Any = None, *, query: Query | None = None
-    ) -> Reply:
+    ) -> EngineResponse:
         """Sends a request and returns the complete response.
 
         Raises EngineUnavailable if the request fails or the response is a temporary error.
         """
         async with self.open(method, path, body, query=query, seconds=ANSWER_SECONDS) as response:
-            reply = await reply_of(response)
+            reply = await read_engine_response(response)
         if reply.status in self.temporary_statuses:
-            await wait_as_asked(response)
+            await sleep_for_retry_after(response)
             raise EngineUnavailable(f"{self.engine} answered {reply.status}: {reply.message}")
         return reply
 
@@ -147,15 +147,15 @@ def tls_context(*, cafile: Path | None = None, cadata: str | None = None) -> ssl
     return context
 
 
-async def wait_as_asked(answer: aiohttp.ClientResponse) -> None:
+async def sleep_for_retry_after(answer: aiohttp.ClientResponse) -> None:
     """Sleeps for the response's Retry-After, if it has one."""
     seconds = retry_after_seconds(answer.headers.get("Retry-After"))
     await asyncio.sleep(min(seconds or 0.0, BUSY_SECONDS_MAX))
 
 
-async def retrying_server_errors(
-    request: Callable[[], Awaitable[Reply]], is_permanent: Callable[[Reply], bool]
-) -> Reply:
+async def retry_server_errors(
+    request: Callable[[], Awaitable[EngineResponse]], is_permanent: Callable[[EngineResponse], bool]
+) -> EngineResponse:
     """Repeats a request a few times after status 500, which Podman and Ray use for all errors."""
     for _ in range(base.SERVER_ERROR_TRIES - 1):
         reply = await request()
@@ -165,16 +165,18 @@ async def retrying_server_errors(
     return await request()
 
 
-async def reply_of(answer: aiohttp.ClientResponse) -> Reply:
+async def read_engine_response(answer: aiohttp.ClientResponse) -> EngineResponse:
     """Reads the whole response."""
     text = await answer.read()
     try:
-        return Reply(answer.status, msgspec.json.decode(text) if text else None)
+        return EngineResponse(answer.status, msgspec.json.decode(text) if text else None)
     except msgspec.DecodeError:
-        return Reply(answer.status, text.decode(errors="replace"))
+        return EngineResponse(answer.status, text.decode(errors="replace"))
 
 
-async def lines_of(answer: aiohttp.ClientResponse, *, is_final: bool) -> AsyncIterator[bytes]:
+async def iter_response_lines(
+    answer: aiohttp.ClientResponse, *, is_final: bool
+) -> AsyncIterator[bytes]:
     """Yields lines of any length.
 
     If the response `is_final`, a last line without a line break is yielded too, and a long silence

@@ -12,28 +12,28 @@ from ...clients.durations import to_rfc3339
 from ...extend import signature_of
 from ...wire.parsing.cron.fields import DAY, HOUR, MINUTE, MONTH, SECOND
 from . import safe_pickle
-from .cron_dialect_translation import Field, expand, spelled
+from .cron_dialect_translation import SourceCronField, expand_cron_field, format_cron_field
 from .import_plan import (
     SWITCHED_OFF,
-    UNANCHORED,
+    UNANCHORED_NOTE,
     WEEK_SECONDS,
-    Entry,
-    Planned,
-    Refused,
+    ImportEntry,
+    PlannedSchedule,
+    RefusedEntry,
     UnsupportedEntry,
-    in_zone,
-    interval,
+    interval_timing,
+    zoned_cron_timing,
 )
 from .read_scheduler_object_fields import (
-    fields,
+    as_datetime,
+    as_json_value,
+    as_timedelta,
+    class_name_of,
     has_dates,
-    kind,
-    made,
-    moment,
-    moment_span,
-    of_json,
-    plain,
+    make_unbuilt_object,
+    pickled_fields,
     required_zone,
+    unwrap_exported_object,
 )
 from .yaml_documents import json_documents, line_of
 
@@ -44,7 +44,7 @@ PLACES = {"second": SECOND, "minute": MINUTE, "hour": HOUR, "day": DAY, "month":
 _GENERATED_ID = re.compile(r"[0-9a-f]{32}")  # a random id that APScheduler has generated
 
 
-def from_scheduler(scheduler: Any) -> list[Entry]:
+def from_scheduler(scheduler: Any) -> list[ImportEntry]:
     """Returns the jobs of a scheduler in this process:
     `quorate schedules import module:scheduler`."""
     return _entries([{**_state(job, scheduler), "live": job.func} for job in scheduler.get_jobs()])
@@ -70,25 +70,25 @@ def _state(job: Any, scheduler: Any) -> dict[str, Any]:
     }
 
 
-def read_export(text: str) -> list[Entry]:
+def read_export(text: str) -> list[ImportEntry]:
     """Reads the file that `scheduler.export_jobs(path)` writes."""
-    return _entries(json_documents(text, of_json)[0].value["jobs"])
+    return _entries(json_documents(text, unwrap_exported_object)[0].value["jobs"])
 
 
-def read_rows(states: Iterable[bytes]) -> list[Entry]:
+def read_rows(states: Iterable[bytes]) -> list[ImportEntry]:
     """Reads the column `job_state` of a job store. Its pickles are read as data, and never
     executed."""
     return _entries([safe_pickle.read(state) for state in states])
 
 
-def _entries(states: Sequence[Mapping[str, Any]]) -> list[Entry]:
+def _entries(states: Sequence[Mapping[str, Any]]) -> list[ImportEntry]:
     functions: dict[str, set[str]] = {}
     for state in states:
         functions.setdefault(_task_name(state), set()).add(str(state["func"]))
     return [_entry(state, functions[_task_name(state)]) for state in states]
 
 
-def _entry(state: Mapping[str, Any], same_name_functions: set[str]) -> Entry:
+def _entry(state: Mapping[str, Any], same_name_functions: set[str]) -> ImportEntry:
     """Converts a stored job to an import entry. `same_name_functions` are all functions that would
     get the same task name as this job's function."""
     name, line = str(state["id"]), line_of(state)
@@ -102,15 +102,17 @@ def _entry(state: Mapping[str, Any], same_name_functions: set[str]) -> Entry:
                 "(module:scheduler)"
             )
         body = _body(state, state.get("live"))
-        return Planned(line=line, text=text, name=name, body=body, assumptions=_notes(state, body))
+        return PlannedSchedule(
+            line=line, text=text, name=name, body=body, assumptions=_notes(state, body)
+        )
     except (UnsupportedEntry, KeyError, TypeError, ValueError) as error:
-        return Refused(line=line, text=text, name=name or str(state["func"]), why=str(error))
+        return RefusedEntry(line=line, text=text, name=name or str(state["func"]), why=str(error))
 
 
 def _notes(state: Mapping[str, Any], body: Mapping[str, Any]) -> list[str]:
     notes = [TASK_HINT]
     if "every_seconds" in body and "anchor" not in body:
-        notes.append(UNANCHORED)
+        notes.append(UNANCHORED_NOTE)
     if (instances := state.get("max_instances") or 1) > 1:
         notes.append(f"any number of runs may overlap, not only max_instances={instances}")
     if has_dates([state.get("args"), state.get("kwargs")]):
@@ -125,14 +127,14 @@ def _notes(state: Mapping[str, Any], body: Mapping[str, Any]) -> list[str]:
 
 def _format_trigger(trigger: Any) -> str:
     """Returns the trigger as its author wrote it."""
-    state = fields(trigger)
-    if kind(trigger) == "CronTrigger":
+    state = pickled_fields(trigger)
+    if class_name_of(trigger) == "CronTrigger":
         assignments = [
-            f"{each['name']}={_format_field(each)}" for each in map(fields, state["fields"])
+            f"{each['name']}={_format_field(each)}" for each in map(pickled_fields, state["fields"])
         ]
         return f"cron {' '.join(each for each in assignments if not each.endswith('=*'))}"
-    when = moment_span(state.get("interval")) or moment(state.get("run_date"))
-    return f"{kind(trigger)} {when or ''}".strip()
+    when = as_timedelta(state.get("interval")) or as_datetime(state.get("run_date"))
+    return f"{class_name_of(trigger)} {when or ''}".strip()
 
 
 def _task_name(state: Mapping[str, Any]) -> str:
@@ -163,7 +165,9 @@ def _payload(
     """Converts a job's arguments to a payload. A task with one parameter receives the whole
     payload. Several parameters get its fields."""
     if isinstance(function, Task):
-        return plain(function.signature().split(args, kwargs, function.name)[0], "an argument")
+        return as_json_value(
+            function.signature().split(args, kwargs, function.name)[0], "an argument"
+        )
     if function is not None:
         signature = signature_of(function)
         kwargs, count = signature.bind(*args, **kwargs).arguments, len(signature.parameters)
@@ -175,27 +179,29 @@ def _payload(
             "or pass them as kwargs"
         )
     if args:
-        return plain(args[0], "an argument")
-    return {name: plain(value, name) for name, value in kwargs.items()}
+        return as_json_value(args[0], "an argument")
+    return {name: as_json_value(value, name) for name, value in kwargs.items()}
 
 
 def _timing(trigger: Any, *, is_new: bool = False) -> dict[str, Any]:
     """Converts a trigger to timing fields. `is_new` means that the trigger was created just now,
     when this process imported the program."""
-    state, name = fields(trigger), kind(trigger)
+    state, name = pickled_fields(trigger), class_name_of(trigger)
     timing: dict[str, Any] = {}
     if name == "DateTrigger":
         return {"at": [to_rfc3339(_required_datetime(state["run_date"]))]}
     if name == "CronTrigger":
         zone = required_zone(state["timezone"])
-        timing = in_zone(_cron_expression(state["fields"]), zone, gap="shift", overlap="both")
+        timing = zoned_cron_timing(
+            _cron_expression(state["fields"]), zone, gap="shift", overlap="both"
+        )
     elif name == "IntervalTrigger":
-        span = moment_span(state["interval"]) or timedelta()
+        span = as_timedelta(state["interval"]) or timedelta()
         timing = {"every_seconds": span.total_seconds()}
         if state.get("start_date") and _required_datetime(state["start_date"]).microsecond:
             # APScheduler derived this start from the clock. Only a stored one gives the phase.
             fired_at = None if is_new else _required_datetime(state["start_date"])
-            timing = interval(span.total_seconds(), fired_at)
+            timing = interval_timing(span.total_seconds(), fired_at)
             return _add_bounds(timing, {**state, "start_date": None})
         if state.get("start_date"):
             timing["anchor"] = to_rfc3339(_required_datetime(state["start_date"]))
@@ -222,7 +228,7 @@ def _add_bounds(timing: dict[str, Any], state: Mapping[str, Any]) -> dict[str, A
 
 
 def _required_datetime(value: Any) -> Any:
-    found = moment(value)
+    found = as_datetime(value)
     if found is None:
         raise UnsupportedEntry(
             f"the APScheduler trigger has the date {value!r}, which is not a datetime"
@@ -232,7 +238,7 @@ def _required_datetime(value: Any) -> Any:
 
 def _any_of(triggers: Sequence[Any], is_new: bool) -> dict[str, Any]:
     """Converts an OrTrigger, which stores each of its triggers as a class reference and a state."""
-    parts = [_timing(made(*each), is_new=is_new) for each in triggers]
+    parts = [_timing(make_unbuilt_object(*each), is_new=is_new) for each in triggers]
     zones = {part["timezone"] for part in parts if "timezone" in part}
     shared: dict[str, Any] = {}
     for part in parts:
@@ -254,14 +260,16 @@ def _cron_expression(trigger_fields: Sequence[Any]) -> str:
     In APScheduler, day of month and day of week must both match. A `+` before the day of week
     expresses that.
     """
-    expressions = {each["name"]: each["expressions"] for each in map(fields, trigger_fields)}
+    expressions = {
+        each["name"]: each["expressions"] for each in map(pickled_fields, trigger_fields)
+    }
     if _expression_texts(expressions["week"]) != ["*"]:
         raise UnsupportedEntry(
             "the APScheduler trigger selects weeks of the year, which have no equivalent: use "
             "days or months instead"
         )
     weekday_positions = [
-        each for each in expressions["day"] if kind(each) == "WeekdayPositionExpression"
+        each for each in expressions["day"] if class_name_of(each) == "WeekdayPositionExpression"
     ]
     expressions["day"] = [each for each in expressions["day"] if each not in weekday_positions]
     line = {
@@ -279,7 +287,7 @@ def _cron_expression(trigger_fields: Sequence[Any]) -> str:
     if weekday_positions:
         # These are alternatives to the other days, so the day field must not start with a star.
         line["day_of_week"] = ",".join(
-            _weekday_position(fields(each)) for each in weekday_positions
+            _weekday_position(pickled_fields(each)) for each in weekday_positions
         )
         line["day"] = line["day"].replace("*", "1-31") if expressions["day"] else "*"
     elif line["day_of_week"] != "*" and line["day"] != "*":
@@ -293,14 +301,22 @@ def _cron_expression(trigger_fields: Sequence[Any]) -> str:
 
 def _field(field_index: int, terms: Sequence[str]) -> str:
     numeric = ",".join(term for term in terms if term != "L")
-    parts = [spelled(field_index, Field(numeric, expand(field_index, numeric)))] if numeric else []
+    parts = (
+        [
+            format_cron_field(
+                field_index, SourceCronField(numeric, expand_cron_field(field_index, numeric))
+            )
+        ]
+        if numeric
+        else []
+    )
     return ",".join([*parts, *(["L"] if "L" in terms else [])])
 
 
 def _format_field(field: Mapping[str, Any]) -> str:
     return ",".join(
-        _weekday_position(fields(each))
-        if kind(each) == "WeekdayPositionExpression"
+        _weekday_position(pickled_fields(each))
+        if class_name_of(each) == "WeekdayPositionExpression"
         else _expression_texts([each])[0]
         for each in field["expressions"]
     )
@@ -311,8 +327,8 @@ def _expression_texts(expressions: Sequence[Any]) -> list[str]:
 
 
 def _expression_text(expression: Any) -> str:
-    state = fields(expression)
-    if kind(expression) == "LastDayOfMonthExpression":
+    state = pickled_fields(expression)
+    if class_name_of(expression) == "LastDayOfMonthExpression":
         return "L"
     first, last, step = state.get("first"), state.get("last"), state.get("step")
     text = "*" if first is None else str(first)
@@ -324,7 +340,7 @@ def _expression_text(expression: Any) -> str:
 def _weekdays(expressions: Sequence[Any]) -> str:
     """Returns the weekdays by name, because APScheduler counts from Monday and cron from Sunday."""
     days: set[int] = set()
-    for each in map(fields, expressions):
+    for each in map(pickled_fields, expressions):
         first, last, step = each.get("first"), each.get("last"), each.get("step")
         if first is None and not step:
             return "*"

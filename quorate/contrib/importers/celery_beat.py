@@ -16,23 +16,30 @@ from msgspec.structs import replace
 from ...clients.durations import to_rfc3339
 from ...wire.parsing.cron.fields import DAY, HOUR, MINUTE, MONTH, WEEKDAY
 from . import safe_pickle
-from .cron_dialect_translation import Field, cron_line, expand
+from .cron_dialect_translation import SourceCronField, build_cron_expression, expand_cron_field
 from .import_plan import (
     SWITCHED_OFF,
-    UNANCHORED,
+    UNANCHORED_NOTE,
     WEEK_SECONDS,
-    Entry,
-    Planned,
-    Refused,
+    ImportEntry,
+    PlannedSchedule,
+    RefusedEntry,
     UnsupportedEntry,
-    about,
-    in_zone,
-    interval,
+    description_tags,
+    interval_timing,
+    zoned_cron_timing,
 )
-from .read_scheduler_object_fields import has_dates, kind, moment, moment_span, plain, zone_name
+from .read_scheduler_object_fields import (
+    as_datetime,
+    as_json_value,
+    as_timedelta,
+    class_name_of,
+    has_dates,
+    zone_name,
+)
 from .yaml_documents import line_of
 
-SECONDS = {
+SECONDS_PER_UNIT = {
     "days": 86_400.0, "hours": 3_600.0, "minutes": 60.0, "seconds": 1.0, "microseconds": 1e-6,
 }  # fmt: skip
 MODELS = "django_celery_beat."
@@ -46,17 +53,17 @@ CLEANUP = "celery.backend_cleanup"
 DEFAULT_QUEUE = "celery"
 
 
-def from_app(app: Any) -> list[Entry]:
+def from_app(app: Any) -> list[ImportEntry]:
     """Reads the `beat_schedule` of an application in this process."""
     # Beat does both at its start. Task modules and signal receivers may add periodic tasks.
     app.loader.import_default_modules()
     app.finalize()
     timezone = zone_name(app.timezone)
-    entries: list[Entry] = []
+    entries: list[ImportEntry] = []
     for name, beat_entry in (app.conf.beat_schedule or {}).items():
         task, schedule = str(beat_entry.get("task") or ""), beat_entry.get("schedule")
         if problem := _refusal_reason(task, schedule, timezone):
-            entries.append(Refused(text=task, name=str(name), why=problem))
+            entries.append(RefusedEntry(text=task, name=str(name), why=problem))
         else:
             call = {**beat_entry, "options": _routed_options(app, task, beat_entry)}
             entries.append(_entry(str(name), task, schedule, call, timezone or "UTC"))
@@ -66,9 +73,9 @@ def from_app(app: Any) -> list[Entry]:
 def _refusal_reason(task: str, schedule: Any, timezone: str | None) -> str:
     if not task or schedule is None:
         return "the entry needs both `task` and `schedule`"
-    if kind(schedule) == "crontab" and getattr(schedule, "nowfun", None):
+    if class_name_of(schedule) == "crontab" and getattr(schedule, "nowfun", None):
         return "the crontab has its own clock (nowfun): remove it, and set the app's `timezone`"
-    if kind(schedule) == "crontab" and timezone is None:
+    if class_name_of(schedule) == "crontab" and timezone is None:
         return "the app's time zone has no name: set `timezone`, for example to 'Europe/Berlin'"
     return ""
 
@@ -86,7 +93,7 @@ def _routed_options(app: Any, task: str, entry: Mapping[str, Any]) -> dict[str, 
     return options
 
 
-def read_shelf(stored: Mapping[bytes, bytes], timezone: str = "UTC") -> list[Entry]:
+def read_shelf(stored: Mapping[bytes, bytes], timezone: str = "UTC") -> list[ImportEntry]:
     """Reads the file `celerybeat-schedule`. Its pickles are read as data, and never executed.
     `timezone` applies if the file names none."""
     if b"tz" in stored:
@@ -99,18 +106,18 @@ def read_shelf(stored: Mapping[bytes, bytes], timezone: str = "UTC") -> list[Ent
     return [each for each in entries if each.name != CLEANUP]
 
 
-def read_models(tables: Tables, timezone: str) -> list[Entry]:
+def read_models(tables: Tables, timezone: str) -> list[ImportEntry]:
     """Reads the tables of django-celery-beat, given as rows by table name and primary key."""
-    entries: list[Entry] = []
+    entries: list[ImportEntry] = []
     for row in tables.get("periodictask", {}).values():
         name, task = str(row["name"]), str(row["task"])
         if task == CLEANUP:
             continue
         try:
             entry = _entry(name, task, _model_of(row, tables), _call_of(row), timezone)
-            entry = _with_model(entry, row) if isinstance(entry, Planned) else entry
+            entry = _with_model(entry, row) if isinstance(entry, PlannedSchedule) else entry
         except ValueError as error:
-            entry = Refused(text=task, name=name, why=str(error))
+            entry = RefusedEntry(text=task, name=name, why=str(error))
         entries.append(replace(entry, line=line_of(row)))
     return entries
 
@@ -161,7 +168,7 @@ def _model_of(row: Mapping[str, Any], tables: Tables) -> dict[str, Any]:
     return {"kind": "none"}
 
 
-def _with_model(entry: Planned, row: Mapping[str, Any]) -> Planned:
+def _with_model(entry: PlannedSchedule, row: Mapping[str, Any]) -> PlannedSchedule:
     body = dict(entry.body)
     if not row.get("enabled", True):
         body |= SWITCHED_OFF
@@ -170,20 +177,20 @@ def _with_model(entry: Planned, row: Mapping[str, Any]) -> Planned:
     for name, field in (("start_at", "start_time"), ("end_at", "expires")):
         if row.get(field):
             body[name] = to_rfc3339(_aware_datetime(row[field]))
-    body["tags"] = about(str(row.get("description") or ""))
+    body["tags"] = description_tags(str(row.get("description") or ""))
     return replace(entry, body=body)
 
 
 def _entry(
     name: str, task: str, schedule: Any, call: Mapping[str, Any], timezone: str
-) -> Planned | Refused:
+) -> PlannedSchedule | RefusedEntry:
     text = task
     try:
-        fired_at = moment(call.get("last_run_at"))
+        fired_at = as_datetime(call.get("last_run_at"))
         timing = _timing(schedule, timezone, fired_at, is_relative=bool(call.get("relative")))
         text += f" {timing.get('schedule') or timing.get('every_seconds') or timing.get('at')}"
-        args = plain(call.get("args") or [], "an argument")
-        kwargs = plain(call.get("kwargs") or {}, "an argument")
+        args = as_json_value(call.get("args") or [], "an argument")
+        kwargs = as_json_value(call.get("kwargs") or {}, "an argument")
         body: dict[str, Any] = {
             "name": task, "payload": {"args": args, "kwargs": kwargs}, **timing, "max_retries": 0,
             "overlap": "allow_all", "catchup": "one", "timeout_seconds": WEEK_SECONDS,
@@ -192,13 +199,13 @@ def _entry(
             "tasks keep their names: import Celery from quorate.celery where they are defined"
         ]
         if "every_seconds" in timing and "anchor" not in timing:
-            assumptions.append(UNANCHORED)
+            assumptions.append(UNANCHORED_NOTE)
         if has_dates([call.get("args"), call.get("kwargs")]):
             assumptions.append("dates in the arguments reach the task as ISO 8601 strings")
         _add_options(body, call.get("options") or {}, assumptions)
-        return Planned(text=text, name=name, body=body, assumptions=assumptions)
+        return PlannedSchedule(text=text, name=name, body=body, assumptions=assumptions)
     except (UnsupportedEntry, KeyError, TypeError, ValueError) as error:
-        return Refused(text=text, name=name, why=str(error))
+        return RefusedEntry(text=text, name=name, why=str(error))
 
 
 def _add_options(body: dict[str, Any], options: Mapping[str, Any], assumptions: list[str]) -> None:
@@ -210,7 +217,7 @@ def _add_options(body: dict[str, Any], options: Mapping[str, Any], assumptions: 
             )
     if queue := options.get("queue"):
         body["queue"] = str(getattr(queue, "name", queue))
-    expires = moment_span(options.get("expires"))
+    expires = as_timedelta(options.get("expires"))
     if expires:
         body["queue_timeout_seconds"] = expires.total_seconds()
     supported = ("queue", "expires") if expires else ("queue",)
@@ -226,7 +233,7 @@ def _timing(
     is_pickled = isinstance(schedule, safe_pickle.UnbuiltObject)
     if isinstance(schedule, Mapping):
         return _timing_of_model(schedule, timezone, fired_at)
-    if kind(schedule) == "crontab":
+    if class_name_of(schedule) == "crontab":
         if is_pickled:
             minute, hour, weekday, day, month = schedule.args
         else:
@@ -238,25 +245,25 @@ def _timing(
             # A live crontab has already expanded its fields, and may have consumed a generator.
             selected = getattr(schedule, name, None)
             fields.append(
-                Field(_text(field_value), selected)
+                SourceCronField(_text(field_value), selected)
                 if selected
                 else _field(field_index, field_value)
             )
         return _cron(fields, timezone)
     every = schedule
-    if kind(schedule) == "schedule":
+    if class_name_of(schedule) == "schedule":
         every, is_relative = (
             schedule.args[:2] if is_pickled else (schedule.run_every, schedule.relative)
         )
-    if span := moment_span(every):
+    if span := as_timedelta(every):
         return (
             _relative_interval(span, timezone)
             if is_relative
-            else interval(span.total_seconds(), fired_at)
+            else interval_timing(span.total_seconds(), fired_at)
         )
     raise UnsupportedEntry(
-        f"Celery's {kind(schedule)} schedule has no equivalent and cannot be imported: use a "
-        "crontab or an interval, or submit the job from another task"
+        f"Celery's {class_name_of(schedule)} schedule has no equivalent and cannot be imported: "
+        "use a crontab or an interval, or submit the job from another task"
     )
 
 
@@ -266,7 +273,7 @@ def _relative_interval(span: timedelta, timezone: str) -> dict[str, Any]:
     units = (timedelta(days=1), timedelta(hours=1), timedelta(minutes=1))
     unit = next((each for each in units if span >= each), span)
     if span == units[0]:
-        return in_zone("0 0 * * *", timezone, gap="shift", overlap="first")
+        return zoned_cron_timing("0 0 * * *", timezone, gap="shift", overlap="first")
     if span == units[1]:
         return {"schedule": "0 * * * *", "timezone": timezone}
     if unit >= units[1] and timezone != "UTC":
@@ -274,7 +281,7 @@ def _relative_interval(span: timedelta, timezone: str) -> dict[str, Any]:
             "a `relative` interval of several hours or days is rounded to local time, and can be "
             f"imported only in UTC, not in {timezone}: use a crontab"
         )
-    return interval((span // unit * unit).total_seconds(), datetime(2000, 1, 1, tzinfo=UTC))
+    return interval_timing((span // unit * unit).total_seconds(), datetime(2000, 1, 1, tzinfo=UTC))
 
 
 def _timing_of_model(
@@ -284,7 +291,7 @@ def _timing_of_model(
         fields = [_field(field_index, row[name]) for field_index, name in CRON_FIELDS.items()]
         return _cron(fields, row.get("timezone") or timezone)
     if row["kind"] == "interval":
-        return interval(row["every"] * SECONDS[row["period"]], fired_at)
+        return interval_timing(row["every"] * SECONDS_PER_UNIT[row["period"]], fired_at)
     if row["kind"] == "clocked":
         return {"at": [to_rfc3339(_aware_datetime(row["clocked_time"]))]}
     raise UnsupportedEntry(
@@ -300,9 +307,11 @@ def _aware_datetime(value: Any) -> datetime:
     return timestamp if timestamp.tzinfo else timestamp.replace(tzinfo=UTC)
 
 
-def _cron(fields: Sequence[Field], timezone: str) -> dict[str, Any]:
+def _cron(fields: Sequence[SourceCronField], timezone: str) -> dict[str, Any]:
     """Converts a Celery crontab, in which all five fields must match."""
-    return in_zone(cron_line(fields, both_days=True), timezone, gap="shift", overlap="first")
+    return zoned_cron_timing(
+        build_cron_expression(fields, both_days=True), timezone, gap="shift", overlap="first"
+    )
 
 
 def _text(value: Any) -> str:
@@ -312,16 +321,19 @@ def _text(value: Any) -> str:
     return re.sub(r"[\s\[\]]", "", str(value)) if isinstance(value, str | int) else ""
 
 
-def _field(field_index: int, value: Any) -> Field:
+def _field(field_index: int, value: Any) -> SourceCronField:
     if text := _text(value):
-        return Field(text, expand(field_index, text, wraps=True))
-    if isinstance(value, safe_pickle.UnbuiltObject) and kind(value) in ("range", "xrange"):
+        return SourceCronField(text, expand_cron_field(field_index, text, wraps=True))
+    if isinstance(value, safe_pickle.UnbuiltObject) and class_name_of(value) in ("range", "xrange"):
         value = range(*value.args)[:100]  # No field has more values than this.
-    elif isinstance(value, safe_pickle.UnbuiltObject) and kind(value) in ("set", "frozenset"):
+    elif isinstance(value, safe_pickle.UnbuiltObject) and class_name_of(value) in (
+        "set",
+        "frozenset",
+    ):
         (value,) = value.args
     if not isinstance(value, list | tuple | set | frozenset | range):
         raise UnsupportedEntry(
-            f"a field of the Celery crontab has the type {kind(value)}: write it as a string or a "
-            "list"
+            f"a field of the Celery crontab has the type {class_name_of(value)}: write it as a "
+            "string or a list"
         )
-    return Field("", expand(field_index, ",".join(map(str, value))))
+    return SourceCronField("", expand_cron_field(field_index, ",".join(map(str, value))))

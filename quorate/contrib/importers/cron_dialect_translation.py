@@ -1,8 +1,8 @@
 """Translates cron fields of other schedulers into Quorate's cron expressions.
 
 Cron dialects share a syntax but differ in meaning, above all in how day of month and day of week
-combine. Each reader therefore expands its fields by the rules of its own source, and `cron_line`
-writes an expression that selects exactly those values.
+combine. Each reader therefore expands its fields by the rules of its own source, and
+`build_cron_expression` writes an expression that selects exactly those values.
 """
 
 from __future__ import annotations
@@ -14,9 +14,17 @@ from itertools import groupby
 from typing import Any, NamedTuple
 
 from ...wire.parsing.cron.errors import TimingError
-from ...wire.parsing.cron.fields import DAY, FIELDS, LIMITS, MONTH, NAMES, WEEKDAY, values
+from ...wire.parsing.cron.fields import (
+    CRON_MACROS,
+    DAY,
+    FIELD_DESCRIPTIONS,
+    FIELD_RANGES,
+    MONTH,
+    WEEKDAY,
+    expand_field,
+)
 from ...wire.parsing.durations import parse_duration
-from .import_plan import UnsupportedEntry, in_zone, interval
+from .import_plan import UnsupportedEntry, interval_timing, zoned_cron_timing
 
 _NAMES = {
     MONTH: (
@@ -28,7 +36,7 @@ _NAMES = {
 _TERM = re.compile(r"(?:\*|(\w+)(?:-(\w+))?)(?:/(\d+))?", re.ASCII)
 
 
-class Field(NamedTuple):
+class SourceCronField(NamedTuple):
     """One cron field of another scheduler.
 
     `text` is the field as written, and `selected` has the values that it matches in that scheduler.
@@ -43,13 +51,15 @@ class BackwardRange(UnsupportedEntry):
 
 
 def field_name(place: int) -> str:
-    return FIELDS[place].partition(" (")[0]
+    return FIELD_DESCRIPTIONS[place].partition(" (")[0]
 
 
-def expand(place: int, text: str, *, wraps: bool = False, has_day_7: bool = False) -> set[int]:
+def expand_cron_field(
+    place: int, text: str, *, wraps: bool = False, has_day_7: bool = False
+) -> set[int]:
     """Returns the values that a list of `*`, `a`, `a-b` and `/step` terms selects. `wraps`: a range
     may run past the end of the field. `has_day_7`: Sunday is also 7. Raises UnsupportedEntry."""
-    low, high = LIMITS[place]
+    low, high = FIELD_RANGES[place]
     if place == WEEKDAY and has_day_7:
         high = 7
     selected: set[int] = set()
@@ -72,7 +82,7 @@ def expand(place: int, text: str, *, wraps: bool = False, has_day_7: bool = Fals
 
 
 def _number(field_index: int, word: str, high: int) -> int:
-    low = LIMITS[field_index][0]
+    low = FIELD_RANGES[field_index][0]
     for number, name in enumerate(_NAMES.get(field_index, ()), low):
         if len(word) >= 3 and name.startswith(word.lower()):
             return number
@@ -83,23 +93,26 @@ def _number(field_index: int, word: str, high: int) -> int:
     )
 
 
-def cron_line(fields: Iterable[Field], *, both_days: bool) -> str:
+def build_cron_expression(fields: Iterable[SourceCronField], *, both_days: bool) -> str:
     """Returns the expression for five fields, or six with the second first. `both_days`: day of
     month and day of week must both match; otherwise one of them is enough."""
     all_fields = [*fields]
     by_index = dict(enumerate(all_fields, 6 - len(all_fields)))
-    texts = {field_index: spelled(field_index, field) for field_index, field in by_index.items()}
+    texts = {
+        field_index: format_cron_field(field_index, field)
+        for field_index, field in by_index.items()
+    }
     # Quorate requires both days if one of them starts with a star, or the weekday with a plus.
     starred = [field_index for field_index in (DAY, WEEKDAY) if texts[field_index].startswith("*")]
     if both_days and not starred:
         texts[WEEKDAY] = f"+{texts[WEEKDAY]}"
     for field_index in () if both_days else starred:
-        low, high = LIMITS[field_index]
+        low, high = FIELD_RANGES[field_index]
         texts[field_index] = texts[field_index].replace("*", f"{low}-{high}")
     return " ".join(texts.values())
 
 
-def spelled(place: int, field: Field) -> str:
+def format_cron_field(place: int, field: SourceCronField) -> str:
     """Returns the source's spelling if it means the same in Quorate, and otherwise a list of the
     values."""
     if not field.selected:
@@ -109,16 +122,16 @@ def spelled(place: int, field: Field) -> str:
         )
     text = re.sub(r"[A-Za-z]{4,}", lambda name: name[0][:3].lower(), field.text)
     try:
-        if text and set(values(place, text.lower(), "")) == set(field.selected):
+        if text and set(expand_field(place, text.lower(), "")) == set(field.selected):
             return text
     except TimingError:
         pass
-    return listed(place, field.selected)
+    return format_ranges(place, field.selected)
 
 
-def listed(place: int, selected: Collection[int]) -> str:
+def format_ranges(place: int, selected: Collection[int]) -> str:
     """Returns the values as a list with ranges, such as `1-5,9`."""
-    low, high = LIMITS[place]
+    low, high = FIELD_RANGES[place]
     ordered = sorted(set(selected))
     if ordered == [*range(low, high + 1)]:
         return "*"
@@ -136,7 +149,9 @@ _ZONE = re.compile(r"(?:CRON_)?TZ=(\S+)\s+")
 _HAS_STAR = re.compile(r"(?:^|,)\*(?:/0*1)?(?:,|$)")
 
 
-def go_timing(text: str, timezone: str, *, fired_at: datetime | None = None) -> dict[str, Any]:
+def timing_from_go_cron(
+    text: str, timezone: str, *, fired_at: datetime | None = None
+) -> dict[str, Any]:
     """Converts a schedule in the syntax of Go's cron library to Quorate's timing fields.
 
     `text` has five fields, six fields with the seconds first, a descriptor such as `@daily`, or
@@ -152,12 +167,16 @@ def go_timing(text: str, timezone: str, *, fired_at: datetime | None = None) -> 
             seconds = max(1.0, parse_duration(rest.strip()) // 1)  # The library drops fractions.
         except ValueError as error:
             raise UnsupportedEntry(f"the interval after @every is invalid: {error}") from None
-        return {**interval(seconds, fired_at), "timezone": timezone}
+        return {**interval_timing(seconds, fired_at), "timezone": timezone}
     line = (
-        "* * * * *" if text == "@minutely" else text if text in NAMES else _go_cron_expression(text)
+        "* * * * *"
+        if text == "@minutely"
+        else text
+        if text in CRON_MACROS
+        else _go_cron_expression(text)
     )
     # The library skips a local time that does not exist, and fires twice for one that repeats.
-    return in_zone(line, timezone, gap="skip", overlap="both")
+    return zoned_cron_timing(line, timezone, gap="skip", overlap="both")
 
 
 def field_count(text: str) -> int:
@@ -177,5 +196,8 @@ def _go_cron_expression(text: str) -> str:
         )
     by_index = dict(enumerate(texts, 6 - len(texts)))
     both_days = any(_HAS_STAR.search(by_index[field_index]) for field_index in (DAY, WEEKDAY))
-    fields = (Field(each, expand(field_index, each)) for field_index, each in by_index.items())
-    return cron_line(fields, both_days=both_days)
+    fields = (
+        SourceCronField(each, expand_cron_field(field_index, each))
+        for field_index, each in by_index.items()
+    )
+    return build_cron_expression(fields, both_days=both_days)

@@ -11,9 +11,21 @@ import shutil
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
-from ...wire.parsing.cron.fields import LIMITS, MINUTE, WEEKDAY
-from .cron_dialect_translation import BackwardRange, Field, expand, spelled
-from .import_plan import WEEK_SECONDS, Entry, Planned, Refused, UnsupportedEntry, about
+from ...wire.parsing.cron.fields import FIELD_RANGES, MINUTE, WEEKDAY
+from .cron_dialect_translation import (
+    BackwardRange,
+    SourceCronField,
+    expand_cron_field,
+    format_cron_field,
+)
+from .import_plan import (
+    WEEK_SECONDS,
+    ImportEntry,
+    PlannedSchedule,
+    RefusedEntry,
+    UnsupportedEntry,
+    description_tags,
+)
 
 # A name, which may be quoted, then an equals sign with optional blanks around it.
 _VARIABLE = re.compile(r"""(?:"([^"]*)"|'([^']*)'|([^\s=#"'][^\s=]*))[ \t]*=[ \t]*(.*)""")
@@ -105,7 +117,9 @@ def _sixth_words(text: str) -> Iterator[tuple[int, str, str]]:
                 yield number, words[time_field_count], words[time_field_count + 1]
 
 
-def read(text: str, *, timezone: str, users: bool = False, as_worker: bool = False) -> list[Entry]:
+def read(
+    text: str, *, timezone: str, users: bool = False, as_worker: bool = False
+) -> list[ImportEntry]:
     """Returns the entries of a crontab. `users`: each line names a user before its command.
     `as_worker`: any worker may run a line, regardless of that user."""
     return list(_Reader(timezone, users, as_worker).entries(text))
@@ -122,7 +136,7 @@ class _Reader:
         self._variables: dict[str, str] = {}
         self._comment: list[str] = []
 
-    def entries(self, text: str) -> Iterator[Entry]:
+    def entries(self, text: str) -> Iterator[ImportEntry]:
         for number, raw in enumerate(text.split("\n"), 1):
             line = raw.strip(" \t\r\f\v\0\x1a")
             if line.startswith("#"):
@@ -134,7 +148,7 @@ class _Reader:
                 try:
                     yield self._plan_line(number, line)
                 except UnsupportedEntry as error:
-                    yield Refused(line=number, text=line, why=str(error))
+                    yield RefusedEntry(line=number, text=line, why=str(error))
             self._comment = []
 
     def _set_variable(self, match: re.Match[str]) -> None:
@@ -143,7 +157,7 @@ class _Reader:
         quoted = _QUOTED.fullmatch(value)
         self._variables[name] = quoted[2] if quoted else value
 
-    def _plan_line(self, number: int, line: str) -> Planned:
+    def _plan_line(self, number: int, line: str) -> PlannedSchedule:
         time_fields, rest = _split_time_fields(line)
         assumptions: list[str] = []
         if rest and _TIME_FIELD.fullmatch(extra := rest.split()[0]):
@@ -155,7 +169,7 @@ class _Reader:
             "name": "command", **_timing(time_fields), "timezone": self._variables.get("CRON_TZ")
             or self._timezone, "overlap": "allow_all", "catchup": "skip", "max_retries": 0,
             "timeout_seconds": WEEK_SECONDS, "queue_timeout_seconds": _queue_timeout(time_fields),
-            "tags": about(" ".join(self._comment)),
+            "tags": description_tags(" ".join(self._comment)),
         }  # fmt: skip
         if self._has_user_column:
             user, rest = _split_user(rest)
@@ -170,7 +184,7 @@ class _Reader:
         if _FLOCK.match(rest):
             body["overlap"] = "skip"
         body["payload"], payload_notes = self._payload(rest)
-        return Planned(
+        return PlannedSchedule(
             line=number, text=line, body=body,
             assumptions=[*assumptions, *payload_notes, *self._apply_variables(body)],
             mails=self._variables.get("MAILTO") != "",  # By default cron mails the user.
@@ -291,18 +305,20 @@ def _timing(time_fields: str) -> dict[str, Any]:
 def _field(field_index: int, text: str) -> str:
     """Translates one time field. Quorate combines the day fields as cron does, so each field can be
     translated by itself."""
-    low, high = LIMITS[field_index]
+    low, high = FIELD_RANGES[field_index]
     if "~" in text:  # In Cronie and OpenBSD, `0~30` is a value that is drawn once.
         return _RANDOM.sub(lambda m: f"H({m[1] or low}-{m[2] or high}){m[3] or ''}", text)
     # Cronie reads `fri-sun` as 5-7. In Debian's cron that range matches no day.
     plain = re.sub(r"(?i)(?<![a-z])(?!sun)([a-z]+|[1-6])-(?:sun[a-z]*|0)\b", r"\1-7", text)
     try:
-        selected = expand(field_index, plain if field_index == WEEKDAY else text, has_day_7=True)
+        selected = expand_cron_field(
+            field_index, plain if field_index == WEEKDAY else text, has_day_7=True
+        )
     except BackwardRange:
         raise
     except UnsupportedEntry:
         return text  # It may be an extension such as `L` or `5#2`. The cluster validates it.
-    translated = spelled(field_index, Field(text, selected))
+    translated = format_cron_field(field_index, SourceCronField(text, selected))
     # A leading star changes how days combine and how clock changes are handled, so it is preserved.
     if text.startswith("*") and not translated.startswith("*"):
         return f"*/{high - low + 1},{translated}"

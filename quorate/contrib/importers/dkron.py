@@ -10,21 +10,21 @@ from datetime import datetime
 from typing import Any
 
 from ...clients.durations import to_rfc3339, to_seconds
-from .cron_dialect_translation import field_count, go_timing
+from .cron_dialect_translation import field_count, timing_from_go_cron
 from .import_plan import (
     SWITCHED_OFF,
-    UNANCHORED,
+    UNANCHORED_NOTE,
     WEEK_SECONDS,
-    Entry,
-    Planned,
-    Refused,
+    ImportEntry,
+    PlannedSchedule,
+    RefusedEntry,
     UnsupportedEntry,
-    about,
+    description_tags,
 )
 from .yaml_documents import Document, line_of
 
 HTTP_SECONDS = 30.0
-NEVER = "0001-"  # how Go writes a time that is not set
+ZERO_TIME_PREFIX = "0001-"  # how Go writes a time that is not set
 OVERLAPS = {"allow": "allow_all", "forbid": "skip"}
 # For each field, the modulus and the offset with which Dkron replaces `~`.
 HASH_RANGES = ((60, 0), (60, 0), (24, 0), (28, 1), (12, 1), (7, 0))
@@ -42,7 +42,7 @@ def _jobs(documents: Iterable[Document]) -> list[dict[str, Any]]:
     return [each for each in values if isinstance(each, dict)]
 
 
-def read(documents: Iterable[Document], *, timezone: str) -> list[Entry]:
+def read(documents: Iterable[Document], *, timezone: str) -> list[ImportEntry]:
     """Converts Dkron jobs to import entries. A job with a parent becomes the `on_success` job of
     its parent's schedule. `timezone` is that of the Dkron server."""
     jobs = _jobs(documents)
@@ -51,7 +51,7 @@ def read(documents: Iterable[Document], *, timezone: str) -> list[Entry]:
         if job.get("parent_job"):
             children.setdefault(str(job["parent_job"]), []).append(job)
     parents = {str(job["name"]): str(job.get("parent_job") or "") for job in jobs}
-    entries: list[Entry] = []
+    entries: list[ImportEntry] = []
     for job in jobs:
         name, parent = str(job["name"]), str(job.get("parent_job") or "")
         try:
@@ -67,7 +67,9 @@ def read(documents: Iterable[Document], *, timezone: str) -> list[Entry]:
                 entries.append(_plan_job(job, children, timezone))
         except (AttributeError, KeyError, TypeError, ValueError) as error:
             why = f"the job has no {error}" if isinstance(error, KeyError) else str(error)
-            entries.append(Refused(line=line_of(job), text=_describe_job(job), name=name, why=why))
+            entries.append(
+                RefusedEntry(line=line_of(job), text=_describe_job(job), name=name, why=why)
+            )
     return entries
 
 
@@ -88,7 +90,7 @@ def _describe_job(job: Mapping[str, Any]) -> str:
 
 def _plan_job(
     job: Mapping[str, Any], children: Mapping[str, list[dict[str, Any]]], timezone: str
-) -> Planned:
+) -> PlannedSchedule:
     assumptions: list[str] = []
     body: dict[str, Any] = {
         **_job_definition(job, assumptions), **_timing(job, timezone, assumptions),
@@ -97,7 +99,7 @@ def _plan_job(
     if _flag(job, "disabled"):
         body |= SWITCHED_OFF
     for field, name in (("starts_at", "start_at"), ("expires_at", "end_at")):
-        if job.get(field) and not job[field].startswith(NEVER):
+        if job.get(field) and not job[field].startswith(ZERO_TIME_PREFIX):
             body[name] = to_rfc3339(job[field])
     if _flag(job, "ephemeral"):
         body["max_executions"] = 1
@@ -110,7 +112,7 @@ def _plan_job(
         )
     if owner := job.get("owner_email"):
         assumptions.append(f"{owner} gets no mail: --notify CHANNEL creates an alert for failures")
-    return Planned(
+    return PlannedSchedule(
         line=line_of(job), text=_describe_job(job), name=str(job["name"]), body=body,
         assumptions=assumptions,
         mails=bool(owner),
@@ -203,7 +205,7 @@ def _job_definition(job: Mapping[str, Any], assumptions: list[str]) -> dict[str,
         assumptions.append(f"mem_limit={config['mem_limit']} is dropped")
     body: dict[str, Any] = {
         "name": name, "payload": payload, "max_retries": int(retries),
-        "timeout_seconds": seconds, "tags": about(str(job.get("displayname") or "")),
+        "timeout_seconds": seconds, "tags": description_tags(str(job.get("displayname") or "")),
     }  # fmt: skip
     labels, counts = {}, []
     for label, value in (job.get("tags") or {}).items():
@@ -242,11 +244,11 @@ def _timing(job: Mapping[str, Any], timezone: str, assumptions: list[str]) -> di
             "five fields are read as minute to weekday; Dkron itself requires six, beginning "
             "with the seconds"
         )
-    upcoming = str(job.get("next") or NEVER)
-    fired_at = None if upcoming.startswith(NEVER) else datetime.fromisoformat(upcoming)
-    timing = go_timing(_with_hashes(text, str(job["name"])), zone, fired_at=fired_at)
+    upcoming = str(job.get("next") or ZERO_TIME_PREFIX)
+    fired_at = None if upcoming.startswith(ZERO_TIME_PREFIX) else datetime.fromisoformat(upcoming)
+    timing = timing_from_go_cron(_with_hashes(text, str(job["name"])), zone, fired_at=fired_at)
     if "every_seconds" in timing and fired_at is None:
-        assumptions.append(UNANCHORED)
+        assumptions.append(UNANCHORED_NOTE)
     return timing
 
 

@@ -13,15 +13,15 @@ from datetime import datetime
 from typing import Any
 
 from ..engines.base import GRACE_SECONDS_MAX
-from ..engines.kubernetes.task_payload import MAIN
-from .cron_dialect_translation import field_count, go_timing
+from ..engines.kubernetes.task_payload import MAIN_CONTAINER
+from .cron_dialect_translation import field_count, timing_from_go_cron
 from .import_plan import (
     SWITCHED_OFF,
-    UNANCHORED,
+    UNANCHORED_NOTE,
     WEEK_SECONDS,
-    Entry,
-    Planned,
-    Refused,
+    ImportEntry,
+    PlannedSchedule,
+    RefusedEntry,
     UnsupportedEntry,
 )
 from .yaml_documents import Document, line_of
@@ -44,16 +44,18 @@ def is_kubernetes(documents: Iterable[Document]) -> bool:
     )
 
 
-def read(documents: Iterable[Document], *, timezone: str, on_worker: bool = False) -> list[Entry]:
+def read(
+    documents: Iterable[Document], *, timezone: str, on_worker: bool = False
+) -> list[ImportEntry]:
     """Returns the CronJobs among the documents. `timezone` is that of the controller manager, which
     applies to a CronJob without `timeZone`."""
     objects = [
         found for each in _top_level_objects(documents) for found in _flattened(each, line_of(each))
     ]
     scheduled = [(line, value) for line, value in objects if _has_schedule(value)]
-    values = Values(value for _, value in objects if isinstance(value.get("metadata"), dict))
+    values = ConfigValues(value for _, value in objects if isinstance(value.get("metadata"), dict))
     has_several_namespaces = len({_namespace(value) for _, value in scheduled}) > 1
-    entries: list[Entry] = []
+    entries: list[ImportEntry] = []
     for line, value in scheduled:
         text, name, assumptions = _describe_object(value), _name(value), list[str]()
         try:
@@ -64,16 +66,16 @@ def read(documents: Iterable[Document], *, timezone: str, on_worker: bool = Fals
             else:
                 body |= _as_pod(value, body["timeout_seconds"], has_several_namespaces, assumptions)
             entries.append(
-                Planned(line=line, text=text, name=name, body=body, assumptions=assumptions)
+                PlannedSchedule(line=line, text=text, name=name, body=body, assumptions=assumptions)
             )
         except UnsupportedEntry as error:
-            entries.append(Refused(line=line, text=text, name=name, why=str(error)))
+            entries.append(RefusedEntry(line=line, text=text, name=name, why=str(error)))
         except (AttributeError, LookupError, TypeError, ValueError) as error:
             why = (
                 f"this is not a complete CronJob ({type(error).__name__}: {error}): check it with "
                 "`kubectl apply --dry-run=server`"
             )
-            entries.append(Refused(line=line, text=text, name=name, why=why))
+            entries.append(RefusedEntry(line=line, text=text, name=name, why=why))
     return entries
 
 
@@ -201,9 +203,9 @@ def _timing(value: Mapping[str, Any], timezone: str, assumptions: list[str]) -> 
     last_scheduled = (value.get("status") or {}).get("lastScheduleTime")
     since = last_scheduled or _metadata(value, "creationTimestamp")
     fired_at = datetime.fromisoformat(since) if since else None
-    timing = go_timing(text, spec.get("timeZone") or timezone, fired_at=fired_at)
+    timing = timing_from_go_cron(text, spec.get("timeZone") or timezone, fired_at=fired_at)
     if "every_seconds" in timing and fired_at is None:
-        assumptions.append(UNANCHORED)
+        assumptions.append(UNANCHORED_NOTE)
     return timing
 
 
@@ -225,7 +227,7 @@ def _as_pod(
 
 
 def _as_command(
-    pod: Mapping[str, Any], namespace: str, values: Values, assumptions: list[str]
+    pod: Mapping[str, Any], namespace: str, values: ConfigValues, assumptions: list[str]
 ) -> dict[str, Any]:
     payload, notes = _payload(pod, namespace, values)
     assumptions += notes
@@ -259,7 +261,7 @@ def _container(pod: Mapping[str, Any]) -> Mapping[str, Any]:
 
 
 def _payload(
-    pod: Mapping[str, Any], namespace: str, values: Values
+    pod: Mapping[str, Any], namespace: str, values: ConfigValues
 ) -> tuple[dict[str, Any], list[str]]:
     container = _container(pod)
     image = container.get("image") or "its image"
@@ -274,7 +276,7 @@ def _payload(
     ]
     env = values.environment(container, namespace, assumptions)
     words = [*container["command"], *(container.get("args") or ())]
-    payload: dict[str, Any] = {"command": [expanded(text_of(word), env) for word in words]}
+    payload: dict[str, Any] = {"command": [expanded(require_string(word), env) for word in words]}
     if env:
         payload["env"] = env
     security = {**(pod.get("securityContext") or {}), **(container.get("securityContext") or {})}
@@ -324,7 +326,7 @@ _SECRET = "secret://"
 Object = tuple[str, str, str]  # kind, namespace, name
 
 
-class Values:
+class ConfigValues:
     """The ConfigMaps and Secrets of one file."""
 
     def __init__(self, values: Iterable[Mapping[str, Any]]) -> None:
@@ -362,7 +364,7 @@ class Values:
             source = each.get("valueFrom")
             if not source:
                 value = each.get("value")
-                env[each["name"]] = expanded("" if value is None else text_of(value), env)
+                env[each["name"]] = expanded("" if value is None else require_string(value), env)
             elif (
                 resolved := self._resolve_reference(each["name"], source, namespace, assumptions)
             ) is not None:
@@ -409,7 +411,7 @@ def _value(kind: str, name: str, key: str, text: str, assumptions: list[str]) ->
     return _SECRET + secret
 
 
-def text_of(value: Any) -> str:
+def require_string(value: Any) -> str:
     if not isinstance(value, str):
         raise UnsupportedEntry(f"the CronJob's value {value!r} is not a string: put it in quotes")
     return value
@@ -473,7 +475,7 @@ def payload_of(
         assumptions.append(f"a cancelled job gets {GRACE_SECONDS_MAX:g} s to stop, not {grace} s")
     pod_metadata, job_metadata = _template_metadata(template), _template_metadata(job_template)
     if f"{APPARMOR}{name}" in (annotations := pod_metadata.get("annotations", {})):
-        annotations[f"{APPARMOR}{MAIN}"] = annotations.pop(f"{APPARMOR}{name}")
+        annotations[f"{APPARMOR}{MAIN_CONTAINER}"] = annotations.pop(f"{APPARMOR}{name}")
     if namespace:  # Kubernetes rejects the Job if a worker for another namespace submits it.
         job_metadata["namespace"] = namespace
     manifest: dict[str, Any] = {"spec": {"template": {"spec": pod}}}
@@ -482,7 +484,7 @@ def payload_of(
     if job_metadata:
         manifest["metadata"] = job_metadata
     return {
-        "image": text_of(container.pop("image")),
+        "image": require_string(container.pop("image")),
         "manifest": manifest,
         "start_seconds": seconds,
         "stop_seconds": float(min(grace, GRACE_SECONDS_MAX)),
@@ -504,24 +506,26 @@ def _check_strings(container: Mapping[str, Any]) -> None:
         if isinstance(container.get(field), str):
             raise UnsupportedEntry(f"`{field}` must be a list of strings, not one string")
         for word in container.get(field) or ():
-            text_of(word)
+            require_string(word)
     for variable in container.get("env") or ():
         if variable.get("value") is not None:
-            text_of(variable["value"])
+            require_string(variable["value"])
 
 
 def _rename_container(pod: Mapping[str, Any], container: dict[str, Any]) -> None:
     """Renames the container and references to it to `main`, because the task follows the container
     of that name."""
-    if any(each.get("name") == MAIN for each in pod.get("initContainers") or ()):
-        raise UnsupportedEntry(f"an init container has the reserved name {MAIN}: rename it")
-    name, container["name"] = container.get("name"), MAIN
+    if any(each.get("name") == MAIN_CONTAINER for each in pod.get("initContainers") or ()):
+        raise UnsupportedEntry(
+            f"an init container has the reserved name {MAIN_CONTAINER}: rename it"
+        )
+    name, container["name"] = container.get("name"), MAIN_CONTAINER
     pending: list[Any] = [pod]
     while pending:
         value = pending.pop()
         if isinstance(value, dict):
             if name and value.get("containerName") == name:
-                value["containerName"] = MAIN
+                value["containerName"] = MAIN_CONTAINER
             pending += value.values()
         elif isinstance(value, list):
             pending += value

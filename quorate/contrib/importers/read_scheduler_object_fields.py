@@ -8,7 +8,7 @@ from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
 from math import isfinite
 from typing import Any
 
-from ...wire.parsing.cron.zones import zone
+from ...wire.parsing.cron.zones import load_zone
 from . import safe_pickle
 from .import_plan import UnsupportedEntry
 from .safe_pickle import UnbuiltObject
@@ -16,30 +16,30 @@ from .safe_pickle import UnbuiltObject
 CLASS, STATE, PICKLE = "__apscheduler_class__", "__apscheduler_state__", "__apscheduler_pickle__"
 
 
-def of_json(value: Mapping[str, Any]) -> Any:
+def unwrap_exported_object(value: Mapping[str, Any]) -> Any:
     """Unwraps the objects of `export_jobs`, as an `object_hook` for JSON. Raises ValueError."""
     if PICKLE in value:
         return safe_pickle.read(b64decode(value[PICKLE]))
     if CLASS in value:
-        return made(value[CLASS], value.get(STATE))
+        return make_unbuilt_object(value[CLASS], value.get(STATE))
     return value
 
 
-def made(reference: str, state: Any) -> UnbuiltObject:
+def make_unbuilt_object(reference: str, state: Any) -> UnbuiltObject:
     """Returns an `UnbuiltObject` with this state for the class at `module:name`."""
     unbuilt = UnbuiltObject(safe_pickle.GlobalName(reference.replace(":", ".")), ())
     unbuilt.state = state
     return unbuilt
 
 
-def kind(value: Any) -> str:
+def class_name_of(value: Any) -> str:
     """Returns the name of the value's class, without the module."""
     if isinstance(value, UnbuiltObject):
         return value.kind.rpartition(".")[2]
     return type(value).__name__
 
 
-def fields(value: Any) -> dict[str, Any]:
+def pickled_fields(value: Any) -> dict[str, Any]:
     """Returns the attributes that the value is pickled with."""
     if isinstance(value, UnbuiltObject):
         return value.fields()
@@ -57,7 +57,7 @@ def zone_name(value: Any) -> str | None:
         return value
     if isinstance(value, UnbuiltObject):
         if value.kind in ("pytz._UTC", "datetime.timezone"):
-            is_utc = not value.args or moment_span(value.args[0]) == timedelta()
+            is_utc = not value.args or as_timedelta(value.args[0]) == timedelta()
             return "UTC" if is_utc else None
         name = value.args[0] if value.args else value.fields().get("key")
         return name if isinstance(name, str) else None
@@ -76,7 +76,7 @@ def required_zone(value: Any) -> str:
     return name
 
 
-def moment_span(value: Any) -> timedelta | None:
+def as_timedelta(value: Any) -> timedelta | None:
     """Returns a timedelta or a number of seconds as a timedelta, and None for other values."""
     if isinstance(value, UnbuiltObject) and value.kind == "datetime.timedelta":
         return timedelta(*value.args)
@@ -85,7 +85,7 @@ def moment_span(value: Any) -> timedelta | None:
     return value if isinstance(value, timedelta) else None
 
 
-def moment(value: Any) -> datetime | None:
+def as_datetime(value: Any) -> datetime | None:
     """Returns a datetime with its time zone (UTC if it has none), and None for other values."""
     timestamp = _datetime(value)
     return timestamp.replace(tzinfo=UTC) if timestamp and timestamp.tzinfo is None else timestamp
@@ -103,12 +103,12 @@ def _tzinfo(value: Any) -> tzinfo:
     datetime."""
     constructor, args = (value.kind, value.args) if isinstance(value, UnbuiltObject) else ("", ())
     if constructor == "datetime.timezone":
-        return timezone(moment_span(args[0]) or timedelta())
+        return timezone(as_timedelta(args[0]) or timedelta())
     if constructor == "pytz._p" and len(args) > 1:
         return timezone(timedelta(seconds=args[1]))
     if constructor == "pytz.FixedOffset":
         return timezone(timedelta(minutes=args[0]))
-    return zone(required_zone(value)).info
+    return load_zone(required_zone(value)).info
 
 
 def _decode_datetime(raw: bytes) -> datetime:
@@ -123,7 +123,7 @@ def _decode_datetime(raw: bytes) -> datetime:
     )
 
 
-def plain(value: Any, what: str) -> Any:
+def as_json_value(value: Any, what: str) -> Any:
     """Returns an argument as a JSON value. Raises UnsupportedEntry."""
     if isinstance(value, float) and not isfinite(value):
         raise UnsupportedEntry(
@@ -132,21 +132,21 @@ def plain(value: Any, what: str) -> Any:
     if value is None or isinstance(value, (str, int, float, bool)):
         return value
     if isinstance(value, (list, tuple)):
-        return [plain(each, what) for each in value]
+        return [as_json_value(each, what) for each in value]
     if isinstance(value, Mapping):
-        return {str(name): plain(each, what) for name, each in value.items()}
+        return {str(name): as_json_value(each, what) for name, each in value.items()}
     if found := _datetime(value):
         return found.isoformat()
     if isinstance(value, date):
         return value.isoformat()
     raise UnsupportedEntry(
-        f"{what} is a {kind(value)}, but a payload must be JSON: pass an id by which the task can "
-        "load the object"
+        f"{what} is a {class_name_of(value)}, but a payload must be JSON: pass an id by which the "
+        "task can load the object"
     )
 
 
 def has_dates(value: Any) -> bool:
-    """Returns whether `plain` turns a date in this value into a string."""
+    """Returns whether `as_json_value` turns a date in this value into a string."""
     if isinstance(value, Mapping | list | tuple):
         return any(map(has_dates, value.values() if isinstance(value, Mapping) else value))
     return isinstance(value, date) or _datetime(value) is not None

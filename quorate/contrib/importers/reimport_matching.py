@@ -19,13 +19,13 @@ import msgspec
 
 from ...wire.parsing.job_fields import LABEL_CHARACTERS_MAX
 from ...wire.parsing.schedule_fields import SCHEDULE_ID
-from .import_plan import ABOUT, OFF, Planned
+from .import_plan import ABOUT_TAG_PREFIX, DISABLED_NOTE, PlannedSchedule
 
 if TYPE_CHECKING:
     from ...wire.schedules import ScheduleView
 
 SOURCE = "imported-from:"
-LEFT = "it left"  # starts the stored note of a schedule that an import has paused
+REMOVED_NOTE = "it left"  # starts the stored note of a schedule that an import has paused
 SIMILARITY_MIN = 0.6  # the similarity at which two commands count as the same
 SIMILARITY_CHARACTERS_MAX = 1_000
 NAME_CHARACTERS_MAX = 40  # limits a schedule id that is derived from a comment or command
@@ -48,7 +48,7 @@ PARTS = (
 _HASHED_FIELDS = frozenset(name for part in PARTS for name in part)
 
 
-class Step(msgspec.Struct, frozen=True, kw_only=True):
+class ImportAction(msgspec.Struct, frozen=True, kw_only=True):
     """The action that an import takes for one schedule.
 
     `before` is the stored schedule with this id, and `changes` are the fields that have changed in
@@ -57,7 +57,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
 
     does: Literal["create", "change", "keep", "pause"]
     id: str
-    planned: Planned | None = None
+    planned: PlannedSchedule | None = None
     body: Mapping[str, Any] = {}
     before: ScheduleView | None = None
     changes: Mapping[str, Any] = {}
@@ -67,7 +67,9 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
         """Whether an import paused the schedule, and the source has now enabled it again."""
         if self.does == "pause" or self.before is None or self.body.get("paused"):
             return False
-        return self.before.paused and (self.before.note or "").startswith((LEFT, OFF))
+        return self.before.paused and (self.before.note or "").startswith(
+            (REMOVED_NOTE, DISABLED_NOTE)
+        )
 
     @property
     def runs_on(self) -> bool:
@@ -78,13 +80,13 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
         return is_off and self.before is not None and not self.before.paused
 
 
-def has_left(view: ScheduleView) -> bool:
-    return view.paused and (view.note or "").startswith(LEFT)
+def is_paused_as_removed(view: ScheduleView) -> bool:
+    return view.paused and (view.note or "").startswith(REMOVED_NOTE)
 
 
-def was_reported_removed(step: Step) -> bool:
+def was_reported_removed(step: ImportAction) -> bool:
     """Returns whether an earlier import has already reported that the entry was removed."""
-    return step.does == "pause" and step.before is not None and has_left(step.before)
+    return step.does == "pause" and step.before is not None and is_paused_as_removed(step.before)
 
 
 def source_tag(source: str) -> str:
@@ -96,17 +98,17 @@ def source_tag(source: str) -> str:
     return f"{SOURCE}{short_hash(tag)}…{end.strip()}"
 
 
-def steps(
-    planned: Sequence[Planned],
+def plan_actions(
+    planned: Sequence[PlannedSchedule],
     source: str,
     stored: Sequence[ScheduleView],
     unread: Iterable[str] = (),
-) -> list[Step]:
+) -> list[ImportAction]:
     """Returns the steps for one source. `stored` are all existing schedules. `unread` are the names
     of refused entries, which are still in the source and must not be treated as removed."""
     tag = source_tag(source)
     imported = [view for view in stored if tag in view.tags]
-    fingerprints = [content(entry) for entry in planned]
+    fingerprints = [entry_fingerprint(entry) for entry in planned]
     matches = _match_entries(planned, fingerprints, imported)
     _match_lines(
         planned, matches, [v for v in stored if _lacks_source_tag(v)], _job_key, may_repeat=True
@@ -116,13 +118,13 @@ def steps(
     for index, (entry, fingerprint) in enumerate(zip(planned, fingerprints, strict=True)):
         body = {**entry.body, "tags": [*(entry.body.get("tags") or ()), tag, fingerprint]}
         if before := matches.get(index):
-            step = Step(
+            step = ImportAction(
                 does="keep" if fingerprint in before.tags else "change", id=before.schedule_id,
                 planned=entry, body=body, before=before,
                 changes=_changes(before, fingerprint, body),
             )  # fmt: skip
         else:
-            step = Step(
+            step = ImportAction(
                 does="create", id=_new_id(entry, source, used_ids), planned=entry, body=body
             )
             used_ids.add(step.id)
@@ -134,18 +136,21 @@ def steps(
         for view in imported
         if view.schedule_id not in planned_ids and names.isdisjoint(map(name_part, view.tags))
     ]
-    return [*result, *(Step(does="pause", id=view.schedule_id, before=view) for view in removed)]
+    return [
+        *result,
+        *(ImportAction(does="pause", id=view.schedule_id, before=view) for view in removed),
+    ]
 
 
-def elsewhere(
-    planned: Sequence[Planned], source: str, stored: Iterable[ScheduleView]
+def find_duplicates(
+    planned: Sequence[PlannedSchedule], source: str, stored: Iterable[ScheduleView]
 ) -> list[tuple[str, str]]:
     """Finds the schedules that seem to come from the same file under another source name.
 
     Returns pairs of schedule id and source name. Importing the file again would run these schedules
     twice.
     """
-    tag, fingerprints = source_tag(source), [content(each) for each in planned]
+    tag, fingerprints = source_tag(source), [entry_fingerprint(each) for each in planned]
     routings = {_routing_hash(each.body) for each in planned}
     lines = {(_routing_hash(each.body), _line_key(each.body)) for each in planned if not each.name}
     equal, moved = [], []
@@ -184,9 +189,11 @@ def _routing_hash(body: Mapping[str, Any]) -> str:
 def _changes(before: ScheduleView, fingerprint: str, body: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the changed fields. Tags that were added by hand are kept."""
     old_fingerprint = next((tag for tag in before.tags if tag.startswith(CONTENT)), "")
-    manual_tags = [tag for tag in before.tags if not tag.startswith((ABOUT, SOURCE, CONTENT))]
+    manual_tags = [
+        tag for tag in before.tags if not tag.startswith((ABOUT_TAG_PREFIX, SOURCE, CONTENT))
+    ]
     tags = list(dict.fromkeys([*manual_tags, *body["tags"]]))
-    return {**changes(old_fingerprint, fingerprint, body), "tags": tags}
+    return {**changed_fields(old_fingerprint, fingerprint, body), "tags": tags}
 
 
 def _lacks_source_tag(view: ScheduleView) -> bool:
@@ -196,11 +203,16 @@ def _lacks_source_tag(view: ScheduleView) -> bool:
 
 
 def _match_entries(
-    planned: Sequence[Planned], fingerprints: Sequence[str], imported: Sequence[ScheduleView]
+    planned: Sequence[PlannedSchedule],
+    fingerprints: Sequence[str],
+    imported: Sequence[ScheduleView],
 ) -> dict[int, ScheduleView]:
     """Returns the matching stored schedule for each index of `planned` that has one."""
     matches: dict[int, ScheduleView] = {}
-    pools = [v for v in imported if not has_left(v)], [v for v in imported if has_left(v)]
+    pools = (
+        [v for v in imported if not is_paused_as_removed(v)],
+        [v for v in imported if is_paused_as_removed(v)],
+    )
     for pool in pools:  # Active schedules are matched before those that an import has paused.
         _match_equal(fingerprints, matches, pool)
     for pool in pools:
@@ -235,7 +247,7 @@ def _match_equal(
 
 
 def _match_names(
-    planned: Sequence[Planned],
+    planned: Sequence[PlannedSchedule],
     fingerprints: Sequence[str],
     matches: dict[int, ScheduleView],
     pool: Sequence[ScheduleView],
@@ -253,7 +265,7 @@ def _match_names(
 
 
 def _match_lines(
-    planned: Sequence[Planned],
+    planned: Sequence[PlannedSchedule],
     matches: dict[int, ScheduleView],
     pool: Sequence[ScheduleView],
     key: Key,
@@ -310,7 +322,7 @@ def _task_hash(body: Mapping[str, Any]) -> str:
 
 
 def _description_tag(body: Mapping[str, Any]) -> str | None:
-    return next((tag for tag in body.get("tags") or () if tag.startswith(ABOUT)), None)
+    return next((tag for tag in body.get("tags") or () if tag.startswith(ABOUT_TAG_PREFIX)), None)
 
 
 def _timing_key(body: Mapping[str, Any]) -> tuple[Any, ...]:
@@ -330,7 +342,7 @@ def _command(body: Mapping[str, Any]) -> str:
     return str(text or "").removeprefix("cd; ")
 
 
-def _new_id(entry: Planned, source: str, used_ids: set[str]) -> str:
+def _new_id(entry: PlannedSchedule, source: str, used_ids: set[str]) -> str:
     """Returns the entry's name if that is a free id, and otherwise a readable prefix and a hash. A
     name with a dot is not used, because the part before the dot would be read as a tenant."""
     is_valid_id = "." not in entry.name and re.match(SCHEDULE_ID, entry.name)
@@ -338,7 +350,7 @@ def _new_id(entry: Planned, source: str, used_ids: set[str]) -> str:
         return entry.name
     label = (
         entry.name
-        or (_description_tag(entry.body) or "").removeprefix(ABOUT)
+        or (_description_tag(entry.body) or "").removeprefix(ABOUT_TAG_PREFIX)
         or _program(entry.body)
     )
     plain = normalize("NFKD", label).encode("ascii", "ignore").decode().lower()
@@ -372,7 +384,7 @@ _PREFIXES = frozenset([
 ])  # fmt: skip
 
 
-def content(each: Planned) -> str:
+def entry_fingerprint(each: PlannedSchedule) -> str:
     """Returns an imported entry's fingerprint, which is stored as a tag of its schedule.
 
     The next import compares fingerprints to see what changed in the source, and updates only those
@@ -395,7 +407,7 @@ def name_part(tag: str) -> str:
     return tag.rpartition("-")[0]
 
 
-def changes(before: str, after: str, body: Mapping[str, Any]) -> dict[str, Any]:
+def changed_fields(before: str, after: str, body: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the fields that differ between two fingerprints, with their values in `body`, or None
     if they were removed. Without an old fingerprint, only timing, task and payload are updated."""
     old, new = (tag.rpartition("-")[2] for tag in (before, after))

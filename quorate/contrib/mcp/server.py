@@ -198,7 +198,7 @@ async def serve(client: Client, *, writes: bool, lists_all: bool = False) -> Non
         if flags := _missing_flags(operation, writes=writes, lists_all=lists_all):
             text, is_error = f"{request.name} needs `quorate mcp {flags}`. Nothing was done.", True
         else:
-            text, is_error = await call(client, operation, request.arguments or {})
+            text, is_error = await call_operation(client, operation, request.arguments or {})
         content = [types.TextContent(type="text", text=text)]
         return types.CallToolResult(content=[*content], is_error=is_error)
 
@@ -219,7 +219,7 @@ def _missing_flags(operation: Operation | None, *, writes: bool, lists_all: bool
     return "" if writes and lists_all else "--write --all"
 
 
-async def call(
+async def call_operation(
     client: Client, operation: Operation | None, arguments: Mapping[str, Any]
 ) -> tuple[str, bool]:
     """Returns the cluster's response, and whether it is an error."""

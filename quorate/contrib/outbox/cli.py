@@ -8,11 +8,11 @@ from contextlib import closing
 from typing import TYPE_CHECKING, Any
 
 from ...extend import Subcommands, UsageError, complain, option, print_done, print_rows
-from ...wire.parsing.env_value_cleanup import bare
+from ...wire.parsing.env_value_cleanup import strip_quotes
 
 if TYPE_CHECKING:
     from .database_drivers import Database
-    from .row_claims import Claims
+    from .row_claims import RowClaimer
 
 ADDRESS = "QUORATE_OUTBOX"  # Also read by `quorate worker --outbox`.
 COLUMNS = ("id", "name", "queue", "status", "age_seconds", "error")
@@ -68,7 +68,7 @@ def add(group: argparse.ArgumentParser) -> None:
 def _address(args: argparse.Namespace) -> str:
     from ... import extend
 
-    address = args.database or bare(os.environ.get(ADDRESS, ""))
+    address = args.database or strip_quotes(os.environ.get(ADDRESS, ""))
     if not address:
         raise UsageError(
             f"name the database that has the outbox table, as an argument or in {ADDRESS}"
@@ -87,10 +87,10 @@ def _database(args: argparse.Namespace, *, creates: bool = False) -> Database:
         raise UsageError(str(error)) from None
 
 
-def _claims(args: argparse.Namespace) -> Claims:
-    from .row_claims import Claims
+def _claims(args: argparse.Namespace) -> RowClaimer:
+    from .row_claims import RowClaimer
 
-    return Claims(_database(args))
+    return RowClaimer(_database(args))
 
 
 def run_create(args: argparse.Namespace) -> None:

@@ -68,7 +68,7 @@ def _sqlite(address: str, creates: bool) -> Database:
         import sqlite3
 
         try:
-            return of_sqlite(sqlite3.connect(uri, uri=True))
+            return configure_sqlite(sqlite3.connect(uri, uri=True))
         except sqlite3.OperationalError as error:
             raise QuorateError(
                 f"the SQLite database {path[1:]} cannot be opened: {error}"
@@ -77,7 +77,7 @@ def _sqlite(address: str, creates: bool) -> Database:
     return Database(SQLITE, connect, address)
 
 
-def of_sqlite(connection: Any) -> Any:
+def configure_sqlite(connection: Any) -> Any:
     """Configures a SQLite connection for a relay."""
     connection.isolation_level = None
     # If a power cut undid a claim, its jobs would be submitted twice.
@@ -86,7 +86,7 @@ def of_sqlite(connection: Any) -> Any:
     return connection
 
 
-def of_postgresql(connection: Any) -> Any:
+def configure_postgresql(connection: Any) -> Any:
     """Configures a PostgreSQL connection for a relay, by enabling autocommit.
 
     Nothing is set in the server's session, which a pooler may share with the application.
@@ -95,7 +95,7 @@ def of_postgresql(connection: Any) -> Any:
     return connection
 
 
-def of_mysql(connection: Any) -> Any:
+def configure_mysql(connection: Any) -> Any:
     connection.autocommit(True)
     cursor = connection.cursor()
     cursor.execute("SET SESSION time_zone = '+00:00'")
@@ -124,7 +124,7 @@ def _postgresql(rest: str) -> Callable[[], Any]:
     _check_postgresql(address, driver)
 
     def connect() -> Any:
-        return of_postgresql(import_module(driver).connect(address))
+        return configure_postgresql(import_module(driver).connect(address))
 
     return connect
 
@@ -165,7 +165,7 @@ def _mysql(rest: str, read_seconds: int) -> Callable[[], Any]:
                 raise QuorateError(
                     "the database address requires TLS, but the MySQL server does not offer it"
                 )
-        return of_mysql(connection)
+        return configure_mysql(connection)
 
     return connect
 

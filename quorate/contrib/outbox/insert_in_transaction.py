@@ -18,7 +18,7 @@ from importlib.util import find_spec
 from typing import Any
 
 from ...extend import mask_urls
-from .table import TABLE, OutboxMissing, lacks_table
+from .table import TABLE, OutboxMissing, is_missing_table_error
 
 ROWS_AT_ONCE = 100  # Per statement: old SQLite releases allow only 999 parameters.
 logger = logging.getLogger("quorate.outbox")
@@ -47,7 +47,7 @@ TAKES = (
 )
 
 
-def write_sync(connection: Any, jobs: Sequence[bytes]) -> None:
+def insert_jobs_sync(connection: Any, jobs: Sequence[bytes]) -> None:
     """Inserts jobs through a blocking connection. Raises TypeError for any other object, and lets
     driver errors pass through."""
     connection, driver = _resolve_connection(connection)
@@ -62,11 +62,11 @@ def write_sync(connection: Any, jobs: Sequence[bytes]) -> None:
     _warn_if_no_transaction(connection, driver)
 
 
-async def write(connection: Any, jobs: Sequence[bytes]) -> None:
+async def insert_jobs(connection: Any, jobs: Sequence[bytes]) -> None:
     """Inserts jobs through an async or a blocking connection."""
     connection, driver = _resolve_connection(connection)
     if not _is_async(connection, driver):
-        write_sync(connection, jobs)
+        insert_jobs_sync(connection, jobs)
         return
     with _translating_errors():
         for statement, values in _statements(driver, jobs):
@@ -142,7 +142,7 @@ def as_ascii(job: bytes) -> str:
     return text if text.isascii() else _NOT_ASCII.sub(_escaped, text)
 
 
-def as_written(job: str) -> str:
+def undo_ascii_escapes(job: str) -> str:
     """Reverses `as_ascii`, so that the escapes do not count against the cluster's size limits."""
     return _ESCAPE.sub(_unescaped, job) if "\\u" in job else job
 
@@ -202,6 +202,6 @@ def _translating_errors() -> Iterator[None]:
     try:
         yield
     except Exception as error:  # each driver has classes of its own
-        if lacks_table(error):
+        if is_missing_table_error(error):
             raise OutboxMissing from error
         raise

@@ -50,11 +50,11 @@ class _NoLoopThread:
     call = run
 
 
-def written(name: str) -> Written[Any]:
+def outbox_handle(name: str) -> Written[Any]:
     """Returns the handle for a job of this task that was written to the outbox."""
     return Written(cast("Client", None), "", name=name)
 
 
-def written_sync(name: str) -> SyncHandle[Any]:
+def sync_outbox_handle(name: str) -> SyncHandle[Any]:
     """Returns the blocking handle for a job of this task that was written to the outbox."""
-    return SyncHandle(written(name), cast(LoopThread, _NoLoopThread()))
+    return SyncHandle(outbox_handle(name), cast(LoopThread, _NoLoopThread()))

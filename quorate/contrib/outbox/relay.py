@@ -26,9 +26,9 @@ from ...extend import ThreadPool, Transport
 from ...wire.bulk_operations import BatchAnswer
 from . import relay_wakeup
 from .database_drivers import database_at
-from .insert_in_transaction import as_written
+from .insert_in_transaction import undo_ascii_escapes
 from .relay_connection import Locked
-from .row_claims import Claim, Claims, Outcome, Row, logger, route_of
+from .row_claims import ClaimedBatch, OutboxRow, Outcome, RowClaimer, logger, ordering_key_of
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler
@@ -73,7 +73,7 @@ class Relay:
         key: str | None = None,
     ) -> None:
         self._database = database_at(database)
-        self._claims = Claims(self._database)
+        self._claims = RowClaimer(self._database)
         self.rows_max = self._database.dialect.rows_max
         self._app, self._nodes, self._key = app, nodes, key
         self._is_stopped, self._is_woken = asyncio.Event(), asyncio.Event()
@@ -111,7 +111,7 @@ class Relay:
                     await self._serve(client, partial(_run_in_pool, threads))
         finally:
             self._stop_timeout = None
-            relay_wakeup.leave(self)
+            relay_wakeup.unregister_relay(self)
             closed = threads.run(self._close)
             threads.close()
             with suppress(TimeoutError):
@@ -175,10 +175,13 @@ class Relay:
     async def _serve(self, client: Client, in_thread: Callable[..., Any]) -> None:
         loop = asyncio.get_running_loop()
         outcome: Outcome | None = None
-        rows_max, outage_log = 1, OutageLog(self)  # One row, until batches are known to be atomic.
+        rows_max, outage_log = (
+            1,
+            RelayOutageLog(self),
+        )  # One row, until batches are known to be atomic.
         last_busy_at = loop.time()
         while not self._is_stopped.is_set() or outcome is not None:
-            claim: Claim | None = None
+            claim: ClaimedBatch | None = None
             is_takeover_due = loop.time() >= self._takeover_check_at or bool(self._in_flight_batch)
             try:
                 if outcome is not None and (is_takeover_due or self._is_stopped.is_set()):
@@ -223,7 +226,7 @@ class Relay:
                 rows_max = min(rows_max * 2, self.rows_max) if outcome.is_atomic else 1
             last_busy_at = loop.time()
 
-    async def _take_over(self, in_thread: Callable[..., Any]) -> Claim | None:
+    async def _take_over(self, in_thread: Callable[..., Any]) -> ClaimedBatch | None:
         """Claims and returns an abandoned batch, or returns None. After an error, the batch may be
         one that this relay itself had claimed.
         """
@@ -232,14 +235,16 @@ class Relay:
             self._in_flight_batch = ""
         # Set first, so that new rows get their turn even if taking over keeps failing.
         self._takeover_check_at = asyncio.get_running_loop().time() + POLL_SECONDS
-        claim: Claim | None = await in_thread(self._claims.take_over)
+        claim: ClaimedBatch | None = await in_thread(self._claims.take_over)
         if claim is None:
             await self._log_backlog(in_thread)
         else:
             self._takeover_check_at = 0.0  # There may be more abandoned batches.
         return claim
 
-    async def _submit_batch(self, client: Client, claim: Claim, outage_log: OutageLog) -> Outcome:
+    async def _submit_batch(
+        self, client: Client, claim: ClaimedBatch, outage_log: RelayOutageLog
+    ) -> Outcome:
         """Submits a batch, retrying until the cluster gives an outcome."""
         while True:
             try:
@@ -252,7 +257,7 @@ class Relay:
                 message = "%r: the cluster refused job %d of the outbox, which is kept there: %s"
                 logger.error(message, self, row_id, reason)
             if outcome.no_room and len(claim.rows) == 1:
-                route = route_of(claim.rows[0].job)
+                route = ordering_key_of(claim.rows[0].job)
                 if route.lane not in self._full_queues:
                     self._full_queues[route.lane] = route.queue
                     message = "%r: jobs for queue %r wait in the outbox: %s"
@@ -295,7 +300,7 @@ class Relay:
                     await asyncio.sleep(PAUSE_MAX_SECONDS)
 
 
-class OutageLog:
+class RelayOutageLog:
     """Logs the start and the end of an outage once each, and computes the retry backoff."""
 
     def __init__(self, relay: Relay) -> None:
@@ -345,7 +350,7 @@ _decode_single_value = msgspec.json.Decoder(msgspec.Raw).decode
 _decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
 
-async def hand_over(transport: Transport, claim: Claim) -> Outcome:
+async def hand_over(transport: Transport, claim: ClaimedBatch) -> Outcome:
     """Submits the batch and returns its outcome. Raises QuorateError if it must be resent later."""
     began_at = time.monotonic()
     try:
@@ -375,7 +380,7 @@ async def hand_over(transport: Transport, claim: Claim) -> Outcome:
     return _outcome_of(claim, response)._replace(is_atomic=is_atomic)
 
 
-def _after_refusal(claim: Claim, error: QuorateError, is_invalid: bool) -> Outcome:
+def _after_refusal(claim: ClaimedBatch, error: QuorateError, is_invalid: bool) -> Outcome:
     """Returns the outcome of a batch that the cluster, or a proxy, has refused as a whole."""
     first, ids = claim.rows[0], [row.id for row in claim.rows]
     is_forbidden = error.status == FORBIDDEN and not _forbids_queue(str(error), first)
@@ -386,21 +391,23 @@ def _after_refusal(claim: Claim, error: QuorateError, is_invalid: bool) -> Outco
     return Outcome(claim, {}, ids, no_room=str(error))
 
 
-def _forbids_queue(detail: str, row: Row) -> bool:
+def _forbids_queue(detail: str, row: OutboxRow) -> bool:
     """Returns whether the error says that the relay's API key may not use the row's queue.
 
     The relay does not mark such a row as refused, because another relay may have a key for that
     queue.
     """
-    queue = re.escape(route_of(row.job).queue)  # the node may put the tenant's name before it
+    queue = re.escape(
+        ordering_key_of(row.job).queue
+    )  # the node may put the tenant's name before it
     return re.match(rf"this key is not for queue .([^.]+\.)?{queue}., ", detail) is not None
 
 
 async def _submit(
-    transport: Transport, batch: str, rows: Sequence[Row]
+    transport: Transport, batch: str, rows: Sequence[OutboxRow]
 ) -> tuple[BatchAnswer, bool]:
     """Sends the batch. Returns the response, and whether the cluster accepts batches atomically."""
-    body = as_written(f"[{','.join(map(text_now, rows))}]").encode()
+    body = undo_ascii_escapes(f"[{','.join(map(text_now, rows))}]").encode()
     headers = {"Idempotency-Key": batch, NUMBER_HEADER: batch.rpartition(".")[2]}
     response = await transport.submit_stored_batch(body, headers)
     is_atomic = NUMBER_HEADER in response.headers
@@ -412,7 +419,7 @@ async def _submit(
         raise QuorateError(f"the node's answer to a batch is malformed: {error}") from error
 
 
-def _outcome_of(claim: Claim, response: BatchAnswer) -> Outcome:
+def _outcome_of(claim: ClaimedBatch, response: BatchAnswer) -> Outcome:
     if len(response.ids) != len(claim.rows):
         raise QuorateError(
             "the response to a batch from the outbox is inconsistent: the node answered "
@@ -435,7 +442,7 @@ def _outcome_of(claim: Claim, response: BatchAnswer) -> Outcome:
     return Outcome(claim, refused, retry_ids)
 
 
-def text_now(row: Row) -> str:
+def text_now(row: OutboxRow) -> str:
     """Returns the job's JSON, with its delay reduced by the time that it spent in the outbox."""
     try:
         _decode_single_value(row.job)
@@ -449,7 +456,7 @@ def text_now(row: Row) -> str:
         return row.job
 
 
-def _with_remaining_delay(row: Row) -> str:
+def _with_remaining_delay(row: OutboxRow) -> str:
     fields: dict[str, Any] = _decode_fields(row.job)
     delay_seconds = None
     if "delay_seconds" in fields:

@@ -48,7 +48,7 @@ class Connection:
         self._database = database
         self._dialect = database.dialect
         self._raw: Any = None
-        self._watchdog: Watchdog | None = None
+        self._watchdog: SocketWatchdog | None = None
         self._deadline = inf
         self._is_in_transaction = False
 
@@ -122,7 +122,7 @@ class Connection:
         if self._dialect is POSTGRESQL:
             if hasattr(raw, "prepare_threshold"):  # psycopg2 never prepares
                 raw.prepare_threshold = None
-            self._watchdog = Watchdog(raw.fileno())
+            self._watchdog = SocketWatchdog(raw.fileno())
         elif self._dialect is MYSQL:  # its drivers get a read timeout when they connect
             raw.cursor().execute(_mysql_limits("mariadb" in raw.get_server_info().lower()))
         else:
@@ -184,7 +184,7 @@ def _is_lock_timeout(error: Exception) -> bool:
     return state == "55P03" or error.args[:1] == (1205,)
 
 
-class Watchdog:
+class SocketWatchdog:
     """Shuts a socket down when `deadline` passes, which wakes the driver that waits on it.
 
     libpq has no read timeout, and TCP keepalives do not notice a frozen server or proxy. The

@@ -12,7 +12,7 @@ def listen(relay: object, wake: Callable[[], object]) -> None:
     _wakers[relay] = wake
 
 
-def leave(relay: object) -> None:
+def unregister_relay(relay: object) -> None:
     _wakers.pop(relay, None)
 
 

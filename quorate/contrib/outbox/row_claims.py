@@ -66,7 +66,7 @@ class _Fields(msgspec.Struct):
 _decode = msgspec.json.Decoder(_Fields).decode
 
 
-class Route(NamedTuple):
+class OrderingKey(NamedTuple):
     """The queue and key of a job, which decide whether its row must wait for other rows.
 
     `key` is a digest of the task's name and the unique key, or empty.
@@ -87,7 +87,7 @@ class Route(NamedTuple):
         return HOLDING + self.key if self.key and self.is_ordered else REFUSED
 
 
-def route_of(job: str) -> Route:
+def ordering_key_of(job: str) -> OrderingKey:
     """Returns the route of a job's JSON. An invalid job gets no key, and the cluster will refuse
     it."""
     try:
@@ -97,7 +97,7 @@ def route_of(job: str) -> Route:
     key = ""
     if fields.unique_key is not None:
         key = _digest(f"{fields.name}\0{fields.unique_key}", KEY_DIGEST_BYTES)
-    return Route(str(fields.queue), key, fields.on_conflict in ORDERED)
+    return OrderingKey(str(fields.queue), key, fields.on_conflict in ORDERED)
 
 
 def _digest(text: str, size: int) -> str:
@@ -110,17 +110,17 @@ def is_lane(name: str) -> bool:
     return re.fullmatch(rf"{re.escape(WAITING)}[0-9a-f]+\.", name) is not None
 
 
-def end_of(prefix: str) -> str:
+def prefix_upper_bound(prefix: str) -> str:
     """Returns the first name that sorts after all names with this prefix, which ends in a dot."""
     return f"{prefix[:-1]}/"
 
 
 def starts_with(prefix: str) -> str:
     """Returns an SQL prefix condition on `batch` that can use the index."""
-    return f"batch >= '{prefix}' AND batch < '{end_of(prefix)}'"
+    return f"batch >= '{prefix}' AND batch < '{prefix_upper_bound(prefix)}'"
 
 
-class Lane:
+class LaneBackoff:
     """One relay's retry backoff for a lane: the rows that wait for one queue to accept jobs again.
 
     The batch size halves with each refusal and doubles with each success. When even a single job is
@@ -166,7 +166,7 @@ REASON_CHARACTERS = 2_000
 LONG_AGO = "2001-01-01 00:00:00"
 
 IS_CLAIMED = f"batch > '' AND batch < '{REFUSED}'"
-IS_REFUSED = f"batch >= '{REFUSED}' AND batch < '{end_of(HOLDING)}'"
+IS_REFUSED = f"batch >= '{REFUSED}' AND batch < '{prefix_upper_bound(HOLDING)}'"
 IS_WAITING = f"(batch = '' OR batch >= '{SERIAL}')"
 BEHIND_KEY = "waits for an earlier job with the same key"
 BEHIND_QUEUE = "waits until its queue accepts more jobs"
@@ -174,17 +174,17 @@ BEHIND_QUEUE = "waits until its queue accepts more jobs"
 logger = logging.getLogger("quorate.outbox")
 
 
-class Row(NamedTuple):
+class OutboxRow(NamedTuple):
     id: int
     job: str
     age_seconds: float
 
 
-class Claim(NamedTuple):
+class ClaimedBatch(NamedTuple):
     """The rows of one batch, in order. `lane` is the lane that they came from, if any."""
 
     batch: str
-    rows: Sequence[Row]
+    rows: Sequence[OutboxRow]
     lane: str = ""
 
 
@@ -197,7 +197,7 @@ class Outcome(NamedTuple):
     * `no_room`: why the cluster accepts none of the jobs for now. The refusal took `seconds`.
     """
 
-    claim: Claim
+    claim: ClaimedBatch
     refused: Mapping[int, str] = {}
     again: Sequence[int] = ()
     needs_smaller_batch: bool = False
@@ -206,14 +206,14 @@ class Outcome(NamedTuple):
     seconds: float = 0.0
 
 
-class Claims:
+class RowClaimer:
     """Claims batches of outbox rows for one relay, and records their outcomes."""
 
     def __init__(self, database: Database) -> None:
         self._dialect = database.dialect
         self._connection = Connection(database)
         self._floor_id, self._full_scan_at = 0, 0.0
-        self._lanes: dict[str, Lane] = {}
+        self._lanes: dict[str, LaneBackoff] = {}
         self._was_lane = False  # lanes and new rows take turns
         self._reviewed_key = SERIAL
         self._review_at = self._review_earliest_at = 0.0
@@ -226,7 +226,7 @@ class Claims:
         """Returns whether rows wait in this lane, as far as this relay knows."""
         return lane in self._lanes
 
-    def turn(self, outcome: Outcome | None, batch: str, rows_max: int) -> Claim | None:
+    def turn(self, outcome: Outcome | None, batch: str, rows_max: int) -> ClaimedBatch | None:
         """Records the outcome of the last batch and claims the next one, in one transaction."""
         if outcome is not None and outcome.again:
             self._full_scan_at = 0.0  # these rows come first
@@ -287,7 +287,7 @@ class Claims:
                 batch,
             )
 
-    def take_over(self) -> Claim | None:
+    def take_over(self) -> ClaimedBatch | None:
         """Returns a batch whose claim has expired, and renews the claim."""
         dialect, placeholder = self._dialect, self._dialect.mark
         is_expired = (
@@ -310,7 +310,7 @@ class Claims:
                 f"{placeholder} ORDER BY id",
                 batch,
             )
-        return Claim(batch, [_row(*row) for row in rows]) if rows else None
+        return ClaimedBatch(batch, [_row(*row) for row in rows]) if rows else None
 
     # -- for operators ---------------------------------------------------------------------------
 
@@ -372,7 +372,7 @@ class Claims:
                 self._execute(
                     f"UPDATE {TABLE} SET batch = {placeholder}, error = {placeholder} "
                     f"WHERE batch = {placeholder} AND id = {placeholder}",
-                    route_of(row.job).refused, _storable(outcome.refused[row.id]),
+                    ordering_key_of(row.job).refused, _storable(outcome.refused[row.id]),
                     claim.batch, row.id,
                 )  # fmt: skip
         if outcome.again:
@@ -395,10 +395,10 @@ class Claims:
         If the batch had several queues, the relay does not know which queue is full, and finds out
         by trying each lane alone.
         """
-        routes = {row.id: route_of(row.job) for row in outcome.claim.rows}
+        routes = {row.id: ordering_key_of(row.job) for row in outcome.claim.rows}
         counts = Counter(route.lane for route in routes.values())
         for name, count in counts.items():
-            lane = self._lanes.setdefault(name, Lane(count))
+            lane = self._lanes.setdefault(name, LaneBackoff(count))
             if len(counts) == 1:
                 lane.refused(count, outcome.seconds)
         states = {row_id: route.lane + route.key for row_id, route in routes.items()}
@@ -423,7 +423,7 @@ class Claims:
 
     # -- claiming --------------------------------------------------------------------------------
 
-    def _claim(self, batch: str, rows_max: int) -> Claim | None:
+    def _claim(self, batch: str, rows_max: int) -> ClaimedBatch | None:
         # A backlog is moved aside in large steps, however small the batches are.
         scan_max = self._dialect.rows_max if self.has_moved else rows_max
         self.has_moved = False
@@ -442,7 +442,7 @@ class Claims:
                     f"error = NULL WHERE id IN ({_id_list(row.id for row in rows)})",
                     batch,
                 )
-                return Claim(batch, rows, source)
+                return ClaimedBatch(batch, rows, source)
         return None
 
     def _due_lane(self) -> str:
@@ -450,7 +450,7 @@ class Claims:
         name = min(self._lanes, key=lambda each: self._lanes[each].due_at, default="")
         return name if name and self._lanes[name].due_at <= time.monotonic() else ""
 
-    def _new_rows(self, rows_max: int) -> list[Row]:
+    def _new_rows(self, rows_max: int) -> list[OutboxRow]:
         with self._scan_floor() as floor:
             rows = self._lock_rows(f"batch = '' AND id > {floor}", rows_max)
         if floor and any(KEY_FIELD in row.job for row in rows):
@@ -460,7 +460,7 @@ class Claims:
             self._floor_id = max(0, rows[-1].id - LATE_ROWS)
         return rows
 
-    def _lane_rows(self, name: str, rows_max: int) -> list[Row]:
+    def _lane_rows(self, name: str, rows_max: int) -> list[OutboxRow]:
         lane = self._lanes[name]
         limit = min(rows_max, lane.rows_max)
         ids = self._first_ids(starts_with(name), limit + 1)
@@ -481,7 +481,7 @@ class Claims:
         rows = self._query(f"SELECT id FROM {TABLE} WHERE {condition} ORDER BY id LIMIT {limit}")
         return [row_id for (row_id,) in rows]
 
-    def _lock_rows(self, condition: str, rows_max: int) -> list[Row]:
+    def _lock_rows(self, condition: str, rows_max: int) -> list[OutboxRow]:
         """Locks and reads the first rows that nobody else has locked, up to BYTES_MAX."""
         dialect = self._dialect
         records = self._query(
@@ -489,7 +489,7 @@ class Claims:
             f"{dialect.age_of('written_at')} FROM {TABLE} WHERE {condition} "
             f"ORDER BY id LIMIT {rows_max}{dialect.lock}"
         )
-        rows: list[Row] = []
+        rows: list[OutboxRow] = []
         size_left = BYTES_MAX
         for row_id, size, inline_job, age in records:
             size_left -= (size if isinstance(size, int) else BYTES_MAX) + 1
@@ -503,17 +503,17 @@ class Claims:
             rows.append(_row(row_id, job, age))
         return rows
 
-    def _choose(self, rows: list[Row], rows_max: int, source: str) -> list[Row]:
+    def _choose(self, rows: list[OutboxRow], rows_max: int, source: str) -> list[OutboxRow]:
         """Returns the locked rows that may be submitted now, and moves aside those that must wait.
         `source` is the lane of the rows, or empty for new rows."""
         joins_lanes = bool(self._lanes) and not source
         if not joins_lanes and not any(KEY_FIELD in row.job for row in rows):
             return rows[:rows_max]
-        routes = {row.id: route_of(row.job) for row in rows}
+        routes = {row.id: ordering_key_of(row.job) for row in rows}
         barriers = self._barriers(
             {row_id: route.key for row_id, route in routes.items() if route.key}
         )
-        chosen: list[Row] = []
+        chosen: list[OutboxRow] = []
         deferred: dict[int, str] = {}
         for row in rows:
             route = routes[row.id]
@@ -549,7 +549,9 @@ class Claims:
         # Between the known lanes there may be others, which are usually empty.
         has_key = f"substr(batch, {LANE_CHARACTERS + 1}) IN ({_quoted_list(wanted_keys)})"
         for start, end in zip(
-            (WAITING, *map(end_of, lanes)), (*lanes, end_of(WAITING)), strict=True
+            (WAITING, *map(prefix_upper_bound, lanes)),
+            (*lanes, prefix_upper_bound(WAITING)),
+            strict=True,
         ):
             conditions.append(f"batch >= '{start}' AND batch < '{end}' AND {has_key}")
         parts += [
@@ -558,7 +560,7 @@ class Claims:
         ]
         barriers: dict[str, float] = {}
         for row_id, batch, job in self._query(" UNION ALL ".join(parts)):
-            key = batch.rpartition(".")[2] if job is None else route_of(job).key
+            key = batch.rpartition(".")[2] if job is None else ordering_key_of(job).key
             if key in wanted_keys:
                 is_claimed = "" < batch < REFUSED
                 barriers[key] = min(barriers.get(key, inf), -inf if is_claimed else row_id)
@@ -579,16 +581,17 @@ class Claims:
         after = WAITING
         while rows := self._query(
             f"SELECT batch FROM {TABLE} WHERE batch >= {self._dialect.mark} "
-            f"AND batch < '{end_of(WAITING)}' ORDER BY batch LIMIT 1",
+            f"AND batch < '{prefix_upper_bound(WAITING)}' ORDER BY batch LIMIT 1",
             after,
         ):
             name = rows[0][0][:LANE_CHARACTERS]
             if is_lane(name):
-                self._lanes.setdefault(name, Lane())
+                self._lanes.setdefault(name, LaneBackoff())
             after = name + "~"  # after the digests of all keys
         heads = self._query(
             f"SELECT min(id), batch FROM {TABLE} WHERE batch > {self._dialect.mark} "
-            f"AND batch < '{end_of(SERIAL)}' GROUP BY batch ORDER BY batch LIMIT {KEYS_AT_ONCE}",
+            f"AND batch < '{prefix_upper_bound(SERIAL)}' GROUP BY batch ORDER BY batch LIMIT "
+            f"{KEYS_AT_ONCE}",
             self._reviewed_key,
         )
         self._reviewed_key = heads[-1][1] if len(heads) == KEYS_AT_ONCE else SERIAL
@@ -625,10 +628,10 @@ class Claims:
         return self._connection.do(statement, *values)
 
 
-def _row(row_id: int, job: Any, age_seconds: Any) -> Row:
-    """Builds a `Row`, decoding bytes, since SQLite lets a column hold a value of any type."""
+def _row(row_id: int, job: Any, age_seconds: Any) -> OutboxRow:
+    """Builds a `OutboxRow`, decoding bytes, since SQLite lets a column hold a value of any type."""
     text = job.decode(errors="surrogateescape") if isinstance(job, bytes) else job
-    return Row(row_id, text, float(age_seconds or 0))
+    return OutboxRow(row_id, text, float(age_seconds or 0))
 
 
 def _storable(reason: str) -> str:

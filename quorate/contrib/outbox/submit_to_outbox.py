@@ -9,8 +9,8 @@ from ...clients.handle import Handle
 from ...clients.job_request_builder import JobRequest
 from ...clients.sync import SyncHandle
 from ...extend import checked_requests
-from .insert_in_transaction import write, write_sync
-from .placeholder_handles import written, written_sync
+from .insert_in_transaction import insert_jobs, insert_jobs_sync
+from .placeholder_handles import outbox_handle, sync_outbox_handle
 from .relay_wakeup import wake_relays
 
 
@@ -29,13 +29,13 @@ async def submit(requests: Sequence[JobRequest], connection: Any) -> list[Handle
         OutboxMissing: The database has no outbox table. Other driver errors pass through.
         TypeError: The connection is not supported.
     """
-    await write(connection, checked_requests(requests))
+    await insert_jobs(connection, checked_requests(requests))
     wake_relays()
-    return [written(request.name) for request in requests]
+    return [outbox_handle(request.name) for request in requests]
 
 
 def submit_sync(requests: Sequence[JobRequest], connection: Any) -> list[SyncHandle[Any]]:
     """Writes jobs to the outbox like `submit`, but blocks, and needs a blocking connection."""
-    write_sync(connection, checked_requests(requests))
+    insert_jobs_sync(connection, checked_requests(requests))
     wake_relays()
-    return [written_sync(request.name) for request in requests]
+    return [sync_outbox_handle(request.name) for request in requests]

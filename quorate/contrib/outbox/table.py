@@ -152,7 +152,7 @@ class OutboxMissing(DatabaseError):
         )
 
 
-def lacks_table(error: BaseException) -> bool:
+def is_missing_table_error(error: BaseException) -> bool:
     """Returns whether a driver's error means that the table is missing. It matches the text,
     because each driver has its own exception classes."""
     text = str(error)
@@ -165,6 +165,6 @@ def convert_error(error: Exception) -> QuorateError:
     """Converts a driver's exception to a QuorateError."""
     if isinstance(error, QuorateError):
         return error
-    if lacks_table(error):
+    if is_missing_table_error(error):
         return OutboxMissing()
     return DatabaseError(f"the outbox's database reported {type(error).__name__}: {error}")

@@ -1,7 +1,8 @@
 """Column types that are independent of a database, and conversion of values without loss.
 
-Each store maps the types in its catalogue to a `Kind`. `converted` raises ValueError for a value
-that a column of that kind cannot hold exactly, because a database would round it without an error.
+Each store maps the types in its catalogue to a `ColumnKind`. `convert_value` raises ValueError for
+a value that a column of that kind cannot hold exactly, because a database would round it without an
+error.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ import msgspec
 INTEGER_MAX = 2**63 - 1
 FLOAT_DIGITS = 15  # A 64-bit float preserves every decimal number with this many digits.
 MICROSECONDS, NANOSECONDS = 6, 9  # digits after the second
-INFINITE = ("infinity", "-infinity")
-DATES = ("date", "timestamp", "timestamptz")
+INFINITY_LITERALS = ("infinity", "-infinity")
+DATE_KINDS = ("date", "timestamp", "timestamptz")
 NUMBERS = ("integer", "decimal", "double", "single")
 _UNROUNDED = Context(prec=MAX_PREC)
 
 
-class Kind(NamedTuple):
+class ColumnKind(NamedTuple):
     """A column type. Most names are those of SQL. These are not:
 
     * "": the column has no declared type, so its values decide.
@@ -41,14 +42,14 @@ class Kind(NamedTuple):
     digits: int = 0  # The precision of a decimal or the length of a text. 0 means unlimited.
     scale: int = 0  # The decimal places of a decimal.
     fraction: int = MICROSECONDS  # The digits after the second in a time or timestamp.
-    element: Kind | None = None  # The kind of the elements of a PostgreSQL array.
+    element: ColumnKind | None = None  # The kind of the elements of a PostgreSQL array.
 
 
 class Column(NamedTuple):
     """A column. `type` is the type's name in the column's own database."""
 
     name: str
-    kind: Kind
+    kind: ColumnKind
     type: str = ""
 
 
@@ -78,22 +79,22 @@ _SQL_NAMES = (
 _MODIFIERS = re.compile(r"\s*\(\s*(\d+)\s*(?:,\s*(-?\d+)\s*)?\)")
 
 
-def kind_of(type_name: str) -> Kind:
+def kind_of(type_name: str) -> ColumnKind:
     """Return the kind of a standard SQL type name. Any other name gives the kind "other"."""
     text = " ".join(type_name.lower().split())
     bare = _MODIFIERS.sub("", text)
     name = next((name for pattern, name in _SQL_NAMES if re.fullmatch(pattern, bare)), "other")
     if bare.endswith("_ns") and name != "other":
-        return Kind(name, fraction=NANOSECONDS)
+        return ColumnKind(name, fraction=NANOSECONDS)
     if name != "decimal":
-        return Kind(name)
+        return ColumnKind(name)
     if bare.endswith("int"):
-        return Kind(name, 38)
+        return ColumnKind(name, 38)
     match = _MODIFIERS.search(text)
-    return Kind(name, int(match[1]), int(match[2] or 0)) if match else Kind(name)
+    return ColumnKind(name, int(match[1]), int(match[2] or 0)) if match else ColumnKind(name)
 
 
-def requested_kind(type_name: str) -> Kind:
+def requested_kind(type_name: str) -> ColumnKind:
     """Return the kind of an entry of `types`. Raises ValueError for an unknown name."""
     kind = kind_of(type_name)
     if kind.name == "other":
@@ -111,17 +112,17 @@ _KIND_BY_TYPE = {
 }  # fmt: skip
 
 
-def kind_of_values(values: Iterable[Any]) -> Kind:
+def kind_of_values(values: Iterable[Any]) -> ColumnKind:
     """Infer the kind of a column without a declared type."""
     non_null = [value for value in values if value is not None]
     names = {_KIND_BY_TYPE.get(kind, "text") for kind in set(map(type, non_null))}
     if names == {"integer"} and any(abs(value) > INTEGER_MAX for value in non_null):
-        return Kind("decimal", 38)
+        return ColumnKind("decimal", 38)
     if names == {"timestamp"} and any(value.tzinfo for value in non_null):
-        return Kind("timestamptz")
+        return ColumnKind("timestamptz")
     if names == {"integer", "double"}:
-        return Kind("double")
-    return Kind(names.pop()) if len(names) == 1 else Kind("text")
+        return ColumnKind("double")
+    return ColumnKind(names.pop()) if len(names) == 1 else ColumnKind("text")
 
 
 def decimal_size(values: Iterable[Any]) -> tuple[int, int]:
@@ -140,7 +141,7 @@ def decimal_size(values: Iterable[Any]) -> tuple[int, int]:
 _NULL = frozenset({type(None)})
 
 
-def unchecked_types(kind: Kind, source: Kind) -> frozenset[type]:
+def unchecked_types(kind: ColumnKind, source: ColumnKind) -> frozenset[type]:
     """Return the Python types whose values always fit a column of this kind."""
     if kind.name == "decimal":
         is_wider = not kind.digits or (
@@ -160,8 +161,10 @@ def unchecked_types(kind: Kind, source: Kind) -> frozenset[type]:
 _LONG_FRACTION = re.compile(r"[.,]\d{6}(\d*[1-9])")
 
 
-def converted_column(values: Sequence[Any], types: set[type], kind: Kind) -> Sequence[Any] | None:
-    """Convert a whole column in the common cases. This is a fast path for `converted`.
+def convert_column(
+    values: Sequence[Any], types: set[type], kind: ColumnKind
+) -> Sequence[Any] | None:
+    """Convert a whole column in the common cases. This is a fast path for `convert_value`.
 
     Returns None if the values have to be converted one by one."""
     types = types - _NULL
@@ -176,7 +179,7 @@ def converted_column(values: Sequence[Any], types: set[type], kind: Kind) -> Seq
             for value in values
         )
         return values if is_exact else None
-    if kind.name in DATES and types <= {str} and kind.fraction >= MICROSECONDS:
+    if kind.name in DATE_KINDS and types <= {str} and kind.fraction >= MICROSECONDS:
         parse: Any = date.fromisoformat if kind.name == "date" else datetime.fromisoformat
         try:
             parsed = [None if value is None else parse(value) for value in values]
@@ -208,7 +211,7 @@ def _decimal_places(number: Decimal) -> int:
     return -int(number.normalize(_UNROUNDED).as_tuple().exponent)
 
 
-def _integer(value: Any, kind: Kind) -> int:
+def _integer(value: Any, kind: ColumnKind) -> int:
     if isinstance(value, str) and re.fullmatch(r"\s*[-+]?0\d+\s*", value):
         raise Inexact(f"{value!r:.200} has a leading zero, which an integer column would lose")
     if isinstance(value, str) and "e" in value.lower():  # 12E3 is more likely a code.
@@ -219,9 +222,11 @@ def _integer(value: Any, kind: Kind) -> int:
     return int(number)
 
 
-def _decimal(value: Any, kind: Kind) -> Decimal:
+def _decimal(value: Any, kind: ColumnKind) -> Decimal:
     number = _number(value)
-    if not kind.digits or not number.is_finite():  # See `Store.refusals` for NaN and infinity.
+    if (
+        not kind.digits or not number.is_finite()
+    ):  # See `SqlConnection.refusals` for NaN and infinity.
         return number
     if number and number.adjusted() >= kind.digits - kind.scale:
         raise Inexact(f"{value!r:.200} is too large for DECIMAL({kind.digits}, {kind.scale})")
@@ -237,7 +242,7 @@ def _decimal(value: Any, kind: Kind) -> Decimal:
     return rounded
 
 
-def _double(value: Any, kind: Kind) -> float:
+def _double(value: Any, kind: ColumnKind) -> float:
     if isinstance(value, float):
         return float(value)
     number = _number(value)
@@ -254,7 +259,7 @@ def _double(value: Any, kind: Kind) -> float:
     return as_float
 
 
-def _single(value: Any, kind: Kind) -> float:
+def _single(value: Any, kind: ColumnKind) -> float:
     as_double = _double(value, kind)
     stored: float = struct.unpack("f", struct.pack("f", as_double))[0]
     if stored == as_double or math.isnan(as_double):
@@ -273,7 +278,7 @@ def _datetime(value: Any) -> datetime:
     return datetime.fromisoformat(value)
 
 
-def _with_fraction(parsed: datetime | time, value: Any, kind: Kind) -> Any:
+def _with_fraction(parsed: datetime | time, value: Any, kind: ColumnKind) -> Any:
     """Return the parsed time, or raise Inexact if the column would lose fractional seconds.
 
     Python drops nanoseconds, so a value with more than six fractional digits is returned as text.
@@ -291,26 +296,26 @@ def _with_fraction(parsed: datetime | time, value: Any, kind: Kind) -> Any:
     return re.sub(r"\.\d{6}", lambda digits: digits[0] + extra_digits, text, count=1)
 
 
-def _timestamp(value: Any, kind: Kind) -> Any:
+def _timestamp(value: Any, kind: ColumnKind) -> Any:
     """Convert a value for a timestamp column. A value with a time zone is stored in UTC."""
     parsed = _datetime(value)
     naive = parsed.astimezone(UTC).replace(tzinfo=None) if parsed.tzinfo else parsed
     return _with_fraction(naive, value, kind)
 
 
-def _timestamptz(value: Any, kind: Kind) -> Any:
+def _timestamptz(value: Any, kind: ColumnKind) -> Any:
     parsed = _datetime(value)
     return _with_fraction(parsed if parsed.tzinfo else parsed.replace(tzinfo=UTC), value, kind)
 
 
-def _time(value: Any, kind: Kind) -> Any:
+def _time(value: Any, kind: ColumnKind) -> Any:
     parsed = value if isinstance(value, time) else time.fromisoformat(value)
     if parsed.tzinfo:
         raise Inexact(f"{value!r:.200} has a time zone, which a time column would lose")
     return _with_fraction(parsed, value, kind)
 
 
-def _date(value: Any, kind: Kind) -> date:
+def _date(value: Any, kind: ColumnKind) -> date:
     parsed = _datetime(value)
     if parsed.time() != time() or _LONG_FRACTION.search(str(value)):
         raise Inexact(f"{value!r:.200} has a time of day, which a date column would lose")
@@ -323,11 +328,11 @@ _BOOLEANS = {
 }  # fmt: skip
 
 
-def _boolean(value: Any, kind: Kind) -> bool:
+def _boolean(value: Any, kind: ColumnKind) -> bool:
     return _BOOLEANS[str(value).strip().lower()]
 
 
-def _json(value: Any, kind: Kind) -> str:
+def _json(value: Any, kind: ColumnKind) -> str:
     if isinstance(value, str):
         json.loads(value)
         return value
@@ -342,17 +347,17 @@ def as_text(value: Any) -> str:
         return str(value).lower()
     if isinstance(value, Decimal):
         return f"{value:f}"
-    return _json(value, Kind("json")) if isinstance(value, dict | list) else str(value)
+    return _json(value, ColumnKind("json")) if isinstance(value, dict | list) else str(value)
 
 
-def _text(value: Any, kind: Kind) -> str:
+def _text(value: Any, kind: ColumnKind) -> str:
     text = as_text(value)
     if kind.digits and len(text) > kind.digits:  # PostgreSQL would cut trailing spaces.
         raise Inexact(f"{value!r:.200} is longer than {kind.digits} characters")
     return text
 
 
-def _bytes(value: Any, kind: Kind) -> bytes:
+def _bytes(value: Any, kind: ColumnKind) -> bytes:
     if not isinstance(value, str):
         return bytes(memoryview(value))
     if re.search(r"\\x[0-9a-fA-F]{2}", value):
@@ -363,11 +368,11 @@ def _bytes(value: Any, kind: Kind) -> bytes:
     return value.encode()
 
 
-def _uuid(value: Any, kind: Kind) -> UUID:
+def _uuid(value: Any, kind: ColumnKind) -> UUID:
     return UUID(bytes=value) if isinstance(value, bytes) else UUID(str(value))
 
 
-def _nested(value: Any, kind: Kind) -> str:
+def _nested(value: Any, kind: ColumnKind) -> str:
     """Return JSON text for DuckDB, or an array literal for PostgreSQL."""
     if kind.element is None:
         return _json(value, kind)
@@ -380,7 +385,7 @@ def _nested(value: Any, kind: Kind) -> str:
     return _array_literal(value, kind.element)
 
 
-def _array_literal(value: Any, element: Kind) -> str:
+def _array_literal(value: Any, element: ColumnKind) -> str:
     parts = []
     for item in value:
         if item is None:
@@ -393,7 +398,7 @@ def _array_literal(value: Any, element: Kind) -> str:
             continue
         elif element.name == "bytes":
             text = "\\x" + item.hex() if isinstance(item, bytes) else item
-        elif item in INFINITE:
+        elif item in INFINITY_LITERALS:
             text = item
         else:
             text = as_text(_CONVERTERS[element.name](item, element))
@@ -401,18 +406,18 @@ def _array_literal(value: Any, element: Kind) -> str:
     return "{" + ",".join(parts) + "}"
 
 
-_CONVERTERS: dict[str, Callable[[Any, Kind], Any]] = {
+_CONVERTERS: dict[str, Callable[[Any, ColumnKind], Any]] = {
     "integer": _integer, "decimal": _decimal, "double": _double, "single": _single, "text": _text,
     "boolean": _boolean, "bytes": _bytes, "date": _date, "timestamp": _timestamp, "time": _time,
     "timestamptz": _timestamptz, "json": _json, "uuid": _uuid, "nested": _nested, "other": _text,
 }  # fmt: skip
 
 
-def converted(value: Any, kind: Kind) -> Any:
+def convert_value(value: Any, kind: ColumnKind) -> Any:
     """Return the value as a column of this kind stores it. Raises ValueError with the reason."""
     if value is None or (value == "" and kind.name not in ("text", "bytes", "json", "other")):
         return None
-    if value in INFINITE and kind.name in DATES:
+    if value in INFINITY_LITERALS and kind.name in DATE_KINDS:
         return value  # PostgreSQL and DuckDB have infinite dates, but Python has none.
     try:
         return _CONVERTERS[kind.name](value, kind)

@@ -13,13 +13,13 @@ from ...clients.durations import to_seconds
 from . import incremental_cursors
 from .column_types import Column, requested_kind
 from .csv_files import CSV, WantedKind
-from .database_connection import SQLiteStore, Store
-from .file_sources_and_targets import TargetFile, source_file
-from .load_runner import STOP, Load, Loaded
-from .row_conversion import Made, RowDict, Rows
-from .source_reader import Order, Reader
+from .database_connection import SqlConnection, SQLiteConnection
+from .file_sources_and_targets import TargetFile, open_source_file
+from .load_runner import STOP, Loaded, TableLoad
+from .row_conversion import Made, RowConverter, RowDict
+from .source_reader import Order, SourceReader
 from .table_urls import Place, Query, is_file, open_store, place_of
-from .target_writer import Target
+from .target_writer import TargetWriter
 
 BATCH_ROWS = 10_000
 REJECTED_MAX = 100
@@ -84,7 +84,9 @@ def copy(
             return kind.name if kind else "csv" if is_csv else ""
 
         store, location = _open_source(source, wanted_kind, stack)
-        is_same_product = type(store) is type(table.store) and not isinstance(store, SQLiteStore)
+        is_same_product = type(store) is type(table.store) and not isinstance(
+            store, SQLiteConnection
+        )
 
         def keeps_type(column: Column) -> bool:
             if not is_same_product or is_transformed or column.name in kinds:
@@ -92,8 +94,8 @@ def copy(
             is_json = is_csv and column.kind.name == "nested"
             return not is_json and table.keeps_type(existing, column)
 
-        reader = Reader(store, location.relation, order, keeps_type)
-        load = Load(reader, table, order, _current_job())
+        reader = SourceReader(store, location.relation, order, keeps_type)
+        load = TableLoad(reader, table, order, _current_job())
         progress = load.begin(location.shown)
         try:
             is_plain = not (order.by or is_transformed or types)
@@ -101,7 +103,7 @@ def copy(
             if count is not None:
                 load.count(count)
                 return load.loaded()
-            rows = Rows(
+            rows = RowConverter(
                 reader.columns, table.store, table.fit, transform, transform_batch, kinds, order.key
             )
             if retry_rejected and progress.cursor:
@@ -132,14 +134,14 @@ def start_anew(target: str) -> None:
     location = place_of(target)
     store = open_store(location.database, writes=True)
     try:
-        Target(store, location.relation, "", ()).empty()
+        TargetWriter(store, location.relation, "", ()).empty()
     finally:
         store.close()
 
 
 def _open_target(
     address: str, name: str, order: Order, replace: bool, stack: ExitStack
-) -> Target | TargetFile:
+) -> TargetWriter | TargetFile:
     if is_file(address):
         file = TargetFile(address)
         stack.callback(file.close)
@@ -147,14 +149,14 @@ def _open_target(
     location = place_of(address)
     store = open_store(location.database, creates=True)
     stack.callback(store.close)
-    return Target(store, location.relation, name, order.key, replaces=replace)
+    return TargetWriter(store, location.relation, name, order.key, replaces=replace)
 
 
 def _open_source(
     source: str | Query | CSV, wanted_kind: WantedKind, stack: ExitStack
-) -> tuple[Store, Place]:
+) -> tuple[SqlConnection, Place]:
     if isinstance(source, CSV) or (isinstance(source, str) and is_file(source)):
-        return stack.enter_context(source_file(source, wanted_kind))
+        return stack.enter_context(open_source_file(source, wanted_kind))
     location = place_of(source)
     store = open_store(location.database)
     stack.callback(store.close)

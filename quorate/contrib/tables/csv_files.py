@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from .column_types import FLOAT_DIGITS, NUMBERS
-from .database_connection import Store, literal, quoted
+from .database_connection import SqlConnection, quote_identifier, quote_literal
 from .errors import LoadRefused
 
 # -- column types ----------------------------------------------------------------------------------
@@ -58,7 +58,7 @@ class _Cast(NamedTuple):
 
 
 def expressions(
-    store: Store, raw: str, names: Sequence[str], decimal: str, wanted: WantedKind
+    store: SqlConnection, raw: str, names: Sequence[str], decimal: str, wanted: WantedKind
 ) -> list[str]:
     """Return the expression that reads each column of the relation `raw`, which has only text."""
     # A CSV target needs no types either, unless decimal commas have to become points.
@@ -69,28 +69,30 @@ def expressions(
     ]
     # This scan also makes DuckDB check the whole file before the first row is loaded.
     conditions = ", ".join(
-        cast.condition if cast else f"count({quoted(name)}) < 0"
+        cast.condition if cast else f"count({quote_identifier(name)}) < 0"
         for name, cast in zip(names, casts, strict=True)
     )
     (results,) = store.ask(f"SELECT {conditions} FROM {raw}")
     result = []
     for name, cast, fits in zip(names, casts, results, strict=True):
-        column, value = f"trim({quoted(name)})", quoted(name)
+        column, value = f"trim({quote_identifier(name)})", quote_identifier(name)
         if cast and fits:
             value = f"CASE WHEN {column} <> '' THEN {cast.value} END"
         elif decimal == "," and wanted(name) in NUMBERS:
             is_number = _matches(column, NUMBER[","])
             value = f"CASE WHEN {is_number} THEN {_with_point(column)} ELSE {value} END"
-        result.append(f"{value} AS {quoted(name)}")
+        result.append(f"{value} AS {quote_identifier(name)}")
     return result
 
 
-def check_thousands(store: Store, raw: str, names: Sequence[str], wanted: WantedKind) -> None:
+def check_thousands(
+    store: SqlConnection, raw: str, names: Sequence[str], wanted: WantedKind
+) -> None:
     """Raise AmbiguousNumber for a column of numbers in which every point could group thousands."""
     names = [name for name in names if wanted(name) in ("", *NUMBERS)]
     probes = []
     for name in names:
-        column = f"trim({quoted(name)})"
+        column = f"trim({quote_identifier(name)})"
         fits = f"{column} = '' OR {_matches(column, NUMBER[','])}"
         if wanted(name):  # Values that are no numbers at all will be rejected one by one.
             fits += f" OR NOT {_matches(column, NUMBER['.'])}"
@@ -102,9 +104,9 @@ def check_thousands(store: Store, raw: str, names: Sequence[str], wanted: Wanted
             raise AmbiguousNumber(name, value)
 
 
-def _candidate_cast(store: Store, raw: str, name: str, decimal: str) -> _Cast | None:
+def _candidate_cast(store: SqlConnection, raw: str, name: str, decimal: str) -> _Cast | None:
     """Return the first cast that fits the first rows, or None for text."""
-    column = f"trim({quoted(name)})"
+    column = f"trim({quote_identifier(name)})"
     number = _with_point(column) if decimal == "," else column
     # A float holds 15 digits, and any longer number that is the shortest form of a float.
     digits = f"length(ltrim(replace({number}, '.', ''), '-0'))"
@@ -129,7 +131,7 @@ def _candidate_cast(store: Store, raw: str, name: str, decimal: str) -> _Cast | 
         if kind == "DOUBLE" and decimal == ".":
             condition += f" AND {_zeros_are_padding(column)}"
         casts.append(_Cast(f"CAST({value} AS {kind})", condition))
-    sample = f"(SELECT {quoted(name)} FROM {raw} LIMIT {SAMPLE_ROWS})"
+    sample = f"(SELECT {quote_identifier(name)} FROM {raw} LIMIT {SAMPLE_ROWS})"
     (results,) = store.ask(f"SELECT {', '.join(cast.condition for cast in casts)} FROM {sample}")
     return next((cast for cast, fits in zip(casts, results, strict=True) if fits), None)
 
@@ -149,7 +151,7 @@ def _with_point(column: str) -> str:
 
 
 def _matches(column: str, pattern: str) -> str:
-    return f"regexp_full_match({column}, {literal(pattern)})"
+    return f"regexp_full_match({column}, {quote_literal(pattern)})"
 
 
 # -- csv files -------------------------------------------------------------------------------------
@@ -194,14 +196,14 @@ class _Shape(NamedTuple):
     names: Sequence[str]
     optional: str = ""
 
-    def records(self) -> Iterator[Record]:
+    def records(self) -> Iterator[CsvRecord]:
         """Yield the records after the header."""
         with _open_text(self.path) as lines:
-            found = records(islice(lines, self.skip, None), self.delimiter, self.skip + 1)
+            found = parse_csv_records(islice(lines, self.skip, None), self.delimiter, self.skip + 1)
             yield from islice(found, int(self.has_header), None)
 
 
-def relation_of(store: Store, file: CSV, folder: Path, wanted: WantedKind) -> str:
+def csv_query(store: SqlConnection, file: CSV, folder: Path, wanted: WantedKind) -> str:
     """Return a query for the file's rows.
 
     If DuckDB cannot read the file as it is, a cleaned copy is written to `folder`.
@@ -219,7 +221,7 @@ def relation_of(store: Store, file: CSV, folder: Path, wanted: WantedKind) -> st
         raise LoadRefused(f"The CSV file {file.path} cannot be read: {reason}.") from error
 
 
-def _relation_of(store: Store, file: CSV, folder: Path, wanted_kind: WantedKind) -> str:
+def _relation_of(store: SqlConnection, file: CSV, folder: Path, wanted_kind: WantedKind) -> str:
     shape, sample = _detect(file, _as_utf8(file, folder))
     # Where a comma is the decimal mark, spreadsheets use another delimiter.
     may_group = not file.decimal and (
@@ -230,14 +232,14 @@ def _relation_of(store: Store, file: CSV, folder: Path, wanted_kind: WantedKind)
         raw, names = _read_csv_sql(shape), list(shape.names)
         if shape.optional:
             has_values_query = (
-                f"SELECT 1 FROM {raw} WHERE trim({quoted(shape.optional)}) <> '' LIMIT 1"
+                f"SELECT 1 FROM {raw} WHERE trim({quote_identifier(shape.optional)}) <> '' LIMIT 1"
             )
             names = names if store.ask(has_values_query) else names[:-1]
         if may_group:
             check_thousands(store, raw, names, wanted_kind)
         columns = expressions(store, raw, names, file.decimal or ".", wanted_kind)
         # Spreadsheets save an empty row as a line of delimiters.
-        not_empty = " OR ".join(f"{quoted(name)} IS NOT NULL" for name in names)
+        not_empty = " OR ".join(f"{quote_identifier(name)} IS NOT NULL" for name in names)
         return f"(SELECT {', '.join(columns)} FROM {raw} WHERE {not_empty})"
 
     try:
@@ -272,16 +274,16 @@ def _is_start_parsable(shape: _Shape) -> bool:
     if len(endings) > 1 or any('"' in line or not line.strip() for line in start[: shape.skip]):
         return False
     try:
-        return bool([*records(start[shape.skip : shape.skip + 1], shape.delimiter)])
+        return bool([*parse_csv_records(start[shape.skip : shape.skip + 1], shape.delimiter)])
     except Malformed:
         return False
 
 
 def _read_csv_sql(shape: _Shape) -> str:
-    columns = ", ".join(f"{literal(name)}: 'VARCHAR'" for name in shape.names)
+    columns = ", ".join(f"{quote_literal(name)}: 'VARCHAR'" for name in shape.names)
     return (
-        f"read_csv({literal(escape(str(shape.path)))}, columns = {{{columns}}}, "
-        f"delim = {literal(shape.delimiter)}, header = {str(shape.has_header).lower()}, "
+        f"read_csv({quote_literal(escape(str(shape.path)))}, columns = {{{columns}}}, "
+        f"delim = {quote_literal(shape.delimiter)}, header = {str(shape.has_header).lower()}, "
         f"skip = {shape.skip}, auto_detect = false, quote = '\"', escape = '\"', nullstr = '', "
         "allow_quoted_nulls = false, hive_partitioning = false)"
     )
@@ -302,7 +304,9 @@ def _rewrite_clean(shape: _Shape, clean: Path) -> _Shape:
                     f"where there are {width} names. Correct the line, and put quotes around "
                     f"values that contain {shape.delimiter!r}"
                 )
-            row = ("" if cell is None else quoted(cell) for cell in [*cells, None][:width])
+            row = (
+                "" if cell is None else quote_identifier(cell) for cell in [*cells, None][:width]
+            )
             target.write(",".join(row) + "\n")
     return shape._replace(path=clean, delimiter=",", skip=0, has_header=True)
 
@@ -386,12 +390,12 @@ def _detect(file: CSV, path: Path) -> tuple[_Shape, str]:
     return _Shape(path, delimiter, skip, True, names, optional), sample
 
 
-def _sample_records(sample: str, delimiter: str, first_line: int) -> list[Record]:
+def _sample_records(sample: str, delimiter: str, first_line: int) -> list[CsvRecord]:
     """Return the records before the first fault. A fault is reported when the file is read."""
-    parsed: list[Record] = []
+    parsed: list[CsvRecord] = []
     try:
         lines = io.StringIO(sample, newline="")
-        for record in islice(records(lines, delimiter, first_line), SAMPLE_RECORDS):
+        for record in islice(parse_csv_records(lines, delimiter, first_line), SAMPLE_RECORDS):
             parsed.append(record)
     except Malformed:
         pass
@@ -425,7 +429,7 @@ def _delimiter(sample: str, first_line: int) -> str:
     return ","
 
 
-def _header(rows: Sequence[Record]) -> list[str]:
+def _header(rows: Sequence[CsvRecord]) -> list[str]:
     line, headings = rows[0].line, rows[0].texts
     data_rows = [row.texts for row in rows[1:] if len(row.cells) == len(headings)]
     is_title = headings[1:] == [""] and any(row[1] for row in data_rows)
@@ -482,7 +486,7 @@ _INSIDE_QUOTES = re.compile(r'(?:[^"]+|"")*+')
 _UNDECODED = re.compile("[\udc80-\udcff]")
 
 
-class Record(NamedTuple):
+class CsvRecord(NamedTuple):
     """One parsed CSV record. `line` is the line on which it starts. An unquoted empty cell
     is None.
     """
@@ -499,7 +503,9 @@ class Malformed(ValueError):
     """Raised for a CSV file that cannot be parsed. The message starts with the line number."""
 
 
-def records(lines: Iterable[str], delimiter: str, first_line: int = 1) -> Iterator[Record]:
+def parse_csv_records(
+    lines: Iterable[str], delimiter: str, first_line: int = 1
+) -> Iterator[CsvRecord]:
     """Yield the records that are not blank. `lines` must keep their line endings."""
     numbered = _numbered(lines, first_line)
     for number, line in numbered:
@@ -508,7 +514,7 @@ def records(lines: Iterable[str], delimiter: str, first_line: int = 1) -> Iterat
         else:
             cells = [cell or None for cell in line.rstrip("\r\n").split(delimiter)]
         if '"' in line or any(cell and cell.strip() for cell in cells):
-            yield Record(number, cells)
+            yield CsvRecord(number, cells)
 
 
 def _numbered(lines: Iterable[str], first_line: int) -> Iterator[tuple[int, str]]:

@@ -1,7 +1,8 @@
 """One database connection with the operations that a load needs: describe, read and bulk insert.
 
-Statements are written once for all databases, with `MARK` for a parameter and names in double
-quotes. Each subclass of `Store` holds what differs: its types and its way to insert many rows.
+Statements are written once for all databases, with `PARAMETER_MARK` for a parameter and names in
+double quotes. Each subclass of `SqlConnection` holds what differs: its types and its way to insert
+many rows.
 """
 
 from __future__ import annotations
@@ -16,40 +17,40 @@ from decimal import Decimal
 from typing import Any, ClassVar
 
 from .column_types import (
-    DATES,
+    DATE_KINDS,
     FLOAT_DIGITS,
     INTEGER_MAX,
     NANOSECONDS,
     Column,
-    Kind,
+    ColumnKind,
     as_text,
     decimal_size,
     kind_of,
 )
 from .errors import LoadRefused
 
-MARK = "\0"
+PARAMETER_MARK = "\0"
 Row = Sequence[Any]
 
 
-def quoted(name: str) -> str:
+def quote_identifier(name: str) -> str:
     return '"' + name.replace('"', '""') + '"'
 
 
-def literal(text: str) -> str:
+def quote_literal(text: str) -> str:
     return "'" + text.replace("'", "''") + "'"
 
 
 _PART = re.compile(r'"(?:[^"]|"")+"|[^."]+')
 
 
-def quoted_table(name: str) -> str:
+def quote_table(name: str) -> str:
     """Quote `orders` or `sales.orders`. A name that contains a dot must already be in quotes."""
     parts = _PART.findall(name)
-    return ".".join(part if part.startswith('"') else quoted(part) for part in parts)
+    return ".".join(part if part.startswith('"') else quote_identifier(part) for part in parts)
 
 
-def own_name(table: str) -> str:
+def unqualified_name(table: str) -> str:
     """Return the table's name without schema and quotes."""
     last_part: str = _PART.findall(table)[-1]
     return last_part[1:-1].replace('""', '"')
@@ -57,14 +58,14 @@ def own_name(table: str) -> str:
 
 def sibling_table(table: str, name: str) -> str:
     """Return the quoted name of another table in the same schema."""
-    return ".".join([*_PART.findall(table)[:-1], quoted(name)])
+    return ".".join([*_PART.findall(table)[:-1], quote_identifier(name)])
 
 
-def listed(names: Sequence[str]) -> str:
-    return ", ".join(map(quoted, names))
+def quote_identifiers(names: Sequence[str]) -> str:
+    return ", ".join(map(quote_identifier, names))
 
 
-class Store(ABC):
+class SqlConnection(ABC):
     """A connection that belongs to one thread. Outside a transaction, each statement commits."""
 
     mark: ClassVar[str] = "?"
@@ -94,7 +95,7 @@ class Store(ABC):
         return self.connection.execute(statement)
 
     def marked(self, statement: str) -> str:
-        return statement.replace(MARK, self.mark)
+        return statement.replace(PARAMETER_MARK, self.mark)
 
     def begin(self) -> None:
         self.do(self.begins)
@@ -114,16 +115,16 @@ class Store(ABC):
             return False
         return True
 
-    def type_of(self, kind: Kind) -> str:
+    def type_of(self, kind: ColumnKind) -> str:
         """Return the type for a new column."""
         if kind.name == "decimal" and kind.digits:
             scale = max(kind.scale, 0)  # Only PostgreSQL allows a scale outside 0..digits.
             return f"DECIMAL({max(kind.digits - kind.scale, 0) + scale}, {scale})"
         return self.types["double" if kind.name == "single" else kind.name]
 
-    def kind_for_decimals(self, values: Sequence[Any]) -> Kind:
+    def kind_for_decimals(self, values: Sequence[Any]) -> ColumnKind:
         """Return the kind of a new column for decimals that have no declared precision."""
-        return Kind("decimal")
+        return ColumnKind("decimal")
 
     def has_type(self, type_name: str) -> bool:
         """Return whether a new column can reuse this type name from a source of the same database
@@ -167,14 +168,14 @@ class Store(ABC):
 
     def readable(self, column: Column) -> str:
         """Return the expression that reads the column into Python without loss."""
-        return quoted(column.name)
+        return quote_identifier(column.name)
 
     def mark_for(self, column: Column) -> str:
         """Return the placeholder for a parameter that is compared with this column."""
-        return MARK
+        return PARAMETER_MARK
 
     def has_null(self, relation: str, name: str) -> bool:
-        column = quoted(name)
+        column = quote_identifier(name)
         return bool(self.ask(f"SELECT 1 FROM {relation} AS r WHERE {column} IS NULL LIMIT 1"))
 
     def count(self, relation: str) -> int:
@@ -195,7 +196,7 @@ class Store(ABC):
             yield rows
 
 
-class SQLiteStore(Store):
+class SQLiteConnection(SqlConnection):
     begins = "BEGIN IMMEDIATE"
     # Columns declared as JSON or UUID would have numeric affinity and turn 00123 into 123.
     types: ClassVar = {
@@ -217,7 +218,7 @@ class SQLiteStore(Store):
         )  # fmt: skip
         self.conflicts = ()  # BEGIN IMMEDIATE waits for other writers.
 
-    def type_of(self, kind: Kind) -> str:
+    def type_of(self, kind: ColumnKind) -> str:
         if kind.name == "decimal" and not 0 < kind.digits <= FLOAT_DIGITS:
             return "TEXT"
         return super().type_of(kind)
@@ -230,8 +231,8 @@ class SQLiteStore(Store):
             self.do("DROP VIEW temp.quorate_columns")
         declared: dict[str, str] = {}
         if not relation.startswith("(") and self.has_table(relation):
-            query = f"SELECT name, type FROM pragma_table_xinfo({MARK})"
-            declared = {row[0]: row[1] for row in self.ask(query, own_name(relation))}
+            query = f"SELECT name, type FROM pragma_table_xinfo({PARAMETER_MARK})"
+            declared = {row[0]: row[1] for row in self.ask(query, unqualified_name(relation))}
         # Since SQLite 3.41, a view also reports BLOB for a column without a declared type.
         types = [
             declared.get(name, reported if reported != "BLOB" else "")
@@ -243,13 +244,13 @@ class SQLiteStore(Store):
         ]
 
     @staticmethod
-    def _kind(type_name: str) -> Kind:
+    def _kind(type_name: str) -> ColumnKind:
         """Return the kind of a declared type. SQLite accepts any type name. For an unknown name,
         the values decide."""
         kind = kind_of(type_name)
         if kind.name != "other":
             return kind
-        return Kind("text" if SQLiteStore._affinity(type_name) == "text" else "")
+        return ColumnKind("text" if SQLiteConnection._affinity(type_name) == "text" else "")
 
     @staticmethod
     def _affinity(type_name: str) -> str:
@@ -273,11 +274,11 @@ class SQLiteStore(Store):
         because this connection does not enable them."""
         query = (
             "SELECT name, sql FROM sqlite_master "
-            f"WHERE type = 'trigger' AND lower(tbl_name) = lower({MARK})"
+            f"WHERE type = 'trigger' AND lower(tbl_name) = lower({PARAMETER_MARK})"
         )
         return [
             f"the trigger {name} runs for each deleted row"
-            for name, sql in self.ask(query, own_name(table))
+            for name, sql in self.ask(query, unqualified_name(table))
             if re.search(r"\bDELETE\s+ON\b", sql, re.IGNORECASE)
         ]
 
@@ -311,13 +312,16 @@ class SQLiteStore(Store):
         return is_short and abs(value) < 2**53 and Decimal(repr(float(value))) == value
 
     def has_table(self, table: str) -> bool:
-        query = f"SELECT 1 FROM sqlite_master WHERE type = 'table' AND lower(name) = lower({MARK})"
-        return bool(self.ask(query, own_name(table)))
+        query = (
+            "SELECT 1 FROM sqlite_master WHERE type = 'table' "
+            f"AND lower(name) = lower({PARAMETER_MARK})"
+        )
+        return bool(self.ask(query, unqualified_name(table)))
 
     def has_null(self, relation: str, name: str) -> bool:
         """Return whether the column contains NULL. NULL sorts first, so an index answers this
         without a scan."""
-        column = quoted(name)
+        column = quote_identifier(name)
         first = self.ask(f"SELECT {column} FROM {relation} AS r ORDER BY {column} LIMIT 1")
         return bool(first) and first[0][0] is None
 
@@ -327,7 +331,7 @@ class SQLiteStore(Store):
 
     def insert(self, table: str, columns: Sequence[Column], rows: Sequence[Row]) -> None:
         placeholders = ", ".join("?" * len(columns))
-        names = listed([column.name for column in columns])
+        names = quote_identifiers([column.name for column in columns])
         text_indexes = [
             index for index, column in enumerate(columns) if column.kind.name in self.AS_TEXT
         ]
@@ -357,7 +361,7 @@ def _text_converter(indexes: Sequence[int]) -> Any:
     return change
 
 
-class DuckDBStore(Store):
+class DuckDBConnection(SqlConnection):
     types: ClassVar = {
         "integer": "BIGINT", "decimal": "DECIMAL(38, 9)", "double": "DOUBLE", "text": "VARCHAR",
         "json": "JSON", "boolean": "BOOLEAN", "bytes": "BLOB", "date": "DATE", "time": "TIME",
@@ -372,8 +376,9 @@ class DuckDBStore(Store):
     }  # fmt: skip
     # The types for which `kind_of` is too generous.
     KINDS: ClassVar = {
-        "FLOAT": Kind("single"), "BIGNUM": Kind("decimal", 1000),
-        "TIMESTAMP_S": Kind("timestamp", fraction=0), "TIMESTAMP_MS": Kind("timestamp", fraction=3),
+        "FLOAT": ColumnKind("single"), "BIGNUM": ColumnKind("decimal", 1000),
+        "TIMESTAMP_S": ColumnKind("timestamp", fraction=0),
+        "TIMESTAMP_MS": ColumnKind("timestamp", fraction=3),
     }  # fmt: skip
     NESTED = re.compile(r".*\]|(STRUCT|MAP|UNION|TUPLE)\(.*|VARIANT", re.DOTALL)
 
@@ -394,7 +399,7 @@ class DuckDBStore(Store):
         rows = self._run(statement, values).fetchall()
         return rows[0][0] if rows and isinstance(rows[0][0], int) else 0
 
-    def type_of(self, kind: Kind) -> str:
+    def type_of(self, kind: ColumnKind) -> str:
         if kind.name == "decimal":
             digits = max(kind.digits, kind.scale, kind.digits - kind.scale)
             return "VARCHAR" if digits > self.DIGITS_MAX else super().type_of(kind)
@@ -402,13 +407,13 @@ class DuckDBStore(Store):
             return f"{kind.name.upper()}_NS"
         return super().type_of(kind)
 
-    def kind_for_decimals(self, values: Sequence[Any]) -> Kind:
+    def kind_for_decimals(self, values: Sequence[Any]) -> ColumnKind:
         """Choose a scale that fits the values, or text if no DECIMAL can hold them all."""
         before, after = decimal_size(values)
         if before + after > self.DIGITS_MAX:
-            return Kind("text")
+            return ColumnKind("text")
         scale = max(after, min(self.DEFAULT_SCALE, self.DIGITS_MAX - before))
-        return Kind("decimal", self.DIGITS_MAX, scale)
+        return ColumnKind("decimal", self.DIGITS_MAX, scale)
 
     def has_type(self, type_name: str) -> bool:
         """Return whether a target column can use this type. A copy of an enum would refuse labels
@@ -421,9 +426,9 @@ class DuckDBStore(Store):
         rows = self.ask(f"DESCRIBE SELECT * FROM {relation} AS r")
         return [Column(row[0], self._kind(row[1]), row[1]) for row in rows]
 
-    def _kind(self, type_name: str) -> Kind:
+    def _kind(self, type_name: str) -> ColumnKind:
         if self.NESTED.fullmatch(type_name):
-            return Kind("nested")
+            return ColumnKind("nested")
         return self.KINDS.get(type_name) or kind_of(type_name)
 
     def refusals(self, column: Column, values: Sequence[Any]) -> dict[int, str]:
@@ -437,7 +442,8 @@ class DuckDBStore(Store):
             return {}
         # A cast rounds the numbers inside a list or struct, so compare its result with the input.
         stored = self.ask(
-            f"SELECT to_json(TRY_CAST(unnest({MARK}::VARCHAR[])::JSON AS {column.type}))::VARCHAR",
+            f"SELECT to_json(TRY_CAST(unnest({PARAMETER_MARK}::VARCHAR[])::JSON AS "
+            f"{column.type}))::VARCHAR",
             list(values),
         )
         return {
@@ -456,23 +462,23 @@ class DuckDBStore(Store):
         return True
 
     def readable(self, column: Column) -> str:
-        name = quoted(column.name)
+        name = quote_identifier(column.name)
         if column.kind.name == "nested":
             return f"to_json({name})::VARCHAR"
-        is_text = column.kind.name in ("other", "verbatim", *DATES) or column.type == "TIME_NS"
+        is_text = column.kind.name in ("other", "verbatim", *DATE_KINDS) or column.type == "TIME_NS"
         return f"{name}::VARCHAR" if is_text else name
 
     def mark_for(self, column: Column) -> str:
-        return f"CAST({MARK} AS {column.type})"
+        return f"CAST({PARAMETER_MARK} AS {column.type})"
 
     def insert(self, table: str, columns: Sequence[Column], rows: Sequence[Row]) -> None:
         types = {
             column.name: self._sent_as(column, (row[index] for row in rows))
             for index, column in enumerate(columns)
         }
-        names = listed([*types])
+        names = quote_identifiers([*types])
         values = ", ".join(
-            quoted(column.name) + ("::JSON" if column.kind.name == "nested" else "")
+            quote_identifier(column.name) + ("::JSON" if column.kind.name == "nested" else "")
             for column in columns
         )
         statement = f"INSERT INTO {table} ({names}) SELECT {values} FROM appender_data"
@@ -489,7 +495,7 @@ class DuckDBStore(Store):
     def _sent_as(self, column: Column, values: Iterator[Any]) -> str:
         kind = column.kind
         if kind.name == "decimal" and kind.digits <= FLOAT_DIGITS:
-            # `converted_column` has checked that such numbers survive as floats.
+            # `convert_column` has checked that such numbers survive as floats.
             return column.type if Decimal in set(map(type, values)) else "DOUBLE"
         return self.SENT_AS.get(kind.name, column.type)
 
@@ -508,7 +514,7 @@ def _comparable(text: str | None) -> Any:
     )
 
 
-class PostgreSQLStore(Store):
+class PostgreSQLConnection(SqlConnection):
     """A connection to PostgreSQL.
 
     It keeps no state in the server's session, which a pooler may hand to other clients. Every
@@ -604,7 +610,8 @@ class PostgreSQLStore(Store):
         types = self.ask(
             "SELECT format_type(c.type, c.modifier), t.oid <> e.oid, "
             "CASE WHEN e.typnamespace = 'pg_catalog'::regnamespace THEN e.typname::text END, "
-            f"format_type(e.oid, c.modifier) FROM unnest({MARK}::oid[], {MARK}::int[]) "
+            f"format_type(e.oid, c.modifier) FROM unnest({PARAMETER_MARK}::oid[], "
+            f"{PARAMETER_MARK}::int[]) "
             "WITH ORDINALITY AS c (type, modifier, place) JOIN pg_type t ON t.oid = c.type "
             "JOIN pg_type e ON e.oid = "
             "coalesce((SELECT oid FROM pg_type WHERE oid = t.typelem AND typarray = t.oid), t.oid) "
@@ -616,22 +623,22 @@ class PostgreSQLStore(Store):
         for name, (type_name, is_array, built_in, declared) in zip(names, types, strict=True):
             kind = self._kind(built_in, declared)
             columns.append(
-                Column(name, Kind("nested", element=kind) if is_array else kind, type_name)
+                Column(name, ColumnKind("nested", element=kind) if is_array else kind, type_name)
             )
         return columns
 
-    def _kind(self, built_in: str | None, declared: str) -> Kind:
+    def _kind(self, built_in: str | None, declared: str) -> ColumnKind:
         name = self.KINDS.get(built_in or "", "other")
         if name == "decimal":
             return kind_of(declared)
         modifier = re.search(r"\((\d+)\)", declared)
         if modifier is None or name == "other":
-            return Kind(name)
+            return ColumnKind(name)
         size = int(modifier[1])
-        return Kind(name, size) if name == "text" else Kind(name, fraction=size)
+        return ColumnKind(name, size) if name == "text" else ColumnKind(name, fraction=size)
 
     def has_type(self, type_name: str) -> bool:
-        return self.ask(f"SELECT to_regtype({MARK})", type_name)[0][0] is not None
+        return self.ask(f"SELECT to_regtype({PARAMETER_MARK})", type_name)[0][0] is not None
 
     def refusals(self, column: Column, values: Sequence[Any]) -> dict[int, str]:
         """Ask the server which values the column would round or truncate, as the type money
@@ -640,7 +647,10 @@ class PostgreSQLStore(Store):
         wider = next((to for like, to in self.WIDER if re.fullmatch(like, column.type)), "")
         if column.kind.name != "other" or not wider:
             return {}
-        query = f"SELECT v::{column.type}::{wider} <> v::{wider} FROM unnest({MARK}::text[]) AS v"
+        query = (
+            f"SELECT v::{column.type}::{wider} <> v::{wider} "
+            f"FROM unnest({PARAMETER_MARK}::text[]) AS v"
+        )
         try:
             changed = self.ask(query, list(values))
         except self.row_errors:  # The insert will judge a value that cannot be compared.
@@ -658,8 +668,8 @@ class PostgreSQLStore(Store):
     def generated_columns(self, table: str) -> dict[str, str]:
         rows = self.ask(
             "SELECT attname, CASE attidentity WHEN 'a' THEN 'identity' ELSE 'computed' END "
-            f"FROM pg_attribute WHERE attrelid = to_regclass({MARK}) AND NOT attisdropped "
-            "AND (attidentity = 'a' OR attgenerated <> '')",
+            f"FROM pg_attribute WHERE attrelid = to_regclass({PARAMETER_MARK}) AND NOT "
+            "attisdropped AND (attidentity = 'a' OR attgenerated <> '')",
             table,
         )
         return {row[0]: row[1] for row in rows}
@@ -669,7 +679,7 @@ class PostgreSQLStore(Store):
         table count as part of it."""
         rows = self.ask(
             f"""
-            WITH target AS (SELECT to_regclass({MARK})::oid AS id),
+            WITH target AS (SELECT to_regclass({PARAMETER_MARK})::oid AS id),
             own AS (SELECT id FROM target UNION SELECT relid FROM target, pg_partition_tree(id))
             SELECT 'a foreign key of ' || conrelid::regclass || ' has ON DELETE '
                 || CASE confdeltype WHEN 'c' THEN 'CASCADE' WHEN 'n' THEN 'SET NULL'
@@ -697,21 +707,21 @@ class PostgreSQLStore(Store):
         return int(plan[0]["Plan"]["Plan Rows"])
 
     def has_table(self, table: str) -> bool:
-        return self.ask(f"SELECT to_regclass({MARK})", table)[0][0] is not None
+        return self.ask(f"SELECT to_regclass({PARAMETER_MARK})", table)[0][0] is not None
 
     def readable(self, column: Column) -> str:
-        name = quoted(column.name)
+        name = quote_identifier(column.name)
         if column.kind.name == "nested":
             return f"to_jsonb({name})::text"
         # Dates are read as text because they can be infinite, which Python cannot represent.
-        is_text = column.kind.name in ("text", "json", "other", "verbatim", *DATES)
+        is_text = column.kind.name in ("text", "json", "other", "verbatim", *DATE_KINDS)
         return f"{name}::text" if is_text else name
 
     def mark_for(self, column: Column) -> str:
-        return f"{MARK}::real" if column.kind.name == "single" else MARK
+        return f"{PARAMETER_MARK}::real" if column.kind.name == "single" else PARAMETER_MARK
 
     def insert(self, table: str, columns: Sequence[Column], rows: Sequence[Row]) -> None:
-        names = listed([column.name for column in columns])
+        names = quote_identifiers([column.name for column in columns])
         with (
             self.connection.cursor() as cursor,
             cursor.copy(f"COPY {table} ({names}) FROM STDIN") as copying,

@@ -16,44 +16,46 @@ from typing import Any
 from ...errors import QuorateError
 from ...extend import sync_folder
 from ...wire.outgoing.fsspec_transfer import put_file
-from ...wire.self_cleaning_temp_folders import OwnFolder
-from .column_types import Kind
-from .csv_files import CSV, WantedKind, relation_of
-from .database_connection import DuckDBStore, Store, literal, quoted
+from ...wire.self_cleaning_temp_folders import LockedTempFolder
+from .column_types import ColumnKind
+from .csv_files import CSV, WantedKind, csv_query
+from .database_connection import DuckDBConnection, SqlConnection, quote_identifier, quote_literal
 from .errors import LoadRefused
-from .source_reader import Reader
-from .table_urls import Place, duckdb, open_memory
-from .target_writer import REJECTED, Target
+from .source_reader import SourceReader
+from .table_urls import Place, import_duckdb, open_memory_duckdb
+from .target_writer import REJECTED, TargetWriter
 
-TABLE = quoted("rows")
+TABLE = quote_identifier("rows")
 REJECTS = ".rejected.csv"  # appended to the name of the target file
 
 
 @contextmanager
-def source_file(source: str | CSV, wanted: WantedKind) -> Iterator[tuple[Store, Place]]:
-    """Open a file as a DuckDB relation, and yield its `Store` and `Place`.
+def open_source_file(
+    source: str | CSV, wanted: WantedKind
+) -> Iterator[tuple[SqlConnection, Place]]:
+    """Open a file as a DuckDB relation, and yield its `SqlConnection` and `Place`.
 
     `Place.shown` omits the file name, so that next month's file continues the same load.
     """
     file = source if isinstance(source, CSV) else CSV(source)
-    with OwnFolder("quorate-load-") as folder:
+    with LockedTempFolder("quorate-load-") as folder:
         if "://" in file.path:
             file = file._replace(path=_download(file.path, folder))
-        store = open_memory()
+        store = open_memory_duckdb()
         try:
             if file.path.lower().endswith(".parquet"):
                 yield store, Place("", _parquet(store, file.path), "parquet files")
             else:
-                yield store, Place("", relation_of(store, file, folder, wanted), "CSV files")
+                yield store, Place("", csv_query(store, file, folder, wanted), "CSV files")
         finally:
             store.close()
 
 
-def _parquet(store: Store, path: str) -> str:
-    pattern = literal(escape(path) if Path(path).exists() else path)
+def _parquet(store: SqlConnection, path: str) -> str:
+    pattern = quote_literal(escape(path) if Path(path).exists() else path)
     try:
         wide = store.ask(f"SELECT name FROM parquet_schema({pattern}) WHERE precision > 38")
-    except (duckdb().IOException, *store.row_errors) as error:
+    except (import_duckdb().IOException, *store.row_errors) as error:
         raise LoadRefused(f"{path} cannot be read as Parquet: {error}") from error
     if wide:
         raise LoadRefused(
@@ -78,11 +80,11 @@ def _download(address: str, folder: Path) -> str:
     return str(path)
 
 
-class _CSVStore(DuckDBStore):
+class _CSVStore(DuckDBConnection):
     """Collects the rows of a CSV file, in which a decimal can have any number of digits."""
 
-    def kind_for_decimals(self, values: Sequence[Any]) -> Kind:
-        return Kind("text")
+    def kind_for_decimals(self, values: Sequence[Any]) -> ColumnKind:
+        return ColumnKind("text")
 
 
 class TargetFile:
@@ -94,26 +96,28 @@ class TargetFile:
         if self._is_remote:
             _fsspec()  # Fail before the load, not after it.
             self._path = Path(address.partition("?")[0].rpartition("/")[2])
-            self._temp_folder = OwnFolder("quorate-load-")
+            self._temp_folder = LockedTempFolder("quorate-load-")
         else:
             self._path = Path(address)
             if not self._path.parent.is_dir():
                 raise LoadRefused(f"Cannot write {address}, because its folder does not exist.")
-            self._temp_folder = OwnFolder(f".{self._path.name}.", ".loading", self._path.parent)
+            self._temp_folder = LockedTempFolder(
+                f".{self._path.name}.", ".loading", self._path.parent
+            )
         self._folder = self._temp_folder.path
         self.is_csv = not self._path.name.lower().removesuffix(".gz").endswith(".parquet")
-        connection = duckdb().connect(str(self._folder / "rows.duckdb"))
-        self._store = _CSVStore(connection) if self.is_csv else DuckDBStore(connection)
-        self.table = Target(self._store, TABLE, "", ())
+        connection = import_duckdb().connect(str(self._folder / "rows.duckdb"))
+        self._store = _CSVStore(connection) if self.is_csv else DuckDBConnection(connection)
+        self.table = TargetWriter(self._store, TABLE, "", ())
         self.table.label = self._path.name
         self.table.rejects_label = f"the file {self._path.name}{REJECTS}"
 
-    def fill(self, reader: Reader, store: Store, place: Place) -> int | None:
+    def fill(self, reader: SourceReader, store: SqlConnection, place: Place) -> int | None:
         """Let a DuckDB source export its rows itself, which is many times faster than Python.
 
         Returns the number of rows, or None if the source cannot export them.
         """
-        if reader.needs_json or not isinstance(store, DuckDBStore):
+        if reader.needs_json or not isinstance(store, DuckDBConnection):
             return None
         count = self._export(store, place.relation)
         self._remove_rejects()
@@ -126,7 +130,7 @@ class TargetFile:
                 f"The target file {self._path} was not written, because the transform returned no "
                 "rows and the columns are therefore unknown."
             )
-        rejected = f"SELECT reason, row_json FROM {quoted(REJECTED)}"
+        rejected = f"SELECT reason, row_json FROM {quote_identifier(REJECTED)}"
         has_rejects = bool(self._store.ask(f"{rejected} LIMIT 1"))
         if has_rejects:
             self._write(self._store, rejected, REJECTS)
@@ -144,9 +148,10 @@ class TargetFile:
         with suppress(FileNotFoundError, PermissionError):  # The load may only be able to write.
             filesystem.rm_file(target.rpartition("/")[0] + "/" + name)
 
-    def _export(self, store: Store, relation: str) -> int:
+    def _export(self, store: SqlConnection, relation: str) -> int:
         columns = ", ".join(
-            f"{quoted(name) if self.is_csv else _for_parquet(name, type_name)} AS {quoted(name)}"
+            f"{quote_identifier(name) if self.is_csv else _for_parquet(name, type_name)} AS "
+            f"{quote_identifier(name)}"
             for name, _, type_name in store.columns(relation)
         )
         try:
@@ -154,7 +159,7 @@ class TargetFile:
         except store.row_errors as error:
             raise LoadRefused(f"The target file {self._path} was not written: {error}") from error
 
-    def _write(self, store: Store, query: str, suffix: str = "") -> int:
+    def _write(self, store: SqlConnection, query: str, suffix: str = "") -> int:
         """Write a file durably, and return the number of rows."""
         name = self._path.name + suffix
         ending = name.lower().removesuffix(".gz")
@@ -166,7 +171,7 @@ class TargetFile:
         if name.lower().endswith(".gz"):
             options.append("COMPRESSION gzip")
         part = self._folder / "part"
-        count = store.do(f"COPY ({query}) TO {literal(str(part))} ({', '.join(options)})")
+        count = store.do(f"COPY ({query}) TO {quote_literal(str(part))} ({', '.join(options)})")
         if self._is_remote:
             filesystem, target = _fsspec().url_to_fs(self._address)
             put_file(filesystem, part, target.rpartition("/")[0] + "/" + name)
@@ -185,9 +190,9 @@ class TargetFile:
 def _for_parquet(name: str, type_name: str) -> str:
     """Return the SQL expression that exports a column to Parquet. DuckDB would export 128-bit
     integers as floats, and cut intervals to milliseconds."""
-    column = quoted(name)
+    column = quote_identifier(name)
     if type_name == "INTERVAL":
-        problem = literal(
+        problem = quote_literal(
             f"Parquet cannot hold the interval in {name}, because it is negative or finer than a "
             "millisecond. Load that column as TEXT with `types`."
         )

@@ -14,7 +14,7 @@ from typing import Any
 from uuid import UUID
 
 from ...clients.durations import to_seconds
-from .column_types import INFINITE
+from .column_types import INFINITY_LITERALS
 from .errors import LoadRefused
 
 _TYPES: dict[str, Callable[[str], Any]] = {
@@ -59,7 +59,7 @@ def timestamp_of(value: Any) -> datetime | None:
     """Parse ISO 8601 text. Stores read every date and timestamp as text."""
     if not isinstance(value, str):
         return None
-    if value in INFINITE:
+    if value in INFINITY_LITERALS:
         return datetime.max if value == "infinity" else datetime.min
     if not re.match(r"\d{4}-\d\d-\d\d", value):
         return None
@@ -77,14 +77,14 @@ def is_random_uuid(value: Any) -> bool:
     return UUID(digits).version in (1, 2, 3, 4, 5)
 
 
-def moved_back(value: Any, late: Any) -> Any:
+def subtract_lookback(value: Any, late: Any) -> Any:
     """Return the value that is `late` before this one. A timestamp keeps its textual form."""
     if is_number(value):
         amount = late if is_number(late) else to_seconds(late)
         if isinstance(value, float):
             return value - float(amount)
         return value - (Decimal(str(amount)) if isinstance(value, Decimal) else -int(-amount // 1))
-    if value in INFINITE:
+    if value in INFINITY_LITERALS:
         return value
     text = str(value)
     parsed = timestamp_of(text)
@@ -119,7 +119,7 @@ def epoch_unit(value: Any) -> int:
     return next((unit for unit in units if 1e9 <= float(value) / unit <= now + 60), 0)
 
 
-def share(first: Any, now: Any, last: Any) -> float | None:
+def progress_fraction(first: Any, now: Any, last: Any) -> float | None:
     """Return the fraction of the load that is done, if the values are numbers or timestamps."""
     try:
         if isinstance(now, str):

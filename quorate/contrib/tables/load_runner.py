@@ -16,9 +16,9 @@ from ...application.context import Context
 from . import incremental_cursors
 from .database_connection import Row
 from .errors import LoadRefused
-from .row_conversion import Batch, Rows
-from .source_reader import Order, Reader
-from .target_writer import Locate, Progress, Target
+from .row_conversion import Batch, RowConverter
+from .source_reader import Order, SourceReader
+from .target_writer import Progress, RowLocator, TargetWriter
 from .unsafe_cursor_detection import CursorChecks
 
 STOP: ContextVar[threading.Event] = ContextVar("quorate_tables_stop")
@@ -39,10 +39,12 @@ class Loaded(msgspec.Struct, frozen=True):
     seconds: float
 
 
-class Load:
+class TableLoad:
     """The state of one call of `copy`."""
 
-    def __init__(self, reader: Reader, target: Target, order: Order, job: Context | None) -> None:
+    def __init__(
+        self, reader: SourceReader, target: TargetWriter, order: Order, job: Context | None
+    ) -> None:
         self._reader, self._target, self._order, self._job = reader, target, order, job
         self._stop = STOP.get(threading.Event())
         self._began_at = time.monotonic()
@@ -61,7 +63,7 @@ class Load:
             self._log(f"Resuming after {self._format_position()}")
         return progress
 
-    def retry_rejected(self, rows: Rows) -> None:
+    def retry_rejected(self, rows: RowConverter) -> None:
         """Read the rows that earlier loads rejected from the source again, and load them."""
         locators = self._target.rejected_locators()
         missing = 0
@@ -85,7 +87,7 @@ class Load:
                 "recorded. To load them, call start_anew(target) and load all rows again."
             )
 
-    def run(self, rows: Rows, progress: Progress, size: int, rejected_max: int) -> None:
+    def run(self, rows: RowConverter, progress: Progress, size: int, rejected_max: int) -> None:
         """Load all rows after the cursor, in batches of `size` rows."""
         checks, start = None, self._cursor
         if self._order.by:
@@ -124,7 +126,7 @@ class Load:
         self._read = self._written = rows
         self._report_end(0)
 
-    def _locate(self, source_rows: Sequence[Row]) -> Locate:
+    def _locate(self, source_rows: Sequence[Row]) -> RowLocator:
         def locate(origin: int | None) -> str | None:
             if origin is not None:
                 return self._reader.locator([source_rows[origin]])
@@ -189,7 +191,9 @@ class Load:
         seconds = time.monotonic() - self._began_at
         if self._order.by:
             fraction = (
-                incremental_cursors.share(self._first_value, self._cursor[0], self._last_value)
+                incremental_cursors.progress_fraction(
+                    self._first_value, self._cursor[0], self._last_value
+                )
                 if self._cursor
                 else None
             )

@@ -9,8 +9,15 @@ import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from .column_types import Column, Kind, converted, converted_column, kind_of_values, unchecked_types
-from .database_connection import Row, Store
+from .column_types import (
+    Column,
+    ColumnKind,
+    convert_column,
+    convert_value,
+    kind_of_values,
+    unchecked_types,
+)
+from .database_connection import Row, SqlConnection
 from .errors import LoadRefused
 
 RowDict = dict[str, Any]
@@ -35,7 +42,7 @@ class Batch(NamedTuple):
     rejects: list[Reject]
 
 
-def as_json(names: Iterable[str], row: Iterable[Any]) -> str:
+def rejected_row_json(names: Iterable[str], row: Iterable[Any]) -> str:
     """Return a row as it is recorded in the table of rejected rows."""
     return json.dumps(
         dict(zip(names, row, strict=False)),
@@ -44,17 +51,17 @@ def as_json(names: Iterable[str], row: Iterable[Any]) -> str:
     )
 
 
-class Rows:
+class RowConverter:
     """Turns batches of source rows into batches for the target."""
 
     def __init__(
         self,
         source: Sequence[Column],
-        store: Store,
+        store: SqlConnection,
         fit: Callable[[Sequence[Column]], list[Column]],
         transform: Callable[[RowDict], Made] | None,
         transform_batch: Callable[[list[RowDict]], Iterable[Mapping[str, Any]]] | None,
-        kinds: Mapping[str, Kind],
+        kinds: Mapping[str, ColumnKind],
         key: Sequence[str] = (),
     ) -> None:
         self._source, self._store, self._fit = list(source), store, fit
@@ -117,7 +124,7 @@ class Rows:
                     # Without a key, retrying one part would write the other parts twice.
                     origins += [origin if self._key or len(parts) == 1 else None] * len(parts)
             except FAULTS as error:
-                text = as_json(original, original.values())
+                text = rejected_row_json(original, original.values())
                 rejects.append(Reject(text, f"{type(error).__name__}: {error}", origin))
         return transformed, origins
 
@@ -157,7 +164,7 @@ class Rows:
                 raise LoadRefused(
                     f"{name!r} cannot be the name of a column. Use a non-empty string."
                 )
-            source = sources.get(name, Column(name, Kind("")))
+            source = sources.get(name, Column(name, ColumnKind("")))
             kind = self._kinds.get(name) or source.kind
             if not kind.name:
                 kind = kind_of_values(values_of(name))
@@ -168,7 +175,8 @@ class Rows:
         is_untransformed = not (self._transform or self._transform_batch)
         self._unchecked = [
             unchecked_types(
-                target_column.kind, sources[column.name].kind if is_untransformed else Kind("")
+                target_column.kind,
+                sources[column.name].kind if is_untransformed else ColumnKind(""),
             )
             for target_column, column in zip(self._target_columns, self._columns, strict=True)
         ]
@@ -187,7 +195,7 @@ class Rows:
             return batch._replace(rows=rows)
         names = [column.name for column in self._columns]
         for row_index, reason in sorted(refused.items()):
-            text = as_json(names, batch.rows[row_index])
+            text = rejected_row_json(names, batch.rows[row_index])
             batch.rejects.append(Reject(text, reason, batch.origins[row_index]))
         accepted = [row_index for row_index in range(len(rows)) if row_index not in refused]
         return Batch(
@@ -206,7 +214,7 @@ class Rows:
             values = _convert_each(column._replace(kind=requested), values, refused)
         types = set(map(type, values))
         if not types <= self._unchecked[column_index]:
-            fast_result = converted_column(values, types, column.kind)
+            fast_result = convert_column(values, types, column.kind)
             values = fast_result or _convert_each(column, values, refused)
         for row_index, reason in self._store.refusals(column, values).items():
             refused.setdefault(row_index, f"{name}: {reason}")
@@ -221,7 +229,7 @@ def _convert_each(column: Column, values: Sequence[Any], refused: dict[int, str]
     results = []
     for row_index, value in enumerate(values):
         try:
-            results.append(converted(value, column.kind))
+            results.append(convert_value(value, column.kind))
         except ValueError as error:
             refused.setdefault(row_index, f"{column.name}: {error}")
             results.append(None)

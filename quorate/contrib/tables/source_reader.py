@@ -7,13 +7,19 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 from . import incremental_cursors
-from .column_types import Column, Kind
-from .database_connection import MARK, Row, SQLiteStore, Store, quoted
+from .column_types import Column, ColumnKind
+from .database_connection import (
+    PARAMETER_MARK,
+    Row,
+    SqlConnection,
+    SQLiteConnection,
+    quote_identifier,
+)
 from .errors import LoadRefused
 
 # The kinds that have values which Python cannot represent.
 _VERBATIM = ("nested", "other", "json", "date", "time", "timestamp", "timestamptz")
-_PORTABLE = {"nested": Kind("json"), "other": Kind("text")}
+_PORTABLE = {"nested": ColumnKind("json"), "other": ColumnKind("text")}
 
 
 class Order(NamedTuple):
@@ -24,18 +30,22 @@ class Order(NamedTuple):
     late: Any = None
 
 
-class Reader:
+class SourceReader:
     """Reads one relation. `columns` describes the values in the rows that it yields.
 
     `keeps_type` says whether the target has, or will get, exactly the type of a source column."""
 
     def __init__(
-        self, store: Store, relation: str, order: Order, keeps_type: Callable[[Column], bool]
+        self,
+        store: SqlConnection,
+        relation: str,
+        order: Order,
+        keeps_type: Callable[[Column], bool],
     ) -> None:
         declared = store.columns(relation)
         self._store, self._relation, self._order = store, relation, order
         self._declared = {column.name: column for column in declared}
-        self.is_loosely_typed = isinstance(store, SQLiteStore)
+        self.is_loosely_typed = isinstance(store, SQLiteConnection)
         self._names = names = [column.name for column in declared]
         for name in order.by:
             if name not in names:
@@ -52,13 +62,14 @@ class Reader:
         self._sort_columns = list(dict.fromkeys([*order.by, *self._key]))
         self._sort_indexes = [names.index(name) for name in self._sort_columns]
         read_columns = [
-            column._replace(kind=Kind("verbatim"))
+            column._replace(kind=ColumnKind("verbatim"))
             if column.kind.name in _VERBATIM and keeps_type(column)
             else column
             for column in declared
         ]
         expressions = ", ".join(
-            f"{store.readable(column)} AS {quoted(column.name)}" for column in read_columns
+            f"{store.readable(column)} AS {quote_identifier(column.name)}"
+            for column in read_columns
         )
         # Conditions and ORDER BY name the columns of `r`, not the expressions that read them.
         self.select = f"SELECT {expressions} FROM {relation} AS r"
@@ -81,7 +92,7 @@ class Reader:
         """Return the first value of a column in "ASC" or "DESC" order, or None without rows."""
         rows = self._store.ask(
             f"SELECT {self._store.readable(self._declared[name])} FROM {self._relation} AS r "
-            f"ORDER BY r.{quoted(name)} {direction} LIMIT 1"
+            f"ORDER BY r.{quote_identifier(name)} {direction} LIMIT 1"
         )
         return rows[0][0] if rows else None
 
@@ -89,10 +100,10 @@ class Reader:
         """Return one example of each timestamp format in a text column, from the value
         `since` on.
         """
-        column = quoted(name)
+        column = quote_identifier(name)
         rows = self._store.ask(
-            f"SELECT min({column}) FROM {self._relation} AS r WHERE {column} >= {MARK} GROUP BY "
-            f"substr({column}, 11, 1), ltrim(substr({column}, 12), '0123456789:.,'), "
+            f"SELECT min({column}) FROM {self._relation} AS r WHERE {column} >= {PARAMETER_MARK} "
+            f"GROUP BY substr({column}, 11, 1), ltrim(substr({column}, 12), '0123456789:.,'), "
             f"length({column}) ORDER BY 1 LIMIT 100",
             since,
         )
@@ -154,11 +165,11 @@ class Reader:
 
     def _comparison(self, names: Sequence[str], operator: str) -> str:
         placeholders = ", ".join(self._store.mark_for(self._declared[name]) for name in names)
-        columns = ", ".join(f"r.{quoted(name)}" for name in names)
+        columns = ", ".join(f"r.{quote_identifier(name)}" for name in names)
         return f"({columns}) {operator} ({placeholders})"
 
     def _order_by(self) -> str:
-        return "ORDER BY " + ", ".join(f"r.{quoted(name)}" for name in self._sort_columns)
+        return "ORDER BY " + ", ".join(f"r.{quote_identifier(name)}" for name in self._sort_columns)
 
     def _pages(self, statement: str, start: Sequence[Any], size: int) -> Iterator[list[Row]]:
         """Yield the rows page by page, with one query for each page.

@@ -12,10 +12,16 @@ from urllib.parse import unquote
 from ...errors import QuorateError
 from ...extend import mask_urls
 from ..outbox.database_drivers import database_at
-from .database_connection import DuckDBStore, PostgreSQLStore, SQLiteStore, Store, quoted_table
+from .database_connection import (
+    DuckDBConnection,
+    PostgreSQLConnection,
+    SqlConnection,
+    SQLiteConnection,
+    quote_table,
+)
 from .errors import LoadRefused
 
-FILES = (".csv", ".tsv", ".txt", ".parquet")
+FILE_SUFFIXES = (".csv", ".tsv", ".txt", ".parquet")
 EXAMPLES = "sqlite:///shop.db#orders, duckdb:///..., postgresql://host/shop#orders or orders.csv"
 OPEN_SECONDS, PAUSE_SECONDS = 30.0, 0.1
 
@@ -38,7 +44,7 @@ class Place(NamedTuple):
 
 
 def is_file(address: str) -> bool:
-    return "#" not in address and address.lower().removesuffix(".gz").endswith(FILES)
+    return "#" not in address and address.lower().removesuffix(".gz").endswith(FILE_SUFFIXES)
 
 
 def place_of(source: str | Query) -> Place:
@@ -52,12 +58,12 @@ def place_of(source: str | Query) -> Place:
     database, separator, table = source.rpartition("#")
     if not separator or not table or "://" not in database:
         raise ValueError(f"{mask_urls(source)!r} does not name a table. Write {EXAMPLES}.")
-    return Place(database, quoted_table(unquote(table)), mask_urls(source))
+    return Place(database, quote_table(unquote(table)), mask_urls(source))
 
 
 def open_store(
     address: str, *, creates: bool = False, writes: bool = False, waits: bool = True
-) -> Store:
+) -> SqlConnection:
     """Connect to a database. `creates` makes a missing file and implies `writes`. Without
     `waits`, a locked DuckDB file raises DuckDB's own error at once.
 
@@ -70,7 +76,7 @@ def open_store(
     if scheme != "sqlite" and find_spec("psycopg") is None:
         raise QuorateError("PostgreSQL needs psycopg 3: pip install 'quorate[postgresql]'")
     connection = database_at(address, creates=creates).connect()
-    return SQLiteStore(connection) if scheme == "sqlite" else PostgreSQLStore(connection)
+    return SQLiteConnection(connection) if scheme == "sqlite" else PostgreSQLConnection(connection)
 
 
 def _path(address: str) -> str:
@@ -80,7 +86,7 @@ def _path(address: str) -> str:
     return path[1:]
 
 
-def duckdb() -> Any:
+def import_duckdb() -> Any:
     if find_spec("duckdb") is None:
         raise QuorateError("DuckDB, CSV and Parquet need duckdb: pip install 'quorate[tables]'")
     module = import_module("duckdb")
@@ -94,20 +100,20 @@ def duckdb() -> Any:
 
 def open_duckdb(
     path: str, *, creates: bool = False, writes: bool = False, waits: bool = True
-) -> Store:
+) -> SqlConnection:
     """Open a DuckDB file.
 
     A process that writes to the file locks out all others. With `waits`, this function waits up to
     OPEN_SECONDS for the lock.
     """
-    library = duckdb()
+    library = import_duckdb()
     if not creates and not Path(path).exists():
         raise QuorateError(f"The DuckDB file {path} does not exist.")
     deadline = time.monotonic() + OPEN_SECONDS
     is_read_only = not (creates or writes)
     while True:
         try:
-            return DuckDBStore(library.connect(path, read_only=is_read_only))
+            return DuckDBConnection(library.connect(path, read_only=is_read_only))
         except library.ConnectionException:
             if not is_read_only:
                 raise
@@ -125,9 +131,11 @@ def open_duckdb(
             time.sleep(PAUSE_SECONDS)
 
 
-def open_memory() -> Store:
+def open_memory_duckdb() -> SqlConnection:
     """Open a DuckDB in memory to read files. It never downloads extensions, which are code."""
-    return DuckDBStore(duckdb().connect(config={"autoinstall_known_extensions": "false"}))
+    return DuckDBConnection(
+        import_duckdb().connect(config={"autoinstall_known_extensions": "false"})
+    )
 
 
 __all__ = ["LoadRefused", "Place", "Query", "is_file", "open_store", "place_of"]

@@ -18,33 +18,35 @@ from uuid import uuid4
 
 from .column_types import Column
 from .database_connection import (
-    MARK,
-    DuckDBStore,
-    PostgreSQLStore,
+    PARAMETER_MARK,
+    DuckDBConnection,
+    PostgreSQLConnection,
     Row,
-    Store,
-    listed,
-    own_name,
-    quoted,
+    SqlConnection,
+    quote_identifier,
+    quote_identifiers,
     sibling_table,
+    unqualified_name,
 )
 from .errors import LoadRefused
-from .row_conversion import Batch, Reject, as_json
-from .source_reader import Reader
+from .row_conversion import Batch, Reject, rejected_row_json
+from .source_reader import SourceReader
 from .table_urls import Place
 
 LOADS, REJECTED = "quorate_loads", "quorate_rejected"
-SPARE = "quorate_loading_"  # followed by a hash: collects the rows of a load with replace=True
+STAGING_PREFIX = (
+    "quorate_loading_"  # followed by a hash: collects the rows of a load with replace=True
+)
 # In DuckDB, two loads conflict only if both change the same column to different values.
 COUNTED = "writes = writes + 1"
-STAGING = quoted("quorate_rows")  # a temporary table for one batch of a load with a key
+STAGING = quote_identifier("quorate_rows")  # a temporary table for one batch of a load with a key
 WHOLE = "whole"  # The cursor after a replacement. An incremental load would duplicate all rows.
-THIS_LOAD = f"target = {MARK} AND name = {MARK}"
+THIS_LOAD = f"target = {PARAMETER_MARK} AND name = {PARAMETER_MARK}"
 TRIES, PAUSE_SECONDS = 8, 0.02
 
 logger = logging.getLogger("quorate.tables")
 T = TypeVar("T")
-Locate = Callable[[int | None], str | None]  # from the origin of a rejected row to its locator
+RowLocator = Callable[[int | None], str | None]  # from the origin of a rejected row to its locator
 
 
 class Progress(NamedTuple):
@@ -54,29 +56,35 @@ class Progress(NamedTuple):
     rejected: int = 0
 
 
-class Target:
+class TargetWriter:
     """Writes the rows of one load into a table.
 
     With `replaces`, the rows are collected in a spare table until `publish` is called.
     """
 
     def __init__(
-        self, store: Store, table: str, name: str, key: Sequence[str], *, replaces: bool = False
+        self,
+        store: SqlConnection,
+        table: str,
+        name: str,
+        key: Sequence[str],
+        *,
+        replaces: bool = False,
     ) -> None:
         self.store, self._target_table, self._name, self._key = store, table, name, key
         self._loads_table, self._rejects_table = (
             sibling_table(table, LOADS),
             sibling_table(table, REJECTED),
         )
-        self._target_name = own_name(table)
+        self._target_name = unqualified_name(table)
         if self._target_name.lower() in (LOADS, REJECTED) or self._target_name.lower().startswith(
-            SPARE
+            STAGING_PREFIX
         ):
             raise LoadRefused(
                 f"The table name {self._target_name} is reserved. Choose another target."
             )
         self._replaces = replaces
-        spare = SPARE + sha256(f"{self._target_name}\0{name}".encode()).hexdigest()[:16]
+        spare = STAGING_PREFIX + sha256(f"{self._target_name}\0{name}".encode()).hexdigest()[:16]
         self._write_table = sibling_table(table, spare) if replaces else table
         self._holder = uuid4().hex
         self._source = ""
@@ -108,12 +116,13 @@ class Target:
         exists = store.has_table(self._target_table)
         store.begin()
         changed = store.do(
-            f"UPDATE {self._loads_table} SET holder = {MARK}, {COUNTED} WHERE {THIS_LOAD}",
+            f"UPDATE {self._loads_table} SET holder = {PARAMETER_MARK}, {COUNTED} WHERE "
+            f"{THIS_LOAD}",
             self._holder, *load_key,
         )  # fmt: skip
         if not changed:
             store.do(
-                f"INSERT INTO {self._loads_table} VALUES ({', '.join([MARK] * 9)})",
+                f"INSERT INTO {self._loads_table} VALUES ({', '.join([PARAMETER_MARK] * 9)})",
                 *load_key, source, by, "", 0, self._holder, _now(), 0,
             )  # fmt: skip
         ((old_source, old_by, cursor, rejected),) = store.ask(query, *load_key)
@@ -138,8 +147,8 @@ class Target:
                 f"columns source and ordered_by in {LOADS}."
             )
         store.do(
-            f"UPDATE {self._loads_table} SET source = {MARK}, ordered_by = {MARK}, cursor = {MARK} "
-            f"WHERE {THIS_LOAD}",
+            f"UPDATE {self._loads_table} SET source = {PARAMETER_MARK}, ordered_by = "
+            f"{PARAMETER_MARK}, cursor = {PARAMETER_MARK} WHERE {THIS_LOAD}",
             source, by, cursor, *load_key,
         )  # fmt: skip
         store.commit()
@@ -168,10 +177,12 @@ class Target:
         """Check that this load still holds the table, and store its progress if that is given.
 
         Call this first in each transaction that writes rows."""
-        progress_columns = f", cursor = {MARK}, rejected = {MARK}" if progress else ""
+        progress_columns = (
+            f", cursor = {PARAMETER_MARK}, rejected = {PARAMETER_MARK}" if progress else ""
+        )
         changed = self.store.do(
-            f"UPDATE {self._loads_table} SET {COUNTED}, changed_at = {MARK}{progress_columns} "
-            f"WHERE {THIS_LOAD} AND holder = {MARK}",
+            f"UPDATE {self._loads_table} SET {COUNTED}, changed_at = "
+            f"{PARAMETER_MARK}{progress_columns} WHERE {THIS_LOAD} AND holder = {PARAMETER_MARK}",
             _now(), *(progress or ()), self._target_name, self._name, self._holder,
         )  # fmt: skip
         if not changed:
@@ -285,7 +296,9 @@ class Target:
         generated = self.store.generated_columns(self._target_table)
         seen: dict[str, str] = {}
         for name, column in zip(names, wanted, strict=True):
-            stored = column.name if isinstance(self.store, PostgreSQLStore) else column.name.lower()
+            stored = (
+                column.name if isinstance(self.store, PostgreSQLConnection) else column.name.lower()
+            )
             if seen.setdefault(stored, name) != name:
                 raise LoadRefused(
                     f"The columns {seen[stored]!r} and {name!r} would both be loaded into the "
@@ -302,11 +315,12 @@ class Target:
         return [self.columns[index].name for index in self._key_indexes]
 
     def _create(self, columns: Sequence[Column]) -> None:
-        parts = [f"{quoted(column.name)} {column.type}" for column in columns]
-        if self._key and not isinstance(self.store, DuckDBStore):
+        parts = [f"{quote_identifier(column.name)} {column.type}" for column in columns]
+        if self._key and not isinstance(self.store, DuckDBConnection):
             # DuckDB needs no index to find rows, and an index would slow down its inserts.
             parts.append(
-                f"PRIMARY KEY ({listed([columns[index].name for index in self._key_indexes])})"
+                "PRIMARY KEY "
+                f"({quote_identifiers([columns[index].name for index in self._key_indexes])})"
             )
         statement = f"CREATE TABLE IF NOT EXISTS {self._write_table} ({', '.join(parts)})"
         self._retrying(lambda: self.store.do(statement), is_first=True)
@@ -316,14 +330,14 @@ class Target:
     ) -> None:
         for column in columns:
             if column.name not in {each.name for each in present}:
-                name = quoted(column.name)
+                name = quote_identifier(column.name)
                 logger.info("Adding the column %s %s to %s.", name, column.type, self.label)
                 self.store.do(f"ALTER TABLE {table} ADD COLUMN {name} {column.type}")
 
     # -- rows ------------------------------------------------------------------------------------
 
     def write(
-        self, batch: Batch, progress: Progress, rejected_max: int, locate: Locate
+        self, batch: Batch, progress: Progress, rejected_max: int, locate: RowLocator
     ) -> Progress:
         """Commit a batch with its progress. Rows that the table refuses move to `batch.rejects`."""
         while True:
@@ -340,7 +354,7 @@ class Target:
             if self._attempt(batch, None if self._replaces else new_progress, locate):
                 return new_progress
 
-    def rewrite(self, batch: Batch, locator: str, locate: Locate) -> None:
+    def rewrite(self, batch: Batch, locator: str, locate: RowLocator) -> None:
         """Commit rejected rows that were read again, and delete their old rejections in the same
         transaction.
         """
@@ -356,7 +370,7 @@ class Target:
         self,
         batch: Batch,
         progress: Progress | None,
-        locate: Locate,
+        locate: RowLocator,
         retried_locator: str | None = None,
     ) -> bool:
         """Try once to commit the batch, and return whether that succeeded.
@@ -369,13 +383,19 @@ class Target:
             index, reason = self._first_refused(batch.rows)
             if not reason:  # No row caused the error.
                 raise
-            text = as_json([column.name for column in self.columns], batch.rows.pop(index))
+            text = rejected_row_json(
+                [column.name for column in self.columns], batch.rows.pop(index)
+            )
             batch.rejects.append(Reject(text, reason, batch.origins.pop(index)))
             return False
         return True
 
     def _write(
-        self, batch: Batch, progress: Progress | None, locate: Locate, retried_locator: str | None
+        self,
+        batch: Batch,
+        progress: Progress | None,
+        locate: RowLocator,
+        retried_locator: str | None,
     ) -> None:
         store, load_key = self.store, (self._target_name, self._name)
         self._prepare_merge()
@@ -385,18 +405,20 @@ class Target:
             self._insert(batch.rows)
         delete_rejects = f"DELETE FROM {self._rejects_table} WHERE {THIS_LOAD}"
         if retried_locator:
-            store.do(f"{delete_rejects} AND locator = {MARK}", *load_key, retried_locator)
+            store.do(f"{delete_rejects} AND locator = {PARAMETER_MARK}", *load_key, retried_locator)
         records = [
             (_storable(reject.row), _storable(reject.reason), _now(), locate(reject.origin))
             for reject in batch.rejects
         ]
         for row, _, _, locator in records:  # A row that is read twice is recorded once.
-            same_row = f"row_json = {MARK} AND coalesce(locator, '') IN ('', {MARK})"
+            same_row = (
+                f"row_json = {PARAMETER_MARK} AND coalesce(locator, '') IN ('', {PARAMETER_MARK})"
+            )
             store.do(f"{delete_rejects} AND {same_row}", *load_key, row, locator or "")
         for record in records:
             store.do(
                 f"INSERT INTO {self._rejects_table} (target, name, row_json, reason, rejected_at, "
-                f"locator) VALUES ({', '.join([MARK] * 6)})",
+                f"locator) VALUES ({', '.join([PARAMETER_MARK] * 6)})",
                 *load_key, *record,
             )  # fmt: skip
         store.commit()
@@ -409,7 +431,7 @@ class Target:
         newest = {tuple(row[index] for index in self._key_indexes): row for row in rows}
         # The staging table lasts for one transaction, as a pooler may give the next to another
         # session.
-        names = listed([column.name for column in self.columns])
+        names = quote_identifiers([column.name for column in self.columns])
         store.do(f"CREATE TEMP TABLE {STAGING} AS SELECT {names} FROM {table} LIMIT 0")
         store.insert(STAGING, self.columns, list(newest.values()))
         for statement in self._merge_statements:
@@ -427,21 +449,23 @@ class Target:
             [column.name for column in self.columns],
             self._key_names(),
         )
-        value_columns = [quoted(name) for name in names if name not in key]
+        value_columns = [quote_identifier(name) for name in names if name not in key]
         insert = self._insert_from(table, STAGING)
         changes = ", ".join(f"{name} = excluded.{name}" for name in value_columns)
-        conflict = f" WHERE true ON CONFLICT ({listed(key)}) DO "
+        conflict = f" WHERE true ON CONFLICT ({quote_identifiers(key)}) DO "
         conflict += f"UPDATE SET {changes}" if changes else "NOTHING"
         if self.store.accepts(self._insert_from(table, table) + conflict):
             return [insert + conflict]
-        key_match = " AND ".join(f"t.{quoted(name)} = s.{quoted(name)}" for name in key)
+        key_match = " AND ".join(
+            f"t.{quote_identifier(name)} = s.{quote_identifier(name)}" for name in key
+        )
         changes = ", ".join(f"{name} = s.{name}" for name in value_columns)
         update = f"UPDATE {table} AS t SET {changes} FROM {STAGING} AS s WHERE {key_match}"
         missing = f" WHERE NOT EXISTS (SELECT 1 FROM {table} AS t WHERE {key_match})"
         return [*([update] if changes else []), insert + missing]
 
     def _insert_from(self, table: str, source: str) -> str:
-        names = listed([column.name for column in self.columns])
+        names = quote_identifiers([column.name for column in self.columns])
         overriding = self.store.overriding
         return f"INSERT INTO {table} ({names}) {overriding} SELECT {names} FROM {source} AS s"
 
@@ -463,11 +487,11 @@ class Target:
             probe_count = max((accepted_count + refused_count) // 2, accepted_count + 1)
         return refused_count - 1, reason
 
-    def fill(self, reader: Reader, store: Store, place: Place) -> int | None:
+    def fill(self, reader: SourceReader, store: SqlConnection, place: Place) -> int | None:
         """Load a file into DuckDB with one statement, which is many times faster than Python.
 
         Returns the number of rows, or None if the values have to be checked one by one."""
-        if not self._replaces or not isinstance(self.store, DuckDBStore) or place.database:
+        if not self._replaces or not isinstance(self.store, DuckDBConnection) or place.database:
             return None
         if reader.needs_json:
             return None
@@ -477,7 +501,7 @@ class Target:
                 "DOUBLE",
             ):
                 return None
-        names = listed([column.name for column in self.columns])
+        names = quote_identifiers([column.name for column in self.columns])
 
         def insert() -> int:
             self.store.begin()
@@ -514,8 +538,8 @@ class Target:
         self._check_holder(Progress(WHOLE))
         # The rows of loads with other names disappear too, so their cursors must not be used.
         store.do(
-            f"UPDATE {self._loads_table} SET cursor = {MARK}, source = {MARK}, ordered_by = '' "
-            f"WHERE target = {MARK}",
+            f"UPDATE {self._loads_table} SET cursor = {PARAMETER_MARK}, source = {PARAMETER_MARK}, "
+            f"ordered_by = '' WHERE target = {PARAMETER_MARK}",
             WHOLE, self._source, self._target_name,
         )  # fmt: skip
         if existing:
@@ -525,7 +549,9 @@ class Target:
             store.do(self._insert_from(self._target_table, self._write_table))
             store.do(f"DROP TABLE {self._write_table}")
         elif self.columns:
-            store.do(f"ALTER TABLE {self._write_table} RENAME TO {quoted(self._target_name)}")
+            store.do(
+                f"ALTER TABLE {self._write_table} RENAME TO {quote_identifier(self._target_name)}"
+            )
         store.commit()
 
     def discard(self) -> None:
@@ -549,7 +575,7 @@ class Target:
         ]
         store.begin()
         for table in own_tables:  # First, so that a running load cannot add another batch.
-            store.do(f"DELETE FROM {table} WHERE target = {MARK}", self._target_name)
+            store.do(f"DELETE FROM {table} WHERE target = {PARAMETER_MARK}", self._target_name)
         if exists:
             store.do(f"DELETE FROM {self._target_table}")
         store.commit()

@@ -12,10 +12,10 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from . import incremental_cursors
-from .column_types import DATES
+from .column_types import DATE_KINDS
 from .database_connection import Row
 from .errors import LoadRefused
-from .source_reader import Order, Reader
+from .source_reader import Order, SourceReader
 
 Place = tuple[Any, ...]
 # Timestamps in different formats or time zones sort wrongly only within this distance.
@@ -26,7 +26,7 @@ _ULID_OR_UUID = re.compile(r"[0-7][0-9A-HJKMNP-TV-Z]{25}|[0-9a-f]{8}-?[0-9a-f]{4
 class CursorChecks:
     """The checks for one load. `last` is the greatest value of the first `by` column."""
 
-    def __init__(self, reader: Reader, order: Order, warn: Callable[[str], None]) -> None:
+    def __init__(self, reader: SourceReader, order: Order, warn: Callable[[str], None]) -> None:
         self._reader, self._order, self._warn = reader, order, warn
         self._column = order.by[0]
         self._units_per_second = 0  # the unit of a column of Unix times
@@ -40,7 +40,7 @@ class CursorChecks:
         self.last = reader.extreme(name, "DESC")
         if self.last is None:
             return cursor
-        is_native = reader.kind(name) in DATES and not reader.is_loosely_typed
+        is_native = reader.kind(name) in DATE_KINDS and not reader.is_loosely_typed
         needs_first = not is_native and (
             self._order.key or not incremental_cursors.is_number(self.last)
         )
@@ -64,7 +64,7 @@ class CursorChecks:
             )
         start = cursor
         if cursor and self._order.late is not None:
-            start = (incremental_cursors.moved_back(cursor[0], self._order.late),)
+            start = (incremental_cursors.subtract_lookback(cursor[0], self._order.late),)
         if not is_native and incremental_cursors.timestamp_of(self.last):
             return self._check_formats(cursor, start)
         return start
@@ -100,7 +100,7 @@ class CursorChecks:
 
     def _check_declaration(self) -> None:
         by, key = self._order.by, self._order.key
-        if len(by) == 1 and not key and self._reader.kind(self._column) in DATES:
+        if len(by) == 1 and not key and self._reader.kind(self._column) in DATE_KINDS:
             raise LoadRefused(
                 f"Several rows can have the same {self._column}, so a load could miss some. Name "
                 f"their `key`, as in by={self._column!r}, key='id'."
@@ -136,7 +136,7 @@ class CursorChecks:
             incremental_cursors.timestamp_of(value) is not None for value in (first, last)
         ]
         if type(first) is not type(last) or (
-            not all(timestamps) and (any(timestamps) or self._reader.kind(name) in DATES)
+            not all(timestamps) and (any(timestamps) or self._reader.kind(name) in DATE_KINDS)
         ):
             raise LoadRefused(
                 f"The column {name} holds values such as {first!r:.60} and {last!r:.60}, which do "
@@ -172,7 +172,7 @@ class CursorChecks:
                     "such as late=3_600_000 for an hour in milliseconds."
                 )
             return
-        incremental_cursors.moved_back(
+        incremental_cursors.subtract_lookback(
             self.last, late
         )  # Refuse now what would fail in the second load.
         if late and not incremental_cursors.has_unit(late):
@@ -185,7 +185,7 @@ class CursorChecks:
         """Check the formats of the cursor's timestamps. Timestamps stored as text sort by time only
         if they all have the same format."""
         reference = start[0] if start and incremental_cursors.timestamp_of(start[0]) else self.last
-        since = incremental_cursors.moved_back(reference, MISSORTED)[:10]
+        since = incremental_cursors.subtract_lookback(reference, MISSORTED)[:10]
         examples = [*self._reader.format_examples(self._column, since), *cursor[:1]]
         formats = {_format_of(str(example)): example for example in examples}
         if len(formats) < 2:

@@ -14,10 +14,10 @@ from typing import Any
 import aiohttp
 from aiohttp.connector import Connection
 
-from ...clients.connection.event_loop_local import PerLoop
-from .bypass_aiohttp_mocks import reach_nodes
-from .monkeypatching import replace
-from .process_task_tracking import PROCESS, Process
+from ...clients.connection.event_loop_local import LoopLocal
+from .bypass_aiohttp_mocks import bypass_mocks_for_nodes
+from .monkeypatching import patch_attribute
+from .process_task_tracking import PROCESS, SimulatedProcess
 
 KEPT_S = 1e9  # The keep-alive timeout of connections. It is long because idle time is skipped.
 
@@ -25,12 +25,12 @@ KEPT_S = 1e9  # The keep-alive timeout of connections. It is long because idle t
 def isolate_clients(stack: ExitStack, loop: asyncio.AbstractEventLoop) -> None:
     """Gives each simulated process its own copy of a client's per-loop state: the connections, the
     task that sends submissions and the task that waits for results."""
-    get, take_all = PerLoop.get, PerLoop.take_all
+    get, take_all = LoopLocal.get, LoopLocal.take_all
 
-    def current_process() -> Process | None:
+    def current_process() -> SimulatedProcess | None:
         return PROCESS.get() if asyncio._get_running_loop() is loop else None
 
-    def get_for_process(self: PerLoop[Any]) -> Any:
+    def get_for_process(self: LoopLocal[Any]) -> Any:
         if (process := current_process()) is None:
             return get(self)
         by_process = _by_process(self)
@@ -40,26 +40,26 @@ def isolate_clients(stack: ExitStack, loop: asyncio.AbstractEventLoop) -> None:
             by_process[process] = self._make()
         return by_process[process]
 
-    def take_for_process(self: PerLoop[Any]) -> list[tuple[asyncio.AbstractEventLoop, Any]]:
-        """Replaces `PerLoop.take_all`, and removes and returns only the current process's state.
+    def take_for_process(self: LoopLocal[Any]) -> list[tuple[asyncio.AbstractEventLoop, Any]]:
+        """Replaces `LoopLocal.take_all`, and removes and returns only the current process's state.
         Closing another process's connections could wait forever, because that process may die."""
         if (process := current_process()) is None:
             return take_all(self)
         by_process = _by_process(self)
         return [(loop, by_process.pop(process))] if process in by_process else []
 
-    replace(stack, PerLoop, "get", get_for_process)
-    replace(stack, PerLoop, "take_all", take_for_process)
+    patch_attribute(stack, LoopLocal, "get", get_for_process)
+    patch_attribute(stack, LoopLocal, "take_all", take_for_process)
 
 
-def _by_process(per_loop: PerLoop[Any]) -> dict[Process, Any]:
+def _by_process(per_loop: LoopLocal[Any]) -> dict[SimulatedProcess, Any]:
     """Returns the table that maps each simulated process to its copy of the state. The table is
     stored in the client, because a global table would keep unclosed clients alive."""
-    table: dict[Process, Any] = vars(per_loop).setdefault("_by_process", {})
+    table: dict[SimulatedProcess, Any] = vars(per_loop).setdefault("_by_process", {})
     return table
 
 
-def known_sessions(stack: ExitStack) -> None:
+def track_aiohttp_sessions(stack: ExitStack) -> None:
     """Patches aiohttp to track the sessions of killed processes, which it would otherwise report as
     unclosed. The sessions stay open until `stack` closes, because other processes may share
     them."""
@@ -73,13 +73,13 @@ def known_sessions(stack: ExitStack) -> None:
 
     def init(self: aiohttp.ClientSession, *args: Any, **options: Any) -> None:
         original_init(self, *args, **options)
-        reach_nodes(self)
+        bypass_mocks_for_nodes(self)
         if isinstance(self.connector, aiohttp.TCPConnector):
             self.connector._keepalive_timeout = KEPT_S
         if (process := PROCESS.get()) is not None:
             process.on_kill[partial(record_orphan, self)] = None
 
-    replace(stack, aiohttp.ClientSession, "__init__", init)
+    patch_attribute(stack, aiohttp.ClientSession, "__init__", init)
     _close_connections_on_kill(stack)
 
 
@@ -94,10 +94,10 @@ def _close_connections_on_kill(stack: ExitStack) -> None:
             process.on_kill[self.close] = None
             self.add_callback(partial(_forget, process, self))
 
-    replace(stack, Connection, "__init__", init)
+    patch_attribute(stack, Connection, "__init__", init)
 
 
-def _forget(process: Process, connection: Connection) -> None:
+def _forget(process: SimulatedProcess, connection: Connection) -> None:
     process.on_kill.pop(connection.close, None)
 
 

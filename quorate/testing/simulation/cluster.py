@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, Generic
 
 from cluster.settings import Settings
 
-from .deterministic_threads import SteppedThreads, ThreadScheduler
+from .deterministic_threads import SteppedThreadPool, ThreadScheduler
 from .node import LazyStorage, MemoryHistory, S, SimulatedNode
 from .node_clock import WorldClock
 from .patch_running_loop import NEVER, SimulatedLoop
-from .process_task_tracking import PROCESS, SEES_SKIPPED_TIME, Process
-from .skip_replication_without_faults import FastCommitLedger
+from .process_task_tracking import PROCESS, SEES_SKIPPED_TIME, SimulatedProcess
+from .skip_replication_without_faults import FastCommitRaftGroup
 from .worker import SimulatedWorker
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ class Quorum:
 
     def __init__(self, loop: SimulatedLoop) -> None:
         self._loop = loop
-        self._context = Process("").context
+        self._context = SimulatedProcess("").context
         self._context.run(PROCESS.set, None)
 
     def time(self) -> float:
@@ -73,12 +73,12 @@ class Cluster(Generic[S]):
         # Called when a node has new parts, before it applies an entry.
         self.on_built: Callable[[SimulatedNode[S]], None] = lambda node: None
         self.turns = ThreadScheduler(loop)
-        loop.threads = SteppedThreads(self.turns)
+        loop.threads = SteppedThreadPool(self.turns)
         loop.clock.is_steady = lambda: False  # By default, no idle time is skipped.
         self.resources = ExitStack()  # Closed with the cluster.
         self.resources.callback(loop.threads.close)
         self.resources.callback(self.turns.close)
-        self._outside_context = Process("").context
+        self._outside_context = SimulatedProcess("").context
         self._outside_context.run(PROCESS.set, None)
         self._outside_context.run(SEES_SKIPPED_TIME.set, True)
         self._is_stopped = False
@@ -167,7 +167,7 @@ class AppCluster(Cluster[LazyStorage]):
         self.trace, self.on_built = tell, self._watch
         self._observe = observe
         nodes, self._workers_count, self._slots = counts
-        self.ledger = FastCommitLedger(Quorum(loop), rng, nodes, loop.clock)
+        self.ledger = FastCommitRaftGroup(Quorum(loop), rng, nodes, loop.clock)
         storage = partial(LazyStorage, self.ledger, list[MemoryHistory]())
         self.add_nodes("node", nodes, storage, **NODE_SETTINGS)
         self.workers: dict[int, SimulatedWorker] = {}
@@ -207,7 +207,7 @@ class AppCluster(Cluster[LazyStorage]):
     # -- workers ---------------------------------------------------------------------------------
 
     def start_worker(self, place: int) -> None:
-        process = Process(f"worker{place + 1}")
+        process = SimulatedProcess(f"worker{place + 1}")
 
         def make() -> SimulatedWorker:
             return SimulatedWorker(self.app, process, self.turns, self._slots)

@@ -19,7 +19,11 @@ from cluster.consensus import (
 )
 from cluster.consensus.members.member_list import MemberList, initial_members
 from cluster.consensus.public_types import ReplicatedMachine, RoleCallback
-from quorate.testing.simulation.replicated_log import Ledger, Proposal, unsettled_outcome
+from quorate.testing.simulation.replicated_log import (
+    SimProposal,
+    SimRaftGroup,
+    deposed_leader_outcome,
+)
 
 PROPOSAL_TIMEOUT_S = 10.0
 EXPIRE_CHECK_S = 0.5
@@ -41,7 +45,7 @@ class SimConsensus:
 
     def __init__(
         self,
-        ledger: Ledger,
+        ledger: SimRaftGroup,
         config: ConsensusConfig,
         machine: ReplicatedMachine,
         on_role: RoleCallback,
@@ -56,8 +60,8 @@ class SimConsensus:
         self.applied_index = 0
         self.alive = False
         self.deposed = False
-        self.tail: deque[Proposal] = deque()  # Appended here, and not yet committed.
-        self.awaiting: deque[Proposal] = deque()  # Committed, and not yet applied here.
+        self.tail: deque[SimProposal] = deque()  # Appended here, and not yet committed.
+        self.awaiting: deque[SimProposal] = deque()  # Committed, and not yet applied here.
         self.snapshot: Snapshot | None = None
         self._ledger = ledger
         self._config = config
@@ -113,7 +117,7 @@ class SimConsensus:
             self._call_later(0.0, self._call_back, callback, ProposalOutcome.REFUSED, "refused")
             return
         reachable = ledger.is_effective(self)
-        proposal = Proposal(entry, callback, now_s, reachable)
+        proposal = SimProposal(entry, callback, now_s, reachable)
         self.tail.append(proposal)
         ledger.appended(self)
         loses_responses = now_s < ledger.forgetting_until_s
@@ -144,7 +148,7 @@ class SimConsensus:
             )
 
     def _resolve_proposal(
-        self, proposal: Proposal, outcome: ProposalOutcome, result: object
+        self, proposal: SimProposal, outcome: ProposalOutcome, result: object
     ) -> None:
         if not proposal.ended and proposal.callback is not None:
             proposal.ended = True
@@ -170,7 +174,7 @@ class SimConsensus:
         if not self.alive or (self.node_id in self._ledger.isolated):
             return
         self.commit_index = max(self.commit_index, commit_index)
-        applied: list[tuple[Proposal, object]] = []
+        applied: list[tuple[SimProposal, object]] = []
         while self.applied_index < self.commit_index:
             index = self.applied_index + 1
             result = self._machine.apply(self._ledger.entries[index - 1], index)
@@ -196,7 +200,7 @@ class SimConsensus:
         self.deposed = False
         self.role, self.term, self.leader_id = Role.LEADER, term, self.node_id
         now_s = self._ledger.loop.time()
-        self.tail.extend(Proposal(entry, None, now_s, True) for entry in inherited)
+        self.tail.extend(SimProposal(entry, None, now_s, True) for entry in inherited)
         self._announce_role()
         self._ledger.appended(self)
         self.learn(0.0)
@@ -237,7 +241,7 @@ class SimConsensus:
 
     def _abandon_proposals(self, keep_tail: bool) -> None:
         for proposal in [*self.awaiting, *self.tail]:
-            outcome = unsettled_outcome(self._ledger.rng, proposal)
+            outcome = deposed_leader_outcome(self._ledger.rng, proposal)
             self._call_later(0.0, self._resolve_proposal, proposal, outcome, "leadership lost")
         self.awaiting.clear()
         if not keep_tail:

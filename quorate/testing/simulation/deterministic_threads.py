@@ -15,8 +15,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ...application.durable.interruptible_thread_call import ThreadStopped
-from ...utils.minimal_thread_pool import Future, JobThreads
-from .process_task_tracking import PROCESS, Process
+from ...utils.minimal_thread_pool import Future, ThreadPool
+from .process_task_tracking import PROCESS, SimulatedProcess
 
 if TYPE_CHECKING:
     from .patch_running_loop import SimulatedLoop
@@ -118,7 +118,7 @@ class ThreadScheduler:
             process.on_kill.pop(baton.pass_on, None)
         self._raise_if_stopped(process)
 
-    def _raise_if_stopped(self, process: Process | None) -> None:
+    def _raise_if_stopped(self, process: SimulatedProcess | None) -> None:
         if self.is_over or (process is not None and process.is_dead):
             raise ThreadStopped
 
@@ -148,7 +148,7 @@ class ThreadScheduler:
             self._paused.popitem()[0].pass_on()
 
 
-class SteppedThreads(JobThreads):
+class SteppedThreadPool(ThreadPool):
     """A thread pool whose threads take turns with the event loop. It serves one simulated worker,
     or `asyncio.to_thread`."""
 
@@ -199,7 +199,7 @@ class SteppedQueue:
         return self._items.popleft()
 
 
-class OwnLoop:
+class SimulatedLoopThread:
     """Runs an application's blocking calls on the simulated loop instead of a loop thread."""
 
     is_alive = True

@@ -20,18 +20,18 @@ from ...application.telemetry_observers import WATCHERS
 from ...clients.transport import Transport
 from ...errors import NonRetryable
 from ...utils import django_connections
-from .app_sharing_between_workers import isolate_clients, known_sessions
-from .bypass_aiohttp_mocks import NODES
+from .app_sharing_between_workers import isolate_clients, track_aiohttp_sessions
+from .bypass_aiohttp_mocks import NODE_IP_PREFIX
 from .deterministic_threads import SteppedQueue, ThreadScheduler
-from .monkeypatching import replace
+from .monkeypatching import patch_attribute
 from .network import NO_NETWORK, NoNetwork
-from .patched_time import virtual_time
-from .threading_patches import stepped_threads
+from .patched_time import patch_clock_functions
+from .threading_patches import patch_threading
 
 if TYPE_CHECKING:
     from .node_clock import WorldClock
 
-ELSEWHERE = (
+NO_NODE_MESSAGE = (
     "a simulation has no node at {}. Only the Scheduler that was passed to simulated() "
     "is connected: declare all tasks on that Scheduler and use its `client`, or record "
     "the submissions of another Scheduler with quorate.testing.submitted(other)"
@@ -43,7 +43,7 @@ def without_integrations() -> Iterator[None]:
     """Disables integrations that other tests may have set up: Django, whose threads ignore virtual
     time, and Sentry, which expects the context of a real worker."""
     with ExitStack() as stack:
-        replace(stack, django_connections, "are_used", lambda: False)
+        patch_attribute(stack, django_connections, "is_django_in_use", lambda: False)
         watchers = WATCHERS[:]
         WATCHERS.clear()
         stack.callback(lambda: WATCHERS.__setitem__(slice(None), watchers))
@@ -58,15 +58,15 @@ def simulated_environment(clock: WorldClock, turns: ThreadScheduler, seed: int) 
         # With the default thresholds, garbage collection takes a quarter of the time.
         stack.callback(gc.set_threshold, *gc.get_threshold())
         gc.set_threshold(50_000, 20, 50)
-        virtual_time(stack, clock, turns)
+        patch_clock_functions(stack, clock, turns)
         _seed_randomness(stack, turns, seed)
-        stepped_threads(stack, turns)
-        replace(
+        patch_threading(stack, turns)
+        patch_attribute(
             stack, calls_from_sync_functions, "SimpleQueue",
             lambda: SteppedQueue(turns) if turns.is_simulated_thread() else SimpleQueue(),
         )  # fmt: skip
         isolate_clients(stack, turns.loop)
-        known_sessions(stack)
+        track_aiohttp_sessions(stack)
         connect = socket.socket.connect
 
         def refuse(sock: socket.socket, address: Any) -> None:
@@ -74,8 +74,8 @@ def simulated_environment(clock: WorldClock, turns: ThreadScheduler, seed: int) 
                 raise NoNetwork(*address[:2])
             connect(sock, address)
 
-        replace(stack, socket.socket, "connect", refuse)
-        replace(stack, Transport, "_send_once", _refuse_outside_requests(turns))
+        patch_attribute(stack, socket.socket, "connect", refuse)
+        patch_attribute(stack, Transport, "_send_once", _refuse_outside_requests(turns))
         yield
 
 
@@ -88,8 +88,8 @@ def _seed_randomness(stack: ExitStack, scheduler: ThreadScheduler, seed: int) ->
     def urandom(size: int, /) -> bytes:
         return rng.randbytes(size) if scheduler.is_simulated_thread() else real_urandom(size)
 
-    replace(stack, os, "urandom", urandom)
-    replace(stack, random, "_urandom", urandom)
+    patch_attribute(stack, os, "urandom", urandom)
+    patch_attribute(stack, random, "_urandom", urandom)
 
 
 def _refuse_outside_requests(scheduler: ThreadScheduler) -> Callable[..., Any]:
@@ -99,9 +99,9 @@ def _refuse_outside_requests(scheduler: ThreadScheduler) -> Callable[..., Any]:
 
     async def checked_send(self: Transport, node: str, *args: Any, **options: Any) -> Any:
         outcome = await send_once(self, node, *args, **options)
-        is_allowed = f"//{NODES}" in node or not scheduler.is_simulated_thread()
+        is_allowed = f"//{NODE_IP_PREFIX}" in node or not scheduler.is_simulated_thread()
         if not is_allowed and NO_NETWORK in str(getattr(outcome, "error", "")):
-            raise NonRetryable(ELSEWHERE.format(node))
+            raise NonRetryable(NO_NODE_MESSAGE.format(node))
         return outcome
 
     return checked_send

@@ -6,7 +6,7 @@ from contextlib import ExitStack
 from typing import Any
 
 
-def replace(stack: ExitStack, owner: Any, name: str, value: Any) -> None:
+def patch_attribute(stack: ExitStack, owner: Any, name: str, value: Any) -> None:
     """Sets an attribute, and restores it when `stack` closes."""
     if name in vars(owner):
         stack.callback(setattr, owner, name, vars(owner)[name])

@@ -11,7 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from .process_task_tracking import PROCESS, Process
+from .process_task_tracking import PROCESS, SimulatedProcess
 
 if TYPE_CHECKING:
     from .patch_running_loop import SimulatedLoop
@@ -54,7 +54,7 @@ class Network:
         # partition ends. If None, connections set no timers, so they never prevent skipping time.
         self.latency_s: Callable[[], float] | None = None
 
-    def is_cut(self, one: Process | None, other: Process | None) -> bool:
+    def is_cut(self, one: SimulatedProcess | None, other: SimulatedProcess | None) -> bool:
         """Returns whether a partition separates two processes. None stands for the test itself,
         which can reach every process."""
         if not self.partitions or one is None or other is None:

@@ -21,8 +21,8 @@ from cluster.settings import Settings
 from .consensus import SimConsensus, Snapshot
 from .node_clock import NodeClock
 from .patch_running_loop import NEVER
-from .process_task_tracking import SEES_SKIPPED_TIME, Process
-from .replicated_log import Ledger
+from .process_task_tracking import SEES_SKIPPED_TIME, SimulatedProcess
+from .replicated_log import SimRaftGroup
 from .skip_replication_without_faults import LazyConsensus, LazyState
 
 if TYPE_CHECKING:
@@ -105,13 +105,14 @@ class Storage(ABC):
         return self.node.raft.is_leader
 
 
-class LedgerStorage(Storage):
-    """The storage of a node that replicates through a simulated log, a `Ledger`. The node does not
-    start the background tasks that ask other members for their clocks and their history."""
+class RaftGroupStorage(Storage):
+    """The storage of a node that replicates through a simulated log, a `SimRaftGroup`. The node
+    does not start the background tasks that ask other members for their clocks and their
+    history."""
 
     consensus: SimConsensus
 
-    def __init__(self, ledger: Ledger) -> None:
+    def __init__(self, ledger: SimRaftGroup) -> None:
         self.ledger = ledger
         self.rng = ledger.rng  # Seeds the jitter of retries at each start.
         self.snapshot: Snapshot | None = None
@@ -147,12 +148,12 @@ class LedgerStorage(Storage):
         self.ledger.heal(self.node.id)
 
 
-class LazyStorage(LedgerStorage):
+class LazyStorage(RaftGroupStorage):
     """The storage that is cheapest to simulate. A follower applies entries only on demand, a crash
     loses nothing that the node has applied, and all members share the single history in
     `histories`."""
 
-    def __init__(self, ledger: Ledger, histories: list[MemoryHistory]) -> None:
+    def __init__(self, ledger: SimRaftGroup, histories: list[MemoryHistory]) -> None:
         super().__init__(ledger)
         self._histories = histories
 
@@ -182,7 +183,7 @@ class LazyStorage(LedgerStorage):
 class SimulatedNode(Node, Generic[S]):
     """A member of a simulated cluster. Each `boot` builds all its parts anew, in a new process."""
 
-    process: Process
+    process: SimulatedProcess
 
     def __init__(self, cluster: Cluster[S], name: str, settings: Settings, storage: S) -> None:
         self.cluster, self.name, self.settings, self.storage = cluster, name, settings, storage
@@ -200,7 +201,7 @@ class SimulatedNode(Node, Generic[S]):
             return
         self._reap()
         self.cluster.trace(f"{self.name} starts")
-        self.process = Process(self.name)
+        self.process = SimulatedProcess(self.name)
         self.alive = self._has_process = True
         super().__init__(self.settings, self.wall)
         self.process.context.copy().run(self.storage.open)

@@ -20,10 +20,16 @@ from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakKeyDictionary, WeakSet
 
 from .network import Network
-from .process_task_tracking import PROCESS, SEES_SKIPPED_TIME, call_as, inherited, own_task
+from .process_task_tracking import (
+    PROCESS,
+    SEES_SKIPPED_TIME,
+    call_in_process,
+    create_process_task,
+    inherit_process,
+)
 
 if TYPE_CHECKING:
-    from .deterministic_threads import SteppedThreads
+    from .deterministic_threads import SteppedThreadPool
 
 # Time is not skipped while a timer is this near, because a response may depend on it.
 NEAR_S = 0.02
@@ -31,19 +37,22 @@ LEAP_S_MIN = 0.05
 TURNS_MAX = 300_000
 NEVER = float("inf")
 NOTHING_LEFT = "the simulation is deadlocked: no task can run, and no timer is set"
-TURNS = "the event loop keeps running without time passing, as in a loop of sleep(0)"
+BUSY_LOOP_MESSAGE = "the event loop keeps running without time passing, as in a loop of sleep(0)"
 BEGIN_S = 1000.0  # Fixed, because floating-point sums depend on the start time.
 RESOLUTION_S = 1e-6  # Allows for floating-point error after a thousand simulated years.
 TIMERS_MAX = 1000  # Cancelled timers are removed when the heap grows beyond this size.
 
 
 class SimulatedLoop(asyncio.SelectorEventLoop):
-    """An event loop in virtual time. `begin` converts a running asyncio loop to this class."""
+    """An event loop in virtual time. `enter_virtual_time` converts a running asyncio loop to this
+    class."""
 
     clock: VirtualClock
     network: Network
-    threads: SteppedThreads  # The threads of `asyncio.to_thread`.
-    before: tuple[list[asyncio.TimerHandle], bool]  # The timers and the debug flag before `begin`.
+    threads: SteppedThreadPool  # The threads of `asyncio.to_thread`.
+    before: tuple[
+        list[asyncio.TimerHandle], bool
+    ]  # The timers and the debug flag before `enter_virtual_time`.
     _ready: deque[asyncio.Handle]
 
     def _run_once(self) -> None:
@@ -62,7 +71,9 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
     def call_soon(  # type: ignore[override]
         self, callback: Any, *args: Any, context: Any = None
     ) -> asyncio.Handle:
-        context = contextvars.copy_context() if context is None else inherited(context, callback)
+        context = (
+            contextvars.copy_context() if context is None else inherit_process(context, callback)
+        )
         handle = asyncio.Handle(callback, args, self, context)
         process = context.get(PROCESS)
         if process is not None and process.is_dead:
@@ -76,7 +87,7 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
     def call_at(  # type: ignore[override]
         self, when: float, callback: Any, *args: Any, context: Any = None
     ) -> asyncio.TimerHandle:
-        handle = asyncio.TimerHandle(when, callback, args, self, inherited(context))
+        handle = asyncio.TimerHandle(when, callback, args, self, inherit_process(context))
         if (process := PROCESS.get()) is not None and process.is_dead:
             handle.cancel()
             return handle
@@ -106,7 +117,7 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
             call = partial(func, *args)
             if isinstance(executor, ThreadPoolExecutor):
                 return asyncio.wrap_future(executor.submit(call), loop=self)
-            return self.threads.run(partial(call_as, PROCESS.get(), call))
+            return self.threads.run(partial(call_in_process, PROCESS.get(), call))
         future = self.create_future()
         try:
             future.set_result(func(*args))
@@ -206,7 +217,7 @@ class VirtualClock:
             self._turns_without_time += 1
             if self._turns_without_time > TURNS_MAX:
                 self._turns_without_time = 0
-                self.on_stuck(TURNS)
+                self.on_stuck(BUSY_LOOP_MESSAGE)
         else:
             self._advance_time()
         self.awake.take(self.awake_s + RESOLUTION_S, ready)
@@ -240,7 +251,7 @@ class VirtualClock:
         return True
 
 
-def begin(loop: asyncio.AbstractEventLoop) -> SimulatedLoop:
+def enter_virtual_time(loop: asyncio.AbstractEventLoop) -> SimulatedLoop:
     """Switches the loop to virtual time. Raises RuntimeError unless it is asyncio's selector
     loop."""
     if type(loop) is not asyncio.SelectorEventLoop:
@@ -262,11 +273,11 @@ def begin(loop: asyncio.AbstractEventLoop) -> SimulatedLoop:
         [],
         False,
     )
-    loop.set_task_factory(own_task)  # type: ignore[arg-type]
+    loop.set_task_factory(create_process_task)  # type: ignore[arg-type]
     return simulated_loop
 
 
-def end(loop: SimulatedLoop) -> None:
+def leave_virtual_time(loop: SimulatedLoop) -> None:
     """Returns the loop to real time. Timers of the simulation are cancelled, and older timers keep
     their remaining delay."""
     untyped_loop: Any = loop

@@ -13,7 +13,7 @@ from datetime import UTC, datetime, tzinfo
 from functools import wraps
 from typing import TYPE_CHECKING, Any
 
-from .monkeypatching import replace
+from .monkeypatching import patch_attribute
 
 if TYPE_CHECKING:
     from .deterministic_threads import ThreadScheduler
@@ -26,7 +26,7 @@ OF_NOW = ("localtime", "gmtime", "ctime", "asctime", "strftime")
 RUNNERS = ("_pytest", "pytest", "pluggy", "xdist", "execnet", "hypothesis", "coverage")
 
 
-def virtual_time(stack: ExitStack, clock: WorldClock, turns: ThreadScheduler) -> None:
+def patch_clock_functions(stack: ExitStack, clock: WorldClock, turns: ThreadScheduler) -> None:
     """Patches the clock functions until `stack` closes."""
     loop, real = turns.loop, {name: getattr(time, name) for name in OF_NOW}
 
@@ -61,9 +61,9 @@ def virtual_time(stack: ExitStack, clock: WorldClock, turns: ThreadScheduler) ->
     for name, call in virtual.items():
         original = getattr(time, name)
         patched_by_id[id(original)] = _patched(turns, call, original)
-        replace(stack, time, name, patched_by_id[id(original)])
+        patch_attribute(stack, time, name, patched_by_id[id(original)])
     for module, name, value in [*_imported_clock_functions(patched_by_id)]:
-        replace(stack, module, name, patched_by_id[id(value)])
+        patch_attribute(stack, module, name, patched_by_id[id(value)])
     _replace_now(stack, turns, now_s)
 
 

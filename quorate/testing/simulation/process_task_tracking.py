@@ -17,7 +17,7 @@ T = TypeVar("T")
 CLOSES_MAX = 20  # A coroutine that catches every exception in a loop never ends.
 
 
-class Process:
+class SimulatedProcess:
     """A simulated node or worker process. It owns everything that runs in its context."""
 
     def __init__(self, name: str) -> None:
@@ -91,7 +91,7 @@ def _logging_disabled() -> Iterator[None]:
         logging.disable(previous_level)
 
 
-PROCESS: contextvars.ContextVar[Process | None] = contextvars.ContextVar(
+PROCESS: contextvars.ContextVar[SimulatedProcess | None] = contextvars.ContextVar(
     "simulated_process", default=None
 )
 # True for code whose clock includes skipped time, such as tests and tasks. The clock of heartbeats
@@ -101,7 +101,7 @@ SEES_SKIPPED_TIME: contextvars.ContextVar[bool] = contextvars.ContextVar(
 )
 
 
-def inherited(
+def inherit_process(
     variables: contextvars.Context | None, callback: object = None
 ) -> contextvars.Context | None:
     """Returns the context `variables`. If the context is empty, first marks it as belonging to the
@@ -116,7 +116,7 @@ def inherited(
     return variables
 
 
-def call_as(process: Process | None, call: Callable[[], T]) -> T:
+def call_in_process(process: SimulatedProcess | None, call: Callable[[], T]) -> T:
     """Runs `call` as part of `process`, so that killing the process ends the call even in a shared
     thread."""
     token = PROCESS.set(process)
@@ -126,11 +126,11 @@ def call_as(process: Process | None, call: Callable[[], T]) -> T:
         PROCESS.reset(token)
 
 
-def own_task(
+def create_process_task(
     loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any], **options: Any
 ) -> asyncio.Task[Any]:
     """Creates a task and registers it with its process. This is the loop's task factory."""
-    variables = inherited(options.pop("context", None))
+    variables = inherit_process(options.pop("context", None))
     if variables is None:
         variables = contextvars.copy_context()
     task = asyncio.Task(work, loop=loop, context=variables, **options)

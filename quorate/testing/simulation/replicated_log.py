@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(slots=True, eq=False)
-class Proposal:
+class SimProposal:
     """A proposed log entry that is still in flight. `reachable` is true if a follower may already
     hold the entry."""
 
@@ -33,7 +33,7 @@ class Proposal:
     ended: bool = False
 
 
-class Ledger:
+class SimRaftGroup:
     """The simulated Raft group of one cluster: its shared log, its members and its leader. Times
     are in seconds of virtual time."""
 
@@ -212,7 +212,7 @@ class Ledger:
             leader.lost_quorum(self.rng.uniform(0.5, 3.0))
 
 
-def unsettled_outcome(rng: Random, proposal: Proposal) -> ProposalOutcome:
+def deposed_leader_outcome(rng: Random, proposal: SimProposal) -> ProposalOutcome:
     """Returns the outcome of a deposed leader's proposal. It is REFUSED only if the entry is
     provably in no log."""
     provable = not proposal.index and not proposal.survived and not proposal.reachable

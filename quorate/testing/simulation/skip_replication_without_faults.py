@@ -14,7 +14,7 @@ from cluster.consensus import Role
 from cluster.raft_state import RaftState
 
 from .consensus import SimConsensus
-from .replicated_log import Ledger
+from .replicated_log import SimRaftGroup
 
 if TYPE_CHECKING:
     from .patch_running_loop import VirtualClock
@@ -25,7 +25,7 @@ FAST_COMMIT_S = (0.001, 0.008)
 SLOW_PROBABILITY = 0.03  # The share of entries that take the realistic path anyway.
 
 
-class FastCommitLedger(Ledger):
+class FastCommitRaftGroup(SimRaftGroup):
     """A replicated log that normally commits entries at once. Shortly before and after a fault it
     simulates commit latency, so that the fault hits entries in flight."""
 

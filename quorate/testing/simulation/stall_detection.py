@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 from ...application.durable.interruptible_thread_call import ThreadStopped
 from . import Stuck
-from .patch_running_loop import TURNS
+from .patch_running_loop import BUSY_LOOP_MESSAGE
 
 if TYPE_CHECKING:
     from .deterministic_threads import ThreadScheduler
@@ -25,7 +25,7 @@ WAIT_S = 10.0  # The real time for which a thread may be idle.
 WORK_S = 30.0  # The CPU time for which a thread may compute. Wall time would depend on the load.
 YEARS_S = 2 * 366 * 86_400.0  # How long the test may wait for the same thing.
 SIGNAL = getattr(signal, "SIGURG", None)  # A signal that programs rarely use.
-Line = tuple[str, int, str]  # file, number, function
+SourceLine = tuple[str, int, str]  # file, number, function
 
 
 class StallDetector:
@@ -63,7 +63,7 @@ class StallDetector:
     def stop(self, why: str) -> None:
         """Cancels the test, so that it raises `Stuck` with this reason."""
         if not self.why:
-            busy_task = self._describe_busy_task() if why == TURNS else ""
+            busy_task = self._describe_busy_task() if why == BUSY_LOOP_MESSAGE else ""
             location = _describe(_await_chain(self._test))
             self.why = (
                 f"{why}{busy_task}\n  the test waits here: {location}{self._describe_killed_task()}"
@@ -194,16 +194,16 @@ def _cpu_s(ident: int) -> float:
         return 0.0
 
 
-def _stack_lines(frame: FrameType | None) -> Iterator[Line]:
+def _stack_lines(frame: FrameType | None) -> Iterator[SourceLine]:
     """Yields the lines of a call stack, innermost first."""
     while frame is not None:
         yield frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name
         frame = frame.f_back
 
 
-def _await_chain(task: asyncio.Task[Any]) -> list[Line]:
+def _await_chain(task: asyncio.Task[Any]) -> list[SourceLine]:
     """Returns the chain of coroutines that a task awaits, innermost first."""
-    lines: list[Line] = []
+    lines: list[SourceLine] = []
     work: Any = task.get_coro()
     while work is not None:
         frame = getattr(work, "cr_frame", None) or getattr(work, "ag_frame", None)
@@ -213,7 +213,7 @@ def _await_chain(task: asyncio.Task[Any]) -> list[Line]:
     return lines
 
 
-def _describe(lines: Iterator[Line] | list[Line]) -> str:
+def _describe(lines: Iterator[SourceLine] | list[SourceLine]) -> str:
     """Formats the innermost line of the user's code."""
     frames = [*lines]
     user_frames = [line for line in frames if _is_user_code(line[0])]

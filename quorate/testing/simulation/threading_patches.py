@@ -20,27 +20,27 @@ from weakref import WeakKeyDictionary
 from ...application.durable.interruptible_thread_call import ThreadStopped
 from ...utils.minimal_thread_pool import JobThread
 from .deterministic_threads import TurnLock
-from .monkeypatching import replace
-from .process_task_tracking import PROCESS, SEES_SKIPPED_TIME, Process, call_as
+from .monkeypatching import patch_attribute
+from .process_task_tracking import PROCESS, SEES_SKIPPED_TIME, SimulatedProcess, call_in_process
 
 if TYPE_CHECKING:
     from .deterministic_threads import ThreadScheduler
 
 BLOCKED_S = 10.0  # The real time for which the event loop may block on a thread.
-Call = tuple[concurrent.futures.Future[Any], Callable[[], Any], Process | None]
+Call = tuple[concurrent.futures.Future[Any], Callable[[], Any], SimulatedProcess | None]
 
 
-def stepped_threads(stack: ExitStack, turns: ThreadScheduler) -> None:
+def patch_threading(stack: ExitStack, turns: ThreadScheduler) -> None:
     """Patches threads, conditions, thread pools and selectors until `stack` closes."""
     exit_events: WeakKeyDictionary[Thread, threading.Event] = WeakKeyDictionary()
-    replace(stack, Condition, "wait", _stepped_wait(turns, Condition.wait))
-    replace(stack, Thread, "start", _stepped_start(turns, Thread.start, exit_events))
-    replace(stack, Thread, "join", _stepped_join(turns, Thread.join, exit_events))
-    pools: WeakKeyDictionary[Pool, Calls] = WeakKeyDictionary()
-    replace(stack, Pool, "submit", _stepped_submit(turns, Pool.submit, pools))
-    replace(stack, Pool, "shutdown", _stepped_shutdown(turns, Pool.shutdown, pools))
+    patch_attribute(stack, Condition, "wait", _stepped_wait(turns, Condition.wait))
+    patch_attribute(stack, Thread, "start", _stepped_start(turns, Thread.start, exit_events))
+    patch_attribute(stack, Thread, "join", _stepped_join(turns, Thread.join, exit_events))
+    pools: WeakKeyDictionary[Pool, PoolCallRunner] = WeakKeyDictionary()
+    patch_attribute(stack, Pool, "submit", _stepped_submit(turns, Pool.submit, pools))
+    patch_attribute(stack, Pool, "shutdown", _stepped_shutdown(turns, Pool.shutdown, pools))
     selector_class = selectors.DefaultSelector
-    replace(stack, selector_class, "select", _stepped_select(turns, selector_class.select))
+    patch_attribute(stack, selector_class, "select", _stepped_select(turns, selector_class.select))
 
 
 def _stepped_wait(scheduler: ThreadScheduler, real: Callable[..., bool]) -> Callable[..., bool]:
@@ -159,7 +159,7 @@ class PoolThread(Thread):
     """A thread of a ThreadPoolExecutor. Processes may share the pool, so none of them owns it."""
 
 
-class Calls:
+class PoolCallRunner:
     """Runs the calls of one ThreadPoolExecutor in simulated threads."""
 
     def __init__(self, pool: Any) -> None:
@@ -179,7 +179,7 @@ class Calls:
         if self._free_threads:
             self._free_threads -= 1
             # The thread must start even if the caller is killed first.
-            call_as(None, PoolThread(target=self._work, daemon=True).start)
+            call_in_process(None, PoolThread(target=self._work, daemon=True).start)
         return future
 
     def _work(self) -> None:
@@ -198,15 +198,17 @@ class Calls:
 
 
 def _run_call(
-    future: concurrent.futures.Future[Any], call: Callable[[], Any], process: Process | None
+    future: concurrent.futures.Future[Any],
+    call: Callable[[], Any],
+    process: SimulatedProcess | None,
 ) -> None:
     try:
-        value = call_as(process, call)
+        value = call_in_process(process, call)
     except ThreadStopped:
         if process is None or not process.is_dead:
             raise
         # The thread keeps serving other processes, and a shutdown must not wait for this call.
-        call_as(process, partial(future.set_exception, concurrent.futures.CancelledError()))
+        call_in_process(process, partial(future.set_exception, concurrent.futures.CancelledError()))
     except BaseException as error:  # The future passes the exception on.
         future.set_exception(error)
     else:
@@ -214,7 +216,9 @@ def _run_call(
 
 
 def _stepped_submit(
-    scheduler: ThreadScheduler, real: Callable[..., Any], pools: WeakKeyDictionary[Pool, Calls]
+    scheduler: ThreadScheduler,
+    real: Callable[..., Any],
+    pools: WeakKeyDictionary[Pool, PoolCallRunner],
 ) -> Callable[..., Any]:
     def submit(self: Pool, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if not scheduler.is_simulated_thread():
@@ -222,14 +226,16 @@ def _stepped_submit(
         if self._shutdown:
             raise RuntimeError("cannot schedule new futures after shutdown")
         if self not in pools:
-            pools[self] = Calls(self)
+            pools[self] = PoolCallRunner(self)
         return pools[self].add(partial(fn, *args, **kwargs))
 
     return submit
 
 
 def _stepped_shutdown(
-    scheduler: ThreadScheduler, real: Callable[..., None], pools: WeakKeyDictionary[Pool, Calls]
+    scheduler: ThreadScheduler,
+    real: Callable[..., None],
+    pools: WeakKeyDictionary[Pool, PoolCallRunner],
 ) -> Callable[..., None]:
     def shutdown(self: Pool, wait: bool = True, *, cancel_futures: bool = False) -> None:
         pending = (

@@ -19,13 +19,13 @@ from cluster.api.jobs.unique_key_format import key_without_task
 from cluster.machine.jobs import lifecycle
 
 from ...clients.durations import Duration, to_seconds
-from ...wire.parsing.trace_context_in_payload import split_origin
+from ...wire.parsing.trace_context_in_payload import split_traceparent
 from .cluster import AppCluster
-from .deterministic_threads import OwnLoop
+from .deterministic_threads import SimulatedLoopThread
 from .global_patches import simulated_environment
 from .node import LazyStorage, SimulatedNode
 from .node_clock import WorldClock
-from .patch_running_loop import SimulatedLoop, begin, end
+from .patch_running_loop import SimulatedLoop, enter_virtual_time, leave_virtual_time
 from .stall_detection import StallDetector
 
 if TYPE_CHECKING:
@@ -206,7 +206,7 @@ FAULTS = ("kill_worker", "kill_leader", "cut_leader")
 
 def _to_past_job(finished: Finished) -> PastJob:
     job, extra = finished.job, finished.job.extra
-    raw, _ = split_origin(job.payload)
+    raw, _ = split_traceparent(job.payload)
     return PastJob(
         id=str(job.id),
         name=job.spec_row.spec.name,
@@ -236,9 +236,9 @@ async def simulate(
     `counts` holds the numbers of nodes, workers and slots."""
     task = asyncio.current_task()
     assert task is not None
-    loop = begin(asyncio.get_running_loop())
+    loop = enter_virtual_time(asyncio.get_running_loop())
     with ExitStack() as stack:
-        stack.callback(end, loop)
+        stack.callback(leave_virtual_time, loop)
         clock = WorldClock(loop, round(start.timestamp() * 1000))
         world = World(loop, clock, seed)
         folder = stack.enter_context(tempfile.TemporaryDirectory(prefix="quorate-simulated-"))
@@ -253,7 +253,7 @@ async def simulate(
         stack.callback(cluster.close)
         stack.callback(app.use_nodes, app.nodes)
         app.use_nodes(cluster.urls)
-        inline_loop: Any = OwnLoop(loop)
+        inline_loop: Any = SimulatedLoopThread(loop)
         app.sync_parts = lambda: (app.client, inline_loop)  # type: ignore[method-assign]
         stack.callback(delattr, app, "sync_parts")
         client = app.client

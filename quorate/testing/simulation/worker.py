@@ -17,13 +17,13 @@ from ...executors.simulate import Simulate
 from ...executors.thread_function import ThreadFunction
 from ...worker import Worker
 from ...worker.runner import Runner
-from .deterministic_threads import SteppedThreads, ThreadScheduler
+from .deterministic_threads import SteppedThreadPool, ThreadScheduler
 from .patch_running_loop import NEVER, SimulatedLoop
 from .process_task_tracking import SEES_SKIPPED_TIME
 
 if TYPE_CHECKING:
     from ...application.app import Scheduler
-    from .process_task_tracking import Process
+    from .process_task_tracking import SimulatedProcess
 
 
 class NoWatchdog:
@@ -82,7 +82,7 @@ class SimulatedWorker(Worker):
     _runner: SimulatedRunner | None
 
     def __init__(
-        self, app: Scheduler, process: Process, turns: ThreadScheduler, slots: int
+        self, app: Scheduler, process: SimulatedProcess, turns: ThreadScheduler, slots: int
     ) -> None:
         super().__init__(app, slots=slots, name=process.name, grace=0)
         self.process = process
@@ -91,7 +91,7 @@ class SimulatedWorker(Worker):
     def _tools(self, watchdog: Any) -> Tools:
         tools = Tools(self.slots)
         tools.nodes = self.nodes
-        tools._threads = threads = SteppedThreads(self._thread_scheduler)
+        tools._threads = threads = SteppedThreadPool(self._thread_scheduler)
         self.process.on_kill[threads.close] = None
         return tools
 

@@ -21,7 +21,7 @@ CHECKPOINTS = "checkpoints"  # Frame `checkpoint`, and checkpoints in assignment
 ORIGINS = "origins"  # Payloads carry the submitter's trace context.
 PIECES = "pieces"  # frame `pieces`
 MEASURES = "measures"  # frame `measured`
-USAGE = "usage"  # frame `usage`
+CAP_USAGE = "usage"  # frame `usage`
 STEPS = "steps"  # frames `begin`, `begun`, `steps` and `saved`
 WAKING = "waking"  # Frame `woken`. Only workers with this capability get durable functions.
 WHOLE_LOGS = "whole_logs"  # The last field of frame `log`, which replaces earlier lines.
@@ -33,7 +33,7 @@ OF_NODES = (
     PIECES,
     MEASURES,
     STEPS,
-    USAGE,
+    CAP_USAGE,
 )  # The capabilities that a worker may use only if the node lists them.
 
 Attempt = tuple[int, int]  # job_id, attempt

@@ -26,7 +26,7 @@ from aiohttp.abc import AbstractResolver
 from aiohttp.http_exceptions import ContentEncodingError
 from yarl import URL
 
-from .allowed_ip_rules import AddressRules, as_written, literal
+from .allowed_ip_rules import AddressRules, parse_ip_literal, verbatim_url
 
 CONNECT_SECONDS = 30.0
 BODY_BYTES_MAX = 1 << 20
@@ -90,7 +90,7 @@ class Outgoing:
         try:
             async with self._get_session().request(
                 method,
-                as_written(url),
+                verbatim_url(url),
                 data=data,
                 headers=headers,
                 timeout=timeout,
@@ -145,7 +145,7 @@ class Outgoing:
             await read_certificates()
         proxy = self._proxies.of(request.url)
         if proxy is not None:
-            address = literal(request.url.host or "")  # The proxy resolves host names.
+            address = parse_ip_literal(request.url.host or "")  # The proxy resolves host names.
             if address is not None and not self._rules.allow(address):
                 raise self._not_allowed(request)
             request.update_proxy(proxy, None, None)
@@ -254,7 +254,7 @@ class Proxies:
 def _is_loopback(host: str) -> bool:
     if host == "localhost" or host.endswith(".localhost"):
         return True
-    address = literal(host)
+    address = parse_ip_literal(host)
     return address is not None and ip_address(address).is_loopback
 
 

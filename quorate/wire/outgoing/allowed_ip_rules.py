@@ -83,7 +83,7 @@ class AddressRules(NamedTuple):
         return self.scope == "any" or _is_public(ip)
 
 
-def literal(host: str) -> str | None:
+def parse_ip_literal(host: str) -> str | None:
     """Returns the normalised address if `host` is an IP literal in any notation, or else None."""
     try:
         return str(ip_address(host))
@@ -115,7 +115,7 @@ def _is_public(address: Address) -> bool:
     return address.is_global and not address.is_multicast
 
 
-def as_written(url: str) -> URL | str:
+def verbatim_url(url: str) -> URL | str:
     """Protects a valid URL from normalisation, such as `%2F` to `/`, which would break a signature.
     A URL that needs encoding is returned as a string."""
     return URL(url, encoded=True) if _LEGAL_URL.fullmatch(url) else url

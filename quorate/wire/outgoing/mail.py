@@ -12,7 +12,7 @@ from email.policy import SMTP
 from email.utils import formatdate, make_msgid
 from typing import Any, cast
 
-from ..parsing.substitute_secrets_in_urls import MailAddress
+from ..parsing.substitute_secrets_in_urls import SmtpServer
 from .allowed_ip_rules import AddressRules
 
 PORT, SAFE_PORT = 587, 465
@@ -55,7 +55,7 @@ class Delivery:
 
     def __init__(
         self,
-        server: MailAddress,
+        server: SmtpServer,
         sender: str,
         receivers: Sequence[str],
         mail: EmailMessage,

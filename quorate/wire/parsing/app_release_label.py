@@ -2,5 +2,5 @@
 
 from __future__ import annotations
 
-RELEASE = "quorate.release"  # the label
+RELEASE_LABEL = "quorate.release"  # the label
 ANY, SAME = "any", "same"  # The special values of a job's `release` option.

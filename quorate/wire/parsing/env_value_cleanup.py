@@ -7,7 +7,7 @@ Windows.
 from __future__ import annotations
 
 
-def bare(text: str) -> str:
+def strip_quotes(text: str) -> str:
     """Strips whitespace and one enclosing pair of quotes. The quotes in `"a b" "c"` are kept."""
     stripped = text.strip()
     quote = stripped[:1]

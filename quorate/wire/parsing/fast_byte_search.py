@@ -7,7 +7,7 @@ from collections.abc import Iterable
 LONG_BYTES = 4096
 
 
-def any_has(texts: Iterable[bytes], *marks: bytes) -> bool:
+def any_contains(texts: Iterable[bytes], *marks: bytes) -> bool:
     """Returns whether any text contains any mark. The texts are joined and searched once, because
     `mark in text` costs ten times as much as the search itself for a short text."""
     text = b"\n".join(texts)

@@ -11,25 +11,25 @@ is interpreted by the signature of the worker's function.
 
 from __future__ import annotations
 
-ABSENT = b"null"
-NULL = b"null "
+NO_PAYLOAD = b"null"
+EXPLICIT_NULL = b"null "
 SINGLE_ARGUMENT = b"{\t \t"  # this object is the one argument
-NAMED = b"{ \t "  # these are arguments by name
-MARKS = (SINGLE_ARGUMENT, NAMED)
+NAMED_ARGUMENTS = b"{ \t "  # these are arguments by name
+ARGUMENT_MARKS = (SINGLE_ARGUMENT, NAMED_ARGUMENTS)
 MARK_BYTES = 4
 
 
 def mark_explicit_null(text: bytes) -> bytes:
     """Returns the stored form of a payload from a request, which marks an explicit null."""
-    return NULL if text == ABSENT else text
+    return EXPLICIT_NULL if text == NO_PAYLOAD else text
 
 
-def marked(text: bytes, mark: bytes) -> bytes:
+def with_argument_mark(text: bytes, mark: bytes) -> bytes:
     """Adds `mark` to an unmarked JSON object. Returns any other text unchanged."""
-    is_plain = text[:1] == b"{" and text[:MARK_BYTES] not in MARKS
+    is_plain = text[:1] == b"{" and text[:MARK_BYTES] not in ARGUMENT_MARKS
     return mark + text[1:] if is_plain else text
 
 
-def mark_of(text: bytes) -> bytes:
+def argument_mark_of(text: bytes) -> bytes:
     """Returns the object's opening brace, together with its mark if it has one."""
-    return text[:MARK_BYTES] if text[:MARK_BYTES] in MARKS else b"{"
+    return text[:MARK_BYTES] if text[:MARK_BYTES] in ARGUMENT_MARKS else b"{"

@@ -11,9 +11,9 @@ from typing import Annotated, Any, Literal
 
 from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
-from ..cross_field_rules import ABSENT, GIVEN, NULL, Broken, Rule, Rules, is_given
+from ..cross_field_rules import ABSENT, GIVEN, NULL, FieldRule, FieldRules, RuleViolation, is_given
 from .size_limits import AMOUNT_MAX, COUNT_MAX, KEYS_MAX, LOCKS_MAX, WANTS_MAX
-from .trace_context_in_payload import TRACEPARENT
+from .trace_context_in_payload import TRACEPARENT_PATTERN
 
 LABEL_CHARACTERS_MAX = 128
 KEY_CHARACTERS_MAX = 255
@@ -140,7 +140,7 @@ Resources = Annotated[
 Traceparent = Annotated[
     str,
     Meta(
-        pattern=TRACEPARENT,
+        pattern=TRACEPARENT_PATTERN,
         description="The submitter's span as W3C Trace Context. The job continues its trace.",
     ),
 ]
@@ -159,11 +159,11 @@ Release = Annotated[
 ]
 
 
-def work(*instead: str) -> Rule:
+def work(*instead: str) -> FieldRule:
     """Returns the rule that a request has a task `name`, or a `command` without a payload, or one
     of the fields `instead`."""
 
-    def broken(request: Any) -> Broken | None:
+    def broken(request: Any) -> RuleViolation | None:
         if request.command is not None:
             if request.payload is not UNSET:
                 return "/payload", "`command` is the payload: give `command` or `payload`, not both"
@@ -180,7 +180,7 @@ def work(*instead: str) -> Rule:
         },
         *({"required": [name], "properties": {name: GIVEN}} for name in instead),
     ]
-    return Rule(broken, lambda kind: {"anyOf": alternatives})
+    return FieldRule(broken, lambda kind: {"anyOf": alternatives})
 
 
 class RetryRequest(Struct, forbid_unknown_fields=True, frozen=True, gc=False):
@@ -216,7 +216,7 @@ LockNames = Annotated[
 class LaterRequest(Struct, forbid_unknown_fields=True, gc=False, kw_only=True):
     """A job that the cluster submits later, such as a schedule's run or a follow-up job."""
 
-    RULES = Rules(work())
+    RULES = FieldRules(work())
 
     name: TaskName | UnsetType = UNSET
     payload: Payload = UNSET

@@ -19,7 +19,7 @@ BODY_BYTES_MAX = 1 << 20  # Searching a larger body would block the event loop f
 _UNPAIRED_SURROGATE = re.compile("[\ud800-\udfff]")  # `json` joins whole pairs
 
 
-def find_half(raw: bytes) -> list[str] | None:
+def find_lone_surrogate(raw: bytes) -> list[str] | None:
     """Returns the path to the first string with an unpaired surrogate, or None if there is none."""
     if len(raw) > BODY_BYTES_MAX or b"\\ud" not in raw.lower():
         return None

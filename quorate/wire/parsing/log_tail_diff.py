@@ -9,7 +9,7 @@ from zlib import crc32
 TAIL_CHARS = 500  # The length of the suffix that identifies a position.
 
 
-def added(before: str, now: str) -> str:
+def appended_text(before: str, now: str) -> str:
     """Returns the text that was appended to `before` to give `now`."""
     if now.startswith(before):
         return now[len(before) :]
@@ -18,15 +18,15 @@ def added(before: str, now: str) -> str:
     return now if at < 0 else now[at + len(tail) :]
 
 
-def place(text: str) -> str:
+def end_cursor(text: str) -> str:
     """Returns a cursor for the current end of `text`, made of its length and a checksum.
-    `added_since` takes the cursor to find what was appended later."""
+    `text_after_cursor` takes the cursor to find what was appended later."""
     return f"{len(text)}.{_checksum(text, len(text), len(text)):x}"
 
 
-def added_since(known: str, now: str) -> str:
-    """Returns the part of `now` that follows the cursor `known`, which comes from `place`. Returns
-    all of `now` if that position is not found."""
+def text_after_cursor(known: str, now: str) -> str:
+    """Returns the part of `now` that follows the cursor `known`, which comes from `end_cursor`.
+    Returns all of `now` if that position is not found."""
     length, _, checksum_text = known.partition(".")
     try:
         size, expected_checksum = int(length), int(checksum_text, 16)

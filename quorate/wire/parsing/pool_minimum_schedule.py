@@ -18,7 +18,7 @@ _PERIOD = re.compile(
 )
 
 
-class Period(NamedTuple):
+class PoolMinimumPeriod(NamedTuple):
     """A daily period in minutes since local midnight. If `end` is before `start`, the period runs
     into the next day. `days` are the weekdays on which it starts, with Monday as 0."""
 
@@ -34,10 +34,10 @@ class Period(NamedTuple):
         return minute < self.end < self.start and (day - 1) % 7 in self.days
 
 
-class Minimums(NamedTuple):
+class PoolMinimums(NamedTuple):
     """The periods in which a pool has a minimum size, and their time zone."""
 
-    periods: tuple[Period, ...] = ()
+    periods: tuple[PoolMinimumPeriod, ...] = ()
     zone: tzinfo = UTC
 
     def at(self, now: datetime, lead_seconds: float = 0) -> int:
@@ -48,7 +48,7 @@ class Minimums(NamedTuple):
         return max((p.workers for p in self.periods if any(map(p.covers, times))), default=0)
 
 
-def parse_minimums(texts: Iterable[str], timezone: str | None = None) -> Minimums:
+def parse_pool_minimums(texts: Iterable[str], timezone: str | None = None) -> PoolMinimums:
     """Parses periods. One text may hold several, separated by semicolons. Raises ValueError."""
     parts = [part for text in texts for part in text.split(";")]
     if len(parts) > PERIODS_MAX:
@@ -58,10 +58,10 @@ def parse_minimums(texts: Iterable[str], timezone: str | None = None) -> Minimum
             "a time zone applies only to minimums by time of day: add such a minimum, or leave "
             "out the time zone"
         )
-    return Minimums(tuple(map(_period, parts)), UTC if timezone is None else _zone(timezone))
+    return PoolMinimums(tuple(map(_period, parts)), UTC if timezone is None else _zone(timezone))
 
 
-def _period(text: str) -> Period:
+def _period(text: str) -> PoolMinimumPeriod:
     match = _PERIOD.fullmatch(" ".join(text.lower().split()))
     if match is None:
         raise ValueError(
@@ -73,7 +73,7 @@ def _period(text: str) -> Period:
         raise ValueError(f"the period in {text!r:.100} is empty: write 00:00-24:00 for a whole day")
     if workers > WORKERS_MAX:
         raise ValueError(f"the minimum {text!r:.100} is above the limit of {WORKERS_MAX} workers")
-    return Period(_days(match[1] or "mon-sun"), start, end, workers)
+    return PoolMinimumPeriod(_days(match[1] or "mon-sun"), start, end, workers)
 
 
 def _minute(text: str) -> int:

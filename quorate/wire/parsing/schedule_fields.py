@@ -7,16 +7,16 @@ from typing import Annotated, Any, Literal
 from msgspec import Meta, Raw, Struct, field
 
 from ..cross_field_rules import (
-    Broken,
-    Rule,
-    Rules,
+    FieldRule,
+    FieldRules,
+    RuleViolation,
     Schema,
     exactly_one,
-    needs,
+    nested_rules,
+    no_schema,
     not_both,
-    silent,
-    with_fields,
-    within,
+    object_schema,
+    only_with,
 )
 from .job_fields import YEAR_SECONDS, CallbackRequest, Instant, Label, LaterRequest, work
 
@@ -77,7 +77,7 @@ TimeOfDay = Annotated[
 ]
 
 
-OWN_ANCHOR = needs(
+OWN_ANCHOR = only_with(
     "anchor",
     "every_seconds",
     "`anchor` applies only to an interval: give every_seconds, or leave it out",
@@ -87,7 +87,7 @@ OWN_ANCHOR = needs(
 class TriggerRequest(Struct, forbid_unknown_fields=True):
     """One trigger of a schedule: exactly one of `schedule`, `every_seconds` and `at`."""
 
-    RULES = Rules(
+    RULES = FieldRules(
         exactly_one("schedule", "every_seconds", "at", at=""),
         OWN_ANCHOR,
     )
@@ -131,7 +131,7 @@ class BlackoutRequest(Struct, forbid_unknown_fields=True):
     weekdays: Annotated[list[Weekday], Meta(min_length=1, max_length=7)] | None = None
 
 
-def _without_calendars(request: Any) -> Broken | None:
+def _without_calendars(request: Any) -> RuleViolation | None:
     if request.on_holiday in (None, "run") or request.calendars:
         return None
     return "/on_holiday", "on_holiday needs calendars: name at least one"
@@ -140,28 +140,28 @@ def _without_calendars(request: Any) -> Broken | None:
 NAMES_CALENDARS: Schema = {
     "anyOf": [
         {"properties": {"on_holiday": {"enum": ["run", None]}}},
-        with_fields({"calendars": {"minItems": 1, "type": "array"}}, "calendars"),
+        object_schema({"calendars": {"minItems": 1, "type": "array"}}, "calendars"),
     ]
 }
 MISPLACED_ANCHOR = "write the anchor beside its every_seconds, inside any_of"
-TIMING_RULES: tuple[Rule, ...] = (
+TIMING_RULES: tuple[FieldRule, ...] = (
     exactly_one("schedule", "every_seconds", "at", "any_of"),
-    Rule(not_both("anchor", "any_of", MISPLACED_ANCHOR).broken, silent),
+    FieldRule(not_both("anchor", "any_of", MISPLACED_ANCHOR).broken, no_schema),
     OWN_ANCHOR,
-    within("any_of"),
-    within("except_"),
-    Rule(_without_calendars, lambda kind: NAMES_CALENDARS),
+    nested_rules("any_of"),
+    nested_rules("except_"),
+    FieldRule(_without_calendars, lambda kind: NAMES_CALENDARS),
 )
 
 
 class ScheduleFields(LaterRequest, forbid_unknown_fields=True, kw_only=True):
     """The fields of a schedule, other than its id."""
 
-    RULES = Rules(
+    RULES = FieldRules(
         work("workflow", "template"),
         not_both("workflow", "template"),
         *TIMING_RULES,
-        needs("note", "paused", "`note` says why the schedule is paused: give paused, too"),
+        only_with("note", "paused", "`note` says why the schedule is paused: give paused, too"),
     )
 
     schedule: Expression | None = None

@@ -5,9 +5,9 @@ An application often puts other people's JSON into a payload, so a fixed form su
 marker, which the sender chooses and names outside the body, in a header. Like a MIME boundary, the
 marker is trusted because the data's author cannot know it.
 
-`resolved` rewrites such references to the stored spelling (see `stored_secret_references`), so the
-marker is never stored. The node does that for HTTP clients. The Python client does it before it
-sends a request, which also works with older nodes, and then sends VERBATIM in the header.
+`resolved_request` rewrites such references to the stored spelling (see `stored_secret_references`),
+so the marker is never stored. The node does that for HTTP clients. The Python client does it before
+it sends a request, which also works with older nodes, and then sends VERBATIM in the header.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from .stored_secret_references import (
     NAME,
     QUOTED,
     as_text_references,
-    quoted,
+    escape_secret_refs,
 )
 
 HEADER = "X-Quorate-Secret-Marker"
@@ -70,10 +70,10 @@ def resolved_payload(payload: bytes, marker: str) -> bytes:
     expanded."""
     if marker.encode() not in payload:
         return as_text_references(payload)
-    return _rewrite_references(quoted(payload), marker, EXPLICIT_SECRET)
+    return _rewrite_references(escape_secret_refs(payload), marker, EXPLICIT_SECRET)
 
 
-def resolved(body: bytes, marker: str) -> bytes:
+def resolved_request(body: bytes, marker: str) -> bytes:
     """Rewrites the `{secret:NAME:MARKER}` references in a request's payloads to their stored form.
     The body is JSON, or one JSON value per line; the decoder reports anything else later. Raises
     Misplaced."""
@@ -82,7 +82,11 @@ def resolved(body: bytes, marker: str) -> bytes:
         return _resolved(body.strip(), marker, DEPTH_MAX)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         lines = body.split(b"\n")
-        return body if len(lines) == 1 else b"\n".join(resolved(line, marker) for line in lines)
+        return (
+            body
+            if len(lines) == 1
+            else b"\n".join(resolved_request(line, marker) for line in lines)
+        )
 
 
 def _resolved(text: bytes, marker: str, depth: int) -> bytes:
@@ -115,6 +119,6 @@ def _resolve_field(key: str, text: bytes, marker: str, depth: int) -> bytes:
 
 def with_marker(text: bytes, marker: str) -> bytes:
     """Converts stored explicit secret references back to `{secret:NAME:MARKER}`. This reverses
-    `resolved`, for a request that was stored, as in an outbox, before it is sent."""
+    `resolved_request`, for a request that was stored, as in an outbox, before it is sent."""
     pattern = re.escape(EXPLICIT_SECRET) + b"(%b)" % NAME.encode()
     return re.sub(pattern, lambda found: reference(found[1].decode(), marker).encode(), text)

@@ -13,7 +13,7 @@ so no worker expands quoted text or fails because of it.
 
 Invariant: code that decodes a stored payload and encodes it again must keep the spelling. No JSON
 encoder writes the explicit spelling, so decoding and encoding can never create it, but it turns
-quoted text back into a text reference. `respelled` repairs that.
+quoted text back into a text reference. `restore_secret_escapes` repairs that.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from collections.abc import Container
 import msgspec
 from msgspec import Raw
 
-from .flags_encoded_as_whitespace import mark_of
+from .flags_encoded_as_whitespace import argument_mark_of
 
 MARK = b"secret:"  # in every payload that has a reference: searching for it is almost free
 SECRET_CHARACTERS_MIN, SECRET_BYTES_MAX = 8, 16 << 10
@@ -47,13 +47,13 @@ _fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
 _items_of = msgspec.json.Decoder(list[Raw]).decode
 
 
-def named_in(payload: bytes) -> set[str]:
+def secret_names_in(payload: bytes) -> set[str]:
     """Returns the names of the secrets that the payload refers to, either explicitly or by plain
     `secret://name` text."""
     return {name.decode() for name in _REFERENCE.findall(payload)}
 
 
-def explicit_in(payload: bytes) -> set[str]:
+def explicit_secret_names(payload: bytes) -> set[str]:
     """Returns the names of the secrets that the submitter referred to explicitly, as with
     `quorate.Secret`, and not by plain `secret://name` text."""
     return {name.decode() for name in _EXPLICIT.findall(payload)}
@@ -63,46 +63,46 @@ def has_text_reference(payload: bytes) -> bool:
     return _TEXT.search(payload) is not None
 
 
-def mentioned_in(text: bytes) -> set[str]:
+def mentioned_secret_names(text: bytes) -> set[str]:
     """Returns every name that follows `secret://` once the JSON text is decoded, in any
     spelling."""
     plain = _ESCAPED_ASCII.sub(lambda found: bytes([int(found[1], 16)]), text)
     return {name.decode() for name in _MENTION.findall(plain)}
 
 
-def filled(payload: bytes, values: dict[str, bytes]) -> bytes:
+def fill_secrets(payload: bytes, values: dict[str, bytes]) -> bytes:
     """Replaces the payload's secret references with `values`, which are by name and already escaped
     for use inside a JSON string."""
     return _REFERENCE.sub(lambda found: values.get(found[1].decode(), found[0]), payload)
 
 
-def quoted(text: bytes) -> bytes:
+def escape_secret_refs(text: bytes) -> bytes:
     """Returns the same JSON value, spelled so that nothing in it refers to a secret."""
     return _START.sub(lambda _: QUOTED, text) if text.find(MARK) >= 0 else text
 
 
-def with_names_quoted(text: bytes, names: Container[str]) -> bytes:
+def escape_refs_by_name(text: bytes, names: Container[str]) -> bytes:
     """Escapes the plain `secret://name` references to these secrets, so that workers do not expand
     them. Explicit references stay."""
     return _TEXT.sub(lambda found: QUOTED if found[1].decode() in names else found[0], text)
 
 
-def strings_in(text: bytes) -> set[str]:
+def strings_with_refs(text: bytes) -> set[str]:
     """Returns the strings and keys of a JSON text that contain `secret://` once they are
     decoded."""
-    if not mentioned_in(text):
+    if not mentioned_secret_names(text):
         return set()
     strings = map(msgspec.json.decode, _STRING.findall(text))
     return {each for each in strings if TEXT.decode() in each}
 
 
-def with_strings_quoted(text: bytes, strings: Container[str]) -> bytes:
+def escape_refs_in_strings(text: bytes, strings: Container[str]) -> bytes:
     """Escapes the `secret://` references in those JSON strings and keys that equal one of
     `strings`, so that workers do not expand them."""
 
     def spell(found: re.Match[bytes]) -> bytes:
         is_data = has_text_reference(found[0]) and msgspec.json.decode(found[0]) in strings
-        return quoted(found[0]) if is_data else found[0]
+        return escape_secret_refs(found[0]) if is_data else found[0]
 
     return _STRING.sub(spell, text)
 
@@ -113,7 +113,7 @@ def as_text_references(text: bytes) -> bytes:
     return text.replace(EXPLICIT_SECRET, TEXT)
 
 
-def respelled(new: bytes, old: bytes) -> bytes:
+def restore_secret_escapes(new: bytes, old: bytes) -> bytes:
     """Restores the escaping of secret references in `new`, an edited copy of the payload `old`.
     Decoding and encoding JSON loses the escapes that mark a reference as explicit or as data.
 
@@ -121,7 +121,7 @@ def respelled(new: bytes, old: bytes) -> bytes:
     name stays a text reference only if `old` did not have it in another spelling."""
     if not has_text_reference(new):
         return new
-    names = mentioned_in(_TEXT.sub(b"", old))
+    names = mentioned_secret_names(_TEXT.sub(b"", old))
     return _respelled(new, old.strip(), names, DEPTH_MAX) if names else new
 
 
@@ -141,10 +141,10 @@ def _respelled(new: bytes, old: bytes, names: set[str], depth: int) -> bytes:
     if kind == b"{":
         old_fields = _fields_of(old)
         fields = (
-            with_names_quoted(msgspec.json.encode(key), names)
+            escape_refs_by_name(msgspec.json.encode(key), names)
             + b":"
             + _respelled(bytes(value), bytes(old_fields.get(key, b"")), names, depth - 1)
             for key, value in _fields_of(new).items()
         )
-        return mark_of(new) + b",".join(fields) + b"}"
-    return with_names_quoted(new, names)
+        return argument_mark_of(new) + b",".join(fields) + b"}"
+    return escape_refs_by_name(new, names)

@@ -15,15 +15,17 @@ ENDS_HOST = frozenset("/?#")
 # The characters that are not escaped when a secret is a query parameter's value.
 IN_VALUE = "/:~!$'()*,;=@?%"
 
-Value = Callable[[str], str]  # Returns a secret's value by its name.
+SecretLookup = Callable[[str], str]  # Returns a secret's value by its name.
 
 
-def filled(text: str, value: Value) -> str:
+def fill_secrets_in_text(text: str, value: SecretLookup) -> str:
     """Replaces secret references with their values, without escaping."""
     return REFERENCE.sub(lambda found: value(found[1]), text)
 
 
-def filled_url(url: str, value: Value, reference: re.Pattern[str] = REFERENCE) -> str:
+def fill_secrets_in_url(
+    url: str, value: SecretLookup, reference: re.Pattern[str] = REFERENCE
+) -> str:
     """Replaces secret references in an HTTP URL, escaping each value for its position. If the whole
     URL is one reference, its value is returned unescaped."""
     if full_match := reference.fullmatch(url):
@@ -52,7 +54,7 @@ def _is_escaped(password: str) -> bool:
     return not ENDS_HOST & {*password}
 
 
-class MailAddress(NamedTuple):
+class SmtpServer(NamedTuple):
     """A parsed `smtp://user:password@host:587`. `is_safe` is true for smtps:// (implicit TLS)."""
 
     host: str
@@ -62,19 +64,19 @@ class MailAddress(NamedTuple):
     is_safe: bool
 
     @classmethod
-    def parse(cls, text: str, value: Value | None = None) -> Self:
+    def parse(cls, text: str, value: SecretLookup | None = None) -> Self:
         """Parses an SMTP URL, resolving secrets with `value` if given. The last @ ends the
         password, so it may contain any character. Raises a ValueError that does not quote the
         URL."""
         if value is not None and "@" not in text:
-            text, value = filled(text, value), None
+            text, value = fill_secrets_in_text(text, value), None
         scheme, _, rest = text.partition("://")
         user_info, _, host_and_port = rest.rpartition("@")
         user_reference = REFERENCE.match(user_info)
         name = user_reference[0] if user_reference else user_info.partition(":")[0]
         password = user_info[len(name) + 1 :]
         if value is not None:
-            host_and_port = filled(host_and_port, value)
+            host_and_port = fill_secrets_in_text(host_and_port, value)
         try:
             parts = urlsplit(f"//{host_and_port}")
             host, port = parts.hostname, parts.port
@@ -94,7 +96,7 @@ class MailAddress(NamedTuple):
         )
 
 
-def _read_credential(text: str, get_secret: Value | None) -> str:
+def _read_credential(text: str, get_secret: SecretLookup | None) -> str:
     """Returns a user name or password with secrets resolved and percent-encoding removed."""
-    text = text if get_secret is None else filled(text, get_secret)
+    text = text if get_secret is None else fill_secrets_in_text(text, get_secret)
     return unquote(text) if _is_escaped(text) else text

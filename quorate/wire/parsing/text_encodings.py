@@ -9,7 +9,7 @@ import codecs
 import re
 
 # The first line of a log whose start was truncated.
-DROPPED = "[earlier lines dropped]"
+TRUNCATION_NOTICE = "[earlier lines dropped]"
 
 # The mark of UTF-32 begins with that of UTF-16.
 _BYTE_ORDER_MARKS = (

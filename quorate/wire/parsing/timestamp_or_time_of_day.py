@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from datetime import UTC, datetime, timedelta
 
-from .timestamps import parse_moment
+from .timestamps import parse_timestamp
 
 OF_DAY = re.compile(r"([01]?\d|2[0-3]):([0-5]\d)(?::([0-5]\d))?")
 
@@ -14,7 +14,7 @@ class MomentError(ValueError):
     """A timestamp cannot be parsed. The message is one line with an example."""
 
 
-def past_moment(text: str, now: datetime | None = None) -> datetime:
+def parse_past_timestamp(text: str, now: datetime | None = None) -> datetime:
     """Parses a timestamp. A time of day means its most recent occurrence in UTC. Raises
     MomentError."""
     if found := OF_DAY.fullmatch(text.strip()):
@@ -23,7 +23,7 @@ def past_moment(text: str, now: datetime | None = None) -> datetime:
         timestamp = now.replace(hour=hour, minute=minute, second=second, microsecond=0)
         return timestamp - timedelta(days=timestamp > now)
     try:
-        return parse_moment(text)
+        return parse_timestamp(text)
     except ValueError as error:
         raise MomentError(
             f"{error}, or write a UTC time of the last 24 hours, such as 14:02"

@@ -11,7 +11,7 @@ _WITH_ZONE_NAME = re.compile(r"([^\[]*)(?:\[!?([^\]=]+)\])?(?:\[!?[^\]=]+=[^\]]*
 _UTC_NAME = re.compile(r"\s*(?:z|utc|gmt)", re.IGNORECASE)
 
 
-def parse_moment(text: str) -> datetime:
+def parse_timestamp(text: str) -> datetime:
     """Parses a timestamp. Raises ValueError if it is invalid or has neither offset nor zone."""
     match = _WITH_ZONE_NAME.fullmatch(text.strip())
     time, zone = match.groups() if match else (text, None)

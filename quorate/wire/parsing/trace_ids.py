@@ -6,10 +6,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from hashlib import blake2b
 
-JOB = "job"  # the span of the whole job
+JOB_SPAN = "job"  # the span of the whole job
 
 
-def seed_of(cluster_id: str) -> str:
+def trace_seed_of(cluster_id: str) -> str:
     """Derives the seed of trace ids from the cluster's id, so that equal job ids in different
     clusters get different trace ids."""
     return blake2b(cluster_id.encode(), digest_size=8).hexdigest()
@@ -27,7 +27,7 @@ def span_id(seed: str, job_id: int, part: str | int) -> str:
 SPREAD, ALL = 0x9E3779B1, 1 << 32  # Multiplicative hashing scatters consecutive ids.
 
 
-def is_recorded(job_id: int, below: int) -> bool:
+def is_sampled(job_id: int, below: int) -> bool:
     """Returns whether trace sampling selects this job, regardless of its outcome. The sampling rate
     is `below` / ALL."""
     return job_id * SPREAD % ALL < below
@@ -35,7 +35,7 @@ def is_recorded(job_id: int, below: int) -> bool:
 
 def traceparent(seed: str, job_id: int, attempt: int, below: int = ALL) -> str:
     """Returns the W3C `traceparent` of an attempt, including the sampled flag."""
-    flags = "01" if is_recorded(job_id, below) else "00"
+    flags = "01" if is_sampled(job_id, below) else "00"
     return f"00-{trace_id(seed, job_id)}-{span_id(seed, job_id, attempt)}-{flags}"
 
 

@@ -11,8 +11,8 @@ HIDDEN = "(hidden)"
 # Matches up to the last @ before the path. If the text after the colon is not a port, it is a
 # password with unescaped / ? or #, and the match extends to the last @. The length is bounded
 # because any client can get a long line logged, and the search could block the loop for seconds.
-USER = r"(?:[^\s/?#]*|[^\s/?#@:\[]+:(?!\d*(?:[\s/?#]|$))[^\s'\"]{0,256})@"
-_USER = re.compile(rf"(?<=://){USER}")
+USERINFO_PATTERN = r"(?:[^\s/?#]*|[^\s/?#@:\[]+:(?!\d*(?:[\s/?#]|$))[^\s'\"]{0,256})@"
+_USER = re.compile(rf"(?<=://){USERINFO_PATTERN}")
 _PARAMETER = re.compile(
     r"([?&](?:[^\s=&]{0,40}(?:secret|passw|token|credential|signature|key)[^\s=&]{0,40}"
     r"|auth|pwd|sig)=)[^\s&#'\"]+",
@@ -22,19 +22,19 @@ _PARAMETER = re.compile(
 _BARE_USER = re.compile(r"(?<![^\s'\",=])[^\s'\",=:/@]+:[^\s'\",]{1,256}@(?=[\w\[])")
 
 
-def without_credentials(text: str) -> str:
+def mask_url_credentials(text: str) -> str:
     """Mask the user info and any secret-looking query parameters in all URLs in `text`."""
     if "://" not in text:
         return text
     return _PARAMETER.sub(rf"\g<1>{HIDDEN}", _USER.sub(f"{HIDDEN}@", text))
 
 
-def without_bare_credentials(text: str) -> str:
-    """Mask like `without_credentials`, and also mask `user:password@host` without a scheme. Use
+def mask_bare_credentials(text: str) -> str:
+    """Mask like `mask_url_credentials`, and also mask `user:password@host` without a scheme. Use
     this only for operator input, because in other text that pattern may mean something else."""
-    return _BARE_USER.sub(f"{HIDDEN}@", without_credentials(text))
+    return _BARE_USER.sub(f"{HIDDEN}@", mask_url_credentials(text))
 
 
-def without_user(url: str) -> str:
+def strip_userinfo(url: str) -> str:
     """Remove the user and password from a URL, so that URLs of the same node compare equal."""
     return _USER.sub("", url)

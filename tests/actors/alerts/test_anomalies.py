@@ -11,24 +11,24 @@ import pytest
 from cluster.actors.alerts import anomaly_baselines
 from cluster.actors.alerts import evaluator as watch
 from cluster.actors.alerts.anomaly_baselines import Baseline, baselines_of, read_buckets
-from cluster.actors.alerts.watched_values import NOTIFY, Measures
+from cluster.actors.alerts.watched_values import NOTIFY, AlertMeasurements
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.history.hourly_and_daily_totals import (
     DAY_MS,
     HOUR_MS,
-    Key,
-    Total,
+    JobTotals,
+    TotalsKey,
     histogram_of,
     write_totals,
 )
-from cluster.history.sqlite_store import Store
+from cluster.history.sqlite_store import HistoryDatabase
 from cluster.machine.alerts.table import Alert, SetAlert
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, Command, RegisterWorker, RemoveWorker
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
-from cluster.projections.outcome_counts_for_alerts import TENANT_TASK, Outcomes
+from cluster.projections.outcome_counts_for_alerts import TENANT_TASK, OutcomeTracker
 from quorate import Client, Scheduler, Worker
 from quorate.testing import local_node
 
@@ -66,13 +66,13 @@ def test_failure_spike(usual: Baseline, completed: int, failed: int, factor: flo
 
 
 def test_the_baseline_counts_each_hour_once_and_omits_the_anomaly(tmp_path: Path) -> None:
-    store, now_ms = Store(tmp_path / "history.sqlite"), 40 * DAY_MS + HOUR_MS // 2
+    store, now_ms = HistoryDatabase(tmp_path / "history.sqlite"), 40 * DAY_MS + HOUR_MS // 2
     sums = {}
     for hours in range(20 * 24):
         each_ms = 60_000 if hours < 2 else 1_000
-        total = Total(1, 1, each_ms, 0, each_ms, histogram_of([each_ms]))
+        total = JobTotals(1, 1, each_ms, 0, each_ms, histogram_of([each_ms]))
         for status in ("completed", "failed", "cancelled"):
-            sums[40 * DAY_MS - hours * HOUR_MS, Key("task", "red.q", "t", status)] = total
+            sums[40 * DAY_MS - hours * HOUR_MS, TotalsKey("task", "red.q", "t", status)] = total
     write_totals(store.db, 0, 1, sums, [])
     found = baselines_of(read_buckets(store, now_ms))
     assert found["task", "t"][:3] == (14 * 24 - 1, 14 * 24 - 1, 1_000)
@@ -113,7 +113,7 @@ class Fleet:
     def __init__(self) -> None:
         self.state = State()
         self.state.level = HIGHEST_LEVEL
-        self.ended = Outcomes(lambda: self.state)
+        self.ended = OutcomeTracker(lambda: self.state)
         self.tell(SetAlert("a", Alert("a", "workers_lost", 0.3)))
 
     def tell(self, *commands: Command) -> list[Any]:
@@ -130,7 +130,9 @@ class Fleet:
             self.tell(RemoveWorker(worker_id, lost))
 
     def share(self, scope: str = "", subject: str = "", later_ms: int = 0) -> float:
-        measures = Measures(self.state, ReadyQueues(), self.ended, self.state.now_ms + later_ms, 0)
+        measures = AlertMeasurements(
+            self.state, ReadyQueues(), self.ended, self.state.now_ms + later_ms, 0
+        )
         reading = measures.read(Alert("a", "workers_lost", 0.3, scope, subject, 600_000), subject)
         assert reading is not None
         return reading.value

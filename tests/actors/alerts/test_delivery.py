@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from cluster.actors.alerts import evaluator as watch
 from cluster.actors.alerts import incident_commands as telling
 from cluster.actors.alerts import notification_worker as lanes
-from cluster.actors.alerts.notification_sender import NotSent
-from cluster.actors.alerts.notification_worker import Lanes
+from cluster.actors.alerts.notification_sender import NotDeliveredError
+from cluster.actors.alerts.notification_worker import ChannelSendQueues
 from cluster.machine.shared_value_types import RetrySpec
 from quorate import Client
 from quorate.testing import local_node
@@ -29,8 +29,8 @@ ROUTING_KEY = "r" * 32
 @pytest.fixture(autouse=True)
 def often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch, "CHECK_INTERVAL_S", 0.05)
-    quick = replace(telling.MESSAGE, retry=RetrySpec("fixed", 50, 50, jitter=False))
-    monkeypatch.setattr(telling, "MESSAGE", quick)
+    quick = replace(telling.NOTIFICATION_SPEC, retry=RetrySpec("fixed", 50, 50, jitter=False))
+    monkeypatch.setattr(telling, "NOTIFICATION_SPEC", quick)
 
 
 @asynccontextmanager
@@ -166,8 +166,10 @@ async def test_a_silent_mail_server_keeps_no_other_channel_waiting() -> None:
 
 
 async def test_a_retry_after_header_overrides_the_backoff(monkeypatch: pytest.MonkeyPatch) -> None:
-    late = replace(telling.MESSAGE, retry=RetrySpec("fixed", 3_600_000, 3_600_000, jitter=False))
-    monkeypatch.setattr(telling, "MESSAGE", late)
+    late = replace(
+        telling.NOTIFICATION_SPEC, retry=RetrySpec("fixed", 3_600_000, 3_600_000, jitter=False)
+    )
+    monkeypatch.setattr(telling, "NOTIFICATION_SPEC", late)
     hook = Hook()
     hook.answers, hook.refusal = [429, 503], {"Retry-After": "0"}
     async with receiving(hook=hook) as place, cluster() as client:
@@ -221,18 +223,18 @@ async def test_notifications_queued_behind_a_failed_one_are_deferred(
     seen, off = list[int](), dict[int, str]()
     began, answer = asyncio.Event(), asyncio.Event()
 
-    async def deliver(job: Assignment) -> NotSent | None:
+    async def deliver(job: Assignment) -> NotDeliveredError | None:
         seen.append(job.job_id)
         if job.job_id != 1:
             return None
         began.set()
         await answer.wait()
-        return NotSent("down")
+        return NotDeliveredError("down")
 
-    async def put_off(jobs: Any, error: NotSent | None) -> None:
+    async def put_off(jobs: Any, error: NotDeliveredError | None) -> None:
         off.update((job.job_id, str(error)) for job in jobs)
 
-    found = Lanes(deliver, put_off)
+    found = ChannelSendQueues(deliver, put_off)
     await found.add({"slow": [_job(n) for n in range(1, 6)], "ops": [_job(6)]})
     await began.wait()
     assert seen == [1, 6]

@@ -15,8 +15,8 @@ from aiohttp.test_utils import TestServer
 
 from cluster.actors.alerts import evaluator as watch
 from cluster.actors.alerts.conditions_and_transitions import REMINDER_MS
-from cluster.actors.alerts.incident_commands import acknowledgement, escalation_of
-from cluster.actors.alerts.notification_formats import Message, request_of
+from cluster.actors.alerts.incident_commands import acknowledge_command, escalation_command
+from cluster.actors.alerts.notification_formats import IncidentMessage, build_channel_request
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.clock import ManualClock
 from cluster.machine import snapshot
@@ -28,7 +28,7 @@ from cluster.machine.alerts.table import (
     SetAlert,
     SetEscalatingAlert,
     escalations,
-    responses,
+    incident_responses,
 )
 from cluster.machine.apply import apply
 from cluster.machine.command_results import DONE, Rejected
@@ -37,7 +37,7 @@ from cluster.machine.effects import new_effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_12
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
-from cluster.projections.outcome_counts_for_alerts import Outcomes
+from cluster.projections.outcome_counts_for_alerts import OutcomeTracker
 from quorate import Client
 from quorate.cli import main
 from quorate.errors import Conflict, NotFound, QuorateError, ValidationError
@@ -66,7 +66,7 @@ class Site:
         """Continues from a snapshot, with a leader that remembers nothing."""
         self.state = snapshot.load([b"".join(snapshot.dump(self.state))])
         site: Any = self
-        ended = Outcomes(lambda: self.state)
+        ended = OutcomeTracker(lambda: self.state)
         self._watch = watch.AlertEvaluator(site, site, self.clock, ReadyQueues(), ended)
 
     def tell(self, *commands: Command) -> list[Any]:
@@ -100,7 +100,7 @@ async def test_an_incident_escalates_once_and_its_resolution_follows(queues: int
     site.fail_over()
     assert await site.after(DELAY_MS - 1) == []
     assert await site.after(1) == [("escalated", "red.pager")]
-    again = escalation_of(site.state, site.incidents[-1], *escalations(site.state).rows())
+    again = escalation_command(site.state, site.incidents[-1], *escalations(site.state).rows())
     assert site.tell(again) == [Rejected.STALE_VERSION]
     site.fail_over()
     assert await site.after(DELAY_MS) == []
@@ -112,12 +112,16 @@ async def test_an_incident_escalates_once_and_its_resolution_follows(queues: int
 async def test_an_acknowledgement_stops_escalation_and_reminders_of_the_whole_summary() -> None:
     site = Site(8)
     await site.after(0)
-    in_flight = escalation_of(site.state, site.incidents[0], *escalations(site.state).rows())
-    first, second = (acknowledgement(site.state, site.incidents[3], by) for by in ("ann", "bob"))
+    in_flight = escalation_command(site.state, site.incidents[0], *escalations(site.state).rows())
+    first, second = (
+        acknowledge_command(site.state, site.incidents[3], by) for by in ("ann", "bob")
+    )
     assert site.tell(first, second, in_flight) == [DONE, *[Rejected.STALE_VERSION] * 2]
     site.fail_over()
     assert await site.after(2 * REMINDER_MS) == [("acknowledged", "ops")]
-    assert {responses(site.state).of(row.id).acknowledged_by for row in site.incidents} == {"ann"}
+    assert {
+        incident_responses(site.state).of(row.id).acknowledged_by for row in site.incidents
+    } == {"ann"}
 
 
 async def test_an_incident_escalates_only_while_its_condition_holds() -> None:
@@ -141,18 +145,18 @@ async def test_side_rows_are_deleted_with_their_alert_incident_or_tenant(
     assert len(escalations(site.state)) == 0
     site.tell(SetEscalatingAlert("full", ALERT, 1, ("ops",)), SetAlert("full", ALERT))
     assert len(escalations(site.state)) == 0
-    site.tell(acknowledgement(site.state, site.incidents[0], "ann"))
+    site.tell(acknowledge_command(site.state, site.incidents[0], "ann"))
     monkeypatch.setattr(table, "OVER_MAX", 0)
     site.tell(SetEscalatingAlert("full", ALERT, 1, ("ops",)), SetAlert("full"))
-    assert len(responses(site.state)) == len(escalations(site.state)) == 0
+    assert len(incident_responses(site.state)) == len(escalations(site.state)) == 0
 
 
 @pytest.mark.parametrize(
     ("event", "action"), [("escalated", "trigger"), ("acknowledged", "acknowledge")]
 )
 def test_pagerduty_gets_the_matching_action(event: str, action: str) -> None:
-    message = Message("m", event, ALERT, Incident(1, "full", "q", "full", 1, key="k"), "")
-    body = msgspec.json.decode(request_of(Channel("p", "pagerduty"), message, 0).body)
+    message = IncidentMessage("m", event, ALERT, Incident(1, "full", "q", "full", 1, key="k"), "")
+    body = msgspec.json.decode(build_channel_request(Channel("p", "pagerduty"), message, 0).body)
     assert (body["event_action"], body["dedup_key"]) == (action, "quorate-k")
 
 

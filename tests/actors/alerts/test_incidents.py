@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from cluster.actors.alerts.conditions_and_transitions import (
     REMINDER_MS,
-    Reading,
+    MetricReading,
     is_threshold_reached,
     next_transition,
 )
-from cluster.machine.alerts.table import Alert, Incident, Move, MoveIncident, SetAlert
+from cluster.machine.alerts.table import Alert, AlertTransition, Incident, MoveIncident, SetAlert
 from cluster.machine.apply import apply
 from cluster.machine.command_results import DONE, Rejected
 from cluster.machine.commands import Batch, Command
@@ -25,7 +25,7 @@ def _book(state: State, *commands: Command) -> list[object]:
     return list(apply(state, Batch(1, state.now_ms + 1, list(commands)))[0])
 
 
-def _move(to: Move, moves: int) -> MoveIncident:
+def _move(to: AlertTransition, moves: int) -> MoveIncident:
     return MoveIncident("night", "report", to, moves, "it failed", MESSAGES)
 
 
@@ -55,7 +55,7 @@ def test_a_pending_incident_that_ends_is_not_kept() -> None:
 def test_next_transition_of_an_incident() -> None:
     def turn(
         incident: Incident | None, reached: bool, now_ms: int, calm_ms: int = 0
-    ) -> Move | None:
+    ) -> AlertTransition | None:
         return next_transition(
             ALERT, incident, reached=reached, clear_for_ms=calm_ms, now_ms=now_ms
         )
@@ -71,7 +71,7 @@ def test_next_transition_of_an_incident() -> None:
 
 def test_fewer_workers_than_the_limit() -> None:
     alert = Alert("crew", "workers", 2)
-    assert [is_threshold_reached(alert, Reading(count, "")) for count in (1, 2, 3)] == [
+    assert [is_threshold_reached(alert, MetricReading(count, "")) for count in (1, 2, 3)] == [
         True,
         False,
         False,

@@ -8,13 +8,13 @@ from typing import Any
 
 import pytest
 
-from cluster.actors.alerts.conditions_and_transitions import Reading
+from cluster.actors.alerts.conditions_and_transitions import MetricReading
 from cluster.actors.alerts.evaluator import (
     GLOBAL_WILDCARD_CUTOFF,
     TENANT_INCIDENTS_MAX,
     AlertEvaluator,
 )
-from cluster.actors.alerts.watched_values import Measures
+from cluster.actors.alerts.watched_values import AlertMeasurements
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.clock import SystemClock
 from cluster.machine.alerts.table import OPEN_MAX, Alert, SetAlert
@@ -24,7 +24,7 @@ from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
-from cluster.projections.outcome_counts_for_alerts import Outcomes
+from cluster.projections.outcome_counts_for_alerts import OutcomeTracker
 
 
 class Site:
@@ -43,7 +43,7 @@ class Site:
         self.tell(*commands)
 
     def watch(self) -> AlertEvaluator:
-        ended = Outcomes(lambda: self.state)
+        ended = OutcomeTracker(lambda: self.state)
         site: Any = self
         return AlertEvaluator(site, site, SystemClock(), ReadyQueues(), ended)
 
@@ -54,13 +54,13 @@ async def test_a_queue_is_measured_once_for_all_alerts(monkeypatch: pytest.Monke
         *(SetAlert(f"a{n}", Alert(f"a{n}", "waiting", 2, "queue", "*")) for n in range(50)),
         *(SetAlert(f"t{n}", Alert(f"t{n}", "waiting", 2, "queue", f"t{n}.*")) for n in range(50)),
     )
-    read = Measures.read
+    read = AlertMeasurements.read
 
-    def counted(measures: Measures, alert: Alert, subject: str) -> Reading | None:
+    def counted(measures: AlertMeasurements, alert: Alert, subject: str) -> MetricReading | None:
         seen.readings += 1
         return read(measures, alert, subject)
 
-    monkeypatch.setattr(Measures, "read", counted)
+    monkeypatch.setattr(AlertMeasurements, "read", counted)
     await site.watch().evaluate()
     assert seen.readings == 500
     assert not site.state.tables.incidents.open

@@ -5,35 +5,37 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from cluster.actors.alerts.watched_values import Measures
+from cluster.actors.alerts.watched_values import AlertMeasurements
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine.alerts.table import Alert
 from cluster.machine.state import State
-from cluster.projections.outcome_counts_for_alerts import Outcomes, Record
+from cluster.projections.outcome_counts_for_alerts import OutcomeStats, OutcomeTracker
 
 ALERT = Alert("mail", "failures", 1, "queue", "mail")
 
 
 @pytest.fixture
-def record() -> Record:
-    return Record()
+def record() -> OutcomeStats:
+    return OutcomeStats()
 
 
 @pytest.fixture
-def ended(record: Record, monkeypatch: pytest.MonkeyPatch) -> Outcomes:
-    outcomes = Outcomes(State)
+def ended(record: OutcomeStats, monkeypatch: pytest.MonkeyPatch) -> OutcomeTracker:
+    outcomes = OutcomeTracker(State)
     monkeypatch.setattr(outcomes, "find", lambda subject: record)
     return outcomes
 
 
-def _row(ended: Outcomes, alert: Alert, before_ms: int) -> float:
-    measures = Measures(State(), ReadyQueues(), ended, 60_000, before_ms)
+def _row(ended: OutcomeTracker, alert: Alert, before_ms: int) -> float:
+    measures = AlertMeasurements(State(), ReadyQueues(), ended, 60_000, before_ms)
     reading = measures.read(alert, "mail")
     assert reading is not None
     return reading.value
 
 
-def test_a_success_between_two_checks_hides_no_failures(record: Record, ended: Outcomes) -> None:
+def test_a_success_between_two_checks_hides_no_failures(
+    record: OutcomeStats, ended: OutcomeTracker
+) -> None:
     record.add(10_000, 0, 2)
     record.add(11_000, 0, 1)
     record.add(12_000, 1, 0)
@@ -43,7 +45,9 @@ def test_a_success_between_two_checks_hides_no_failures(record: Record, ended: O
     assert _row(ended, ALERT, before_ms=14_000) == 0
 
 
-def test_a_success_resets_an_alert_with_a_duration(record: Record, ended: Outcomes) -> None:
+def test_a_success_resets_an_alert_with_a_duration(
+    record: OutcomeStats, ended: OutcomeTracker
+) -> None:
     record.add(10_000, 0, 2)
     lasting = replace(ALERT, for_ms=60_000)
     assert _row(ended, lasting, before_ms=9_000) == 2
@@ -51,7 +55,7 @@ def test_a_success_resets_an_alert_with_a_duration(record: Record, ended: Outcom
     assert _row(ended, lasting, before_ms=9_000) == 0
 
 
-def test_the_longest_streak_survives_many_short_ones(record: Record) -> None:
+def test_the_longest_streak_survives_many_short_ones(record: OutcomeStats) -> None:
     record.add(1_000, 0, 7)
     for at_ms in range(2_000, 4_000, 10):
         record.add(at_ms, 1, 0)

@@ -11,7 +11,7 @@ from cluster.actors.alerts.incident_commands import (
     transition_commands,
 )
 from cluster.machine.alerts.channels import Channel, SetChannel
-from cluster.machine.alerts.table import Alert, Move, SetAlert
+from cluster.machine.alerts.table import Alert, AlertTransition, SetAlert
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, Command
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_8
@@ -38,7 +38,7 @@ def _book(state: State, *commands: Command) -> None:
     apply(state, Batch(1, state.now_ms + 1, list(commands)))
 
 
-def turn(state: State, to: Move, *subjects: str) -> list[str]:
+def turn(state: State, to: AlertTransition, *subjects: str) -> list[str]:
     """Moves incidents to the state `to`. Returns the channel and incident key of each message."""
     find, before = state.tables.incidents.find, set(state.tables.jobs)
     _book(

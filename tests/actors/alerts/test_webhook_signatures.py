@@ -9,7 +9,11 @@ import json
 
 import pytest
 
-from cluster.actors.alerts.notification_formats import Message, library_key, request_of
+from cluster.actors.alerts.notification_formats import (
+    IncidentMessage,
+    build_channel_request,
+    decode_webhook_secret,
+)
 from cluster.machine.alerts.channels import Channel
 from cluster.machine.alerts.table import Alert, Incident
 from quorate import Client
@@ -20,12 +24,14 @@ from tests.outside.receivers import Hook, receiving
 KEY = b"24 bytes, as they advise"
 TEXT = base64.b64encode(KEY).decode()
 SHORT = base64.b64encode(KEY[:-1]).decode()  # ends with =
-TOLD = Message("msg_1", "firing", Alert("a", "waiting", 1), Incident(1, "a", "", "t", 1), "")
+TOLD = IncidentMessage(
+    "msg_1", "firing", Alert("a", "waiting", 1), Incident(1, "a", "", "t", 1), ""
+)
 
 
 def signatures(secret: str) -> tuple[list[str], bytes]:
     """Returns the signatures of a message and the signed content."""
-    request = request_of(Channel("ops", "webhook", "http://a", secret), TOLD, 5_000)
+    request = build_channel_request(Channel("ops", "webhook", "http://a", secret), TOLD, 5_000)
     return request.headers["webhook-signature"].split(" "), b"msg_1.5." + request.body
 
 
@@ -40,7 +46,7 @@ def test_the_body_has_the_time_of_the_event_even_if_it_is_sent_late() -> None:
     )
     for event, second in {"firing": 2, "reminder": 3, "over": 4, "test": 9}.items():
         message = TOLD._replace(event=event, incident=told)
-        request = request_of(Channel("ops", "webhook", "http://a"), message, 9_000)
+        request = build_channel_request(Channel("ops", "webhook", "http://a"), message, 9_000)
         said = json.loads(request.body)["timestamp"]
         assert said == f"1970-01-01T00:00:0{second}+00:00"
         assert request.headers["webhook-timestamp"] == "9"
@@ -54,7 +60,7 @@ def test_libraries_accept_the_signature(secret: str) -> None:
     found, content = signatures(secret)
     key = base64.b64decode(secret.removeprefix("whsec_") + "==")
     assert signed(key, content) in found
-    assert library_key(secret) == key
+    assert decode_webhook_secret(secret) == key
 
 
 @pytest.mark.parametrize("secret", [TEXT, "a plain text", "whsec_a plain text"])

@@ -1,6 +1,6 @@
 """Tests which assigned jobs are sent as columns, and that columns and rows hold the same data."""
 
-from cluster.actors.dispatch.assignment_wire_format import HOMOGENEOUS_MIN, Assigned
+from cluster.actors.dispatch.assignment_wire_format import HOMOGENEOUS_MIN, AssignedJobs
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.tables import Job, JobExtra, QueueRow, SpecRow
@@ -32,7 +32,7 @@ def as_rows(like: HomogeneousJobs) -> list[Assignment]:
 
 def test_jobs_of_one_kind_are_one_group() -> None:
     work = kind("work", timeout_ms=500, max_retries=2)
-    assigned = Assigned([job(n, work) for n in range(HOMOGENEOUS_MIN)])
+    assigned = AssignedJobs([job(n, work) for n in range(HOMOGENEOUS_MIN)])
     (like,), rest = assigned.columns()
     assert rest == []
     assert like.failures is None
@@ -41,7 +41,7 @@ def test_jobs_of_one_kind_are_one_group() -> None:
 
 def test_columns_carry_the_failure_counts() -> None:
     work = kind("work")
-    assigned = Assigned([job(n, work, failures=n % 3) for n in range(HOMOGENEOUS_MIN)])
+    assigned = AssignedJobs([job(n, work, failures=n % 3) for n in range(HOMOGENEOUS_MIN)])
     (like,), _ = assigned.columns()
     assert like.failures == [0, 1, 2, 0]
     assert like.attempts == [1, 2, 3, 1]
@@ -54,15 +54,15 @@ def test_jobs_with_deadlines_or_rare_specs_are_sent_as_rows() -> None:
     for n in range(0, 10 * HOMOGENEOUS_MIN, 10):
         jobs += [job(n, work), job(n + 1, other), job(n + 2, work, deadline_ms=1_500)]
     jobs.insert(3, job(5, rare))
-    like, rest = Assigned(jobs).columns()
+    like, rest = AssignedJobs(jobs).columns()
     assert sorted(group.name for group in like) == ["other", "work"]
     assert [len(group.job_ids) for group in like] == [HOMOGENEOUS_MIN] * 2
     assert [row.job_id for row in rest] == [2, 12, 22, 32, 5]
     assert {row.timeout_ms for row in rest} == {500, 0}
     everything = [row for group in like for row in as_rows(group)] + rest
-    rows = Assigned(jobs).rows()
+    rows = AssignedJobs(jobs).rows()
     assert sorted(everything, key=lambda r: r.job_id) == sorted(rows, key=lambda r: r.job_id)
 
 
 def test_an_empty_assignment_has_no_columns_and_no_rows() -> None:
-    assert Assigned([]).columns() == ([], [])
+    assert AssignedJobs([]).columns() == ([], [])

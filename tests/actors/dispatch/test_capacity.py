@@ -14,7 +14,7 @@ from actor_rig import FakeSink, Rig, virtual
 
 from cluster.actors.dispatch import available_worker_index as capacity_module
 from cluster.actors.dispatch import dispatcher
-from cluster.actors.dispatch.available_worker_index import Capacity
+from cluster.actors.dispatch.available_worker_index import DispatchPools
 from cluster.actors.dispatch.divide_jobs_among_workers import divide_jobs
 from cluster.actors.workers.session import Session
 from cluster.machine.commands import DrainWorker, RemoveWorker
@@ -26,14 +26,14 @@ def offer(*tasks: str, queues: tuple[str, ...] = ("default",)) -> WorkerSpec:
     return WorkerSpec("w", 4, queues, tasks)
 
 
-def able(capacity: Capacity, worker_id: int, spec: WorkerSpec, credit: int) -> Session:
+def able(capacity: DispatchPools, worker_id: int, spec: WorkerSpec, credit: int) -> Session:
     session = Session(worker_id, FakeSink(), 0, 0)
     capacity.admit(session, spec)
     session.credit += credit
     return session
 
 
-def pick(capacity: Capacity, queue: str, name: str) -> Session | None:
+def pick(capacity: DispatchPools, queue: str, name: str) -> Session | None:
     takers = capacity.choose_recipients(queue, name, 1, 10, 10)
     return takers[0].session if takers else None
 
@@ -57,7 +57,7 @@ def calls(work: Callable[[], object]) -> int:
 
 
 def test_the_worker_with_most_credit_is_picked_and_ties_go_to_the_longest_waiting() -> None:
-    capacity = Capacity()
+    capacity = DispatchPools()
     first = able(capacity, 1, offer("work"), 2)
     second = able(capacity, 2, offer("work"), 2)
     assert pick(capacity, "default", "work") is first
@@ -71,7 +71,7 @@ def test_the_worker_with_most_credit_is_picked_and_ties_go_to_the_longest_waitin
 
 
 def test_new_jobs_are_split_among_eligible_workers_with_one_share_each() -> None:
-    capacity = Capacity()
+    capacity = DispatchPools()
     few = able(capacity, 1, offer("work"), 2)
     many = able(capacity, 2, offer("work", "send"), 9)
     some = able(capacity, 3, offer("work"), 5)
@@ -91,7 +91,7 @@ def test_new_jobs_are_split_among_eligible_workers_with_one_share_each() -> None
 
 
 def test_no_worker_is_picked_without_a_matching_offer_and_credit() -> None:
-    capacity = Capacity()
+    capacity = DispatchPools()
     only = able(capacity, 1, offer("work", queues=("mail",)), 1)
     assert pick(capacity, "default", "work") is None
     assert pick(capacity, "mail", "send") is None
@@ -114,7 +114,7 @@ def test_the_worker_with_most_credit_is_found_after_random_changes(
     if seed % 2:
         monkeypatch.setattr(capacity_module, "MANY_POOLS", 0)
     offers = [offer("a"), offer("b"), offer("a", "b"), offer("a", queues=("*",))]
-    capacity, specs = Capacity(), dict[Session, WorkerSpec]()
+    capacity, specs = DispatchPools(), dict[Session, WorkerSpec]()
     sessions = [Session(n, FakeSink(), 0, 0) for n in range(12)]
     for _ in range(400):
         session = rng.choice(sessions)

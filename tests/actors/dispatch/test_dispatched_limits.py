@@ -11,7 +11,7 @@ from actor_rig import SPEC, FakeSink, Rig, virtual
 from msgspec.structs import replace
 
 from cluster.actors.time.timekeeper import Timekeeper
-from cluster.machine.command_results import DONE, PerJob
+from cluster.machine.command_results import DONE, PerJobCodes
 from cluster.machine.commands import CancelJobs, ChangeJob, JobGroup, SetLimit, SubmitJobs
 from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Leave, Wait
 from cluster.machine.jobs import lifecycle
@@ -208,7 +208,7 @@ async def test_resumed_functions_go_before_new_jobs_and_bypass_rate_limits() -> 
             Await(first, sink.jobs[-1].attempt, 1, Wait(1, b'"w"', 0, (event,))),
             Leave(first, sink.jobs[-1].attempt, 2, len(sink.jobs) - 1, rig.raft.now_ms + 10**9),
         ]
-        assert await rig.proposer.propose(AdvanceFunctions(0, [*moves])) == PerJob([0, 0])
+        assert await rig.proposer.propose(AdvanceFunctions(0, [*moves])) == PerJobCodes([0, 0])
         rig.registry.grant(worker_id, 1)
         await asyncio.sleep(1)
         assert sink.jobs[-1].job_id == first

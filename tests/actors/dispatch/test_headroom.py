@@ -11,7 +11,7 @@ from cluster.machine import commands as c
 from cluster.machine.apply import apply
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet, SubjectCosts
-from cluster.machine.limits.table import SetLimit, Subject, rate_of
+from cluster.machine.limits.table import LimitSubject, SetLimit, rate_of
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
@@ -51,7 +51,7 @@ class View:
         row = self.state.tables.job_keys.jobs.get(job_id)
         return row.asks if row is not None else ()
 
-    def settle(self, ids: list[int]) -> list[Subject]:
+    def settle(self, ids: list[int]) -> list[LimitSubject]:
         return [place.subject for place in self.room.clear_in_flight(ids)]
 
     def left(self) -> list[object]:

@@ -10,7 +10,7 @@ from actor_rig import SPEC, FakeSink, Rig, virtual
 from cluster.actors.dispatch.immediate_dispatch import RECIPIENTS_MAX
 from cluster.actors.proposals import proposer as proposer_module
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
-from cluster.backup.restore import detach
+from cluster.backup.restore import prepare_restored_state
 from cluster.machine.apply import apply
 from cluster.machine.command_results import Result, Submitted
 from cluster.machine.commands import (
@@ -412,7 +412,7 @@ async def test_a_restored_job_reaches_its_worker_when_its_dependency_completes()
     waiting = LinkedGroup(JobSpec("work"), [b"null"], depends_on=(Dependency(first),))
     await rig.proposer.propose(SubmitLinked([waiting]))
     state = rig.raft.state
-    detach(state)
+    prepare_restored_state(state)
     apply(state, Batch(state.epoch, state.now_ms, [BeginLife(1_000_000, 7_000)]))
     worker_id, sink = await free_worker(rig, 4)
     attempt = state.tables.jobs[first].attempt

@@ -9,7 +9,7 @@ import pytest
 from actor_rig import SPEC, FakeSink, Rig, virtual
 from msgspec.structs import replace
 
-from cluster.actors.dispatch.assignment_wire_format import Assigned
+from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup, RemoveWorker, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet
@@ -144,7 +144,7 @@ class Machine(FakeSink):
         self.worker_id, _ = await self.rig.registry.register(spec, 0, [], self)
         self.rig.registry.grant(self.worker_id, 4)
 
-    def send_jobs(self, jobs: Assigned) -> None:
+    def send_jobs(self, jobs: AssignedJobs) -> None:
         loop = asyncio.get_running_loop()
         for job in jobs.rows():
             self.running[job.job_id] = loop.time()

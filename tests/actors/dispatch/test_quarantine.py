@@ -12,7 +12,7 @@ import pytest
 from actor_rig import FakeSink, Rig, virtual
 
 from cluster.actors.dispatch import poison_job_quarantine
-from cluster.actors.dispatch.assignment_wire_format import Assigned
+from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.tables import Job
 from tests import nightly
@@ -33,7 +33,7 @@ class Process(FakeSink):
         self.worker_id = 0
         self.is_up = True
 
-    def send_jobs(self, jobs: Assigned) -> None:
+    def send_jobs(self, jobs: AssignedJobs) -> None:
         for job in jobs.rows():
             self.host.begun.append(job.job_id)
             asyncio.get_running_loop().create_task(self._run(job.job_id, job.attempt, job.name))
@@ -284,7 +284,7 @@ def test_lost_jobs_are_scanned_in_bounded_passes(monkeypatch: pytest.MonkeyPatch
         return False
 
     monkeypatch.setattr(poison_job_quarantine, "SCANNED_AT_ONCE", 2)
-    monkeypatch.setattr(poison_job_quarantine, "is_suspect", is_suspect)
+    monkeypatch.setattr(poison_job_quarantine, "is_crash_suspect", is_suspect)
     found = poison_job_quarantine.Quarantine(Mock(), Mock(), Mock(), Mock())
     found.note_lost_jobs([Mock(spec=Job, id=n, extra=object()) for n in range(5)])
     for seen in (2, 4, 5, 5):

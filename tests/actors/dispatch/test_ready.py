@@ -13,7 +13,7 @@ from cluster.actors.dispatch.queues.newly_ready_buffer import (
     MIXED_AT_ONCE,
     PLACED_AT_ONCE,
     PLAIN_AT_ONCE,
-    Arrivals,
+    NewlyReadyBuffer,
 )
 from cluster.actors.dispatch.queues.ready_queues import PRUNE_THRESHOLD_MIN, Lane, ReadyQueues
 from cluster.machine import commands as c
@@ -485,13 +485,13 @@ def test_mixed_jobs_and_blocks_with_keys_are_enqueued_in_small_portions() -> Non
     groups = [c.JobGroup(JobSpec("mail", QUEUES[n % 2]), [b""]) for n in range(count)]
     turning = node.tell(c.SubmitJobs(groups)).jobs_ready
     keys = JobKeys()
-    assert len(Arrivals().pass_on(turning, keys)) == MIXED_AT_ONCE
+    assert len(NewlyReadyBuffer().pass_on(turning, keys)) == MIXED_AT_ONCE
     large = node.tell(c.SubmitJobs([c.JobGroup(JobSpec("mail"), [b""] * 50_000)])).jobs_ready
-    assert len(Arrivals().pass_on(large, keys)) == len(large) == 50
+    assert len(NewlyReadyBuffer().pass_on(large, keys)) == len(large) == 50
     keys.jobs[large[0].id] = KeyUsage("customer", "c1")
-    assert len(Arrivals().pass_on(large, keys)) == 9
+    assert len(NewlyReadyBuffer().pass_on(large, keys)) == 9
     keys.sets_with_requirements = 1
-    arrivals = Arrivals()
+    arrivals = NewlyReadyBuffer()
     (part,) = arrivals.pass_on(large, keys)
     assert [*part.ids()] == [*large[0].ids()][:PLACED_AT_ONCE]  # type: ignore[union-attr]
     while arrivals:

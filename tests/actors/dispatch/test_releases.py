@@ -8,20 +8,20 @@ from typing import cast
 from actor_rig import SPEC, Rig, virtual
 from msgspec.structs import replace
 
-from cluster.actors.dispatch.missing_release_timeout import ReleaseWatch
+from cluster.actors.dispatch.missing_release_timeout import MissingReleaseMonitor
 from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.workers.job_requirements import with_release
-from quorate.wire.parsing.app_release_label import RELEASE
+from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 
 HOUR_S = 3600.0
 LOOK_S = 61.0
 
 
 def of(release: str) -> WorkerSpec:
-    return replace(SPEC, queues=("*",), labels={RELEASE: release})
+    return replace(SPEC, queues=("*",), labels={RELEASE_LABEL: release})
 
 
 async def submit(rig: Rig, count: int, release: str) -> list[int]:
@@ -32,7 +32,7 @@ async def submit(rig: Rig, count: int, release: str) -> list[int]:
 
 
 async def lead(rig: Rig) -> None:
-    watch = ReleaseWatch(rig.raft, rig.proposer, rig.clock, rig.ready, HOUR_S)
+    watch = MissingReleaseMonitor(rig.raft, rig.proposer, rig.clock, rig.ready, HOUR_S)
     await rig.lead([rig.dispatcher, watch])
 
 

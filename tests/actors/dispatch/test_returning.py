@@ -136,7 +136,7 @@ def test_no_job_passes_an_older_one_of_its_customer(settings: str, seed: int) ->
             node.complete()
     for undo_id in undos:
         node.undo(undo_id)
-    invariants.check(node.state)
+    invariants.check_invariants(node.state)
     while left := len(node.ids(lifecycle.READY)):
         node.complete()
         start(20)

@@ -13,7 +13,7 @@ from test_dispatched_limits import WORKER, submit
 from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
 from cluster.machine.commands import CompleteJobs, JobGroup, SetLimit, SubmitJobs
 from cluster.machine.shared_value_types import JobSpec
-from cluster.policy.dispatch.fair_sharing import Shares
+from cluster.policy.dispatch.fair_sharing import FairShares
 
 
 async def worked_off(rig: Rig, names: dict[int, str], run_s: dict[str, float], count: int) -> str:
@@ -66,7 +66,7 @@ async def test_running_time_counts_and_weights_are_kept() -> None:
 
 
 def test_an_idle_key_saves_up_no_share() -> None:
-    shares = Shares()
+    shares = FairShares()
     shares.join("a")
     for job_id in range(100):
         shares.charge("a", [job_id], 1)
@@ -78,7 +78,7 @@ def test_an_idle_key_saves_up_no_share() -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_jobs_that_end_together_are_charged_as_if_they_ended_one_by_one(seed: int) -> None:
-    rng, together, apart = random.Random(seed), Shares(), Shares()
+    rng, together, apart = random.Random(seed), FairShares(), FairShares()
     running: list[int] = []
     for first in range(0, 2_000, 100):
         who, weight, ids = rng.choice("abc"), rng.randint(1, 4), [*range(first, first + 100)]

@@ -13,13 +13,13 @@ import pytest
 from actor_rig import FakeSink, Rig
 from msgspec import to_builtins
 
-from cluster.actors.dispatch.assignment_wire_format import Assigned, AssignedTogether
+from cluster.actors.dispatch.assignment_wire_format import AssignedColumns, AssignedJobs
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, CancelJobs, Command, JobGroup, SubmitJobs
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import ChangeJob, HoldJobs
 from cluster.machine.jobs.storage import waiting_job_ranges
-from cluster.machine.jobs.storage.waiting_job_ranges import TakenJobs, joined
+from cluster.machine.jobs.storage.waiting_job_ranges import TakenJobs, concat_jobs
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.shared_value_types import JobChanges, JobSpec, WorkerSpec
 from cluster.machine.state import State
@@ -37,8 +37,8 @@ class Sink(FakeSink):
         self.columns: list[Any] = []
         self.together = 0
 
-    def send_jobs(self, jobs: Assigned) -> None:
-        self.together += isinstance(jobs, AssignedTogether)
+    def send_jobs(self, jobs: AssignedJobs) -> None:
+        self.together += isinstance(jobs, AssignedColumns)
         self.columns.append(to_builtins(jobs.columns()))
         super().send_jobs(jobs)
 
@@ -148,7 +148,7 @@ def test_slices_of_taken_jobs_keep_their_order() -> None:
     for start in range(len(every) + 1):
         for stop in range(start, len(every) + 1):
             assert jobs[start:stop].ids() == every[start:stop]
-    assert [*joined(jobs[:3], (), jobs[3:]).ids()] == every  # type: ignore[attr-defined]
+    assert [*concat_jobs(jobs[:3], (), jobs[3:]).ids()] == every  # type: ignore[attr-defined]
 
 
 def test_a_block_keeps_removed_rows_only_for_taken_jobs() -> None:

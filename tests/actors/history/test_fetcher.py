@@ -12,7 +12,7 @@ from actor_rig import virtual
 
 from cluster.actors.history import gap_fetcher as fetching
 from cluster.actors.history.gap_fetcher import (
-    Fetcher,
+    HistoryGapFetcher,
     MemberHistory,
     PeerBusyError,
     PeerRequestError,
@@ -20,7 +20,7 @@ from cluster.actors.history.gap_fetcher import (
 from cluster.actors.supervisor import Supervisor
 from cluster.consensus import PeerStatus
 from cluster.history import History, HistoryError
-from cluster.history.transfer.gaps import Gap, LogCursor, subtract
+from cluster.history.transfer.gaps import HistoryGap, LogCursor, subtract
 from cluster.history.transfer.send_and_receive_thread import StoreResult
 from cluster.history.transfer.transfer_message import TransferCodec, TransferMessageError
 
@@ -32,7 +32,7 @@ GOOD = b""  # in a script: a valid piece
 class FakeHistory:
     """A history with the given gaps. Each stored piece fills up to ten log entries."""
 
-    def __init__(self, *lacks: Gap) -> None:
+    def __init__(self, *lacks: HistoryGap) -> None:
         self.gaps = list(lacks)
         self.exchange = self
         self.counts = {"rows_fetched": 0, "bytes_fetched": 0}
@@ -49,7 +49,7 @@ class FakeHistory:
     def on_gap(self, listener: Callable[[], None]) -> None:
         self.listeners.append(listener)
 
-    def skip(self, gap: Gap) -> None:
+    def skip(self, gap: HistoryGap) -> None:
         self.gaps.append(gap)
         for listener in self.listeners:
             listener()
@@ -137,12 +137,14 @@ class Members:
 
 
 class World:
-    """A supervised `Fetcher` with a fake history and fake peers."""
+    """A supervised `HistoryGapFetcher` with a fake history and fake peers."""
 
     def __init__(self, history: FakeHistory, members: Members, rate: float = 1e9) -> None:
         self.history, self.members = history, members
         self.raft = FakeRaft("a", "b", "c")
-        self.fetcher = Fetcher(cast(Any, self.raft), cast(History, history), members, None, rate)
+        self.fetcher = HistoryGapFetcher(
+            cast(Any, self.raft), cast(History, history), members, None, rate
+        )
         self.supervisor = Supervisor([self.fetcher], lambda name: None)
 
     async def run(self, seconds: float) -> World:
@@ -163,7 +165,7 @@ async def test_a_complete_history_asks_nobody_and_never_ticks() -> None:
     await asyncio.sleep(HOUR_S)
     assert world.members.asked == []
     assert world.fetcher.activity == "complete"
-    world.history.skip(Gap(1, 0, 5, 9))  # a new gap wakes the fetcher immediately
+    world.history.skip(HistoryGap(1, 0, 5, 9))  # a new gap wakes the fetcher immediately
     begun_s = loop.time()
     await asyncio.sleep(0.1)
     assert world.history.times[0] == begun_s
@@ -175,7 +177,7 @@ async def test_a_complete_history_asks_nobody_and_never_ticks() -> None:
 @virtual
 async def test_followers_are_asked_before_the_leader_and_for_what_they_have() -> None:
     members = Members(a=[(1, 30)], b=[], c=[(31, 1_000)])
-    world = await World(FakeHistory(Gap(1, 0, 50, 9)), members).run(5)
+    world = await World(FakeHistory(HistoryGap(1, 0, 50, 9)), members).run(5)
     assert members.pieces("a") == [31, 41]
     assert members.pieces("c") == [1, 11, 21]
     assert members.pieces("b") == []
@@ -188,7 +190,7 @@ async def test_followers_are_asked_before_the_leader_and_for_what_they_have() ->
 async def test_another_member_continues_where_a_failed_one_stopped() -> None:
     members = Members(a=[], b=[], c=[])
     members.scripts["a"] = [GOOD, GOOD, PeerRequestError("connection lost")]
-    world = await World(FakeHistory(Gap(1, 0, 50, 9)), members).run(5)
+    world = await World(FakeHistory(HistoryGap(1, 0, 50, 9)), members).run(5)
     assert members.pieces("a") == [1, 11, 21]
     assert members.pieces("c") == [21, 31, 41]
     assert world.history.is_complete
@@ -204,7 +206,7 @@ async def test_a_member_that_hangs_is_given_up() -> None:
                 await asyncio.sleep(HOUR_S)
             return await super().fetch_message(base_url, *where)
 
-    world = await World(FakeHistory(Gap(1, 0, 50, 9)), Hanging(a=[], b=[], c=[])).run(60)
+    world = await World(FakeHistory(HistoryGap(1, 0, 50, 9)), Hanging(a=[], b=[], c=[])).run(60)
     assert world.history.is_complete
     assert world.fetcher.counts["sources_failed"] == 1
     await world.stop()
@@ -214,7 +216,7 @@ async def test_a_member_that_hangs_is_given_up() -> None:
 async def test_a_damaged_piece_is_asked_for_again_and_then_of_another_member() -> None:
     members = Members(a=[], b=[], c=[])
     members.scripts["a"] = [b"damaged", GOOD, *[b"damaged"] * fetching.DAMAGED_MAX]
-    world = await World(FakeHistory(Gap(1, 0, 50, 9)), members).run(5)
+    world = await World(FakeHistory(HistoryGap(1, 0, 50, 9)), members).run(5)
     assert members.pieces("a") == [1, 1, *[11] * fetching.DAMAGED_MAX]
     assert members.pieces("c") == [11, 21, 31, 41]
     assert world.fetcher.counts["pieces_refused"] == 1 + fetching.DAMAGED_MAX
@@ -228,20 +230,22 @@ async def test_a_busy_member_is_retried_but_not_forever() -> None:
     members = Members(a=[], b=[], c=[])
     busy = PeerBusyError("others are being given history")
     members.scripts["a"] = [busy] * 3
-    world = await World(FakeHistory(Gap(1, 0, 20, 9)), members).run(2)
+    world = await World(FakeHistory(HistoryGap(1, 0, 20, 9)), members).run(2)
     assert members.pieces("a") == [1, 1]
     await asyncio.sleep(5)
     assert members.pieces("a") == [1, 1, 1, 1, 11]
     await world.stop()
     members.scripts["a"] = [busy] * 10_000
-    world = await World(FakeHistory(Gap(1, 0, 20, 9)), members).run(HOUR_S)
+    world = await World(FakeHistory(HistoryGap(1, 0, 20, 9)), members).run(HOUR_S)
     assert members.pieces("c") == [1, 11]
     await world.stop()
 
 
 @virtual
 async def test_fetching_keeps_to_the_byte_rate() -> None:
-    world = await World(FakeHistory(Gap(1, 0, 1_000, 9)), Members(a=[], b=[], c=[]), 500).run(100)
+    world = await World(
+        FakeHistory(HistoryGap(1, 0, 1_000, 9)), Members(a=[], b=[], c=[]), 500
+    ).run(100)
     steps = [late - early for early, late in pairwise(world.history.times)]
     assert steps, "nothing was fetched"
     assert min(steps) > PIECE_BYTES / 500 * 0.99
@@ -250,10 +254,12 @@ async def test_fetching_keeps_to_the_byte_rate() -> None:
 
 @virtual
 async def test_nothing_is_fetched_at_pace_zero_or_before_the_node_has_caught_up() -> None:
-    world = await World(FakeHistory(Gap(1, 0, 20, 9)), Members(a=[], b=[], c=[]), 0).run(HOUR_S)
+    world = await World(FakeHistory(HistoryGap(1, 0, 20, 9)), Members(a=[], b=[], c=[]), 0).run(
+        HOUR_S
+    )
     assert (world.members.asked, world.fetcher.activity) == ([], "waiting")
     await world.stop()
-    world = World(FakeHistory(Gap(1, 0, 20, 9)), Members(a=[], b=[], c=[]))
+    world = World(FakeHistory(HistoryGap(1, 0, 20, 9)), Members(a=[], b=[], c=[]))
     world.raft.caught_up = False
     await world.run(30)
     assert world.members.asked == []
@@ -265,7 +271,7 @@ async def test_nothing_is_fetched_at_pace_zero_or_before_the_node_has_caught_up(
 
 @virtual
 async def test_gaps_older_than_the_retention_are_not_fetched() -> None:
-    history = FakeHistory(Gap(1, 0, 20, 9), Gap(30, 0, 40, 99))
+    history = FakeHistory(HistoryGap(1, 0, 20, 9), HistoryGap(30, 0, 40, 99))
     history.since_ms = 50
     world = await World(history, Members(a=[], b=[], c=[])).run(5)
     assert world.members.pieces("a") == [30, 40]
@@ -281,14 +287,14 @@ async def test_a_gap_that_no_member_can_fill_is_logged_once_and_retried() -> Non
     fetching.log.addHandler(handler)
     lacking = [(5, 9)]
     members = Members(a=lacking, b=lacking, c=lacking)
-    world = await World(FakeHistory(Gap(1, 0, 20, 9)), members).run(HOUR_S)
+    world = await World(FakeHistory(HistoryGap(1, 0, 20, 9)), members).run(HOUR_S)
     fetching.log.removeHandler(handler)
     assert [text for text in told if "no member" in text] == [
         "no member has the finished jobs of log entries 5 to 9, "
         "so they are missing from the history"
     ]
     assert world.fetcher.activity == "unavailable"
-    assert world.history.gaps == [Gap(5, 0, 9, 9)]
+    assert world.history.gaps == [HistoryGap(5, 0, 9, 9)]
     rounds = sum(who == "a" for who, what, _ in members.asked if what == "held")
     assert 50 < rounds < 80  # once a minute
     members.lacking["c"] = []
@@ -300,7 +306,7 @@ async def test_a_gap_that_no_member_can_fill_is_logged_once_and_retried() -> Non
 @virtual
 async def test_while_a_member_is_away_nothing_counts_as_lost() -> None:
     lacking = [(5, 9)]
-    world = await World(FakeHistory(Gap(1, 0, 20, 9)), Members(a=lacking, b=lacking)).run(30)
+    world = await World(FakeHistory(HistoryGap(1, 0, 20, 9)), Members(a=lacking, b=lacking)).run(30)
     assert world.fetcher.activity == "waiting"
     assert "c: nobody there" in world.fetcher.last_error
     await world.stop()
@@ -310,7 +316,7 @@ async def test_while_a_member_is_away_nothing_counts_as_lost() -> None:
 async def test_a_node_of_another_cluster_is_not_asked_for_anything() -> None:
     members = Members(a=[], b=[], c=[])
     members.cluster_id = "c2"
-    world = await World(FakeHistory(Gap(1, 0, 20, 9)), members).run(30)
+    world = await World(FakeHistory(HistoryGap(1, 0, 20, 9)), members).run(30)
     assert {what for _, what, _ in members.asked} == {"held"}
     assert "not a member of this cluster" in world.fetcher.last_error
     await world.stop()

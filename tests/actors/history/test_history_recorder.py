@@ -9,11 +9,11 @@ import msgspec
 from actor_rig import Rig, virtual
 
 from cluster.actors.history.recorder import HistoryRecorder
-from cluster.history import History, PastEvent
+from cluster.history import History, ScheduleEventRecord
 from cluster.machine import views
 from cluster.machine.access.tenants import DropTenant
 from cluster.machine.audit.trail import Signed
-from cluster.machine.command_results import Numbered, PerJob
+from cluster.machine.command_results import CreatedId, PerJobCodes
 from cluster.machine.commands import (
     CancelJobs,
     JobGroup,
@@ -22,7 +22,7 @@ from cluster.machine.commands import (
     SubmitJobs,
     TriggerSchedule,
 )
-from cluster.machine.effects import UNDONE, Finished
+from cluster.machine.effects import UNDONE_ERROR_TYPE, Finished
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.undo.log import BeginUndo, Undo
@@ -33,7 +33,7 @@ class Recorder:
 
     def __init__(self) -> None:
         self.finished: list[Finished] = []
-        self.events: list[PastEvent] = []
+        self.events: list[ScheduleEventRecord] = []
         self.hidden: list[tuple[str, int]] = []
         self.erased: list[tuple[str, int]] = []
 
@@ -41,7 +41,7 @@ class Recorder:
         assert finished, "there is nothing to write"
         self.finished += finished
 
-    def add_schedule_events(self, index: int, events: list[PastEvent]) -> None:
+    def add_schedule_events(self, index: int, events: list[ScheduleEventRecord]) -> None:
         assert events, "there is nothing to write"
         self.events += events
 
@@ -86,13 +86,19 @@ async def test_a_job_restored_and_cancelled_in_one_entry_has_every_outcome_recor
     await rig.lead([])
     await rig.proposer.propose(SubmitJobs([JobGroup(JobSpec("work"), [b"1", b"2"])]))
     undo = await rig.proposer.propose(BeginUndo("cancel"))
-    assert isinstance(undo, Numbered)
+    assert isinstance(undo, CreatedId)
     await rig.proposer.propose(CancelJobs([1, 2], "", undo.number))
     commands = Undo(undo.number, 0), CancelJobs([1])
     _, again = await asyncio.gather(*map(rig.proposer.propose, commands))
-    assert again == PerJob([0])
+    assert again == PerJobCodes([0])
     told = [(each.job.id, each.error_type) for each in history.finished]
-    assert told == [(1, "cancelled"), (2, "cancelled"), (1, UNDONE), (1, "cancelled"), (2, UNDONE)]
+    assert told == [
+        (1, "cancelled"),
+        (2, "cancelled"),
+        (1, UNDONE_ERROR_TYPE),
+        (1, "cancelled"),
+        (2, UNDONE_ERROR_TYPE),
+    ]
 
 
 @virtual

@@ -13,7 +13,7 @@ from cluster.backup.log_archive import archived_log_files, read_entries
 from cluster.backup.node_interface import BackupSource
 from cluster.consensus import ReadError, ReadFailure
 from cluster.consensus.members.member_list import initial_members
-from cluster.consensus.snapshots.file import SnapshotFile, write_content
+from cluster.consensus.snapshots.file import SnapshotFile, write_snapshot_file
 from cluster.machine import snapshot
 from cluster.machine.state import State
 from quorate.testing.simulation.node_clock import SimClock
@@ -35,7 +35,7 @@ class FakeConsensus:
     async def snapshot_now(self) -> int:
         path = self.folder / "newest.snap"
         with path.open("wb") as file:
-            write_content(
+            write_snapshot_file(
                 file, cluster=CLUSTER, index=self.applied, term=1,
                 members=initial_members(["a"]), chunks=snapshot.dump(State()),
             )  # fmt: skip

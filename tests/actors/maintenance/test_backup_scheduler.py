@@ -14,10 +14,10 @@ from backup_scheduler_rig import CLUSTER, STORE, Rig, lived
 from fsspec.implementations.memory import MemoryFileSystem
 
 from cluster.actors.maintenance import backup_scheduler as keeping
-from cluster.backup import open_bundle
+from cluster.backup import open_backup_file
 from cluster.backup.layout_and_retention import OWNER_FILE, FolderOwner
 from cluster.backup.log_archive import LogArchiveWriter, archived_log_files, read_entries
-from cluster.backup.object_store import Store
+from cluster.backup.object_store import ObjectStoreFolder
 
 
 @pytest.fixture(autouse=True)
@@ -171,7 +171,7 @@ async def test_an_unreadable_owner_file_is_a_failure_and_nothing_is_written(
 
 
 async def test_the_objects_of_another_incarnation_stay_in_the_store(tmp_path: Path) -> None:
-    store = Store(f"{STORE}/{CLUSTER.hex()}")
+    store = ObjectStoreFolder(f"{STORE}/{CLUSTER.hex()}")
     await lived(tmp_path / "old", store=STORE)
     before = store.sizes()
     assert OWNER_FILE in before
@@ -192,7 +192,7 @@ async def test_the_objects_of_another_incarnation_stay_in_the_store(tmp_path: Pa
 
 
 async def test_an_unclaimed_store_that_is_ahead_of_the_log_is_refused(tmp_path: Path) -> None:
-    store = Store(f"{STORE}/{CLUSTER.hex()}")
+    store = ObjectStoreFolder(f"{STORE}/{CLUSTER.hex()}")
     await lived(tmp_path / "old", store=STORE)
     store.remove([OWNER_FILE])
     before = store.sizes()
@@ -210,14 +210,14 @@ async def test_a_slow_store_does_not_block_log_archiving(
 ) -> None:
     monkeypatch.setattr(keeping, "RETRY_S", 0.0)
     begun, goes_on = threading.Event(), threading.Event()
-    put = Store.put
+    put = ObjectStoreFolder.put
 
-    def slow_put(self: Store, path: Path, name: str) -> None:
+    def slow_put(self: ObjectStoreFolder, path: Path, name: str) -> None:
         begun.set()
         assert goes_on.wait(60)
         put(self, path, name)
 
-    monkeypatch.setattr(Store, "put", slow_put)
+    monkeypatch.setattr(ObjectStoreFolder, "put", slow_put)
     rig = Rig(tmp_path, 1, "abc", STORE)
     rig.raft.is_leader = True
     try:
@@ -235,7 +235,7 @@ async def test_a_slow_store_does_not_block_log_archiving(
     assert rig.backup_scheduler._upload_task is not None
     await rig.backup_scheduler._upload_task
     await rig.sent()
-    assert len(Store(f"{STORE}/{CLUSTER.hex()}").sizes()) > 2
+    assert len(ObjectStoreFolder(f"{STORE}/{CLUSTER.hex()}").sizes()) > 2
     await rig.backup_scheduler.on_stop()
 
 
@@ -296,7 +296,7 @@ async def test_a_store_outage_is_counted_logged_and_retried(
 async def test_a_written_backup_passes_verification(tmp_path: Path) -> None:
     rig = await lived(tmp_path)
     (full,) = rig.backup_folder.full_backups()
-    with open_bundle(full.path) as bundle:
+    with open_backup_file(full.path) as bundle:
         bundle.check()
         assert bundle.manifest.index == full.index
 

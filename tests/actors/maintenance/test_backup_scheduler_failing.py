@@ -154,7 +154,7 @@ async def test_a_store_that_refuses_is_a_warning_until_it_takes_backups(
     rig = Rig(tmp_path, 1, "abc", STORE)
     rig.raft.apply(1)
     with monkeypatch.context() as broken:
-        broken.setattr(keeping, "Store", lambda _: Path("/nowhere").stat())
+        broken.setattr(keeping, "ObjectStoreFolder", lambda _: Path("/nowhere").stat())
         await rig.sent()
     (told,) = rig.backup_scheduler.warnings()
     assert told.startswith(f"backups cannot be uploaded to {STORE}: ") and "credentials" in told

@@ -7,18 +7,22 @@ import asyncio
 import pytest
 from actor_rig import Rig, virtual
 
-from cluster.actors.maintenance.missing_leader_logging import GRACE_S, REPEAT_WARNING_S, LeaderWatch
+from cluster.actors.maintenance.missing_leader_logging import (
+    GRACE_S,
+    REPEAT_WARNING_S,
+    LeaderMonitor,
+)
 from cluster.consensus import PeerStatus, Role
 from cluster.raft_state import RaftState
 
 
-def watched() -> tuple[Rig, LeaderWatch]:
+def watched() -> tuple[Rig, LeaderMonitor]:
     rig = Rig()
     rig.log.others = [
         PeerStatus("b", True, {}, 0, 0.0),
         PeerStatus("c", False, {}, 0, None),
     ]
-    watch = LeaderWatch(rig.raft)
+    watch = LeaderMonitor(rig.raft)
     watch.start()
     return rig, watch
 
@@ -72,7 +76,7 @@ async def test_leadership_lost_to_a_blocked_event_loop_logs_the_cause(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     rig, stood_s = Rig(), 0.4
-    watch = LeaderWatch(rig.raft, lambda: stood_s, election_min_ms=300)
+    watch = LeaderMonitor(rig.raft, lambda: stood_s, election_min_ms=300)
     rig.log.become(Role.LEADER)
     await asyncio.sleep(0.1)  # until its epoch is open
     rig.log.become(Role.FOLLOWER)

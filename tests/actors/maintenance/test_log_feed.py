@@ -11,7 +11,12 @@ import pytest
 from cluster.actors.maintenance import log_streaming_for_rehearsals
 from cluster.actors.maintenance.log_streaming_for_rehearsals import LogFeed, LogGoneError
 from cluster.raft_state import RaftState
-from quorate.wire.archived_log_format import MAGIC, LogStreamParser, record, synced
+from quorate.wire.archived_log_format import (
+    MAGIC,
+    LogStreamParser,
+    encode_record,
+    encode_sync_marker,
+)
 
 
 class Raft:
@@ -47,9 +52,9 @@ async def test_past_entries_come_first_and_without_digests(
     with feed_of(raft, 2) as feed:
         raft.listeners[0](4, 17, b"four")
         raft.applied_index = 5  # an election
-        told = record(3, 0, b"three") + record(4, 17, b"four") + synced(5)
+        told = encode_record(3, 0, b"three") + encode_record(4, 17, b"four") + encode_sync_marker(5)
         assert await feed.take(60) == told
-        assert await feed.take(0) == synced(5)
+        assert await feed.take(0) == encode_sync_marker(5)
     assert not raft.listeners
     assert [*LogStreamParser().feed(MAGIC + told)] == [3, 4, 5]
 
@@ -71,7 +76,11 @@ def test_compacted_entries_cannot_be_streamed(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_the_parser_accepts_a_stream_split_at_any_byte() -> None:
-    told, reached, found = MAGIC + record(1, 2, b"one") + synced(3), LogStreamParser(), list[Any]()
+    told, reached, found = (
+        MAGIC + encode_record(1, 2, b"one") + encode_sync_marker(3),
+        LogStreamParser(),
+        list[Any](),
+    )
     for byte in struct.unpack(f"{len(told)}c", told):
         found += reached.feed(byte)
     assert found == [1, 3]

@@ -13,7 +13,7 @@ from cluster.actors.maintenance.feature_level_upgrader import (
     CHECK_INTERVAL_S,
     FAST_CHECK_INTERVAL_S,
     FAST_CHECK_PERIOD_S,
-    Upgrader,
+    FeatureLevelUpgrader,
     UpgradeRefused,
 )
 from cluster.actors.proposals.audit_context import SIGNER
@@ -44,12 +44,14 @@ def peer(name: str, support: LevelSupport | None, *, connected: bool = True) -> 
     return PeerStatus(name, connected, support.meta() if support is not None else {}, 0, 0.0)
 
 
-async def leader(*others: PeerStatus, support: LevelSupport = NEWER) -> tuple[Rig, Upgrader]:
+async def leader(
+    *others: PeerStatus, support: LevelSupport = NEWER
+) -> tuple[Rig, FeatureLevelUpgrader]:
     """Starts a leader of a cluster that is still at the base feature level."""
     rig = Rig(level=BASE_LEVEL)
     rig.raft.support = support
     rig.log.others = list(others)
-    upgrader = Upgrader(rig.raft, rig.proposer, DELAY_S)
+    upgrader = FeatureLevelUpgrader(rig.raft, rig.proposer, DELAY_S)
     await rig.lead([upgrader, rig.dispatcher])
     return rig, upgrader
 
@@ -171,7 +173,7 @@ async def test_a_leader_of_an_older_release_refuses_the_upgrade() -> None:
 @virtual
 async def test_a_leader_at_the_highest_level_sets_no_timer() -> None:
     rig = Rig()
-    upgrader = Upgrader(rig.raft, rig.proposer, DELAY_S)
+    upgrader = FeatureLevelUpgrader(rig.raft, rig.proposer, DELAY_S)
     await rig.lead([upgrader])
     await asyncio.sleep(CHECK_INTERVAL_S)
     assert upgrader._timer is None

@@ -10,7 +10,7 @@ from actor_rig import Rig, virtual
 from cluster.actors.proposals import proposer as proposer_module
 from cluster.actors.services_for_api import DiskFull, NotLeader, OutcomeUnknown, Overloaded
 from cluster.consensus import BUSY, DISK_FULL, ProposalOutcome, Role
-from cluster.machine.command_results import PerJob, Rejected, Submitted
+from cluster.machine.command_results import PerJobCodes, Rejected, Submitted
 from cluster.machine.commands import CancelJobs, JobGroup, PauseSchedule, SubmitJobs, decode_batch
 from cluster.machine.shared_value_types import JobSpec
 
@@ -99,7 +99,7 @@ async def test_results_reach_the_futures_of_their_own_commands() -> None:
     third = rig.proposer.propose(CancelJobs([1]))
     assert isinstance(await first, Submitted)
     assert await second is Rejected.UNKNOWN_SCHEDULE
-    assert await third == PerJob([0])
+    assert await third == PerJobCodes([0])
 
 
 @virtual

@@ -14,7 +14,7 @@ from cluster.actors.time.timekeeper import Timekeeper
 from cluster.machine.commands import AssignRun, FireSchedule, PutSchedule
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_5
 from cluster.machine.shared_value_types import JobSpec
-from cluster.schedule_timing_types import Plan, Trigger
+from cluster.schedule_timing_types import TimingPlan, Trigger
 
 EVERY_MS = 60_000
 
@@ -35,7 +35,7 @@ async def leading(level: int = HIGHEST_LEVEL) -> Rig:
 async def put(rig: Rig, *names: str, overlap: str = "allow_all") -> int:
     """Creates schedules that fire every minute from half a second on. Returns that first time."""
     first_ms = rig.clock.now_ms() + 500
-    plan = Plan((Trigger(every_ms=EVERY_MS, anchor_ms=first_ms % EVERY_MS),))
+    plan = TimingPlan((Trigger(every_ms=EVERY_MS, anchor_ms=first_ms % EVERY_MS),))
     for name in names:
         command = PutSchedule(
             name, JobSpec("work"), b"null", "", 0, first_ms, False, 0, 0, plan, overlap,

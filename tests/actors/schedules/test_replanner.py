@@ -17,8 +17,8 @@ from cluster.machine.commands import (
     SetReleases,
 )
 from cluster.machine.shared_value_types import JobSpec
-from cluster.policy.timing import RELEASES
-from cluster.schedule_timing_types import Plan, Trigger
+from cluster.policy.timing import TIMING_VERSIONS
+from cluster.schedule_timing_types import TimingPlan, Trigger
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 NOW, OLDER = "tzdata 2026.2, croniter 7.0.0", "tzdata 2026.1, croniter 7.0.0"
@@ -40,11 +40,11 @@ async def lead(rig: Rig, releases: str) -> None:
     )
 
 
-def daily(**fields: object) -> Plan:
-    return Plan((Trigger(cron="0 12 * * *"),), **fields)  # type: ignore[arg-type]
+def daily(**fields: object) -> TimingPlan:
+    return TimingPlan((Trigger(cron="0 12 * * *"),), **fields)  # type: ignore[arg-type]
 
 
-async def put(rig: Rig, name: str, plan: Plan, next_ms: int) -> None:
+async def put(rig: Rig, name: str, plan: TimingPlan, next_ms: int) -> None:
     command = PutSchedule(name, JobSpec("work"), b"", "", 0, next_ms, plan=plan)
     await rig.proposer.propose(command)
 
@@ -102,7 +102,7 @@ async def test_another_tzdata_replans_zones_and_leaves_the_rest_alone() -> None:
 async def test_another_croniter_replans_expressions() -> None:
     rig = await leading("tzdata 2026.2, croniter 6.0.0")
     await put(rig, "cron", daily(), noon_ms(rig) + HOUR_MS)
-    every = Plan((Trigger(every_ms=HOUR_MS, anchor_ms=noon_ms(rig) % HOUR_MS + 5),))
+    every = TimingPlan((Trigger(every_ms=HOUR_MS, anchor_ms=noon_ms(rig) % HOUR_MS + 5),))
     await put(rig, "every", every, noon_ms(rig))
     await rig.resign()
     await lead(rig, NOW)
@@ -193,11 +193,11 @@ async def test_a_schedule_that_is_due_is_launched_first() -> None:
 @virtual
 async def test_an_upgrade_corrects_the_next_run_of_a_wrapping_range() -> None:
     """Releases that had no version of the cron rules planned `23-7/2` at even hours."""
-    rig = await leading(RELEASES.partition(", cron-rules")[0])
-    plan = Plan((Trigger(cron="0 23-7/2 * * *"),))
+    rig = await leading(TIMING_VERSIONS.partition(", cron-rules")[0])
+    plan = TimingPlan((Trigger(cron="0 23-7/2 * * *"),))
     await put(rig, "night", plan, noon_ms(rig) + 14 * HOUR_MS)
     await rig.resign()
-    await lead(rig, RELEASES)
+    await lead(rig, TIMING_VERSIONS)
     await asyncio.sleep(1)
     assert replanned(rig) == ["night"]
     assert next_of(rig, "night") // HOUR_MS % 24 in (23, 1, 3, 5, 7)

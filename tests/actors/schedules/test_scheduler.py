@@ -17,7 +17,7 @@ from cluster.machine.access.tenants import SetQuotas, Tenant
 from cluster.machine.commands import CancelJobs, FireSchedule, PutSchedule, decode_batch
 from cluster.machine.shared_value_types import JobSpec
 from cluster.policy.timing import TimingError
-from cluster.schedule_timing_types import Missed, Plan, Span, Trigger
+from cluster.schedule_timing_types import MissedRange, TimeSpan, TimingPlan, Trigger
 
 HOUR_MS = 3_600_000
 
@@ -38,7 +38,7 @@ def duties(rig: Rig) -> list[Timekeeper | Scheduler]:
 async def put(
     rig: Rig, first_ms: int, every_ms: int = 60_000, name: str = "s", **fields: Any
 ) -> None:
-    plan = Plan((Trigger(every_ms=every_ms, anchor_ms=first_ms % every_ms),), **fields)
+    plan = TimingPlan((Trigger(every_ms=every_ms, anchor_ms=first_ms % every_ms),), **fields)
     spec = JobSpec("work")
     command = PutSchedule(name, spec, b"null", "", 0, first_ms, plan=plan, next_nominal_ms=first_ms)
     await rig.proposer.propose(command)
@@ -76,7 +76,7 @@ async def test_makes_up_for_what_an_outage_missed() -> None:
         bound += command.missed
     assert on_time == [first_ms + 600_000]
     assert late == [first_ms + n * 60_000 for n in (7, 8, 9)]
-    assert bound == [Missed("bound", first_ms, first_ms + 6 * 60_000, 7)]
+    assert bound == [MissedRange("bound", first_ms, first_ms + 6 * 60_000, 7)]
     assert sorted(fired(rig)) == [*late, *on_time]
 
 
@@ -96,12 +96,12 @@ async def test_records_what_it_does_not_make_up_for() -> None:
 async def test_omitted_occurrences_are_recorded_once() -> None:
     rig = await leading()
     first_ms = rig.clock.now_ms() + 500
-    dark = Span(first_ms + 1, first_ms + 150_000)
+    dark = TimeSpan(first_ms + 1, first_ms + 150_000)
     await put(rig, first_ms, blackouts=(dark,))
     await asyncio.sleep(400)
     assert fired(rig) == [first_ms + n * 60_000 for n in (0, 3, 4, 5, 6)]
     missed = [each for command in launches(rig) for each in command.missed]
-    assert missed == [Missed("blackout", first_ms + 60_000, first_ms + 120_000, 2)]
+    assert missed == [MissedRange("blackout", first_ms + 60_000, first_ms + 120_000, 2)]
 
 
 @virtual
@@ -207,7 +207,7 @@ async def test_a_schedule_that_missed_a_month_does_not_delay_others() -> None:
         ("short", once, next_ms + month_ms),
     ):
         spec = JobSpec("work")
-        command = PutSchedule(name, spec, b"", "", 0, first_ms, plan=Plan((trigger,)))
+        command = PutSchedule(name, spec, b"", "", 0, first_ms, plan=TimingPlan((trigger,)))
         await rig.proposer.propose(command)
     rig.clock.jump(month_ms + 60_000)
     await asyncio.sleep(5)
@@ -266,7 +266,7 @@ async def test_a_plan_that_breaks_ends_its_schedule_only(monkeypatch: pytest.Mon
     rig = await leading()
     first_ms = rig.clock.now_ms() + 500
     await put(rig, first_ms)
-    monkeypatch.setattr(scheduler_module, "decide", broken)
+    monkeypatch.setattr(scheduler_module, "decide_catchup", broken)
     await asyncio.sleep(5)
     assert fired(rig) == [first_ms]
     assert rig.raft.state.tables.schedules["s"].ended.startswith("broken: ")
@@ -280,7 +280,7 @@ async def test_a_tenant_at_its_job_quota_gets_no_further_runs() -> None:
     await rig.proposer.propose(SetQuotas(Tenant("red", jobs_max=2)))
     first_ms = rig.clock.now_ms() + 500
     for name, queue in (("r", "red.mail"), ("b", "blue.mail"), ("n", "mail")):
-        plan = Plan((Trigger(every_ms=60_000, anchor_ms=first_ms % 60_000),))
+        plan = TimingPlan((Trigger(every_ms=60_000, anchor_ms=first_ms % 60_000),))
         await rig.proposer.propose(
             PutSchedule(
                 name, JobSpec("work", queue), b"null", "", 0, first_ms, plan=plan,

@@ -15,11 +15,11 @@ from cluster.actors.time.clock_skew_monitor import (
     ROUND_TRIP_MS_MAX,
     SETTLE_MS,
     ClockAnswer,
-    ClockWatch,
+    ClockSkewMonitor,
     PeerClockError,
     PeerClocks,
 )
-from cluster.clock import STEADY_AFTER_MS, GuardedClock, Trust, Votes
+from cluster.clock import STEADY_AFTER_MS, ClockTrust, ClockVotes, GuardedClock
 from cluster.consensus import ConsensusConfig, PeerStatus, Role
 from cluster.consensus.members.member_list import MemberList, initial_members
 from cluster.raft_state import RaftState
@@ -30,7 +30,7 @@ BOUND_MS = 10_000
 HOUR_MS = 3_600_000
 HOUR_S = 3_600
 OWN = "tzdata 1, croniter 1"
-STEADY = (Trust.STEADY,)
+STEADY = (ClockTrust.STEADY,)
 
 
 class Others:
@@ -43,7 +43,7 @@ class Others:
         self.asked: list[str] = []
         self.names: dict[str, str] = {}
         self.hosts = {"b": "", "c": ""}
-        self.trust = {"b": Trust.STEADY, "c": Trust.STEADY}
+        self.trust = {"b": ClockTrust.STEADY, "c": ClockTrust.STEADY}
         self.marks: dict[str, dict[str, int]] = {}
         self._clock = clock
 
@@ -81,7 +81,7 @@ class ThreeLog(ScriptedLog):
 
 
 class Rig:
-    """A node with its `ClockWatch`, in virtual time."""
+    """A node with its `ClockSkewMonitor`, in virtual time."""
 
     def __init__(self, off_ms: int = 0) -> None:
         self.machine = SimClock(asyncio.get_running_loop())
@@ -90,7 +90,7 @@ class Rig:
         config = ConsensusConfig("me", "me", ("b", "c"), cast(Any, "/nowhere"))
         self.raft = RaftState(config, self.clock, "me", cast(Any, self._make_log))
         self.others = Others(self.raft, self.machine)
-        self.watch = ClockWatch(self.raft, self.clock, self.others.ask, OWN, "1.0", "here")
+        self.watch = ClockSkewMonitor(self.raft, self.clock, self.others.ask, OWN, "1.0", "here")
         self.group = Supervisor([self.watch], lambda actor: None)
 
     def _make_log(self, config: ConsensusConfig, machine: RaftState, on_role: Any) -> ThreeLog:
@@ -181,7 +181,7 @@ async def test_a_jump_to_the_steady_time_of_the_peers_is_followed_within_seconds
     await rig.stop()
 
 
-def all_jump(rig: Rig, off_ms: int, trust: Trust) -> None:
+def all_jump(rig: Rig, off_ms: int, trust: ClockTrust) -> None:
     """Sets the clocks of all three nodes to the same offset."""
     rig.machine.set_offset(off_ms)
     rig.others.offs_ms = {"b": off_ms, "c": off_ms}
@@ -195,13 +195,13 @@ async def test_clocks_that_jump_together_are_not_followed_at_once_and_followed_b
     rig = Rig()
     await rig.start()
     await asyncio.sleep(STEADY_AFTER_MS / 1000)
-    all_jump(rig, 72 * HOUR_MS, Trust.JUMPED)
+    all_jump(rig, 72 * HOUR_MS, ClockTrust.JUMPED)
     await asyncio.sleep(STEADY_AFTER_MS / 1000 - 5)
     assert (rig.off_ms(), rig.watch.clock_status) == (0, "refused")
-    rig.others.trust = {"b": Trust.STEADY, "c": Trust.STEADY}  # as they report by now
+    rig.others.trust = {"b": ClockTrust.STEADY, "c": ClockTrust.STEADY}  # as they report by now
     await asyncio.sleep(10)
     assert (rig.off_ms(), rig.watch.clock_status) == (72 * HOUR_MS, "majority")
-    all_jump(rig, 0, Trust.STEADY)  # back to the time at which each clock had been steady
+    all_jump(rig, 0, ClockTrust.STEADY)  # back to the time at which each clock had been steady
     await asyncio.sleep(3)
     assert (rig.off_ms(), rig.watch.clock_status) == (0, "majority")
     assert rig.watch.is_confirmed_by_peers()
@@ -214,7 +214,7 @@ async def test_nodes_on_one_host_count_as_one_clock() -> None:
     rig.others.hosts = {"b": "here", "c": "here"}
     await rig.start()
     assert rig.watch.clock_status == "alone"
-    all_jump(rig, HOUR_MS, Trust.JUMPED)
+    all_jump(rig, HOUR_MS, ClockTrust.JUMPED)
     await asyncio.sleep(STEADY_AFTER_MS / 1000 - 5)
     assert (rig.off_ms(), rig.watch.clock_status) == (0, "refused")
     await asyncio.sleep(10)
@@ -388,7 +388,7 @@ def sampled(node_id: str = "b", round_trip_ms: int = 10) -> PeerClocks:
 
 
 def test_a_sample_is_taken_at_the_middle_of_its_round_trip() -> None:
-    assert sampled().votes("a", ("a", "b"), 200) == Votes((1_000_000,), 2, True, 0, STEADY)
+    assert sampled().votes("a", ("a", "b"), 200) == ClockVotes((1_000_000,), 2, True, 0, STEADY)
 
 
 @pytest.mark.parametrize(
@@ -397,7 +397,7 @@ def test_a_sample_is_taken_at_the_middle_of_its_round_trip() -> None:
     ids=["slow", "another node answered"],
 )
 def test_a_doubtful_sample_is_thrown_away(clocks: PeerClocks) -> None:
-    assert clocks.votes("a", ("a", "b"), 200) == Votes((), 2, True)
+    assert clocks.votes("a", ("a", "b"), 200) == ClockVotes((), 2, True)
 
 
 def test_an_old_sample_does_not_vote() -> None:
@@ -408,8 +408,8 @@ def test_an_old_sample_does_not_vote() -> None:
 
 def test_only_voters_vote_and_former_members_are_forgotten() -> None:
     clocks = sampled()
-    assert clocks.votes("a", ("a", "c"), 200) == Votes((), 2, True)
-    assert clocks.votes("a", ("b", "c"), 200) == Votes((1_000_000,), 2, False, 0, STEADY)
+    assert clocks.votes("a", ("a", "c"), 200) == ClockVotes((), 2, True)
+    assert clocks.votes("a", ("b", "c"), 200) == ClockVotes((1_000_000,), 2, False, 0, STEADY)
     clocks.keep(["c"])
     assert clocks.get("b") is None
 

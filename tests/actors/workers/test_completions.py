@@ -9,7 +9,7 @@ from actor_rig import Rig, virtual
 
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.workers import completion_merging as completions_module
-from cluster.actors.workers.completion_merging import COMPLETE_MANY_LEVEL, Report
+from cluster.actors.workers.completion_merging import COMPLETE_MANY_LEVEL, CompletionReport
 from cluster.consensus import Role
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import CompleteJobs, CompleteMany
@@ -161,7 +161,7 @@ async def test_a_report_that_cannot_be_applied_gets_an_error() -> None:
         def on_failed(self, error: Exception) -> None:
             told.append(error)
 
-    report = Report(1, [1], [1], None, None, Teller())
+    report = CompletionReport(1, [1], [1], None, None, Teller())
     report.deliver_result(Rejected.INTERNAL)
     rig.log.refusing = True
     rig.registry.completions.propose_separately([report])

@@ -19,7 +19,7 @@ from cluster.machine.commands import (
 )
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec, RetrySpec
-from cluster.schedule_timing_types import Plan, Trigger
+from cluster.schedule_timing_types import TimingPlan, Trigger
 
 
 async def leading() -> Rig:
@@ -166,7 +166,7 @@ async def test_a_drain_ordered_while_the_worker_was_away_reaches_it_when_it_is_b
 
 async def replaced_by_the_next(rig: Rig) -> tuple[int, FakeSink, int]:
     """Starts a run and supersedes it with `cancel_other`. Returns its worker, sink and job id."""
-    spec, plan = JobSpec("work"), Plan((Trigger("* * * * *"),))
+    spec, plan = JobSpec("work"), TimingPlan((Trigger("* * * * *"),))
     put = PutSchedule("s", spec, b"null", "", 0, 1 << 50, plan=plan)
     await rig.proposer.propose(put)
     worker_id, sink = await rig.worker(2)

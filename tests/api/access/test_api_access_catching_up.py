@@ -11,7 +11,7 @@ from api_fakes import NOW_MS, Api, until
 from cluster.api.access import auth_middleware
 from cluster.api.access.api_keys_from_unapplied_log import changes_in, with_changes
 from cluster.api.access.principals import Keyring, new_secret
-from cluster.api.http.forwarding import Forwarding
+from cluster.api.http.forwarding import ForwardingMiddleware
 from cluster.api.nodes import raft_log_stream_route
 from cluster.consensus import read_only_views
 from cluster.machine import cells, views
@@ -51,12 +51,12 @@ async def test_a_linearizable_request_that_catches_up_with_the_keys(
 async def test_a_write_whose_node_becomes_the_leader_while_it_waits(
     api: Api, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def elected(self: Forwarding) -> None:
+    async def elected(self: ForwardingMiddleware) -> None:
         apply_init(api)
         api.node.lead()
 
     api.node.follow(None)
-    monkeypatch.setattr(Forwarding, "_wait_for_leader_change", elected)
+    monkeypatch.setattr(ForwardingMiddleware, "_wait_for_leader_change", elected)
     assert (await api("POST", "/v1/jobs", {"name": "t"})).code == "unauthorized"
     assert not api.node.raft.state.totals.submitted
 

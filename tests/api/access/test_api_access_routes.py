@@ -11,7 +11,7 @@ import pytest
 from api_fakes import Api, serving
 
 from cluster.api.access import auth_middleware
-from cluster.api.access.role_permissions import ROLES, Need
+from cluster.api.access.role_permissions import ROLES, RequiredPermission
 from cluster.api.dashboard import job_count_event_stream
 from cluster.api.route_table import TABLE
 from cluster.machine.access.api_keys import Role
@@ -77,7 +77,7 @@ def test_every_role_has_its_rights() -> None:
     assert set(ROLES) == set(get_args(Role))
 
 
-def allowed(need: Need, role: str) -> bool:
+def allowed(need: RequiredPermission, role: str) -> bool:
     rights = ROLES.get(role, frozenset())  # type: ignore[call-overload]
     has_payloads = role in ("submitter", "worker", "admin")
     return need.is_open or (

@@ -11,7 +11,7 @@ from api_fakes import Api
 
 from cluster.consensus import MembershipError
 from quorate.clients.resources.access import AuditEntry
-from quorate.clients.resources.audit_verification import faults
+from quorate.clients.resources.audit_verification import find_audit_problems
 
 
 async def opened(api: Api) -> dict[str, str]:
@@ -61,7 +61,7 @@ async def test_changes_are_recorded_with_their_author(api: Api) -> None:
     ]
     assert b"paused_ms" in bytes(found[1].before) and bytes(found[1].after) == b"null"
     assert b"secret" not in bytes(found[2].after)
-    assert faults(found) == []
+    assert find_audit_problems(found) == []
 
 
 async def test_an_operation_outside_the_state_machine_is_recorded_with_its_outcome(
@@ -135,11 +135,18 @@ async def test_tampering_with_the_trail_is_detected(api: Api) -> None:
     for name in ("a", "b", "c"):
         await api("POST", f"/v1/queues/{name}/pause", **admin)
     found = await trail(api, admin)
-    assert faults(found) == faults(found[1:]) == faults([]) == []
-    assert faults([*found[:1], *found[2:]]) == ["entries 2 to 2 are missing"]
+    assert (
+        find_audit_problems(found)
+        == find_audit_problems(found[1:])
+        == find_audit_problems([])
+        == []
+    )
+    assert find_audit_problems([*found[:1], *found[2:]]) == ["entries 2 to 2 are missing"]
     other = msgspec.structs.replace(found[1], by="bob")
-    assert faults([found[0], other, *found[2:]]) == ["entry 2 or the one before it was changed"]
-    assert faults([*found[:2], other, *found[2:]]) == [
+    assert find_audit_problems([found[0], other, *found[2:]]) == [
+        "entry 2 or the one before it was changed"
+    ]
+    assert find_audit_problems([*found[:2], other, *found[2:]]) == [
         "entry 2 is there twice, with different content"
     ]
 

@@ -13,7 +13,7 @@ from tenants_rig import Tenants
 from cluster.actors.alerts.watched_values import describe_checkin
 from cluster.machine import snapshot
 from cluster.machine.checkins import checkins
-from cluster.machine.event_rules import rules
+from cluster.machine.event_rules import event_rule_table
 from cluster.machine.feature_level_support import LEVEL_11, LEVEL_12
 from tests.outside.receivers import Hook, receiving
 
@@ -68,8 +68,8 @@ async def test_a_rule_from_before_the_upgrade_is_encrypted_when_stored_again(
     for level in (LEVEL_11, LEVEL_12):
         cluster.api.node.set_level(level)
         assert (await cluster("red", "PUT", "/v1/rules/r", RULE)).status == 200
-        assert (PRIVATE in str(rules(state).find("red.r"))) == (level == LEVEL_11)
-        assert ("qbox-" in str(rules(state).find("red.r"))) == (level == LEVEL_12)
+        assert (PRIVATE in str(event_rule_table(state).find("red.r"))) == (level == LEVEL_11)
+        assert ("qbox-" in str(event_rule_table(state).find("red.r"))) == (level == LEVEL_12)
 
 
 async def test_an_admins_rule_for_an_encrypted_queue_is_encrypted(cluster: Encrypted) -> None:

@@ -8,7 +8,11 @@ import pytest
 from api_fakes import until
 
 from cluster.api.dashboard import job_count_event_stream
-from cluster.api.dashboard.job_count_event_stream import BUFFERED_EVENTS_MAX, STREAM, Reader
+from cluster.api.dashboard.job_count_event_stream import (
+    BUFFERED_EVENTS_MAX,
+    STREAM,
+    CountsSubscriber,
+)
 
 
 @pytest.fixture(autouse=True)
@@ -70,7 +74,7 @@ async def test_a_reconnecting_reader_gets_nothing_older_than_its_last_event(api)
 
 
 def test_a_slow_reader_is_told_to_reload():
-    reader = Reader()
+    reader = CountsSubscriber()
     for number in range(BUFFERED_EVENTS_MAX + 5):
         reader.send(b"%d" % number)
         if reader.is_cut_off:

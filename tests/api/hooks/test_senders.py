@@ -11,8 +11,12 @@ from typing import Any
 import pytest
 from multidict import CIMultiDict
 
-from cluster.api.hooks.provider_signatures import Received, Refused, verify_delivery
-from cluster.api.hooks.webhook_body_parsing import data_of
+from cluster.api.hooks.provider_signatures import (
+    IncomingWebhook,
+    VerificationError,
+    verify_delivery,
+)
+from cluster.api.hooks.webhook_body_parsing import parse_webhook_body
 
 SLACK = (
     "token=xyzz0WbapA4vBCDEFasx0q6G&team_id=T1DC2JH3J&team_domain=testteamnow&"
@@ -47,9 +51,9 @@ DOCUMENTED: list[tuple[str, str, dict[str, str], str, int, str, str]] = [
 ]  # fmt: skip
 
 
-def received(headers: dict[str, str], body: str, now_s: float) -> Received:
+def received(headers: dict[str, str], body: str, now_s: float) -> IncomingWebhook:
     kind = "application/x-www-form-urlencoded" if "&" in body else ""
-    return Received(CIMultiDict({**headers, "Content-Type": kind}), body.encode(), now_s)
+    return IncomingWebhook(CIMultiDict({**headers, "Content-Type": kind}), body.encode(), now_s)
 
 
 @pytest.mark.parametrize(
@@ -67,12 +71,12 @@ def test_a_documented_delivery_is_taken_and_a_forged_one_is_not(
         received({name: f"{text}0" for name, text in headers.items()}, body, sent_s),
         received({}, body, sent_s),
     ):
-        with pytest.raises(Refused):
+        with pytest.raises(VerificationError):
             verify_delivery(sender, [secret], forged)
-    with pytest.raises(Refused, match="another secret"):
+    with pytest.raises(VerificationError, match="another secret"):
         verify_delivery(sender, ["another secret"], said)
     if sent_s:
-        with pytest.raises(Refused, match="the request was signed 301 s ago"):
+        with pytest.raises(VerificationError, match="the request was signed 301 s ago"):
             verify_delivery(sender, [secret], received(headers, body, sent_s + 301))
 
 
@@ -89,7 +93,7 @@ def test_stripe_signs_time_and_body() -> None:
         "evt_1",
         "invoice.paid",
     )
-    with pytest.raises(Refused, match="another secret"):
+    with pytest.raises(VerificationError, match="another secret"):
         verify_delivery("stripe", ["whsec_old"], said)
 
 
@@ -127,4 +131,4 @@ def test_a_slack_url_verification_yields_its_challenge() -> None:
     ],
 )  # fmt: skip
 def test_a_body_is_parsed_as_json_form_or_text(body: bytes, kind: str, data: Any) -> None:
-    assert data_of(body, kind) == data
+    assert parse_webhook_body(body, kind) == data

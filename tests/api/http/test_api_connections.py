@@ -153,7 +153,7 @@ async def test_a_worker_may_be_silent_between_its_frames(served: Served) -> None
         await worker.send_bytes(msgspec.msgpack.encode(["register", offer]))
         assert msgspec.msgpack.decode(await worker.receive_bytes())[0] == "registered"
         (there,) = served.server.connections
-        assert isinstance(there, connection_timeouts.Connection)
+        assert isinstance(there, connection_timeouts.TimeoutConnection)
         await worker.send_bytes(msgspec.msgpack.encode(["credit", 1]))
         for _ in range(3):
             there._check_stalled()

@@ -10,9 +10,9 @@ from aiohttp.test_utils import TestServer, unused_port
 from api_fakes import serving, until
 
 from cluster.api.http import forwarding
-from cluster.api.http.forwarding import Forwarding
+from cluster.api.http.forwarding import ForwardingMiddleware
 from cluster.api.route_table import TABLE
-from cluster.consensus.read_only_views import Health
+from cluster.consensus.read_only_views import RaftHealth
 
 T = {"name": "t"}
 
@@ -110,7 +110,7 @@ async def test_without_a_leader_there_is_no_quorum(api, node, monkeypatch):
 
 async def test_a_full_disk_is_named_when_it_keeps_the_node_from_leading(api, node, monkeypatch):
     monkeypatch.setattr(forwarding, "LEADER_WAIT_SECONDS", 0.05)
-    monkeypatch.setattr("cluster.raft_state.health_of", lambda _: Health(disk_is_full=True))
+    monkeypatch.setattr("cluster.raft_state.health_of", lambda _: RaftHealth(disk_is_full=True))
     node.follow(None)
     answer = await api("POST", "/v1/jobs", T)
     assert (answer.status, answer.code) == (503, "disk_full")
@@ -344,7 +344,9 @@ async def test_an_earlier_change_of_leader_ends_no_later_request(api, node, monk
 
 
 def forwarding_of(node):
-    (middleware,) = [m for m in node.app.middlewares if isinstance(m.__self__, Forwarding)]
+    (middleware,) = [
+        m for m in node.app.middlewares if isinstance(m.__self__, ForwardingMiddleware)
+    ]
     return middleware.__self__
 
 

@@ -13,7 +13,7 @@ from cluster.machine.undo.log import BeginUndo
 def amount(request, monkeypatch):
     """With "many", forces the stepwise search that is used when there are very many jobs."""
     if request.param == "many":
-        monkeypatch.setattr(views, "job_ids", lambda *asked, **more: None)
+        monkeypatch.setattr(views, "list_job_ids", lambda *asked, **more: None)
 
 
 async def finish(api, count, **fields):

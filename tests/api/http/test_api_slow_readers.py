@@ -77,7 +77,7 @@ async def test_a_client_that_reads_nothing_is_disconnected(
     writer.write(b"GET /livez HTTP/1.1\r\nHost: here\r\n\r\n")
     await until(lambda: served.server.connections)
     (there,) = served.server.connections
-    assert isinstance(there, connection_timeouts.Connection) and there.transport is not None
+    assert isinstance(there, connection_timeouts.TimeoutConnection) and there.transport is not None
     there.transport.write(b"x" * (32 << 20))  # more than any socket buffers
     assert there._unread_timer is not None
     there._check_unread()

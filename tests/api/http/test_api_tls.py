@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from cluster.api.http.tls import ServerCertificate, peer_context
+from cluster.api.http.tls import ServerCertificate, peer_ssl_context
 from cluster.preflight import NodeStartError
 from cluster.settings import Settings, SettingsError
 from quorate.cli.access.certificates import Pair, issue, make_authority
@@ -107,4 +107,4 @@ def test_mismatched_or_missing_tls_files_are_reported(tmp_path: Path) -> None:
     with pytest.raises(SettingsError, match="belong together"):
         Settings(http_tls_cert=cert)
     with pytest.raises(NodeStartError, match="http_tls_ca"):
-        peer_context(Settings(http_tls_cert=cert, http_tls_key=key, http_tls_ca=key))
+        peer_ssl_context(Settings(http_tls_cert=cert, http_tls_key=key, http_tls_ca=key))

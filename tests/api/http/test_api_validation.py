@@ -12,9 +12,15 @@ from api_fakes import serving, until
 from cluster.actors.services_for_api import DiskFull, LevelTooLow, Overloaded
 from cluster.actors.time_slicing import SLICE_STEPS
 from cluster.api.endpoint_framework import BODY_BYTES_MAX
-from cluster.api.errors import KINDS, REJECTED, ProblemError, problem_of, refusal
+from cluster.api.errors import (
+    KINDS,
+    REJECTED,
+    ProblemError,
+    problem_from_exception,
+    problem_from_rejection,
+)
 from cluster.api.http import forwarding
-from cluster.api.http.request_body_decoding import BodyDecoder, pointer_of
+from cluster.api.http.request_body_decoding import BodyDecoder, pointer_and_message
 from cluster.api.route_table import TABLE
 from cluster.consensus import ProposalOutcome
 from cluster.machine.alerts.channels import SetChannel
@@ -393,7 +399,7 @@ def test_every_refusal_of_the_machine_has_a_problem():
     ],
 )
 def test_places_in_decoder_messages_become_pointers(message, pointer):
-    assert pointer_of(msgspec.ValidationError(message))[0] == pointer
+    assert pointer_and_message(msgspec.ValidationError(message))[0] == pointer
 
 
 async def test_a_whole_number_may_be_written_with_a_point(api):
@@ -485,7 +491,7 @@ async def test_thousands_of_unknown_ids_let_others_run(api, path):
 
 
 def test_a_feature_level_error_does_not_name_the_internal_command() -> None:
-    problem = problem_of(LevelTooLow("SetChannel", 6, 4))
+    problem = problem_from_exception(LevelTooLow("SetChannel", 6, 4))
     assert problem is not None
     assert "this request needs feature level 6, the cluster is at 4: install" in str(problem)
 
@@ -494,6 +500,9 @@ def test_a_rejection_names_the_resource_type_of_its_command():
     """Both commands get the same rejection, `IN_USE`."""
     assert (
         "a schedule uses this calendar"
-        in refusal(Rejected.IN_USE, None, DeleteCalendar("c")).detail
+        in problem_from_rejection(Rejected.IN_USE, None, DeleteCalendar("c")).detail
     )
-    assert "an alert uses this channel" in refusal(Rejected.IN_USE, None, SetChannel("c")).detail
+    assert (
+        "an alert uses this channel"
+        in problem_from_rejection(Rejected.IN_USE, None, SetChannel("c")).detail
+    )

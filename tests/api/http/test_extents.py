@@ -13,7 +13,7 @@ from aiohttp.test_utils import TestClient, TestServer
 
 from cluster.api.http import sendfile_responses as extents
 from cluster.backup.errors import BackupError
-from cluster.backup.tar_format import Extent
+from cluster.backup.tar_format import FileExtent
 
 
 def _served(
@@ -21,16 +21,18 @@ def _served(
 ) -> TestClient[web.Request, web.Application]:
     """Serves `size` bytes of the file between two strings, and fails if the file is shorter."""
 
-    def parts(file: BinaryIO) -> Iterator[bytes | Extent]:
+    def parts(file: BinaryIO) -> Iterator[bytes | FileExtent]:
         yield b"before"
-        yield (extent := Extent(file, size))
+        yield (extent := FileExtent(file, size))
         if extent.sent < size:
             raise BackupError("the file became shorter")
         yield b"after"
 
     async def answer(request: web.Request) -> web.StreamResponse:
         with path.open("rb") as file:
-            return await extents.send(request, web.StreamResponse(), parts(file), size + 11, rest_s)
+            return await extents.send_file_parts(
+                request, web.StreamResponse(), parts(file), size + 11, rest_s
+            )
 
     app = web.Application()
     app.router.add_get("/", answer)

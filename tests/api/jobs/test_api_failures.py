@@ -17,7 +17,7 @@ from cluster.api.jobs.many import replay_payload_patch
 from cluster.api.jobs.many.replay_payload_patch import merge_patch, merged_payload
 from cluster.clock import ManualClock
 from cluster.machine.state import State
-from quorate.wire.parsing.flags_encoded_as_whitespace import NAMED, SINGLE_ARGUMENT
+from quorate.wire.parsing.flags_encoded_as_whitespace import NAMED_ARGUMENTS, SINGLE_ARGUMENT
 
 
 @pytest.fixture
@@ -177,7 +177,7 @@ def test_fields_are_merged_as_in_json_merge_patch(payload, changes, expected):
 
 
 def test_a_merged_payload_keeps_its_argument_marker():
-    for mark in (SINGLE_ARGUMENT, NAMED):
+    for mark in (SINGLE_ARGUMENT, NAMED_ARGUMENTS):
         text = merged_payload(7, mark + b'"a":1}', {"b": msgspec.Raw(b"2")})
         assert text == mark + b'"a":1,"b":2}'
 

@@ -25,7 +25,7 @@ async def tenants(tmp_path: Path) -> AsyncIterator[Tenants]:
         found = Tenants(api)
         await found.open()
         yield found
-        invariants.check(api.node.raft.state)
+        invariants.check_invariants(api.node.raft.state)
 
 
 async def moves(tenants: Tenants, job_id: str, *said: dict[str, Any], first: int = 1) -> list[str]:

@@ -15,8 +15,8 @@ from cluster.api.jobs import request_to_job_groups
 from cluster.api.jobs.description_and_metadata import KeysAndNotes, encode_notes
 from cluster.api.jobs.keys_and_worker_requirements import job_keys_of
 from cluster.api.jobs.many import batch_body as alike
-from cluster.api.jobs.many.batch_body import Grouped, decode_batch
-from cluster.api.jobs.many.batch_submission import accepted
+from cluster.api.jobs.many.batch_body import GroupedBatch, decode_batch
+from cluster.api.jobs.many.batch_submission import accepted_response
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.command_results import Submitted
 from cluster.machine.jobs.keys.limit_key_table import KeySet
@@ -55,12 +55,12 @@ def body(rng: random.Random) -> bytes:
 SETTINGS = Settings(payload_max_bytes=4_000)
 
 
-def grouped(raw: bytes, now_ms: int = NOW_MS) -> Grouped:
+def grouped(raw: bytes, now_ms: int = NOW_MS) -> GroupedBatch:
     items, _ = run_to_end(decode_batch(raw, "application/json", len(raw)))
     return run_to_end(request_to_job_groups.group_jobs(items, now_ms, SETTINGS))
 
 
-def told(found: Grouped) -> tuple[Any, ...]:
+def told(found: GroupedBatch) -> tuple[Any, ...]:
     errors = {at: (e.code, e.detail, e.pointer) for at, e in found.errors.items()}
     return found.groups, [*found.accepted], errors, found.keys
 
@@ -102,7 +102,7 @@ def test_a_like_batch_equals_the_same_jobs_listed_separately() -> None:
     assert sent > 400
 
 
-def beside(found: Grouped, at: int) -> tuple[KeySet | None, bytes]:
+def beside(found: GroupedBatch, at: int) -> tuple[KeySet | None, bytes]:
     """Returns a job's limit keys and notes, whichever representation `found` uses for them."""
     said = found.keys.get(at)
     keys, notes = (said.keys, said.notes) if isinstance(said, KeysAndNotes) else (said, b"")
@@ -134,7 +134,7 @@ def test_notes_are_kept_with_or_without_limit_keys(keys: dict[str, str] | None, 
 @pytest.mark.parametrize("first", [1, 990, 1_000, 65_999, 999_999, 123_456_789])
 @pytest.mark.parametrize("count", [1, 2, 11, 1_000, 2_500])
 def test_an_answer_names_every_job(first: int, count: int) -> None:
-    _, body = accepted(Submitted(first, count), minimal=False, level=0)
+    _, body = accepted_response(Submitted(first, count), minimal=False, level=0)
     ids = [str(job_id) for job_id in range(first, first + count)]
     assert json.loads(body) == {"ids": ids, "errors": []}
 

@@ -17,13 +17,13 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from api_fakes import Api
 
-from cluster.backup import open_bundle
+from cluster.backup import open_backup_file
 from cluster.backup.__main__ import main as offline
 from cluster.backup.node_interface import BackupSource
 from cluster.consensus.members.member_list import initial_members
-from cluster.consensus.snapshots.file import SnapshotFile, write_content
+from cluster.consensus.snapshots.file import SnapshotFile, write_snapshot_file
 from cluster.history import History
-from cluster.history.transfer.gaps import Gap
+from cluster.history.transfer.gaps import HistoryGap
 from cluster.machine import snapshot
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.shared_value_types import JobSpec
@@ -44,7 +44,7 @@ class Snapshots:
     async def snapshot_now(self) -> int:
         index = self._raft.applied_index
         with self._path.open("wb") as file:
-            write_content(
+            write_snapshot_file(
                 file, cluster=b"c" * 16, index=index, term=1, members=initial_members(["a"]),
                 chunks=snapshot.dump(self._raft.state),
             )  # fmt: skip
@@ -111,7 +111,7 @@ async def test_backup_and_verify_report_gaps_in_the_history(
         "cluster", "backup", str(path), "--history", "--nodes", api.url, capsys=capsys
     )
     assert lacks in out
-    with open_bundle(path) as bundle:
+    with open_backup_file(path) as bundle:
         assert bundle.manifest.history_lacks == ((index + 1, last),)
     assert await asyncio.to_thread(offline, ["verify", str(path)]) == 0
     checked = capsys.readouterr()
@@ -165,7 +165,7 @@ async def test_a_backup_goes_into_an_object_store(
     (tmp_path / "a.tar").write_bytes(files.cat_file("/b/a.tar"))
     files.store.clear()
     for name in ("a.tar", "b.tar"):
-        with open_bundle(tmp_path / name) as bundle:
+        with open_backup_file(tmp_path / name) as bundle:
             bundle.check()
             assert bundle.manifest.index == index
 
@@ -200,7 +200,7 @@ async def test_a_restored_history_lacks_what_the_backup_lacked(
         await history.close()
     (gap,) = found["lacking"]
     assert gap.entries == (index + 1, last)
-    assert isinstance(gap, Gap)
+    assert isinstance(gap, HistoryGap)
     assert found["whole"] == []
 
 

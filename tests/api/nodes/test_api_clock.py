@@ -9,10 +9,10 @@ from api_fakes import NOW_MS, Api, ScriptedNode
 
 from cluster.actors.time.clock_skew_monitor import ClockAnswer, PeerClockError
 from cluster.api.nodes.peer_clock_client import READING_PATH, PeerClockClient
-from cluster.clock import Trust, host_id
+from cluster.clock import ClockTrust, host_id
 from cluster.consensus_settings import release
 from cluster.machine.feature_level_support import LEVEL_5
-from cluster.policy.timing import RELEASES
+from cluster.policy.timing import TIMING_VERSIONS
 
 HOUR_MS = 3_600_000
 
@@ -25,7 +25,7 @@ async def test_a_node_shows_its_clock(api: Api) -> None:
     shown = await api.get("/v1/cluster/clock")
     assert (shown["standing"], shown["refused"], shown["off_seconds"]) == ("alone", False, 0.0)
     assert shown["wall"] == shown["now"] == "2026-11-18T11:06:40.000Z"
-    assert (shown["releases"], shown["version"]) == (RELEASES, release())
+    assert (shown["releases"], shown["version"]) == (TIMING_VERSIONS, release())
     assert shown["warnings"] == shown["peers"] == []
 
 
@@ -80,7 +80,7 @@ async def test_members_have_versions_and_skews(api: Api, node: ScriptedNode) -> 
         own = rows[node.raft.node_id]
         assert (own["version"], own["releases"], own["clock_skew_seconds"]) == (
             release(),
-            RELEASES,
+            TIMING_VERSIONS,
             0,
         )
         assert (rows["b"]["version"], rows["b"]["releases"]) == ("2", "t 2")
@@ -99,9 +99,9 @@ async def test_one_node_reads_anothers_clock(api: Api, node: ScriptedNode) -> No
         now_ms=NOW_MS,
         refused=True,
         version=release(),
-        releases=RELEASES,
+        releases=TIMING_VERSIONS,
         host=host_id(),
-        trust=Trust.JUMPED,
+        trust=ClockTrust.JUMPED,
     )
 
 

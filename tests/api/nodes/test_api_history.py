@@ -10,7 +10,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 from api_fakes import Api
 
-from cluster.actors.history.gap_fetcher import Fetcher, PeerBusyError, PeerRequestError
+from cluster.actors.history.gap_fetcher import HistoryGapFetcher, PeerBusyError, PeerRequestError
 from cluster.api.endpoint_framework import HISTORY_HEADER
 from cluster.api.nodes.peer_history_client import HISTORY_PATH, TRANSFER_PATH, PeerHistoryClient
 from cluster.history.transfer.gaps import LogCursor
@@ -50,11 +50,11 @@ def knows(follower: Api, leader: Api) -> None:
     node.history.skip_to(node.raft.applied_index, node.raft.state.now_ms)
 
 
-async def fetched(follower: Api, source: PeerHistoryClient) -> Fetcher:
+async def fetched(follower: Api, source: PeerHistoryClient) -> HistoryGapFetcher:
     """Runs the follower's fetcher until its history is complete, and returns the fetcher."""
     node = follower.node
     raft = node.services.raft
-    fetcher = node.services.fetcher = Fetcher(raft, node.history, source, None, 1e9)
+    fetcher = node.services.fetcher = HistoryGapFetcher(raft, node.history, source, None, 1e9)
     task = asyncio.create_task(fetcher.run())
     async with asyncio.timeout(20):
         while not node.history.is_complete:  # noqa: ASYNC110  (nobody signals it)

@@ -14,7 +14,7 @@ from cluster.api.app import build_app
 from cluster.api.route_table import TABLE
 from cluster.api.swagger_ui import FILES, STATIC
 from cluster.consensus import PeerStatus, ReadFailure, Role
-from cluster.consensus.read_only_views import Health
+from cluster.consensus.read_only_views import RaftHealth
 from cluster.machine.commands import PutCalendar
 from cluster.machine.feature_level_support import BASE_LEVEL, COMMAND_LEVELS, LevelSupport
 from cluster.machine.feature_level_support import HIGHEST_LEVEL as TOP
@@ -55,7 +55,7 @@ def with_health(node, health):
 
 def installing(node):
     behind(node)
-    with_health(node, Health(snapshot_is_arriving=True))
+    with_health(node, RaftHealth(snapshot_is_arriving=True))
 
 
 @pytest.mark.parametrize(
@@ -73,11 +73,11 @@ def installing(node):
         (behind, "caught_up: 1 of 2 committed entries are applied"),
         (installing, "entries are applied, a snapshot is arriving"),
         (
-            lambda node: with_health(node, Health(disk_is_full=True)),
+            lambda node: with_health(node, RaftHealth(disk_is_full=True)),
             "disk_takes_writes: the disk is full",
         ),
         (
-            lambda node: with_health(node, Health(False, 3_100, 3_000)),
+            lambda node: with_health(node, RaftHealth(False, 3_100, 3_000)),
             "disk_takes_writes: the disk has not answered for 3.1 s",
         ),
         (
@@ -97,7 +97,7 @@ async def test_a_node_that_is_not_ready_says_why(api, node, trouble, why):
 
 @pytest.mark.parametrize(
     "health",
-    [Health(disk_silent_ms=2_900, disk_stall_ms=3_000), Health(snapshot_is_arriving=True)],
+    [RaftHealth(disk_silent_ms=2_900, disk_stall_ms=3_000), RaftHealth(snapshot_is_arriving=True)],
     ids=["an fsync takes its time", "a snapshot that nobody needs any more"],
 )
 async def test_harmless_transient_conditions_keep_a_node_ready(api, node, health):

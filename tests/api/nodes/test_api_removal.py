@@ -10,7 +10,7 @@ import pytest
 from api_fakes import Api
 from test_api_history import fetched, finish, knows
 
-from cluster.actors.history.gap_fetcher import Fetcher
+from cluster.actors.history.gap_fetcher import HistoryGapFetcher
 from cluster.actors.history.member_removal_check import RemovalCheck
 from cluster.api.nodes.peer_history_client import PeerHistoryClient
 
@@ -41,7 +41,7 @@ async def heir(
 def asks(api: Api, source: PeerHistoryClient) -> None:
     """Gives the node a history fetcher and a removal check, which query its peers."""
     node, services = api.node, api.node.services
-    services.fetcher = Fetcher(services.raft, node.history, source, None, 0)
+    services.fetcher = HistoryGapFetcher(services.raft, node.history, source, None, 0)
     services.holders = RemovalCheck(services.raft, node.history, services.fetcher)
 
 

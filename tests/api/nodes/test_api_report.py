@@ -11,7 +11,7 @@ import pytest
 
 from cluster.api.nodes.outcome_and_cost_report import _notes, escape_csv_cell
 from cluster.history import pruning_and_merging as upkeep
-from cluster.history.hourly_and_daily_totals import Total
+from cluster.history.hourly_and_daily_totals import JobTotals
 from cluster.machine.workers.attempt_cost import Spent
 from quorate import Client, Scheduler, Worker
 from quorate.testing import local_node
@@ -27,9 +27,9 @@ def test_no_text_is_a_formula() -> None:
 
 
 def test_savings_get_a_note_when_attempts_were_lost() -> None:
-    (note,) = _notes("task", [Total(1, 1, priced=1, spent=Spent(10, 6, 0, 20))])
+    (note,) = _notes("task", [JobTotals(1, 1, priced=1, spent=Spent(10, 6, 0, 20))])
     assert "lost" in note
-    assert not _notes("task", [Total(1, 1, priced=1, spent=Spent(10, 0, 0, 20))])
+    assert not _notes("task", [JobTotals(1, 1, priced=1, spent=Spent(10, 0, 0, 20))])
 
 
 async def test_finished_jobs_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, BeginLife
-from cluster.machine.ids_after_restore import await_incarnation
+from cluster.machine.ids_after_restore import mark_restored
 from cluster.schedule_timing_types import COUNT_MAX
 
 NOON = {"name": "t", "schedule": "0 12 * * *"}
@@ -13,7 +13,7 @@ NOON = {"name": "t", "schedule": "0 12 * * *"}
 @pytest.fixture(autouse=True)
 def restored(node):
     state = node.raft.state
-    await_incarnation(state)
+    mark_restored(state)
     apply(state, Batch(state.epoch, state.now_ms, [BeginLife(1_000_000, 7_000)]))
 
 

@@ -12,7 +12,7 @@ from api_fakes import Api, ScriptedNode
 
 from cluster.machine.commands import PutCalendar, PutSchedule
 from cluster.machine.shared_value_types import JobSpec
-from cluster.schedule_timing_types import Plan, Trigger
+from cluster.schedule_timing_types import TimingPlan, Trigger
 
 EVE, DAY, BOXING = "2026-12-24", "2026-12-25", "2026-12-26"
 
@@ -26,7 +26,7 @@ async def create(api: Api, name: str = "xmas", **fields: Any) -> Any:
 
 async def use(node: ScriptedNode, name: str) -> None:
     """Creates a schedule that uses the calendar `name`."""
-    plan = Plan((Trigger(cron="0 6 * * *"),), calendars=(name,), on_holiday="skip")
+    plan = TimingPlan((Trigger(cron="0 6 * * *"),), calendars=(name,), on_holiday="skip")
     due_ms = node.wall.now_ms() + 3_600_000
     command = PutSchedule(
         schedule_id="daily",

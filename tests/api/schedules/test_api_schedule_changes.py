@@ -17,7 +17,7 @@ from test_api_schedule_workflows import (
     take,
 )
 
-from cluster.machine.invariants import check
+from cluster.machine.invariants import check_invariants
 
 ONE_STEP = {**NIGHTLY, "workflow": {"name": "etl", "steps": STEPS[:1]}}
 JOB = {**TIMING, "name": "t", "max_retries": 0}
@@ -28,8 +28,8 @@ DAY = {"from": DAYS[0], "to": DAYS[0]}
 @pytest.fixture
 async def worker(api):
     yield await api.worker()
-    check(api.node.raft.state)
-    check(copy_of(api.node.raft.state))
+    check_invariants(api.node.raft.state)
+    check_invariants(copy_of(api.node.raft.state))
 
 
 async def backfill(api, worker, dates=DAY, failing=(), **options):
@@ -183,7 +183,7 @@ async def test_a_backfill_waits_for_the_runs_of_a_deleted_schedule(api, worker, 
         (job,) = await take(worker)
         assert day(job) == date
         await complete(api, worker, job)
-    check(api.node.raft.state)
+    check_invariants(api.node.raft.state)
     for orphan in orphans:
         await complete(api, worker, orphan)
         (job,) = await take(worker)

@@ -10,7 +10,7 @@ from api_fakes import Api, serving
 from tenants_rig import Tenants
 
 from cluster.api.schedules import inherited_task_options as omissions
-from cluster.api.schedules.task_defaults_sync import DeclarationFollower
+from cluster.api.schedules.task_defaults_sync import TaskDefaultsSyncer
 from cluster.machine.feature_level_support import LEVEL_11, LEVEL_12
 
 PATH = "/v1/schedules/s"
@@ -135,7 +135,7 @@ async def test_the_leader_updates_the_schedules_that_a_declaration_left_over(
     undo_id = (await api("DELETE", "/v1/schedules/deleted")).headers["X-Quorate-Undo"]
     await declare(api, MAIL)
     assert (await api("POST", f"/v1/undo/{undo_id}", {})).status == 200
-    follower = DeclarationFollower(lambda: api.node.services)
+    follower = TaskDefaultsSyncer(lambda: api.node.services)
     await follower.receive(None)
     follower._cancel_timer()
     assert await options(api) == await options(api, "/v1/schedules/deleted") == ("mail", 20)

@@ -15,7 +15,7 @@ from test_api_schedule_workflows import (
     take,
 )
 
-from cluster.machine.invariants import check
+from cluster.machine.invariants import check_invariants
 from cluster.machine.workflows import table
 
 LOAD = {**MARCH, "steps": ["load"]}
@@ -31,8 +31,8 @@ async def worker(api):
     for job in await take(worker, 4):
         await finish(api, worker, job)
     yield worker
-    check(api.node.raft.state)
-    check(copy_of(api.node.raft.state))
+    check_invariants(api.node.raft.state)
+    check_invariants(copy_of(api.node.raft.state))
 
 
 async def test_the_dates_run_again_in_order_and_beside_the_next_run(api, worker):
@@ -44,7 +44,7 @@ async def test_the_dates_run_again_in_order_and_beside_the_next_run(api, worker)
     assert [day(first), day(second)] == DAYS[:2]
     queued = await api.get(f"/v1/workflows/{runs[2]['workflow_id']}")
     assert (queued["status"], queued["reason"][:18]) == ("paused", "waits for its turn")
-    check(copy_of(api.node.raft.state))
+    check_invariants(copy_of(api.node.raft.state))
     await fire(api)
     await finish(api, worker, *await take(worker))
     await api("POST", f"/v1/workflows/{queued['id']}/cancel")

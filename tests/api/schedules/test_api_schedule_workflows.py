@@ -5,14 +5,14 @@ import json
 import pytest
 from api_fakes import serving
 
-from cluster.actors.schedules.scheduler import command_of, decision_of
+from cluster.actors.schedules.scheduler import decide_launches, fire_command
 from cluster.actors.services_for_api import AttemptError
 from cluster.machine import snapshot
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.commands import CompleteJobs
-from cluster.machine.invariants import check
+from cluster.machine.invariants import check_invariants
 from cluster.machine.time import jobs_due_soon
-from quorate.cli.schedules.definition_file import ANSWERED
+from quorate.cli.schedules.definition_file import READ_ONLY_FIELDS
 
 X = "/v1/schedules/x"
 STEPS = [
@@ -35,8 +35,8 @@ USES_TEMPLATE = {**TIMING, "template": "etl", "parameters": {"until": "{{ quorat
 @pytest.fixture(autouse=True)
 def state_stays_valid(api):
     yield
-    check(api.node.raft.state)
-    check(copy_of(api.node.raft.state))
+    check_invariants(api.node.raft.state)
+    check_invariants(copy_of(api.node.raft.state))
 
 
 def copy_of(state):
@@ -54,8 +54,8 @@ async def fire(api, hours=0):
     node = api.node
     row = node.raft.state.tables.schedules["x"]
     node.wall.advance(row.next_fire_ms + hours * 3_600_000 - node.wall.now_ms())
-    decision = run_to_end(decision_of(node.raft.state, row, node.wall.now_ms(), 1_000))
-    await node.proposer.propose(command_of(row, decision, ""))
+    decision = run_to_end(decide_launches(node.raft.state, row, node.wall.now_ms(), 1_000))
+    await node.proposer.propose(fire_command(row, decision, ""))
 
 
 async def take(worker, count=1):
@@ -306,7 +306,9 @@ async def test_a_bad_definition_is_not_stored(api, fields, pointer):
 
 async def test_a_definition_can_be_read_sent_back_and_changed(api):
     await store(api, tags=["a"])
-    shown = {name: value for name, value in (await api.get(X)).items() if name not in ANSWERED}
+    shown = {
+        name: value for name, value in (await api.get(X)).items() if name not in READ_ONLY_FIELDS
+    }
     assert (shown["name"], shown["workflow"]) == ("etl", NIGHTLY["workflow"])
     assert (await store(api, shown))["outcome"] == "unchanged"
     changed = (await api("PATCH", X, {"schedule": "0 1 * * *"})).json

@@ -10,8 +10,8 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from cluster.actors.dispatch.assignment_wire_format import Assigned
-from cluster.actors.schedules.scheduler import command_of, decision_of
+from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
+from cluster.actors.schedules.scheduler import decide_launches, fire_command
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
@@ -60,7 +60,9 @@ class Cluster:
         due_ms = self.state.tables.schedules["x"].next_fire_ms
         self.now_ms = max(self.now_ms, min(due_ms + late_ms, last_ms))
         row = self.state.tables.schedules["x"]
-        command = command_of(row, run_to_end(decision_of(self.state, row, self.now_ms, 1_000)), "")
+        command = fire_command(
+            row, run_to_end(decide_launches(self.state, row, self.now_ms, 1_000)), ""
+        )
         self.commit(command)
         assert self.commit(command) is Rejected.STALE_FIRE  # as a new leader might repeat it
 
@@ -72,7 +74,7 @@ class Cluster:
             jobs = [self.state.tables.jobs[job_id] for job_id in ids]
             steps = [job.spec_row.spec.tags[-1].partition("/")[2] for job in jobs]
             good, bad = [], []
-            for step, job in zip(steps, Assigned(jobs).rows(), strict=True):
+            for step, job in zip(steps, AssignedJobs(jobs).rows(), strict=True):
                 if job.attempt == 1 and self.rng.random() < 0.02:
                     bad.append(c.JobFailure(job.job_id, job.attempt, "E", "no", self.now_ms + 1))
                 else:
@@ -105,7 +107,7 @@ async def test_each_day_runs_once_with_the_right_interval(api, first, count, fai
     while cluster.state.tables.schedules["x"].next_nominal_ms <= last_ms:
         cluster.launch(last_ms)
         cluster.work()
-    invariants.check(cluster.state)
+    invariants.check_invariants(cluster.state)
     assert cluster.failovers
 
     ran = [(step, logical.texts()) for step, logical in cluster.completed]

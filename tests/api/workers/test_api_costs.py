@@ -33,7 +33,7 @@ async def test_a_corrected_job_keeps_its_concurrency_place_below_level_7(
     first = await api.submit(keys={"customer": "a", "api": "x"})
     await worker.take()
     assert (await api("PUT", f"/v1/jobs/{first}/used", {"used": {"api": 7}})).status == 204
-    invariants.check(state)
+    invariants.check_invariants(state)
     second = await api.submit(keys={"customer": "a", "api": "x"})
     assert (await api.get(f"/v1/jobs/{second}"))["reason"] == "key_limit"
 

@@ -10,8 +10,14 @@ import pytest
 from api_fakes import Api
 
 from cluster.history import hourly_and_daily_totals
-from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, Key, Total, write_totals
-from cluster.history.sqlite_store import Store, transaction
+from cluster.history.hourly_and_daily_totals import (
+    DAY_MS,
+    HOUR_MS,
+    JobTotals,
+    TotalsKey,
+    write_totals,
+)
+from cluster.history.sqlite_store import HistoryDatabase, transaction
 from cluster.insight.scaling.arrival_prediction import STEP_MS, STEPS_PER_DAY, expected_jobs
 
 NOW = 100 * STEPS_PER_DAY
@@ -48,8 +54,8 @@ def arrive(api: Api, peak_ms: int, days_ago: tuple[int, ...], jobs: int, queue: 
     """Writes the totals of earlier peaks, whose jobs ran for two seconds each."""
     sums = {}
     for at_ms in (peak_ms - days * DAY_MS for days in days_ago):
-        total = Total(jobs, jobs, jobs * 2_000, due={at_ms // STEP_MS: jobs})
-        sums[at_ms - at_ms % HOUR_MS, Key("task", queue, "t", "completed")] = total
+        total = JobTotals(jobs, jobs, jobs * 2_000, due={at_ms // STEP_MS: jobs})
+        sums[at_ms - at_ms % HOUR_MS, TotalsKey("task", queue, "t", "completed")] = total
     store = api.node.history._writer_store
     with store.lock, transaction(store.db):
         write_totals(store.db, 0, 0, sums, [])
@@ -85,10 +91,10 @@ async def test_a_pool_at_zero_grows_just_before_the_usual_peak(
 
 
 def test_hourly_totals_of_tasks_outlive_those_of_tags(tmp_path: Path) -> None:
-    db = Store(tmp_path / "history.sqlite").db
+    db = HistoryDatabase(tmp_path / "history.sqlite").db
     for hour in range(16 * 24):
-        keys = (Key(kind, "", "t", "completed") for kind in ("task", "tag"))
-        write_totals(db, 0, 0, {(hour * HOUR_MS, key): Total(1) for key in keys}, [])
+        keys = (TotalsKey(kind, "", "t", "completed") for kind in ("task", "tag"))
+        write_totals(db, 0, 0, {(hour * HOUR_MS, key): JobTotals(1) for key in keys}, [])
     assert [
         len(hourly_and_daily_totals.read_encoded(db, HOUR_MS, 0, kind)) for kind in ("task", "tag")
     ] == [360, 49]

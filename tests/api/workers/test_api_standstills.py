@@ -9,7 +9,7 @@ import pytest
 from api_fakes import Api
 from test_api_waits import refusal, wait
 
-from cluster.machine.limits.table import Subject
+from cluster.machine.limits.table import LimitSubject
 from cluster.policy.dispatch import ExhaustedResource, gates
 
 KEY = {"keys": {"customer": "a"}}
@@ -72,7 +72,7 @@ async def test_only_a_concurrency_limit_that_the_parent_fills_is_a_deadlock(api:
 async def test_a_breakers_probe_cannot_wait_for_a_job_that_it_blocks(api: Api) -> None:
     one, other = await begin(api, 2)
     await api("POST", "/v1/tasks/t/breaker", {"open": True})
-    api.node.raft.state.tables.breakers.start_probe(Subject("breaker", "t"), int(other))
+    api.node.raft.state.tables.breakers.start_probe(LimitSubject("breaker", "t"), int(other))
     child = await api.submit()
     assert (await wait(api, one, job_id=child)).status == 204  # this job is not the probe
     assert "needs the circuit breaker of t to close" in await refusal(api, other, job_id=child)

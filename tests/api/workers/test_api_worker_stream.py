@@ -441,7 +441,7 @@ async def test_a_closed_connection_is_freed_without_the_garbage_collector(api, n
 async def test_a_stopping_node_redirects_its_workers(tmp_path):
     async with serving(tmp_path) as api, linked(api) as link:
         await link.register()
-        await stream_websocket.close_all(api.node.app)
+        await stream_websocket.close_worker_streams(api.node.app)
         assert (await link.next())[0] == "moved"
 
 

@@ -15,14 +15,14 @@ from crash_rig import Rig
 
 from chaos.sim.disk import MemoryStorage
 from cluster.consensus.log import disk_writer_thread as disk_module
-from cluster.consensus.log.binary_format import BASE, ENTRY, hard_state, record
+from cluster.consensus.log.binary_format import BASE, ENTRY, encode_hard_state, encode_record
 from cluster.consensus.log.disk_writer_thread import DiskThread
-from cluster.consensus.log.segments import Batch
+from cluster.consensus.log.segments import JournalBatch
 
 
-def batch_of(index: int, size: int = 20) -> Batch:
-    opening = [b"".join(hard_state(1, None)), *record(BASE, index - 1, 1)]
-    return Batch(index, index, record(ENTRY, index, 1, b"x" * size), opening)
+def batch_of(index: int, size: int = 20) -> JournalBatch:
+    opening = [b"".join(encode_hard_state(1, None)), *encode_record(BASE, index - 1, 1)]
+    return JournalBatch(index, index, encode_record(ENTRY, index, 1, b"x" * size), opening)
 
 
 class Written:
@@ -36,7 +36,7 @@ class Written:
         storage.sync_folder(Path("/"))
         rig = Rig(storage)
         rig.start()
-        self.durable: list[Batch] = []
+        self.durable: list[JournalBatch] = []
         self.errors: list[str] = []
         self.before_sync: Callable[[], object] = lambda: None
         sync = rig.files.sync
@@ -52,7 +52,7 @@ class Written:
             rig.files, post, lambda last, *_: self.durable.append(last), self.errors.append
         )
 
-    async def write(self, batch: Batch) -> bool:
+    async def write(self, batch: JournalBatch) -> bool:
         """Writes the batch, and returns whether it was durable as soon as the call returned."""
         self.disk.write(batch)
         at_once = batch in self.durable

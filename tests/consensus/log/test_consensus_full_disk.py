@@ -15,9 +15,9 @@ from crash_rig import Rig
 from chaos.sim.disk import MemoryStorage, Nothing
 from cluster.consensus import DISK_FULL, Consensus, ProposalOutcome, Role
 from cluster.consensus.io_interfaces import RealHost
-from cluster.consensus.log.binary_format import BASE, ENTRY, hard_state, record
+from cluster.consensus.log.binary_format import BASE, ENTRY, encode_hard_state, encode_record
 from cluster.consensus.log.disk_writer_thread import DiskThread, GroupCommit
-from cluster.consensus.log.segments import Batch, DiskFullError
+from cluster.consensus.log.segments import DiskFullError, JournalBatch
 from cluster.consensus.network.message_format import (
     Append,
     AppendReply,
@@ -48,9 +48,9 @@ def a_rig(capacity_bytes: int) -> tuple[Rig, GroupCommit]:
     return rig, GroupCommit(rig.files)
 
 
-def batch(first: int, size: int) -> Batch:
-    opening = [b"".join(hard_state(1, None)), *record(BASE, first - 1, 1)]
-    return Batch(first, first, record(ENTRY, first, 1, b"x" * size), opening)
+def batch(first: int, size: int) -> JournalBatch:
+    opening = [b"".join(encode_hard_state(1, None)), *encode_record(BASE, first - 1, 1)]
+    return JournalBatch(first, first, encode_record(ENTRY, first, 1, b"x" * size), opening)
 
 
 def test_a_disk_is_called_full_while_terms_and_votes_still_fit() -> None:
@@ -63,7 +63,7 @@ def test_a_disk_is_called_full_while_terms_and_votes_still_fit() -> None:
         assert commit.sync() is not None, "it was called full too late"
         commit.do_housekeeping()
     for term in range(2, 5):
-        commit.add(Batch(100 + term, index, list(hard_state(term, "b:1")), []))
+        commit.add(JournalBatch(100 + term, index, list(encode_hard_state(term, "b:1")), []))
         assert commit.sync() is not None
 
 
@@ -93,7 +93,7 @@ def test_what_did_not_fit_is_written_when_there_is_space_and_nothing_is_lost() -
 async def test_an_idle_disk_thread_tries_again_when_a_write_does_not_fit() -> None:
     """Nothing else wakes the thread, because a node without space is sent no more entries."""
     rig, _ = a_rig(capacity_bytes=1 << 30)
-    durable: asyncio.Queue[Batch] = asyncio.Queue()
+    durable: asyncio.Queue[JournalBatch] = asyncio.Queue()
     errors: list[str] = []
     post = asyncio.get_running_loop().call_soon_threadsafe
     disk = DiskThread(rig.files, post, lambda last, *_: durable.put_nowait(last), errors.append)

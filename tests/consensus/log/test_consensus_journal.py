@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from cluster.consensus import ConsensusStartError, FatalError
-from cluster.consensus.log.disk_writer_thread import Batch, SegmentFiles
-from cluster.consensus.log.durable_position_file import COMMIT_MAGIC, read_mark
-from cluster.consensus.log.file_system_interface import FILES
+from cluster.consensus.log.disk_writer_thread import JournalBatch, SegmentFiles
+from cluster.consensus.log.durable_position_file import COMMIT_MAGIC, read_durable_mark
+from cluster.consensus.log.file_system_interface import OS_FILES
 from cluster.consensus.log.journal import NO_OP, Journal
-from cluster.consensus.log.recovery import Recovered, read_journal, truncate_and_sync
+from cluster.consensus.log.recovery import RecoveredLog, read_journal, truncate_and_sync
 from cluster.consensus.snapshots.file import SnapshotFile
 from cluster.consensus.snapshots.receive_and_install import align_journal
 
@@ -26,9 +26,9 @@ class InlineDisk:
         self.files = files
         self.journal = journal
         self.held = False
-        self.waiting: list[Batch] = []
+        self.waiting: list[JournalBatch] = []
 
-    def write(self, batch: Batch) -> None:
+    def write(self, batch: JournalBatch) -> None:
         self.files.append(batch)
         self.files.sync()
         self.waiting.append(batch)
@@ -57,10 +57,10 @@ def open_journal(
     folder: Path, segment_bytes: int = 1 << 20, *, fsync: bool = False
 ) -> tuple[Journal, InlineDisk]:
     folder.mkdir(exist_ok=True)
-    found = read_journal(FILES, folder, CLUSTER)
-    truncate_and_sync(FILES, folder, found)
+    found = read_journal(OS_FILES, folder, CLUSTER)
+    truncate_and_sync(OS_FILES, folder, found)
     journal = Journal(found, 1)
-    files = SegmentFiles(FILES, folder, CLUSTER, found, segment_bytes, fsync=fsync)
+    files = SegmentFiles(OS_FILES, folder, CLUSTER, found, segment_bytes, fsync=fsync)
     disk = InlineDisk(files, journal)
     journal.attach(disk)
     return journal, disk
@@ -73,7 +73,7 @@ def append(journal: Journal, count: int, term: int, size: int = 5) -> None:
         journal.start_flush()
 
 
-def state_of(found: Recovered) -> State:
+def state_of(found: RecoveredLog) -> State:
     return found.entries, found.term, found.vote
 
 
@@ -102,12 +102,12 @@ def test_a_torn_tail_is_cut_at_every_byte_of_the_last_batch(tmp_path: Path) -> N
             folder = tmp_path / f"cut{length}-{len(rest)}"
             folder.mkdir()
             (folder / path.name).write_bytes(data[:length] + rest)
-            found = read_journal(FILES, folder, CLUSTER)
+            found = read_journal(OS_FILES, folder, CLUSTER)
             assert found.last_index == 5, length
             reopened, other = open_journal(folder)
             append(reopened, 1, term=1)  # the cut must not leave what could be read again
             other.close()
-            again = read_journal(FILES, folder, CLUSTER)
+            again = read_journal(OS_FILES, folder, CLUSTER)
             assert [e[1:] for e in again.entries][-1] == (6, 1)
 
 
@@ -119,7 +119,7 @@ def test_a_torn_tail_of_zeros_or_old_bytes_is_cut(tmp_path: Path) -> None:
     disk.close()
     data = path.read_bytes()
     path.write_bytes(data[:end] + b"old bytes" + data[end:])
-    assert read_journal(FILES, tmp_path, CLUSTER).last_index == 4
+    assert read_journal(OS_FILES, tmp_path, CLUSTER).last_index == 4
 
 
 def test_every_bit_flip_before_the_last_batch_refuses_to_start(tmp_path: Path) -> None:
@@ -151,7 +151,7 @@ def refuses_every_flip(path: Path, folder: Path, end: int) -> None:
         damaged[position] ^= 0x10
         (folder / path.name).write_bytes(damaged)
         with pytest.raises(ConsensusStartError, match=path.name):
-            read_journal(FILES, folder, CLUSTER)
+            read_journal(OS_FILES, folder, CLUSTER)
 
 
 def test_a_missing_segment_refuses_to_start(tmp_path: Path) -> None:
@@ -162,7 +162,7 @@ def test_a_missing_segment_refuses_to_start(tmp_path: Path) -> None:
     assert len(paths) > 3
     paths[1].unlink()
     with pytest.raises(ConsensusStartError, match="missing"):
-        read_journal(FILES, tmp_path, CLUSTER)
+        read_journal(OS_FILES, tmp_path, CLUSTER)
 
 
 def test_a_missing_or_shortened_last_segment_refuses_to_start(tmp_path: Path) -> None:
@@ -173,10 +173,10 @@ def test_a_missing_or_shortened_last_segment_refuses_to_start(tmp_path: Path) ->
     last = max(tmp_path.glob("*.seg"))
     last.write_bytes(last.read_bytes()[: disk.files._size - 3])
     with pytest.raises(ConsensusStartError, match="had been written to disk"):
-        read_journal(FILES, tmp_path, CLUSTER)
+        read_journal(OS_FILES, tmp_path, CLUSTER)
     last.unlink()
     with pytest.raises(ConsensusStartError, match="had been written to disk"):
-        read_journal(FILES, tmp_path, CLUSTER)
+        read_journal(OS_FILES, tmp_path, CLUSTER)
 
 
 def test_a_damaged_mark_is_only_a_weaker_one(tmp_path: Path) -> None:
@@ -187,26 +187,26 @@ def test_a_damaged_mark_is_only_a_weaker_one(tmp_path: Path) -> None:
     disk.close()
     path = tmp_path / "durable.mark"
     data = path.read_bytes()
-    assert read_mark(FILES, tmp_path) == 4
+    assert read_durable_mark(OS_FILES, tmp_path) == 4
     for position in range(len(data)):
         path.write_bytes(data[:position] + bytes([data[position] ^ 1]) + data[position + 1 :])
-        assert read_mark(FILES, tmp_path) in (3, 4)
+        assert read_durable_mark(OS_FILES, tmp_path) in (3, 4)
     path.write_bytes(b"")
-    assert read_mark(FILES, tmp_path) == 0
+    assert read_durable_mark(OS_FILES, tmp_path) == 0
 
 
 def test_foreign_files_are_ignored_and_renamed_ones_refused(tmp_path: Path) -> None:
     journal, disk = open_journal(tmp_path, segment_bytes=200)
     append(journal, 10, term=0, size=40)
     disk.close()
-    whole = state_of(read_journal(FILES, tmp_path, CLUSTER))
+    whole = state_of(read_journal(OS_FILES, tmp_path, CLUSTER))
     last = max(tmp_path.glob("*.seg"))
     for name in ("notes.txt", last.name + "~", "copy of " + last.name, "1.seg"):
         (tmp_path / name).write_bytes(last.read_bytes())
-    assert state_of(read_journal(FILES, tmp_path, CLUSTER)) == whole
+    assert state_of(read_journal(OS_FILES, tmp_path, CLUSTER)) == whole
     (tmp_path / f"{int(last.stem) + 1:016d}.seg").write_bytes(last.read_bytes())
     with pytest.raises(ConsensusStartError, match="under another name"):
-        read_journal(FILES, tmp_path, CLUSTER)
+        read_journal(OS_FILES, tmp_path, CLUSTER)
 
 
 def test_an_emptied_segment_refuses_to_start(tmp_path: Path) -> None:
@@ -218,7 +218,7 @@ def test_an_emptied_segment_refuses_to_start(tmp_path: Path) -> None:
         for nothing in (b"", bytes(len(data))):
             path.write_bytes(nothing)
             with pytest.raises(ConsensusStartError, match=path.name):
-                read_journal(FILES, tmp_path, CLUSTER)
+                read_journal(OS_FILES, tmp_path, CLUSTER)
         path.write_bytes(data)
 
 
@@ -229,7 +229,7 @@ def test_damage_in_a_finished_segment_refuses_to_start(tmp_path: Path) -> None:
     first = min(tmp_path.glob("*.seg"))
     first.write_bytes(first.read_bytes()[:-3])
     with pytest.raises(ConsensusStartError, match="is missing"):
-        read_journal(FILES, tmp_path, CLUSTER)
+        read_journal(OS_FILES, tmp_path, CLUSTER)
 
 
 def test_truncate_then_append_recovers_the_new_entries(tmp_path: Path) -> None:
@@ -239,7 +239,7 @@ def test_truncate_then_append_recovers_the_new_entries(tmp_path: Path) -> None:
     journal.setCurrentTerm(2, None)
     append(journal, 1, term=2, size=9)
     disk.close()
-    found = read_journal(FILES, tmp_path, CLUSTER)
+    found = read_journal(OS_FILES, tmp_path, CLUSTER)
     assert [entry[1:] for entry in found.entries] == [(2, 0), (3, 0), (4, 0), (5, 2)]
     assert found.entries[-1][0] == b"\x05" * 9
 
@@ -249,7 +249,7 @@ def test_segments_roll_and_whole_files_are_deleted(tmp_path: Path) -> None:
     append(journal, 100, term=0, size=40)
     total = len(list(tmp_path.glob("*.seg")))
     disk.delete_before(60)
-    left = read_journal(FILES, tmp_path, CLUSTER)
+    left = read_journal(OS_FILES, tmp_path, CLUSTER)
     assert total > 10
     assert len(left.segments) < total
     assert left.base_index <= 60
@@ -260,13 +260,13 @@ def test_segments_roll_and_whole_files_are_deleted(tmp_path: Path) -> None:
 def test_a_truncation_below_the_base_of_its_segment_is_understood(tmp_path: Path) -> None:
     journal, disk = open_journal(tmp_path, segment_bytes=300)
     append(journal, 10, term=0, size=60)
-    base = read_journal(FILES, tmp_path, CLUSTER).segments[-1].base_index
+    base = read_journal(OS_FILES, tmp_path, CLUSTER).segments[-1].base_index
     journal.deleteEntriesFrom(base - 2 - journal.first_index)
     journal.setCurrentTerm(1, None)
     append(journal, 6, term=1, size=10)
     last = journal.last_index
     disk.delete_before(last)
-    found = read_journal(FILES, tmp_path, CLUSTER)
+    found = read_journal(OS_FILES, tmp_path, CLUSTER)
     assert found.last_index == last
     assert found.last_term == 1
 
@@ -314,7 +314,7 @@ def test_another_clusters_segment_is_refused(tmp_path: Path) -> None:
     append(journal, 1, term=0)
     disk.close()
     with pytest.raises(ConsensusStartError, match="another cluster"):
-        read_journal(FILES, tmp_path, b"d" * 16)
+        read_journal(OS_FILES, tmp_path, b"d" * 16)
 
 
 def test_a_snapshot_that_outran_the_journal_brings_its_term_along(tmp_path: Path) -> None:
@@ -329,7 +329,7 @@ def test_a_snapshot_that_outran_the_journal_brings_its_term_along(tmp_path: Path
     again.start_flush()
     assert (again.getCurrentTerm(), again.getVotedForNodeId()) == (5, None)
     disk.close()
-    found = read_journal(FILES, tmp_path / "j", CLUSTER)
+    found = read_journal(OS_FILES, tmp_path / "j", CLUSTER)
     assert (found.term, found.base_index, found.last_term) == (5, 100, 5)
 
 
@@ -371,4 +371,4 @@ def test_no_commit_index_is_stored_before_the_first_command(tmp_path: Path) -> N
     journal.start_flush()
     journal.setRaftCommitIndex(2)
     disk.files.note_durable()
-    assert read_mark(FILES, tmp_path, COMMIT_MAGIC) == 0
+    assert read_durable_mark(OS_FILES, tmp_path, COMMIT_MAGIC) == 0

@@ -10,8 +10,8 @@ import pytest
 from consensus_helpers import SMALL, entries, running
 
 from cluster.consensus.log import compacted_log_archive as past
-from cluster.consensus.log.compacted_log_archive import FOLDER, LogArchive, list_archive
-from cluster.consensus.log.offline_reader import read_folder
+from cluster.consensus.log.compacted_log_archive import ARCHIVE_FOLDER, LogArchive, list_archive
+from cluster.consensus.log.offline_reader import read_data_folder
 
 KEEPS = {**SMALL, "past_bytes": 1 << 30, "past_age_s": 3600.0}
 DAY_S = 86_400
@@ -24,7 +24,7 @@ async def test_the_whole_log_can_be_read_though_the_node_has_dropped_most(tmp_pa
             await cluster.nodes[0].consensus.snapshot_now()
         data = cluster.nodes[0].config.data_dir
         assert len(list((data / "snapshots").glob("*.snap"))) == 2
-        found = read_folder(data)
+        found = read_data_folder(data)
         assert found.is_complete and found.archived_segments
         assert [entry for _, entry in found.entries(0)] == entries(0, 240)
         all_indexes = [index for index, _ in found.entries(0)]
@@ -53,7 +53,7 @@ def kept(folder: Path, snapshots: int, age_s: float = 0, size: int = 100) -> Log
 
 def test_old_snapshots_are_pruned_with_the_log_that_only_they_need(tmp_path: Path) -> None:
     kept(tmp_path, 5, 0.45 * DAY_S).prune()
-    found = list_archive(tmp_path / FOLDER)
+    found = list_archive(tmp_path / ARCHIVE_FOLDER)
     assert [each.index for each in found.snapshots] == [45, 65, 85]  # 45 was the state a day ago
     assert found.segments[0].base_index == 42
 
@@ -62,24 +62,24 @@ def test_the_archive_is_pruned_to_its_size_limit(tmp_path: Path) -> None:
     keeper = kept(tmp_path, 5)
     keeper._bytes_max = 700
     keeper.prune()
-    assert [each.index for each in list_archive(tmp_path / FOLDER).snapshots] == [65, 85]
+    assert [each.index for each in list_archive(tmp_path / ARCHIVE_FOLDER).snapshots] == [65, 85]
 
 
 def test_clear_removes_the_whole_archive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     keeper = kept(tmp_path, 3)
     assert keeper.clear()
     assert not keeper.clear()
-    assert list_archive(tmp_path / FOLDER) == ([], [])
+    assert list_archive(tmp_path / ARCHIVE_FOLDER) == ([], [])
 
 
 def test_files_before_a_gap_are_not_listed(tmp_path: Path) -> None:
     keeper = kept(tmp_path, 3)
-    found = list_archive(tmp_path / FOLDER)
+    found = list_archive(tmp_path / ARCHIVE_FOLDER)
     found.segments[2].path.unlink()
-    assert [each.index for each in list_archive(tmp_path / FOLDER).snapshots] == [45]
+    assert [each.index for each in list_archive(tmp_path / ARCHIVE_FOLDER).snapshots] == [45]
     keeper.record_gap(50)
-    assert past.GAP_MARKER.fullmatch(next((tmp_path / FOLDER).iterdir()).name)
-    assert list_archive(tmp_path / FOLDER) == ([], [])
+    assert past.GAP_MARKER.fullmatch(next((tmp_path / ARCHIVE_FOLDER).iterdir()).name)
+    assert list_archive(tmp_path / ARCHIVE_FOLDER) == ([], [])
 
 
 async def test_each_move_of_a_journal_file_is_durable_before_the_next(
@@ -91,7 +91,7 @@ async def test_each_move_of_a_journal_file_is_durable_before_the_next(
     fsync = os.fsync
 
     async with running(tmp_path, 1, **{**KEEPS, "fsync": True}) as cluster:
-        past = cluster.nodes[0].config.data_dir / FOLDER
+        past = cluster.nodes[0].config.data_dir / ARCHIVE_FOLDER
 
         def watched(descriptor: int) -> None:
             if past.is_dir() and os.path.samestat(os.fstat(descriptor), past.stat()):

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from consensus_world import World
 
-from cluster.consensus.network.mesh import Refused
+from cluster.consensus.network.mesh import RefusedByPeer
 
 
 def test_a_leader_whose_folder_a_member_doubts_hands_over_to_another_node(
@@ -20,7 +20,7 @@ def test_a_leader_whose_folder_a_member_doubts_hands_over_to_another_node(
         world.acknowledge(peer, world.journal.last_index)
 
     def refuse_and_wait(seconds: float) -> str | None:
-        world.network.inbox.append(Refused("c:1", "folder_in_doubt"))
+        world.network.inbox.append(RefusedByPeer("c:1", "folder_in_doubt"))
         world.run()
         world.pass_time(seconds)
         world.acknowledge("b:1", world.journal.last_index)
@@ -35,7 +35,7 @@ def test_a_leader_whose_folder_a_member_doubts_hands_over_to_another_node(
 def test_a_reply_ends_a_members_doubt(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     world = World(monkeypatch, tmp_path)
     world.win_election("b:1")
-    world.network.inbox.append(Refused("c:1", "folder_in_doubt"))
+    world.network.inbox.append(RefusedByPeer("c:1", "folder_in_doubt"))
     world.run()
     world.pass_time(0.6)
     for peer in ("b:1", "c:1"):

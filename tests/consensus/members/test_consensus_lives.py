@@ -14,14 +14,14 @@ from consensus_world import World
 from stepped_simulation import Net, NetNode
 
 from cluster.consensus import ConsensusConfig, ProposalOutcome, Role
-from cluster.consensus.members.incarnation import UNNAMED, are_different_incarnations
+from cluster.consensus.members.incarnation import UNNAMED_INCARNATION, are_different_incarnations
 from cluster.consensus.members.member_list import (
     MemberList,
     config_entry,
     initial_members,
     with_bound_folders,
 )
-from cluster.consensus.network.mesh import Connected, Refused
+from cluster.consensus.network.mesh import Connected, RefusedByPeer
 from cluster.consensus.network.message_format import (
     AppendReply,
     Hello,
@@ -30,7 +30,7 @@ from cluster.consensus.network.message_format import (
     RequestVote,
     VoteReply,
 )
-from cluster.consensus.snapshots.restored_data_folder import bootstrap, new_folder
+from cluster.consensus.snapshots.restored_data_folder import bootstrap, create_data_folder
 
 ABC = ("a:1", "b:1", "c:1")
 FOLDERS = {"a:1": "fa", "b:1": "fb", "c:1": "fc"}
@@ -43,7 +43,7 @@ def restore(config: ConsensusConfig) -> None:
     shutil.rmtree(config.data_dir, ignore_errors=True)
     machine = ListMachine()
     machine.entries = [b"backup"]
-    with new_folder(config.data_dir, config.node_id) as folder:
+    with create_data_folder(config.data_dir, config.node_id) as folder:
         bootstrap(
             folder,
             config.node_id,
@@ -331,7 +331,7 @@ UNNAMED_ENTRY = b"\x20" + msgspec.msgpack.encode(
             [NO_OP, config_entry(NAMED), config_entry(with_bound_folders(NAMED, {"b:1": "fb"}))],
             "one",
         ),
-        ([NO_OP, UNNAMED_ENTRY, PROPOSAL], UNNAMED),
+        ([NO_OP, UNNAMED_ENTRY, PROPOSAL], UNNAMED_INCARNATION),
         (
             [
                 NO_OP,
@@ -339,7 +339,7 @@ UNNAMED_ENTRY = b"\x20" + msgspec.msgpack.encode(
                 PROPOSAL,
                 config_entry(with_bound_folders(FIRST, FOLDERS, "one")),
             ],
-            UNNAMED,
+            UNNAMED_INCARNATION,
         ),
     ],
 )
@@ -390,7 +390,7 @@ def test_a_leader_of_an_unnamed_incarnation_takes_the_name_that_others_know(
 ) -> None:
     world = World(monkeypatch, tmp_path, entries=log_of(UNNAMED_ENTRY, PROPOSAL), term=1)
     world.network.folders = FOLDERS
-    world.network.lives = {"b:1": UNNAMED, "c:1": "known"}
+    world.network.lives = {"b:1": UNNAMED_INCARNATION, "c:1": "known"}
     world.win_election("b:1")
     world.acknowledge("b:1", world.journal.last_index)
     assert world.core.member_tracker.current.incarnation == "known"
@@ -407,7 +407,7 @@ def test_an_incarnation_that_an_earlier_release_forgot_gets_the_same_name(
             monkeypatch, tmp_path / leader_knows, entries=log_of(UNNAMED_ENTRY, PROPOSAL), term=1
         )
         world.network.folders = FOLDERS
-        world.network.lives = {"b:1": None, "c:1": UNNAMED if names else None}
+        world.network.lives = {"b:1": None, "c:1": UNNAMED_INCARNATION if names else None}
         world.win_election("b:1")
         world.acknowledge("b:1", world.journal.last_index)
         names.append(world.core.member_tracker.current.incarnation)
@@ -434,10 +434,10 @@ def test_members_of_an_earlier_release_leave_the_name_out_and_it_stays(
         ("one", "two", True, True),
         ("one", "", False, False),
         ("one", None, False, False),  # an earlier release
-        ("one", UNNAMED, True, False),  # it was away during the upgrade
-        ("one", UNNAMED, False, True),
+        ("one", UNNAMED_INCARNATION, True, False),  # it was away during the upgrade
+        ("one", UNNAMED_INCARNATION, False, True),
         ("", "two", False, False),
-        (UNNAMED, "two", False, False),  # the side that has the name checks the folder
+        (UNNAMED_INCARNATION, "two", False, False),  # the side that has the name checks the folder
     ],
 )
 def test_which_incarnations_count_as_different(
@@ -451,13 +451,13 @@ def test_only_a_majority_of_another_incarnation_stops_a_node(
 ) -> None:
     world = World(monkeypatch, tmp_path)
     for _ in range(3):
-        world.network.inbox.append(Refused("b:1", "other_life"))
+        world.network.inbox.append(RefusedByPeer("b:1", "other_life"))
     world.run()
     assert not world.fatal
-    world.network.inbox += [Connected("b:1", 1), Refused("c:1", "other_life")]
+    world.network.inbox += [Connected("b:1", 1), RefusedByPeer("c:1", "other_life")]
     world.run()
     assert not world.fatal  # b:1 now belongs to this incarnation
-    world.network.inbox.append(Refused("b:1", "other_life"))
+    world.network.inbox.append(RefusedByPeer("b:1", "other_life"))
     world.run()
     assert "b:1 and c:1" in world.fatal[0] and LEFT_OVER in world.fatal[0]
 

@@ -11,7 +11,7 @@ from consensus_world import World
 from cluster.consensus import MembershipError, ProposalOutcome, Role
 from cluster.consensus.members.current_configuration import MemberTracker
 from cluster.consensus.members.member_list import (
-    CONFIG,
+    CONFIG_PREFIX,
     Member,
     MemberList,
     config_entry,
@@ -24,7 +24,7 @@ from cluster.consensus.members.member_list import (
     with_voter,
     without_member,
 )
-from cluster.consensus.network.mesh import Refused
+from cluster.consensus.network.mesh import RefusedByPeer
 from cluster.consensus.network.message_format import (
     Append,
     PreVote,
@@ -320,14 +320,14 @@ def test_a_joining_node_survives_a_refusal_by_a_lagging_member(
 ) -> None:
     world = make(join=joins)
     world.network.folders = {"a:1": "new"}
-    world.network.inbox.append(Refused("b:1", "other_folder"))
+    world.network.inbox.append(RefusedByPeer("b:1", "other_folder"))
     world.run()
     assert bool(world.fatal) is not joins
     rebound = with_bound_folders(without_member(BOUND, "a:1"), {"b:1": "fb"})
     rebound = with_bound_folders(with_member(rebound, "a:1", "voter"), {"a:1": "new"})
     member = make(entries=a_log_of(BOUND, rebound), term=1)
     member.network.folders = {"a:1": "new"}
-    member.network.inbox.append(Refused("b:1", "other_folder"))
+    member.network.inbox.append(RefusedByPeer("b:1", "other_folder"))
     member.run()
     assert not member.fatal
 
@@ -348,5 +348,5 @@ def test_the_leader_does_not_remove_itself_nor_the_majority(make: MakeWorld) -> 
 def test_an_unreadable_configuration_from_a_leader_is_not_stored(make: MakeWorld) -> None:
     world = make(term=1)
     world.connect("b:1")
-    world.append("b:1", 1, (1, 0), (CONFIG + b"\xc1", 2, 1))
+    world.append("b:1", 1, (1, 0), (CONFIG_PREFIX + b"\xc1", 2, 1))
     assert world.log == [] and world.core.counters.dropped["unsound_entries"] == 1

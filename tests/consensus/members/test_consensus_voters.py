@@ -10,7 +10,7 @@ from consensus_world import World
 
 from cluster.consensus.members.current_configuration import MemberTracker
 from cluster.consensus.members.member_list import initial_members, with_bound_folders
-from cluster.consensus.network.mesh import Received
+from cluster.consensus.network.mesh import MessageReceived
 from cluster.consensus.network.message_format import AppendReply
 from cluster.consensus.public_types import MembershipError
 
@@ -54,7 +54,7 @@ def test_the_old_quorum_commits_its_entries_before_a_voter_is_added(make: MakeWo
     world.core.member_tracker.on_change = lambda: committed.append(world.engine.commit_index)
     for peer in ("b:1", "c:1", "d:1"):
         reply = AppendReply(term, 99, last + 1, False, True)
-        world.network.inbox.append(Received(peer, world.network.epoch(peer), reply, b""))
+        world.network.inbox.append(MessageReceived(peer, world.network.epoch(peer), reply, b""))
     world.run()
     assert "d:1" in world.core.member_tracker.voters
     assert committed[0] == last

@@ -26,8 +26,8 @@ from mesh_helpers import (
 )
 
 from cluster.consensus import ConsensusStartError
-from cluster.consensus.counters import Counters
-from cluster.consensus.network.listener import Listener, is_loopback
+from cluster.consensus.counters import RaftCounters
+from cluster.consensus.network.listener import RaftListener, is_loopback
 from cluster.consensus.network.mesh import PENDING_MAX, PendingConnections, source_of
 from cluster.consensus.network.message_format import FRAME, encode_frame
 from cluster.consensus.network.peer_connection import MAGIC, PROOF_BYTES, Handshake
@@ -196,7 +196,7 @@ def errors(node: Any) -> dict[str, int]:
 
 
 def test_a_connection_gone_before_it_was_accepted_is_no_reason_to_stop() -> None:
-    listener = Listener("127.0.0.1:0", Counters(), protected=False)
+    listener = RaftListener("127.0.0.1:0", RaftCounters(), protected=False)
     listener.bind()
     try:
         listener._on_accept_error(OSError(errno.ECONNABORTED, "gone"))

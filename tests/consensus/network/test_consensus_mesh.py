@@ -22,8 +22,8 @@ from mesh_helpers import (
     started,
 )
 
-from cluster.consensus.network.mesh import Mesh, Refused
-from cluster.consensus.network.message_format import PROTOCOL, VoteReply, encode_frame
+from cluster.consensus.network.mesh import Mesh, RefusedByPeer
+from cluster.consensus.network.message_format import PROTOCOL_VERSION, VoteReply, encode_frame
 from cluster.consensus.network.peer_connection import FULL_READ_BYTES, GREETING_BYTES, MAGIC
 
 
@@ -92,7 +92,7 @@ async def test_somebody_elses_claim_to_this_nodes_id_is_refused() -> None:
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"protocol": PROTOCOL + 1}, "other_protocol"),
+        ({"protocol": PROTOCOL_VERSION + 1}, "other_protocol"),
         ({"cluster_id": CLUSTER[::-1] + b"x"}, "other_cluster"),
         ({"folder_id": "removed folder"}, "removed"),
     ],
@@ -123,7 +123,7 @@ async def test_a_link_ends_when_its_folder_turns_out_to_be_another() -> None:
         await linked(one, other)
         one.reason_to_refuse = lambda node_id, folder, life: "other_folder"
         one.set_peers((b,))
-        await until(lambda: any(isinstance(event, Refused) for event in other.inbox))
+        await until(lambda: any(isinstance(event, RefusedByPeer) for event in other.inbox))
         assert not one.epoch(b)
 
 

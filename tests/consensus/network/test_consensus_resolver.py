@@ -19,7 +19,7 @@ from mesh_helpers import (
 )
 
 from cluster.consensus import ConsensusConfig
-from cluster.consensus.counters import Counters
+from cluster.consensus.counters import RaftCounters
 from cluster.consensus.network.mesh import Mesh
 from cluster.consensus.network.resolver import Resolver
 
@@ -92,7 +92,7 @@ async def test_a_name_with_several_addresses_is_tried_on_all(
         "cluster.consensus.network.resolver.look_up", lambda host: ["127.0.0.77", "127.0.0.1"]
     )
     config = ConsensusConfig(name, b, (a,), Path("unused"))
-    other = Mesh(config, KEY, Counters(), lambda: None)
+    other = Mesh(config, KEY, RaftCounters(), lambda: None)
     other.identify(CLUSTER, "folder")
     other.set_peers(config.peers)
     other._dial = dials_nobody  # type: ignore[method-assign]

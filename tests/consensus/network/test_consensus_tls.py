@@ -31,7 +31,12 @@ from mesh_helpers import (
 from cluster.consensus import ConsensusStartError, TlsFiles
 from cluster.consensus.network.mesh import Disconnected, Mesh
 from cluster.consensus.network.message_format import Append, Blob
-from cluster.consensus.network.tls import EXPIRY_WARNING, Certificates, node_ids, node_uri
+from cluster.consensus.network.tls import (
+    EXPIRY_WARNING,
+    TlsContexts,
+    certificate_node_ids,
+    node_uri,
+)
 from quorate.cli.access import certificates
 
 
@@ -242,7 +247,7 @@ def test_tls_on_one_side_only_is_refused_and_named(authority: Authority) -> None
 
 def refusal(files: TlsFiles, node_id: str = "a:1") -> str:
     with pytest.raises(ConsensusStartError) as caught:
-        Certificates(files, node_id)
+        TlsContexts(files, node_id)
     assert "\n" not in str(caught.value)
     return str(caught.value)
 
@@ -273,10 +278,10 @@ def test_a_key_that_everybody_can_read_is_warned_about(
     authority: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
     files = authority.files("a:1")
-    Certificates(files, "a:1")
+    TlsContexts(files, "a:1")
     assert not caplog.records
     files.key.chmod(0o644)
-    Certificates(files, "a:1")
+    TlsContexts(files, "a:1")
     assert "can be read by every user" in caplog.text
 
 
@@ -301,14 +306,14 @@ def test_a_key_with_a_password_is_refused_instead_of_asking(authority: Authority
 def test_any_node_id_fits_into_a_certificate(node_id: str, authority: Authority) -> None:
     uri = node_uri(node_id)
     assert uri.isascii()
-    assert node_ids({"subjectAltName": (("URI", uri), ("DNS", "x"))}) == {node_id}
+    assert certificate_node_ids({"subjectAltName": (("URI", uri), ("DNS", "x"))}) == {node_id}
     assert certificates.NODE_URI + uri.removeprefix("quorate://node/") == uri
 
 
 def test_only_the_uri_names_a_node() -> None:
     names = (("DNS", "a:1"), ("URI", "https://a:1"), ("URI", "quorate://other/a:1"))
-    assert node_ids({"subjectAltName": names}) == frozenset()
-    assert node_ids(None) == frozenset()
+    assert certificate_node_ids({"subjectAltName": names}) == frozenset()
+    assert certificate_node_ids(None) == frozenset()
 
 
 # What is replaced while running -------------------------------------------------------------
@@ -322,7 +327,7 @@ def replace_files(old: TlsFiles, new: TlsFiles) -> None:
 def test_new_files_are_taken_over(authority: Authority, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     files = authority.files("a:1", validity=timedelta(days=3))
-    held = Certificates(files, "a:1")
+    held = TlsContexts(files, "a:1")
     server, expires = held.server, held.expires
     assert not held.refresh()
     replace_files(files, authority.files("a:1"))
@@ -337,7 +342,7 @@ def test_bad_new_files_are_ignored_and_logged_once(
     authority: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
     files = authority.files("a:1")
-    held = Certificates(files, "a:1")
+    held = TlsContexts(files, "a:1")
     server = held.server
     replace_files(files, authority.files("b:1"))
     assert not held.refresh()
@@ -353,7 +358,7 @@ def test_bad_new_files_are_ignored_and_logged_once(
 
 
 def test_a_certificate_about_to_expire_is_warned_about_daily(authority: Authority) -> None:
-    held = Certificates(authority.files("a:1"), "a:1")
+    held = TlsContexts(authority.files("a:1"), "a:1")
     now = datetime.now(UTC)
     assert not held.warn_of_expiry(now)
     soon = held.expires - EXPIRY_WARNING + timedelta(hours=1)

@@ -11,8 +11,8 @@ from consensus_world import World, command
 from cluster.consensus import ProposalOutcome, ReadError, ReadFailure, Role
 from cluster.consensus.network.message_format import (
     HigherTerm,
-    ReadAnswer,
-    ReadAsk,
+    ReadIndexReply,
+    ReadIndexRequest,
     ReadPing,
     ReadPong,
     TimeoutNow,
@@ -101,9 +101,9 @@ def test_a10_a_deposed_leader_that_does_not_know_it_yet_serves_nothing_stale(
     last = (world.journal.last_index, 1)
     world.append("c:1", 2, last, command("new", last[0] + 1, 2))
     world.pass_time(0.06)
-    ((peer, ask),) = sent(world, ReadAsk)
-    assert isinstance(ask, ReadAsk)
-    world.receive(peer, ReadAnswer(ask.seq, last[0] + 1))
+    ((peer, ask),) = sent(world, ReadIndexRequest)
+    assert isinstance(ask, ReadIndexRequest)
+    world.receive(peer, ReadIndexReply(ask.seq, last[0] + 1))
     assert read.answer is None  # known, but not applied
     world.append("c:1", 2, (last[0] + 1, 2), commit=last[0] + 1)
     assert read.seen == [b"new"]
@@ -206,11 +206,11 @@ def test_a_follower_asks_its_leader_and_waits_until_it_has_applied(make: MakeWor
     world = make(entries=BASE, term=1)
     follow(world)
     read = Reader(world)
-    assert sent(world, ReadAsk) == [("b:1", ReadAsk(1))]
-    world.receive("c:1", ReadAnswer(1, 2))  # was not asked
-    world.receive("b:1", ReadAnswer(9, 2))  # another question
+    assert sent(world, ReadIndexRequest) == [("b:1", ReadIndexRequest(1))]
+    world.receive("c:1", ReadIndexReply(1, 2))  # was not asked
+    world.receive("b:1", ReadIndexReply(9, 2))  # another question
     assert read.answer is None
-    world.receive("b:1", ReadAnswer(1, 3))
+    world.receive("b:1", ReadIndexReply(1, 3))
     assert read.answer is None
     world.append("b:1", 2, (2, 1), command("x", 3, 2), commit=3)
     assert (read.answer, read.seen) == (3, [b"base2", b"x"])
@@ -221,12 +221,12 @@ def test_reads_that_come_while_a_question_is_out_go_with_the_next(make: MakeWorl
     follow(world)
     first = Reader(world)
     late = [Reader(world) for _ in range(20)]
-    assert sent(world, ReadAsk) == []
-    world.receive("b:1", ReadAnswer(1, 2))
+    assert sent(world, ReadIndexRequest) == []
+    world.receive("b:1", ReadIndexReply(1, 2))
     assert first.answer == 2
     assert all(read.answer is None for read in late)
-    assert sent(world, ReadAsk) == [("b:1", ReadAsk(2))]
-    world.receive("b:1", ReadAnswer(2, 2))
+    assert sent(world, ReadIndexRequest) == [("b:1", ReadIndexRequest(2))]
+    world.receive("b:1", ReadIndexReply(2, 2))
     assert [read.answer for read in late] == [2] * 20
 
 
@@ -235,8 +235,8 @@ def test_a_question_is_asked_again_of_the_next_leader(make: MakeWorld) -> None:
     follow(world)
     read = Reader(world)
     world.append("c:1", 3, (2, 1), commit=2)
-    assert ("c:1", ReadAsk(2)) in sent(world, ReadAsk)
-    world.receive("c:1", ReadAnswer(2, 2))
+    assert ("c:1", ReadIndexRequest(2)) in sent(world, ReadIndexRequest)
+    world.receive("c:1", ReadIndexReply(2, 2))
     assert read.answer == 2
 
 
@@ -248,10 +248,10 @@ def test_a_question_is_asked_again_on_the_next_connection(make: MakeWorld) -> No
     world.disconnect("b:1")
     world.connect("b:1")
     world.append("b:1", 2, (2, 1), commit=2)
-    assert ("b:1", ReadAsk(2)) in sent(world, ReadAsk)
-    world.receive("b:1", ReadAnswer(1, 2))  # answers the abandoned request
+    assert ("b:1", ReadIndexRequest(2)) in sent(world, ReadIndexRequest)
+    world.receive("b:1", ReadIndexReply(1, 2))  # answers the abandoned request
     assert read.answer is None
-    world.receive("b:1", ReadAnswer(2, 2))
+    world.receive("b:1", ReadIndexReply(2, 2))
     assert read.answer == 2
 
 
@@ -259,41 +259,41 @@ def test_a_refusal_is_no_index_and_no_busy_loop(make: MakeWorld) -> None:
     world = make(entries=BASE, term=1)
     follow(world)
     read = Reader(world)
-    assert world.receive("b:1", ReadAnswer(1, 0)) == []
+    assert world.receive("b:1", ReadIndexReply(1, 0)) == []
     assert read.answer is None
     world.pass_time(0.06)
-    assert sent(world, ReadAsk) == [("b:1", ReadAsk(2))]
+    assert sent(world, ReadIndexRequest) == [("b:1", ReadIndexRequest(2))]
 
 
 def test_a_leader_answers_a_follower_once_a_majority_confirmed(make: MakeWorld) -> None:
     world = make()
     lead(world, "b:1", "c:1")
-    assert world.receive("b:1", ReadAsk(5)) == [ReadPing(1, 1)]
-    assert world.receive("b:1", ReadAsk(5)) == []  # asked again: it is in the round
+    assert world.receive("b:1", ReadIndexRequest(5)) == [ReadPing(1, 1)]
+    assert world.receive("b:1", ReadIndexRequest(5)) == []  # asked again: it is in the round
     replies = world.receive("c:1", ReadPong(1, 1))
     assert replies == []
-    assert world.sent_to("b:1") == [ReadAnswer(5, world.engine.commit_index)]
+    assert world.sent_to("b:1") == [ReadIndexReply(5, world.engine.commit_index)]
 
 
 def test_a_request_from_before_a_reconnect_does_not_answer_a_later_one(make: MakeWorld) -> None:
     """A restarted follower numbers its requests from 1 again, so the old index would be stale."""
     world = make()
     lead(world, "b:1", "c:1")
-    world.receive("b:1", ReadAsk(1))
+    world.receive("b:1", ReadIndexRequest(1))
     world.disconnect("b:1")
     world.connect("b:1")
-    world.receive("b:1", ReadAsk(1))
+    world.receive("b:1", ReadIndexRequest(1))
     world.receive("c:1", ReadPong(1, 1))
-    assert [m for m in world.sent_to("b:1") if isinstance(m, ReadAnswer)] == []
+    assert [m for m in world.sent_to("b:1") if isinstance(m, ReadIndexReply)] == []
     assert ("c:1", ReadPing(1, 2)) in sent(world, ReadPing)
     world.receive("c:1", ReadPong(1, 2))
-    assert ReadAnswer(1, 2) in world.sent_to("b:1")
+    assert ReadIndexReply(1, 2) in world.sent_to("b:1")
 
 
 def test_a_follower_refuses_a_request_for_the_read_index(make: MakeWorld) -> None:
     world = make(entries=BASE, term=1)
     follow(world)
-    assert world.receive("c:1", ReadAsk(3)) == [ReadAnswer(3, 0)]
+    assert world.receive("c:1", ReadIndexRequest(3)) == [ReadIndexReply(3, 0)]
 
 
 def test_only_a_follower_of_the_same_term_confirms(make: MakeWorld) -> None:
@@ -322,7 +322,7 @@ def test_a_read_says_in_time_what_was_missing(make: MakeWorld) -> None:
     assert unanswered.reason is ReadFailure.NO_ANSWER
     ask = world.core.reads._pending_request
     assert ask is not None
-    world.receive("b:1", ReadAnswer(ask.seq, 9))
+    world.receive("b:1", ReadIndexReply(ask.seq, 9))
     assert patient.answer is None
     world.pass_time(10.1)
     assert patient.reason is ReadFailure.BEHIND

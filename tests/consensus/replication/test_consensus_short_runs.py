@@ -12,7 +12,7 @@ from stepped_simulation import Net
 
 from cluster.consensus import raft_protocol as core_module
 from cluster.consensus.members import data_folder_identity, incarnation
-from cluster.consensus.raft_protocol import Core
+from cluster.consensus.raft_protocol import RaftCore
 
 STEPS = 400
 PAIRS = ("ab", "ba", "ac", "ca", "bc", "cb")
@@ -24,7 +24,7 @@ class Story:
     def __init__(self, net: Net, seed: int) -> None:
         self._net, self._rng = net, random.Random(seed)
         self._entries = 0
-        self._woken: dict[Core, None] = {}
+        self._woken: dict[RaftCore, None] = {}
         for node in net.nodes.values():
             node.core._wake = partial(self._woken.setdefault, node.core)
 
@@ -67,17 +67,17 @@ class Story:
 def test_short_runs_give_the_same_results_as_full_runs(
     seed: int, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    try_fast_path, short = Core.try_fast_path, 0
+    try_fast_path, short = RaftCore.try_fast_path, 0
 
-    def counted(core: Core) -> bool:
+    def counted(core: RaftCore) -> bool:
         nonlocal short
         is_short = try_fast_path(core)
         short += is_short
         return is_short
 
-    monkeypatch.setattr(incarnation, "token", bytes)  # Messages contain these random tokens.
-    monkeypatch.setattr(data_folder_identity, "token", bytes)
-    monkeypatch.setattr(Core, "try_fast_path", counted)
+    monkeypatch.setattr(incarnation, "random_bytes", bytes)  # Messages contain these random tokens.
+    monkeypatch.setattr(data_folder_identity, "random_bytes", bytes)
+    monkeypatch.setattr(RaftCore, "try_fast_path", counted)
     monkeypatch.setattr(core_module, "DEFERRED_ENTRIES_MAX", 0)  # It changes when entries apply.
     told = []
     for folder in ("short", "whole"):
@@ -85,8 +85,8 @@ def test_short_runs_give_the_same_results_as_full_runs(
         net.elect("a")
         story = Story(net, seed)
         told.append([story.step() for _ in range(STEPS)])
-        monkeypatch.setattr(Core, "try_fast_path", lambda core: False)
-        monkeypatch.setattr(Core, "note", lambda core, event: False)
+        monkeypatch.setattr(RaftCore, "try_fast_path", lambda core: False)
+        monkeypatch.setattr(RaftCore, "note", lambda core, event: False)
     assert short > STEPS / 10
     for step, (one, other) in enumerate(zip(*told, strict=True)):
         assert one == other, f"after step {step}"

@@ -13,12 +13,12 @@ from consensus_helpers import SMALL, ListMachine, TestNode, entries, running, un
 
 from chaos.sim.disk import MemoryStorage
 from cluster.consensus import SnapshotError
-from cluster.consensus.log.binary_format import BASE, ENTRY, HARD_STATE, record
-from cluster.consensus.log.file_system_interface import FILES
-from cluster.consensus.log.recovery import Recovered
-from cluster.consensus.log.segments import Batch, SegmentFiles
+from cluster.consensus.log.binary_format import BASE, ENTRY, HARD_STATE, encode_record
+from cluster.consensus.log.file_system_interface import OS_FILES
+from cluster.consensus.log.recovery import RecoveredLog
+from cluster.consensus.log.segments import JournalBatch, SegmentFiles
 from cluster.consensus.network.message_format import FrameDecoder, SnapshotReply, encode_frame
-from cluster.consensus.public_types import Adopt
+from cluster.consensus.public_types import InstallState
 from cluster.consensus.snapshots import snapshotter as snapshotter_module
 from cluster.consensus.snapshots.file import SnapshotFile
 from cluster.consensus.snapshots.send import SnapshotSender
@@ -28,7 +28,7 @@ CLUSTER = b"c" * 16
 
 
 def snapshots_of(node: TestNode) -> list[SnapshotFile]:
-    return SnapshotStore(FILES, node.config.data_dir / "snapshots", CLUSTER).all()
+    return SnapshotStore(OS_FILES, node.config.data_dir / "snapshots", CLUSTER).all()
 
 
 def flip(path: Path) -> None:
@@ -169,7 +169,7 @@ def test_a_snapshot_beyond_4_gib_is_sent_from_any_offset(tmp_path: Path) -> None
         file.truncate(size)  # sparse
         file.seek(size - 9)
         file.write(b"the end..")
-    sender = SnapshotSender.open(SnapshotStore(FILES, tmp_path, CLUSTER), 1 << 20)
+    sender = SnapshotSender.open(SnapshotStore(OS_FILES, tmp_path, CLUSTER), 1 << 20)
     assert sender is not None
 
     class Counting:
@@ -210,10 +210,12 @@ def test_b9_a_segment_can_grow_beyond_4_gib(tmp_path: Path) -> None:
     """PySyncObj's journal fails at 4 GiB, with the entry in memory but not on disk (B9)."""
     storage = Sparse()
     storage.make_folder(Path("/j"))
-    files = SegmentFiles(storage, Path("/j"), CLUSTER, Recovered(), 6 << 30, fsync=True)
-    opening = [b"".join(record(HARD_STATE, 1, 0)), *record(BASE, 1, 0)]
+    files = SegmentFiles(storage, Path("/j"), CLUSTER, RecoveredLog(), 6 << 30, fsync=True)
+    opening = [b"".join(encode_record(HARD_STATE, 1, 0)), *encode_record(BASE, 1, 0)]
     for index in range(2, 5):
-        files.append(Batch(index, index, record(ENTRY, index, 0, bytes(1000)), opening))
+        files.append(
+            JournalBatch(index, index, encode_record(ENTRY, index, 0, bytes(1000)), opening)
+        )
         files.sync()
         files._segments[-1].size = max(files._size, (1 << 32) - 500)
     assert storage.ends == sorted(storage.ends)
@@ -228,7 +230,7 @@ class LoadingMachine(ListMachine):
         self.threads: list[str] = []
         self.dropped: list[list[bytes]] = []
 
-    def load(self, chunks: Iterator[bytes]) -> Adopt:
+    def load(self, chunks: Iterator[bytes]) -> InstallState:
         self.threads.append(threading.current_thread().name)
         new = ListMachine()
         new.restore(chunks)

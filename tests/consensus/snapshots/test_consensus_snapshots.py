@@ -12,15 +12,15 @@ import pytest
 from consensus_helpers import SMALL, TestNode, entries, running, until
 
 from cluster.consensus import ConsensusStartError, ProposalOutcome, SnapshotError
-from cluster.consensus.log.file_system_interface import FILES
+from cluster.consensus.log.file_system_interface import OS_FILES
 from cluster.consensus.members.member_list import initial_members
 from cluster.consensus.network.message_format import SnapshotChunk, SnapshotReply
 from cluster.consensus.snapshots.file import (
     SnapshotFile,
     SnapshotFileError,
     read_chunks,
-    validate,
-    write_content,
+    validate_snapshot,
+    write_snapshot_file,
 )
 from cluster.consensus.snapshots.receive_and_install import SnapshotReceiver, VerifiedSnapshot
 from cluster.consensus.snapshots.send import SnapshotSender
@@ -31,7 +31,7 @@ MEMBERS = initial_members(("a:1", "b:1", "c:1"))
 
 
 def list_snapshots(folder: Path) -> list[SnapshotFile]:
-    return SnapshotStore(FILES, folder, CLUSTER).all()
+    return SnapshotStore(OS_FILES, folder, CLUSTER).all()
 
 
 def snapshots_of(node: TestNode) -> list[int]:
@@ -40,7 +40,9 @@ def snapshots_of(node: TestNode) -> list[int]:
 
 def write_file(path: Path, chunks: list[bytes], index: int = 7, term: int = 2) -> None:
     with path.open("wb") as file:
-        write_content(file, cluster=CLUSTER, index=index, term=term, members=MEMBERS, chunks=chunks)
+        write_snapshot_file(
+            file, cluster=CLUSTER, index=index, term=term, members=MEMBERS, chunks=chunks
+        )
 
 
 async def test_a_snapshot_shortens_disk_and_restart(tmp_path: Path) -> None:
@@ -297,19 +299,19 @@ def test_every_flipped_or_missing_byte_of_a_snapshot_is_noticed(tmp_path: Path) 
     path = tmp_path / "s"
     write_file(path, [b"one", b"", b"three" * 10])
     data = path.read_bytes()
-    assert list(read_chunks(FILES, path, CLUSTER, 7, 2)) == [b"one", b"", b"three" * 10]
+    assert list(read_chunks(OS_FILES, path, CLUSTER, 7, 2)) == [b"one", b"", b"three" * 10]
     for position in range(len(data)):
         path.write_bytes(data[:position])
         with pytest.raises(SnapshotFileError):
-            validate(FILES, path, CLUSTER, 7, 2)
+            validate_snapshot(OS_FILES, path, CLUSTER, 7, 2)
         path.write_bytes(data)
         flip(path, position)
         with pytest.raises(SnapshotFileError):
-            validate(FILES, path, CLUSTER, 7, 2)
+            validate_snapshot(OS_FILES, path, CLUSTER, 7, 2)
     path.write_bytes(data)
     for cluster, index, term in ((b"d" * 16, 7, 2), (CLUSTER, 8, 2), (CLUSTER, 7, 3)):
         with pytest.raises(SnapshotFileError):
-            validate(FILES, path, cluster, index, term)
+            validate_snapshot(OS_FILES, path, cluster, index, term)
 
 
 def test_a_writer_whose_node_is_gone_stops(tmp_path: Path) -> None:
@@ -319,7 +321,7 @@ def test_a_writer_whose_node_is_gone_stops(tmp_path: Path) -> None:
 
     answers = iter([True, True, False])
     with (tmp_path / "s").open("wb") as file, pytest.raises(InterruptedError):
-        write_content(
+        write_snapshot_file(
             file,
             cluster=CLUSTER,
             index=1,
@@ -339,7 +341,7 @@ class Stream:
         target.mkdir()
         temporary = source / "t"
         write_file(temporary, content)
-        store = SnapshotStore(FILES, source, CLUSTER)
+        store = SnapshotStore(OS_FILES, source, CLUSTER)
         store.publish(temporary, 7, 2)
         sender = SnapshotSender.open(store, 100)
         assert sender is not None
@@ -347,7 +349,7 @@ class Stream:
         self.target = target
         self.arrived: list[VerifiedSnapshot] = []
         self.receiver = SnapshotReceiver(
-            SnapshotStore(FILES, target, CLUSTER),
+            SnapshotStore(OS_FILES, target, CLUSTER),
             lambda job, done: done(job()),
             lambda peer, arrived: self.arrived.append(arrived),
         )
@@ -386,7 +388,7 @@ def test_a_transfer_survives_lost_repeated_and_reordered_chunks(tmp_path: Path, 
                 stream.deliver(chunk, data)
     snapshot = stream.arrived[0].snapshot
     assert snapshot is not None
-    assert list(read_chunks(FILES, snapshot.path, CLUSTER, 7, 2)) == content
+    assert list(read_chunks(OS_FILES, snapshot.path, CLUSTER, 7, 2)) == content
 
 
 def test_a_stream_with_a_damaged_file_is_not_published(tmp_path: Path) -> None:
@@ -404,7 +406,7 @@ def test_a_transfer_resumes_at_its_offset_after_a_reconnect(tmp_path: Path) -> N
     for _ in range(3):
         for chunk, data in stream.pump():
             stream.deliver(chunk, data)
-    second = SnapshotSender.open(SnapshotStore(FILES, tmp_path / "source", CLUSTER), 100)
+    second = SnapshotSender.open(SnapshotStore(OS_FILES, tmp_path / "source", CLUSTER), 100)
     assert second is not None
     stream.sender = second
     question, nothing = stream.pump()[0]

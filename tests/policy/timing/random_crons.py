@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from random import Random
 
-from quorate.wire.parsing.cron.zones import Stretch, zone
+from quorate.wire.parsing.cron.zones import OffsetInterval, load_zone
 
 FIRST_S, LAST_S = 31_536_000, 2_871_763_200  # 1971 to 2060
 YEAR_S = 31_536_000
@@ -56,9 +56,9 @@ def instant_s(rng: Random, name: str) -> int:
     return change.start_s - rng.randint(0, 86_400)
 
 
-def changes(name: str, after_s: int, last_s: int) -> Iterator[Stretch]:
+def changes(name: str, after_s: int, last_s: int) -> Iterator[OffsetInterval]:
     """Yields the stretches that begin with a change of the UTC offset in (after_s, last_s]."""
-    for stretch in zone(name).stretches(after_s):
+    for stretch in load_zone(name).stretches(after_s):
         if stretch.start_s > last_s:
             return
         if stretch.start_s > after_s and stretch.before_s != stretch.offset_s:

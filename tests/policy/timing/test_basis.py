@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from cluster.policy.timing.tzdata_and_calendar_versions import InputVersions, VersionChange
-from cluster.schedule_timing_types import Plan, Trigger
+from cluster.schedule_timing_types import TimingPlan, Trigger
 
 RELEASES = "tzdata 2026.2, croniter 7.0.0"
 BASIS = InputVersions.of(RELEASES, {"de": 3, "a: b%": 1})
-UTC_CRON = Plan((Trigger(cron="0 0 * * *"),))
-UTC_EVERY = Plan((Trigger(every_ms=1_000),))
-ZONED = Plan((Trigger(every_ms=1_000),), timezone="Europe/Berlin")
-GERMAN = Plan((Trigger(every_ms=1_000),), calendars=("de",))
+UTC_CRON = TimingPlan((Trigger(cron="0 0 * * *"),))
+UTC_EVERY = TimingPlan((Trigger(every_ms=1_000),))
+ZONED = TimingPlan((Trigger(every_ms=1_000),), timezone="Europe/Berlin")
+GERMAN = TimingPlan((Trigger(every_ms=1_000),), calendars=("de",))
 
 
 def test_the_text_can_be_read_again() -> None:
@@ -32,7 +32,7 @@ def test_the_text_can_be_read_again() -> None:
         (f"{BASIS.text} fr:1", []),
     ],
 )
-def test_a_change_affects_only_the_plans_that_use_it(old: str, concerned: list[Plan]) -> None:
+def test_a_change_affects_only_the_plans_that_use_it(old: str, concerned: list[TimingPlan]) -> None:
     change = VersionChange.between(InputVersions.read(old), BASIS)
     plans = (UTC_CRON, UTC_EVERY, ZONED, GERMAN)
     assert [plan for plan in plans if change.affects(plan)] == concerned

@@ -7,24 +7,26 @@ from typing import Any
 
 import pytest
 
-from cluster.policy.timing.catchup import COUNTED_MAX, RECORDS_MAX, Decision, decide
-from cluster.schedule_timing_types import Missed, Plan, Span, Trigger
+from cluster.policy.timing.catchup import COUNTED_MAX, RECORDS_MAX, CatchupDecision, decide_catchup
+from cluster.schedule_timing_types import MissedRange, TimeSpan, TimingPlan, Trigger
 
 MINUTE_MS, HOUR_MS, DAY_MS = 60_000, 3_600_000, 86_400_000
 START_MS = 1_767_225_600_000  # 2026-01-01T00:00:00Z
 
 
-def plan(cron: str = "* * * * *", **fields: Any) -> Plan:
-    return Plan((Trigger(cron=cron),), **fields)
+def plan(cron: str = "* * * * *", **fields: Any) -> TimingPlan:
+    return TimingPlan((Trigger(cron=cron),), **fields)
 
 
-def every(every_ms: int, **fields: Any) -> Plan:
-    return Plan((Trigger(every_ms=every_ms, anchor_ms=START_MS),), **fields)
+def every(every_ms: int, **fields: Any) -> TimingPlan:
+    return TimingPlan((Trigger(every_ms=every_ms, anchor_ms=START_MS),), **fields)
 
 
-def decided(of: Plan, now_ms: int, due_ms: int = START_MS, **options: int) -> tuple[Decision, int]:
+def decided(
+    of: TimingPlan, now_ms: int, due_ms: int = START_MS, **options: int
+) -> tuple[CatchupDecision, int]:
     """Returns the decision, and how often the computation yielded."""
-    work = decide(of, "s", (due_ms, due_ms), now_ms, {}, **options)
+    work = decide_catchup(of, "s", (due_ms, due_ms), now_ms, {}, **options)
     steps = 0
     while True:
         try:
@@ -34,7 +36,7 @@ def decided(of: Plan, now_ms: int, due_ms: int = START_MS, **options: int) -> tu
         steps += 1
 
 
-def counts(decision: Decision) -> Counter[str]:
+def counts(decision: CatchupDecision) -> Counter[str]:
     found: Counter[str] = Counter()
     for missed in decision.missed:
         found[missed.reason] += missed.count
@@ -63,27 +65,27 @@ def test_skip_runs_only_what_is_on_time() -> None:
     decision, _ = decided(plan(catchup="skip"), START_MS + 10 * MINUTE_MS)
     assert decision.launches == minutes(9, 10)
     assert decision.late == []
-    assert decision.missed == [Missed("catchup_skip", START_MS, minutes(8)[0], 9)]
+    assert decision.missed == [MissedRange("catchup_skip", START_MS, minutes(8)[0], 9)]
 
 
 def test_catchup_one_merges_missed_runs_into_a_run_on_time() -> None:
     decision, _ = decided(plan(), START_MS + 10 * MINUTE_MS)
     assert decision.launches == minutes(9, 10)
     assert decision.late == []
-    assert decision.missed == [Missed("merged", START_MS, minutes(8)[0], 9)]
+    assert decision.missed == [MissedRange("merged", START_MS, minutes(8)[0], 9)]
 
 
 def test_catchup_one_runs_the_newest_when_nothing_is_on_time() -> None:
     decision, _ = decided(plan("*/10 * * * *"), START_MS + 25 * MINUTE_MS)
     assert (decision.launches, decision.late) == ([], minutes(20))
-    assert decision.missed == [Missed("merged", START_MS, minutes(10)[0], 2)]
+    assert decision.missed == [MissedRange("merged", START_MS, minutes(10)[0], 2)]
     assert decision.next is not None and decision.next.nominal_ms == minutes(30)[0]
 
 
 def test_catchup_all_runs_the_newest_and_records_the_rest() -> None:
     decision, _ = decided(plan(catchup="all", catchup_max=3), START_MS + 10 * MINUTE_MS)
     assert (decision.launches, decision.late) == (minutes(9, 10), minutes(6, 7, 8))
-    assert decision.missed == [Missed("bound", START_MS, minutes(5)[0], 6)]
+    assert decision.missed == [MissedRange("bound", START_MS, minutes(5)[0], 6)]
 
 
 def test_what_is_outside_the_window_is_too_old() -> None:
@@ -91,7 +93,7 @@ def test_what_is_outside_the_window_is_too_old() -> None:
     now_ms = START_MS + 10 * HOUR_MS + 5 * MINUTE_MS
     decision, _ = decided(of, now_ms)
     assert decision.late == [START_MS + 9 * HOUR_MS, START_MS + 10 * HOUR_MS]
-    assert decision.missed == [Missed("too_old", START_MS, START_MS + 8 * HOUR_MS, 9)]
+    assert decision.missed == [MissedRange("too_old", START_MS, START_MS + 8 * HOUR_MS, 9)]
 
 
 def test_a_plan_that_is_over_has_no_next_one() -> None:
@@ -145,24 +147,24 @@ def test_dividing_an_interval_and_stepping_through_it_agree(
 
 
 def test_omitted_occurrences_are_recorded_once_they_have_passed() -> None:
-    dark = Span(START_MS + MINUTE_MS, START_MS + 3 * MINUTE_MS)
+    dark = TimeSpan(START_MS + MINUTE_MS, START_MS + 3 * MINUTE_MS)
     of = plan(blackouts=(dark,))
     first, _ = decided(of, START_MS + 5)
     assert first.missed == []
     assert first.next is not None and first.next.nominal_ms == minutes(3)[0]
     second, _ = decided(of, minutes(3)[0] + 5, minutes(3)[0], accounted_ms=START_MS)
-    assert second.missed == [Missed("blackout", *minutes(1, 2), 2)]
+    assert second.missed == [MissedRange("blackout", *minutes(1, 2), 2)]
 
 
 def test_a_plan_that_ends_with_omitted_occurrences_records_them() -> None:
-    dark = Span(START_MS + MINUTE_MS, START_MS + DAY_MS)
+    dark = TimeSpan(START_MS + MINUTE_MS, START_MS + DAY_MS)
     decision, _ = decided(plan(blackouts=(dark,), end_ms=START_MS + HOUR_MS), START_MS + 5)
     assert decision.next is None
-    assert decision.missed == [Missed("blackout", *minutes(1, 59), 59)]
+    assert decision.missed == [MissedRange("blackout", *minutes(1, 59), 59)]
 
 
 def test_records_stay_few_however_reasons_alternate() -> None:
-    hours = [Span(START_MS + n * HOUR_MS, START_MS + n * HOUR_MS + 1) for n in range(1, 500)]
+    hours = [TimeSpan(START_MS + n * HOUR_MS, START_MS + n * HOUR_MS + 1) for n in range(1, 500)]
     of = plan("*/30 * * * *", blackouts=tuple(hours))
     decision, _ = decided(of, START_MS + 500 * HOUR_MS - 5 * MINUTE_MS)
     assert len(decision.missed) <= RECORDS_MAX
@@ -173,7 +175,8 @@ def test_records_stay_few_however_reasons_alternate() -> None:
 @pytest.mark.parametrize("outage_ms", [5, 61_000, 10 * MINUTE_MS, 7 * HOUR_MS])
 def test_everything_is_accounted_for_once(catchup: str, outage_ms: int) -> None:
     dark = tuple(
-        Span(START_MS + n * HOUR_MS, START_MS + n * HOUR_MS + 4 * MINUTE_MS) for n in range(1, 9)
+        TimeSpan(START_MS + n * HOUR_MS, START_MS + n * HOUR_MS + 4 * MINUTE_MS)
+        for n in range(1, 9)
     )
     of = plan(catchup=catchup, catchup_max=20, catchup_window_ms=5 * HOUR_MS, blackouts=dark)
     now_ms = START_MS + outage_ms

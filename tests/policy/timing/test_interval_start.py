@@ -9,7 +9,7 @@ from random_crons import ZONES, expression, instant_s
 
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.policy.timing import Occurrence, interval_start, walk_in_steps
-from cluster.schedule_timing_types import Plan, Span, Trigger, Window
+from cluster.schedule_timing_types import TimeSpan, TimingPlan, Trigger, Window
 
 DAY_MS = 86_400_000
 
@@ -31,10 +31,10 @@ def test_it_agrees_with_the_forward_walk(seed):
                 {"jitter_ms": 60_000},
                 {"calendars": ("c",), "on_holiday": rng.choice(("skip", "next", "previous"))},
                 {"windows": (Window(22 * 3600, 6 * 3600),)},
-                {"blackouts": (Span(after_ms + 3_600_000, after_ms + 3 * DAY_MS),)},
+                {"blackouts": (TimeSpan(after_ms + 3_600_000, after_ms + 3 * DAY_MS),)},
             )
         )
-        plan = Plan((Trigger(expression(rng)),), timezone=zone, **more)
+        plan = TimingPlan((Trigger(expression(rng)),), timezone=zone, **more)
         calendars = {"c": frozenset((today + 1, today + 2))}
         walk = islice(walk_in_steps(plan, "s", after_ms, calendars, skip_omitted=True), 200)
         times = [*islice((each.nominal_ms for each in walk if isinstance(each, Occurrence)), 5)]
@@ -45,12 +45,12 @@ def test_it_agrees_with_the_forward_walk(seed):
 @pytest.mark.parametrize(
     ("plan", "start_ms"),
     [
-        (Plan((Trigger("0 0 * * mon-fri"),)), at(2026, 2, 27)),
-        (Plan((Trigger("0 0 * * *"),), start_ms=at(2026, 3, 2)), at(2026, 3, 1)),
-        (Plan((Trigger(every_ms=DAY_MS, anchor_ms=at(2026, 3, 2)),)), at(2026, 3, 1)),
-        (Plan((Trigger(at_ms=(at(2026, 3, 2),)),)), at(2026, 3, 2)),
-        (Plan((Trigger(at_ms=(at(2001, 1, 1), at(2026, 3, 2))),)), at(2001, 1, 1)),
-        (Plan((Trigger("* * * 1 *"), Trigger("0 0 2 3 *"))), at(2026, 1, 31, 23, 59)),
+        (TimingPlan((Trigger("0 0 * * mon-fri"),)), at(2026, 2, 27)),
+        (TimingPlan((Trigger("0 0 * * *"),), start_ms=at(2026, 3, 2)), at(2026, 3, 1)),
+        (TimingPlan((Trigger(every_ms=DAY_MS, anchor_ms=at(2026, 3, 2)),)), at(2026, 3, 1)),
+        (TimingPlan((Trigger(at_ms=(at(2026, 3, 2),)),)), at(2026, 3, 2)),
+        (TimingPlan((Trigger(at_ms=(at(2001, 1, 1), at(2026, 3, 2))),)), at(2001, 1, 1)),
+        (TimingPlan((Trigger("* * * 1 *"), Trigger("0 0 2 3 *"))), at(2026, 1, 31, 23, 59)),
     ],
 )
 def test_weekends_first_runs_and_long_pauses(plan, start_ms):

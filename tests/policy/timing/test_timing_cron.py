@@ -11,12 +11,12 @@ import random_crons
 from croniter import croniter
 from timing_helpers import NO_CALENDARS, ahead, at, cron, shown
 
-from cluster.policy.timing import TimingError, check
-from cluster.policy.timing.plan_in_english import explain
-from cluster.schedule_timing_types import Plan, Trigger
+from cluster.policy.timing import TimingError, validate_plan
+from cluster.policy.timing.plan_in_english import describe_plan
+from cluster.schedule_timing_types import TimingPlan, Trigger
 from quorate.wire.parsing.cron import fields
-from quorate.wire.parsing.cron.days import DAY_MAX, _next_extended, next_day
-from quorate.wire.parsing.cron.parse import parse
+from quorate.wire.parsing.cron.days import DAY_MAX, _next_extended, next_matching_day
+from quorate.wire.parsing.cron.parse import parse_cron
 
 NOW_MS = at("2026-11-21T10:00")
 
@@ -125,7 +125,7 @@ def test_the_next_run(expression: str, after: str, expected: str) -> None:
 )
 def test_a_refusal_is_one_sentence_with_the_fix(expression: str, parts: list[str]) -> None:
     with pytest.raises(TimingError) as caught:
-        check(cron(expression), "s", NOW_MS, NO_CALENDARS)
+        validate_plan(cron(expression), "s", NOW_MS, NO_CALENDARS)
     for part in parts:
         assert part in str(caught.value)
     assert "\n" not in str(caught.value)
@@ -140,16 +140,16 @@ def test_a_hashed_field_spreads_schedules_and_is_stable() -> None:
     quarter = ahead(cron("H/15 * * * *"), NOW_MS, 8, "a")
     assert {later - earlier for earlier, later in pairwise(quarter)} == {900_000}
     assert all(
-        parse("0 H(9-16) * * *", f"schedule {n}").hours[0] in range(9, 17) for n in range(50)
+        parse_cron("0 H(9-16) * * *", f"schedule {n}").hours[0] in range(9, 17) for n in range(50)
     )
 
 
 def test_a_hashed_day_exists_in_every_month() -> None:
-    assert {parse("0 0 H * *", f"{n}").days.days[0] for n in range(500)} == set(range(1, 29))
+    assert {parse_cron("0 0 H * *", f"{n}").days.days[0] for n in range(500)} == set(range(1, 29))
 
 
 def test_white_space_in_an_expression_is_normalised() -> None:
-    checked = check(cron("  */5\t*   * * MON\n"), "s", NOW_MS, NO_CALENDARS)
+    checked = validate_plan(cron("  */5\t*   * * MON\n"), "s", NOW_MS, NO_CALENDARS)
     assert checked.triggers[0].cron == "*/5 * * * MON"
 
 
@@ -157,13 +157,13 @@ def test_both_ways_to_step_days_agree() -> None:
     rng = Random("days")
     for _ in range(200):
         text = f"0 0 {random_crons.field(rng, 1, 28)} * {random_crons.field(rng, 0, 6)}"
-        days = parse(text, "").days
+        days = parse_cron(text, "").days
         from_day = rng.randrange(0, 30_000)
-        assert next_day(days, from_day) == _next_extended(days, from_day), text
+        assert next_matching_day(days, from_day) == _next_extended(days, from_day), text
 
 
 def test_no_day_comes_behind_the_last_year() -> None:
-    assert next_day(parse("0 0 29 2 +MON", "").days, DAY_MAX) is None
+    assert next_matching_day(parse_cron("0 0 29 2 +MON", "").days, DAY_MAX) is None
 
 
 def test_agrees_with_croniter_where_cron_dialects_agree() -> None:
@@ -198,13 +198,13 @@ def test_agrees_with_croniter_where_cron_dialects_agree() -> None:
     ],
 )
 def test_an_expression_in_english(expression: str, sentence: str) -> None:
-    assert explain(cron(expression)) == f"{sentence} (UTC)."
+    assert describe_plan(cron(expression)) == f"{sentence} (UTC)."
 
 
 def test_a_plan_in_english() -> None:
-    plan = Plan((Trigger(every_ms=90_000), Trigger(every_ms=60_000)), jitter_ms=30_000)
+    plan = TimingPlan((Trigger(every_ms=90_000), Trigger(every_ms=60_000)), jitter_ms=30_000)
     assert (
-        explain(plan)
+        describe_plan(plan)
         == "Every 90 seconds and every minute, up to 30 seconds later, by jitter (UTC)."
     )
 
@@ -225,20 +225,20 @@ def test_a_plan_in_english() -> None:
 def test_a_step_keeps_counting_when_its_range_wraps_around(
     place: int, field: str, expected: tuple[int, ...]
 ) -> None:
-    assert fields.values(place, field, "") == expected
+    assert fields.expand_field(place, field, "") == expected
 
 
 @pytest.mark.parametrize("field", ["24-7/2", "23-7/0", "sat-tue/2"])
 def test_an_invalid_wrapping_range_is_refused(field: str) -> None:
     with pytest.raises(TimingError, match="not a valid value for the hour"):
-        fields.values(fields.HOUR, field, "")
+        fields.expand_field(fields.HOUR, field, "")
 
 
 @pytest.mark.parametrize("place", range(fields.MINUTE, fields.YEAR))
 def test_stepped_ranges_mean_the_same_as_in_celery(place: int) -> None:
-    low, high = fields.LIMITS[place]
+    low, high = fields.FIELD_RANGES[place]
     celery = pytest.importorskip("celery.schedules").crontab_parser(high - low + 1, low)
     rng = Random(place)
     for _ in range(150):
         field = f"{rng.randint(low, high)}-{rng.randint(low, high)}/{rng.randint(1, high)}"
-        assert set(fields.values(place, field, "")) == celery.parse(field), field
+        assert set(fields.expand_field(place, field, "")) == celery.parse(field), field

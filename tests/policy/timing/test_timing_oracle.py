@@ -24,9 +24,9 @@ import random_crons
 from cronsim import CronSim, CronSimError
 from timing_helpers import NO_CALENDARS, cron
 
-from cluster.policy.timing import Occurrence, TimingError, local_text, walk
-from quorate.wire.parsing.cron.parse import parse
-from quorate.wire.parsing.cron.zones import zone
+from cluster.policy.timing import Occurrence, TimingError, format_zoned_time, iter_instants
+from quorate.wire.parsing.cron.parse import parse_cron
+from quorate.wire.parsing.cron.zones import load_zone
 
 SHARDS, AT_NIGHT = 2, 20
 CASES = 1_000
@@ -44,7 +44,7 @@ class Case:
 
     def ours(self) -> list[int]:
         plan = cron(self.expression, self.zone)
-        found = islice(walk(plan, "s", self.after_s * 1000, NO_CALENDARS), STEPS)
+        found = islice(iter_instants(plan, "s", self.after_s * 1000, NO_CALENDARS), STEPS)
         try:
             return [step.nominal_ms // 1000 for step in found if isinstance(step, Occurrence)]
         except TimingError:
@@ -52,7 +52,7 @@ class Case:
 
     def theirs(self) -> list[int] | None:
         """Returns cronsim's run times, or None if it rejects the expression."""
-        start = datetime.fromtimestamp(self.after_s, UTC).astimezone(zone(self.zone).info)
+        start = datetime.fromtimestamp(self.after_s, UTC).astimezone(load_zone(self.zone).info)
         try:
             return [int(at.timestamp()) for at in islice(CronSim(self.expression, start), STEPS)]
         except CronSimError:
@@ -60,7 +60,7 @@ class Case:
 
     def told_apart(self, last_s: int) -> str:
         """Names the known difference (see above) that may occur up to `last_s`, or returns ""."""
-        wildcard = parse(self.expression, "s").wildcard
+        wildcard = parse_cron(self.expression, "s").wildcard
         for change in random_crons.changes(self.zone, self.after_s - DAY_S, last_s + DAY_S):
             first_s, end_s = change.start_s + change.before_s, change.start_s + change.offset_s
             if not wildcard and len(self.expression.split()) == 6:
@@ -72,7 +72,7 @@ class Case:
         return ""
 
     def __str__(self) -> str:
-        after = local_text(self.after_s * 1000, self.zone)
+        after = format_zoned_time(self.after_s * 1000, self.zone)
         return f"{self.expression!r} after {after}: not as cronsim"
 
 

@@ -9,9 +9,9 @@ import pytest
 from timing_helpers import DAY_MS, HOUR_MS, MINUTE_MS, NO_CALENDARS, ahead, at, cron, days, shown
 from timing_helpers import steps as walked
 
-from cluster.policy.timing import OFF_PEAK, Occurrence, TimingError, check, next_occurrence
-from cluster.policy.timing.skip_or_move_on_holidays import group_of
-from cluster.schedule_timing_types import Plan, Span, Trigger, Window
+from cluster.policy.timing import OFF_PEAK, Occurrence, TimingError, next_occurrence, validate_plan
+from cluster.policy.timing.skip_or_move_on_holidays import holiday_group
+from cluster.schedule_timing_types import TimeSpan, TimingPlan, Trigger, Window
 from quorate.wire.parsing.cron.days import weekday
 
 BERLIN = "Europe/Berlin"
@@ -19,14 +19,14 @@ NOON = 12 * 3600
 XMAS = {"de": days("2026-12-25", "2026-12-26", "2027-01-01")}
 
 
-def text_of(plan: Plan, after: str, count: int) -> list[str]:
+def text_of(plan: TimingPlan, after: str, count: int) -> list[str]:
     return [
         line.removeprefix("2026-").removesuffix(":00+00:00") for line in shown(plan, after, count)
     ]
 
 
 def test_intervals_count_from_their_anchor() -> None:
-    plan = Plan(
+    plan = TimingPlan(
         (Trigger(every_ms=90 * MINUTE_MS, anchor_ms=at("2026-03-28T00:00")),), timezone=BERLIN
     )
     assert ahead(plan, 0, 1) == [at("2026-03-28T00:00")]
@@ -35,13 +35,13 @@ def test_intervals_count_from_their_anchor() -> None:
 
 
 def test_a_list_of_times_ends_after_the_last_one() -> None:
-    plan = Plan((Trigger(at_ms=(5_000, 7_000)),))
+    plan = TimingPlan((Trigger(at_ms=(5_000, 7_000)),))
     assert ahead(plan, 0, 9) == [5_000, 7_000]
     assert next_occurrence(plan, "s", 7_000, NO_CALENDARS) is None
 
 
 def test_triggers_are_merged_and_coinciding_runs_fire_once() -> None:
-    plan = Plan(
+    plan = TimingPlan(
         (
             Trigger(cron="0 */2 * * *"),
             Trigger(cron="0 */3 * * *"),
@@ -54,7 +54,7 @@ def test_triggers_are_merged_and_coinciding_runs_fire_once() -> None:
 
 
 def test_excluded_times_are_omitted_and_reported() -> None:
-    plan = Plan(
+    plan = TimingPlan(
         (Trigger(cron="0 * * * *"),),
         unless=(Trigger(cron="0 2-3 * * *"), Trigger(at_ms=(at("2026-05-01T05:00"),))),
     )
@@ -101,7 +101,7 @@ def test_a_moved_run_keeps_its_time_of_day_and_its_reason(on_holiday: str, day: 
 @pytest.mark.parametrize("on_holiday", ["next", "previous"])
 def test_moved_runs_stay_in_order_wherever_one_starts(on_holiday: str) -> None:
     plan = cron("0 */5 * * *", BERLIN, calendars=("de",), on_holiday=on_holiday)
-    odd = Plan(
+    odd = TimingPlan(
         (*plan.triggers, Trigger(cron="30 7 25 12 *")),
         timezone=BERLIN,
         calendars=("de",),
@@ -119,19 +119,19 @@ def test_a_calendar_of_all_days_leaves_nothing() -> None:
     everything = {"de": frozenset(range(20_000, 40_000))}
     plan = cron("0 9 * * *", calendars=("de",), on_holiday="next", end_ms=at("2026-12-01T00:00"))
     with pytest.raises(TimingError, match="the calendars") as caught:
-        check(plan, "s", at("2026-01-01T00:00"), everything)
+        validate_plan(plan, "s", at("2026-01-01T00:00"), everything)
     assert caught.value.field == "/on_holiday"
 
 
 def test_groups_of_days_follow_each_other_without_a_gap() -> None:
     holidays = frozenset({20_003, 20_004, 20_008, 20_011, 20_012, 20_013})
     for on_holiday in ("next", "previous"):
-        day = group_of(20_000, holidays, on_holiday).first
+        day = holiday_group(20_000, holidays, on_holiday).first
         while day < 20_030:
-            group = group_of(day, holidays, on_holiday)
+            group = holiday_group(day, holidays, on_holiday)
             members = range(group.first, group.last + 1)
             assert group.first == day
-            assert all(group_of(member, holidays, on_holiday) == group for member in members)
+            assert all(holiday_group(member, holidays, on_holiday) == group for member in members)
             assert [d for d in members if d not in holidays and weekday(d) < 5] == [group.target]
             day = group.last + 1
 
@@ -187,7 +187,7 @@ def test_a_weekday_of_a_window_is_that_of_its_opening() -> None:
 def test_blackouts_take_runs_out() -> None:
     plan = cron(
         "0 * * * *",
-        blackouts=(Span(at("2026-05-01T02:00"), at("2026-05-01T04:00")),),
+        blackouts=(TimeSpan(at("2026-05-01T02:00"), at("2026-05-01T04:00")),),
         blackout_windows=(Window(5 * 3600, 6 * 3600),),
     )
     assert text_of(plan, "2026-05-01T00:30", 6) == [
@@ -201,7 +201,7 @@ def test_blackouts_take_runs_out() -> None:
 
 
 def test_a_year_of_blackout_is_jumped_over() -> None:
-    span = Span(at("2026-01-01T00:00"), at("2027-01-01T00:00"))
+    span = TimeSpan(at("2026-01-01T00:00"), at("2027-01-01T00:00"))
     plan = cron("* * * * * *", blackouts=(span,))
     assert ahead(plan, at("2026-01-01T00:00"), 1) == [span.until_ms]
 
@@ -244,59 +244,69 @@ DAILY = Trigger(cron="0 9 * * *")
 @pytest.mark.parametrize(
     ("plan", "field", "part"),
     [
-        (Plan(()), "/schedule", "does not say when"),
-        (Plan((Trigger(),)), "/schedule", "exactly one of"),
-        (Plan((Trigger(cron="* * * * *", every_ms=5),)), "/schedule", "exactly one of"),
-        (Plan((DAILY, Trigger(cron="61 * * * *"))), "/any_of/1/schedule", "'61'"),
-        (Plan((DAILY,), unless=(Trigger(cron="x"),)), "/except/0/schedule", "1 fields"),
-        (Plan((DAILY,), unless=(DAILY,), end_ms=at("2030-01-01")), "/except", "the exceptions"),
-        (Plan((DAILY,), timezone="Europe/Berlim"), "/timezone", "like Europe/Berlin"),
-        (Plan((DAILY,), timezone="../../etc/passwd"), "/timezone", "no time zone"),
-        (Plan((DAILY,), timezone=""), "/timezone", "no time zone"),
-        (Plan((DAILY,), gap="never"), "/dst/gap", "run, skip, shift"),
-        (Plan((DAILY,), repeat="third"), "/dst/overlap", "first, second, both"),
-        (Plan((DAILY,), catchup="some"), "/catchup", "skip, one, all"),
-        (Plan((DAILY,), catchup_max=0), "/catchup_max_runs", "1 to"),
-        (Plan((DAILY,), outside="wait"), "/outside_window", "defer, skip"),
-        (Plan((DAILY,), on_holiday="next"), "/on_holiday", "no calendar"),
-        (Plan((DAILY,), calendars=("fr",)), "/calendars/0", "no calendar 'fr' (de)"),
-        (Plan((DAILY,), windows=(Window(60, 60),)), "/windows/0/to", "never opens"),
-        (Plan((DAILY,), windows=(Window(90_000, 60),)), "/windows/0/from", "must open between"),
-        (Plan((DAILY,), windows=(Window(0, 60, (7,)),)), "/windows/0/weekdays", "mon tue"),
+        (TimingPlan(()), "/schedule", "does not say when"),
+        (TimingPlan((Trigger(),)), "/schedule", "exactly one of"),
+        (TimingPlan((Trigger(cron="* * * * *", every_ms=5),)), "/schedule", "exactly one of"),
+        (TimingPlan((DAILY, Trigger(cron="61 * * * *"))), "/any_of/1/schedule", "'61'"),
+        (TimingPlan((DAILY,), unless=(Trigger(cron="x"),)), "/except/0/schedule", "1 fields"),
         (
-            Plan((DAILY,), windows=(Window(0, 60),), outside="skip", end_ms=at("2030-01-01")),
+            TimingPlan((DAILY,), unless=(DAILY,), end_ms=at("2030-01-01")),
+            "/except",
+            "the exceptions",
+        ),
+        (TimingPlan((DAILY,), timezone="Europe/Berlim"), "/timezone", "like Europe/Berlin"),
+        (TimingPlan((DAILY,), timezone="../../etc/passwd"), "/timezone", "no time zone"),
+        (TimingPlan((DAILY,), timezone=""), "/timezone", "no time zone"),
+        (TimingPlan((DAILY,), gap="never"), "/dst/gap", "run, skip, shift"),
+        (TimingPlan((DAILY,), repeat="third"), "/dst/overlap", "first, second, both"),
+        (TimingPlan((DAILY,), catchup="some"), "/catchup", "skip, one, all"),
+        (TimingPlan((DAILY,), catchup_max=0), "/catchup_max_runs", "1 to"),
+        (TimingPlan((DAILY,), outside="wait"), "/outside_window", "defer, skip"),
+        (TimingPlan((DAILY,), on_holiday="next"), "/on_holiday", "no calendar"),
+        (TimingPlan((DAILY,), calendars=("fr",)), "/calendars/0", "no calendar 'fr' (de)"),
+        (TimingPlan((DAILY,), windows=(Window(60, 60),)), "/windows/0/to", "never opens"),
+        (
+            TimingPlan((DAILY,), windows=(Window(90_000, 60),)),
+            "/windows/0/from",
+            "must open between",
+        ),
+        (TimingPlan((DAILY,), windows=(Window(0, 60, (7,)),)), "/windows/0/weekdays", "mon tue"),
+        (
+            TimingPlan((DAILY,), windows=(Window(0, 60),), outside="skip", end_ms=at("2030-01-01")),
             "/windows",
             "the windows",
         ),
         (
-            Plan((DAILY,), blackout_windows=(Window(0, DAY_MS // 1000),), end_ms=at("2030-01-01")),
+            TimingPlan(
+                (DAILY,), blackout_windows=(Window(0, DAY_MS // 1000),), end_ms=at("2030-01-01")
+            ),
             "/blackouts",
             "the blackouts",
         ),
-        (Plan((DAILY,), blackouts=(Span(9, 9),)), "/blackouts/0/to", "must end after"),
-        (Plan((DAILY,), start_ms=9_000, end_ms=9_000), "/end_at", "not after start_at"),
-        (Plan((DAILY,), end_ms=5), "/end_at", "has passed"),
-        (Plan((Trigger(at_ms=(5,)),)), "/at", "has passed"),
-        (Plan((DAILY,), jitter_ms=DAY_MS + 1), "/jitter_seconds", "at most"),
+        (TimingPlan((DAILY,), blackouts=(TimeSpan(9, 9),)), "/blackouts/0/to", "must end after"),
+        (TimingPlan((DAILY,), start_ms=9_000, end_ms=9_000), "/end_at", "not after start_at"),
+        (TimingPlan((DAILY,), end_ms=5), "/end_at", "has passed"),
+        (TimingPlan((Trigger(at_ms=(5,)),)), "/at", "has passed"),
+        (TimingPlan((DAILY,), jitter_ms=DAY_MS + 1), "/jitter_seconds", "at most"),
     ],
 )
-def test_a_bad_plan_is_refused_with_its_field(plan: Plan, field: str, part: str) -> None:
+def test_a_bad_plan_is_refused_with_its_field(plan: TimingPlan, field: str, part: str) -> None:
     with pytest.raises(TimingError) as caught:
-        check(plan, "s", at("2026-11-21T00:00"), XMAS)
+        validate_plan(plan, "s", at("2026-11-21T00:00"), XMAS)
     assert caught.value.field == field
     assert part in str(caught.value)
 
 
 def test_a_checked_plan_is_canonical() -> None:
-    plan = Plan(
+    plan = TimingPlan(
         (Trigger(at_ms=(9_000, 5_000, 9_000)),),
         windows=(Window(0, 60, (6, 0, 1, 2, 3, 4, 5)),),
-        blackouts=(Span(50, 60), Span(10, 20), Span(15, 30)),
+        blackouts=(TimeSpan(50, 60), TimeSpan(10, 20), TimeSpan(15, 30)),
         calendars=("de", "de"),
     )
-    checked = check(plan, "s", 0, XMAS)
+    checked = validate_plan(plan, "s", 0, XMAS)
     assert checked.triggers[0].at_ms == (5_000, 9_000)
     assert checked.windows == (Window(0, 60),)
-    assert checked.blackouts == (Span(10, 30), Span(50, 60))
+    assert checked.blackouts == (TimeSpan(10, 30), TimeSpan(50, 60))
     assert checked.calendars == ("de",)
-    assert check(checked, "s", 0, XMAS) == checked
+    assert validate_plan(checked, "s", 0, XMAS) == checked

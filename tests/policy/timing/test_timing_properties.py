@@ -9,8 +9,8 @@ import pytest
 import random_crons
 from timing_helpers import DAY_MS, HOUR_MS, NO_CALENDARS
 
-from cluster.policy.timing import Occurrence, TimingError, next_occurrence, walk
-from cluster.schedule_timing_types import Plan, Span, Trigger, Window
+from cluster.policy.timing import Occurrence, TimingError, iter_instants, next_occurrence
+from cluster.schedule_timing_types import TimeSpan, TimingPlan, Trigger, Window
 from tests import nightly
 
 PLANS = 120
@@ -32,7 +32,7 @@ def window(rng: Random) -> Window:
     return Window(start_s, (start_s + rng.randrange(1_800, 80_000)) % 86_400, weekdays)
 
 
-def plan_of(rng: Random) -> tuple[Plan, int, dict[str, frozenset[int]]]:
+def plan_of(rng: Random) -> tuple[TimingPlan, int, dict[str, frozenset[int]]]:
     name = rng.choice(random_crons.ZONES)
     after_ms = random_crons.instant_s(rng, name) * 1000 + rng.randrange(1000)
     day = after_ms // DAY_MS
@@ -41,7 +41,7 @@ def plan_of(rng: Random) -> tuple[Plan, int, dict[str, frozenset[int]]]:
     def some(chance: float) -> bool:
         return rng.random() < chance
 
-    plan = Plan(
+    plan = TimingPlan(
         tuple(trigger(rng, after_ms) for _ in range(rng.randint(1, 3))),
         unless=(trigger(rng, after_ms),) if some(0.2) else (),
         timezone=name,
@@ -52,7 +52,7 @@ def plan_of(rng: Random) -> tuple[Plan, int, dict[str, frozenset[int]]]:
         on_holiday=rng.choice(("run", "skip", "previous", "next")),
         windows=(window(rng),) if some(0.3) else (),
         outside=rng.choice(("defer", "skip")),
-        blackouts=(Span(after_ms + HOUR_MS, after_ms + 9 * HOUR_MS),) if some(0.2) else (),
+        blackouts=(TimeSpan(after_ms + HOUR_MS, after_ms + 9 * HOUR_MS),) if some(0.2) else (),
         blackout_windows=(window(rng),) if some(0.1) else (),
         jitter_ms=rng.randint(1, DAY_MS) if some(0.3) else 0,
     )
@@ -66,7 +66,7 @@ def test_occurrences_come_in_order_and_the_same_from_anywhere(shard: int) -> Non
     while checked < PLANS:
         plan, after_ms, calendars = plan_of(rng)
         try:
-            seen = list(islice(walk(plan, "s", after_ms, calendars), STEPS))
+            seen = list(islice(iter_instants(plan, "s", after_ms, calendars), STEPS))
         except TimingError:
             continue  # an expression that never fires
         checked += 1
@@ -82,7 +82,7 @@ def test_occurrences_come_in_order_and_the_same_from_anywhere(shard: int) -> Non
 
 
 def test_a_plain_cron_plan_does_not_depend_on_the_schedule_id() -> None:
-    plan = Plan((Trigger(cron="*/5 * * * *"),))
+    plan = TimingPlan((Trigger(cron="*/5 * * * *"),))
     one = next_occurrence(plan, "one", 0, NO_CALENDARS)
     assert one is not None
     assert one == next_occurrence(plan, "other", 0, NO_CALENDARS)

@@ -8,15 +8,17 @@ import pytest
 import random_crons
 from timing_helpers import at
 
-from cluster.policy.timing import RELEASES, TimingError, local_text
-from quorate.wire.parsing.cron.zones import ABBREVIATIONS, EXAMPLES, zone
+from cluster.policy.timing import TIMING_VERSIONS, TimingError, format_zoned_time
+from quorate.wire.parsing.cron.zones import ABBREVIATIONS, EXAMPLES, load_zone
 
 DAY_S = 86_400
 
 
 def changes(name: str, first: str, last: str) -> list[tuple[str, int]]:
     found = random_crons.changes(name, at(first) // 1000, at(last) // 1000)
-    return [(local_text(s.start_s * 1000, "UTC")[:19], s.offset_s - s.before_s) for s in found]
+    return [
+        (format_zoned_time(s.start_s * 1000, "UTC")[:19], s.offset_s - s.before_s) for s in found
+    ]
 
 
 @pytest.mark.parametrize(
@@ -58,7 +60,7 @@ def test_changes(name: str, first: str, last: str, expected: list[tuple[str, int
 
 @pytest.mark.parametrize("name", random_crons.ZONES)
 def test_stretches_leave_no_second_out(name: str) -> None:
-    moment = zone(name)
+    moment = load_zone(name)
     end_s = at("2030-06-01") // 1000
     start_s = expected_s = at("1999-06-01") // 1000
     for stretch in moment.stretches(start_s):
@@ -71,7 +73,7 @@ def test_stretches_leave_no_second_out(name: str) -> None:
 
 
 def test_offsets_by_the_hour_are_those_of_the_stretches() -> None:
-    moment = zone("America/New_York")
+    moment = load_zone("America/New_York")
     start_s = at("2026-01-01") // 1000
     stretches = moment.stretches(start_s)
     stretch = next(stretches)
@@ -82,28 +84,30 @@ def test_offsets_by_the_hour_are_those_of_the_stretches() -> None:
 
 
 def test_a_local_time_in_a_gap_is_the_end_of_the_gap() -> None:
-    moment = zone("Europe/Berlin")
+    moment = load_zone("Europe/Berlin")
     assert moment.instant_s(at("2027-03-28T02:30") // 1000) == at("2027-03-28T01:00") // 1000
     assert moment.instant_s(at("2027-10-31T02:30") // 1000) == at("2027-10-31T00:30") // 1000
 
 
 def test_instants_are_shown_as_the_zone_shows_them() -> None:
-    assert local_text(at("2027-03-28T01:00"), "Europe/Berlin") == (
+    assert format_zoned_time(at("2027-03-28T01:00"), "Europe/Berlin") == (
         "2027-03-28T03:00:00+02:00[Europe/Berlin]"
     )
-    assert local_text(1_500, "America/New_York") == (
+    assert format_zoned_time(1_500, "America/New_York") == (
         "1969-12-31T19:00:01.500-05:00[America/New_York]"
     )
 
 
 def test_releases_are_those_installed() -> None:
-    assert RELEASES.startswith(f"tzdata {version('tzdata')}, croniter {version('croniter')}, ")
+    assert TIMING_VERSIONS.startswith(
+        f"tzdata {version('tzdata')}, croniter {version('croniter')}, "
+    )
 
 
 @pytest.mark.parametrize("name", ["europe/berlin", "Mars/Olympus", "x" * 500, "Europe/../UTC"])
 def test_an_unknown_zone_is_refused(name: str) -> None:
     with pytest.raises(TimingError) as caught:
-        zone(name)
+        load_zone(name)
     assert caught.value.field == "/timezone"
     assert len(str(caught.value)) < 200
 
@@ -126,10 +130,10 @@ def test_an_unknown_zone_is_refused(name: str) -> None:
 )
 def test_an_unknown_zone_gets_no_misleading_suggestion(name: str, like: str) -> None:
     with pytest.raises(TimingError) as caught:
-        zone(name)
+        load_zone(name)
     assert str(caught.value).endswith(f" like {like}")
 
 
 def test_every_zone_that_an_abbreviation_stands_for_exists() -> None:
     for name in ABBREVIATIONS.values():
-        assert zone(name).name == name
+        assert load_zone(name).name == name

@@ -7,8 +7,14 @@ from datetime import UTC, date, datetime
 from itertools import islice
 from typing import Any
 
-from cluster.policy.timing import Occurrence, Omitted, local_text, next_occurrence, walk
-from cluster.schedule_timing_types import Plan, Trigger
+from cluster.policy.timing import (
+    Occurrence,
+    OmittedInstant,
+    format_zoned_time,
+    iter_instants,
+    next_occurrence,
+)
+from cluster.schedule_timing_types import TimingPlan, Trigger
 
 MINUTE_MS = 60_000
 HOUR_MS = 60 * MINUTE_MS
@@ -27,26 +33,26 @@ def days(*texts: str) -> frozenset[int]:
     return frozenset(date.fromisoformat(t).toordinal() - 719_163 for t in texts)
 
 
-def cron(expression: str, timezone: str = "UTC", **fields: Any) -> Plan:
-    return Plan((Trigger(cron=expression),), timezone=timezone, **fields)
+def cron(expression: str, timezone: str = "UTC", **fields: Any) -> TimingPlan:
+    return TimingPlan((Trigger(cron=expression),), timezone=timezone, **fields)
 
 
-def dst(expression: str, timezone: str, gap: str = "run", repeat: str = "first") -> Plan:
+def dst(expression: str, timezone: str, gap: str = "run", repeat: str = "first") -> TimingPlan:
     return cron(expression, timezone, dst_explicit=True, gap=gap, repeat=repeat)
 
 
 def steps(
-    plan: Plan,
+    plan: TimingPlan,
     after: str,
     count: int,
     calendars: Mapping[str, frozenset[int]] = NO_CALENDARS,
     schedule_id: str = "s",
-) -> list[Occurrence | Omitted]:
-    return list(islice(walk(plan, schedule_id, at(after), calendars), count))
+) -> list[Occurrence | OmittedInstant]:
+    return list(islice(iter_instants(plan, schedule_id, at(after), calendars), count))
 
 
 def shown(
-    plan: Plan,
+    plan: TimingPlan,
     after: str,
     count: int,
     calendars: Mapping[str, frozenset[int]] = NO_CALENDARS,
@@ -54,12 +60,12 @@ def shown(
     """Returns local times without the zone name. An omitted time is prefixed with its reason."""
     lines = []
     for step in steps(plan, after, count, calendars):
-        text = local_text(step.nominal_ms, plan.timezone).split("[", 1)[0]
-        lines.append(f"{step.reason} {text}" if isinstance(step, Omitted) else text)
+        text = format_zoned_time(step.nominal_ms, plan.timezone).split("[", 1)[0]
+        lines.append(f"{step.reason} {text}" if isinstance(step, OmittedInstant) else text)
     return lines
 
 
-def ahead(plan: Plan, after_ms: int, count: int, schedule_id: str = "s") -> list[int]:
+def ahead(plan: TimingPlan, after_ms: int, count: int, schedule_id: str = "s") -> list[int]:
     """Returns the nominal times from repeated calls of `next_occurrence`."""
     found: list[int] = []
     while len(found) < count:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 
-from quorate.contrib.engines.base import Ended, EngineUnavailable, Line
+from quorate.contrib.engines.base import EngineUnavailable, OutputLine, ProgramExit
 
 
 class Work:
     def __init__(self, environment: Mapping[str, str]) -> None:
         self.environment = environment
         self.lines: list[str] = []
-        self.ended: Ended | None = None
+        self.ended: ProgramExit | None = None
         self.changed = asyncio.Event()
 
     def write(self, *lines: str) -> None:
@@ -20,7 +20,7 @@ class Work:
         self.changed.set()
 
     def end(self, *ended: object) -> None:
-        self.ended = Ended(*ended)
+        self.ended = ProgramExit(*ended)
         self.changed.set()
 
 
@@ -53,19 +53,19 @@ class EngineInMemory:
         self.has_started.set()
         return is_new
 
-    async def lines(self, name: str, after: str) -> AsyncIterator[Line]:
+    async def lines(self, name: str, after: str) -> AsyncIterator[OutputLine]:
         work, number = self.works[name], int(after or 0)
         while True:
             self._answer()
             while number < len(work.lines):
                 number += 1
-                yield Line(work.lines[number - 1], str(number))
+                yield OutputLine(work.lines[number - 1], str(number))
             if work.ended is not None:
                 return
             work.changed.clear()
             await work.changed.wait()
 
-    async def ended(self, name: str) -> Ended:
+    async def ended(self, name: str) -> ProgramExit:
         ended = self.works[name].ended
         assert ended is not None
         return ended

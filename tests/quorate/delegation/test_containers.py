@@ -15,7 +15,7 @@ import pytest
 from docker_server import DockerServer, docker_at
 
 from quorate.contrib.engines import base
-from quorate.contrib.engines.containers.docker_api_client import EngineApi, require_engine
+from quorate.contrib.engines.containers.docker_api_client import EngineApi, require_docker
 from quorate.contrib.engines.containers.engine import DOCKER_HUB, login_headers
 from quorate.contrib.engines.containers.task_payload import ContainerRules
 from quorate.errors import NonRetryable, PayloadInvalid, QuorateError, RetryLater
@@ -211,7 +211,7 @@ async def test_the_api_version_is_negotiated(
 ) -> None:
     docker.versions = versions
     monkeypatch.setenv("DOCKER_API_VERSION", pinned)
-    await require_engine()
+    await require_docker()
     assert docker.used_versions == {used}
 
 
@@ -221,7 +221,7 @@ async def test_a_worker_does_not_start_with_a_version_that_the_engine_rejects(
     docker.versions = ("1.44", "1.52")
     monkeypatch.setenv("DOCKER_API_VERSION", "1.41")
     with pytest.raises(QuorateError, match=r"1\.41 is too old.*unset DOCKER_API_VERSION"):
-        await require_engine()
+        await require_docker()
     monkeypatch.setenv("DOCKER_API_VERSION", "latest")
     with pytest.raises(ValueError, match="DOCKER_API_VERSION is 'latest'"):
         EngineApi()

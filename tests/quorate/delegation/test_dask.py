@@ -50,7 +50,7 @@ def attempt(cluster: Any, stub: ContextStub, code: str, given: Any = None) -> as
     from quorate.contrib.engines.dask.engine import DaskEngine
 
     asked = msgspec.convert({"command": ["python", "-c", code]}, DaskPayload)
-    return asyncio.create_task(base.run(stub, DaskEngine(cluster, asked), given))
+    return asyncio.create_task(base.run_on_engine(stub, DaskEngine(cluster, asked), given))
 
 
 async def shown(stub: ContextStub, count: int) -> list[str]:

@@ -16,7 +16,7 @@ from engine_in_memory import EngineInMemory
 import quorate
 from quorate import Context, Scheduler, Worker
 from quorate.contrib.engines import base
-from quorate.contrib.engines.base import run
+from quorate.contrib.engines.base import run_on_engine
 from quorate.errors import NonRetryable, RetryLater
 from quorate.testing import ContextStub, local_node
 
@@ -46,7 +46,7 @@ def said_by(code: str, environment: Mapping[str, str]) -> tuple[list[str], int]:
 async def attempt(engine: EngineInMemory, stub: Context, payload: Any = None) -> asyncio.Task[Any]:
     """Starts an attempt, and returns its task once it has reached the engine or has ended."""
     engine.has_started.clear()
-    task = asyncio.create_task(run(stub, engine, payload))
+    task = asyncio.create_task(run_on_engine(stub, engine, payload))
     waiting = asyncio.create_task(engine.has_started.wait())
     await asyncio.wait((task, waiting), return_when=asyncio.FIRST_COMPLETED)
     waiting.cancel()
@@ -149,7 +149,7 @@ async def test_a_retry_begins_anew_with_the_checkpoint_of_the_program() -> None:
     # The worker died before it reported the failure, so the next attempt reports it.
     untold = ContextStub(attempt=2, after=stub)
     with pytest.raises(base.WorkFailed, match="no such page"):
-        await run(untold, engine, None)
+        await run_on_engine(untold, engine, None)
 
     later = ContextStub(attempt=3, failures=1, after=stub)
     task = await attempt(engine, later)
@@ -221,11 +221,11 @@ async def test_work_at_another_host_is_waited_for_and_then_given_up(
     await asyncio.wait((task,))
     stub = ContextStub(attempt=2, after=stub)
     with pytest.raises(RetryLater, match="runs on a, but this worker uses b"):
-        await run(stub, EngineInMemory("b"), None)
+        await run_on_engine(stub, EngineInMemory("b"), None)
     monkeypatch.setattr(base, "ELSEWHERE_SECONDS", 0)
     stub = ContextStub(attempt=3, after=stub)
     with pytest.raises(base.WorkFailed, match="no worker for that engine took it over"):
-        await run(stub, EngineInMemory("b"), None)
+        await run_on_engine(stub, EngineInMemory("b"), None)
 
 
 async def test_lines_are_shown_again_only_where_a_leader_died_with_their_worker() -> None:
@@ -303,7 +303,7 @@ async def test_a_result_that_the_log_has_lost_fails_the_job(lost: slice) -> None
 
 async def test_a_function_without_a_result_has_not_succeeded() -> None:
     engine = EngineInMemory()
-    task = asyncio.create_task(run(ContextStub(), engine, None, needs_result=True))
+    task = asyncio.create_task(run_on_engine(ContextStub(), engine, None, needs_result=True))
     await engine.has_started.wait()
     engine.work.end(0)
     with pytest.raises(base.WorkFailed, match="its result is missing"):

@@ -18,7 +18,7 @@ from aiohttp import web
 from quorate import QuorateError
 from quorate.contrib.engines.base import EngineUnavailable
 from quorate.contrib.engines.kubernetes import credentials
-from quorate.contrib.engines.kubernetes.credentials import find_access
+from quorate.contrib.engines.kubernetes.credentials import find_api_credentials
 from quorate.contrib.engines.kubernetes.engine import KubernetesApi
 
 x509 = pytest.importorskip("cryptography.x509")
@@ -112,7 +112,7 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
 
 
 async def who() -> Any:
-    api = KubernetesApi(find_access())
+    api = KubernetesApi(find_api_credentials())
     try:
         return (await api.call("GET", "/")).body
     finally:
@@ -141,7 +141,7 @@ async def test_a_plugin_is_run_again_when_its_credentials_expire_or_are_rejected
     site: Site,
 ) -> None:
     site.configure({"exec": PLUGIN})
-    api = KubernetesApi(find_access())
+    api = KubernetesApi(find_api_credentials())
     try:
         for name, year in (("ann", 2001), ("bob", 2001), ("revoked", 2101)):
             certificate, key = site.authority.issue(name)
@@ -221,4 +221,4 @@ async def test_what_is_not_supported_is_refused(
 ) -> None:
     site.configure(user, **cluster)
     with pytest.raises(QuorateError, match=text):
-        find_access()
+        find_api_credentials()

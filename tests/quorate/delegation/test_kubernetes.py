@@ -15,9 +15,13 @@ import quorate
 from chaos.live.delegated.kubernetes import FakeKubernetes
 from quorate.contrib.engines import base
 from quorate.contrib.engines.kubernetes import engine as engines
-from quorate.contrib.engines.kubernetes.credentials import Access, find_access
-from quorate.contrib.engines.kubernetes.engine import KubernetesApi, KubernetesEngine, names_of_all
-from quorate.contrib.engines.kubernetes.task_payload import KubernetesPayload, manifest_of
+from quorate.contrib.engines.kubernetes.credentials import Access, find_api_credentials
+from quorate.contrib.engines.kubernetes.engine import (
+    KubernetesApi,
+    KubernetesEngine,
+    list_kubernetes_jobs,
+)
+from quorate.contrib.engines.kubernetes.task_payload import KubernetesPayload, build_job_manifest
 from quorate.contrib.engines.program_output_parser import GAP_NOTICE
 from quorate.errors import RetryLater
 from quorate.testing import ContextStub
@@ -53,7 +57,7 @@ class Rig:
         told = {"image": "python:3.13", "entrypoint": ["python", "-c", code], **asked}
         payload = msgspec.convert(told, KubernetesPayload)
         engine = KubernetesEngine(self.api, payload, lambda text: stub.progress(message=text))
-        return await base.run(stub, engine, given, grace_seconds=payload.stop_seconds)
+        return await base.run_on_engine(stub, engine, given, grace_seconds=payload.stop_seconds)
 
     async def until(self, is_so: Callable[[], Any]) -> None:
         while not is_so():  # noqa: ASYNC110
@@ -196,7 +200,7 @@ async def test_names_of_all_lists_the_running_job(rig: Rig) -> None:
     stub = ContextStub()
     task = asyncio.create_task(rig.run(stub, "import time; print(1); time.sleep(60)"))
     await rig.until(lambda: stub.lines)
-    assert await names_of_all(rig.api) == [rig.job]
+    assert await list_kubernetes_jobs(rig.api) == [rig.job]
     task.cancel()
     await asyncio.wait((task,))
 
@@ -215,7 +219,7 @@ def test_a_manifest_adds_what_there_is_no_field_for() -> None:
         },
         KubernetesPayload,
     )
-    made = manifest_of(asked, "ours", {"QUORATE_JOB_ID": "1"})
+    made = build_job_manifest(asked, "ours", {"QUORATE_JOB_ID": "1"})
     (container,) = made["spec"]["template"]["spec"]["containers"]
     assert made["metadata"]["name"] == "ours"
     assert made["spec"]["template"]["spec"]["hostNetwork"]
@@ -249,11 +253,11 @@ def test_the_api_is_found_as_kubectl_finds_it(
     path.write_bytes(msgspec.json.encode(config))
     monkeypatch.setenv("KUBECONFIG", str(path))
     monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
-    access = find_access()
+    access = find_api_credentials()
     assert (access.url, access.namespace, access.token()) == ("http://127.0.0.1:1", "n", "ann")
     path.write_text('{"contexts": []}')
     with pytest.raises(quorate.QuorateError, match="has no current context"):
-        find_access()
+        find_api_credentials()
 
 
 DOLLARS = "pa$$word $$$ $(QUORATE_JOB_ID) $$(HOME) ${A} $"
@@ -412,4 +416,4 @@ async def test_a_refused_watch_is_followed_by_a_pause(
 
 def test_a_finished_job_is_kept_until_its_log_can_be_read() -> None:
     asked = KubernetesPayload("a", manifest={"spec": {"ttlSecondsAfterFinished": 0}})
-    assert manifest_of(asked, "ours", {})["spec"]["ttlSecondsAfterFinished"] == 600
+    assert build_job_manifest(asked, "ours", {})["spec"]["ttlSecondsAfterFinished"] == 600

@@ -13,8 +13,8 @@ import pytest
 
 from quorate.application.context import GetContext
 from quorate.contrib.engines import orphan_cleanup as leftovers
-from quorate.contrib.engines.executors.base import Delegated
-from quorate.contrib.engines.external_run_tracking import Name, StartRecord, job_mark
+from quorate.contrib.engines.executors.base import EngineExecutor
+from quorate.contrib.engines.external_run_tracking import Name, StartRecord, job_identity_hash
 from quorate.errors import NotFound
 from quorate.executors import Tools
 
@@ -22,7 +22,7 @@ CREATED_AT = datetime(2026, 12, 22, 10, tzinfo=UTC)
 
 
 def name_of(job: int, life: int = 1, created_at: datetime = CREATED_AT) -> str:
-    return Name.make(job, job_mark(job, created_at), life).text
+    return Name.make(job, job_identity_hash(job, created_at), life).text
 
 
 LATEST, REPEATED = name_of(2, 2), name_of(2, 2)
@@ -64,7 +64,7 @@ class Cluster:
     async def close(self) -> None: ...
 
 
-class Engine(Delegated):
+class Engine(EngineExecutor):
     cleans_up_orphans = True
 
     def __init__(self) -> None:

@@ -13,8 +13,8 @@ from aiohttp import web
 
 from chaos.live.delegated.rigs import RAY_TOKEN, let_programs_attach, ray
 from quorate.contrib.engines import base
-from quorate.contrib.engines.ray.engine import RayApi, RayEngine, names_of_all
-from quorate.contrib.engines.ray.task_payload import RayPayload, submission_of
+from quorate.contrib.engines.ray.engine import RayApi, RayEngine, list_ray_jobs
+from quorate.contrib.engines.ray.task_payload import RayPayload, build_submit_request
 from quorate.testing import ContextStub
 
 OURS = {"QUORATE_JOB_ID": "17", "QUORATE_PAYLOAD_0": '{"text":"$HOME ${PATH}"}'}
@@ -22,7 +22,7 @@ OURS = {"QUORATE_JOB_ID": "17", "QUORATE_PAYLOAD_0": '{"text":"$HOME ${PATH}"}'}
 
 def test_dollar_signs_in_a_payload_are_protected_from_expansion() -> None:
     told = {"command": ["python", "a b.py"], "cpu": 1, "runtime_env": {"env_vars": {"A": "$B"}}}
-    made = submission_of(msgspec.convert(told, RayPayload), "quorate-17", OURS)
+    made = build_submit_request(msgspec.convert(told, RayPayload), "quorate-17", OURS)
     variables = made["runtime_env"]["env_vars"]
     assert "$" not in variables["QUORATE_PAYLOAD_0"]
     assert msgspec.json.decode(variables["QUORATE_PAYLOAD_0"]) == {"text": "$HOME ${PATH}"}
@@ -33,7 +33,7 @@ def test_dollar_signs_in_a_payload_are_protected_from_expansion() -> None:
 def test_an_environment_that_is_too_large_for_ray_is_refused() -> None:
     asked = RayPayload(command="true", env={"A": "x" * 100_000})
     with pytest.raises(base.EngineRefused, match="can receive at most 100000"):
-        submission_of(asked, "quorate-17", OURS)
+        build_submit_request(asked, "quorate-17", OURS)
 
 
 def test_a_variable_that_ray_would_change_is_refused() -> None:
@@ -83,7 +83,7 @@ class RayServer:
         await web.TCPSite(runner, "127.0.0.1", 0).start()
         api = RayApi(f"http://127.0.0.1:{runner.addresses[0][1]}")
         try:
-            return await base.run(ContextStub(), RayEngine(api, RayPayload("true")), None)
+            return await base.run_on_engine(ContextStub(), RayEngine(api, RayPayload("true")), None)
         finally:
             await base.wait_removed()
             await api.close()
@@ -127,7 +127,7 @@ async def test_a_program_at_ray(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
     async def attempt(stub: ContextStub, code: str, given: Any = None, **env: str) -> Any:
         asked = RayPayload(command=["python", "-c", code], env=env, stop_seconds=2)
-        return await base.run(stub, RayEngine(api, asked), given)
+        return await base.run_on_engine(stub, RayEngine(api, asked), given)
 
     async with ray(tmp_path) as rig:
         api = RayApi(rig.flags[1])
@@ -151,5 +151,5 @@ async def test_a_program_at_ray(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         task.cancel()
         await asyncio.wait((task,))
         await base.wait_removed()
-        assert await names_of_all(api) == []
+        assert await list_ray_jobs(api) == []
         await api.close()

@@ -10,9 +10,9 @@ from typing import Any
 from quorate import Context, Scheduler
 from quorate.application.durable.stream_chunks import DONE
 from quorate.executors import Tools, executors_for
-from quorate.testing.memory_step_store import MemoryStore
+from quorate.testing.memory_step_store import MemoryStepStore
 from quorate.wire.frames.from_node import Assignment
-from quorate.worker.frame_decoding import Key
+from quorate.worker.frame_decoding import AttemptKey
 from quorate.worker.report_queue import ReportQueue
 from quorate.worker.runner import Runner
 from quorate.worker.running_attempt import RunningAttempt
@@ -23,18 +23,18 @@ class Ends(ReportQueue):
 
     def __init__(self) -> None:
         super().__init__()
-        self.told: dict[Key, tuple[str, Any, str | None]] = {}
+        self.told: dict[AttemptKey, tuple[str, Any, str | None]] = {}
 
-    def add_success(self, key: Key, output: bytes | None, log: str | None, **_: Any) -> None:
+    def add_success(self, key: AttemptKey, output: bytes | None, log: str | None, **_: Any) -> None:
         self.told[key] = "done", None if output is None else json.loads(output), log
 
     def add_failure(
-        self, key: Key, error_type: str, message: str, retryable: bool, log: str | None, *_: Any,
-        **__: Any,
+        self, key: AttemptKey, error_type: str, message: str, retryable: bool, log: str | None,
+        *_: Any, **__: Any,
     ) -> None:  # fmt: skip
         self.told[key] = "failed" if retryable else "dead", f"{error_type}: {message}", log
 
-    def released(self, key: Key) -> None:
+    def released(self, key: AttemptKey) -> None:
         self.told[key] = "released", None, None
 
 
@@ -44,7 +44,7 @@ class Attempts:
     def __init__(
         self,
         function: Callable[[Context], Awaitable[Any]],
-        store: MemoryStore | None = None,
+        store: MemoryStepStore | None = None,
         *,
         slots: int = 1,
         max_retries: int = 3,
@@ -56,7 +56,7 @@ class Attempts:
         async def task(ctx: Context) -> Any:
             return await function(ctx)
 
-        self.store = store or MemoryStore()
+        self.store = store or MemoryStepStore()
         self.outbox = Ends()
         executors = executors_for(app.tasks.values(), Tools(slots))
         self.runner = Runner(executors, self.outbox, slots)
@@ -66,7 +66,7 @@ class Attempts:
         self.logs: list[str | None] = []
         self._max_retries = max_retries
 
-    def store_of(self, _: Key) -> MemoryStore:
+    def store_of(self, _: AttemptKey) -> MemoryStepStore:
         return self.store
 
     @property

@@ -15,7 +15,7 @@ from attempts import Attempts
 
 from quorate import Context, Scheduler, SyncContext
 from quorate.testing import run_task, simulated, survives_interruptions
-from quorate.testing.memory_step_store import MemoryStore
+from quorate.testing.memory_step_store import MemoryStepStore
 from quorate.testing.simulation.time_and_fault_control import World
 
 Limit = Callable[[Awaitable[Any], float], Awaitable[Any]]
@@ -195,7 +195,7 @@ async def test_a_cancelled_wait_passes_its_event_on() -> None:
                 return day, stop.result()
         return None
 
-    job = Attempts(function, MemoryStore(idle="leave"))
+    job = Attempts(function, MemoryStepStore(idle="leave"))
     assert await job.attempt() is None
     job.store.jump(86_500)
     job.store.send("stop", "please")
@@ -216,7 +216,7 @@ async def test_a_duration_that_is_computed_from_the_clock_survives_a_replay(wait
         await ctx.sleep("again", "1d")
         return "done"
 
-    assert await Attempts(function, MemoryStore(idle="leave")).result() == "done"
+    assert await Attempts(function, MemoryStepStore(idle="leave")).result() == "done"
 
 
 @pytest.mark.parametrize(
@@ -270,7 +270,7 @@ async def test_patched_is_false_for_jobs_that_had_passed_it(
         await ctx.event("second", timeout="1d")
         await ctx.sleep("third", "1d")
 
-    await Attempts(function, MemoryStore(idle="leave")).result()
+    await Attempts(function, MemoryStepStore(idle="leave")).result()
     assert len(seen) > 1 and {*seen} == {fee}
 
 

@@ -14,7 +14,7 @@ from attempts import Attempts
 from pydantic import BaseModel, ValidationError
 
 from quorate import BeginAgain, Context, NonRetryable, RetryLater, current
-from quorate.testing.memory_step_store import MemoryStore
+from quorate.testing.memory_step_store import MemoryStepStore
 
 
 @dataclass
@@ -81,7 +81,7 @@ async def test_a_result_that_cannot_be_saved_or_read_is_not_retried() -> None:
     async def changed(ctx: Context) -> None:
         await ctx.run("number", number)
 
-    store = MemoryStore()
+    store = MemoryStepStore()
     store.put("number", "seven")
     said = await Attempts(changed, store).attempt()
     assert said is not None and said[0] == "dead" and "--from number" in said[1]
@@ -201,7 +201,7 @@ async def test_tries_are_counted_over_attempts() -> None:
     async def function(ctx: Context) -> None:
         await ctx.run("broken", broken)
 
-    job = Attempts(function, MemoryStore(idle="leave"), max_retries=2)
+    job = Attempts(function, MemoryStepStore(idle="leave"), max_retries=2)
     assert [await job.attempt() for _ in range(3)] == [
         None, None, ("dead", "ConnectionError: no"),
     ]  # fmt: skip
@@ -335,7 +335,7 @@ async def test_a_step_key_is_unique_and_stable_until_a_manual_rerun() -> None:
         await ctx.run("plain", plain)
         await ctx.run("charge", charge)
 
-    store = MemoryStore()
+    store = MemoryStepStore()
     await Attempts(function, store, max_retries=1).attempt()
     assert len(keys) == 3 and len(set(keys)) == 2
     store.ended.clear()
@@ -363,7 +363,7 @@ async def test_renamed_steps_are_found() -> None:
                 await ctx.with_options(max_retries=5).run("letter", mail)
         return await ctx.run("planning", int)
 
-    store = MemoryStore(idle="leave")
+    store = MemoryStepStore(idle="leave")
     store.put("plan", 7)
     await Attempts(before, store).attempt()
     store.idle = "jump"

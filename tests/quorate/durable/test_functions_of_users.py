@@ -9,8 +9,8 @@ from attempts import Attempts
 from functions_of_users import MAY_REPEAT, RETURNS, Function, Steps
 
 from quorate import Context
-from quorate.application.durable.step_store_interface import StepMove
-from quorate.testing.memory_step_store import MemoryStore
+from quorate.application.durable.step_store_interface import DurableRequest
+from quorate.testing.memory_step_store import MemoryStepStore
 from quorate.wire.durable import MoveAnswer
 
 each = pytest.mark.parametrize(
@@ -18,7 +18,7 @@ each = pytest.mark.parametrize(
 )
 
 
-class Interrupting(MemoryStore):
+class Interrupting(MemoryStepStore):
     """A store that takes the job away from its worker after `after` moves."""
 
     def __init__(self, after: int, **options: Any) -> None:
@@ -27,7 +27,7 @@ class Interrupting(MemoryStore):
         self.attempts: Attempts | None = None
         self.saved: set[bytes] = set()  # The step results saved before the interruption.
 
-    async def send_move(self, said: StepMove) -> MoveAnswer:
+    async def send_move(self, said: DurableRequest) -> MoveAnswer:
         answer = await super().send_move(said)
         if len(self.moves) == self.after:
             assert self.attempts is not None
@@ -36,7 +36,7 @@ class Interrupting(MemoryStore):
         return answer
 
 
-def job(function: Function, store: MemoryStore) -> tuple[Attempts, Steps]:
+def job(function: Function, store: MemoryStepStore) -> tuple[Attempts, Steps]:
     step = Steps()
 
     async def task(ctx: Context) -> Any:
@@ -49,7 +49,7 @@ def job(function: Function, store: MemoryStore) -> tuple[Attempts, Steps]:
 
 @each
 async def test_a_function_may_be_suspended_at_every_wait(function: Function, returned: Any) -> None:
-    attempts, step = job(function, MemoryStore(idle="leave"))
+    attempts, step = job(function, MemoryStepStore(idle="leave"))
     assert await attempts.result() == returned
     once = dict.fromkeys(step.done, 1) | MAY_REPEAT.get(function, {})
     assert step.done == once

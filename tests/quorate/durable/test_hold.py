@@ -11,9 +11,9 @@ from attempts import Attempts
 from test_step_frames import Stream
 
 from quorate import Context
-from quorate.application.durable.step_store_interface import StepMove, held
-from quorate.executors.durable_step_relay import PipeStore, ProcessSteps
-from quorate.testing.memory_step_store import MemoryStore
+from quorate.application.durable.step_store_interface import DurableRequest, confirm_ownership
+from quorate.executors.durable_step_relay import PipeStepStore, ProcessStepRelay
+from quorate.testing.memory_step_store import MemoryStepStore
 from quorate.wire.durable import MoveAnswer
 
 
@@ -49,15 +49,15 @@ async def test_the_cluster_is_asked_for_each_job_while_there_is_no_link() -> Non
 
 @pytest.mark.parametrize("code", ["", "stale_attempt"])
 async def test_no_step_begins_that_another_attempt_may_have_done(code: str) -> None:
-    asked: list[StepMove] = []
+    asked: list[DurableRequest] = []
 
-    class Doubtful(MemoryStore):
+    class Doubtful(MemoryStepStore):
         """A store that is unsure whether its worker still holds the job."""
 
         def is_held(self, asked_at: float | None = None) -> bool:
             return asked_at is not None
 
-        async def send_move(self, said: StepMove) -> MoveAnswer:
+        async def send_move(self, said: DurableRequest) -> MoveAnswer:
             if said.kind != "close":
                 return await super().send_move(said)
             asked.append(said)
@@ -82,12 +82,12 @@ async def test_a_process_asks_its_worker_which_asks_the_cluster_only_in_doubt() 
     store = cluster.link.store_of((1, 1))
     context: Any = SimpleNamespace(key=(1, 1), step_store=lambda: store, sending=None)
     process: Any = SimpleNamespace()
-    pipe = PipeStore(context, ProcessSteps(context, process).ask)
+    pipe = PipeStepStore(context, ProcessStepRelay(context, process).ask)
     process.send = pipe.handle
     assert not pipe.is_held()
-    assert await held(pipe, pipe.send_move) == MoveAnswer()
+    assert await confirm_ownership(pipe, pipe.send_move) == MoveAnswer()
     assert pipe.is_held() and not cluster.heard
     cluster.outbox.close()
     assert not pipe.is_held(now() - 1)
-    assert await held(pipe, pipe.send_move) == MoveAnswer()
+    assert await confirm_ownership(pipe, pipe.send_move) == MoveAnswer()
     assert cluster.heard == [[("1", 1, None)]]

@@ -11,8 +11,8 @@ import pytest
 from attempts import Attempts
 
 from quorate import Context
-from quorate.application.durable.step_store_interface import StepMove, SuspendTimeouts
-from quorate.testing.memory_step_store import MemoryStore
+from quorate.application.durable.step_store_interface import DurableRequest, SuspendTimeouts
+from quorate.testing.memory_step_store import MemoryStepStore
 from quorate.wire.durable import MoveAnswer
 
 Function = Callable[[Context], Awaitable[Any]]
@@ -20,7 +20,7 @@ SOON = SuspendTimeouts(stay_seconds=0.001, held_seconds=0.001, away_seconds_min=
 
 
 def leaving(function: Function, *, patience: SuspendTimeouts = SOON, **options: Any) -> Attempts:
-    store = MemoryStore(idle="leave")
+    store = MemoryStepStore(idle="leave")
     store.suspend_timeouts = patience
     return Attempts(function, store, **options)
 
@@ -172,7 +172,7 @@ async def test_catching_the_suspension_has_no_effect() -> None:
     assert said == ["waiting", "CancelledError", "CancelledError"]
 
 
-class Slow(MemoryStore):
+class Slow(MemoryStepStore):
     """A store that delays its answer to a suspension until `gate` is set."""
 
     def __init__(self) -> None:
@@ -181,7 +181,7 @@ class Slow(MemoryStore):
         self.is_asked = asyncio.Event()
         self.code = ""
 
-    async def send_move(self, said: StepMove) -> MoveAnswer:
+    async def send_move(self, said: DurableRequest) -> MoveAnswer:
         if said.kind != "leave":
             return await super().send_move(said)
         self.is_asked.set()
@@ -224,7 +224,7 @@ async def test_a_function_can_be_stopped_at_any_point(how: str, where: str) -> N
         else:
             await ctx.sleep("nap", "1d")
 
-    job = Attempts(function, Slow() if where == "leaving" else MemoryStore(idle="stay"))
+    job = Attempts(function, Slow() if where == "leaving" else MemoryStepStore(idle="stay"))
     job.begin(timeout_ms=100 if how == "timeout" else 0)
     if isinstance(job.store, Slow):
         await job.store.is_asked.wait()

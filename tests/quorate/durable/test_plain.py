@@ -17,7 +17,7 @@ import pytest
 
 from quorate import Context, Scheduler, SyncContext, Worker, current
 from quorate.application.durable.step_store_interface import SuspendTimeouts
-from quorate.application.durable.waits_and_suspension import Waits
+from quorate.application.durable.waits_and_suspension import OpenWaits
 from quorate.executors import JobLimits
 from quorate.executors.command import require_limits
 from quorate.testing import local_node
@@ -255,13 +255,13 @@ async def test_a_function_is_not_suspended_while_one_of_its_threads_is_busy(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch, waits_itself: bool
 ) -> None:
     monkeypatch.setattr("quorate.worker.job_context_backend.IN_THREAD", SuspendTimeouts(0.01, 0.01))
-    looks, consider, may_end = asyncio.Queue[None](), Waits.consider, threading.Event()
+    looks, consider, may_end = asyncio.Queue[None](), OpenWaits.consider, threading.Event()
 
-    def looked(waits: Waits, *args: float) -> None:
+    def looked(waits: OpenWaits, *args: float) -> None:
         consider(waits, *args)
         looks.put_nowait(None)
 
-    monkeypatch.setattr(Waits, "consider", looked)
+    monkeypatch.setattr(OpenWaits, "consider", looked)
 
     @app.task()
     def helped(ctx: SyncContext) -> str:

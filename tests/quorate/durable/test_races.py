@@ -10,8 +10,8 @@ import pytest
 from attempts import Attempts
 
 from quorate import Context
-from quorate.application.durable.step_store_interface import StepMove
-from quorate.testing.memory_step_store import MemoryStore
+from quorate.application.durable.step_store_interface import DurableRequest
+from quorate.testing.memory_step_store import MemoryStepStore
 from quorate.wire.durable import MoveAnswer, StepsAnswer
 
 
@@ -24,7 +24,7 @@ async def first_of(**runners: Coroutine[Any, Any, Any]) -> str:
     return " ".join(sorted(task.get_name() for task in done))
 
 
-async def winners(store: MemoryStore, race: Any) -> list[str]:
+async def winners(store: MemoryStepStore, race: Any) -> list[str]:
     """Returns the winner in the attempt that runs the race, and in the one that replays it."""
     found: list[str] = []
 
@@ -43,14 +43,14 @@ async def quick() -> None:
     """A step that ends at once."""
 
 
-class Together(MemoryStore):
+class Together(MemoryStepStore):
     """A store that answers concurrent moves all at once, as if they shared one request."""
 
     def __init__(self) -> None:
         super().__init__(idle="stay")
         self.turn = asyncio.Event()
 
-    async def send_move(self, said: StepMove) -> MoveAnswer:
+    async def send_move(self, said: DurableRequest) -> MoveAnswer:
         answer = await super().send_move(said)
         if said.kind == "completed" and len(self.ended) < 3:
             await self.turn.wait()
@@ -66,7 +66,7 @@ async def test_steps_that_were_saved_together_complete_one_by_one() -> None:
     assert await winners(Together(), race) == ["a", "a"]
 
 
-class Late(MemoryStore):
+class Late(MemoryStepStore):
     """A store in which an event and a step end together, and the earlier one is reported last."""
 
     def __init__(self, event_is: str) -> None:
@@ -74,7 +74,7 @@ class Late(MemoryStore):
         self.event_is = event_is
         self.is_waited = asyncio.Event()
 
-    async def send_move(self, said: StepMove) -> MoveAnswer:
+    async def send_move(self, said: DurableRequest) -> MoveAnswer:
         if said.kind == "wait":
             self.is_waited.set()
         if said.kind != "completed" or self.ended:
@@ -108,7 +108,7 @@ async def turns() -> None:
         await asyncio.sleep(0)
 
 
-class Slow(MemoryStore):
+class Slow(MemoryStepStore):
     """A store in which an event ends before step `a`, as after a leader's death. Step `b` ends
     while `a` is still fetching that earlier result."""
 
@@ -116,7 +116,7 @@ class Slow(MemoryStore):
         super().__init__(idle="stay")
         self.is_waited, self.is_read, self.looks = (asyncio.Event() for _ in range(3))
 
-    async def send_move(self, said: StepMove) -> MoveAnswer:
+    async def send_move(self, said: DurableRequest) -> MoveAnswer:
         if said.kind == "wait":
             self.is_waited.set()
         if said.kind != "completed" or self.ended:

@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from test_step_link import Cluster
 
-from quorate.application.durable.step_store_interface import StepMove
+from quorate.application.durable.step_store_interface import DurableRequest
 from quorate.clients.connection.credentials import Credentials
 from quorate.wire.frames.from_node import Begun, Saved
 from quorate.worker import durable_step_frames
@@ -40,8 +40,8 @@ class Stream(Cluster):
         return sent
 
 
-def said(name: str, kind: Any = "completed", size: int = 1) -> StepMove:
-    return StepMove(kind, json.dumps(name).encode(), msgspec.Raw(b"1" * size))
+def said(name: str, kind: Any = "completed", size: int = 1) -> DurableRequest:
+    return DurableRequest(kind, json.dumps(name).encode(), msgspec.Raw(b"1" * size))
 
 
 async def test_steps_share_a_frame_and_a_function_has_one_frame_in_flight() -> None:

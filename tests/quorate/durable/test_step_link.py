@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from quorate.application.durable.step_store_interface import StepMove
+from quorate.application.durable.step_store_interface import DurableRequest
 from quorate.clients.connection.credentials import Credentials
 from quorate.errors import (
     Conflict,
@@ -54,8 +54,8 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(steps, "PAUSE_SECONDS", 0.001)
 
 
-def said(name: str) -> StepMove:
-    return StepMove("completed", json.dumps(name).encode())
+def said(name: str) -> DurableRequest:
+    return DurableRequest("completed", json.dumps(name).encode())
 
 
 async def test_a_save_is_repeated_until_it_is_answered() -> None:

@@ -18,7 +18,7 @@ import pytest
 from consensus_helpers import until
 
 from quorate.contrib.outbox.database_drivers import database_at
-from quorate.contrib.outbox.row_claims import Claims
+from quorate.contrib.outbox.row_claims import RowClaimer
 from quorate.outbox import Relay, databases, relay_connection
 
 pytestmark = pytest.mark.e2e
@@ -148,7 +148,7 @@ def test_a_locked_table_is_reported(address: str, monkeypatch: pytest.MonkeyPatc
     with closing(database_at(address).connect()) as migration:
         migration.cursor().execute(lock)
         with pytest.raises(relay_connection.Locked, match="has locked the outbox"):
-            Claims(database_at(address)).listing(1)
+            RowClaimer(database_at(address)).listing(1)
 
 
 def pooled_sessions(address: str) -> set[Any]:

@@ -15,7 +15,7 @@ from consensus_helpers import until
 from quorate import Client, Scheduler, Unavailable
 from quorate.clients.transport import Transport
 from quorate.contrib.outbox.database_drivers import database_at
-from quorate.contrib.outbox.row_claims import Claims, Outcome
+from quorate.contrib.outbox.row_claims import Outcome, RowClaimer
 from quorate.errors import error_from_problem
 from quorate.outbox import Relay, claims, relay, relay_connection
 
@@ -61,7 +61,7 @@ async def limit(shop: Any, queue: str, jobs: int) -> None:
 
 
 def reasons(shop: Any) -> list[tuple[str, str]]:
-    with closing(Claims(database_at(shop.address))) as table:
+    with closing(RowClaimer(database_at(shop.address))) as table:
         return [(status, reason or "") for *_, status, reason in table.listing(1_000)]
 
 
@@ -113,7 +113,7 @@ async def test_a_key_waits_for_its_job_in_a_full_queue(any_shop: Any) -> None:
 
 async def test_a_relay_knows_the_keys_in_lanes_that_it_has_not_seen(any_shop: Any) -> None:
     shop = any_shop
-    one, other = Claims(database_at(shop.address)), Claims(database_at(shop.address))
+    one, other = RowClaimer(database_at(shop.address)), RowClaimer(database_at(shop.address))
     with closing(one), closing(other):
         other._review_at = float("inf")
         shop.write(range(1), queue="mail", **IN_ORDER)
@@ -142,7 +142,7 @@ async def test_a_refused_job_holds_up_its_key_and_no_other(any_shop: Any, cure: 
             shop.run("DELETE FROM quorate_outbox WHERE id = 2")
         else:
             shop.run("""UPDATE quorate_outbox SET job = replace(job, '"load"', '"payload"')""")
-            with closing(Claims(database_at(shop.address))) as table:
+            with closing(RowClaimer(database_at(shop.address))) as table:
                 assert table.retry([]) == 1
         await shop.emptied()
     assert (await shop.arrived())[4:] == ([2, 3] if cure == "delete" else [1, 2, 3])
@@ -151,7 +151,7 @@ async def test_a_refused_job_holds_up_its_key_and_no_other(any_shop: Any, cure: 
 async def test_a_claimed_batch_holds_up_its_keys_until_it_is_taken_over(any_shop: Any) -> None:
     shop = any_shop
     shop.write(range(1), **IN_ORDER)
-    with closing(Claims(database_at(shop.address))) as dead:
+    with closing(RowClaimer(database_at(shop.address))) as dead:
         assert numbers_of(dead.turn(None, "dead.1", 10)) == [0]
     shop.write(range(1, 12), **IN_ORDER)
     shop.write(range(20, 22))
@@ -219,7 +219,7 @@ async def test_keys_keep_their_order_among_relays_that_are_slow_and_lose_answers
 @pytest.mark.e2e
 async def test_a_long_transaction_holds_up_nothing_and_keeps_its_place(any_shop: Any) -> None:
     shop = any_shop
-    with closing(shop.connect()) as slow, closing(Claims(database_at(shop.address))) as table:
+    with closing(shop.connect()) as slow, closing(RowClaimer(database_at(shop.address))) as table:
         shop.send.submit_sync(-2, outbox=slow, **IN_ORDER)
         shop.send.submit_many_sync(range(1_500), outbox=shop.database)
         shop.database.commit()

@@ -13,7 +13,7 @@ from consensus_helpers import until
 from quorate import Scheduler
 from quorate.cli.command_line import run
 from quorate.contrib.outbox.relay import text_now
-from quorate.contrib.outbox.row_claims import Row
+from quorate.contrib.outbox.row_claims import OutboxRow
 from quorate.outbox import Relay
 from quorate.testing import eager, local_node, submitted
 
@@ -93,13 +93,13 @@ def test_times_count_from_when_a_job_was_written() -> None:
         ({"run_at": soon}, 5.0, pytest.approx(30, abs=5)),
         ({"run_at": "2020-01-01T00:00:00Z"}, 5.0, 0),
     ):
-        told = json.loads(text_now(Row(1, json.dumps({"name": "t", **options}), age_seconds)))
+        told = json.loads(text_now(OutboxRow(1, json.dumps({"name": "t", **options}), age_seconds)))
         assert told == {"name": "t", "delay_seconds": expected}
     for text in (
         json.dumps({"name": "t", "run_at": late}),
         json.dumps({"name": "t", "payload": {"run_at": 1, "delay_seconds": 2}}),
     ):
-        assert json.loads(text_now(Row(1, text, 5.0))) == json.loads(text)
+        assert json.loads(text_now(OutboxRow(1, text, 5.0))) == json.loads(text)
 
 
 @pytest.mark.parametrize("kit", [submitted, eager])

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from quorate import Scheduler, ValidationError
 from quorate.cli.command_line import run
 from quorate.clients.transport import Transport
-from quorate.contrib.outbox.insert_in_transaction import as_ascii, as_written
+from quorate.contrib.outbox.insert_in_transaction import as_ascii, undo_ascii_escapes
 from quorate.contrib.outbox.relay import NUMBER_HEADER
 from quorate.outbox import NotSubmitted, OutboxMissing, Relay, table_sql
 from quorate.testing import local_node
@@ -110,8 +110,10 @@ def test_every_text_survives_any_database(text: str) -> None:
     given = json.dumps({"a": text}, ensure_ascii=False)
     written = as_ascii(given.encode())
     assert written.isascii() and json.loads(written) == {"a": text}
-    assert json.loads(as_written(written)) == {"a": text}
-    assert len(as_written(written).encode()) <= len(given.encode())  # or it might be refused
+    assert json.loads(undo_ascii_escapes(written)) == {"a": text}
+    assert len(undo_ascii_escapes(written).encode()) <= len(
+        given.encode()
+    )  # or it might be refused
 
 
 async def test_a_relay_in_a_thread_and_the_table_by_the_command_line(

@@ -108,7 +108,7 @@ async def test_jobs_of_all_drivers_arrive_as_they_were_written(
 
 
 async def emptied(database: Database) -> None:
-    looks = claims.Claims(database_at(database.url))
+    looks = claims.RowClaimer(database_at(database.url))
     await until(lambda: not looks.listing(1))
     looks.close()
 

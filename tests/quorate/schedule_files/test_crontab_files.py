@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 from cronsim import CronSim
 
-from cluster.policy.timing import Occurrence, walk
-from cluster.schedule_timing_types import Plan, Trigger
+from cluster.policy.timing import Occurrence, iter_instants
+from cluster.schedule_timing_types import TimingPlan, Trigger
 from quorate.contrib.importers.crontab import has_user_column, read
-from quorate.contrib.importers.import_plan import Planned, Refused
+from quorate.contrib.importers.import_plan import PlannedSchedule, RefusedEntry
 
 USER = r"""# m h  dom mon dow   command
 CRON_TZ = "Europe/Berlin"
@@ -29,9 +29,9 @@ SHELL=/bin/bash
 """
 
 
-def planned(text: str, **options: Any) -> list[Planned]:
+def planned(text: str, **options: Any) -> list[PlannedSchedule]:
     entries = read(text, **{"timezone": "UTC", **options})
-    assert all(isinstance(entry, Planned) for entry in entries), entries
+    assert all(isinstance(entry, PlannedSchedule) for entry in entries), entries
     return entries  # type: ignore[return-value]
 
 
@@ -147,7 +147,7 @@ def test_the_user_column_is_detected_or_asked_for(line: str, says: bool | None) 
 )
 def test_an_unsupported_line_is_refused_with_a_fix(line: str, why: str) -> None:
     (entry,) = read(f"\n{line}", timezone="UTC")
-    assert isinstance(entry, Refused)
+    assert isinstance(entry, RefusedEntry)
     assert (entry.line, entry.text, why in entry.why) == (2, line, True)
 
 
@@ -183,8 +183,8 @@ def test_random_lines_run_when_an_independent_engine_says() -> None:
             field(0, 7, "sun Mon-fri"),
         ]  # fmt: skip
         (line,) = planned(rng.choice((" ", "\t", "  ")).join([*fields, "x"]))
-        plan = Plan((Trigger(cron=line.body["schedule"]),), timezone="UTC")
-        steps = walk(plan, "s", round(start.timestamp() * 1000), {})
+        plan = TimingPlan((Trigger(cron=line.body["schedule"]),), timezone="UTC")
+        steps = iter_instants(plan, "s", round(start.timestamp() * 1000), {})
         ours = [each.nominal_ms for each in islice(steps, 3) if isinstance(each, Occurrence)]
         theirs = islice(CronSim(" ".join(fields), start), 3)
         assert ours == [round(at.timestamp() * 1000) for at in theirs], fields

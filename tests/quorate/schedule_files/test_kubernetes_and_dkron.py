@@ -12,9 +12,14 @@ from chaos.live.delegated.kubernetes import FakeKubernetes
 from quorate.contrib.engines import base
 from quorate.contrib.engines.kubernetes.credentials import Access
 from quorate.contrib.engines.kubernetes.engine import KubernetesApi, KubernetesEngine
-from quorate.contrib.engines.kubernetes.task_payload import KubernetesPayload, manifest_of
+from quorate.contrib.engines.kubernetes.task_payload import KubernetesPayload, build_job_manifest
 from quorate.contrib.importers import cron_dialect_translation, dkron, kubernetes
-from quorate.contrib.importers.import_plan import Entry, Planned, Refused, UnsupportedEntry
+from quorate.contrib.importers.import_plan import (
+    ImportEntry,
+    PlannedSchedule,
+    RefusedEntry,
+    UnsupportedEntry,
+)
 from quorate.contrib.importers.yaml_documents import Document, json_documents, yaml_documents
 from quorate.testing import ContextStub
 
@@ -60,16 +65,16 @@ items:
 """
 
 
-def on_worker(documents: list[Document]) -> list[Entry]:
+def on_worker(documents: list[Document]) -> list[ImportEntry]:
     return kubernetes.read(documents, timezone="UTC", on_worker=True)
 
 
-def plans(entries: list[Entry]) -> dict[str, dict[str, Any]]:
-    return {each.name: dict(each.body) for each in entries if isinstance(each, Planned)}
+def plans(entries: list[ImportEntry]) -> dict[str, dict[str, Any]]:
+    return {each.name: dict(each.body) for each in entries if isinstance(each, PlannedSchedule)}
 
 
-def refusals(entries: list[Entry]) -> dict[str, str]:
-    return {each.name: each.why for each in entries if isinstance(each, Refused)}
+def refusals(entries: list[ImportEntry]) -> dict[str, str]:
+    return {each.name: each.why for each in entries if isinstance(each, RefusedEntry)}
 
 
 def test_a_cronjob_keeps_its_time_policies_and_environment() -> None:
@@ -130,7 +135,7 @@ def test_values_of_configmaps_and_names_of_secrets_come_along() -> None:
     job = {"kind": "CronJob", "metadata": {"name": "j"}}
     job["spec"] = {"schedule": "@daily", "jobTemplate": {"spec": spec}}  # type: ignore[assignment]
 
-    def entries() -> list[Entry]:
+    def entries() -> list[ImportEntry]:
         text = "\n".join(json.dumps(each) for each in [job, *sources])
         return on_worker(json_documents(text))
 
@@ -234,7 +239,7 @@ def test_a_cronjob_runs_as_a_job_with_its_pod_template() -> None:
     assert "--kubernetes shop --label namespace=shop" in entry.assumptions[-1]
 
     payload = msgspec.convert(entry.body["payload"], KubernetesPayload)
-    submitted = manifest_of(payload, "job-1", {})
+    submitted = build_job_manifest(payload, "job-1", {})
     template = submitted["spec"]["template"]
     assert submitted["metadata"]["namespace"] == "shop"
     assert template["metadata"]["labels"]["app"] == "shop"
@@ -253,7 +258,9 @@ async def test_an_imported_cronjob_runs_through_the_kubernetes_task() -> None:
     payload, context = msgspec.convert(entry.body["payload"], KubernetesPayload), ContextStub("17")
     async with FakeKubernetes().serving() as server:
         api = KubernetesApi(Access(server.url, "shop", lambda: server.token, None))
-        await base.run(context, KubernetesEngine(api, payload, print), None, grace_seconds=1)
+        await base.run_on_engine(
+            context, KubernetesEngine(api, payload, print), None, grace_seconds=1
+        )
         await base.wait_removed()
         await api.close()
     assert context.lines == ["${HOME} pa$word"]
@@ -323,17 +330,17 @@ def test_helm_output_and_api_lists_are_read() -> None:
     ],
 )
 def test_days_combine_as_in_robfig_cron(theirs: str, ours: str) -> None:
-    assert cron_dialect_translation.go_timing(theirs, "UTC")["schedule"] == ours
+    assert cron_dialect_translation.timing_from_go_cron(theirs, "UTC")["schedule"] == ours
 
 
 @pytest.mark.parametrize("text", ["0 22-2 * * *", "0 3 L * *", "H 3 * * *", "*/0 * * * *", "@x"])
 def test_what_robfig_cron_rejects_is_refused(text: str) -> None:
     with pytest.raises(UnsupportedEntry):
-        cron_dialect_translation.go_timing(text, "UTC")
+        cron_dialect_translation.timing_from_go_cron(text, "UTC")
 
 
 def test_clock_changes_and_intervals_follow_the_source() -> None:
-    assert cron_dialect_translation.go_timing("30 2 * * *", "Europe/Berlin")["dst"] == {
+    assert cron_dialect_translation.timing_from_go_cron("30 2 * * *", "Europe/Berlin")["dst"] == {
         "gap": "skip",
         "overlap": "both",
     }

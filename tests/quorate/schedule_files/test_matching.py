@@ -8,8 +8,8 @@ from random import Random
 from msgspec.structs import replace
 
 from quorate.contrib.importers.crontab import read
-from quorate.contrib.importers.import_plan import Planned
-from quorate.contrib.importers.reimport_matching import LEFT, steps
+from quorate.contrib.importers.import_plan import PlannedSchedule
+from quorate.contrib.importers.reimport_matching import REMOVED_NOTE, plan_actions
 from quorate.wire.schedules import ScheduleView
 
 COMMANDS = ("dump --all", "dump --new", "clean /tmp", "mail -s x a@b", "report", "/opt/report -v")
@@ -19,13 +19,15 @@ FIELDS = ("name", "schedule", "timezone", "payload")
 
 def imported(stored: dict[str, ScheduleView], lines: list[str], source: str) -> Counter[str]:
     """Applies an import to `stored` as the command would to a cluster, and counts its actions."""
-    planned = [each for each in read("\n".join(lines), timezone="UTC") if isinstance(each, Planned)]
+    planned = [
+        each for each in read("\n".join(lines), timezone="UTC") if isinstance(each, PlannedSchedule)
+    ]
     assert len(planned) == sum(not line.startswith(("#", "PATH")) for line in lines)
-    done = steps(planned, source, [*stored.values()])
+    done = plan_actions(planned, source, [*stored.values()])
     assert len({step.id for step in done}) == len(done)
     for step in done:
         if step.does == "pause":
-            stored[step.id] = replace(stored[step.id], paused=True, note=f"{LEFT} {source}")
+            stored[step.id] = replace(stored[step.id], paused=True, note=f"{REMOVED_NOTE} {source}")
             continue
         assert (step.does == "create") == (step.id not in stored)
         if step.does != "keep":
@@ -69,7 +71,7 @@ def test_active_schedules_match_the_files() -> None:
                 (each.body["schedule"], str(each.body["payload"]), f"imported-from:{name}")
                 for name, lines in files.items()
                 for each in read("\n".join(lines), timezone="UTC")
-                if isinstance(each, Planned)
+                if isinstance(each, PlannedSchedule)
             )
             runs = Counter(
                 (view.schedule, str(view.payload), next(t for t in view.tags if "-from:" in t))

@@ -19,13 +19,13 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from cluster.policy.timing import Occurrence, TimingError, walk
-from cluster.schedule_timing_types import Plan, Trigger
+from cluster.policy.timing import Occurrence, TimingError, iter_instants
+from cluster.schedule_timing_types import TimingPlan, Trigger
 from quorate import Scheduler
 from quorate.contrib.importers import celery_beat
 from quorate.contrib.importers import safe_pickle as pickled
 from quorate.contrib.importers.cli.read_sources import of_file
-from quorate.contrib.importers.import_plan import Planned, Refused
+from quorate.contrib.importers.import_plan import PlannedSchedule, RefusedEntry
 from quorate.extend import UsageError
 
 START = datetime(2027, 1, 31, 22, 30, tzinfo=UTC)
@@ -34,11 +34,11 @@ START = datetime(2027, 1, 31, 22, 30, tzinfo=UTC)
 def runs(body: Mapping[str, Any], start: datetime = START) -> list[datetime]:
     """The next three runs, as a node plans them."""
     dst = body.get("dst", {"gap": "run", "overlap": "first"})
-    plan = Plan(
+    plan = TimingPlan(
         (Trigger(cron=body["schedule"]),), timezone=body["timezone"], gap=dst["gap"],
         repeat=dst["overlap"], dst_explicit="dst" in body,
     )  # fmt: skip
-    steps = walk(plan, "s", round(start.timestamp() * 1000), {})
+    steps = iter_instants(plan, "s", round(start.timestamp() * 1000), {})
     try:
         found = [each.nominal_ms for each in islice(steps, 3) if isinstance(each, Occurrence)]
     except TimingError:  # it never fires
@@ -75,7 +75,7 @@ def test_a_job_is_imported_alike_from_a_scheduler_a_table_and_an_export(schedule
     for protocol in (2, 4, 5):
         states = [pickle.dumps(job.__getstate__(), protocol) for job in scheduler.get_jobs()]
         assert apscheduler.read_rows(states) == exported
-    assert all(isinstance(each, Planned) for each in exported)
+    assert all(isinstance(each, PlannedSchedule) for each in exported)
     nightly, off, every = (alive[name].body for name in ("nightly", "off", ""))  # type: ignore[union-attr]
     assert nightly["payload"] == {"day": "mon"}  # the function's signature is known here
     assert {e.name: e.body.get("payload") for e in exported} == {  # type: ignore[union-attr]
@@ -182,8 +182,8 @@ def test_the_file_of_beat_is_read_without_running_it(tmp_path: Path) -> None:
         shelf["entries"], shelf["tz"] = entries, "Europe/Paris"
         stored = {name.encode(): shelf.dict[name.encode()] for name in shelf}
     add, mon = celery_beat.read_shelf(stored)
-    assert isinstance(add, Planned)
-    assert isinstance(mon, Planned)
+    assert isinstance(add, PlannedSchedule)
+    assert isinstance(mon, PlannedSchedule)
     assert (add.body["name"], add.body["every_seconds"]) == ("tasks.add", 30.0)
     assert add.body["payload"] == {"args": [1, 2], "kwargs": {}}
     assert (mon.body["schedule"], mon.body["queue"]) == ("0 7 * * 1", "x")
@@ -201,7 +201,7 @@ def test_a_strangers_pickle_is_never_run(tmp_path: Path, monkeypatch: pytest.Mon
     monkeypatch.chdir(tmp_path)
     state = {"id": "x", "func": "m:f", "trigger": Evil(), "args": (Evil(),), "next_run_time": 1}
     (entry,) = apscheduler.read_rows([pickle.dumps(state)])
-    assert isinstance(entry, Refused)
+    assert isinstance(entry, RefusedEntry)
     assert not list(tmp_path.iterdir())
     for raw in (b"", b"cos\nsystem\n", b"\x80\x04.", pickle.dumps(state)[:-9], b"garbage"):
         with pytest.raises(ValueError, match="pickle"):
@@ -247,9 +247,9 @@ def test_tables_of_django_celery_beat() -> None:
     fixture = [{"model": f"django_celery_beat.{m}", "pk": k, "fields": f} for m, k, f in rows]
     found = celery_beat.read_models(celery_beat.tables_of_fixture(fixture), "UTC")
     mail, ten, once, sun = found
-    assert isinstance(sun, Refused)
+    assert isinstance(sun, RefusedEntry)
     assert "solar schedule" in sun.why
-    bodies = [each.body for each in (mail, ten, once) if isinstance(each, Planned)]
+    bodies = [each.body for each in (mail, ten, once) if isinstance(each, PlannedSchedule)]
     assert [b.get("schedule") or b.get("every_seconds") or b.get("at") for b in bodies] == [
         "30 7 1,15 * +1-5", 600.0, ["2027-01-01T00:00:00.000Z"],
     ]  # fmt: skip

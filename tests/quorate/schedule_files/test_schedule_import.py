@@ -15,9 +15,13 @@ import pytest
 from quorate import Client
 from quorate.cli import main
 from quorate.contrib.importers.cli import import_runner, read_sources
-from quorate.contrib.importers.cli.import_runner import Refusal, Row, _validate_row
-from quorate.contrib.importers.import_plan import Planned
-from quorate.contrib.importers.reimport_matching import Step
+from quorate.contrib.importers.cli.import_runner import (
+    ImportPlanRow,
+    TimingRejection,
+    _validate_row,
+)
+from quorate.contrib.importers.import_plan import PlannedSchedule
+from quorate.contrib.importers.reimport_matching import ImportAction
 from quorate.testing import local_node
 from quorate.wire.schedules import ScheduleView
 
@@ -300,11 +304,13 @@ async def test_a_refused_change_is_not_reported_as_done(
 
 def test_a_finished_one_time_schedule_is_kept() -> None:
     """Its time has passed, which is not an error when the file is imported again."""
-    entry = Planned(text="@at 2020", body={"name": "x", "at": ["2020-01-01T00:00:00Z"]})
+    entry = PlannedSchedule(text="@at 2020", body={"name": "x", "at": ["2020-01-01T00:00:00Z"]})
     for status, word in (("ended", "keep"), ("pending", None)):
         before = ScheduleView(schedule_id="once", status=status)
-        step = Step(does="change", id="once", planned=entry, body=entry.body, before=before)
-        row = _validate_row(Row("file", entry, step), Refusal("every time in it has passed"))
+        step = ImportAction(does="change", id="once", planned=entry, body=entry.body, before=before)
+        row = _validate_row(
+            ImportPlanRow("file", entry, step), TimingRejection("every time in it has passed")
+        )
         assert (row.step and row.step.does) == word
 
 
@@ -312,7 +318,7 @@ def test_a_dry_run_includes_manual_changes() -> None:
     before = ScheduleView(
         schedule_id="a", schedule="0 2 * * *", calendars=["closed"], on_holiday="skip"
     )
-    step = Step(does="keep", id="a", body={"schedule": "0 1 * * *"}, before=before)
+    step = ImportAction(does="keep", id="a", body={"schedule": "0 1 * * *"}, before=before)
     stored = {"timezone": "UTC", "calendars": ["closed"], "on_holiday": "skip"}
     assert import_runner._timing(step) == {"schedule": "0 2 * * *", **stored}
     step = msgspec.structs.replace(step, does="change", changes={"schedule": "0 3 * * *"})

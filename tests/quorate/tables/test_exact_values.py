@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from tables_rig import Postgres, Shop, duck
 
-from quorate.contrib.tables.column_types import Kind, converted
+from quorate.contrib.tables.column_types import ColumnKind, convert_value
 from quorate.tables import LoadRefused, Query, copy
 
 pytest.importorskip("duckdb")
@@ -152,25 +152,25 @@ def test_unknown_sqlite_type_names_are_not_guessed(shop: Shop, pg: Postgres) -> 
 @pytest.mark.parametrize(
     ("value", "kind"),
     [
-        (2**53 + 1, Kind("double")),
-        ("1e999", Kind("double")),
-        (16777217, Kind("single")),
-        (1e300, Kind("single")),
-        (123456789012345.6, Kind("decimal", 38)),
-        ("1_000", Kind("integer")),
-        ("12E3", Kind("integer")),
-        ("10:00:00+02:00", Kind("time")),
-        ("23:59:59.7", Kind("time", fraction=0)),
-        ("abc  ", Kind("text", 3)),
-        ("\\x00\\xFF", Kind("bytes")),
+        (2**53 + 1, ColumnKind("double")),
+        ("1e999", ColumnKind("double")),
+        (16777217, ColumnKind("single")),
+        (1e300, ColumnKind("single")),
+        (123456789012345.6, ColumnKind("decimal", 38)),
+        ("1_000", ColumnKind("integer")),
+        ("12E3", ColumnKind("integer")),
+        ("10:00:00+02:00", ColumnKind("time")),
+        ("23:59:59.7", ColumnKind("time", fraction=0)),
+        ("abc  ", ColumnKind("text", 3)),
+        ("\\x00\\xFF", ColumnKind("bytes")),
     ],
 )
-def test_values_that_a_column_would_change(value: Any, kind: Kind) -> None:
+def test_values_that_a_column_would_change(value: Any, kind: ColumnKind) -> None:
     with pytest.raises(ValueError, match=r"has|would|is|looks"):
-        converted(value, kind)
+        convert_value(value, kind)
 
 
 def test_floats_stand_for_their_shortest_form() -> None:
-    assert converted(0.1 + 0.2, Kind("decimal", 12, 2)) == Decimal("0.30")
-    assert converted(0.1 + 0.2, Kind("decimal")) == Decimal("0.30000000000000004")
-    assert converted(Decimal("0.1"), Kind("double")) == 0.1
+    assert convert_value(0.1 + 0.2, ColumnKind("decimal", 12, 2)) == Decimal("0.30")
+    assert convert_value(0.1 + 0.2, ColumnKind("decimal")) == Decimal("0.30000000000000004")
+    assert convert_value(Decimal("0.1"), ColumnKind("double")) == 0.1

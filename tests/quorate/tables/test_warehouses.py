@@ -81,14 +81,14 @@ def test_a_load_that_takes_over_waits_for_the_batch_that_is_written(
     address = f"duckdb:///{tmp_path}/warehouse.db"
     with closing(open_store(address, creates=True)) as older, closing(open_store(address)) as newer:
         older.do("CREATE TABLE orders (id BIGINT)")
-        writes = writing.Target(older, '"orders"', "", ())
+        writes = writing.TargetWriter(older, '"orders"', "", ())
         writes.take_over("shop", ["id"])
         older.begin()
         writes._check_holder(writing.Progress('[["int", "7"]]'))
         with pytest.raises(duckdb.TransactionException):
-            writing.Target(newer, '"orders"', "", ()).take_over("shop", ["id"])
+            writing.TargetWriter(newer, '"orders"', "", ()).take_over("shop", ["id"])
         older.commit()
-        found = writing.Target(newer, '"orders"', "", ()).take_over("shop", ["id"])
+        found = writing.TargetWriter(newer, '"orders"', "", ()).take_over("shop", ["id"])
         assert found.cursor == '[["int", "7"]]'
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from chaos.sim.raft.scripts.stage import MEMBERS_FOR_TWO_SIDES, GiveUp, Script, Stage
 from cluster.consensus import TransferError
-from cluster.consensus.network.message_format import Message, RequestVote, VoteReply
+from cluster.consensus.network.message_format import RaftMessage, RequestVote, VoteReply
 
 if TYPE_CHECKING:
     from chaos.sim.raft.node import Life
@@ -36,7 +36,7 @@ class Elections(Stage):
         trio = {machine.id: machine for machine in (first, second, third)}
         cut: list[tuple[str, str]] = []
 
-        def overhear(life: Life, peer: str, message: Message) -> None:
+        def overhear(life: Life, peer: str, message: RaftMessage) -> None:
             if cut or life.id not in trio or not isinstance(message, RequestVote):
                 return
             if message.term > term:

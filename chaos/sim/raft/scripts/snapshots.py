@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from chaos.sim.raft.scripts.stage import GiveUp, Overhear, Script, Stage
 from cluster.consensus.network.message_format import (
     AppendReply,
-    Message,
+    RaftMessage,
     SnapshotChunk,
     SnapshotReply,
     VoteReply,
@@ -80,7 +80,7 @@ class Snapshots(Stage):
         await self.until(lambda: leader.probe and leader.probe.last_index > last)
         goal = leader.probe.last_index
 
-        def overhear(life: Life, peer: str, message: Message) -> None:
+        def overhear(life: Life, peer: str, message: RaftMessage) -> None:
             if not isinstance(message, AppendReply) or peer != leader.id:
                 return
             if life.node in rest and message.next_index > goal:
@@ -92,7 +92,7 @@ class Snapshots(Stage):
     async def _received(self, follower: Machine) -> None:
         sizes: list[int] = []
 
-        def overhear(life: Life, peer: str, message: Message) -> None:
+        def overhear(life: Life, peer: str, message: RaftMessage) -> None:
             if isinstance(message, SnapshotReply) and life.node is follower:
                 sizes.append(message.offset)
             elif isinstance(message, SnapshotChunk) and peer == follower.id:
@@ -104,7 +104,7 @@ class Snapshots(Stage):
     def _hangs_after_its_vote(self, machine: Machine) -> Overhear:
         hangs = self.rng.random() < 0.5
 
-        def overhear(life: Life, peer: str, message: Message) -> None:
+        def overhear(life: Life, peer: str, message: RaftMessage) -> None:
             if isinstance(message, VoteReply) and life.node is machine:
                 machine.pace.hangs = hangs
 

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from chaos.sim.raft.node import Life, Machine
     from chaos.sim.raft.world import World
-    from cluster.consensus.network.message_format import Message
+    from cluster.consensus.network.message_format import RaftMessage
 
 Script = Callable[[], Awaitable[None]]
-Overhear = Callable[["Life", str, "Message"], None]
+Overhear = Callable[["Life", str, "RaftMessage"], None]
 PATIENCE_S = 3.0
 MEMBERS_FOR_TWO_SIDES = 5
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 DEADLINE_OFFSET_MS = 1 << 50  # Subtracted from deadlines, so that they sort before all due times.
 
 
-class Order(NamedTuple):
+class QueueOrdering(NamedTuple):
     """A queue's ordering options. A waiting job gains one priority level every `aging_ms` (0:
     never). With `by_deadline`, jobs with a deadline come first within a priority."""
 
@@ -103,7 +103,9 @@ class RankedLane(Lane):
 
     __slots__ = ("_blocked_jobs", "_head_level", "order")
 
-    def __init__(self, queue: str, name: str, order: Order, blocked_jobs: KeyBlockedJobs) -> None:
+    def __init__(
+        self, queue: str, name: str, order: QueueOrdering, blocked_jobs: KeyBlockedJobs
+    ) -> None:
         super().__init__(queue, name)
         self.order = order
         self._blocked_jobs = blocked_jobs
@@ -244,7 +246,7 @@ class RankedLane(Lane):
         )
 
 
-def reordered(lane: Lane, order: Order, blocked_jobs: KeyBlockedJobs) -> Lane:
+def reordered_lane(lane: Lane, order: QueueOrdering, blocked_jobs: KeyBlockedJobs) -> Lane:
     """Return a new lane with the same jobs in the given order."""
     new = new_lane(lane.queue, lane.name, order, blocked_jobs)
     for _, entries in lane.levels:
@@ -253,5 +255,9 @@ def reordered(lane: Lane, order: Order, blocked_jobs: KeyBlockedJobs) -> Lane:
     return new
 
 
-def new_lane(queue: str, name: str, order: Order, blocked_jobs: KeyBlockedJobs) -> Lane:
-    return RankedLane(queue, name, order, blocked_jobs) if order != Order() else Lane(queue, name)
+def new_lane(queue: str, name: str, order: QueueOrdering, blocked_jobs: KeyBlockedJobs) -> Lane:
+    return (
+        RankedLane(queue, name, order, blocked_jobs)
+        if order != QueueOrdering()
+        else Lane(queue, name)
+    )

@@ -13,17 +13,17 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.machine.effects import Finished
-from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, ids_of, joined
+from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, concat_jobs, ids_of
 from cluster.machine.tables import Job
-from cluster.policy.dispatch.fair_sharing import Shares
+from cluster.policy.dispatch.fair_sharing import FairShares
 
 if TYPE_CHECKING:
     from cluster.actors.dispatch.queues.lane_heaps import LaneHeaps
 
-Group = tuple[str, str]  # tenant, and queue if queues have weights
+FairShareGroup = tuple[str, str]  # tenant, and queue if queues have weights
 
 
-def correct_charges(shares: Iterable[Shares], finished: Iterable[Finished]) -> None:
+def correct_charges(shares: Iterable[FairShares], finished: Iterable[Finished]) -> None:
     """Correct the fair-share accounts for finished jobs: replace the estimated run times that were
     charged at their start with the actual ones.
     """
@@ -45,14 +45,14 @@ class FairShare:
 
     def __init__(self, headroom: Headroom) -> None:
         self._headroom = headroom
-        self._tenants, self._queues = Shares(), Shares()
+        self._tenants, self._queues = FairShares(), FairShares()
 
-    def group_of(self, queue: str) -> Group:
+    def group_of(self, queue: str) -> FairShareGroup:
         """Return the queue's fair-share group: its tenant, and the queue itself if queues have
         weights."""
         return self._headroom.tenant_of(queue), queue if self._headroom.has_weights else ""
 
-    def shares(self) -> Iterator[Shares]:
+    def shares(self) -> Iterator[FairShares]:
         """Yield the fair-share accounts of tenants and of queues."""
         yield from (self._tenants, self._queues)
 
@@ -83,7 +83,7 @@ class FairShare:
                 taken.append(jobs)
                 count -= len(jobs)
             self._advance(heaps, tenant, self._group_entry(lane_heaps, group, held_from))
-        return joined(*taken)
+        return concat_jobs(*taken)
 
     def _build_heaps(self, lane_heaps: LaneHeaps, held_from: int) -> _TurnHeaps:
         heaps = _TurnHeaps({}, [])
@@ -102,7 +102,7 @@ class FairShare:
         return heaps
 
     def _group_entry(
-        self, lane_heaps: LaneHeaps, group: Group, held_from: int
+        self, lane_heaps: LaneHeaps, group: FairShareGroup, held_from: int
     ) -> GroupEntry | None:
         """Return the group's heap entry, or None if none of its jobs can start now."""
         lane_entry = lane_heaps.first(group)
@@ -125,7 +125,9 @@ class FairShare:
         _replace_top(heaps.tenants, (turn, queues[0], tenant) if queues else None)
 
 
-GroupEntry = tuple[float, int, HeadKey, Group]  # Sorts by priority, then by fair-share turn.
+GroupEntry = tuple[
+    float, int, HeadKey, FairShareGroup
+]  # Sorts by priority, then by fair-share turn.
 T = TypeVar("T", bound=tuple[Any, ...])
 
 

@@ -12,13 +12,13 @@ from heapq import heappop, heappush
 from itertools import count
 from typing import TYPE_CHECKING
 
-from cluster.actors.dispatch.queues.aging_and_deadline_lanes import Order
+from cluster.actors.dispatch.queues.aging_and_deadline_lanes import QueueOrdering
 from cluster.actors.dispatch.queues.lanes import Lane
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, SubjectCosts
 from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey
-from cluster.machine.limits.table import Subject
-from cluster.policy.dispatch.fair_sharing import Shares
+from cluster.machine.limits.table import LimitSubject
+from cluster.policy.dispatch.fair_sharing import FairShares
 
 if TYPE_CHECKING:
     from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
@@ -59,10 +59,10 @@ class KeyBlockedJobs:
         self.limits: Headroom | None = (
             None  # Equal to `headroom` while any limit exists, otherwise None.
         )
-        self._parked: dict[Subject, list[HeapEntry]] = {}
+        self._parked: dict[LimitSubject, list[HeapEntry]] = {}
         # A heap of times at which rate limits reopen.
-        self._reopen_heap: list[tuple[int, Subject]] = []
-        self.shares: dict[str, Shares] = {}  # By queue, the fair-share accounts of its keys.
+        self._reopen_heap: list[tuple[int, LimitSubject]] = []
+        self.shares: dict[str, FairShares] = {}  # By queue, the fair-share accounts of its keys.
         self.keys_by_job: Mapping[int, KeyRow] = {}  # The state's keys by job id.
         self.now_ms = 0  # when this round began
         self.scan_budget = SCANNED_AT_ONCE  # This round's remaining budget for sorting.
@@ -70,7 +70,7 @@ class KeyBlockedJobs:
         # Lanes with requirements that have received a job. None disables tracking.
         self.changed_placed_lanes: dict[KeyedLane, None] | None = None
 
-    def park(self, subject: Subject, opens_ms: int, head: HeadKey, line: KeyQueue) -> None:
+    def park(self, subject: LimitSubject, opens_ms: int, head: HeadKey, line: KeyQueue) -> None:
         line.entry_id = next(heap_entry_ids)
         heappush(self._parked.setdefault(subject, []), (head, line.entry_id, line))
         for usage in line.row.places if line.row is not None else ():
@@ -83,18 +83,18 @@ class KeyBlockedJobs:
         settled = self.headroom.clear_in_flight(job_ids) if self.headroom is not None else ()
         self.unpark_freed(settled)
 
-    def unpark_freed(self, usages: Iterable[KeyUsage | Subject]) -> None:
+    def unpark_freed(self, usages: Iterable[KeyUsage | LimitSubject]) -> None:
         """Unpark lines that wait for these keys, which have capacity again."""
         if not self._parked:
             return
         for usage in [each for each in usages if each.is_awaited]:
-            subject = usage if isinstance(usage, Subject) else usage.subject
+            subject = usage if isinstance(usage, LimitSubject) else usage.subject
             if subject in self._parked:
                 self.unpark_next(subject)
             elif isinstance(usage, KeyUsage) and usage.kind == "key":
                 usage.is_awaited = False
 
-    def unpark_next(self, subject: Subject) -> None:
+    def unpark_next(self, subject: LimitSubject) -> None:
         """Return the first FIFO of jobs that the limit `subject` blocks to its lane, if the limit
         has capacity again.
         """
@@ -127,7 +127,7 @@ class KeyBlockedJobs:
                 del self.unsorted[lane]
         if not self._reopen_heap:
             return
-        due: set[Subject] = set()
+        due: set[LimitSubject] = set()
         while self._reopen_heap and self._reopen_heap[0][0] <= now_ms:
             due.add(heappop(self._reopen_heap)[1])
         for subject in sorted(due):
@@ -142,11 +142,11 @@ class KeyBlockedJobs:
             heappop(self._reopen_heap)
         return self._reopen_heap[0][0] if self._reopen_heap else 0
 
-    def order(self, queue: str) -> Order:
+    def order(self, queue: str) -> QueueOrdering:
         """Return the order in which the queue's jobs start."""
-        return self.headroom.order(queue) if self.headroom is not None else Order()
+        return self.headroom.order(queue) if self.headroom is not None else QueueOrdering()
 
-    def fair_share_of(self, queue: str) -> tuple[str, Shares] | None:
+    def fair_share_of(self, queue: str) -> tuple[str, FairShares] | None:
         """Return the queue's fair-share key and its accounts, or None if it has no such key."""
         fair_by = self.headroom.fair_by(queue) if self.headroom is not None else ""
         if not fair_by:
@@ -154,7 +154,7 @@ class KeyBlockedJobs:
             return None
         shares = self.shares.get(queue)
         if shares is None:
-            shares = self.shares[queue] = Shares()
+            shares = self.shares[queue] = FairShares()
         return fair_by, shares
 
     def unpark_all(self, name: str = "") -> None:
@@ -163,7 +163,7 @@ class KeyBlockedJobs:
         for subject in [each for each in self._parked if name in ("", each.name)]:
             self._unpark_subject(subject)
 
-    def _unpark_subject(self, subject: Subject) -> None:
+    def _unpark_subject(self, subject: LimitSubject) -> None:
         for _, entry_id, line in self._parked.pop(subject):
             if entry_id == line.entry_id:
                 line.lane.activate_line(line)

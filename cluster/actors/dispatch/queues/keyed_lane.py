@@ -11,7 +11,11 @@ from collections.abc import Iterable, Iterator, Sequence
 from heapq import heappop, heappush, heapreplace
 from itertools import chain
 
-from cluster.actors.dispatch.queues.aging_and_deadline_lanes import Order, new_lane, reordered
+from cluster.actors.dispatch.queues.aging_and_deadline_lanes import (
+    QueueOrdering,
+    new_lane,
+    reordered_lane,
+)
 from cluster.actors.dispatch.queues.key_blocked_jobs import (
     HeapEntry,
     KeyBlockedJobs,
@@ -41,7 +45,7 @@ class KeyedLane:
         self.name = name
         self._blocked_jobs = blocked_jobs
         self.wants = wants  # The worker requirements that all jobs of this lane share.
-        self._order = blocked_jobs.order(queue) if wants is None else Order()
+        self._order = blocked_jobs.order(queue) if wants is None else QueueOrdering()
         self._new = new_lane(
             queue, name, self._order, blocked_jobs
         )  # Jobs whose keys are not checked yet.
@@ -58,9 +62,9 @@ class KeyedLane:
     def reorder_shares(self) -> None:
         """Reorder the lane after its queue's fair-share key or order has changed."""
         self._fair_share, self._lines_by_age = self._blocked_jobs.fair_share_of(self.queue), []
-        order = self._blocked_jobs.order(self.queue) if self.wants is None else Order()
+        order = self._blocked_jobs.order(self.queue) if self.wants is None else QueueOrdering()
         if order != self._order:
-            self._order, self._new = order, reordered(self._new, order, self._blocked_jobs)
+            self._order, self._new = order, reordered_lane(self._new, order, self._blocked_jobs)
         self._blocked_jobs.unsorted.pop(self, None)
         if self._fair_share is not None and self._new:
             self._blocked_jobs.unsorted[self] = None

@@ -14,10 +14,10 @@ from itertools import count
 from operator import methodcaller
 from typing import TYPE_CHECKING
 
-from cluster.actors.dispatch.queues.fair_share import Group
+from cluster.actors.dispatch.queues.fair_share import FairShareGroup
 from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 from cluster.actors.dispatch.queues.lanes import Lane
-from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, joined
+from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, concat_jobs
 from cluster.machine.tables import Job
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ LaneEntry = tuple[HeadKey, int, AnyLane]
 # Maps a lane and a priority to a delay in milliseconds.
 OvertakeWindow = Callable[[tuple[str, str], float], int]
 
-DEFAULT_GROUP: Group = ("", "")
+DEFAULT_GROUP: FairShareGroup = ("", "")
 
 _head_of: Callable[[AnyLane], HeadKey | None] = methodcaller("head")
 
@@ -67,7 +67,7 @@ class LaneHeaps:
         self.news: dict[AnyLane, None] = dict.fromkeys(lanes)
         # Each lane's current heap entry. Its other entries in the heap are stale.
         self._entry_by_lane: dict[AnyLane, LaneEntry] = {}
-        self._heaps: dict[Group, list[LaneEntry]] = {}
+        self._heaps: dict[FairShareGroup, list[LaneEntry]] = {}
         self._entry_count = 0  # An upper bound of the entries in all heaps.
         self._tie_breakers = count()  # Breaks ties, because lanes are not comparable.
         self._volatile: dict[AnyLane, None] = {}
@@ -121,7 +121,7 @@ class LaneHeaps:
         for heap in self._heaps.values():
             heapify(heap)
 
-    def _group_of(self, lane: AnyLane) -> Group:
+    def _group_of(self, lane: AnyLane) -> FairShareGroup:
         fair_share = self._ready.fair_share
         return fair_share.group_of(lane.queue) if fair_share is not None else DEFAULT_GROUP
 
@@ -168,15 +168,15 @@ class LaneHeaps:
                     break
                 taken.append(self.take_first(group, wanted))
                 wanted -= len(taken[-1])
-        return joined(*taken)
+        return concat_jobs(*taken)
 
-    def groups(self) -> list[Group]:
+    def groups(self) -> list[FairShareGroup]:
         return [*self._heaps]
 
-    def has_group(self, group: Group) -> bool:
+    def has_group(self, group: FairShareGroup) -> bool:
         return group in self._heaps
 
-    def first(self, group: Group) -> LaneEntry | None:
+    def first(self, group: FairShareGroup) -> LaneEntry | None:
         """Return the heap entry of the group's lane whose job comes first."""
         heap, entry_by_lane = self._heaps[group], self._entry_by_lane
         while heap:
@@ -193,7 +193,7 @@ class LaneHeaps:
                 heapreplace(heap, entry)
         return None
 
-    def take_first(self, group: Group, wanted: int) -> Sequence[Job]:
+    def take_first(self, group: FairShareGroup, wanted: int) -> Sequence[Job]:
         """Remove up to `wanted` jobs from the lane that `first` just found, until another lane is
         next. If the lane is at a limit, set it aside for this round."""
         heap, headroom = self._heaps[group], self._ready.headroom

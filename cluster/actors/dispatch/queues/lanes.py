@@ -15,9 +15,9 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.waiting_job_ranges import (
     HeadKey,
     QueueEntry,
-    joined,
-    part_of,
+    concat_jobs,
     split_off,
+    sub_span,
     take_front,
     to_queue_entries,
     to_queue_entry,
@@ -103,10 +103,10 @@ class Lane:
             entries.rotate(-before)
             last = entries[-1] if before else None
             if last is not None and last.run_at_ms == due_ms and job_id < last.end:
-                entries[-1] = part_of(last, last.id, job_id)  # The job belongs inside `last`.
-                rest = part_of(last, job_id, last.end)
+                entries[-1] = sub_span(last, last.id, job_id)  # The job belongs inside `last`.
+                rest = sub_span(last, job_id, last.end)
                 if rest.live:
-                    entries.appendleft(part_of(rest, rest.head(), rest.end))
+                    entries.appendleft(sub_span(rest, rest.head(), rest.end))
                 self._job_count += entries[-1].live + rest.live - last.live
             passed += before
             end = due_ms, entry.end
@@ -198,7 +198,7 @@ class Lane:
             if entries and count > 0:
                 taken.append(self.take(priority, None, count))
                 count -= len(taken[-1])
-        return joined(*taken)
+        return concat_jobs(*taken)
 
     def trim(self, priority: int, removed_count: int) -> None:
         """Record that `removed_count` jobs of one priority are no longer ready, and drop stale

@@ -11,11 +11,11 @@ from itertools import groupby, repeat
 from operator import is_
 from typing import cast
 
-from cluster.actors.dispatch.queues.aging_and_deadline_lanes import Order
-from cluster.machine.jobs.assignment_limit_checks import Demand, demands, key_demands
-from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, Places, SubjectCosts
+from cluster.actors.dispatch.queues.aging_and_deadline_lanes import QueueOrdering
+from cluster.machine.jobs.assignment_limit_checks import LimitCheck, key_limit_checks, limit_checks
+from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, KeyUsages, SubjectCosts
 from cluster.machine.jobs.storage.waiting_job_ranges import ids_of
-from cluster.machine.limits.table import MS_NS, Subject
+from cluster.machine.limits.table import MS_NS, LimitSubject
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.schedule_timing_types import COUNT_MAX
@@ -36,11 +36,11 @@ class Headroom:
         self._state = state
         self._now_ms = now_ms
         # By job id, the usage counters that its in-flight assignment has increased.
-        self._reserved: dict[int, KeyUsage | Places] = {}
+        self._reserved: dict[int, KeyUsage | KeyUsages] = {}
         # For in-flight jobs whose rate cost is not 1, the difference on each counter.
         self._costs: dict[int, Sequence[tuple[KeyUsage, int]]] = {}
         self._lane_usage: dict[
-            Subject, KeyUsage
+            LimitSubject, KeyUsage
         ] = {}  # In-flight counters for queue and task limits.
         self.opens_ms = 0
         self.waits_for_job_end = False
@@ -70,14 +70,14 @@ class Headroom:
 
     def has_limit(self, lane: LaneKey) -> bool:
         """Return whether any limit applies to the lane's queue or task."""
-        return bool(demands(self._state().tables, lane))
+        return bool(limit_checks(self._state().tables, lane))
 
     def has_room_for_new(self, lane: LaneKey, count: int) -> bool:
         """Return whether the limits let `count` new jobs of this lane start now. Always False if
         the queue uses a fair-share key or sticky routing.
         """
         tables = self._state().tables
-        job_demands = demands(tables, lane)
+        job_demands = limit_checks(tables, lane)
         limit = tables.limits.queues.get(lane[0])
         if limit is not None and (limit.sticky_by or limit.fair_by):
             return False
@@ -90,7 +90,7 @@ class Headroom:
         """Return how many jobs of this lane can start now. Pass `is_entered` for resuming durable
         functions, which rate limits do not count."""
         room = COUNT_MAX
-        for demand in demands(self._state().tables, lane):
+        for demand in limit_checks(self._state().tables, lane):
             allowed, opens_ms = self._for_demand(
                 demand.without_rate_cost() if is_entered else demand
             )
@@ -101,7 +101,7 @@ class Headroom:
                 self.waits_for_job_end = True
         return room
 
-    def _for_demand(self, demand: Demand) -> tuple[int, int]:
+    def _for_demand(self, demand: LimitCheck) -> tuple[int, int]:
         """Return how many jobs one limit allows and, if none, when it reopens (0: when a job
         ends)."""
         limit, subject, running, cost = demand
@@ -131,30 +131,30 @@ class Headroom:
             return self.for_keys(row.asks)[0] > 0
         return tables.limits.allows_one_more(row.places, count_uncommitted=True)
 
-    def for_keys(self, asks: SubjectCosts) -> tuple[int, Subject | None, int]:
+    def for_keys(self, asks: SubjectCosts) -> tuple[int, LimitSubject | None, int]:
         """Return how many jobs with these keys can start now. If none can, also return the blocking
         limit and when it reopens (0: when a job ends)."""
         room_min = COUNT_MAX
-        for demand in key_demands(self._state().tables, asks):
+        for demand in key_limit_checks(self._state().tables, asks):
             room, opens_ms = self._for_demand(demand)
             if not room:
                 return 0, demand.subject, opens_ms
             room_min = min(room_min, room)
         return room_min, None, 0
 
-    def reopens_ms(self, subject: Subject) -> int | None:
+    def reopens_ms(self, subject: LimitSubject) -> int | None:
         """Return when this key's limit reopens (0: when a job ends), or None if it is open."""
         tables = self._state().tables
         limit = tables.limits.of_key(subject) if subject.kind == "key" else None
         if limit is None:
             return None
         running = tables.job_keys.runs(subject)
-        room, opens_ms = self._for_demand(Demand(limit, subject, running))
+        room, opens_ms = self._for_demand(LimitCheck(limit, subject, running))
         return None if room else opens_ms
 
     def lowest_concurrency(self, asks: SubjectCosts) -> int:
         """Return the lowest concurrency limit among these keys."""
-        job_demands = key_demands(self._state().tables, asks)
+        job_demands = key_limit_checks(self._state().tables, asks)
         return min([each.limit.concurrency or COUNT_MAX for each in job_demands], default=COUNT_MAX)
 
     def running_fraction(self, lane: LaneKey, row: KeyRow) -> float:
@@ -170,10 +170,14 @@ class Headroom:
         limit = self._state().tables.limits.queues.get(queue)
         return limit.fair_by if limit is not None else ""
 
-    def order(self, queue: str) -> Order:
+    def order(self, queue: str) -> QueueOrdering:
         """Return the order in which the jobs of a queue start."""
         limit = self._state().tables.limits.queues.get(queue)
-        return Order(limit.aging_ms, limit.by_deadline) if limit is not None else Order()
+        return (
+            QueueOrdering(limit.aging_ms, limit.by_deadline)
+            if limit is not None
+            else QueueOrdering()
+        )
 
     @property
     def sticky(self) -> dict[str, str]:
@@ -213,7 +217,7 @@ class Headroom:
 
     def weight(self, name: str, value: str) -> int:
         """Return the fair-share weight of one key value, which defaults to 1."""
-        limit = self._state().tables.limits.of_key(Subject("key", name, value))
+        limit = self._state().tables.limits.of_key(LimitSubject("key", name, value))
         return (limit.weight if limit is not None else 0) or 1
 
     # -- what is under way -----------------------------------------------------------------------
@@ -228,11 +232,11 @@ class Headroom:
     ) -> None:
         """Reserve capacity for jobs that were taken and will be assigned."""
         tables = self._state().tables
-        job_demands = demands(tables, lane)
+        job_demands = limit_checks(tables, lane)
         if is_entered:
             job_demands = [demand.without_rate_cost() for demand in job_demands]
         if asks:
-            job_demands += key_demands(tables, asks)
+            job_demands += key_limit_checks(tables, asks)
         if job_demands:
             self._reserve(ids_of(jobs), job_demands)
 
@@ -244,14 +248,14 @@ class Headroom:
         """
         tables = self._state().tables
         limits, keyed, reserved = tables.limits, tables.job_keys.jobs, self._reserved
-        lane_demands = demands(tables, lane)
+        lane_demands = limit_checks(tables, lane)
         is_fast_path = not (tables.breakers.open or limits.keys_with_rate_or_pause or lane_demands)
         admitted, concurrency_of, may_start = 0, limits.key_concurrency.get, self.may_start
         for job_id, row in zip(job_ids, map(keyed.get, job_ids), strict=True):
             if row is not None and lined_keys and row in lined_keys:
                 break
             if not is_fast_path:
-                job_demands = key_demands(tables, row.asks) if row is not None else []
+                job_demands = key_limit_checks(tables, row.asks) if row is not None else []
                 if not all(self._for_demand(demand)[0] for demand in job_demands):
                     break
                 self._reserve((job_id,), lane_demands + job_demands)
@@ -271,7 +275,7 @@ class Headroom:
             admitted += 1
         return admitted
 
-    def _reserve(self, job_ids: Sequence[int], job_demands: Sequence[Demand]) -> None:
+    def _reserve(self, job_ids: Sequence[int], job_demands: Sequence[LimitCheck]) -> None:
         """Reserve capacity under all limits in `job_demands` for each of these jobs."""
         count = len(job_ids)
         usages = tuple([self._ensure_usage(demand.subject) for demand in job_demands])
@@ -286,10 +290,10 @@ class Headroom:
                 usage.extra += units * count
             self._costs.update(dict.fromkeys(job_ids, extra_costs))
 
-    def _find_usage(self, subject: Subject) -> KeyUsage | None:
+    def _find_usage(self, subject: LimitSubject) -> KeyUsage | None:
         return self._state().tables.job_keys.usage_of(subject) or self._lane_usage.get(subject)
 
-    def _ensure_usage(self, subject: Subject) -> KeyUsage:
+    def _ensure_usage(self, subject: LimitSubject) -> KeyUsage:
         usage = self._find_usage(subject)
         if usage is None:
             usage = self._lane_usage[subject] = KeyUsage(

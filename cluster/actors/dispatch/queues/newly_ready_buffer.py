@@ -15,8 +15,8 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKeys
 from cluster.machine.jobs.storage.waiting_job_ranges import (
     QueueEntry,
-    none_in,
-    part_of,
+    sub_span,
+    surely_none_in,
     to_queue_entry,
 )
 from cluster.machine.tables import JobEntry
@@ -30,12 +30,12 @@ PLACED_AT_ONCE = 300  # The batch size for jobs with requirements, which may eac
 spec_row_of = attrgetter("spec_row")
 
 
-Arrival = JobEntry | QueueEntry
+NewlyReadyEntry = JobEntry | QueueEntry
 
 
-class Arrivals:
+class NewlyReadyBuffer:
     def __init__(self) -> None:
-        self._waiting: deque[Arrival] = deque()
+        self._waiting: deque[NewlyReadyEntry] = deque()
 
     def __bool__(self) -> bool:
         return bool(self._waiting)
@@ -43,7 +43,7 @@ class Arrivals:
     def clear(self) -> None:
         self._waiting.clear()
 
-    def pass_on(self, entries: Sequence[JobEntry], keys: JobKeys) -> Sequence[Arrival]:
+    def pass_on(self, entries: Sequence[JobEntry], keys: JobKeys) -> Sequence[NewlyReadyEntry]:
         """Return the entries to add to lanes now, and buffer the rest. Arrival order is
         preserved."""
         is_small_batch = not self._waiting and len(entries) <= PLAIN_AT_ONCE
@@ -54,7 +54,7 @@ class Arrivals:
         self._waiting += entries
         return self.next_batch(keys)
 
-    def next_batch(self, keys: JobKeys) -> list[Arrival]:
+    def next_batch(self, keys: JobKeys) -> list[NewlyReadyEntry]:
         """Return the next batch, without jobs that are no longer ready."""
         waiting = self._waiting
         if waiting and _needs_split(waiting[0], keys):
@@ -69,22 +69,22 @@ class Arrivals:
         return [entry for entry in batch if entry.state == lifecycle.READY]
 
 
-def _needs_split(entry: Arrival, keys: JobKeys) -> bool:
+def _needs_split(entry: NewlyReadyEntry, keys: JobKeys) -> bool:
     if not keys.sets_with_requirements or entry.live <= PLACED_AT_ONCE:
         return False
     return not keys.jobs.keys().isdisjoint(entry.ids())
 
 
-def _split(entry: Arrival) -> list[QueueEntry]:
+def _split(entry: NewlyReadyEntry) -> list[QueueEntry]:
     """Split an entry into the next batch and the remainder."""
     whole, ids = to_queue_entry(entry), [*entry.ids()]
     parts = [ids[:PLACED_AT_ONCE], ids[PLACED_AT_ONCE:]]
-    return [part_of(whole, part[0], part[-1] + 1) for part in parts if part]
+    return [sub_span(whole, part[0], part[-1] + 1) for part in parts if part]
 
 
-def _batch_size(entries: Sequence[Arrival], keys: JobKeys) -> int:
+def _batch_size(entries: Sequence[NewlyReadyEntry], keys: JobKeys) -> int:
     """Return how many of the entries fit into one batch."""
-    if keys.jobs and not none_in(keys.jobs, entries):
+    if keys.jobs and not surely_none_in(keys.jobs, entries):
         checks = 1 if keys.sets_with_requirements else JOBS_PER_ROW_COST
         weights = accumulate(1 if e.live == 1 else 1 + e.live // checks for e in entries)
         return max(sum(1 for _ in takewhile(MIXED_AT_ONCE.__ge__, weights)), 1)

@@ -16,7 +16,11 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Protocol, TypeVar
 from weakref import ref
 
-from cluster.actors.dispatch.queues.aging_and_deadline_lanes import Order, new_lane, reordered
+from cluster.actors.dispatch.queues.aging_and_deadline_lanes import (
+    QueueOrdering,
+    new_lane,
+    reordered_lane,
+)
 from cluster.actors.dispatch.queues.fair_share import FairShare, correct_charges
 from cluster.actors.dispatch.queues.key_blocked_jobs import KeyBlockedJobs
 from cluster.actors.dispatch.queues.keyed_lane import KeyedLane, oldest_by_queue
@@ -30,8 +34,8 @@ from cluster.actors.dispatch.queues.lane_heaps import (
 from cluster.actors.dispatch.queues.lanes import STALE_ROWS_MIN, Lane
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.newly_ready_buffer import (
-    Arrival,
-    Arrivals,
+    NewlyReadyBuffer,
+    NewlyReadyEntry,
     spec_row_of,
 )
 from cluster.actors.dispatch.queues.queue_position import StartRates, jobs_before
@@ -40,19 +44,23 @@ from cluster.machine.durable.table import Functions
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKeys, KeyRow
-from cluster.machine.jobs.storage.waiting_job_ranges import QueueEntry, none_in, to_queue_entry
+from cluster.machine.jobs.storage.waiting_job_ranges import (
+    QueueEntry,
+    surely_none_in,
+    to_queue_entry,
+)
 from cluster.machine.limits.table import Limit
 from cluster.machine.queue_and_task_controls import ALL_QUEUES, Control, Controls
 from cluster.machine.state import State
 from cluster.machine.tables import Job, JobEntry
 from cluster.machine.workers.job_requirements import Wants
-from cluster.policy.dispatch import Facts, may_start
+from cluster.policy.dispatch import GateInputs, may_start
 
 if TYPE_CHECKING:
     from cluster.actors.dispatch.queues.lane_heaps import AnyLane
 
-Needs = tuple[bool, Wants | None]  # Whether a job has keys, and its worker requirements.
-Level = tuple[tuple[str, str], Needs, int]  # ((queue, task), the kind of lane, priority)
+LaneKind = tuple[bool, Wants | None]  # Whether a job has keys, and its worker requirements.
+Level = tuple[tuple[str, str], LaneKind, int]  # ((queue, task), the kind of lane, priority)
 
 PRUNE_THRESHOLD_MIN = 100
 CHECKS_AT_ONCE = 3_000  # The budget of one call for finding stale jobs.
@@ -64,22 +72,22 @@ __all__ = ["Lane", "ReadyQueues"]
 
 READY = lifecycle.READY
 Names = Sequence[str]
-NO_ORDER = Order()
+NO_ORDER = QueueOrdering()
 BULK_ADD_THRESHOLD = 100  # Larger batches are added by spec instead of one by one.
 CHANGED_LANES_MAX = 1_000
 LANES_KEPT_MIN = 1_000  # Above this many lanes, the empty ones are dropped.
 
 
-def needs_of(keyed: Mapping[int, KeyRow], job_id: int) -> Needs:
+def lane_kind_of(keyed: Mapping[int, KeyRow], job_id: int) -> LaneKind:
     row = keyed.get(job_id)
     return (False, None) if row is None else (True, row.wants)
 
 
-def by_level(
+def by_lane_and_priority(
     entries: Sequence[JobEntry], keyed: Mapping[int, KeyRow]
 ) -> dict[Level, list[QueueEntry]]:
     """Group the entries that are still ready by lane and priority."""
-    found, needs = defaultdict[Level, list[QueueEntry]](list), partial(needs_of, keyed)
+    found, needs = defaultdict[Level, list[QueueEntry]](list), partial(lane_kind_of, keyed)
     for entry in entries:
         lane, priority = entry.spec_row.lane, entry.spec_row.spec.priority
         if entry.state == READY:
@@ -172,7 +180,7 @@ class LaneTable(dict[LaneKey, T]):
         )
 
 
-class Listener(Protocol):
+class LaneListener(Protocol):
     """An object that is notified of lanes whose first job has changed. They are added to `news`."""
 
     news: dict[AnyLane, None]
@@ -183,9 +191,9 @@ class LaneListeners:
     unused ones disappear."""
 
     def __init__(self) -> None:
-        self._listeners: list[ref[Listener]] = []
+        self._listeners: list[ref[LaneListener]] = []
 
-    def keep(self, listener: Listener) -> None:
+    def keep(self, listener: LaneListener) -> None:
         others = [other for other in self._listeners if other() not in (None, listener)]
         self._listeners = [*others, ref(listener)]
 
@@ -209,7 +217,7 @@ class ReadyQueues:
         self._lanes, self._keyed = LaneTable[Lane](), LaneTable[KeyedLane]()
         self._placed = LaneTable[RequirementLanes]()  # Lanes of jobs with worker requirements.
         self._lanes_max = LANES_KEPT_MIN
-        self._arrivals = Arrivals()
+        self._arrivals = NewlyReadyBuffer()
         self._controls = Controls()
         self._keys = JobKeys()  # The state's own table.
         self._functions = Functions()  # The state's own table.
@@ -356,7 +364,7 @@ class ReadyQueues:
         for lane in list(self._lanes.of_queue(queue) if queue else self._lanes.values()):
             order, old = self._blocked_jobs.order(lane.queue), getattr(lane, "order", NO_ORDER)
             if order != old:
-                new = self._lanes[lane.key] = reordered(lane, order, self._blocked_jobs)
+                new = self._lanes[lane.key] = reordered_lane(lane, order, self._blocked_jobs)
                 new.news = self._changed_lanes
                 self.version += 1
 
@@ -364,13 +372,13 @@ class ReadyQueues:
         if self._arrivals:
             self._add(self._arrivals.next_batch(self._keys))
 
-    def _add(self, entries: Sequence[Arrival]) -> None:
+    def _add(self, entries: Sequence[NewlyReadyEntry]) -> None:
         last_spec_row, lane = None, None
         keyed = self._keys.jobs
         if self._functions.by_job:
             entries = [each for each in entries if not self._add_if_resuming(each)]
-        if len(entries) > BULK_ADD_THRESHOLD and (not keyed or none_in(keyed, entries)):
-            levels: dict[tuple[tuple[str, str], int], list[Arrival]] = {}
+        if len(entries) > BULK_ADD_THRESHOLD and (not keyed or surely_none_in(keyed, entries)):
+            levels: dict[tuple[tuple[str, str], int], list[NewlyReadyEntry]] = {}
             for spec_row, same_spec in groupby(entries, key=spec_row_of):
                 levels.setdefault((spec_row.lane, spec_row.spec.priority), []).extend(same_spec)
             for (key, priority), level_entries in levels.items():
@@ -386,7 +394,7 @@ class ReadyQueues:
                 lane, last_spec_row = self._lane(spec_row.lane), spec_row
             lane.add(entry)
 
-    def _add_if_resuming(self, entry: Arrival) -> bool:
+    def _add_if_resuming(self, entry: NewlyReadyEntry) -> bool:
         """Add a resuming durable function ahead of new jobs, and return whether that was done.
         Functions with keys, or in a queue with its own order, get no such preference."""
         if (
@@ -396,7 +404,7 @@ class ReadyQueues:
             return self._lane(entry.spec_row.lane).add_resuming(to_queue_entry(entry))
         return False
 
-    def _add_keyed(self, entry: Arrival, keyed: Mapping[int, KeyRow]) -> bool:
+    def _add_keyed(self, entry: NewlyReadyEntry, keyed: Mapping[int, KeyRow]) -> bool:
         """Add an entry to keyed lanes. Return False, and add nothing, if none of its jobs has
         keys."""
         lane = entry.spec_row.lane
@@ -405,11 +413,11 @@ class ReadyQueues:
         if not self._keys.sets_with_requirements and all(map(keyed.__contains__, entry.ids())):
             self._keyed_lane(lane, None).add(to_queue_entry(entry))
             return True
-        for needs, part in to_queue_entry(entry).parts(partial(needs_of, keyed)):
+        for needs, part in to_queue_entry(entry).parts(partial(lane_kind_of, keyed)):
             self._lane_for(lane, needs).add(part)
         return True
 
-    def _lane_for(self, key: tuple[str, str], needs: Needs) -> AnyLane:
+    def _lane_for(self, key: tuple[str, str], needs: LaneKind) -> AnyLane:
         """Return the lane for jobs with these keys and requirements, and create it if needed. Add a
         job at once: an empty lane may be dropped when the next lane is created.
         """
@@ -420,7 +428,9 @@ class ReadyQueues:
         """Insert the jobs that an undo has restored at their old positions. Return the other
         entries."""
         returning = [each for each in entries if each.id in ids and not self._add_if_resuming(each)]
-        for (key, needs, priority), level_entries in by_level(returning, self._keys.jobs).items():
+        for (key, needs, priority), level_entries in by_lane_and_priority(
+            returning, self._keys.jobs
+        ).items():
             self._lane_for(key, needs).insert(priority, level_entries)
         return [each for each in entries if each.id not in ids]
 
@@ -578,7 +588,7 @@ class ReadyQueues:
         self._listeners.keep(lane_heaps)
         return lane_heaps
 
-    def subscribe(self, listener: Listener) -> None:
+    def subscribe(self, listener: LaneListener) -> None:
         """Subscribe `listener` to lanes whose first job changes. At first, all lanes count as
         changed."""
         listener.news = dict.fromkeys([*self._lanes.values(), *self._keyed.values()])
@@ -607,7 +617,7 @@ class ReadyQueues:
 
     def may_start(self, queue: str, name: str) -> bool:
         """Return whether jobs of this lane may be given to workers that offer it."""
-        return may_start(Facts(*self._controls.pauses(queue, name)))
+        return may_start(GateInputs(*self._controls.pauses(queue, name)))
 
     def take(self, lanes: Iterable[AnyLane], count: int) -> Sequence[Job]:
         """Remove up to `count` jobs from `lanes`, most urgent first, then longest due."""

@@ -10,11 +10,11 @@ from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_queue_filter
 from cluster.api.access.role_permissions import OPERATE_QUEUE, READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.endpoint_framework import Call, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.admission import reserve_job_quota
 from cluster.api.jobs.dead_letters import grouping_by_cause as failures
-from cluster.api.jobs.dead_letters.grouping_by_cause import DeadLettersQuery, filter_of
+from cluster.api.jobs.dead_letters.grouping_by_cause import DeadLettersQuery, dead_letter_filter
 from cluster.api.jobs.job_routes import retry_command, with_failed_steps
 from cluster.api.jobs.lookup_and_listing import (
     count_fitting_page,
@@ -25,7 +25,11 @@ from cluster.api.jobs.lookup_and_listing import (
     parse_job_id,
     unknown_job,
 )
-from cluster.api.jobs.many.bulk_cancel_retry_status import Selection, items_of, visible_by_ids
+from cluster.api.jobs.many.bulk_cancel_retry_status import (
+    BulkSelection,
+    per_job_results,
+    visible_by_ids,
+)
 from cluster.api.jobs.many.replay_payload_patch import replay_merged
 from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, propose_in_parts
 from cluster.api.undo.begin_undoable_operation import UndoHandle, open_undo
@@ -53,10 +57,10 @@ class GroupsQuery(DeadLettersQuery, forbid_unknown_fields=True, frozen=True):
 
 
 @routes.add("GET", "/v1/dlq", "List dead letters, newest first", need=READ_QUEUE)
-async def list_dead(call: Call[None, DeadLettersQuery]) -> Page[wire.JobView]:
+async def list_dead(call: ApiRequest[None, DeadLettersQuery]) -> Page[wire.JobView]:
     query, services = call.query, call.services
     before_id = decode_cursor(query.cursor)
-    if filter_of(query) != DeadFilterRequest() or PRINCIPAL.get().queues:
+    if dead_letter_filter(query) != DeadFilterRequest() or PRINCIPAL.get().queues:
         found = await _matching_dead_letters(services, query, before_id)
     else:
         found = views.dead_jobs(services.raft.state, JobFilter(), before_id, query.limit + 1)
@@ -71,7 +75,7 @@ async def _matching_dead_letters(
     services: Services, query: DeadLettersQuery, before_id: int
 ) -> list[views.JobView]:
     found: list[views.JobView] = []
-    async for failure in failures.matching_failures(services, filter_of(query), before_id):
+    async for failure in failures.matching_failures(services, dead_letter_filter(query), before_id):
         view = views.job(services.raft.state, failure.id)
         if view is not None and view.state == lifecycle.FAILED:
             found.append(view)
@@ -81,14 +85,14 @@ async def _matching_dead_letters(
 
 
 @routes.add("GET", "/v1/dlq/groups", "Group dead letters by cause", need=READ_QUEUE)
-async def group_dead(call: Call[None, GroupsQuery]) -> FailureGroups:
+async def group_dead(call: ApiRequest[None, GroupsQuery]) -> FailureGroups:
     query, services = call.query, call.services
     require_queue_filter(with_tenant(query.queue))
-    dead_filter = filter_of(query)
+    dead_filter = dead_letter_filter(query)
     groups = await call.singleton(failures.ScanCache).find(
         services,
         ("groups", msgspec.json.encode(dead_filter, order="sorted")),
-        lambda slices: failures.groups_of(services, dead_filter, slices),
+        lambda slices: failures.dead_letter_groups(services, dead_filter, slices),
         may_be_old=query.consistency == "stale",
     )
     items = [
@@ -103,7 +107,7 @@ async def group_dead(call: Call[None, GroupsQuery]) -> FailureGroups:
 
 
 @routes.add("GET", "/v1/dlq/{job_id}", "Show a dead letter", need=READ_QUEUE)
-async def get_dead(call: Call[None, Query]) -> wire.JobView:
+async def get_dead(call: ApiRequest[None, Query]) -> wire.JobView:
     job_id = parse_job_id(call.path("job_id"))
     view = views.job(call.services.raft.state, job_id)
     if view is None or view.state != lifecycle.FAILED or not PRINCIPAL.get().sees(view.spec.queue):
@@ -113,7 +117,7 @@ async def get_dead(call: Call[None, Query]) -> wire.JobView:
 
 async def _select_dead_letters(
     services: Services, request: ReplayRequest | PurgeRequest
-) -> Selection:
+) -> BulkSelection:
     if request.ids is not None:
         return visible_by_ids(services, request.ids)
     job_ids: list[int] = []
@@ -123,15 +127,15 @@ async def _select_dead_letters(
     )
     async for failure in failures.matching_failures(services, dead_filter, before_id):
         if len(job_ids) == IDS_MAX:
-            return Selection(job_ids, [str(i) for i in job_ids], more=True)
+            return BulkSelection(job_ids, [str(i) for i in job_ids], more=True)
         job_ids.append(failure.id)
-    return Selection(job_ids, [str(i) for i in job_ids])
+    return BulkSelection(job_ids, [str(i) for i in job_ids])
 
 
 async def _bulk_answer(
-    services: Services, selection: Selection, codes: list[int], status: str, undo: UndoHandle
+    services: Services, selection: BulkSelection, codes: list[int], status: str, undo: UndoHandle
 ) -> DeadAnswer:
-    items = await items_of(services, selection, codes, status)
+    items = await per_job_results(services, selection, codes, status)
     next_cursor = encode_cursor(selection.valid_ids()[-1]) if selection.more else None
     count = sum(item.ok for item in items)
     return DeadAnswer(count, selection.more, items, undo.response_id(codes), next_cursor)
@@ -145,7 +149,7 @@ async def _bulk_answer(
     needs_idempotency=True,
     forward_timeout_s=BULK_TIMEOUT_S,
 )
-async def replay(call: Call[ReplayRequest, Query]) -> DeadAnswer:
+async def replay(call: ApiRequest[ReplayRequest, Query]) -> DeadAnswer:
     services, request = call.services, call.body
     selection = await _select_dead_letters(services, request)
     job_ids = selection.valid_ids()
@@ -171,7 +175,7 @@ async def replay(call: Call[ReplayRequest, Query]) -> DeadAnswer:
     needs_idempotency=True,
     forward_timeout_s=BULK_TIMEOUT_S,
 )
-async def purge(call: Call[PurgeRequest, Query]) -> DeadAnswer:
+async def purge(call: ApiRequest[PurgeRequest, Query]) -> DeadAnswer:
     services = call.services
     selection = await _select_dead_letters(services, call.body)
     job_ids = selection.valid_ids()

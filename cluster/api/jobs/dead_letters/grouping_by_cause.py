@@ -19,15 +19,15 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
-from cluster.api.access.payload_redaction import sees_errors
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.payload_redaction import may_see_errors
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import restrict_to_visible
-from cluster.api.access.response_decryption import plain_text
+from cluster.api.access.response_decryption import decrypted_text
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import ReadQuery
-from cluster.api.jobs.description_and_metadata import pairs_of, search_of
-from cluster.api.shared_query_types import Limit, MetadataTexts, Preview, Words
+from cluster.api.jobs.description_and_metadata import build_notes_search, parse_metadata_filters
+from cluster.api.shared_query_types import MetadataTexts, PageSize, PreviewBytes, SearchWords
 from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.views import Failure, JobFilter
@@ -53,10 +53,10 @@ _VARIABLE_PARTS = re.compile(
 )
 
 T = TypeVar("T")
-Wants = Callable[[Failure], bool]
+FailurePredicate = Callable[[Failure], bool]
 
 
-class Group(Struct):
+class DeadLetterGroup(Struct):
     """A group of dead letters with the same cause."""
 
     id: str
@@ -100,10 +100,10 @@ def _group_of(failure: Failure, tenants: Collection[str]) -> tuple[str, str]:
     return group_id(*cause, tenant), tenant
 
 
-def filter_of(query: FailuresQuery) -> DeadFilterRequest:
+def dead_letter_filter(query: FailuresQuery) -> DeadFilterRequest:
     return DeadFilterRequest(
         query.queue or None, query.name or None, query.tag or None, query.error or None,
-        query.group or None, None, dict(pairs_of(query.metadata)) or None,
+        query.group or None, None, dict(parse_metadata_filters(query.metadata)) or None,
         query.description or None,
     )  # fmt: skip
 
@@ -111,7 +111,7 @@ def filter_of(query: FailuresQuery) -> DeadFilterRequest:
 def _job_filter_of(dead_filter: DeadFilterRequest) -> JobFilter:
     """Builds the filter on queue, task, tag and notes. Raises ProblemError if the caller may not
     see the queue."""
-    notes_search = search_of(dead_filter.metadata, dead_filter.description)
+    notes_search = build_notes_search(dead_filter.metadata, dead_filter.description)
     filter_fields = (
         "",
         with_tenant(dead_filter.queue or ""),
@@ -121,7 +121,7 @@ def _job_filter_of(dead_filter: DeadFilterRequest) -> JobFilter:
     return restrict_to_visible(JobFilter(*filter_fields, notes=notes_search))
 
 
-def _filter_predicate(dead_filter: DeadFilterRequest, tenants: Collection[str]) -> Wants:
+def _filter_predicate(dead_filter: DeadFilterRequest, tenants: Collection[str]) -> FailurePredicate:
     """Returns a predicate for the rest of the filter: failure time, group and error text."""
     group, text = dead_filter.group, (dead_filter.error or "").casefold()
     until_ms = None if dead_filter.before is None else round(dead_filter.before.timestamp() * 1000)
@@ -140,17 +140,19 @@ async def matching_failures(
     services: Services,
     dead_filter: DeadFilterRequest,
     before_id: int = 0,
-    slices: Slices | None = None,
+    slices: TimeSlicer | None = None,
 ) -> AsyncIterator[Failure]:
     """Yields the matching dead letters with ids below `before_id` (0: all), newest first. Raises
     ProblemError if the caller may not see the queue."""
-    slices = slices or Slices(services.clock)
+    slices = slices or TimeSlicer(services.clock)
     matches = _filter_predicate(dead_filter, access_views.tenants(services.raft.state))
-    hides_errors = not sees_errors()
-    for batch in views.failures(services.raft.state, _job_filter_of(dead_filter), before_id):
+    hides_errors = not may_see_errors()
+    for batch in views.scan_dead_letters(
+        services.raft.state, _job_filter_of(dead_filter), before_id
+    ):
         for failure in batch:
             if services.data_keys.is_on:
-                message = plain_text(services, failure.error_message)
+                message = decrypted_text(services, failure.error_message)
                 failure = replace(failure, error_message=message)  # noqa: PLW2901
             if hides_errors:  # Redact before filtering, or a filter could reveal the message.
                 failure = replace(failure, error_message="")  # noqa: PLW2901
@@ -159,7 +161,7 @@ async def matching_failures(
         await slices.step()
 
 
-class Scan(NamedTuple):
+class DeadLetterScan(NamedTuple):
     """The cached result of one scan over all dead letters."""
 
     mark: tuple[int, ...]  # identifies the set of dead letters that was scanned
@@ -172,14 +174,14 @@ class ScanCache:
     letters, and every open dashboard asks for the same scan."""
 
     def __init__(self) -> None:
-        self._cache: OrderedDict[Hashable, Scan] = OrderedDict()
+        self._cache: OrderedDict[Hashable, DeadLetterScan] = OrderedDict()
         self._lock = asyncio.Lock()
 
     async def find(
         self,
         services: Services,
         cache_key: Hashable,
-        scan: Callable[[Slices], Awaitable[T]],
+        scan: Callable[[TimeSlicer], Awaitable[T]],
         *,
         may_be_old: bool,
     ) -> T:
@@ -188,7 +190,7 @@ class ScanCache:
         clock = services.clock
         cache_key = (
             PRINCIPAL.get().queues,
-            sees_errors(),
+            may_see_errors(),
             cache_key,
         )  # cached per set of permissions
         async with self._lock:
@@ -198,28 +200,28 @@ class ScanCache:
                 cached.mark == version or (may_be_old and clock.monotonic_ms() < cached.until_ms)
             ):
                 return cached.found  # type: ignore[no-any-return]
-            slices = Slices(clock)
+            slices = TimeSlicer(clock)
             result = await scan(slices)
             until_ms = clock.monotonic_ms() + max(STALE_MS_MIN, IDLE_FACTOR * slices.worked_ms)
-            self._cache[cache_key] = Scan(version, until_ms, result)
+            self._cache[cache_key] = DeadLetterScan(version, until_ms, result)
             self._cache.move_to_end(cache_key)
             if len(self._cache) > SCANS_MAX:
                 self._cache.popitem(last=False)
             return result
 
 
-async def groups_of(
-    services: Services, dead_filter: DeadFilterRequest, slices: Slices
-) -> list[Group]:
+async def dead_letter_groups(
+    services: Services, dead_filter: DeadFilterRequest, slices: TimeSlicer
+) -> list[DeadLetterGroup]:
     """Returns the groups of the matching dead letters, largest first."""
-    groups: dict[str, Group] = {}
+    groups: dict[str, DeadLetterGroup] = {}
     tenants = access_views.tenants(services.raft.state)
     async for failure in matching_failures(services, dead_filter, slices=slices):
         key, tenant = _group_of(failure, tenants)
         group = groups.get(key)
         if group is None:
             message = normalize_message(failure.error_message)
-            group = groups[key] = Group(
+            group = groups[key] = DeadLetterGroup(
                 key, failure.spec.name, failure.error_type, message, failure.error_message,
                 failure.id, [], tenant,
             )  # fmt: skip
@@ -240,12 +242,12 @@ class FailuresQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
     error: ErrorText = ""
     group: GroupId = ""
     metadata: MetadataTexts = ()
-    description: Words = ""
+    description: SearchWords = ""
 
 
 class DeadLettersQuery(FailuresQuery, forbid_unknown_fields=True, frozen=True):
     """Filters and pages dead letters. `cursor` is the `next_cursor` of the previous page."""
 
-    limit: Limit = 50
+    limit: PageSize = 50
     cursor: Cursor = ""
-    preview: Preview = 0
+    preview: PreviewBytes = 0

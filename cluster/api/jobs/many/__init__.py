@@ -2,5 +2,5 @@
 and counts.
 
 Each request handles a limited number of jobs and works in slices, so it never blocks the event loop
-for long. A `Selection` holds the jobs that a bulk request acts on.
+for long. A `BulkSelection` holds the jobs that a bulk request acts on.
 """

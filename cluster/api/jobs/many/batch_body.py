@@ -33,12 +33,12 @@ from cluster.api.http.request_body_decoding import (
 from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes
 from cluster.api.jobs.description_and_metadata import take_notes
 from cluster.api.jobs.keys_and_worker_requirements import (
-    are_plain,
+    are_fast_decoded,
     has_side_table_fields,
     take_keys,
 )
 from cluster.api.msgpack_to_json import to_json
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.commands import JobGroup
 from cluster.machine.shared_value_types import JobSpec
 from cluster.settings import Settings
@@ -49,7 +49,7 @@ from quorate.wire.bulk_operations import (
     BatchRequest,
 )
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, mark_explicit_null
+from quorate.wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD, mark_explicit_null
 
 # -- homogeneous batch -----------------------------------------------------------------------------
 # Optimises homogeneous batches, the common case in which jobs differ only in their payloads.
@@ -60,7 +60,7 @@ MakeGroup = Callable[[JobRequest, int, Settings], JobGroup]
 SEPARATOR = b"\n"  # rare in payloads, because most are compact JSON
 
 
-class Grouped:
+class GroupedBatch:
     """A batch split into groups of jobs with equal options. `accepted` lists the positions of the
     valid jobs. `keys` and `errors` are indexed by position. If there are no errors, `heads` has the
     first request of each group."""
@@ -117,20 +117,20 @@ class CompactBatch:
         texts = [*map(bytes, self._payloads)]
         if not texts or max(map(len, texts)) > bytes_max:
             return None
-        return [*map(mark_explicit_null, texts)] if ABSENT in texts else texts
+        return [*map(mark_explicit_null, texts)] if NO_PAYLOAD in texts else texts
 
     def as_requests(self) -> list[JobRequest]:
         return [replace(self.head, payload=payload) for payload in self._payloads]
 
 
 def take_homogeneous(
-    grouped: Grouped, requests: Requests | CompactBatch, bytes_max: int
-) -> Steps[tuple[JobRequest, list[bytes]] | None]:
+    grouped: GroupedBatch, requests: Requests | CompactBatch, bytes_max: int
+) -> Yielding[tuple[JobRequest, list[bytes]] | None]:
     """Returns the shared request and the payloads of a homogeneous batch, and stores the jobs' keys
     and notes in `grouped`. Returns None if any job must be checked individually."""
     if isinstance(requests, CompactBatch):
         heads, texts = [requests.head], requests.texts(bytes_max)
-        if texts is None or not are_plain(heads) or heads[0].unique_key is not None:
+        if texts is None or not are_fast_decoded(heads) or heads[0].unique_key is not None:
             return None
         attachments = yield from take_notes(heads, (yield from take_keys(heads)))
         if has_side_table_fields(heads[0]):
@@ -146,7 +146,7 @@ def take_homogeneous(
 def take_payloads(requests: Requests, bytes_max: int) -> list[bytes] | None:
     """Removes and returns the payloads of a homogeneous batch. Returns None and changes nothing if
     any job must be checked individually, which takes three times as long."""
-    if not are_plain(requests):
+    if not are_fast_decoded(requests):
         return None
     jobs = cast(list[Any], requests)
     head = jobs[0]
@@ -157,7 +157,7 @@ def take_payloads(requests: Requests, bytes_max: int) -> list[bytes] | None:
         texts = SEPARATOR.join(payloads).split(SEPARATOR)  # twice as fast as `bytes` on each
     except TypeError:
         return None  # some have no payload
-    if len(texts) != len(jobs) or ABSENT in texts or max(map(len, texts)) > bytes_max:
+    if len(texts) != len(jobs) or NO_PAYLOAD in texts or max(map(len, texts)) > bytes_max:
         return None
     for job in jobs:
         job.payload = UNSET
@@ -184,8 +184,8 @@ PLAIN_FIELDS = frozenset(
 KEYED_FIELDS = PLAIN_FIELDS | {"keys"}
 NOTED_FIELDS = KEYED_FIELDS | {"description", "metadata"}
 
-Items = list[JobRequest | ProblemError]
-DecodedBatch = Items | CompactBatch
+BatchItems = list[JobRequest | ProblemError]
+DecodedBatch = BatchItems | CompactBatch
 T = TypeVar("T")
 
 
@@ -268,7 +268,7 @@ _OBJECT_WITH_LIST = re.compile(rb'\s*+\{\s*+"jobs"\s*+:\s*+\[\s*+')
 
 def decode_batch(
     raw: bytes, content_type: str | None, job_bytes_max: int
-) -> Steps[tuple[DecodedBatch, str]]:
+) -> Yielding[tuple[DecodedBatch, str]]:
     """Decodes a batch. Returns the jobs, with an error in place of each invalid one, and the JSON
     pointer of their list. A job larger than `job_bytes_max` is rejected without being decoded.
 
@@ -337,7 +337,7 @@ def _check_msgpack_count(raw: bytes) -> None:
         return
 
 
-def _decode_document(raw: bytes, job_bytes_max: int) -> Steps[tuple[Items, str]]:
+def _decode_document(raw: bytes, job_bytes_max: int) -> Yielding[tuple[BatchItems, str]]:
     is_array = raw.lstrip()[:1] == b"["
     jobs = _Jobs("" if is_array else "/jobs", job_bytes_max)
     if (yield from has_far_more_items(raw, BATCH_JOBS_MAX)):
@@ -389,11 +389,11 @@ def _are_lines(raw: bytes, media: str, job_bytes_max: int) -> bool:
     return line.jobs is UNSET and not (line.name is UNSET and line.command is UNSET)
 
 
-def _decode_json_lines(raw: bytes, job_bytes_max: int) -> Steps[Items]:
+def _decode_json_lines(raw: bytes, job_bytes_max: int) -> Yielding[BatchItems]:
     """Decodes JSON Lines. Raises ProblemError if the body is some other kind of document."""
     if raw.count(b"\n") > 2 * BATCH_JOBS_MAX:  # every other line may be empty
         raise _too_many("")
-    items: Items = []
+    items: BatchItems = []
     with suppress(msgspec.DecodeError, RecursionError):
         for chunk in _line_aligned_chunks(raw):
             if len(chunk) > job_bytes_max:
@@ -428,7 +428,7 @@ def _line_aligned_chunks(raw: bytes) -> Iterator[bytes]:
         at = end
 
 
-def check_count(count: int, pointer: str) -> None:
+def check_batch_size(count: int, pointer: str) -> None:
     """Raises ProblemError if a batch has too many jobs."""
     if count > BATCH_JOBS_MAX:
         raise _too_many(pointer)
@@ -445,10 +445,10 @@ class _Jobs:
     def __init__(self, pointer: str, job_bytes_max: int) -> None:
         self.pointer = pointer
         self._job_bytes_max = job_bytes_max
-        self.items: Items = []
+        self.items: BatchItems = []
         self._error_count = 0
 
-    def read_list(self, text: bytes) -> Steps[None]:
+    def read_list(self, text: bytes) -> Yielding[None]:
         try:
             found = _decode_list(text) if len(text) <= self._job_bytes_max else None
         except msgspec.ValidationError:
@@ -457,12 +457,12 @@ class _Jobs:
             yield
             yield from self.read_each(_decode_raw_list(text))
             return
-        check_count(len(self.items) + len(found), self.pointer)
+        check_batch_size(len(self.items) + len(found), self.pointer)
         self.items += found
 
-    def read_each(self, raws: Sequence[Raw | bytes]) -> Steps[None]:
+    def read_each(self, raws: Sequence[Raw | bytes]) -> Yielding[None]:
         # Check the count first, because explaining each error is slow.
-        check_count(len(self.items) + len(raws), self.pointer)
+        check_batch_size(len(self.items) + len(raws), self.pointer)
         work_bytes = 0
         for raw in raws:
             work_bytes += len(bytes(raw)) + JOB_COSTS_BYTES

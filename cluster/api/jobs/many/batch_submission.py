@@ -12,11 +12,11 @@ from itertools import islice
 from aiohttp import web
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.role_permissions import SUBMIT_JOBS
 from cluster.api.endpoint_framework import (
     BODY_BYTES_MAX,
-    Call,
+    ApiRequest,
     ExtraResponse,
     Query,
     Routes,
@@ -29,7 +29,7 @@ from cluster.api.jobs.admission import admission_errors, count_by_queue
 from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes
 from cluster.api.jobs.declared_task_defaults import batch_with_defaults, has_declarations
 from cluster.api.jobs.job_dependencies import UnknownJobs
-from cluster.api.jobs.many.batch_body import Grouped, check_count, decode_batch
+from cluster.api.jobs.many.batch_body import GroupedBatch, check_batch_size, decode_batch
 from cluster.api.jobs.request_to_job_groups import group_jobs
 from cluster.api.jobs.write_route_helpers import (
     IDEMPOTENCY_KEY,
@@ -39,14 +39,14 @@ from cluster.api.jobs.write_route_helpers import (
     AtomicBatchKey,
     earlier_local_result,
     earlier_result,
-    ids_of,
     propose,
     request_key,
     submit_admitted,
+    submitted_ids,
     unique_conflict,
 )
 from cluster.machine import views
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.feature_level_support import LEVEL_11
@@ -94,15 +94,15 @@ LAST_DIGITS = [f"{n:03}" for n in range(1_000)]
     headers=(IDEMPOTENCY_KEY, KEY_TTL, KEY_NUMBER, PREFER),
     problems=("queue_full", "idempotency_mismatch"),
 )
-async def submit_batch(call: Call[None, Query]) -> web.Response:
+async def submit_batch(call: ApiRequest[None, Query]) -> web.Response:
     services, request = call.services, call.request
     key = request_key(request, call.raw, services)
-    slices = Slices(services.clock)
+    slices = TimeSlicer(services.clock)
     content_type = request.headers.get("Content-Type")
     items, pointer = await slices.run(
         decode_batch(call.raw, content_type, _job_bytes_max(services))
     )
-    check_count(len(items), pointer)
+    check_batch_size(len(items), pointer)
     if has_declarations(services):
         items = await slices.run(batch_with_defaults(services, items))
     grouped = await slices.run(group_jobs(items, services.clock.now_ms(), services.settings))
@@ -134,16 +134,16 @@ async def submit_batch(call: Call[None, Query]) -> web.Response:
         if earlier is None and admission_problems and len(admission_problems) == len(items):
             raise admission_problems[0]
         result = earlier or Submitted(0, 0)
-    if result.replayed and len(ids_of(result)) != len(grouped.accepted):
+    if result.replayed and len(submitted_ids(result)) != len(grouped.accepted):
         grouped = await _original_grouping(call, result)
     minimal = "return=minimal" in request.headers.get("Prefer", "")
     if not grouped.errors and result.ids is None and not warnings:
-        headers, body = accepted(result, minimal, services.raft.feature_level)
+        headers, body = accepted_response(result, minimal, services.raft.feature_level)
         return respond(body, 201, headers)
     return await slices.run(_answer(grouped, result, len(items), pointer, minimal, warnings))
 
 
-def accepted(result: Submitted, minimal: bool, level: int) -> tuple[dict[str, str], bytes]:
+def accepted_response(result: Submitted, minimal: bool, level: int) -> tuple[dict[str, str], bytes]:
     """Returns the headers and body of the response for a fully accepted batch. `level` is the
     cluster's feature level."""
     offers_compact = (
@@ -159,7 +159,7 @@ def accepted(result: Submitted, minimal: bool, level: int) -> tuple[dict[str, st
 
 
 @contextmanager
-def _with_error_pointers(grouped: Grouped, pointer: str) -> Iterator[None]:
+def _with_error_pointers(grouped: GroupedBatch, pointer: str) -> Iterator[None]:
     """Makes an `UnknownJobs` error, which rejects the whole batch, point at the faulty jobs."""
     try:
         yield
@@ -167,7 +167,7 @@ def _with_error_pointers(grouped: Grouped, pointer: str) -> Iterator[None]:
         raise unknown.errors_at(pointer, grouped.accepted) from None
 
 
-def _refuse_overflow(services: Services, grouped: Grouped) -> Steps[list[ProblemError]]:
+def _refuse_overflow(services: Services, grouped: GroupedBatch) -> Yielding[list[ProblemError]]:
     """Rejects all of the batch's jobs for each queue that cannot take them all. Updates `grouped`
     and returns one error per rejected job."""
     problem_by_queue = yield from admission_errors(services, count_by_queue(grouped.groups))
@@ -195,13 +195,13 @@ def _job_bytes_max(services: Services) -> int:
     return BODY_BYTES_MAX + services.settings.payload_max_bytes
 
 
-async def _original_grouping(call: Call[None, Query], result: Submitted) -> Grouped:
+async def _original_grouping(call: ApiRequest[None, Query], result: Submitted) -> GroupedBatch:
     """Reconstructs which jobs a repeated batch created the first time, when some of them would be
     rejected now. It validates them at time 0, because their timestamps were valid then."""
-    slices, kind = Slices(call.services.clock), call.request.headers.get("Content-Type")
+    slices, kind = TimeSlicer(call.services.clock), call.request.headers.get("Content-Type")
     items, _ = await slices.run(decode_batch(call.raw, kind, _job_bytes_max(call.services)))
     grouped = await slices.run(group_jobs(items, 0, call.services.settings))
-    if len(ids_of(result)) == len(grouped.accepted):
+    if len(submitted_ids(result)) == len(grouped.accepted):
         return grouped
     last = result.first + result.count - 1
     raise ProblemError(
@@ -213,13 +213,13 @@ async def _original_grouping(call: Call[None, Query], result: Submitted) -> Grou
 
 
 def _answer(
-    grouped: Grouped,
+    grouped: GroupedBatch,
     result: Submitted,
     count: int,
     pointer: str,
     minimal: bool,
     warnings: list[str],
-) -> Steps[web.Response]:
+) -> Yielding[web.Response]:
     problems = dict(grouped.errors)
     if result.ids is not None:
         for position, job_id in zip(grouped.accepted, result.ids, strict=True):
@@ -247,7 +247,7 @@ def _requirement_warnings(
     if KeySet not in map(type, keys):
         return []
     first_job_ids: dict[KeySet, int] = {}
-    for job_id, each in zip(ids_of(result), keys, strict=False):
+    for job_id, each in zip(submitted_ids(result), keys, strict=False):
         if job_id and isinstance(each, KeySet) and each.wants is not None:
             first_job_ids.setdefault(each, job_id)
     state = services.raft.state
@@ -270,7 +270,7 @@ def _error(index: int, problem: ProblemError, pointer: str) -> BatchError:
 
 def _ids(accepted: Sequence[int], result: Submitted, count: int) -> list[str | None]:
     ids: list[str | None] = [None] * count
-    for position, job_id in zip(accepted, ids_of(result), strict=True):
+    for position, job_id in zip(accepted, submitted_ids(result), strict=True):
         ids[position] = str(job_id) if job_id else None
     return ids
 
@@ -317,7 +317,7 @@ def _format_id_runs(first: int, end: int) -> Iterator[str]:
 async def submit_atomic(
     services: Services,
     key: AtomicBatchKey,
-    grouped: Grouped,
+    grouped: GroupedBatch,
     admission_problems: Sequence[ProblemError],
 ) -> Submitted:
     """Submits an atomic batch, as outbox relays send it: either all jobs are accepted or none.
@@ -338,7 +338,7 @@ async def submit_atomic(
     else:
         keys = [grouped.keys.get(at) for at in grouped.accepted] if grouped.keys else ()
         result = await submit_admitted(services, grouped.groups, key, keys)
-    if ids := ids_of(result):
+    if ids := submitted_ids(result):
         grouped.errors, grouped.accepted = {}, range(len(ids))
     else:
         grouped.accepted = range(0)

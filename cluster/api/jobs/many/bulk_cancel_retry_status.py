@@ -16,24 +16,24 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.queue_scope import hide_invisible_ids, restrict_to_visible
 from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
-from cluster.api.endpoint_framework import Call, Query, ReadQuery, Routes
-from cluster.api.errors import ProblemError, refusal
+from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
+from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.http.forwarding import SESSION
 from cluster.api.jobs.admission import reserve_job_quota
 from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError, statuses_from_peers
 from cluster.api.jobs.job_routes import retry_command, with_failed_steps
 from cluster.api.jobs.lookup_and_listing import (
     DEAD_STATUSES,
+    build_job_filter,
     dead_ids,
-    filter_of,
     find_job,
     job_id_of,
+    list_jobs_page,
     live_ids,
     matching_specs,
-    page,
     unknown_job,
 )
 from cluster.api.jobs.write_route_helpers import BULK_TIMEOUT_S, PART_JOBS, propose_in_parts
@@ -61,25 +61,25 @@ JOBS_PER_LOOKUP = 250  # jobs per lookup for a filter; each lookup reads three s
 routes = Routes("jobs")
 
 
-async def select(
+async def select_jobs(
     services: Services,
     request: BulkRequest,
-    by_filter: Callable[[Services, JobFilter], Awaitable[Selection]],
-) -> Selection:
+    by_filter: Callable[[Services, JobFilter], Awaitable[BulkSelection]],
+) -> BulkSelection:
     if request.filter is None:
         return visible_by_ids(services, request.ids or [])
-    return await by_filter(services, filter_of(request.filter, services.clock.now_ms()))
+    return await by_filter(services, build_job_filter(request.filter, services.clock.now_ms()))
 
 
 def failed_item(id_text: str, problem: ProblemError) -> ItemResult:
     return ItemResult(id_text, False, None, problem.code, problem.detail)
 
 
-async def items_of(
-    services: Services, selection: Selection, codes: list[int], status: str
+async def per_job_results(
+    services: Services, selection: BulkSelection, codes: list[int], status: str
 ) -> list[ItemResult]:
     """Builds one result per job. `codes` has the result codes of the valid ids, in order."""
-    remaining_codes, items, slices = iter(codes), list[ItemResult](), Slices(services.clock)
+    remaining_codes, items, slices = iter(codes), list[ItemResult](), TimeSlicer(services.clock)
     if len(codes) == len(selection.ids) and not any(codes):  # the usual case: all succeeded
         for start in range(0, len(codes), PART_JOBS):
             id_texts = selection.id_texts[start : start + PART_JOBS]
@@ -92,17 +92,19 @@ async def items_of(
         if code == Rejected.UNKNOWN_JOB:  # Hidden jobs get the same message as missing ones.
             items.append(failed_item(text, unknown_job(text)))
         elif code:
-            items.append(failed_item(text, refusal(Rejected(code))))
+            items.append(failed_item(text, problem_from_rejection(Rejected(code))))
         else:
             items.append(ItemResult(text, True, status))
     return items
 
 
-async def _dry_run(services: Services, selection: Selection, retry: RetryJobs | None) -> BulkAnswer:
+async def _dry_run(
+    services: Services, selection: BulkSelection, retry: RetryJobs | None
+) -> BulkAnswer:
     """Answers a dry run: lists the dead letters that `retry` would run again or, without `retry`,
     the unfinished jobs."""
     state, is_dead = services.raft.state, retry is not None
-    items, slices = list[ItemResult](), Slices(services.clock)
+    items, slices = list[ItemResult](), TimeSlicer(services.clock)
     for job_id in selection.valid_ids():
         await slices.step()
         view = views.job(state, job_id)
@@ -129,9 +131,9 @@ async def cancel_in_parts(services: Services, command: CancelJobs, job_ids: list
     needs_idempotency=lambda body: body.filter is not None,
     forward_timeout_s=BULK_TIMEOUT_S,
 )
-async def cancel_jobs(call: Call[BulkRequest, Query]) -> BulkAnswer:
+async def cancel_jobs(call: ApiRequest[BulkRequest, Query]) -> BulkAnswer:
     services = call.services
-    selection = await select(services, call.body, live_by_filter)
+    selection = await select_jobs(services, call.body, live_by_filter)
     if call.body.dry_run:
         return await _dry_run(services, selection, None)
     job_ids = selection.valid_ids()
@@ -139,7 +141,7 @@ async def cancel_jobs(call: Call[BulkRequest, Query]) -> BulkAnswer:
     is_pending = call.body.filter is not None and call.body.filter.status == "pending"
     command = CancelJobs([], "cancelled by a client", undo.id, is_pending)
     codes = await cancel_in_parts(services, command, job_ids)
-    items = await items_of(services, selection, codes, "cancelled")
+    items = await per_job_results(services, selection, codes, "cancelled")
     return BulkAnswer(items, selection.more, undo.response_id(codes))
 
 
@@ -151,9 +153,9 @@ async def cancel_jobs(call: Call[BulkRequest, Query]) -> BulkAnswer:
     needs_idempotency=True,
     forward_timeout_s=BULK_TIMEOUT_S,
 )
-async def retry_jobs(call: Call[BulkRetryRequest, Query]) -> BulkAnswer:
+async def retry_jobs(call: ApiRequest[BulkRetryRequest, Query]) -> BulkAnswer:
     services = call.services
-    selection = await select(services, call.body, dead_by_filter)
+    selection = await select_jobs(services, call.body, dead_by_filter)
     command = retry_command(services, [], JobChangesRequest())
     command = with_failed_steps(services, command, call.body.failed_steps)
     if call.body.dry_run:
@@ -165,19 +167,19 @@ async def retry_jobs(call: Call[BulkRetryRequest, Query]) -> BulkAnswer:
         codes = await propose_in_parts(
             services, lambda part: replace(command, job_ids=part), job_ids
         )
-    items = await items_of(services, selection, codes, "pending")
+    items = await per_job_results(services, selection, codes, "pending")
     return BulkAnswer(items, selection.more, undo.response_id(codes))
 
 
 @routes.add("POST", "/v1/jobs/status", "Show the status of many jobs", need=READ_QUEUE)
-async def status_jobs(call: Call[StatusRequest, ReadQuery]) -> BulkAnswer:
+async def status_jobs(call: ApiRequest[StatusRequest, ReadQuery]) -> BulkAnswer:
     services, request = call.services, call.body
     if request.filter is not None:
-        job_filter = filter_of(request.filter, services.clock.now_ms())
+        job_filter = build_job_filter(request.filter, services.clock.now_ms())
         items, before_id = list[ItemResult](), 0
         while len(items) < IDS_MAX:
             limit = min(JOBS_PER_LOOKUP, IDS_MAX - len(items))
-            found, before_id = await page(services, job_filter, before_id, limit)
+            found, before_id = await list_jobs_page(services, job_filter, before_id, limit)
             items += [ItemResult(str(v.id), True, lifecycle.STATUS[v.state]) for v in found]
             if not before_id:
                 break
@@ -186,10 +188,12 @@ async def status_jobs(call: Call[StatusRequest, ReadQuery]) -> BulkAnswer:
     return BulkAnswer(await _statuses(call, by_ids(request.ids or [])), False)
 
 
-async def _statuses(call: Call[StatusRequest, ReadQuery], selection: Selection) -> list[ItemResult]:
+async def _statuses(
+    call: ApiRequest[StatusRequest, ReadQuery], selection: BulkSelection
+) -> list[ItemResult]:
     """Returns one status per job, and asks other nodes for jobs missing from the local history."""
     services = call.services
-    items, slices = list[ItemResult](), Slices(services.clock)
+    items, slices = list[ItemResult](), TimeSlicer(services.clock)
     missing: dict[str, list[int]] = {}  # positions in the response, by job id
     for job_id, text in zip(selection.ids, selection.id_texts, strict=True):
         await slices.step()
@@ -218,7 +222,7 @@ async def _statuses(call: Call[StatusRequest, ReadQuery], selection: Selection) 
 # Selects the jobs of a bulk request, by ids or by a filter, up to IDS_MAX.
 
 
-class Selection(NamedTuple):
+class BulkSelection(NamedTuple):
     """The jobs that a bulk request acts on. `more` is true if further jobs match the filter."""
 
     ids: Sequence[int | None]  # None where the input is not a valid id
@@ -229,17 +233,17 @@ class Selection(NamedTuple):
         return [job_id for job_id in self.ids if job_id is not None]
 
 
-def by_ids(ids: Sequence[str | int]) -> Selection:
-    return Selection([job_id_of(i) for i in ids], [str(i) for i in ids])
+def by_ids(ids: Sequence[str | int]) -> BulkSelection:
+    return BulkSelection([job_id_of(i) for i in ids], [str(i) for i in ids])
 
 
-def visible_by_ids(services: Services, ids: Sequence[str | int]) -> Selection:
+def visible_by_ids(services: Services, ids: Sequence[str | int]) -> BulkSelection:
     """Selects jobs by id, and treats jobs that the caller may not see as invalid ids."""
     selection = by_ids(ids)
     return selection._replace(ids=hide_invisible_ids(services, selection.ids))
 
 
-async def live_by_filter(services: Services, job_filter: JobFilter) -> Selection:
+async def live_by_filter(services: Services, job_filter: JobFilter) -> BulkSelection:
     """Selects the unfinished jobs that match a filter, in parts so as not to block the loop."""
     job_filter, last_id = restrict_to_visible(job_filter), 0
     kinds = await matching_specs(services, job_filter)
@@ -256,7 +260,7 @@ async def live_by_filter(services: Services, job_filter: JobFilter) -> Selection
     return _limited_selection(ids)
 
 
-async def dead_by_filter(services: Services, job_filter: JobFilter) -> Selection:
+async def dead_by_filter(services: Services, job_filter: JobFilter) -> BulkSelection:
     """Selects the dead letters that match a filter."""
     job_filter = restrict_to_visible(job_filter)
     if job_filter.status not in DEAD_STATUSES:
@@ -264,6 +268,6 @@ async def dead_by_filter(services: Services, job_filter: JobFilter) -> Selection
     return _limited_selection(await dead_ids(services, job_filter, 0, IDS_MAX + 1))
 
 
-def _limited_selection(ids: list[int]) -> Selection:
+def _limited_selection(ids: list[int]) -> BulkSelection:
     chosen = ids[:IDS_MAX]
-    return Selection(chosen, [str(i) for i in chosen], len(ids) > IDS_MAX)
+    return BulkSelection(chosen, [str(i) for i in chosen], len(ids) > IDS_MAX)

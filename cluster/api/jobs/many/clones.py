@@ -10,21 +10,21 @@ from msgspec.structs import replace
 
 from cluster.api.access.role_permissions import SUBMIT_JOBS
 from cluster.api.access.tenant_name_prefixes import with_tenant
-from cluster.api.endpoint_framework import Call, Query, Routes
-from cluster.api.jobs.description_and_metadata import extras_of_clone, search_of
-from cluster.api.jobs.job_routes import clone_group
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
+from cluster.api.jobs.description_and_metadata import build_notes_search, extras_of_clone
+from cluster.api.jobs.job_routes import group_for_clone
 from cluster.api.jobs.lookup_and_listing import (
     count_fitting_page,
     decode_cursor,
     encode_cursor,
-    page,
+    list_jobs_page,
 )
 from cluster.api.jobs.write_route_helpers import (
     IDEMPOTENCY_KEY,
     KEY_TTL,
-    ids_of,
     request_key,
     submit,
+    submitted_ids,
 )
 from cluster.machine.jobs.lifecycle import BLOCKED_DUE_MS
 from cluster.machine.jobs.storage.submit_commands import JobGroup
@@ -45,12 +45,12 @@ routes = Routes("jobs")
     headers=(IDEMPOTENCY_KEY, KEY_TTL),
     problems=("queue_full", "idempotency_mismatch"),
 )
-async def clone_jobs(call: Call[ClonesRequest, Query]) -> ClonesAnswer:
+async def clone_jobs(call: ApiRequest[ClonesRequest, Query]) -> ClonesAnswer:
     """Jobs are cloned newest first. Each request submits all of its clones or none. If an original
     was scheduled for a time that is still in the future, its clone runs at that time."""
     services, request = call.services, call.body
     key, selector = request_key(call.request, call.raw, services), request.filter
-    notes_search = search_of(selector.metadata, selector.description)
+    notes_search = build_notes_search(selector.metadata, selector.description)
     filter_fields = (
         selector.status or "",
         with_tenant(selector.queue or ""),
@@ -58,7 +58,9 @@ async def clone_jobs(call: Call[ClonesRequest, Query]) -> ClonesAnswer:
         selector.tag or "",
     )
     job_filter = JobFilter(*filter_fields, notes=notes_search)
-    found, before_id = await page(services, job_filter, decode_cursor(request.cursor), AT_ONCE)
+    found, before_id = await list_jobs_page(
+        services, job_filter, decode_cursor(request.cursor), AT_ONCE
+    )
     if (count := count_fitting_page(found)) < len(found):
         found, before_id = found[:count], found[count - 1].id
     since_ms = request.ended_since.timestamp() * 1000 if request.ended_since is not None else 0
@@ -69,14 +71,14 @@ async def clone_jobs(call: Call[ClonesRequest, Query]) -> ClonesAnswer:
     changes = JobChangesRequest()
     now_ms = services.clock.now_ms()
     groups = [
-        _with_original_times(await clone_group(services, view, changes), view, now_ms)
+        _with_original_times(await group_for_clone(services, view, changes), view, now_ms)
         for view in originals
     ]
     extras = [extras_of_clone(view, changes) for view in originals]
     result = await submit(services, groups, key, extras)
     items = [
         ClonedJob(str(view.id), str(clone) if clone else None)
-        for view, clone in zip(originals, ids_of(result), strict=False)
+        for view, clone in zip(originals, submitted_ids(result), strict=False)
     ]
     return ClonesAnswer(items, cursor)
 

@@ -10,20 +10,20 @@ from msgspec import Meta
 from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_queue_filter, restrict_to_visible
 from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.endpoint_framework import Call, ReadQuery, Routes
+from cluster.api.endpoint_framework import ApiRequest, ReadQuery, Routes
 from cluster.api.jobs.dead_letters import grouping_by_cause
 from cluster.api.jobs.dead_letters.grouping_by_cause import FailuresQuery
-from cluster.api.jobs.description_and_metadata import search_of
+from cluster.api.jobs.description_and_metadata import build_notes_search
 from cluster.api.jobs.lookup_and_listing import live_ids, matching_specs
 from cluster.machine import views
 from cluster.machine.views import JobFilter
 from cluster.machine.workers.job_requirements import RequirementChecker
-from cluster.policy.dispatch import Facts, blocking_gates
+from cluster.policy.dispatch import GateInputs, blocking_gates
 from quorate.wire.bulk_operations import CountAnswer, HeldAnswer, HeldJobs
 
 routes = Routes("jobs")
@@ -34,12 +34,12 @@ class HeldQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
 
 
 @routes.add("GET", "/v1/jobs/count", "Count the jobs that match a filter", need=READ_QUEUE)
-async def count_jobs(call: Call[None, FailuresQuery]) -> CountAnswer:
+async def count_jobs(call: ApiRequest[None, FailuresQuery]) -> CountAnswer:
     """`failed` counts dead letters. With `consistency=stale` and very many dead letters, that count
     may be a few seconds old."""
     query, state, principal = call.query, call.services.raft.state, PRINCIPAL.get()
     require_queue_filter(with_tenant(query.queue))
-    notes_search = search_of(query.metadata, query.description)
+    notes_search = build_notes_search(query.metadata, query.description)
     job_filter = JobFilter("", with_tenant(query.queue), query.name, query.tag, notes=notes_search)
     if query.error or query.group:
         return CountAnswer(0, 0, await _count_dead_letters(call))
@@ -65,10 +65,10 @@ async def _count_live(services: Services, job_filter: JobFilter, status: str) ->
     return len(await live_ids(services, job_filter, kinds, 0, views.job_count(services.raft.state)))
 
 
-async def _count_dead_letters(call: Call[None, FailuresQuery]) -> int:
-    services, job_filter = call.services, grouping_by_cause.filter_of(call.query)
+async def _count_dead_letters(call: ApiRequest[None, FailuresQuery]) -> int:
+    services, job_filter = call.services, grouping_by_cause.dead_letter_filter(call.query)
 
-    async def count(slices: Slices) -> int:
+    async def count(slices: TimeSlicer) -> int:
         total = 0
         async for _ in grouping_by_cause.matching_failures(services, job_filter, slices=slices):
             total += 1
@@ -88,17 +88,17 @@ async def _count_dead_letters(call: Call[None, FailuresQuery]) -> int:
     "Show which ready jobs are blocked from starting, and why",
     need=READ_QUEUE,
 )
-async def held_jobs(call: Call[None, HeldQuery]) -> HeldAnswer:
+async def held_jobs(call: ApiRequest[None, HeldQuery]) -> HeldAnswer:
     """The largest groups come first. Jobs that only wait for a free slot or for a limit are not
     listed, because they start without intervention."""
     services, blocked, principal = call.services, list[HeldJobs](), PRINCIPAL.get()
-    state, slices = services.raft.state, Slices(services.clock)
+    state, slices = services.raft.state, TimeSlicer(services.clock)
     for lane in list(services.ready.lanes()):  # Copy, because the lanes change during awaits.
         await slices.step()
         if lane.head() is None or not principal.sees(lane.queue):
             continue
         facts = views.gate_facts(state, lane.queue, lane.name)
-        lane_facts = Facts(facts.is_queue_paused, facts.is_name_paused, facts.is_offered)
+        lane_facts = GateInputs(facts.is_queue_paused, facts.is_name_paused, facts.is_offered)
         reason = next(blocking_gates(lane_facts), None)
         if reason is not None:
             blocked.append(HeldJobs(without_tenant(lane.queue), lane.name, reason, len(lane)))

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from cluster.actors.proposals.audit_context import SIGNER, single_audit_entry
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
-from cluster.actors.time_slicing import Slices
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
@@ -19,11 +19,15 @@ from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import check_payload
 from cluster.api.jobs.write_route_helpers import PART_JOBS, propose
 from cluster.machine import views
-from cluster.machine.command_results import PerJob, Rejected
+from cluster.machine.command_results import PerJobCodes, Rejected
 from cluster.machine.commands import JobChanges, RetryJobs
 from cluster.machine.jobs import lifecycle
-from quorate.wire.parsing.flags_encoded_as_whitespace import ABSENT, mark_of, marked
-from quorate.wire.parsing.stored_secret_references import respelled
+from quorate.wire.parsing.flags_encoded_as_whitespace import (
+    NO_PAYLOAD,
+    argument_mark_of,
+    with_argument_mark,
+)
+from quorate.wire.parsing.stored_secret_references import restore_secret_escapes
 
 Fields = Mapping[str, Raw]
 GROWTH_BYTES_MAX = 64 << 20  # the most that one request may add to all payloads together
@@ -35,13 +39,15 @@ def merged_payload(job_id: int, payload: bytes, changes: Fields) -> bytes:
     """Returns the job's payload with `changes` merged in. Raises ProblemError if the payload is not
     an object, because merging would discard it."""
     text = payload.strip()
-    if text not in (b"", ABSENT) and not text.startswith(b"{"):
+    if text not in (b"", NO_PAYLOAD) and not text.startswith(b"{"):
         raise validation_error(
             "/payload_merge",
             f"the payload of job {job_id} is not a JSON object, so there is nothing to merge "
             "into: choose other jobs, or give a whole `payload`",
         )
-    return marked(respelled(merge_patch(payload, changes), payload), mark_of(payload))
+    return with_argument_mark(
+        restore_secret_escapes(merge_patch(payload, changes), payload), argument_mark_of(payload)
+    )
 
 
 def merge_patch(payload: bytes | Raw, changes: Fields) -> bytes:
@@ -71,7 +77,7 @@ async def replay_merged(
     """Replays dead letters with `changes` merged into each payload, and returns one result code per
     job. Raises ProblemError before any replay if a payload is not an object or gets too large."""
     by_payload: dict[bytes, list[int]] = {}
-    slices, added_bytes = Slices(services.clock), 0
+    slices, added_bytes = TimeSlicer(services.clock), 0
     for job_id in job_ids:
         await slices.step()
         view = views.job(services.raft.state, job_id)
@@ -98,7 +104,7 @@ async def replay_merged(
     with single_audit_entry(audited_count, services.raft.feature_level) as record_audit:
         for part in parts:
             commands = [_with_payload(command, ids, text) for text, ids in part]
-            results: list[PerJob] = []
+            results: list[PerJobCodes] = []
             try:
                 # until the audit entry is written
                 while SIGNER.get() and len(results) < len(commands):

@@ -11,11 +11,11 @@ from __future__ import annotations
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import DeadJob
-from cluster.machine.jobs.ending.side_data_for_history import with_needs
+from cluster.machine.jobs.ending.side_data_for_history import with_side_data
 from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import release_unique
-from cluster.machine.jobs.per_job_cost_totals import charge_failed_attempt, with_spent
-from cluster.machine.limits.table import Subject
+from cluster.machine.jobs.per_job_cost_totals import charge_failed_attempt, with_cost
+from cluster.machine.limits.table import LimitSubject
 from cluster.machine.state import State
 from cluster.machine.tables import Job, Tables
 from cluster.machine.workflows.table import WORKFLOWS
@@ -24,10 +24,10 @@ from cluster.machine.workflows.table import WORKFLOWS
 def cancel_running(state: State, job: Job, reason: str, effects: Effects) -> None:
     """Mark a running job as cancelled, and move it to `stopping` until its worker confirms."""
     tables = state.tables
-    finished = with_needs(tables, Finished(job, state.now_ms, None, "cancelled", reason))
+    finished = with_side_data(tables, Finished(job, state.now_ms, None, "cancelled", reason))
     if tables.workers.rates or tables.spending:
         charge_failed_attempt(state, job, is_reported=False)
-        finished = with_spent(tables, finished)
+        finished = with_cost(tables, finished)
     effects.jobs_stopping.append((job.worker_id, job.id, job.attempt))
     effects.jobs_finished.append(finished)
     if finished.notes:
@@ -60,7 +60,7 @@ def _cancelled_workflow_of(tables: Tables, job_id: int) -> int:
     return 0
 
 
-def end_run(state: State, job_id: int) -> None:
+def release_schedule_run(state: State, job_id: int) -> None:
     """Let the schedule's next run start without waiting for this stopping job."""
     row = state.tables.stopping.by_job[job_id]
     if row.schedule_id:
@@ -87,11 +87,11 @@ def release_stopping_jobs(state: State, worker_id: int) -> None:
 
 def _release_resources(state: State, row: Stopping) -> None:
     tables, job = state.tables, row.letter.job
-    end_run(state, job.id)
+    release_schedule_run(state, job.id)
     tables.stopping.drop(row)
     state.release_worker(job)
     tables.count(job, lifecycle.RUNNING, -1)
     tables.job_keys.drop(job.id)
-    tables.job_keys.freed.append(Subject("queue", job.spec_row.spec.queue))
+    tables.job_keys.freed.append(LimitSubject("queue", job.spec_row.spec.queue))
     tables.release_spec(job.spec_row)
     state.attempts_stopped.append(row)

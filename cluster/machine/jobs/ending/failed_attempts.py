@@ -8,7 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import NONE_REFUSED, Result, Settled
 from cluster.machine.commands import FailByOutage, FailJobs, JobFailure, PostponeJobs, ReleaseJobs
 from cluster.machine.effects import Effects, Finished
@@ -17,10 +17,10 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import extra_of
 from cluster.machine.jobs.ending.cancel_while_running import record_stopped
 from cluster.machine.jobs.keys.limit_key_table import pin_release
-from cluster.machine.jobs.per_job_cost_totals import WASTED, charge_failed_attempt
+from cluster.machine.jobs.per_job_cost_totals import WASTED_OUTCOMES, charge_failed_attempt
 from cluster.machine.jobs.storage.rows import JobExtra
 from cluster.machine.limits import circuit_breakers
-from cluster.machine.limits.table import Subject
+from cluster.machine.limits.table import LimitSubject
 from cluster.machine.shared_value_types import Attempt
 from cluster.machine.state import State
 from cluster.machine.tables import Job
@@ -43,7 +43,7 @@ DUE_NOW = lifecycle.transitions("due")
 
 
 @reduces(FailJobs)
-def fail_jobs(state: State, command: FailJobs, effects: Effects) -> Steps[Result]:
+def fail_jobs(state: State, command: FailJobs, effects: Effects) -> Yielding[Result]:
     refused: list[int] = []
     for start in range(0, len(command.failures), ATTEMPTS_PER_YIELD):
         if start:
@@ -51,12 +51,12 @@ def fail_jobs(state: State, command: FailJobs, effects: Effects) -> Steps[Result
         for failure in command.failures[start : start + ATTEMPTS_PER_YIELD]:
             job = _running_job(state, failure.job_id, failure.attempt, command.worker_id, refused)
             if job is not None:
-                end_attempt(state, job, failure, effects)
+                fail_attempt(state, job, failure, effects)
     return Settled(refused) if refused else NONE_REFUSED
 
 
 @reduces(FailByOutage)
-def fail_by_outage(state: State, command: FailByOutage, effects: Effects) -> Steps[Result]:
+def fail_by_outage(state: State, command: FailByOutage, effects: Effects) -> Yielding[Result]:
     """Record outage failures. If a circuit breaker is open, the job is deferred and uses no
     retry."""
     refused: list[int] = []
@@ -67,7 +67,7 @@ def fail_by_outage(state: State, command: FailByOutage, effects: Effects) -> Ste
         if job is None:
             continue
         if not circuit_breakers.fail_by_outage(state, job):
-            end_attempt(state, job, failure, effects)
+            fail_attempt(state, job, failure, effects)
             continue
         error = failure.error_type, failure.error_message, failure.log
         record_attempt(state, job, "postponed", *error)
@@ -92,7 +92,7 @@ def _running_job(
     return None
 
 
-def end_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) -> None:
+def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) -> None:
     """Handle a failed attempt. The job is retried at the time that the leader chose. It becomes a
     dead letter if there is no such time or its deadline comes first. A job that was asked to stop
     is cancelled."""
@@ -201,7 +201,7 @@ def _requeue(state: State, job: Job, run_at_ms: int, effects: Effects) -> None:
 def suspend_attempt(state: State, job: Job, run_at_ms: int, effects: Effects) -> None:
     """Suspend a durable function until `run_at_ms`, ending its attempt without a failure. An
     earlier deadline is handled by its own timer."""
-    state.tables.job_keys.freed.append(Subject("queue", job.spec_row.spec.queue))
+    state.tables.job_keys.freed.append(LimitSubject("queue", job.spec_row.spec.queue))
     if state.tables.workers.rates:
         charge_failed_attempt(state, job)
     _end_without_failure(state, job, run_at_ms, effects, latest_ms=state.now_ms)
@@ -273,7 +273,7 @@ def record_attempt(
 ) -> JobExtra:
     """Add an ended attempt to the job's history and charge its cost. Old attempts are dropped."""
     if state.tables.workers.rates:
-        is_wasted = outcome in WASTED or bool(error_type)
+        is_wasted = outcome in WASTED_OUTCOMES or bool(error_type)
         charge_failed_attempt(state, job, is_wasted=is_wasted, is_reported=outcome != "lost")
     extra = extra_of(job)
     if extra.attempts is None:
@@ -303,7 +303,7 @@ def _bound_logs(attempts: list[Attempt]) -> None:
 
 
 @reduces(ReleaseJobs)
-def release_jobs(state: State, command: ReleaseJobs, effects: Effects) -> Steps[Result]:
+def release_jobs(state: State, command: ReleaseJobs, effects: Effects) -> Yielding[Result]:
     refused: list[int] = []
     for count, (job_id, attempt) in enumerate(
         zip(command.job_ids, command.attempts, strict=True), 1

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.base.yielding_generators import Steps
-from cluster.machine.command_results import PerJob, Rejected, Result
+from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.command_results import PerJobCodes, Rejected, Result
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import ExpireOfRelease
@@ -16,7 +16,7 @@ JOBS_PER_YIELD = 500
 
 
 @reduces(ExpireOfRelease)
-def expire_of_release(state: State, command: ExpireOfRelease, effects: Effects) -> Steps[Result]:
+def expire_of_release(state: State, command: ExpireOfRelease, effects: Effects) -> Yielding[Result]:
     """Fail the listed jobs, except those that are no longer ready or now require another
     release."""
     codes = list[int]()
@@ -31,4 +31,4 @@ def expire_of_release(state: State, command: ExpireOfRelease, effects: Effects) 
                 continue
             fail_pending_job(state, job, "expired", command.message, effects)
             codes.append(0)
-    return PerJob(codes)
+    return PerJobCodes(codes)

@@ -10,8 +10,8 @@ from msgspec import Struct
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.effects import Finished
 from cluster.machine.jobs import lifecycle
-from quorate.wire.parsing.stored_secret_references import quoted
-from quorate.wire.schedule_logical_time import with_placeholders_quoted
+from quorate.wire.parsing.stored_secret_references import escape_secret_refs
+from quorate.wire.schedule_logical_time import quote_placeholders
 
 REASON_CHARACTERS_MAX = 500
 
@@ -33,7 +33,7 @@ class JobEnd(Struct):
     output: msgspec.Raw
 
 
-def as_json(output: bytes | None) -> bytes:
+def output_as_json(output: bytes | None) -> bytes:
     """Return a worker's output as JSON. Output that is not valid JSON becomes a string."""
     if output is None:
         return b"null"
@@ -53,8 +53,8 @@ def escape_for_payload(level: int, text: bytes) -> bytes:
     if level < LEVEL_12:
         return text
     if b"{{" in text:
-        text = with_placeholders_quoted(text)
-    return quoted(_ENVELOPE.sub(rb"\1\\u003a", text) if b"qbox-" in text else text)
+        text = quote_placeholders(text)
+    return escape_secret_refs(_ENVELOPE.sub(rb"\1\\u003a", text) if b"qbox-" in text else text)
 
 
 def encode_outcome(outcome: JobEnd) -> bytes:
@@ -73,12 +73,12 @@ def outcome_json(finished: Finished) -> bytes:
             job.attempt,
             finished.error_type or None,
             finished.error_message or None,
-            msgspec.Raw(as_json(finished.output)),
+            msgspec.Raw(output_as_json(finished.output)),
         )
     )
 
 
-def status_in(outcome: bytes) -> str:
+def outcome_status(outcome: bytes) -> str:
     """Return the status in the output of `outcome_json`, or "" for any other data."""
     try:
         return msgspec.json.decode(outcome, type=JobEnd).status

@@ -18,7 +18,7 @@ from cluster.machine.jobs.links.commands import Needs
 from cluster.machine.tables import Tables
 
 
-def with_needs(tables: Tables, finished: Finished) -> Finished:
+def with_side_data(tables: Tables, finished: Finished) -> Finished:
     """Return `finished` with the job's keys, locks and notes. Call this before they are dropped."""
     needs, notes = needs_of(tables, finished.job.id), tables.job_notes.of(finished.job.id)
     return replace(finished, needs=needs, notes=notes) if notes or needs is not None else finished

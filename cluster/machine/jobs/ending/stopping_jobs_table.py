@@ -17,15 +17,15 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import (
     DeadColumns,
     DeadJob,
-    columns_of,
-    letter_weight,
-    letters_in,
+    dead_letter_bytes,
+    decode_dead_letters,
+    encode_dead_letters,
     set_letter_back,
 )
 
 if TYPE_CHECKING:
     from cluster.machine.tables import Tables
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 
 class Stopping(Struct, gc=False):
@@ -101,12 +101,12 @@ class StoppingJobs:
 
     def records(self) -> Iterator[StoppingColumns]:
         for rows in chunks_by_weight(self.by_job.values(), _weight):
-            letters = columns_of([row.letter for row in rows])
+            letters = encode_dead_letters([row.letter for row in rows])
             workflow_ids = [row.workflow_id for row in rows]
             yield StoppingColumns(letters, workflow_ids, [row.schedule_id for row in rows])
 
     def load(self, columns: StoppingColumns) -> None:
-        letters = letters_in(columns.letters)
+        letters = decode_dead_letters(columns.letters)
         rows = zip(letters, columns.workflow_ids, columns.schedule_ids, strict=True)
         for row in starmap(Stopping, rows):
             self.add(row)
@@ -129,7 +129,7 @@ class StoppingJobs:
             if row.schedule_id:
                 tables.add_run(row.schedule_id, job_id)
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         for row in self.by_job.values():
             if row.letter.finished_ms > shift.to_ms:
                 row.letter = set_letter_back(row.letter, shift)
@@ -144,4 +144,4 @@ class StoppingJobs:
 
 
 def _weight(rows: Sequence[Stopping]) -> int:
-    return letter_weight([row.letter for row in rows])
+    return dead_letter_bytes([row.letter for row in rows])

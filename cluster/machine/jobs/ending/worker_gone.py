@@ -10,16 +10,16 @@ from collections.abc import Iterator
 from itertools import islice
 
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.commands import JobFailure
-from cluster.machine.effects import Departure, Effects
+from cluster.machine.effects import Effects, WorkerDeparture
 from cluster.machine.feature_level_support import LEVEL_5, LEVEL_7, LEVEL_9
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.cancel_while_running import release_stopping_jobs
 from cluster.machine.jobs.ending.failed_attempts import (
     ATTEMPTS_PER_YIELD,
-    end_attempt,
+    fail_attempt,
     made_progress,
     may_be_lost_again,
     release_attempt,
@@ -35,14 +35,14 @@ INTERRUPTED = "interrupted"  # the error type of a lost attempt that had saved a
 
 
 @reduces(RemoveWorker)
-def remove_worker(state: State, command: RemoveWorker, effects: Effects) -> Steps[Result]:
+def remove_worker(state: State, command: RemoveWorker, effects: Effects) -> Yielding[Result]:
     worker = state.tables.workers.get(command.worker_id)
     if worker is None:
         return Rejected.UNKNOWN_WORKER
     state.tables.workers.drop(worker)
     remembered_pools.remember_pool(state, worker.spec)
     departed = effects.workers_departed = effects.workers_departed or []
-    departed.append(Departure(worker.spec, worker.registered_ms, command.lost))
+    departed.append(WorkerDeparture(worker.spec, worker.registered_ms, command.lost))
     slotless_ms = estimate_slotless_ms(state, worker)
     for count, job_id in enumerate(sorted(worker.running), 1):
         if count % ATTEMPTS_PER_YIELD == 0:
@@ -53,8 +53,11 @@ def remove_worker(state: State, command: RemoveWorker, effects: Effects) -> Step
         if slotless_ms:
             record_slotless_time(state, job, slotless_ms.get(job.started_ms, 0))
         if command.lost:
-            end_attempt(
-                state, job, loss(state, job, command.reason, is_shared=command.is_shared), effects
+            fail_attempt(
+                state,
+                job,
+                worker_lost_failure(state, job, command.reason, is_shared=command.is_shared),
+                effects,
             )
         else:
             release_attempt(state, job, effects)
@@ -71,7 +74,7 @@ def was_lost_before(job: Job) -> bool:
     return next(_losses(job, is_own=True), None) is not None
 
 
-def is_suspect(job: Job) -> bool:
+def is_crash_suspect(job: Job) -> bool:
     """Return whether the job has lost two workers in a row, alone or together with other jobs."""
     attempts = job.extra.attempts if job.extra is not None else None
     if attempts is None or len(attempts) < 2:
@@ -93,12 +96,12 @@ def lost_workers(job: Job) -> set[int]:
 def could_have_crashed_worker(job: Job, at_ms: int) -> bool:
     """Return whether a running job could have crashed its worker at this time. A job that has lost
     two workers in a row is ruled out once it has run longer than all those attempts."""
-    return not is_suspect(job) or at_ms - job.started_ms < longest_lost_attempt_ms(job)
+    return not is_crash_suspect(job) or at_ms - job.started_ms < longest_lost_attempt_ms(job)
 
 
 def _losses(job: Job, *, is_own: bool = False) -> Iterator[Attempt]:
     """Yield the job's latest consecutive lost attempts, newest first. Released attempts are
-    skipped, and with `is_visible_to_caller` so are losses that may have another cause. An attempt
+    skipped, and with `is_own` so are losses that may have another cause. An attempt
     that saved a step or suspended its function ends the sequence, because it shows that the job is
     harmless."""
     number = job.attempt if job.state != lifecycle.RUNNING else job.attempt - 1
@@ -111,7 +114,7 @@ def _losses(job: Job, *, is_own: bool = False) -> Iterator[Attempt]:
             yield attempt
 
 
-def loss(
+def worker_lost_failure(
     state: State, job: Job, reason: str, log: str = "", *, is_shared: bool = False
 ) -> JobFailure:
     """Return the failure for an attempt whose worker was lost. The job may have caused the crash,

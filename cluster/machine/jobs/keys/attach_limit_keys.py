@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.base.yielding_generators import Steps
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Result
 from cluster.machine.effects import Effects
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns, KeyJobs, KeyRow, KeySet
@@ -18,7 +18,7 @@ SETS_PER_YIELD = 500  # key sets between yields, each with up to KEYS_MAX keys
 
 
 @reduces(KeyJobs)
-def key_jobs(state: State, command: KeyJobs, effects: Effects) -> Steps[Result]:
+def key_jobs(state: State, command: KeyJobs, effects: Effects) -> Yielding[Result]:
     table = state.tables.job_keys
     rows: list[KeyRow] = []
     for start in range(0, len(command.sets), SETS_PER_YIELD):
@@ -32,7 +32,7 @@ def key_jobs(state: State, command: KeyJobs, effects: Effects) -> Steps[Result]:
 
 
 @reduces(KeyColumns)
-def key_columns(state: State, command: KeyColumns, effects: Effects) -> Steps[Result]:
+def key_columns(state: State, command: KeyColumns, effects: Effects) -> Yielding[Result]:
     rows: list[KeyRow] = []
     for start in range(0, len(command.values[0]), SETS_PER_YIELD):
         if start:
@@ -44,7 +44,7 @@ def key_columns(state: State, command: KeyColumns, effects: Effects) -> Steps[Re
     return DONE
 
 
-def _attach(state: State, rows: Sequence[KeyRow | None], effects: Effects) -> Steps[bool]:
+def _attach(state: State, rows: Sequence[KeyRow | None], effects: Effects) -> Yielding[bool]:
     """Attach key rows to the jobs of the latest submission. A job that already existed under its
     unique key keeps its keys. Returns True only if every row was attached."""
     submitted, table = state.submitted, state.tables.job_keys

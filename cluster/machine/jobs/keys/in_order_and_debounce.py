@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from cluster.machine.durable.steps_kept_on_retry import has_begun
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import attach_time_limits, create_group, extra_of
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import hold_unique, next_predecessor
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import acquire_unique, next_predecessor
 from cluster.machine.jobs.links.tables import Dependents
 from cluster.machine.jobs.storage.submit_commands import (
     ON_CONFLICT_AFTER,
@@ -95,7 +95,7 @@ def _create(
     job = state.mutable_job(job_id)
     assert job is not None
     extra_of(job).unique_key = key
-    hold_unique(state, key, job_id)
+    acquire_unique(state, key, job_id)
     if predecessor_id:
         state.tables.dependents.put(
             Dependents(

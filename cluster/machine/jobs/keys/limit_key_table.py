@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.machine.base.column_validation import check_same_length
-from cluster.machine.limits.table import Kind, Name, Subject
+from cluster.machine.limits.table import LimitSubject, Name, SubjectKind
 from cluster.machine.workers.job_requirements import (
     ResourceReservations,
     Wants,
@@ -26,7 +26,7 @@ from quorate.wire.parsing import size_limits as limits
 
 if TYPE_CHECKING:
     from cluster.machine.tables import Job, Tables
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 
 KEYS_MAX = limits.KEYS_MAX  # per job
@@ -42,8 +42,8 @@ class JobKey(Struct, array_like=True, frozen=True, gc=False):
     cost: Count = 1
 
     @property
-    def subject(self) -> Subject:
-        return Subject("key", self.name, self.value)
+    def subject(self) -> LimitSubject:
+        return LimitSubject("key", self.name, self.value)
 
 
 class KeySet(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
@@ -64,7 +64,9 @@ class KeySet(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
 At = KeySet | tuple[str, ...]
 
 
-SubjectCosts = tuple[tuple[Subject, int], ...]  # the subjects that count a job, each with its cost
+SubjectCosts = tuple[
+    tuple[LimitSubject, int], ...
+]  # the subjects that count a job, each with its cost
 
 
 def subject_costs(keys: Iterable[JobKey]) -> SubjectCosts:
@@ -120,7 +122,7 @@ class KeyUsage(Struct, gc=False, eq=False):
 
     name: str
     value: str
-    kind: Kind = "key"
+    kind: SubjectKind = "key"
     jobs: int = 0
     running: int = 0
     sets: int = 0
@@ -131,11 +133,11 @@ class KeyUsage(Struct, gc=False, eq=False):
     wants = None
 
     @property
-    def subject(self) -> Subject:
-        return Subject(self.kind, self.name, self.value)
+    def subject(self) -> LimitSubject:
+        return LimitSubject(self.kind, self.name, self.value)
 
     @property
-    def places(self) -> Places:
+    def places(self) -> KeyUsages:
         return (self,)
 
     @property
@@ -147,7 +149,7 @@ class KeyUsage(Struct, gc=False, eq=False):
         return ((self.subject, 1),)
 
 
-Places = tuple[KeyUsage, ...]
+KeyUsages = tuple[KeyUsage, ...]
 
 
 class SetRow(Struct, gc=False, eq=False):
@@ -155,7 +157,7 @@ class SetRow(Struct, gc=False, eq=False):
 
     at: At
     wants: Wants | None
-    places: Places
+    places: KeyUsages
     jobs: int = 0
 
     @property
@@ -200,7 +202,7 @@ class JobKeys:
 
     def __init__(self) -> None:
         self.jobs: dict[int, KeyRow] = {}
-        self.freed: list[KeyUsage | Subject] = []  # within a batch: what has capacity again
+        self.freed: list[KeyUsage | LimitSubject] = []  # within a batch: what has capacity again
         self.reservations = ResourceReservations()  # reserved worker resources
         self.sets_with_requirements = 0  # the number of key sets with worker requirements
         self._values: dict[str, UsageByValue] = {}
@@ -228,12 +230,12 @@ class JobKeys:
         row = self.jobs.get(job_id) if self.sets_with_requirements else None
         return row.wants if row is not None else None
 
-    def runs(self, subject: Subject) -> int:
+    def runs(self, subject: LimitSubject) -> int:
         """Return the number of running jobs with this key value."""
         usage = self.usage_of(subject)
         return usage.running if usage is not None else 0
 
-    def usage_of(self, subject: Subject) -> KeyUsage | None:
+    def usage_of(self, subject: LimitSubject) -> KeyUsage | None:
         values = self._values.get(subject.name) if subject.kind == "key" else None
         return values.get(subject.value) if values is not None else None
 
@@ -241,7 +243,7 @@ class JobKeys:
         return chain.from_iterable(values.values() for values in self._values.values())
 
     @property
-    def running(self) -> dict[Subject, int]:
+    def running(self) -> dict[LimitSubject, int]:
         """How many jobs run, by name and value of a key."""
         return {usage.subject: usage.running for usage in self._all_usages() if usage.running}
 
@@ -410,7 +412,7 @@ class JobKeys:
             for usage in row.places:
                 usage.running += 1
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         """Do nothing, because keys have no timestamps."""
 
     def check(self) -> None:

@@ -20,7 +20,7 @@ from cluster.schedule_timing_types import Count
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
     from cluster.machine.state import State
-    from cluster.machine.time.correct_one_timestamp import Shift
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 NUMBERED_PREFIX = "\x1e"  # the prefix of numbered request keys, which no other key has
 RELAYS_MAX = 10_000  # per tenant; the least recently active relay is evicted
@@ -85,7 +85,7 @@ class Relays:
         name, _, number = key.removeprefix(NUMBERED_PREFIX).rpartition(".")
         self.put(Relay(name, int(number), result.first, result.count, result.ids))
 
-    def set_back(self, shift: Shift) -> None:
+    def set_back(self, shift: ClockCorrection) -> None:
         """Do nothing, because relays have no timestamps."""
 
     def check(self) -> None:

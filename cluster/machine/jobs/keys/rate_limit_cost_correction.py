@@ -12,7 +12,7 @@ from cluster.machine.feature_level_support import LEVEL_7
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import CorrectCost
 from cluster.machine.jobs.keys.limit_key_table import KeySet
-from cluster.machine.limits.table import MS_NS, Subject
+from cluster.machine.limits.table import MS_NS, LimitSubject
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
@@ -53,7 +53,7 @@ def correct_cost(state: State, command: CorrectCost, effects: Effects) -> Result
     else:  # the old behaviour, which may free the job's concurrency slot
         tables.job_keys.drop(job.id)
         tables.job_keys.put(job.id, replace(key_set, keys=keys))
-    subject = Subject("key", old.name, old.value)
+    subject = LimitSubject("key", old.name, old.value)
     limit = tables.limits.of_key(subject)
     if limit is not None and limit.rate.count:
         now_ns = state.now_ms * MS_NS

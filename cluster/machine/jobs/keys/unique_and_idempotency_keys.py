@@ -49,7 +49,7 @@ class UniqueRecord(Struct, gc=False):
     results: tuple[tuple[str, int], ...] = ()
 
 
-def find_request(state: State, command: SubmitJobs) -> Submitted | Rejected | None:
+def find_prior_result(state: State, command: SubmitJobs) -> Submitted | Rejected | None:
     """Return the earlier result for this idempotency key, a refusal if the request differs, or
     None."""
     if _has_numbered_key(state, command):
@@ -79,7 +79,7 @@ def remember_request(state: State, command: SubmitJobs, result: Submitted) -> No
     state.timers.expire_key(REQUEST + command.request_key, expires_ms)
 
 
-def hold_unique(state: State, key: str, job_id: int) -> None:
+def acquire_unique(state: State, key: str, job_id: int) -> None:
     state.tables.uniques[key] = UniqueRecord(job_id, 0)
 
 
@@ -94,10 +94,10 @@ def can_reacquire(state: State, extra: JobExtra, job_id: int) -> bool:
     )
 
 
-def reacquire(state: State, key: str, job_id: int) -> None:
+def reacquire_unique(state: State, key: str, job_id: int) -> None:
     record = state.tables.uniques.get(key)
     if record is None or record.job_id == job_id:
-        hold_unique(state, key, job_id)
+        acquire_unique(state, key, job_id)
 
 
 def drop_cache_key(state: State, extra: JobExtra | None, job_id: int) -> None:
@@ -115,7 +115,7 @@ def release_unique(state: State, extra: JobExtra, job_id: int, has_completed: bo
     if record is None or record.job_id != job_id:
         return
     if predecessor_id := live_predecessor(state, extra.unique_key, job_id):
-        hold_unique(state, extra.unique_key, predecessor_id)
+        acquire_unique(state, extra.unique_key, predecessor_id)
     elif extra.unique_ttl_ms <= 0 or (
         not has_completed and extra.unique_key.endswith(CACHE_KEY_SUFFIX)
     ):
@@ -129,7 +129,7 @@ def expire_unique(state: State, key: str, record: UniqueRecord, expires_ms: int)
     state.timers.expire_key(UNIQUE + key, expires_ms)
 
 
-def forget_keys(state: State, bucket_ms: int) -> list[str]:
+def expire_keys(state: State, bucket_ms: int) -> list[str]:
     """Delete the idempotency and unique keys whose shared expiry timer is due at `bucket_ms`,
     except renewed ones. Return the timer's keys that belong to other tables, sorted so that all
     replicas agree."""

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_10
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.base.yielding_generators import Steps, in_steps, run_to_end
+from cluster.machine.base.yielding_generators import Yielding, as_yielding, run_to_end
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.effects import Effects, Finished, new_effects
 from cluster.machine.jobs import lifecycle
@@ -28,7 +28,10 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     outcome_json,
     root_cause,
 )
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_request, next_predecessor
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
+    find_prior_result,
+    next_predecessor,
+)
 from cluster.machine.jobs.links.commands import (
     Callback,
     DatedGroup,
@@ -39,7 +42,7 @@ from cluster.machine.jobs.links.commands import (
 )
 from cluster.machine.jobs.links.notify_dependents_of_job_end import (
     IMMEDIATE_WATCHER_KINDS,
-    Watcher,
+    JobWatcher,
     on_end,
     on_purge,
 )
@@ -76,11 +79,11 @@ IMMEDIATE_WATCHER_KINDS.add(DEPENDENTS)  # dependents of a cancelled job are ski
 
 def submit_linked(
     state: State, command: SubmitLinked | SubmitDated, effects: Effects
-) -> Steps[Result]:
+) -> Yielding[Result]:
     key, fingerprint, ttl_ms = command.request_key, command.fingerprint, command.request_ttl_ms
     plain = SubmitJobs([*command.groups], key, fingerprint, ttl_ms)
-    if key and find_request(state, plain) is not None:
-        return (yield from in_steps(submit_jobs(state, plain, effects)))
+    if key and find_prior_result(state, plain) is not None:
+        return (yield from as_yielding(submit_jobs(state, plain, effects)))
     if any(_has_unknown_dependency(state, group) for group in command.groups):
         # later commands must not use an earlier submission
         state.new_jobs, state.submitted = NO_JOBS, None
@@ -91,7 +94,7 @@ def submit_linked(
         else group
         for group in command.groups
     ]
-    result = yield from in_steps(submit_jobs(state, replace(plain, groups=waiting), effects))
+    result = yield from as_yielding(submit_jobs(state, replace(plain, groups=waiting), effects))
     assert isinstance(result, Submitted)
     offset = raised = 0
     first_new = result.first  # the lowest id that the next group can have created
@@ -160,7 +163,9 @@ def _link(state: State, group: LinkedGroup, ids: range, effects: Effects) -> Non
 
 
 @on_end(DEPENDENTS)
-def dependency_ended(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> None:
+def dependency_ended(
+    state: State, watcher: JobWatcher, finished: Finished, effects: Effects
+) -> None:
     table = state.tables.dependents
     row = table.get(watcher.id)
     table.drop(row)
@@ -175,7 +180,9 @@ def dependency_ended(state: State, watcher: Watcher, finished: Finished, effects
 
 
 @on_end(IN_ORDER)
-def predecessor_ended(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> None:
+def predecessor_ended(
+    state: State, watcher: JobWatcher, finished: Finished, effects: Effects
+) -> None:
     row = state.tables.dependents.get(watcher.id)
     if row.is_strict and finished.job.state == lifecycle.FAILED:
         return
@@ -183,7 +190,7 @@ def predecessor_ended(state: State, watcher: Watcher, finished: Finished, effect
 
 
 @on_purge(IN_ORDER)
-def predecessor_purged(state: State, watcher: Watcher, job_id: int, payload: bytes) -> None:
+def predecessor_purged(state: State, watcher: JobWatcher, job_id: int, payload: bytes) -> None:
     """Release the job that was queued behind a purged dead letter."""
     row = state.tables.dependents.get(watcher.id)
     due_ms = max(row.run_at_ms, state.now_ms + 1)  # in the future, so that no effect is needed here
@@ -282,7 +289,7 @@ def _attach_needs(state: State, job_id: int, needs: Needs) -> None:
 
 
 @on_end(CALLBACKS)
-def call_back(state: State, watcher: Watcher, finished: Finished, effects: Effects) -> None:
+def call_back(state: State, watcher: JobWatcher, finished: Finished, effects: Effects) -> None:
     table = state.tables.callbacks
     row = table.get(watcher.id)
     start_outcome_callback(state, row, finished, effects)
@@ -355,6 +362,6 @@ def create_after(
 
 
 @on_purge(CALLBACKS)
-def forget_callbacks(state: State, watcher: Watcher, job_id: int, payload: bytes) -> None:
+def forget_callbacks(state: State, watcher: JobWatcher, job_id: int, payload: bytes) -> None:
     row = state.tables.callbacks.get(watcher.id)
     state.tables.callbacks.put(replace(row, left=row.left - 1))

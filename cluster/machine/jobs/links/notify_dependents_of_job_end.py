@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from sortedcontainers import SortedDict
 
 if TYPE_CHECKING:
-    from cluster.machine.base.yielding_generators import Steps
+    from cluster.machine.base.yielding_generators import Yielding
     from cluster.machine.effects import Effects, Finished
     from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
     from cluster.machine.state import State
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 WATCHERS_PER_YIELD = 100
 
 
-class Watcher(NamedTuple):
+class JobWatcher(NamedTuple):
     """A subscriber to a job's end: the row `id` of the table that registered `kind`. `place` tells
     that row which of its jobs has ended."""
 
@@ -39,30 +39,30 @@ class WatcherIndex:
     __slots__ = ("_runs", "_single")
 
     def __init__(self) -> None:
-        self._single: dict[int, dict[Watcher, None]] = {}
+        self._single: dict[int, dict[JobWatcher, None]] = {}
         self._runs: SortedDict = SortedDict()  # first job id -> (id after the last, watcher)
 
     def __bool__(self) -> bool:
         return bool(self._single or self._runs)
 
-    def add(self, job_id: int, watcher: Watcher) -> None:
+    def add(self, job_id: int, watcher: JobWatcher) -> None:
         self._single.setdefault(job_id, {})[watcher] = None
 
-    def drop(self, job_id: int, watcher: Watcher) -> None:
+    def drop(self, job_id: int, watcher: JobWatcher) -> None:
         watchers = self._single.get(job_id)
         if watchers is not None:
             watchers.pop(watcher, None)
             if not watchers:
                 del self._single[job_id]
 
-    def add_run(self, first: int, count: int, watcher: Watcher) -> None:
+    def add_run(self, first: int, count: int, watcher: JobWatcher) -> None:
         """Watch a range of `count` jobs. The range must not overlap another watched range."""
         self._runs[first] = (first + count, watcher)
 
     def drop_run(self, first: int) -> None:
         self._runs.pop(first, None)
 
-    def of(self, job_id: int) -> list[Watcher]:
+    def of(self, job_id: int) -> list[JobWatcher]:
         """Return a job's watchers, sorted so that every replica notifies them in the same order."""
         found = list(self._single.get(job_id, ()))
         index = self._runs.bisect_right(job_id)
@@ -86,14 +86,14 @@ class WatcherIndex:
         return first
 
 
-EndHandler = Callable[["State", Watcher, "Finished", "Effects"], "Steps[None] | None"]
-PurgeHandler = Callable[["State", Watcher, int, bytes], None]
-RevivalHandler = Callable[["State", Watcher, int], None]
+EndHandler = Callable[["State", JobWatcher, "Finished", "Effects"], "Yielding[None] | None"]
+PurgeHandler = Callable[["State", JobWatcher, int, bytes], None]
+RevivalHandler = Callable[["State", JobWatcher, int], None]
 END_HANDLERS: dict[str, EndHandler] = {}
 PURGE_HANDLERS: dict[str, PurgeHandler] = {}
 REVIVAL_HANDLERS: dict[str, RevivalHandler] = {}
 IMMEDIATE_WATCHER_KINDS: set[str] = set()  # kinds that start no work when a job is cancelled
-RETRY_VETOES: dict[str, Callable[[State, Watcher], bool]] = {}
+RETRY_VETOES: dict[str, Callable[[State, JobWatcher], bool]] = {}
 
 
 def on_end(kind: str) -> Callable[[EndHandler], EndHandler]:
@@ -126,7 +126,7 @@ def on_revival(kind: str) -> Callable[[RevivalHandler], RevivalHandler]:
     return register
 
 
-def notify_watchers(state: State, finished: Finished, effects: Effects) -> Steps[None]:
+def notify_watchers(state: State, finished: Finished, effects: Effects) -> Yielding[None]:
     """Notify a finished job's watchers, yielding because there may be a hundred thousand. If its
     attempt is still stopping, only watchers that start no new work are notified now."""
     stopping = state.tables.stopping.by_job.get(finished.job.id)
@@ -142,7 +142,7 @@ def notify_watchers(state: State, finished: Finished, effects: Effects) -> Steps
 
 def notify_stopped(
     state: State, stopped: Stopping, finished: Finished, effects: Effects
-) -> Steps[None]:
+) -> Yielding[None]:
     """Notify the remaining watchers of a cancelled job after its attempt has stopped."""
     for watcher in state.tables.watched.of(finished.job.id):
         if not _is_notified_at_once(watcher, stopped):
@@ -151,11 +151,11 @@ def notify_stopped(
                 yield from steps
 
 
-def _is_notified_at_once(watcher: Watcher, stopping: Stopping) -> bool:
+def _is_notified_at_once(watcher: JobWatcher, stopping: Stopping) -> bool:
     return watcher.kind in IMMEDIATE_WATCHER_KINDS or watcher.id == stopping.workflow_id
 
 
-def purged(state: State, job_id: int, payload: bytes) -> None:
+def notify_purged(state: State, job_id: int, payload: bytes) -> None:
     """Notify the watchers of a dead letter that it was purged."""
     for watcher in state.tables.watched.of(job_id):
         if watcher.kind in PURGE_HANDLERS:

@@ -6,9 +6,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedDict
 
-from cluster.machine.base.reducer_registry import Rows
+from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.jobs.links.commands import Callback
-from cluster.machine.jobs.links.notify_dependents_of_job_end import Watcher, WatcherIndex
+from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher, WatcherIndex
 
 DEPENDENTS, CALLBACKS, IN_ORDER = "dependents", "callbacks", "in_order"
 
@@ -27,11 +27,11 @@ class Dependents(Struct, array_like=True, frozen=True, gc=False):
     is_strict: bool = False
 
     @property
-    def watcher(self) -> Watcher:
-        return Watcher(IN_ORDER if self.in_order else DEPENDENTS, self.first)
+    def watcher(self) -> JobWatcher:
+        return JobWatcher(IN_ORDER if self.in_order else DEPENDENTS, self.first)
 
 
-class DependentTable(Rows[int, Dependents]):
+class DependentTable(KeyedTable[int, Dependents]):
     section = DEPENDENTS
     row = Dependents
 
@@ -111,7 +111,7 @@ class Callbacks(Struct, array_like=True, frozen=True, gc=False):
     on_failure: Callback | None
 
 
-class CallbackTable(Rows[int, Callbacks]):
+class CallbackTable(KeyedTable[int, Callbacks]):
     section = CALLBACKS
     row = Callbacks
 
@@ -129,7 +129,7 @@ class CallbackTable(Rows[int, Callbacks]):
         """Store the row, or delete it if none of its jobs is left."""
         if row.left:
             self._rows[row.first] = row
-            self._watched.add_run(row.first, row.count, Watcher(CALLBACKS, row.first))
+            self._watched.add_run(row.first, row.count, JobWatcher(CALLBACKS, row.first))
         else:
             del self._rows[row.first]
             self._watched.drop_run(row.first)

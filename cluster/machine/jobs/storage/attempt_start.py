@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle, lock_handover
-from cluster.machine.jobs.assignment_limit_checks import admission, consecutive
+from cluster.machine.jobs.assignment_limit_checks import admission_filter, consecutive_runs
 from cluster.machine.jobs.storage import slices
 from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.bulk_fast_paths import may_stay_in_slice
@@ -39,7 +39,7 @@ def start_attempts(
     """Start the next attempt of each job on its worker in `worker_ids`. Returns the refused job
     ids."""
     table, index, overdue = state.tables.jobs, 0, _OverdueTimers(state)
-    admit = admission(state)
+    admit = admission_filter(state)
     refused: list[int] = []
     while index < len(ids):
         job = table.find(ids[index])
@@ -121,7 +121,7 @@ def _start_in_block(
     admitted = run if admit is None else admit(block.spec_row, run, run_workers)
     if len(admitted) < len(run):
         refused += sorted({*run}.difference(admitted))
-    for admitted_run in consecutive(admitted) if len(admitted) < len(run) else (run,):
+    for admitted_run in consecutive_runs(admitted) if len(admitted) < len(run) else (run,):
         first = admitted_run[0] - run[0]
         for share, workers in _split_by_worker(
             admitted_run, run_workers[first : first + len(admitted_run)]

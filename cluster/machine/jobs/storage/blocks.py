@@ -18,10 +18,10 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.rows import Job, JobExtra, SpecRow
 from cluster.machine.jobs.storage.slices import (
     PACK_FACTOR,
-    Ends,
+    PayloadOffsets,
     Slice,
     are_consecutive,
-    packed,
+    compact_payloads,
     rows_from_template,
     split_blob,
 )
@@ -40,7 +40,7 @@ class Block(Struct, gc=False):
     id: int
     spec_row: SpecRow
     payloads: bytes
-    ends: Ends
+    ends: PayloadOffsets
     state: int
     created_ms: int
     run_at_ms: int
@@ -263,11 +263,11 @@ class Block(Struct, gc=False):
         self.payloads, self.ends = self.packed_columns()
         self.packed = self.live
 
-    def packed_columns(self) -> tuple[bytes, Ends]:
+    def packed_columns(self) -> tuple[bytes, PayloadOffsets]:
         """Return the blob and offsets with empty payloads for the jobs that have left."""
         if self.removed is None or self.live == self.packed:
             return self.payloads, self.ends
-        return packed(self.payloads, self.ends, self._remaining_ranges(self.removed))
+        return compact_payloads(self.payloads, self.ends, self._remaining_ranges(self.removed))
 
     def _remaining_ranges(self, removed: bytearray) -> Iterator[tuple[int, int]]:
         """Yield the (start, end) index ranges of the jobs that are still in the block."""

@@ -23,18 +23,18 @@ from operator import sub
 from typing import TYPE_CHECKING, Generic, NamedTuple, ParamSpec, TypeVar
 
 from cluster.machine.base.feature_levels import LEVEL_12
-from cluster.machine.base.yielding_generators import Steps
-from cluster.machine.command_results import Undone
-from cluster.machine.effects import UNDONE, Effects, Ended, EndedRun, Finished
+from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.command_results import UndoResult
+from cluster.machine.effects import UNDONE_ERROR_TYPE, Effects, EndedJobs, EndedRun, Finished
 from cluster.machine.jobs import lifecycle, per_job_cost_totals
-from cluster.machine.jobs.dead_letters import DeadJob, columns_of, expand_dead_columns
+from cluster.machine.jobs.dead_letters import DeadJob, encode_dead_letters, expand_dead_columns
 from cluster.machine.jobs.ending.side_data_for_history import needs_lookup
 from cluster.machine.jobs.has_side_table_entries import has_any, have_side_data
 from cluster.machine.jobs.links.commands import Needs
 from cluster.machine.jobs.storage import blocks, slices
 from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.rows import Job
-from cluster.machine.jobs.storage.running_jobs import CompletionSummary, Runs
+from cluster.machine.jobs.storage.running_jobs import CompletionSummary, SpecRuns
 from cluster.machine.jobs.storage.slices import Slice
 from cluster.machine.jobs.storage.snapshot_columns import column_values
 from cluster.machine.jobs.storage.waiting_job_ranges import BlockRun
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from cluster.machine.shared_value_types import JobSpec
     from cluster.machine.state import State
     from cluster.machine.tables import Tables
-    from cluster.machine.undo.job_restoration import SideData
+    from cluster.machine.undo.job_restoration import UndoPageData
 
 BULK_JOBS_MIN = 8  # for fewer jobs, the bulk path is no faster
 COMPLETE = lifecycle.transitions("complete")
@@ -74,11 +74,11 @@ class FastPath(Generic[P, R]):
 
         return wrapper
 
-    def with_fallback_in_steps(self, plain: Callable[P, Steps[R]]) -> Callable[P, Steps[R]]:
+    def with_fallback_in_steps(self, plain: Callable[P, Yielding[R]]) -> Callable[P, Yielding[R]]:
         """Like `with_fallback`, for a plain function that yields to the event loop."""
 
         @wraps(plain)
-        def wrapper(*args: P.args, **kwargs: P.kwargs) -> Steps[R]:
+        def wrapper(*args: P.args, **kwargs: P.kwargs) -> Yielding[R]:
             result = self.attempt(*args, **kwargs)
             return (yield from plain(*args, **kwargs)) if result is None else result
 
@@ -112,7 +112,7 @@ def may_stay_in_slice(tables: Tables, job_ids: Collection[int]) -> bool:
 
 def _complete_slices(
     state: State, command: CompleteJobs | CompleteMany, worker_ids: list[int], effects: Effects
-) -> Runs | None:
+) -> SpecRuns | None:
     """Complete jobs that are still in slices without creating rows. Returns (spec, timer, count)
     for each slice, or None, with nothing changed, if any job needs individual handling."""
     tables, ids = state.tables, command.job_ids
@@ -163,7 +163,7 @@ def _complete_rows(
         return None
     if len(id_set) < len(ids) or has_any(tables.spending, id_set):
         return None
-    runs: Runs = []
+    runs: SpecRuns = []
     spans: list[tuple[int, int, int]] = []  # (start, end, worker id)
     index = 0
     # A comprehension reads attributes in half the time that `attrgetter` takes.
@@ -293,7 +293,7 @@ def _record_for_undo(state: State, job_ids: list[int], runs: list[BlockRun]) -> 
     for letter, (block, _) in zip(letters, runs, strict=True):
         letter.job.timer = block.timer
     counts = [len(ids) for _, ids in runs]
-    columns = expand_dead_columns(columns_of(letters), counts, job_ids, payloads)
+    columns = expand_dead_columns(encode_dead_letters(letters), counts, job_ids, payloads)
     log.write("cancelled", BeforeImage(columns, _needs(state.tables.job_keys.jobs, job_ids)))
     return True
 
@@ -350,7 +350,7 @@ def cancel_rows(
 @FastPath
 def restore(
     state: State, command: Undo, page: UndoPage, before_image: BeforeImage, effects: Effects
-) -> Undone | None:
+) -> UndoResult | None:
     """Restore a page of cancelled jobs as blocks."""
     if page.kind != "cancelled" or not (runs := cancelled_runs(state, before_image)):
         return None
@@ -369,7 +369,7 @@ def restore(
     state.totals.submitted += len(ids)
     state.totals.uncancelled += len(ids)
     state.tables.undo_log.count_undone(page.undo_id, len(ids))
-    return Undone(ids, [0] * len(ids))
+    return UndoResult(ids, [0] * len(ids))
 
 
 class _CancelledRun(NamedTuple):
@@ -445,15 +445,15 @@ def _report_undone(block: Block, run: _CancelledRun, finished_ms: int, effects: 
         block.id, block.spec_row, run.payloads[0], job_state, run.created_ms, run.run_at_ms
     )
     job_slice = Slice(template, block.payloads, block.ends, 0, 0, 0)
-    ended = EndedRun(job_slice, run.ids, finished_ms, (), job_state, UNDONE)
-    if not isinstance(effects.jobs_undone, Ended):  # Most batches need only a plain list.
-        effects.jobs_undone = Ended(effects.jobs_undone)
+    ended = EndedRun(job_slice, run.ids, finished_ms, (), job_state, UNDONE_ERROR_TYPE)
+    if not isinstance(effects.jobs_undone, EndedJobs):  # Most batches need only a plain list.
+        effects.jobs_undone = EndedJobs(effects.jobs_undone)
     effects.jobs_undone.add_lazy_run(ended.first(), block.live, ended)
 
 
 @FastPath
 def restore_rows(
-    state: State, page: UndoPage, letters: list[DeadJob], side_data: SideData, effects: Effects
+    state: State, page: UndoPage, letters: list[DeadJob], side_data: UndoPageData, effects: Effects
 ) -> dict[int, int] | None:
     """Restore cancelled jobs without side-table data as rows. They must be sorted by id."""
     if page.kind != "cancelled" or not state.uses_fast_paths:

@@ -86,7 +86,7 @@ class MatchingSpecs:
         return self._matching
 
 
-def running(tables: Tables, spec_rows: list[SpecRow] | None) -> list[int]:
+def running_job_ids(tables: Tables, spec_rows: list[SpecRow] | None) -> list[int]:
     """Return the ids of running jobs with these specs, or of all running jobs for None."""
     ids = [job_id for worker in tables.workers.values() for job_id in worker.running]
     if spec_rows is None:
@@ -95,7 +95,7 @@ def running(tables: Tables, spec_rows: list[SpecRow] | None) -> list[int]:
     return [job_id for job_id in ids if id(rows[job_id].spec_row) in spec_ids]
 
 
-def job_ids(
+def list_job_ids(
     state: State,
     job_filter: JobFilter,
     before_id: int,
@@ -122,9 +122,9 @@ def job_ids(
             and sum(len(row.running) for row in tables.workers.values()) > scan_limit
         ):
             return None
-        ids = (i for i in sorted(running(tables, spec_rows), reverse=True) if i < top)
+        ids = (i for i in sorted(running_job_ids(tables, spec_rows), reverse=True) if i < top)
         return list(islice(ids, limit))
-    listing = Listing(tables.jobs, spec_rows, states, scan_limit)
+    listing = JobScan(tables.jobs, spec_rows, states, scan_limit)
     found = list(islice(listing.below(top, state.next_job_id), limit))
     return None if listing.is_truncated else found
 
@@ -136,13 +136,13 @@ def job_ids_in_steps(
     limit: int,
     matching_specs: MatchingSpecs | None,
 ) -> Generator[None, None, list[int]]:
-    """Find job ids like `job_ids`, but yield instead of giving up. Some may no longer match by the
-    end."""
+    """Find job ids like `list_job_ids`, but yield instead of giving up. Some may no longer match by
+    the end."""
     spec_rows = (matching_specs or MatchingSpecs(state, job_filter)).latest(
         state
-    )  # kept alive here, because `Listing` refers to them by id()
+    )  # kept alive here, because `JobScan` refers to them by id()
     top = min(before_id or state.next_job_id, state.next_job_id)
-    listing = Listing(state.tables.jobs, spec_rows, job_filter.live_states())
+    listing = JobScan(state.tables.jobs, spec_rows, job_filter.live_states())
     if job_filter.notes is not None:
         return (
             yield from listing.among(
@@ -152,7 +152,7 @@ def job_ids_in_steps(
     return (yield from listing.in_steps(top, limit))
 
 
-class Listing:
+class JobScan:
     """A scan of the job table for jobs in `states` whose spec is in `spec_rows` (None: any
     spec)."""
 

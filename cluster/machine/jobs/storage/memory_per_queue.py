@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from cluster.machine.base.dict_with_sorted_index import Search
+from cluster.machine.base.dict_with_sorted_index import YieldingSearch
 
 if TYPE_CHECKING:
     from cluster.machine.state import State
@@ -14,7 +14,7 @@ CHUNK_SIZE = 500
 ROW_BYTES = 400  # per job, without its payload
 
 
-def backlogs(state: State) -> Search[Counter[str]]:
+def bytes_per_queue(state: State) -> YieldingSearch[Counter[str]]:
     """Return the estimated bytes per queue, including dead letters. It yields between chunks."""
     bytes_by_queue, jobs, dead = Counter[str](), state.tables.jobs, state.tables.dead
     for count, block in enumerate(list(jobs.blocks.values()), 1):

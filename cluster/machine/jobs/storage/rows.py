@@ -120,7 +120,7 @@ class Job(Struct, gc=False):
         return ((key(self.id), self),)
 
 
-def new_row(job: Job) -> Job:
+def copy_row(job: Job) -> Job:
     """Return a copy of a job's row. The job must have no timer."""
     assert job.timer is None
     row: Job = job.__copy__()  # type: ignore[attr-defined]  # every Struct has it

@@ -15,10 +15,10 @@ from cluster.timerwheel import Timer
 
 # The spec of some jobs, and their ids, attempt numbers and payloads.
 Columns = tuple[SpecRow, list[int], list[int], list[bytes]]
-Runs = list[tuple[SpecRow, Timer | None, int]]  # (spec, timer, count) of neighbouring jobs
+SpecRuns = list[tuple[SpecRow, Timer | None, int]]  # (spec, timer, count) of neighbouring jobs
 # The outcome of a completion: the jobs that may have side data, their ids, the runs of all
 # completed jobs, and the indexes of the refused reports.
-CompletionSummary = tuple[list[Job], set[int], Runs, list[int]]
+CompletionSummary = tuple[list[Job], set[int], SpecRuns, list[int]]
 
 
 class RunningJobs(Struct, kw_only=True, gc=False):

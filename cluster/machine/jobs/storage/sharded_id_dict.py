@@ -15,7 +15,7 @@ PAGE_BITS = 16  # 65,536 ids: such a dict grows within 3 ms
 NO_PAGE: Mapping[int, Job] = {}
 
 
-class Pages(Mapping[int, Job]):
+class PagedJobMap(Mapping[int, Job]):
     """A mapping from job id to row, split into pages by id. Bulk operations use a page directly to
     avoid a call per job. Iteration goes page by page, in insertion order."""
 
@@ -55,7 +55,7 @@ class Pages(Mapping[int, Job]):
         numbers = range(ids[0] >> PAGE_BITS, (ids[-1] >> PAGE_BITS) + 1)
         return not all(self.pages.get(number, NO_PAGE).keys().isdisjoint(ids) for number in numbers)
 
-    def is_disjoint(self, other: Pages) -> bool:
+    def is_disjoint(self, other: PagedJobMap) -> bool:
         """Return whether the two collections have no job in common."""
         return all(
             page.keys().isdisjoint(other.by_number.get(number, ()))
@@ -121,7 +121,7 @@ class Pages(Mapping[int, Job]):
         self._count = 0
 
 
-class UnorderedJobs(Pages):
+class UnorderedJobs(PagedJobMap):
     """The part of the job table for jobs that left a block or were replayed, in no id order.
 
     It also holds slices. Each job of a slice maps to the `Slice` until one of them is looked up,
@@ -309,7 +309,7 @@ class UnorderedJobs(Pages):
 class _Values(ValuesView[Job]):
     """A view of all rows that iterates over the pages directly, without a lookup per job."""
 
-    _mapping: Pages
+    _mapping: PagedJobMap
 
     def __iter__(self) -> Iterator[Job]:
         return chain.from_iterable(map(dict.values, self._mapping.by_number.values()))

@@ -26,7 +26,7 @@ EDGES_FACTOR = 4
 # The blob of a slice or block is compacted when at most one in PACK_FACTOR of its jobs is left.
 PACK_FACTOR = 8
 
-Ends = Union["array[int]", range]  # a range says that all payloads are of one length
+PayloadOffsets = Union["array[int]", range]  # a range says that all payloads are of one length
 
 
 class Slice(Struct, gc=False):
@@ -35,7 +35,7 @@ class Slice(Struct, gc=False):
 
     template: Job
     payloads: bytes
-    ends: Ends
+    ends: PayloadOffsets
     skipped: int
     left: int  # the number of unfinished jobs
     packed: int  # the value of `left` when the blob was last compacted
@@ -117,7 +117,7 @@ class Slice(Struct, gc=False):
         runs = [(at, at + 1) for at in indexes]
         if are_consecutive(ids):
             runs = [(indexes[0], indexes[-1] + 1)]
-        self.payloads, self.ends = packed(self.payloads, self.ends, runs, self.skipped)
+        self.payloads, self.ends = compact_payloads(self.payloads, self.ends, runs, self.skipped)
         self.packed, self.skipped = self.left, 0
 
 
@@ -137,7 +137,7 @@ def is_edge(ids: Sequence[int], assigned_ids: Sequence[int]) -> bool:
     )
 
 
-def offsets_of(lengths: Sequence[int]) -> Ends:
+def offsets_of(lengths: Sequence[int]) -> PayloadOffsets:
     """Return the offsets of payloads with these lengths in their blob, starting with 0."""
     width, count = lengths[0], len(lengths)
     if width and lengths.count(width) == count:
@@ -145,13 +145,13 @@ def offsets_of(lengths: Sequence[int]) -> Ends:
     return array("I", accumulate(lengths, initial=0))
 
 
-def lengths_of(ends: Ends) -> list[int]:
+def lengths_of(ends: PayloadOffsets) -> list[int]:
     return [ends.step] * (len(ends) - 1) if isinstance(ends, range) else [*map(sub, ends[1:], ends)]
 
 
-def packed(
-    blob: bytes, ends: Ends, runs: Iterable[tuple[int, int]], skipped: int = 0
-) -> tuple[bytes, Ends]:
+def compact_payloads(
+    blob: bytes, ends: PayloadOffsets, runs: Iterable[tuple[int, int]], skipped: int = 0
+) -> tuple[bytes, PayloadOffsets]:
     """Return a blob and offsets with only the payloads in these index ranges. All others become
     empty."""
     lengths, chunks = [0] * (len(ends) - 1), list[bytes]()
@@ -161,7 +161,7 @@ def packed(
     return b"".join(chunks), offsets_of(lengths)
 
 
-def split_blob(blob: bytes, ends: Ends, skipped: int = 0) -> Iterable[bytes]:
+def split_blob(blob: bytes, ends: PayloadOffsets, skipped: int = 0) -> Iterable[bytes]:
     """Split a blob into the payloads between these offsets."""
     if isinstance(ends, range) and len(ends) > 2:  # equal lengths: four times faster
         lengths = struct.Struct(f"{ends.step}s" * (len(ends) - 1))

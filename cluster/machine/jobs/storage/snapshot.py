@@ -15,17 +15,17 @@ from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.rows import Job, JobExtra, SpecRow
-from cluster.machine.jobs.storage.slices import Ends
+from cluster.machine.jobs.storage.slices import PayloadOffsets
 from cluster.machine.jobs.storage.snapshot_columns import (
     BlockEntry,
     Column,
     JobColumns,
-    at,
     column_values,
+    decode_job_extra,
+    decode_job_rows,
     estimated_bytes,
     job_columns,
-    job_extra,
-    job_rows,
+    row_at,
 )
 from cluster.machine.jobs.storage.table import JobTable
 from cluster.machine.state import State
@@ -75,13 +75,13 @@ def block_entry(block: Block, spec: int) -> BlockEntry:
 NO_EXTRA = JobExtra()
 
 
-def _ends_entry(ends: Ends) -> int | bytes:
+def _ends_entry(ends: PayloadOffsets) -> int | bytes:
     if isinstance(ends, range):
         return ends.step
     return ends.tobytes() if IS_NATIVE else struct.pack(f"<{len(ends)}I", *ends)
 
 
-def _ends_of(entry: BlockEntry) -> Ends:
+def _ends_of(entry: BlockEntry) -> PayloadOffsets:
     data, size = entry.ends, len(entry.payloads)
     if isinstance(data, int):
         if data <= 0:
@@ -94,7 +94,7 @@ def _ends_of(entry: BlockEntry) -> Ends:
     return array("I", data if IS_NATIVE else struct.unpack(f"<{len(data) // 4}I", data))
 
 
-def block_of(entry: BlockEntry, spec_row: SpecRow, next_id: int) -> Block:
+def decode_block(entry: BlockEntry, spec_row: SpecRow, next_id: int) -> Block:
     """Rebuild a block from its snapshot entry. Raises ValueError if the entry is inconsistent."""
     if entry.state not in (lifecycle.READY, lifecycle.SCHEDULED):
         raise ValueError(
@@ -131,7 +131,7 @@ def restore_time_limits(block: Block, entry: BlockEntry, timers: Timers) -> None
         extra.deadline_timer = timers.add_for_entry(entry.deadline_ms, DEADLINE, block)
 
 
-def _is_ascending(ends: Ends) -> bool:
+def _is_ascending(ends: PayloadOffsets) -> bool:
     return isinstance(ends, range) or all(map(le, ends, ends[1:]))
 
 
@@ -155,7 +155,7 @@ class JobLoader:
         state = self._state
         table = state.tables.jobs
         for entry in entries:
-            block = block_of(entry, at(self._specs, entry.spec), state.next_job_id)
+            block = decode_block(entry, row_at(self._specs, entry.spec), state.next_job_id)
             if entry.id <= self._last_id:
                 raise ValueError("the snapshot has blocks of jobs that overlap")
             self._last_id = block.end - 1
@@ -170,7 +170,7 @@ class JobLoader:
         table = self._state.tables.jobs
         expected = len(table) + len(columns.ids)
         spec_rows = self._spec_rows(columns.specs, len(columns.ids))
-        rows = job_rows(columns, spec_rows)
+        rows = decode_job_rows(columns, spec_rows)
         self._put(columns, rows)
         if len(table) != expected or max(columns.ids, default=0) >= self._state.next_job_id:
             raise ValueError("the snapshot has a job twice or one that was never created")
@@ -180,7 +180,7 @@ class JobLoader:
 
     def _spec_rows(self, specs: Column, count: int) -> Iterable[SpecRow]:
         if isinstance(specs, int):
-            return [at(self._specs, specs)] * count
+            return [row_at(self._specs, specs)] * count
         if min(specs, default=0) < 0:
             raise ValueError("the snapshot has a job without a spec (its task, queue and options)")
         return list(map(self._specs.__getitem__, specs))
@@ -240,8 +240,8 @@ class JobLoader:
 
     def _add_extras(self, columns: JobColumns, rows: list[Job]) -> None:
         for position, extra in zip(columns.extra_at, columns.extras, strict=True):
-            job = at(rows, position)
-            job.extra = job_extra(extra)
+            job = row_at(rows, position)
+            job.extra = decode_job_extra(extra)
             if extra.expire_timer:
                 self._members_due_at(EXPIRE, extra.expires_at_ms).append(job.id)
             if extra.deadline_timer:

@@ -101,14 +101,14 @@ def expand_job_columns(
     """Build the columns of many jobs without extras from a few representative ones. Entry i of
     `representatives` stands for `counts[i]` jobs, which differ only in id and payload."""
     expanded = {
-        name: repeated(column, counts)
+        name: expand_runs(column, counts)
         for name, column in asdict(representatives).items()
         if name not in ("ids", "payloads") and column and isinstance(column, list)
     }
     return replace(representatives, ids=ids, payloads=payloads, **expanded)
 
 
-def repeated(values: Sequence[Any], times: list[int]) -> list[Any]:
+def expand_runs(values: Sequence[Any], times: list[int]) -> list[Any]:
     """Return a list in which value i is repeated `times[i]` times."""
     return [*chain.from_iterable(map(repeat, values, times))]
 
@@ -130,7 +130,7 @@ def _extra_row(extra: JobExtra) -> Any:
 # -- reading -------------------------------------------------------------------------------------
 
 
-def job_rows(columns: JobColumns, spec_rows: Iterable[SpecRow]) -> list[Job]:
+def decode_job_rows(columns: JobColumns, spec_rows: Iterable[SpecRow]) -> list[Job]:
     """Decode job rows without timers and extras. Raises ValueError if the columns differ in
     length."""
     count = len(columns.ids)
@@ -160,7 +160,7 @@ def job_rows(columns: JobColumns, spec_rows: Iterable[SpecRow]) -> list[Job]:
     )
 
 
-def job_extra(row: ExtraRow) -> JobExtra:
+def decode_job_extra(row: ExtraRow) -> JobExtra:
     """Decode a `JobExtra` without its timers."""
     return JobExtra(
         row.unique_key, row.unique_ttl_ms, row.schedule_id, row.nominal_ms,
@@ -169,7 +169,7 @@ def job_extra(row: ExtraRow) -> JobExtra:
     )  # fmt: skip
 
 
-def at(rows: list[Any], position: int) -> Any:
+def row_at(rows: list[Any], position: int) -> Any:
     """Return `rows[position]`, but raise IndexError for a negative position."""
     if position < 0:
         raise IndexError(position)
@@ -211,7 +211,7 @@ JOB_SECTIONS: dict[str, type] = {"blocks": list[BlockEntry], "jobs": JobColumns}
 NUMBER_FIELDS = {("BlockEntry", "ends"), ("BlockEntry", "gone")}
 
 
-def joined_payloads(record: object) -> Iterator[bytes] | None:
+def split_payloads(record: object) -> Iterator[bytes] | None:
     """If the field `payloads` of this record joins the payloads of several jobs, return them one
     by one. Return None for any other record."""
     if not isinstance(record, BlockEntry):

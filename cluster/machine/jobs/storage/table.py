@@ -15,7 +15,7 @@ from cluster.machine.jobs.lifecycle import RUNNING, SCHEDULED
 from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.rows import Job
 from cluster.machine.jobs.storage.running_jobs import StartedJobs
-from cluster.machine.jobs.storage.sharded_id_dict import PAGE_BITS, Pages, UnorderedJobs
+from cluster.machine.jobs.storage.sharded_id_dict import PAGE_BITS, PagedJobMap, UnorderedJobs
 from cluster.machine.jobs.storage.slices import Slice
 from cluster.machine.time.replicated_timers import BLOCK_DUE, DUE, TimerGroup, Timers
 
@@ -34,7 +34,7 @@ class JobTable(Mapping[int, Job]):
     __slots__ = ("blocks", "in_blocks", "rows", "unordered")
 
     def __init__(self) -> None:
-        self.rows = Pages()
+        self.rows = PagedJobMap()
         self.unordered = UnorderedJobs()
         self.blocks: SortedDict = SortedDict()  # id of the first job -> Block
         self.in_blocks = 0
@@ -98,7 +98,7 @@ class JobTable(Mapping[int, Job]):
         """Return the rows of these jobs, skipping jobs that have no row."""
         return [job for job in self.row_of_each([*job_ids]) if job is not None]
 
-    def part_holding(self, job_id: int) -> Pages:
+    def part_holding(self, job_id: int) -> PagedJobMap:
         """Return the part of the table, `rows` or `unordered`, that holds the job's row."""
         return self.rows if job_id in self.rows.page_of(job_id) else self.unordered
 

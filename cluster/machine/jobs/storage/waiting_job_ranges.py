@@ -2,7 +2,8 @@
 
 A row per job would cost more than the assignment itself, and is rarely needed. A `QueueEntry`
 stands for jobs that wait in a queue: it is a row or a `BlockSpan`. Jobs that the dispatcher has
-taken are a `Sequence[Job]`: a list or `TakenJobs`. Only this package tells these forms apart.
+taken are a `SequenceCounter[Job]`: a list or `TakenJobs`. Only this package tells these forms
+apart.
 """
 
 from __future__ import annotations
@@ -131,7 +132,7 @@ def without_stale(entries: Sequence[QueueEntry]) -> Sequence[QueueEntry]:
     return [entry for entry in entries if entry.head()]
 
 
-def none_in(by_job: Mapping[int, object], entries: Sequence[JobEntry | QueueEntry]) -> bool:
+def surely_none_in(by_job: Mapping[int, object], entries: Sequence[JobEntry | QueueEntry]) -> bool:
     """Return True if a quick check shows that none of the jobs is in the table `by_job`. False
     means unknown."""
     return _are_rows(entries) and by_job.keys().isdisjoint(map(attrgetter("id"), entries))
@@ -141,7 +142,7 @@ def _are_rows(entries: Sequence[object]) -> TypeGuard[Sequence[Job]]:
     return set(map(type, entries)) == {Job}
 
 
-def part_of(entry: QueueEntry, start: int, end: int) -> QueueEntry:
+def sub_span(entry: QueueEntry, start: int, end: int) -> QueueEntry:
     """Return an entry for the ids from `start` up to `end`, which must lie within `entry`."""
     if isinstance(entry, Job):
         return entry
@@ -186,7 +187,7 @@ def take_front(
                 break
         removed += entry.live
         dropped.append(entries.popleft())
-    return joined(*taken, rows) if taken else rows, removed, dropped
+    return concat_jobs(*taken, rows) if taken else rows, removed, dropped
 
 
 def all_spans(state: State) -> Iterator[QueueEntry]:
@@ -292,7 +293,7 @@ def id_ranges(jobs: Sequence[Job]) -> list[range]:
     return jobs.runs if isinstance(jobs, TakenJobs) else []
 
 
-def with_extra(jobs: Sequence[Job]) -> list[Job]:
+def jobs_with_extra(jobs: Sequence[Job]) -> list[Job]:
     """Return the taken jobs that have an `extra`, without creating rows for the others."""
     return [] if isinstance(jobs, TakenJobs) else [job for job in jobs if job.extra is not None]
 
@@ -302,7 +303,7 @@ def rows_of(jobs: Sequence[Job], state: State) -> Sequence[Job]:
     return jobs.rows(state) if isinstance(jobs, TakenJobs) else jobs
 
 
-def joined(*parts: Sequence[Job]) -> Sequence[Job]:
+def concat_jobs(*parts: Sequence[Job]) -> Sequence[Job]:
     """Concatenate job sequences. The result is lazy only if all parts are."""
     if len(parts) == 1:
         return parts[0]

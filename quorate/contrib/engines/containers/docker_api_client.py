@@ -18,7 +18,13 @@ import msgspec
 
 from ....errors import QuorateError
 from ..base import EngineUnavailable
-from ..shared_http_client import TEMPORARY, Reply, reply_of, tls_context, wait_as_asked
+from ..shared_http_client import (
+    TEMPORARY_STATUSES,
+    EngineResponse,
+    read_engine_response,
+    sleep_for_retry_after,
+    tls_context,
+)
 
 logger = logging.getLogger("quorate.worker")
 
@@ -106,7 +112,7 @@ class EngineApi:
         seconds: float | None = ANSWER_SECONDS,
         headers: Mapping[str, str] | None = None,
         query: Mapping[str, str | int] | None = None,
-    ) -> Reply:
+    ) -> EngineResponse:
         """Sends a request and returns the complete response.
 
         Raises EngineUnavailable if the request fails or the response is a temporary error.
@@ -114,7 +120,7 @@ class EngineApi:
         async with self.open(
             method, path, body, seconds=seconds, headers=headers, query=query
         ) as response:
-            return await reply_of(response)
+            return await read_engine_response(response)
 
     @asynccontextmanager
     async def open(
@@ -167,11 +173,11 @@ class EngineApi:
         return self._version
 
     async def _raise_if_temporary(self, response: aiohttp.ClientResponse) -> None:
-        if response.status not in (400, *TEMPORARY):
+        if response.status not in (400, *TEMPORARY_STATUSES):
             return
-        message = (await reply_of(response)).message[:500]
+        message = (await read_engine_response(response)).message[:500]
         if response.status != 400:
-            await wait_as_asked(response)
+            await sleep_for_retry_after(response)
             raise EngineUnavailable(
                 f"The container engine at {self.address} answered {response.status}: {message}"
             )
@@ -202,7 +208,7 @@ class EngineApi:
             await asyncio.sleep(0)
 
 
-async def require_engine() -> None:
+async def require_docker() -> None:
     """Checks that Docker or Podman is usable, and raises QuorateError if not.
 
     A slow engine only causes a warning. The check also caches the engine's identity, which Podman

@@ -17,11 +17,18 @@ import msgspec
 from aiohttp import ClientResponse
 
 from ....executors import ContainerRules
-from ..base import Ended, EngineRefused, EngineUnavailable, Line, LogUnreadable, WorkFailed
-from ..shared_http_client import Reply, reply_of, retrying_server_errors
+from ..base import (
+    EngineRefused,
+    EngineUnavailable,
+    LogUnreadable,
+    OutputLine,
+    ProgramExit,
+    WorkFailed,
+)
+from ..shared_http_client import EngineResponse, read_engine_response, retry_server_errors
 from .docker_api_client import ANSWER_SECONDS, EngineApi
 from .logs import LogReader
-from .task_payload import ContainerPayload, creation_of, tagged
+from .task_payload import ContainerPayload, build_create_request, split_image_tag
 
 logger = logging.getLogger("quorate.worker")
 
@@ -34,7 +41,13 @@ NOT_STARTED = ("created", "configured", "initialized")
 NOT_ENDED = ("stopping", "paused")  # Podman reports these with Running: false and ExitCode: 0.
 # Parts of the messages by which engines and registries report permanent errors.
 WRONG = ("executable file not found", "no such file", "permission denied", "not a directory")
-UNKNOWN = ("manifest unknown", "name unknown", "denied", "unauthorized", "invalid reference")
+PERMANENT_PULL_ERRORS = (
+    "manifest unknown",
+    "name unknown",
+    "denied",
+    "unauthorized",
+    "invalid reference",
+)
 
 
 DOCKER_HUB = (
@@ -73,7 +86,7 @@ class ContainerEngine:
         state = await self._state(name)
         is_new, may_have_init = state is None, state is not None or self._api.has_init
         if state is None:
-            body = creation_of(self._task_payload, self._rules, environment)
+            body = build_create_request(self._task_payload, self._rules, environment)
             # As process 1, a program without a signal handler would ignore SIGTERM.
             body["HostConfig"]["Init"] = self._api.has_init
             await self._create(name, body)
@@ -107,20 +120,20 @@ class ContainerEngine:
                 )
             raise _refusal(f"The container could not be created: {_short_message(reply)}", reply)
 
-    async def _post(self, path: str, body: Any = None, **query: str) -> Reply:
+    async def _post(self, path: str, body: Any = None, **query: str) -> EngineResponse:
         request = partial(self._api.call, "POST", path, body, seconds=None, query=query)
-        return await retrying_server_errors(
+        return await retry_server_errors(
             request, lambda reply: _contains_any(reply.message, (*WRONG, *INITS))
         )
 
-    async def _try_create(self, name: str, body: dict[str, Any]) -> Reply:
+    async def _try_create(self, name: str, body: dict[str, Any]) -> EngineResponse:
         reply = await self._post("/containers/create", body, name=name)
         if not reply.is_ok and body["HostConfig"]["Init"] and self._lacks_init(reply):
             body["HostConfig"]["Init"] = False
             return await self._try_create(name, body)
         return reply
 
-    def _lacks_init(self, reply: Reply) -> bool:
+    def _lacks_init(self, reply: EngineResponse) -> bool:
         """Returns whether the error is a missing init program. Several jobs may see it
         concurrently."""
         if not any(each in reply.message for each in INITS):
@@ -136,7 +149,7 @@ class ContainerEngine:
         """Pulls the image. If the login cannot be read, the pull is anonymous, because the image
         may be public."""
         self._notify(f"Pulling the image {self._task_payload.image}")
-        name, tag = tagged(self._task_payload.image)
+        name, tag = split_image_tag(self._task_payload.image)
         headers, note = {}, ""
         try:
             headers = await asyncio.to_thread(login_headers, name)
@@ -154,7 +167,9 @@ class ContainerEngine:
             error = await _pull_error(response)
         if error:
             error_class = (
-                EngineRefused if _contains_any(error, UNKNOWN) and not note else WorkFailed
+                EngineRefused
+                if _contains_any(error, PERMANENT_PULL_ERRORS) and not note
+                else WorkFailed
             )
             raise error_class(
                 f"The image {self._task_payload.image} could not be pulled: {error}{note}"
@@ -162,7 +177,7 @@ class ContainerEngine:
 
     # -- follow ----------------------------------------------------------------------------------
 
-    async def lines(self, name: str, after: str) -> AsyncIterator[Line]:
+    async def lines(self, name: str, after: str) -> AsyncIterator[OutputLine]:
         """Yields the container's log lines. A followed log can end early, so the log is read once
         more after the container ends."""
         reader = self._reader = self._reader or LogReader(after)
@@ -180,14 +195,16 @@ class ContainerEngine:
         for line in reader.rest():
             yield line
 
-    async def _read(self, name: str, reader: LogReader, *, follow: bool) -> AsyncIterator[Line]:
+    async def _read(
+        self, name: str, reader: LogReader, *, follow: bool
+    ) -> AsyncIterator[OutputLine]:
         query = {"follow": int(follow), "stdout": 1, "stderr": 1, "timestamps": 1}
         if since := reader.since:
             query["since"] = since
         path, seconds = f"/containers/{name}/logs", None if follow else LOG_SECONDS
         async with self._api.open("GET", path, query=query, seconds=seconds) as response:
             if response.status != 200:
-                why = _short_message(await reply_of(response))
+                why = _short_message(await read_engine_response(response))
                 raise EngineUnavailable(
                     f"The container engine answered {response.status} for the container's log: "
                     f"{why}"
@@ -195,10 +212,10 @@ class ContainerEngine:
             async for line in reader.lines(response.content):
                 yield line
 
-    async def ended(self, name: str) -> Ended:
+    async def ended(self, name: str) -> ProgramExit:
         state = await self._state(name)
         if state is None:
-            return Ended(1, "The container was removed outside Quorate")
+            return ProgramExit(1, "The container was removed outside Quorate")
         if _is_running(state):
             raise EngineUnavailable(
                 f"The container {name} was started again after its log had ended, so the worker "
@@ -207,11 +224,13 @@ class ContainerEngine:
         code = int(state.get("ExitCode") or 0)
         limit = self._task_payload.memory
         if state.get("OOMKilled") and code:
-            return Ended(code, f"The container needed more memory than {limit or 'the host has'}")
+            return ProgramExit(
+                code, f"The container needed more memory than {limit or 'the host has'}"
+            )
         if code == KILLED:
             why = f", perhaps because it needed more memory than {limit}" if limit else ""
-            return Ended(code, f"The container was killed{why}")
-        return Ended(code, str(state.get("Error") or "") if code else "")
+            return ProgramExit(code, f"The container was killed{why}")
+        return ProgramExit(code, str(state.get("Error") or "") if code else "")
 
     async def _state(self, name: str) -> dict[str, Any] | None:
         """Returns the `State` of the inspected container, or None if the container does not
@@ -239,10 +258,10 @@ class ContainerEngine:
         )
 
     async def remove(self, name: str) -> None:
-        await remove(self._api, name)
+        await remove_container(self._api, name)
 
 
-async def remove(api: EngineApi, name: str) -> None:
+async def remove_container(api: EngineApi, name: str) -> None:
     """Removes the container and its anonymous volumes."""
     query = {"force": 1, "v": 1}
     reply = await api.call("DELETE", f"/containers/{name}", query=query, seconds=REMOVE_SECONDS)
@@ -252,7 +271,7 @@ async def remove(api: EngineApi, name: str) -> None:
         )
 
 
-async def names_of_all(api: EngineApi) -> list[str]:
+async def list_container_names(api: EngineApi) -> list[str]:
     """Returns the names of all containers that belong to jobs."""
     query: dict[str, str | int] = {"all": 1, "filters": json.dumps({"label": ["quorate.job"]})}
     reply = await api.call("GET", "/containers/json", query=query)
@@ -267,7 +286,7 @@ def _is_running(state: Mapping[str, Any] | None) -> bool:
     return state is not None and bool(state.get("Running") or state.get("Status") in NOT_ENDED)
 
 
-def _short_message(reply: Reply) -> str:
+def _short_message(reply: EngineResponse) -> str:
     return reply.message[:500]
 
 
@@ -275,7 +294,7 @@ def _contains_any(message: str, texts: Iterable[str]) -> bool:
     return any(each in message.lower() for each in texts)
 
 
-def _refusal(message: str, reply: Reply) -> Exception:
+def _refusal(message: str, reply: EngineResponse) -> Exception:
     """Returns the exception for an error response. Docker reports a permanent error by its status.
     Podman answers 500 to every error."""
     is_final = reply.status < 500 or _contains_any(reply.message, WRONG)
@@ -285,7 +304,7 @@ def _refusal(message: str, reply: Reply) -> Exception:
 async def _pull_error(response: ClientResponse) -> str:
     """Returns the error of a pull, or "". A pull streams JSON lines, and the last one decides."""
     if response.status >= 400:
-        return _short_message(await reply_of(response))
+        return _short_message(await read_engine_response(response))
     last_line = b""
     async for line in response.content:
         last_line = line.strip() or last_line

@@ -15,11 +15,11 @@ from datetime import datetime
 from functools import lru_cache
 from typing import Protocol
 
-from ..base import EngineUnavailable, Line
+from ..base import EngineUnavailable, OutputLine
 
 HEAD_BYTES = 8  # The stream, three zeros, and the length of the frame.
 STDERR, ENGINE_ERROR = 2, 3
-SECOND = 1_000_000_000
+NS_PER_SECOND = 1_000_000_000
 OVERLAP_SECONDS = 5  # How much older a line can be than a line that was stored before it.
 LINE_BYTES_MAX = 64 * 1024  # Longer lines are split.
 
@@ -46,7 +46,7 @@ class Place:
 
     def pass_frame(self, time: int) -> bool:
         """Advances over a frame with this timestamp. Returns False if it was already read."""
-        second = time // SECOND
+        second = time // NS_PER_SECOND
         if not self.since:
             self.since = second - OVERLAP_SECONDS
         if second >= self.since:
@@ -71,13 +71,13 @@ def _second(time: bytes, zone: bytes) -> int:
     return int(datetime.fromisoformat((time + zone).decode()).timestamp())
 
 
-def timed(frame: bytes) -> tuple[int, int]:
+def parse_log_timestamp(frame: bytes) -> tuple[int, int]:
     """Returns the timestamp in nanoseconds and the offset of the text, or zeros if it has none."""
     match = _TIME.match(frame)
     if match is None:
         return 0, 0
     time, fraction, zone = match.groups()
-    return _second(time, zone) * SECOND + int((fraction or b"").ljust(9, b"0")), match.end()
+    return _second(time, zone) * NS_PER_SECOND + int((fraction or b"").ljust(9, b"0")), match.end()
 
 
 class LogReader:
@@ -92,7 +92,7 @@ class LogReader:
         """The Unix time in seconds from which to request the log next, or 0 for the whole log."""
         return Place(self._position).since
 
-    async def lines(self, body: Readable) -> AsyncIterator[Line]:
+    async def lines(self, body: Readable) -> AsyncIterator[OutputLine]:
         """Yields the new lines of a response. Raises EngineUnavailable if the response is
         damaged."""
         position = Place(self._position)
@@ -109,7 +109,7 @@ class LogReader:
                 return
             if header[0] == ENGINE_ERROR:
                 raise EngineUnavailable(frame.decode(errors="replace").strip()[:500])
-            time, start = timed(frame)
+            time, start = parse_log_timestamp(frame)
             if not time or not position.pass_frame(time):
                 continue
             self._position, is_error = str(position), header[0] == STDERR
@@ -117,10 +117,10 @@ class LogReader:
             if text.endswith(b"\n") or len(text) > LINE_BYTES_MAX:
                 yield self._line(is_error)
 
-    def rest(self) -> list[Line]:
+    def rest(self) -> list[OutputLine]:
         """Returns the lines that the program left without a line break when it ended."""
         return [self._line(is_error) for is_error in (False, True) if self._partial_lines[is_error]]
 
-    def _line(self, is_error: bool) -> Line:
+    def _line(self, is_error: bool) -> OutputLine:
         text, self._partial_lines[is_error] = self._partial_lines[is_error], b""
-        return Line(text.rstrip(b"\r\n").decode(errors="replace"), self._position, is_error)
+        return OutputLine(text.rstrip(b"\r\n").decode(errors="replace"), self._position, is_error)

@@ -95,7 +95,7 @@ def split_volume(text: str) -> tuple[str, str, Sequence[str]]:
     return source, mount_path, mount_options
 
 
-def tagged(image: str) -> tuple[str, str]:
+def split_image_tag(image: str) -> tuple[str, str]:
     """Splits an image into its name and its tag or digest."""
     name, at, digest = image.partition("@")
     if at:
@@ -107,7 +107,7 @@ def tagged(image: str) -> tuple[str, str]:
 
 def check_allowed(rules: ContainerRules, asked: ContainerOptions) -> None:
     """Raises NotAllowed if the rules do not allow the image or one of the volumes."""
-    name, tag = tagged(asked.image)
+    name, tag = split_image_tag(asked.image)
     images = (asked.image, name, f"{name}:{tag}")
     if not any(fnmatchcase(each, pattern) for each in images for pattern in rules.images):
         raise NotAllowed(
@@ -124,7 +124,7 @@ def check_allowed(rules: ContainerRules, asked: ContainerOptions) -> None:
             )
 
 
-def creation_of(
+def build_create_request(
     asked: ContainerPayload, rules: ContainerRules, environment: Mapping[str, str]
 ) -> dict[str, Any]:
     """Builds the request that creates the container."""

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from ....errors import QuorateError
-from ..base import Ended, EngineUnavailable, Line, restart_notice
+from ..base import EngineUnavailable, OutputLine, ProgramExit, restart_notice
 from . import remote_code
 from .task_payload import DaskPayload
 
@@ -114,7 +114,7 @@ class DaskEngine:
         client = await self._cluster.client()
         variables = {**environment, **self._task_payload.env}
         future = client.submit(
-            remote_code.working(),
+            remote_code.make_task_function(),
             name,
             self._task_payload.command,
             variables,
@@ -127,7 +127,7 @@ class DaskEngine:
 
     # -- follow ----------------------------------------------------------------------------------
 
-    async def lines(self, name: str, after: str) -> AsyncIterator[Line]:
+    async def lines(self, name: str, after: str) -> AsyncIterator[OutputLine]:
         """Yields the program's log lines, from the scheduler's stored events and from a
         subscription to new events. The two sources may overlap, but each line is yielded once.
         """
@@ -161,10 +161,10 @@ class DaskEngine:
             if client.status == "running":
                 client.unsubscribe_topic(name)
 
-    async def ended(self, name: str) -> Ended:
+    async def ended(self, name: str) -> ProgramExit:
         future = self._future
         if future is None:
-            return Ended(1, "The Dask task was deleted, or Dask's scheduler was restarted")
+            return ProgramExit(1, "The Dask task was deleted, or Dask's scheduler was restarted")
         # A lost connection cancels the client's futures, but the published task continues.
         if future.status in ("pending", "lost") or _is_disconnected(future):
             raise EngineUnavailable(
@@ -175,9 +175,9 @@ class DaskEngine:
             error = (
                 await self._cluster.asked(future.exception()) if future.status == "error" else None
             )
-            return Ended(1, f"Dask could not run the program: {error or future.status}")
+            return ProgramExit(1, f"Dask could not run the program: {error or future.status}")
         code = int(await self._cluster.asked(future.result()))
-        return Ended(128 - code if code < 0 else code)
+        return ProgramExit(128 - code if code < 0 else code)
 
     # -- end -------------------------------------------------------------------------------------
 
@@ -185,7 +185,7 @@ class DaskEngine:
         await stop(self._cluster, name, grace_seconds)
 
     async def remove(self, name: str) -> None:
-        await remove(self._cluster, name)
+        await remove_dask_work(self._cluster, name)
 
 
 async def stop(cluster: DaskCluster, name: str, grace_seconds: float) -> None:
@@ -195,22 +195,24 @@ async def stop(cluster: DaskCluster, name: str, grace_seconds: float) -> None:
     client, future = await cluster.client(), await cluster.found(name)
     processing = await cluster.asked(client.processing())
     if workers := [address for address, keys in processing.items() if name in keys]:
-        stop_call = client.run(remote_code.ending(), name, grace_seconds, workers=workers)
+        stop_call = client.run(
+            remote_code.make_stop_function(), name, grace_seconds, workers=workers
+        )
         await cluster.asked(stop_call, grace_seconds + END_SECONDS)
     elif future is not None:
         await cluster.asked(client.cancel([future], force=True))
 
 
-async def remove(cluster: DaskCluster, name: str) -> None:
+async def remove_dask_work(cluster: DaskCluster, name: str) -> None:
     client, future = await cluster.client(), await cluster.found(name)
     if future is not None:
         if future.status == "pending":
             await stop(cluster, name, 0)
         await cluster.asked(client.unpublish_dataset(name))
-    await cluster.asked(client.run_on_scheduler(remote_code.forgetting(), name))
+    await cluster.asked(client.run_on_scheduler(remote_code.make_log_deleter(), name))
 
 
-async def names_of_all(cluster: DaskCluster) -> list[str]:
+async def list_dataset_names(cluster: DaskCluster) -> list[str]:
     """Returns the names of all published datasets, including those of other applications."""
     client = await cluster.client()
     return [str(name) for name in await cluster.asked(client.list_datasets())]
@@ -246,7 +248,7 @@ class _Log:
         run, offset, lines = event[1]
         return bool(offset + len(lines) > self._read.get(run, 0))
 
-    def read(self, events: Iterable[Any]) -> Iterable[Line]:
+    def read(self, events: Iterable[Any]) -> Iterable[OutputLine]:
         messages = [message for _, message in events]
         runs = [message[0] for message in messages]
         if self._run in runs:  # Earlier runs have been read completely.
@@ -259,4 +261,4 @@ class _Log:
                 if number > self._read.get(run, 0):
                     self._read[run] = number
                     self._run = run
-                    yield Line(text, f"{run}:{number}")
+                    yield OutputLine(text, f"{run}:{number}")

@@ -17,7 +17,7 @@ from collections.abc import Callable
 from typing import Any
 
 
-def working() -> Callable[..., int]:
+def make_task_function() -> Callable[..., int]:
     """Returns the Dask task."""
 
     def work(name: str, command: str | list[str], variables: dict[str, str]) -> int:
@@ -57,7 +57,7 @@ def working() -> Callable[..., int]:
     return work
 
 
-def ending() -> Callable[..., Any]:
+def make_stop_function() -> Callable[..., Any]:
     """Returns the function that stops a program on a Dask worker."""
 
     async def end(name: str, grace_seconds: float, dask_worker: Any) -> None:
@@ -76,7 +76,7 @@ def ending() -> Callable[..., Any]:
     return end
 
 
-def forgetting() -> Callable[..., None]:
+def make_log_deleter() -> Callable[..., None]:
     """Returns the function that deletes a log on the scheduler."""
 
     def forget(name: str, dask_scheduler: Any) -> None:

@@ -14,10 +14,10 @@ from typing import Any
 from ....application.context import Context
 from ....errors import RetryLater
 from ....executors import Executor, Tools
-from ..base import GRACE_SECONDS, Engine, run
+from ..base import GRACE_SECONDS, Engine, run_on_engine
 
 
-class Delegated(Executor):
+class EngineExecutor(Executor):
     """An executor that delegates to an external engine. A subclass's `start` builds the `Engine`
     for the job and awaits `follow`."""
 
@@ -55,7 +55,7 @@ class Delegated(Executor):
         self._tasks.add(task)
         self.staying.add(context.job_number)
         try:
-            return await run(
+            return await run_on_engine(
                 context,
                 engine,
                 payload,

@@ -14,14 +14,14 @@ import msgspec
 
 from ....executors import GetContext, Tools, read_payload
 from ..base import retry_while_unavailable
-from ..containers.engine import ContainerEngine, names_of_all, remove
+from ..containers.engine import ContainerEngine, list_container_names, remove_container
 from ..containers.task_payload import ContainerPayload, check_allowed
-from .base import Delegated
+from .base import EngineExecutor
 
 _decoder = msgspec.json.Decoder(ContainerPayload)
 
 
-class ContainerJob(Delegated):
+class ContainerJob(EngineExecutor):
     """Runs jobs as containers on the worker's Docker or Podman engine."""
 
     cleans_up_orphans = True
@@ -51,7 +51,7 @@ class ContainerJob(Delegated):
         )
 
     async def left(self) -> Iterable[str]:
-        return await names_of_all(self._tools.container_engine())
+        return await list_container_names(self._tools.container_engine())
 
     async def discard(self, name: str) -> None:
-        await remove(self._tools.container_engine(), name)
+        await remove_container(self._tools.container_engine(), name)

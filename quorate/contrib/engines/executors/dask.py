@@ -10,12 +10,12 @@ import msgspec
 
 from ....executors import GetContext, Tools, read_payload
 from ..dask.task_payload import DaskPayload
-from .base import Delegated
+from .base import EngineExecutor
 
 _decoder = msgspec.json.Decoder(DaskPayload)
 
 
-class DaskJob(Delegated):
+class DaskJob(EngineExecutor):
     """Runs jobs through the Dask scheduler that the worker is configured with."""
 
     cleans_up_orphans = True
@@ -44,11 +44,11 @@ class DaskJob(Delegated):
         )
 
     async def left(self) -> Iterable[str]:
-        from ..dask.engine import names_of_all
+        from ..dask.engine import list_dataset_names
 
-        return await names_of_all(self._cluster)
+        return await list_dataset_names(self._cluster)
 
     async def discard(self, name: str) -> None:
-        from ..dask.engine import remove
+        from ..dask.engine import remove_dask_work
 
-        await remove(self._cluster, name)
+        await remove_dask_work(self._cluster, name)

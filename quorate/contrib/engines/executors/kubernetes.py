@@ -11,12 +11,12 @@ import msgspec
 
 from ....executors import GetContext, Tools, read_payload
 from ..kubernetes.task_payload import KubernetesPayload
-from .base import Delegated
+from .base import EngineExecutor
 
 _decoder = msgspec.json.Decoder(KubernetesPayload)
 
 
-class KubernetesJob(Delegated):
+class KubernetesJob(EngineExecutor):
     """Runs jobs as Kubernetes Jobs. The permissions of the worker's account limit what they may
     do."""
 
@@ -28,10 +28,10 @@ class KubernetesJob(Delegated):
 
     @cached_property
     def _api(self) -> Any:
-        from ..kubernetes.credentials import find_access
+        from ..kubernetes.credentials import find_api_credentials
         from ..kubernetes.engine import KubernetesApi
 
-        api = KubernetesApi(find_access(), self._tools.engines.kubernetes)
+        api = KubernetesApi(find_api_credentials(), self._tools.engines.kubernetes)
         self._tools.on_closing.append(api.close)
         return api
 
@@ -52,11 +52,11 @@ class KubernetesJob(Delegated):
         )
 
     async def left(self) -> Iterable[str]:
-        from ..kubernetes.engine import names_of_all
+        from ..kubernetes.engine import list_kubernetes_jobs
 
-        return await names_of_all(self._api)
+        return await list_kubernetes_jobs(self._api)
 
     async def discard(self, name: str) -> None:
-        from ..kubernetes.engine import remove
+        from ..kubernetes.engine import remove_kubernetes_job
 
-        await remove(self._api, name)
+        await remove_kubernetes_job(self._api, name)

@@ -10,12 +10,12 @@ import msgspec
 
 from ....executors import GetContext, Tools, read_payload
 from ..ray.task_payload import RayPayload
-from .base import Delegated
+from .base import EngineExecutor
 
 _decoder = msgspec.json.Decoder(RayPayload)
 
 
-class RayJob(Delegated):
+class RayJob(EngineExecutor):
     """Runs jobs on the Ray cluster that the worker is configured with."""
 
     cleans_up_orphans = True
@@ -44,11 +44,11 @@ class RayJob(Delegated):
         )
 
     async def left(self) -> Iterable[str]:
-        from ..ray.engine import names_of_all
+        from ..ray.engine import list_ray_jobs
 
-        return await names_of_all(self._api)
+        return await list_ray_jobs(self._api)
 
     async def discard(self, name: str) -> None:
-        from ..ray.engine import remove
+        from ..ray.engine import remove_ray_job
 
-        await remove(self._api, name)
+        await remove_ray_job(self._api, name)

@@ -134,7 +134,7 @@ class _Plugin(RenewingToken):
         return str(token), expires_at - EARLY_SECONDS
 
 
-def find_access() -> Access:
+def find_api_credentials() -> Access:
     """Returns the API server's address and credentials, from the kubeconfig or the pod's service
     account. Raises QuorateError if there is no usable configuration.
     """

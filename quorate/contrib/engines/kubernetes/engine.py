@@ -12,18 +12,25 @@ import msgspec
 
 from ....errors import RetryLater
 from ..base import (
-    Ended,
     EngineRefused,
     EngineUnavailable,
-    Line,
     LogUnreadable,
+    OutputLine,
+    ProgramExit,
     WorkFailed,
     restart_notice,
 )
-from ..containers.logs import Place, timed
-from ..shared_http_client import HttpApi, Query, Reply, lines_of, reply_of, wait_as_asked
+from ..containers.logs import Place, parse_log_timestamp
+from ..shared_http_client import (
+    EngineResponse,
+    HttpApi,
+    Query,
+    iter_response_lines,
+    read_engine_response,
+    sleep_for_retry_after,
+)
 from .credentials import Access, RenewingToken
-from .task_payload import LABELS, MAIN, KubernetesPayload, manifest_of
+from .task_payload import MAIN_CONTAINER, MANAGED_BY_LABELS, KubernetesPayload, build_job_manifest
 
 AGAIN_SECONDS = 5.0  # The delay before a disrupted pod is replaced.
 TAIL_SECONDS = 0.2  # The pause before a log that ended early is requested again. It doubles.
@@ -35,7 +42,7 @@ STOP_SECONDS_MAX = 10.0  # How long to wait beyond the grace period; the node ma
 SUSPENDED = "The Kubernetes Job is suspended. Waiting until it is resumed."
 TERMINATING = "The pod is being deleted. Waiting for Kubernetes to replace it or to end the Job."
 NO_POD = "Kubernetes has not created the pod yet. A quota or an admission policy may prevent it."
-SELECTOR = ",".join(f"{name}={value}" for name, value in LABELS.items())
+SELECTOR = ",".join(f"{name}={value}" for name, value in MANAGED_BY_LABELS.items())
 
 
 # A pod that waits for one of these reasons will never start.
@@ -65,14 +72,14 @@ class KubernetesEngine:
         self._task_payload = asked
         self._notify = notify
         self._logged_status = ""
-        self._start_failure: Ended | None = None
+        self._start_failure: ProgramExit | None = None
         self._pod: PodState | None = None  # The pod that `lines` has followed to its end.
         self._pod_id = ""  # The random suffix of the name of the pod that was followed last.
 
     async def start(self, name: str, environment: Mapping[str, str]) -> bool:
         """Creates the Job. Kubernetes accepts each name once, so a repeated request creates no
         second Job."""
-        body = manifest_of(self._task_payload, name, environment)
+        body = build_job_manifest(self._task_payload, name, environment)
         reply = await self._api.call("POST", self._api.jobs, body)
         if reply.status == 409:
             if isinstance(reply.body, dict) and reply.body.get("reason") == "AlreadyExists":
@@ -91,7 +98,7 @@ class KubernetesEngine:
 
     # -- follow ----------------------------------------------------------------------------------
 
-    async def lines(self, name: str, after: str) -> AsyncIterator[Line]:
+    async def lines(self, name: str, after: str) -> AsyncIterator[OutputLine]:
         """Yields the pod's log lines. A followed log can end early, so the log is read once more
         after the pod has ended.
 
@@ -107,7 +114,7 @@ class KubernetesEngine:
             previous_position, self._pod = position, pod if pod.ended is not None else None
             if pod.has_begun:
                 async for text, position in self._read(pod, previous_position):
-                    yield Line(text, f"{position}/{self._pod_id}")
+                    yield OutputLine(text, f"{position}/{self._pod_id}")
             if pod.ended is not None:
                 return
             pause = (
@@ -128,14 +135,14 @@ class KubernetesEngine:
                         return pod
                     self._log_status(pod.waits_for)
                     if pod.is_hopeless:
-                        self._start_failure = Ended(1, pod.waits_for, retry=False)
+                        self._start_failure = ProgramExit(1, pod.waits_for, retry=False)
                         return None
                     if pod.waits_for in (SUSPENDED, TERMINATING):
                         limit.reschedule(None)
                     elif limit.when() is None:
                         limit.reschedule(loop.time() + seconds)
         except TimeoutError:
-            self._start_failure = Ended(
+            self._start_failure = ProgramExit(
                 1, f"The pod did not start within {seconds:g} s. {self._logged_status}"
             )
         return None
@@ -161,7 +168,7 @@ class KubernetesEngine:
                 polls = min(polls + 1, SUSPENDED_POLLS) if wait_reason == SUSPENDED else 1
                 await asyncio.sleep(MADE_SECONDS * polls)
                 continue
-            yield state_of(pod, self._task_payload.memory)
+            yield parse_pod_state(pod, self._task_payload.memory)
             watch_query = {**query, "resourceVersion": pod_list["metadata"]["resourceVersion"]}
             async with aclosing(self._api.watch(self._api.pods, watch_query)) as events:
                 async for event in events:
@@ -169,7 +176,7 @@ class KubernetesEngine:
                     is_same = changed_pod["metadata"]["name"] == pod["metadata"]["name"]
                     if event["type"] == "DELETED" or _is_deleted(changed_pod) or not is_same:
                         break
-                    yield state_of(changed_pod, self._task_payload.memory)
+                    yield parse_pod_state(changed_pod, self._task_payload.memory)
 
     async def _job(self, name: str) -> Mapping[str, Any] | None:
         reply = await self._api.call("GET", f"{self._api.jobs}/{name}")
@@ -184,18 +191,18 @@ class KubernetesEngine:
     async def _read(self, pod: PodState, after: str) -> AsyncIterator[tuple[str, str]]:
         """Yields the new lines of one response, each with the position after it."""
         position, error = Place(after), ""
-        query: dict[str, str | int] = {"container": MAIN, "timestamps": "true"}
+        query: dict[str, str | int] = {"container": MAIN_CONTAINER, "timestamps": "true"}
         if pod.ended is None:
             query["follow"] = "true"
         if position.since:
             query["sinceTime"] = f"{datetime.fromtimestamp(position.since, UTC):%Y-%m-%dT%H:%M:%SZ}"
         try:
             async with self._api.log(pod.name, query) as lines:
-                if isinstance(lines, Reply):
+                if isinstance(lines, EngineResponse):
                     error = f"Kubernetes answered {lines.status}: {lines.message}"
                 else:
                     async for text in lines:
-                        time, start = timed(text)
+                        time, start = parse_log_timestamp(text)
                         # The kubelet reports errors with status 200, as a last line without a time.
                         error = "" if time else text[:300].decode(errors="replace")
                         if time and position.pass_frame(time):
@@ -209,7 +216,7 @@ class KubernetesEngine:
         if error:
             self._log_status(f"The pod is running, but its log cannot be read: {error}")
 
-    async def ended(self, name: str) -> Ended:
+    async def ended(self, name: str) -> ProgramExit:
         """Returns how the Job ended. A pod that was preempted or deleted is replaced without using
         a retry of the job."""
         if self._start_failure is not None:
@@ -222,16 +229,18 @@ class KubernetesEngine:
             return self._pod.ended
         job = await self._job(name)
         if job is None:
-            return Ended(1, "The Kubernetes Job was deleted outside Quorate")
+            return ProgramExit(1, "The Kubernetes Job was deleted outside Quorate")
         end = _final_condition(job)
         if end is None:
             raise EngineUnavailable(
                 f"The Kubernetes Job {name} has not ended yet, so the worker keeps waiting for it."
             )
         if end["type"] == "Complete":
-            return Ended(0, log_error="the pod was deleted before the worker had read its log.")
+            return ProgramExit(
+                0, log_error="the pod was deleted before the worker had read its log."
+            )
         if end.get("reason") == "DeadlineExceeded":
-            return Ended(1, "The Kubernetes Job ran longer than its activeDeadlineSeconds")
+            return ProgramExit(1, "The Kubernetes Job ran longer than its activeDeadlineSeconds")
         raise await self._retry_in_new_pod(name, "The pod was deleted, or its node is gone")
 
     async def _retry_in_new_pod(self, name: str, reason: str) -> RetryLater:
@@ -255,22 +264,22 @@ class KubernetesEngine:
         deadline = loop.time() + grace_seconds + STOP_SECONDS_MAX
         while loop.time() < deadline:
             pods = (await self._list_pods(query))["items"]
-            if all(state_of(pod, None).ended is not None for pod in pods):
+            if all(parse_pod_state(pod, None).ended is not None for pod in pods):
                 return
             await asyncio.sleep(STOP_SECONDS)
 
     async def remove(self, name: str) -> None:
-        await remove(self._api, name)
+        await remove_kubernetes_job(self._api, name)
 
 
-async def remove(api: KubernetesApi, name: str) -> None:
+async def remove_kubernetes_job(api: KubernetesApi, name: str) -> None:
     """Deletes the Job and its pod. Without a propagation policy, the pod would stay."""
     reply = await api.call("DELETE", f"{api.jobs}/{name}", {"propagationPolicy": "Background"})
     if reply.status != 404:
         _body_or_raise(reply)
 
 
-async def names_of_all(api: KubernetesApi) -> list[str]:
+async def list_kubernetes_jobs(api: KubernetesApi) -> list[str]:
     """Returns the names of all Jobs that Quorate manages in the namespace."""
     reply = await api.call("GET", api.jobs, query={"labelSelector": SELECTOR})
     return [job["metadata"]["name"] for job in _body_or_raise(reply)["items"]]
@@ -309,7 +318,7 @@ def _pod_query(job: Mapping[str, Any]) -> Query:
     return {"labelSelector": ",".join(f"{name}={value}" for name, value in labels.items())}
 
 
-def _body_or_raise(reply: Reply) -> Any:
+def _body_or_raise(reply: EngineResponse) -> Any:
     """Returns the body of a successful response, and raises EngineUnavailable otherwise.
 
     Every error counts as temporary, because even a missing permission may be granted again.
@@ -327,15 +336,15 @@ class PodState(NamedTuple):
     has_begun: bool = False
     waits_for: str = ""
     is_hopeless: bool = False
-    ended: Ended | None = None
+    ended: ProgramExit | None = None
     is_disrupted: bool = False  # The pod was preempted, or its node is gone.
 
 
-def state_of(pod: Mapping[str, Any], memory: int | str | None) -> PodState:
+def parse_pod_state(pod: Mapping[str, Any], memory: int | str | None) -> PodState:
     """Interprets a pod's status. `memory` is the pod's limit, for error messages."""
     status = pod.get("status", {})
     containers = status.get("containerStatuses") or []
-    states: list[Any] = [each["state"] for each in containers if each["name"] == MAIN]
+    states: list[Any] = [each["state"] for each in containers if each["name"] == MAIN_CONTAINER]
     state = states[0] if states else {}
     conditions = {each["type"]: each for each in status.get("conditions") or []}
     disruption = conditions.get("DisruptionTarget", {})
@@ -376,20 +385,22 @@ def _is_permanent_failure(waiting: Mapping[str, Any]) -> bool:
 
 def _exit_status(
     terminated: Mapping[str, Any] | None, reason: str, message: str, memory: int | str | None
-) -> Ended:
+) -> ProgramExit:
     termination = terminated or {}
     code, container_reason = int(termination.get("exitCode", 1)), str(termination.get("reason", ""))
     if container_reason == "OOMKilled":
-        return Ended(code, f"The pod needed more memory than {memory or 'its node has'}")
+        return ProgramExit(code, f"The pod needed more memory than {memory or 'its node has'}")
     if reason == "Evicted":
-        return Ended(code or 1, f"The pod was evicted: {message}")
+        return ProgramExit(code or 1, f"The pod was evicted: {message}")
     if terminated is None or (code and (reason or message)):
-        return Ended(code or 1, ": ".join(["The pod failed", *filter(None, (reason, message))]))
+        return ProgramExit(
+            code or 1, ": ".join(["The pod failed", *filter(None, (reason, message))])
+        )
     if code and container_reason not in ("Error", ""):  # Such as ContainerCannotRun.
-        return Ended(
+        return ProgramExit(
             code, f"The program did not start: {container_reason}: {termination.get('message', '')}"
         )
-    return Ended(code)
+    return ProgramExit(code)
 
 
 # -- API client ------------------------------------------------------------------------------------
@@ -437,9 +448,9 @@ class KubernetesApi(HttpApi):
         has_delivered = False
         async with self.open("GET", path, query=watch_query) as response:
             if response.status != 200:
-                await wait_as_asked(response)
+                await sleep_for_retry_after(response)
             else:
-                async for line in lines_of(response, is_final=False):
+                async for line in iter_response_lines(response, is_final=False):
                     event = msgspec.json.decode(line)
                     if event["type"] == "ERROR":
                         break
@@ -450,12 +461,14 @@ class KubernetesApi(HttpApi):
             await asyncio.sleep(WATCH_PAUSE_SECONDS)
 
     @asynccontextmanager
-    async def log(self, pod: str, query: Query) -> AsyncIterator[AsyncIterator[bytes] | Reply]:
+    async def log(
+        self, pod: str, query: Query
+    ) -> AsyncIterator[AsyncIterator[bytes] | EngineResponse]:
         """Provides the lines of a pod's log, or the error response."""
         async with self.open("GET", f"{self.pods}/{pod}/log", query=query) as response:
             if response.status == 200:
-                yield lines_of(response, is_final="follow" not in query)
+                yield iter_response_lines(response, is_final="follow" not in query)
             else:
-                reply = await reply_of(response)
-                await wait_as_asked(response)
+                reply = await read_engine_response(response)
+                await sleep_for_retry_after(response)
                 yield reply

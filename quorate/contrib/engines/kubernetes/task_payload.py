@@ -12,10 +12,10 @@ from ....wire.parsing.sizes import parse_size
 from ..base import GRACE_SECONDS, GRACE_SECONDS_MAX
 
 SHELL = ["/bin/sh", "-c"]
-MAIN = "main"  # The container whose log and exit code belong to the job.
+MAIN_CONTAINER = "main"  # The container whose log and exit code belong to the job.
 KEPT_SECONDS = 86_400  # How long Kubernetes keeps a finished Job that no worker removes.
 KEPT_SECONDS_MIN = 600  # The worker needs the finished pod to read the result from its log.
-LABELS = {"app.kubernetes.io/managed-by": "quorate"}
+MANAGED_BY_LABELS = {"app.kubernetes.io/managed-by": "quorate"}
 # One pod runs once. Quorate handles retries.
 OURS = {"backoffLimit": 0, "completions": 1, "parallelism": 1, "suspend": False}
 
@@ -56,13 +56,13 @@ class KubernetesPayload(msgspec.Struct, forbid_unknown_fields=True):
             )
 
 
-def manifest_of(
+def build_job_manifest(
     asked: KubernetesPayload, name: str, environment: Mapping[str, str]
 ) -> dict[str, Any]:
     """Builds the Job."""
     manifest: dict[str, Any] = merged(_job_manifest(asked, name, environment), asked.manifest)
     manifest["metadata"]["name"] = name
-    manifest["metadata"]["labels"] |= LABELS
+    manifest["metadata"]["labels"] |= MANAGED_BY_LABELS
     ttl_seconds = manifest["spec"].get("ttlSecondsAfterFinished")
     if isinstance(ttl_seconds, int) and ttl_seconds < KEPT_SECONDS_MIN:
         manifest["spec"]["ttlSecondsAfterFinished"] = KEPT_SECONDS_MIN
@@ -72,7 +72,7 @@ def manifest_of(
 def _job_manifest(
     task_payload: KubernetesPayload, name: str, environment: Mapping[str, str]
 ) -> dict[str, Any]:
-    labels = {**LABELS, "quorate.job": environment.get("QUORATE_JOB_ID", "")}
+    labels = {**MANAGED_BY_LABELS, "quorate.job": environment.get("QUORATE_JOB_ID", "")}
     pod: dict[str, Any] = {
         "restartPolicy": "Never",
         "terminationGracePeriodSeconds": round(task_payload.stop_seconds),
@@ -104,7 +104,7 @@ def _container(task_payload: KubernetesPayload, environment: Mapping[str, str]) 
         command, entrypoint = [command], entrypoint or SHELL
     variables = {**environment, **task_payload.env}
     env = [{"name": n, "value": _escape(v)} for n, v in variables.items()]
-    container: dict[str, Any] = {"name": MAIN, "image": task_payload.image, "env": env}
+    container: dict[str, Any] = {"name": MAIN_CONTAINER, "image": task_payload.image, "env": env}
     if command is not None:
         container["args"] = [_escape(each) for each in command]
     if entrypoint is not None:

@@ -15,9 +15,16 @@ from typing import Any
 
 import aiohttp
 
-from ..base import Ended, EngineRefused, EngineUnavailable, Line, LogUnreadable, WorkFailed
-from ..shared_http_client import HttpApi, Reply, reply_of, retrying_server_errors
-from .task_payload import RayPayload, submission_of
+from ..base import (
+    EngineRefused,
+    EngineUnavailable,
+    LogUnreadable,
+    OutputLine,
+    ProgramExit,
+    WorkFailed,
+)
+from ..shared_http_client import EngineResponse, HttpApi, read_engine_response, retry_server_errors
+from .task_payload import RayPayload, build_submit_request
 
 logger = logging.getLogger("quorate.worker")
 
@@ -41,26 +48,26 @@ class RayEngine:
     async def start(self, name: str, environment: Mapping[str, str]) -> bool:
         """Submits the Ray job. Ray reports a duplicate name in several ways, so any error is
         followed by a look-up."""
-        body = submission_of(self._task_payload, name, environment)
-        reply = await retrying_server_errors(
+        body = build_submit_request(self._task_payload, name, environment)
+        reply = await retry_server_errors(
             partial(self._api.call, "POST", JOBS, body),
             lambda reply: "already exists" in reply.message,
         )
         if reply.is_ok:
             return True
-        if await seen(self._api, name) is not None:
+        if await fetch_ray_job(self._api, name) is not None:
             return False
         message = f"Ray rejected the job: {brief(reply)}"
         raise (WorkFailed if reply.status >= 500 else EngineRefused)(message)
 
-    async def lines(self, name: str, after: str) -> AsyncIterator[Line]:
+    async def lines(self, name: str, after: str) -> AsyncIterator[OutputLine]:
         """Yields the job's log lines. Ray always sends a log from its start, so a position is a
         number of lines.
 
         The socket cannot tell the end of a log from an error, so the log is downloaded once more
         after the program has ended."""
         lines_read, pause = int(after or 0), TAIL_SECONDS
-        while (job := await seen(self._api, name)) is not None:
+        while (job := await fetch_ray_job(self._api, name)) is not None:
             is_finished, count, previously_read = job["status"] in FINISHED_STATES, 0, lines_read
             node_id = job.get("driver_node_id") or ""
             chunks = self._api.whole_log(name, node_id) if is_finished else self._api.log(name)
@@ -70,7 +77,7 @@ class RayEngine:
                         count += 1
                         if count > lines_read:
                             lines_read = count
-                            yield Line(text, str(lines_read))
+                            yield OutputLine(text, str(lines_read))
             except EngineUnavailable as error:
                 if is_finished:
                     raise LogUnreadable(str(error)) from error
@@ -81,7 +88,7 @@ class RayEngine:
                 if count == 0 or count < lines_read:
                     raise LogUnreadable("Ray has deleted or truncated the job's log file.")
                 return
-            job = await seen(self._api, name)
+            job = await fetch_ray_job(self._api, name)
             if job is not None and job["status"] not in FINISHED_STATES:
                 pause = (
                     TAIL_SECONDS
@@ -90,28 +97,30 @@ class RayEngine:
                 )
                 await asyncio.sleep(pause)
 
-    async def ended(self, name: str) -> Ended:
-        job = await seen(self._api, name)
+    async def ended(self, name: str) -> ProgramExit:
+        job = await fetch_ray_job(self._api, name)
         if job is None:
-            return Ended(1, "The Ray job was deleted, or Ray's head node was restarted")
+            return ProgramExit(1, "The Ray job was deleted, or Ray's head node was restarted")
         status, error_type = job["status"], job.get("error_type")
         if status == "SUCCEEDED":
-            return Ended(0)
+            return ProgramExit(0)
         if status == "STOPPED":
-            return Ended(1, "The Ray job was stopped outside Quorate")
+            return ProgramExit(1, "The Ray job was stopped outside Quorate")
         if status not in FINISHED_STATES:
             raise EngineUnavailable(
                 f"The Ray job {name} has not ended yet, so the worker keeps waiting for it."
             )
         is_program_error = error_type == "JOB_ENTRYPOINT_COMMAND_ERROR"
         code = job.get("driver_exit_code") or 1
-        return Ended(code, "" if is_program_error else str(job.get("message") or error_type)[:1000])
+        return ProgramExit(
+            code, "" if is_program_error else str(job.get("message") or error_type)[:1000]
+        )
 
     async def stop(self, name: str, grace_seconds: float) -> None:
         await stop(self._api, name, grace_seconds)
 
     async def remove(self, name: str) -> None:
-        await remove(self._api, name)
+        await remove_ray_job(self._api, name)
 
 
 async def _split_lines(chunks: AsyncGenerator[str], *, is_final: bool) -> AsyncGenerator[str]:
@@ -128,7 +137,7 @@ async def _split_lines(chunks: AsyncGenerator[str], *, is_final: bool) -> AsyncG
         yield partial_line
 
 
-async def seen(api: RayApi, name: str) -> Mapping[str, Any] | None:
+async def fetch_ray_job(api: RayApi, name: str) -> Mapping[str, Any] | None:
     """Returns Ray's details of the job, or None if it does not exist."""
     reply = await api.call("GET", JOBS + name)
     if reply.status == 404:
@@ -147,17 +156,17 @@ async def stop(api: RayApi, name: str, grace_seconds: float) -> None:
     loop = asyncio.get_running_loop()
     deadline = loop.time() + grace_seconds + STOP_SECONDS_MAX
     while loop.time() < deadline:
-        job = await seen(api, name)
+        job = await fetch_ray_job(api, name)
         if job is None or job["status"] in FINISHED_STATES:
             return
         await asyncio.sleep(STOP_SECONDS)
 
 
-async def remove(api: RayApi, name: str) -> None:
+async def remove_ray_job(api: RayApi, name: str) -> None:
     """Deletes the Ray job. An unfinished job is stopped first, because Ray deletes only finished
     jobs.
     """
-    job = await seen(api, name)
+    job = await fetch_ray_job(api, name)
     if job is None:
         return
     if job["status"] not in FINISHED_STATES:
@@ -167,7 +176,7 @@ async def remove(api: RayApi, name: str) -> None:
         raise EngineUnavailable(f"Ray could not delete {name}: {brief(reply)}")
 
 
-async def names_of_all(api: RayApi) -> list[str]:
+async def list_ray_jobs(api: RayApi) -> list[str]:
     """Returns the names of all Ray jobs that Quorate has submitted."""
     reply = await api.call("GET", JOBS)
     if not reply.is_ok:
@@ -182,7 +191,7 @@ JOBS = "/api/jobs/"
 LOG_SECONDS = 300.0  # For downloading a whole log.
 
 
-def token() -> str:
+def find_auth_token() -> str:
     """Finds the authentication token as Ray's client does. Empty if there is none."""
     if configured := os.environ.get("RAY_AUTH_TOKEN"):
         return configured
@@ -199,7 +208,7 @@ class RayApi(HttpApi):
     engine = "Ray"
 
     def __init__(self, url: str) -> None:
-        super().__init__(url, token)
+        super().__init__(url, find_auth_token)
 
     async def log(self, name: str) -> AsyncGenerator[str]:
         """Follows the log from its start. Ray closes the socket normally after an error too."""
@@ -219,7 +228,7 @@ class RayApi(HttpApi):
     async def whole_log(self, name: str, node_id: str) -> AsyncGenerator[str]:
         """Yields the complete log of a finished program, or raises EngineUnavailable."""
         async with self.open("GET", f"{JOBS}{name}/logs", seconds=LOG_SECONDS) as response:
-            reply = await reply_of(response)
+            reply = await read_engine_response(response)
         if reply.is_ok and isinstance(reply.body, dict):
             yield reply.body["logs"]
             return
@@ -240,7 +249,7 @@ class RayApi(HttpApi):
         yield text.decode(b"", final=True)
 
 
-def brief(reply: Reply) -> str:
+def brief(reply: EngineResponse) -> str:
     """Returns the last line of an error, because Ray reports errors as tracebacks."""
     lines = [line for line in reply.message.splitlines() if line.strip(" .")]
     return lines[-1][:500] if lines else f"status {reply.status}"

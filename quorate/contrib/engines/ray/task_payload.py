@@ -56,7 +56,9 @@ def _escaped(value: str) -> str:
     return value.replace("$", f"${{{DOLLAR}}}")
 
 
-def submission_of(asked: RayPayload, name: str, environment: Mapping[str, str]) -> dict[str, Any]:
+def build_submit_request(
+    asked: RayPayload, name: str, environment: Mapping[str, str]
+) -> dict[str, Any]:
     """Builds the request. Raises EngineRefused if the variables are too large for Ray."""
     entrypoint = asked.command if isinstance(asked.command, str) else shlex.join(asked.command)
     # Ray expands $NAME in values. JSON has an escape of its own for the dollar sign.

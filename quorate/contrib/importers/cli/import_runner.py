@@ -33,18 +33,18 @@ from ....extend import (
 )
 from ....wire.parsing.job_fields import LABEL_CHARACTERS_MAX
 from ....wire.parsing.schedule_fields import NOTE_CHARACTERS_MAX
-from ....wire.parsing.stored_secret_references import filled, named_in
+from ....wire.parsing.stored_secret_references import fill_secrets, secret_names_in
 from ....wire.schedules import ScheduleView
 from .. import reimport_matching as matching
-from ..import_plan import Entry, Planned, Refused
-from ..reimport_matching import Step
-from .read_sources import Source, machine_zone
+from ..import_plan import ImportEntry, PlannedSchedule, RefusedEntry
+from ..reimport_matching import ImportAction
+from .read_sources import ImportSource, machine_zone
 
 if TYPE_CHECKING:
     from ....clients.client import Client
 
 
-LOCK = "schedules-import"
+IMPORT_LOCK = "schedules-import"
 LOCK_SECONDS = 10  # how long the next import waits after an import was killed
 AT_ONCE = 16  # requests
 SHOWN_RUNS = 3
@@ -61,28 +61,28 @@ ON_DAYS: Mapping[str, set[str]] = {
 }
 
 
-class Refusal(NamedTuple):
+class TimingRejection(NamedTuple):
     """The cluster's reason for rejecting a timing."""
 
     why: str
 
 
-class Row(NamedTuple):
+class ImportPlanRow(NamedTuple):
     """One row of the import's plan: an entry, or a schedule whose entry was removed, with the
     action that the import takes.
     """
 
     place: str
-    entry: Entry | None
-    step: Step | None = None
+    entry: ImportEntry | None
+    step: ImportAction | None = None
     runs: Sequence[str] = ()
 
 
-class Plan(NamedTuple):
-    source: Source
-    rows: list[Row]
+class ImportPlan(NamedTuple):
+    source: ImportSource
+    rows: list[ImportPlanRow]
 
-    def steps(self, *does: str) -> list[Step]:
+    def steps(self, *does: str) -> list[ImportAction]:
         return [row.step for row in self.rows if row.step is not None and row.step.does in does]
 
     def new(self) -> list[ScheduleView]:
@@ -93,12 +93,12 @@ class Plan(NamedTuple):
         ]
 
     @property
-    def refused(self) -> list[Row]:
-        return [row for row in self.rows if isinstance(row.entry, Refused)]
+    def refused(self) -> list[ImportPlanRow]:
+        return [row for row in self.rows if isinstance(row.entry, RefusedEntry)]
 
 
 async def import_all(
-    client: Client, args: Namespace, found: Sequence[Source], options: Mapping[str, Any]
+    client: Client, args: Namespace, found: Sequence[ImportSource], options: Mapping[str, Any]
 ) -> int:
     """Runs the import. A lock allows one import at a time, because concurrent plans would mix their
     files."""
@@ -108,7 +108,7 @@ async def import_all(
         )
     if args.dry_run:
         return await _import_all(client, args, found, options)
-    async with Lock(client.locks, LOCK, LOCK_SECONDS, None, _no_thread):
+    async with Lock(client.locks, IMPORT_LOCK, LOCK_SECONDS, None, _no_thread):
         return await _import_all(client, args, found, options)
 
 
@@ -120,7 +120,7 @@ def _no_thread() -> NoReturn:
 
 
 async def _import_all(
-    client: Client, args: Namespace, sources: Sequence[Source], options: Mapping[str, Any]
+    client: Client, args: Namespace, sources: Sequence[ImportSource], options: Mapping[str, Any]
 ) -> int:
 
     stored = list(await client.schedules.list(consistency="linearizable"))
@@ -133,7 +133,7 @@ async def _import_all(
         show_report(args, plans)
         return 1 if refused else 0
     for row in refused:
-        complain(refusal(row))
+        complain(refusal_message(row))
     if refused and not args.skip_invalid:
         complain(
             "nothing was imported: fix these entries, or pass --skip-invalid to import the rest"
@@ -152,21 +152,21 @@ async def _import_all(
 
 async def _plan(
     client: Client,
-    source: Source,
+    source: ImportSource,
     options: Mapping[str, Any],
     stored: Sequence[ScheduleView],
     args: Namespace,
-) -> Plan:
+) -> ImportPlan:
     """Plans the import of one source. Unchanged entries are checked again only in a dry run, which
     shows their next runs."""
     locations = [part.place for part in source.parts for _ in part.entries]
     entries = _refuse_duplicate_names([
         _with_options(each, options) for part in source.parts for each in part.entries
     ])  # fmt: skip
-    planned = [each for each in entries if isinstance(each, Planned)]
+    planned = [each for each in entries if isinstance(each, PlannedSchedule)]
     _refuse_double_import(planned, source, stored)
-    refused_names = [each.name for each in entries if isinstance(each, Refused) and each.name]
-    steps = matching.steps(planned, source.name, stored, refused_names)
+    refused_names = [each.name for each in entries if isinstance(each, RefusedEntry) and each.name]
+    steps = matching.plan_actions(planned, source.name, stored, refused_names)
     if not args.replace:
         _require_overlap(source, steps)
     if not args.run_on:
@@ -175,43 +175,47 @@ async def _plan(
         _require_same_zone(source, steps)
     remaining_steps = iter(steps)
     rows = [
-        Row(location, each, next(remaining_steps) if isinstance(each, Planned) else None)
+        ImportPlanRow(
+            location, each, next(remaining_steps) if isinstance(each, PlannedSchedule) else None
+        )
         for location, each in zip(locations, entries, strict=True)
     ]
     rows = await _add_next_runs(client, rows, args.dry_run)
     removed = [
         step for step in remaining_steps if args.prune or not matching.was_reported_removed(step)
     ]
-    return Plan(source, [*rows, *(Row(source.name, None, step) for step in removed)])
+    return ImportPlan(
+        source, [*rows, *(ImportPlanRow(source.name, None, step) for step in removed)]
+    )
 
 
-def _refuse_duplicate_names(entries: Sequence[Entry]) -> list[Entry]:
+def _refuse_duplicate_names(entries: Sequence[ImportEntry]) -> list[ImportEntry]:
     """Refuses an entry whose name is already used. Crontab lines have no names."""
     seen: set[str] = set()
-    result: list[Entry] = []
+    result: list[ImportEntry] = []
     for each in entries:
-        if isinstance(each, Planned) and each.name in seen:
+        if isinstance(each, PlannedSchedule) and each.name in seen:
             reason = f"the name {each.name} is used twice: remove or rename one of the entries"
-            result.append(Refused(line=each.line, text=each.text, name=each.name, why=reason))
+            result.append(RefusedEntry(line=each.line, text=each.text, name=each.name, why=reason))
         else:
             result.append(each)
         seen |= {each.name} if each.name else set()
     return result
 
 
-def _with_options(entry: Entry, options: Mapping[str, Any]) -> Entry:
+def _with_options(entry: ImportEntry, options: Mapping[str, Any]) -> ImportEntry:
     """Returns the entry with the job options from the command line."""
-    if isinstance(entry, Refused) or not options:
+    if isinstance(entry, RefusedEntry) or not options:
         return entry
     return replace(entry, body={**entry.body, **options})
 
 
 def _refuse_double_import(
-    planned: Sequence[Planned], source: Source, stored: Sequence[ScheduleView]
+    planned: Sequence[PlannedSchedule], source: ImportSource, stored: Sequence[ScheduleView]
 ) -> None:
     """Refuses entries that were already imported from another source, because they would run twice.
     Raises UsageError."""
-    duplicates = matching.elsewhere(planned, source.name, stored)
+    duplicates = matching.find_duplicates(planned, source.name, stored)
     if not duplicates:
         return
     schedule_id, other_source = duplicates[0]
@@ -224,7 +228,7 @@ def _refuse_double_import(
     )
 
 
-def _require_overlap(source: Source, steps: Sequence[Step]) -> None:
+def _require_overlap(source: ImportSource, steps: Sequence[ImportAction]) -> None:
     """Refuses an import that keeps none of the earlier entries, because the user may have named the
     wrong file. Raises UsageError."""
     active = [step for step in steps if step.before and not step.before.paused]
@@ -237,7 +241,7 @@ def _require_overlap(source: Source, steps: Sequence[Step]) -> None:
         )
 
 
-def _require_same_task(steps: Sequence[Step]) -> None:
+def _require_same_task(steps: Sequence[ImportAction]) -> None:
     """Refuses to move imported CronJobs from workers to Kubernetes. A CronJob that runs on a worker
     would stop if it moved to Kubernetes unasked, because it then needs another kind of worker.
     Raises UsageError."""
@@ -257,7 +261,7 @@ def _require_same_task(steps: Sequence[Step]) -> None:
         )
 
 
-def _require_same_zone(source: Source, steps: Sequence[Step]) -> None:
+def _require_same_zone(source: ImportSource, steps: Sequence[ImportAction]) -> None:
     """Refuses to change the time zone of imported crontab lines. A crontab uses the time zone of
     its machine, and a CI runner may have another one. Raises UsageError."""
     for step in steps:
@@ -278,7 +282,9 @@ def _require_same_zone(source: Source, steps: Sequence[Step]) -> None:
             )
 
 
-async def _add_next_runs(client: Client, rows: Sequence[Row], is_dry_run: bool) -> list[Row]:
+async def _add_next_runs(
+    client: Client, rows: Sequence[ImportPlanRow], is_dry_run: bool
+) -> list[ImportPlanRow]:
     """Adds the next runs to each row, and refuses entries that can never run. The cluster is asked
     once for each distinct timing."""
     timings: dict[bytes, dict[str, Any]] = {}
@@ -291,7 +297,7 @@ async def _add_next_runs(client: Client, rows: Sequence[Row], is_dry_run: bool) 
         key = msgspec.json.encode(body, order="deterministic")
         timings[key] = body
         keys.append(key)
-    previews: dict[bytes, list[str] | Refusal] = {}
+    previews: dict[bytes, list[str] | TimingRejection] = {}
 
     async def preview(key: bytes) -> None:
         previews[key] = await _preview_runs(client, timings[key])
@@ -303,7 +309,7 @@ async def _add_next_runs(client: Client, rows: Sequence[Row], is_dry_run: bool) 
     ]
 
 
-def _timing(step: Step) -> dict[str, Any]:
+def _timing(step: ImportAction) -> dict[str, Any]:
     """Returns the fields that decide when the schedule runs, including changes made by hand. The id
     is included if jitter or an `H` field is derived from it."""
     body = dict(step.body)
@@ -317,43 +323,43 @@ def _timing(step: Step) -> dict[str, Any]:
     return {**body, "id": step.id} if depends_on_id else body
 
 
-async def _preview_runs(client: Client, body: Mapping[str, Any]) -> list[str] | Refusal:
+async def _preview_runs(client: Client, body: Mapping[str, Any]) -> list[str] | TimingRejection:
     try:
         request = {**body, "count": SHOWN_RUNS}
         response = await client.transport.json("POST", "/v1/schedules/preview", request)
     except ValidationError as error:
-        return Refusal(str(error))
+        return TimingRejection(str(error))
     return [each["local"] for each in response["next"]]
 
 
-def _validate_row(row: Row, runs: list[str] | Refusal) -> Row:
+def _validate_row(row: ImportPlanRow, runs: list[str] | TimingRejection) -> ImportPlanRow:
     """Validates a row, and returns it with its next runs or as a refused entry.
 
     If the new definition is refused, the stored schedule stays unchanged.
     """
     assert row.step is not None
-    assert isinstance(row.entry, Planned)
+    assert isinstance(row.entry, PlannedSchedule)
     before = row.step.before
-    if isinstance(runs, Refusal) and before is not None and before.status == "ended":
+    if isinstance(runs, TimingRejection) and before is not None and before.status == "ended":
         return row._replace(
             step=replace(row.step, does="keep")
         )  # A schedule that has already ended is not an error in the file.
     try:
-        if isinstance(runs, Refusal):
+        if isinstance(runs, TimingRejection):
             raise ValueError(runs.why)
         check_schedule_request(row.step.id, row.step.body)
     except (PayloadInvalid, ValueError) as error:
         entry = row.entry
-        refused = Refused(line=entry.line, text=entry.text, name=entry.name, why=str(error))
-        return Row(row.place, refused)
+        refused = RefusedEntry(line=entry.line, text=entry.text, name=entry.name, why=str(error))
+        return ImportPlanRow(row.place, refused)
     return row._replace(runs=runs)
 
 
-async def _apply_plan(client: Client, plan: Plan, is_pruning: bool) -> set[str]:
+async def _apply_plan(client: Client, plan: ImportPlan, is_pruning: bool) -> set[str]:
     """Applies the plan. Reports errors, and returns the ids of the schedules that failed."""
     removed_ids = [step.id for step in plan.steps("pause")]
     active_ids = [s.id for s in plan.steps("pause") if s.before and s.before.status == "pending"]
-    note = f"{matching.LEFT} {plan.source.name}; `import --prune` deletes it"
+    note = f"{matching.REMOVED_NOTE} {plan.source.name}; `import --prune` deletes it"
     steps_by_id = {step.id: step for step in plan.steps("create", "change", "keep")}
 
     async def pause(schedule_id: str) -> None:
@@ -396,8 +402,8 @@ def with_explicit_references(definition: Mapping[str, Any]) -> Mapping[str, Any]
     """Returns the schedule with the text references to secrets in its payload made explicit. The
     payload comes from the operator's own file, and has to work where text references are off."""
     text = encode_payload(definition.get("payload"))
-    secrets = {name: Secret(name).encode() for name in named_in(text)}
-    return {**definition, "payload": Raw(filled(text, secrets))} if secrets else definition
+    secrets = {name: Secret(name).encode() for name in secret_names_in(text)}
+    return {**definition, "payload": Raw(fill_secrets(text, secrets))} if secrets else definition
 
 
 async def _delete(client: Client, schedule_id: str) -> None:
@@ -407,7 +413,9 @@ async def _delete(client: Client, schedule_id: str) -> None:
         await client.alerts.delete(_alert_name(schedule_id))
 
 
-async def _create_alerts(client: Client, plan: Plan, channel: str, failed_ids: set[str]) -> bool:
+async def _create_alerts(
+    client: Client, plan: ImportPlan, channel: str, failed_ids: set[str]
+) -> bool:
     """Creates an alert for each schedule whose source sends mail. Returns False on a failure."""
 
     async def create_alert(schedule_id: str) -> None:
@@ -418,7 +426,7 @@ async def _create_alerts(client: Client, plan: Plan, channel: str, failed_ids: s
     mailing_ids = [
         row.step.id
         for row in plan.rows
-        if isinstance(row.entry, Planned) and row.entry.mails and row.step is not None
+        if isinstance(row.entry, PlannedSchedule) and row.entry.mails and row.step is not None
     ]
     if not mailing_ids:
         complain("--notify created no alert, as no entry sends mail: use `quorate alerts set`")
@@ -480,32 +488,32 @@ async def _run_concurrently(
 # -- import report ---------------------------------------------------------------------------------
 # The output of an import: each entry of a source, with what happens to it.
 
-DONE = {
+PAST_TENSE_BY_ACTION = {
     "create": "created", "change": "changed", "keep": "as before", "pause": "paused",
     "delete": "deleted", "resume": "resumed",
 }  # fmt: skip
 LINES_SHOWN_MAX = 8  # per note that applies to many entries
 
 
-def refusal(row: Row) -> str:
+def refusal_message(row: ImportPlanRow) -> str:
     """Returns the message for a refused entry: its location, the reason, and its text."""
-    assert isinstance(row.entry, Refused)
+    assert isinstance(row.entry, RefusedEntry)
     return f"{_location(row)}: {row.entry.why} ({' '.join(row.entry.text.split())[:100]})"
 
 
-def _location(row: Row) -> str:
+def _location(row: ImportPlanRow) -> str:
     if row.entry is None:
         return row.place
     name = f" ({row.entry.name})" if row.entry.line and row.entry.name else ""
     return f"{row.place}, {_entry_label(row)}{name}"
 
 
-def _entry_label(row: Row) -> str:
+def _entry_label(row: ImportPlanRow) -> str:
     assert row.entry is not None
     return f"line {row.entry.line}" if row.entry.line else row.entry.name or "unnamed"
 
 
-def show_report(args: Namespace, plans: Sequence[Plan]) -> None:
+def show_report(args: Namespace, plans: Sequence[ImportPlan]) -> None:
     """Prints the plan of a dry run."""
     for plan in plans:
         if wants_json(args):
@@ -523,7 +531,7 @@ def show_report(args: Namespace, plans: Sequence[Plan]) -> None:
             print()
 
 
-def _action_of(row: Row, is_pruning: bool) -> str:
+def _action_of(row: ImportPlanRow, is_pruning: bool) -> str:
     if row.step is None:
         return "refused"
     if row.step.does == "pause" and is_pruning:
@@ -531,29 +539,29 @@ def _action_of(row: Row, is_pruning: bool) -> str:
     return "resume" if row.step.resumes and row.step.does == "keep" else row.step.does
 
 
-def _json_row(row: Row, action: str) -> dict[str, Any]:
+def _json_row(row: ImportPlanRow, action: str) -> dict[str, Any]:
     """Returns a row of the --json output."""
     entry, step = row.entry, row.step
     fields: dict[str, Any] = {"file": row.place, "becomes": action}
     if entry is not None:
         fields |= {"line": entry.line or None, "name": entry.name or None, "text": entry.text}
-    if isinstance(entry, Refused):
+    if isinstance(entry, RefusedEntry):
         fields["why"] = entry.why
     if step is not None:
         fields |= {"schedule_id": step.id, "definition": step.body or None}
-    if isinstance(entry, Planned):
+    if isinstance(entry, PlannedSchedule):
         fields |= {"next": list(row.runs), "told": list(entry.assumptions)}
     return {name: value for name, value in fields.items() if value is not None}
 
 
-def _print_row(row: Row, is_pruning: bool) -> None:
+def _print_row(row: ImportPlanRow, is_pruning: bool) -> None:
     action = _action_of(row, is_pruning)
     if row.entry is None:
         assert row.step is not None
         print(f"  {row.step.id} is no longer in the source: {action}")
         return
     print(f"{_entry_label(row):>9}  {' '.join(row.entry.text.split())}")
-    if isinstance(row.entry, Refused):
+    if isinstance(row.entry, RefusedEntry):
         print(f"{'':11}refused: {row.entry.why}")
     elif row.step is not None:
         paused = " (paused)" if row.step.body.get("paused") else ""
@@ -569,11 +577,11 @@ def _format_times(runs: Sequence[str]) -> str:
     return f"{', '.join(times)} {runs[0].partition('[')[2].rstrip(']')}" if runs else ""
 
 
-def _print_notes(plan: Plan, rows: Iterable[Row]) -> None:
+def _print_notes(plan: ImportPlan, rows: Iterable[ImportPlanRow]) -> None:
     """Prints each note once, with the entries that it applies to."""
     notes: dict[str, list[str]] = {}
     for row in rows:
-        for text in row.entry.assumptions if isinstance(row.entry, Planned) else ():
+        for text in row.entry.assumptions if isinstance(row.entry, PlannedSchedule) else ():
             location = _entry_label(row).removeprefix("line ")
             if len(plan.source.parts) > 1:
                 location = f"{PurePath(row.place).name} {location}"
@@ -584,10 +592,15 @@ def _print_notes(plan: Plan, rows: Iterable[Row]) -> None:
         print(f"* {shown}: {text}")
 
 
-def print_report(args: Namespace, plan: Plan, is_pruned: bool, undone: Collection[str]) -> None:
+def print_report(
+    args: Namespace, plan: ImportPlan, is_pruned: bool, undone: Collection[str]
+) -> None:
     """Prints what an import did, with the notes about new and changed schedules."""
     outcomes = [
-        (row, "failed" if row.step.id in undone else DONE[_action_of(row, is_pruned)])
+        (
+            row,
+            "failed" if row.step.id in undone else PAST_TENSE_BY_ACTION[_action_of(row, is_pruned)],
+        )
         for row in plan.rows
         if row.step is not None
     ]
@@ -595,11 +608,16 @@ def print_report(args: Namespace, plan: Plan, is_pruned: bool, undone: Collectio
         print_rows(args, (_json_row(row, outcome) for row, outcome in outcomes), ())
         return
     for row, outcome in outcomes:
-        if outcome != DONE["keep"]:
+        if outcome != PAST_TENSE_BY_ACTION["keep"]:
             what = f": {' '.join(row.entry.text.split())}" if row.entry else ""
             print(f"{outcome} {row.step.id if row.step else ''}{what}")
     _print_notes(
-        plan, (row for row, outcome in outcomes if outcome in (DONE["create"], DONE["change"]))
+        plan,
+        (
+            row
+            for row, outcome in outcomes
+            if outcome in (PAST_TENSE_BY_ACTION["create"], PAST_TENSE_BY_ACTION["change"])
+        ),
     )
     summary = _format_counts(outcome for _, outcome in outcomes)
     print(f"{plan.source.name}: {summary}; {'; '.join(plan.source.assumptions)}")

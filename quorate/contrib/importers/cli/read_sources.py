@@ -18,14 +18,14 @@ from urllib.parse import quote
 
 from ....errors import QuorateError
 from ....extend import UsageError, mask_urls
-from ....wire.parsing.cron.zones import zone
+from ....wire.parsing.cron.zones import load_zone
 from ....wire.parsing.text_encodings import decode_text
 from .. import apscheduler, celery_beat, crontab, dkron, kubernetes
 from .. import yaml_documents as documents
-from ..import_plan import Entry
+from ..import_plan import ImportEntry
 
 STANDARD_INPUT = "standard input"
-SQLITE = b"SQLite format 3\0"
+SQLITE_MAGIC = b"SQLite format 3\0"
 JOBS = "apscheduler_jobs"
 BEAT_PREFIX = "django_celery_beat_"
 MODELS = ("periodictask", "crontabschedule", "intervalschedule", "clockedschedule", "solarschedule")
@@ -36,19 +36,19 @@ _SYSTEMD = re.compile(r"^\[(Unit|Timer|Service)\]\s*$", re.MULTILINE)
 _SPOOL = re.compile(r"/(spool/cron|var/cron/tabs|var/at/tabs|etc/crontabs)/")
 
 
-class Read(NamedTuple):
+class SourceReadResult(NamedTuple):
     """The entries that were read from one source.
 
     `assumptions` tells the user what the reader assumed, such as the time zone. If `may_be_empty`
     is true, a source without entries is not an error.
     """
 
-    entries: Sequence[Entry]
+    entries: Sequence[ImportEntry]
     assumptions: str
     may_be_empty: bool = False
 
 
-def of_text(args: Namespace, place: str, text: str) -> Read:
+def of_text(args: Namespace, place: str, text: str) -> SourceReadResult:
     """Detects the format of a text, and reads its entries. Raises UsageError for an unknown
     format.
     """
@@ -67,18 +67,18 @@ def of_text(args: Namespace, place: str, text: str) -> Read:
     cronjobs = partial(kubernetes.read, timezone=zone, on_worker=args.run_on == "worker")
     try:
         if not documents.is_json(text):
-            return Read(cronjobs(documents.yaml_documents(text)), note)
+            return SourceReadResult(cronjobs(documents.yaml_documents(text)), note)
         parsed = documents.json_documents(text)
         if kubernetes.is_kubernetes(parsed):
-            return Read(cronjobs(parsed), note)
+            return SourceReadResult(cronjobs(parsed), note)
         if dkron.is_dkron(parsed):
-            return Read(dkron.read(parsed, timezone=zone), note)
+            return SourceReadResult(dkron.read(parsed, timezone=zone), note)
         value = parsed[0].value
         if isinstance(value, dict) and "scheduler_version" in value:
-            return Read(apscheduler.read_export(text), "jobs of APScheduler")
+            return SourceReadResult(apscheduler.read_export(text), "jobs of APScheduler")
         if isinstance(value, list) and all(isinstance(e, dict) and "model" in e for e in value):
             tables = celery_beat.tables_of_fixture(value)
-            return Read(celery_beat.read_models(tables, zone), note)
+            return SourceReadResult(celery_beat.read_models(tables, zone), note)
     except (KeyError, RecursionError, TypeError, ValueError) as error:
         raise UsageError(f"the schedules in {place} cannot be read: {error}") from error
     raise UsageError(
@@ -87,7 +87,7 @@ def of_text(args: Namespace, place: str, text: str) -> Read:
     )
 
 
-def _read_crontab(args: Namespace, location: str, text: str) -> Read:
+def _read_crontab(args: Namespace, location: str, text: str) -> SourceReadResult:
     zone, zone_source = (args.timezone, "--timezone") if args.timezone else machine_zone()
     has_user_column = _has_user_column(args, location, text)
     entries = crontab.read(
@@ -95,7 +95,7 @@ def _read_crontab(args: Namespace, location: str, text: str) -> Read:
     )
     column = "a user before each command" if has_user_column else "no user column"
     note = f"times are in {zone} ({zone_source}); {column} (--user-column)"
-    return Read(entries, note, may_be_empty=True)
+    return SourceReadResult(entries, note, may_be_empty=True)
 
 
 def _has_user_column(args: Namespace, location: str, text: str) -> bool:
@@ -154,9 +154,9 @@ def machine_zone() -> tuple[str, str]:
     return names.pop(), " and ".join(zone_by_setting)
 
 
-def of_file(args: Namespace, path: Path, raw: bytes) -> Read | None:
+def of_file(args: Namespace, path: Path, raw: bytes) -> SourceReadResult | None:
     """Reads a SQLite database or the file of Celery beat. Returns None for any other file."""
-    if raw.startswith(SQLITE):
+    if raw.startswith(SQLITE_MAGIC):
         import sqlite3
 
         uri = f"file:{quote(str(path.absolute()))}?mode=ro"
@@ -169,7 +169,7 @@ def of_file(args: Namespace, path: Path, raw: bytes) -> Read | None:
     try:
         with dbm.open(str(path), "r") as shelf:
             stored: dict[Any, bytes] = {name: shelf[name] for name in shelf.keys()}  # noqa: SIM118
-        return Read(
+        return SourceReadResult(
             celery_beat.read_shelf(stored, args.timezone or "UTC"), "the file of Celery beat"
         )
     except (*dbm.error, KeyError, TypeError, ValueError) as error:
@@ -182,7 +182,7 @@ def is_shelf(path: Path) -> bool:
     return bool(dbm.whichdb(str(path)))
 
 
-def of_database(args: Namespace, address: str) -> tuple[str, Read]:
+def of_database(args: Namespace, address: str) -> tuple[str, SourceReadResult]:
     """Returns the URL without its password, and the entries in the database."""
     from ...outbox.database_drivers import database_at
 
@@ -197,13 +197,13 @@ def of_database(args: Namespace, address: str) -> tuple[str, Read]:
         return database.shown, _read_tables(args, database.shown, connection)
 
 
-def _read_tables(args: Namespace, location: str, connection: Any) -> Read:
+def _read_tables(args: Namespace, location: str, connection: Any) -> SourceReadResult:
     """Reads the table of APScheduler, or else the tables of django-celery-beat."""
     jobs = _rows(connection, JOBS)
     if not isinstance(jobs, str):
         try:
             states = [bytes(row["job_state"]) for row in jobs]
-            return Read(apscheduler.read_rows(states), f"table {JOBS}")
+            return SourceReadResult(apscheduler.read_rows(states), f"table {JOBS}")
         except (KeyError, TypeError, ValueError) as error:
             raise UsageError(f"the table {JOBS} in {location} cannot be read: {error}") from error
     rows_by_table = {name: _rows(connection, BEAT_PREFIX + name) for name in MODELS}
@@ -221,7 +221,7 @@ def _read_tables(args: Namespace, location: str, connection: Any) -> Read:
             raise UsageError(f"the table {BEAT_PREFIX}{name} in {location} cannot be read: {rows}")
         tables[name] = {} if isinstance(rows, str) else {row["id"]: row for row in rows}
     zone = args.timezone or "UTC"
-    return Read(celery_beat.read_models(tables, zone), "tables of django-celery-beat")
+    return SourceReadResult(celery_beat.read_models(tables, zone), "tables of django-celery-beat")
 
 
 def _rows(connection: Any, table: str) -> list[Mapping[str, Any]] | str:
@@ -236,7 +236,7 @@ def _rows(connection: Any, table: str) -> list[Mapping[str, Any]] | str:
     return [dict(zip(names, row, strict=True)) for row in rows]
 
 
-def of_program(spec: str) -> Read:
+def of_program(spec: str) -> SourceReadResult:
     """Reads the APScheduler scheduler or Celery application at `module:name`."""
     from ....extend import load_module
 
@@ -248,10 +248,10 @@ def of_program(spec: str) -> Read:
             "they start"
         )
     if hasattr(target, "get_jobs"):
-        return Read(apscheduler.from_scheduler(target), "jobs of APScheduler")
+        return SourceReadResult(apscheduler.from_scheduler(target), "jobs of APScheduler")
     if hasattr(getattr(target, "conf", None), "beat_schedule"):
         try:
-            return Read(celery_beat.from_app(target), "beat_schedule of Celery")
+            return SourceReadResult(celery_beat.from_app(target), "beat_schedule of Celery")
         except ImportError as error:
             raise UsageError(
                 f"a task module of the Celery application {spec} cannot be imported: {error}"
@@ -268,26 +268,26 @@ _READ_BY_CRON = re.compile(r"[\w-]+|[\w.-]+\.(ya?ml|json)", re.ASCII)
 _PROGRAM = re.compile(r"[^\W\d][\w.]*:\w*")
 
 
-class Part(NamedTuple):
+class SourcePart(NamedTuple):
     """One file, database or program, with its entries."""
 
     place: str
-    entries: Sequence[Entry]
+    entries: Sequence[ImportEntry]
 
 
-class Source(NamedTuple):
+class ImportSource(NamedTuple):
     """The parts that are imported together under one name. `assumptions` lists the assumptions
     made."""
 
     name: str
-    parts: Sequence[Part]
+    parts: Sequence[SourcePart]
     assumptions: Sequence[str]
 
 
-def sources(args: Namespace) -> list[Source]:
+def read_import_sources(args: Namespace) -> list[ImportSource]:
     """Reads every source on the command line. Raises UsageError."""
     try:
-        zone(args.timezone or "UTC")
+        load_zone(args.timezone or "UTC")
     except ValueError as error:
         raise UsageError(f"the value of --timezone is invalid: {error}") from error
     all_sources = [_read_source(args, place) for place in args.files]
@@ -295,10 +295,10 @@ def sources(args: Namespace) -> list[Source]:
         return all_sources
     parts = [part for source in all_sources for part in source.parts]
     notes = dict.fromkeys(line for source in all_sources for line in source.assumptions)
-    return [Source(args.source, parts, list(notes))]
+    return [ImportSource(args.source, parts, list(notes))]
 
 
-def _read_source(args: Namespace, location: str) -> Source:
+def _read_source(args: Namespace, location: str) -> ImportSource:
     if location == "-":
         if args.source is None and not args.dry_run:
             raise UsageError(
@@ -327,14 +327,16 @@ def _read_source(args: Namespace, location: str) -> Source:
 
 
 def _build_source(
-    name: str, reads: Sequence[tuple[str, Read]], notes: Sequence[str] = ()
-) -> Source:
+    name: str, reads: Sequence[tuple[str, SourceReadResult]], notes: Sequence[str] = ()
+) -> ImportSource:
     if not any(read.entries or read.may_be_empty for _, read in reads):
         raise UsageError(
             f"{name} has no schedules, so nothing was changed: is it the right source?"
         )
-    parts = [Part(location, read.entries) for location, read in reads]
-    return Source(name, parts, [*dict.fromkeys(read.assumptions for _, read in reads), *notes])
+    parts = [SourcePart(location, read.entries) for location, read in reads]
+    return ImportSource(
+        name, parts, [*dict.fromkeys(read.assumptions for _, read in reads), *notes]
+    )
 
 
 def _files_of(folder: Path) -> tuple[list[Path], list[str]]:
@@ -347,14 +349,14 @@ def _files_of(folder: Path) -> tuple[list[Path], list[str]]:
     ]
 
 
-def _read_file(args: Namespace, path: Path) -> Read:
+def _read_file(args: Namespace, path: Path) -> SourceReadResult:
     """Reads a source file. Some dbm implementations add a suffix to the file name, so the path may
     not exist."""
     raw = b"" if not path.exists() and is_shelf(path) else path.read_bytes()
     return of_file(args, path, raw) or _read_text(args, str(path), raw)
 
 
-def _read_text(args: Namespace, location: str, raw: bytes) -> Read:
+def _read_text(args: Namespace, location: str, raw: bytes) -> SourceReadResult:
     try:
         text = decode_text(raw, args.encoding or "")
     except ValueError as error:

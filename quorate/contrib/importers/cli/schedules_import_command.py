@@ -83,9 +83,9 @@ def add(
 def run_import(fields_of: FieldsOf, args: Namespace) -> int:
     """Runs `quorate schedules import`."""
     from .import_runner import import_all
-    from .read_sources import sources
+    from .read_sources import read_import_sources
 
-    import_sources = sources(args)
+    import_sources = read_import_sources(args)
     options = fields_of(args)
     if "timezone" in options:
         del options["timezone"]  # It applies only to entries without a time zone.

@@ -15,7 +15,15 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from quorate.wire.parsing.cron.fields import DAY, MONTH, WEEKDAY, YEAR, impossible, values, years
+from quorate.wire.parsing.cron.fields import (
+    DAY,
+    MONTH,
+    WEEKDAY,
+    YEAR,
+    expand_field,
+    expand_years,
+    invalid_field_error,
+)
 
 if TYPE_CHECKING:
     from croniter import croniter
@@ -71,19 +79,19 @@ def parse_days(fields: tuple[str, ...], hash_id: str) -> Days:
         elif near := _NEAREST.fullmatch(term):
             nearest.append(_check_range(int(near[1] or near[2]), 1, 31, DAY, term))
         else:
-            days.extend(values(DAY, term, hash_id))
+            days.extend(expand_field(DAY, term, hash_id))
     weekdays: list[int] = []
     nth: list[tuple[int, int]] = []
     for term in fields[WEEKDAY].removeprefix("+").split(","):
         if ordinal := _NTH.fullmatch(term):
             which = 0 if ordinal[2] == "l" else int(ordinal[2])
-            nth.extend((day, which) for day in values(WEEKDAY, ordinal[1], hash_id))
+            nth.extend((day, which) for day in expand_field(WEEKDAY, ordinal[1], hash_id))
         elif last := _LAST.fullmatch(term):
             nth.append((_single_weekday(last[1] or last[2], term, hash_id), 0))
         else:
-            weekdays.extend(values(WEEKDAY, term, hash_id))
+            weekdays.extend(expand_field(WEEKDAY, term, hash_id))
     return Days(
-        values(MONTH, fields[MONTH], hash_id),
+        expand_field(MONTH, fields[MONTH], hash_id),
         tuple(sorted(set(days))),
         tuple(sorted(set(weekdays))),
         both,
@@ -91,7 +99,7 @@ def parse_days(fields: tuple[str, ...], hash_id: str) -> Days:
         tuple(sorted(set(nearest))),
         last_working,
         tuple(sorted(set(nth))),
-        years(fields[YEAR]),
+        expand_years(fields[YEAR]),
     )
 
 
@@ -100,7 +108,7 @@ def weekday(day: int) -> int:
     return (day + 3) % 7
 
 
-def next_day(days: Days, from_day: int) -> int | None:
+def next_matching_day(days: Days, from_day: int) -> int | None:
     """Returns the first day at or after `from_day` that matches the cron fields `days`, or None if
     there is none within 50 years. Days are counted from 1970-01-01."""
     if not days.years:
@@ -200,13 +208,13 @@ def _nearest_working_day(day: int, first_weekday: int, length: int) -> int:
 
 
 def _single_weekday(text: str, term: str, hash_id: str) -> int:
-    found = values(WEEKDAY, text, hash_id)
+    found = expand_field(WEEKDAY, text, hash_id)
     if len(found) != 1:
-        raise impossible(WEEKDAY, term)
+        raise invalid_field_error(WEEKDAY, term)
     return found[0]
 
 
 def _check_range(number: int, low: int, high: int, position: int, term: str) -> int:
     if not low <= number <= high:
-        raise impossible(position, term)
+        raise invalid_field_error(position, term)
     return number

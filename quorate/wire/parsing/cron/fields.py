@@ -18,7 +18,7 @@ RULES_VERSION = 2
 EXPRESSION_CHARACTERS_MAX = 256
 CACHE_FIELDS_MAX = 8192  # expressions differ, their fields are mostly the same
 
-NAMES = {
+CRON_MACROS = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
     "@midnight": "0 0 * * *",
@@ -27,7 +27,7 @@ NAMES = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
 }
-FIELDS = (
+FIELD_DESCRIPTIONS = (
     "second (0-59)",
     "minute (0-59)",
     "hour (0-23)",
@@ -39,7 +39,7 @@ FIELDS = (
 FIELDS_TEXT = "minute hour day-of-month month day-of-week"
 SECOND, MINUTE, HOUR, DAY, MONTH, WEEKDAY, YEAR = range(7)
 FIRST_YEAR, LAST_YEAR = 1970, 2199
-LIMITS = ((0, 59), (0, 59), (0, 23), (1, 31), (1, 12), (0, 6))
+FIELD_RANGES = ((0, 59), (0, 59), (0, 23), (1, 31), (1, 12), (0, 6))
 HASHED_DAY = "h(1-28)"  # a hash must not fall on a day that some months do not have
 
 _CRONITER_POSITION = (5, 0, 1, 2, 3, 4)  # croniter wants the seconds last
@@ -50,7 +50,7 @@ _EQUAL_RANGE = re.compile(r"^(\w+)-\1(/[1-9]\d*)?$")
 _STEPPED_RANGE = re.compile(r"(\d+|[a-z]{3})-(\d+|[a-z]{3})/(0*[1-9]\d*)")
 
 
-def split(expression: str) -> tuple[str, ...]:
+def split_fields(expression: str) -> tuple[str, ...]:
     """Splits an expression into seven lower-case fields, second to year. Raises TimingError."""
     if len(expression) > EXPRESSION_CHARACTERS_MAX:
         raise TimingError(
@@ -66,12 +66,12 @@ def split(expression: str) -> tuple[str, ...]:
     if text.startswith(("tz=", "cron_tz=")):
         raise TimingError(f"cron {text!r} begins with a time zone: say it with timezone instead")
     if text.startswith("@"):
-        if text not in NAMES:
+        if text not in CRON_MACROS:
             raise TimingError(
                 f"{expression.strip()!r} is not a known name of a cron schedule: use "
-                f"{', '.join(NAMES)} or five fields"
+                f"{', '.join(CRON_MACROS)} or five fields"
             )
-        text = NAMES[text]
+        text = CRON_MACROS[text]
     if not text.isascii():
         raise TimingError(
             f"cron {text!r} has characters beyond ASCII: use digits, names and * , - /"
@@ -84,7 +84,7 @@ def split(expression: str) -> tuple[str, ...]:
         )
     fields = fields if len(fields) > 5 else ("0", *fields)
     fields = fields if len(fields) == 7 else (*fields, "*")
-    for field, name in zip(fields, FIELDS, strict=True):
+    for field, name in zip(fields, FIELD_DESCRIPTIONS, strict=True):
         if _RANDOM.search(field):
             raise TimingError(
                 f"cron {text!r}: {field!r} asks for a random {name}, which is not supported: "
@@ -96,17 +96,17 @@ def split(expression: str) -> tuple[str, ...]:
     )
 
 
-def tidy(expression: str) -> str:
+def normalize_whitespace(expression: str) -> str:
     """Normalises the whitespace of an expression for storage."""
     return " ".join(expression.split())
 
 
-def is_recent(expression: str) -> bool:
+def needs_feature_level_5(expression: str) -> bool:
     """Returns whether an expression needs feature level 5, because it has a year, `#L` or `+`."""
     return len(expression.split()) == 7 or "+" in expression or "#l" in expression.lower()
 
 
-def years(field: str) -> tuple[int, ...]:
+def expand_years(field: str) -> tuple[int, ...]:
     """Expands the year field. An empty result means every year. Raises TimingError."""
     if field == "*":
         return ()
@@ -114,13 +114,13 @@ def years(field: str) -> tuple[int, ...]:
     for term in field.split(","):
         match = _YEARS.fullmatch(term)
         if match is None:
-            raise impossible(YEAR, field)
+            raise invalid_field_error(YEAR, field)
         first, last, step = (int(part) if part else 0 for part in match.groups())
         if first and not last and not step:
             last = first
         first, last = first or FIRST_YEAR, last or LAST_YEAR
         if not FIRST_YEAR <= first <= last <= LAST_YEAR:
-            raise impossible(YEAR, field)
+            raise invalid_field_error(YEAR, field)
         found.update(range(first, last + 1, step or 1))
     return tuple(sorted(found))
 
@@ -130,13 +130,15 @@ def is_hashed(field: str) -> bool:
 
 
 @lru_cache(maxsize=CACHE_FIELDS_MAX)
-def values(place: int, field: str, hash_id: str) -> tuple[int, ...]:
+def expand_field(place: int, field: str, hash_id: str) -> tuple[int, ...]:
     """Expands the field at position `place` to its sorted values. Raises TimingError."""
     from croniter import croniter
 
     terms = [_normalise_term(place, term) for term in field.split(",")]
     if not all(terms):  # croniter would take it for a star
-        raise TimingError(f"cron: remove the trailing or doubled comma in the {FIELDS[place]}")
+        raise TimingError(
+            f"cron: remove the trailing or doubled comma in the {FIELD_DESCRIPTIONS[place]}"
+        )
     croniter_fields = ["*"] * 6
     croniter_fields[_CRONITER_POSITION[place]] = ",".join(terms)
     # The seed includes the position, because croniter uses overlapping bits of one hash for all
@@ -144,22 +146,22 @@ def values(place: int, field: str, hash_id: str) -> tuple[int, ...]:
     seed = f"{place}/{hash_id}".encode()
     try:
         if "?" in field or "+" in field:
-            raise impossible(place, field)
+            raise invalid_field_error(place, field)
         expanded, nth = croniter.expand(" ".join(croniter_fields), hash_id=seed)
     except (ValueError, TypeError, KeyError, IndexError):
-        raise impossible(place, field) from None
+        raise invalid_field_error(place, field) from None
     field_values = expanded[_CRONITER_POSITION[place]]
-    low, high = LIMITS[place]
+    low, high = FIELD_RANGES[place]
     if field_values == ["*"]:
         return tuple(range(low, high + 1))
     numbers = sorted({int(v) for v in field_values if isinstance(v, int)})
     if nth or len(numbers) != len(set(field_values)) or not numbers:
-        raise impossible(place, field)
+        raise invalid_field_error(place, field)
     return tuple(numbers)
 
 
-def impossible(place: int, field: str) -> TimingError:
-    return TimingError(f"cron: {field!r} is not a valid value for the {FIELDS[place]}")
+def invalid_field_error(place: int, field: str) -> TimingError:
+    return TimingError(f"cron: {field!r} is not a valid value for the {FIELD_DESCRIPTIONS[place]}")
 
 
 def _normalise_term(position: int, term: str) -> str:
@@ -174,11 +176,11 @@ def _expand_wrapping_range(position: int, start: str, end: str, step: str) -> st
     """Lists the values of a range that wraps around: hours `23-7/2` are `23,1,3,5,7`. Returns an
     empty string for any other range, including an invalid one."""
     try:
-        (first,), (last,) = values(position, start, ""), values(position, end, "")
+        (first,), (last,) = expand_field(position, start, ""), expand_field(position, end, "")
     except TimingError:
         return ""
     if first <= last:
         return ""
-    low, high = LIMITS[position]
+    low, high = FIELD_RANGES[position]
     cycle = [*range(first, high + 1), *range(low, last + 1)]
     return ",".join(map(str, cycle[:: int(step)]))

@@ -11,14 +11,21 @@ from functools import lru_cache
 
 from msgspec import Struct
 
-from quorate.wire.parsing.cron.days import DAY_S, Days, next_day, parse_days
+from quorate.wire.parsing.cron.days import DAY_S, Days, next_matching_day, parse_days
 from quorate.wire.parsing.cron.errors import TimingError
-from quorate.wire.parsing.cron.fields import HOUR, MINUTE, SECOND, is_hashed, split, values
+from quorate.wire.parsing.cron.fields import (
+    HOUR,
+    MINUTE,
+    SECOND,
+    expand_field,
+    is_hashed,
+    split_fields,
+)
 
 CACHE_EXPRESSIONS_MAX = 4096
 
 
-class Expression(Struct, frozen=True):
+class CronExpression(Struct, frozen=True):
     """A parsed cron expression. As in Debian's cron, a `wildcard` expression follows elapsed time
     through daylight saving changes."""
 
@@ -32,14 +39,14 @@ class Expression(Struct, frozen=True):
     def next_local(self, after_s: int) -> int | None:
         """Returns the first matching second strictly after `after_s`, both in local time."""
         day, second = divmod(after_s + 1, DAY_S)
-        matching_day = next_day(self.days, day)
+        matching_day = next_matching_day(self.days, day)
         if matching_day is None:
             return None
         if matching_day == day:
             at_s = self._next_in_day(second)
             if at_s is not None:
                 return day * DAY_S + at_s
-            matching_day = next_day(self.days, day + 1)
+            matching_day = next_matching_day(self.days, day + 1)
             if matching_day is None:
                 return None
         return matching_day * DAY_S + self.hours[0] * 3600 + self.minutes[0] * 60 + self.seconds[0]
@@ -72,32 +79,32 @@ class Expression(Struct, frozen=True):
         return self.minutes[index] * 60 + self.seconds[0]
 
 
-def parse(text: str, schedule_id: str) -> Expression:
+def parse_cron(text: str, schedule_id: str) -> CronExpression:
     """Parses a cron expression. `schedule_id` seeds `H`. Raises TimingError."""
     fields = _fields(text)
     return _parsed(fields, schedule_id if any(map(is_hashed, fields)) else "")
 
 
-def depends_on_id(text: str) -> bool:
+def depends_on_schedule_id(text: str) -> bool:
     return any(map(is_hashed, _fields(text)))
 
 
 @lru_cache(maxsize=CACHE_EXPRESSIONS_MAX)
 def _fields(text: str) -> tuple[str, ...]:
-    return split(text)
+    return split_fields(text)
 
 
 @lru_cache(maxsize=CACHE_EXPRESSIONS_MAX)
-def _parsed(fields: tuple[str, ...], hash_id: str) -> Expression:
-    parsed = Expression(
+def _parsed(fields: tuple[str, ...], hash_id: str) -> CronExpression:
+    parsed = CronExpression(
         fields,
-        values(SECOND, fields[SECOND], hash_id),
-        values(MINUTE, fields[MINUTE], hash_id),
-        values(HOUR, fields[HOUR], hash_id),
+        expand_field(SECOND, fields[SECOND], hash_id),
+        expand_field(MINUTE, fields[MINUTE], hash_id),
+        expand_field(HOUR, fields[HOUR], hash_id),
         parse_days(fields, hash_id),
         any(fields[position].startswith(("*", "h/")) for position in (SECOND, MINUTE, HOUR)),
     )
-    if next_day(parsed.days, 0) is None:
+    if next_matching_day(parsed.days, 0) is None:
         *_, day, month, weekday, year = fields
         of_year = "" if year == "*" else f" of {year}"
         raise TimingError(

@@ -14,7 +14,7 @@ def is_time_of_day(text: str) -> bool:
     return _TIME_OF_DAY.fullmatch(text.strip()) is not None
 
 
-def time_of_day_s(text: str) -> int:
+def parse_time_of_day(text: str) -> int:
     """Parses a time of day to seconds since midnight. Raises ValueError."""
     match = _TIME_OF_DAY.fullmatch(text.strip()) if text.isascii() else None
     hour, minute, second = (int(part or 0) for part in match.groups()) if match else (99, 0, 0)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from quorate.wire.installed_package_version import release_of
+from quorate.wire.installed_package_version import package_version
 from quorate.wire.parsing.cron.days import DAY_MAX, DAY_S, EPOCH_DAY
 from quorate.wire.parsing.cron.errors import TimingError
 from quorate.wire.parsing.cron.fields import RULES_VERSION
@@ -55,8 +55,9 @@ ABBREVIATIONS = {
     "nzdt": "Pacific/Auckland",
 }
 
-RELEASES = (
-    f"tzdata {release_of('tzdata')}, croniter {release_of('croniter')}, cron-rules {RULES_VERSION}"
+TIMING_VERSIONS = (
+    f"tzdata {package_version('tzdata')}, croniter {package_version('croniter')}, "
+    f"cron-rules {RULES_VERSION}"
 )
 END_S = DAY_MAX * DAY_S
 WEEK_S = 7 * DAY_S
@@ -83,7 +84,7 @@ def suggest_zone(name: str, known: Iterable[str]) -> str:
     return by_lower[close[0]] if close else EXAMPLES
 
 
-class Change(Struct, frozen=True, gc=False):
+class OffsetTransition(Struct, frozen=True, gc=False):
     """A transition of the UTC offset from `before_s` to `after_s`, at the time `at_s`."""
 
     at_s: int
@@ -91,7 +92,7 @@ class Change(Struct, frozen=True, gc=False):
     after_s: int
 
 
-class Stretch(Struct, frozen=True, gc=False):
+class OffsetInterval(Struct, frozen=True, gc=False):
     """An interval [start_s, end_s) of UTC time in which a zone's offset is constant. `before_s` and
     `following_s` are the offsets before and after the interval."""
 
@@ -113,7 +114,7 @@ class Zone:
         self._transition_times, rule = _read_tzif(data)
         self._has_dst_rule = b"," in rule  # the rule for later years has a summer time
         self._last_year = _year(self._transition_times[-1]) if self._transition_times else 0
-        self._changes_by_year: dict[int, tuple[Change, ...]] = {}
+        self._changes_by_year: dict[int, tuple[OffsetTransition, ...]] = {}
 
     def offset_s(self, at_s: int) -> int:
         offset = datetime.fromtimestamp(at_s, self.info).utcoffset()
@@ -123,11 +124,11 @@ class Zone:
     def local_s(self, at_s: int) -> int:
         return at_s + self.offset_s(at_s)
 
-    def stretches(self, from_s: int) -> Iterator[Stretch]:
+    def stretches(self, from_s: int) -> Iterator[OffsetInterval]:
         """Yields the constant-offset intervals that end after `from_s`. Long ones may be split."""
         offset_s = self.offset_s(from_s)
         if not self._can_change(_year(from_s) - 1):
-            yield Stretch(from_s, END_S, offset_s, offset_s, offset_s)
+            yield OffsetInterval(from_s, END_S, offset_s, offset_s, offset_s)
             return
         year = _year(from_s)
         changes = [*self._changes(year - 1), *self._changes(year)]
@@ -137,11 +138,11 @@ class Zone:
             start_s, before_s = changes[index - 1].at_s, changes[index - 1].before_s
         while start_s < END_S:
             for change in changes[index:]:
-                yield Stretch(start_s, change.at_s, offset_s, before_s, change.after_s)
+                yield OffsetInterval(start_s, change.at_s, offset_s, before_s, change.after_s)
                 start_s, before_s, offset_s = change.at_s, offset_s, change.after_s
             year += 1
             if not self._can_change(year):
-                yield Stretch(start_s, END_S, offset_s, before_s, offset_s)
+                yield OffsetInterval(start_s, END_S, offset_s, before_s, offset_s)
                 return
             changes, index = list(self._changes(year)), 0
 
@@ -157,13 +158,13 @@ class Zone:
         """Returns whether the offset can change in this year or later."""
         return self._has_dst_rule or year <= self._last_year
 
-    def _changes(self, year: int) -> tuple[Change, ...]:
+    def _changes(self, year: int) -> tuple[OffsetTransition, ...]:
         found = self._changes_by_year.get(year)
         if found is None:
             found = self._changes_by_year[year] = tuple(self._find_changes(year))
         return found
 
-    def _find_changes(self, year: int) -> Iterator[Change]:
+    def _find_changes(self, year: int) -> Iterator[OffsetTransition]:
         if not self._can_change(year):
             return
         first_s, end_s = _year_start_s(year), _year_start_s(year + 1)
@@ -173,7 +174,7 @@ class Zone:
         for right_s in sorted(probed):
             right_offset_s = self.offset_s(right_s)
             if right_offset_s != left_offset_s:
-                yield Change(
+                yield OffsetTransition(
                     self._bisect_change(left_s, right_s, left_offset_s),
                     left_offset_s,
                     right_offset_s,
@@ -193,16 +194,16 @@ class Zone:
 
 
 @lru_cache(maxsize=1024)
-def zone(name: str) -> Zone:
+def load_zone(name: str) -> Zone:
     """Loads a time zone by its IANA name. Raises TimingError for an unknown name."""
     if name not in _names():
         raise TimingError(_unknown_zone_message(name), "/timezone")
     return Zone(name, _file("zoneinfo", *name.split("/")).read_bytes())
 
 
-def local_text(instant_ms: int, timezone: str) -> str:
+def format_zoned_time(instant_ms: int, timezone: str) -> str:
     """Formats a timestamp like 2027-03-28T03:00:00+02:00[Europe/Berlin], with any milliseconds."""
-    tz = zone(timezone)
+    tz = load_zone(timezone)
     at_s, ms = divmod(instant_ms, 1000)
     offset_s = tz.offset_s(at_s)
     local = datetime.fromtimestamp(at_s + offset_s, UTC).strftime("%Y-%m-%dT%H:%M:%S")

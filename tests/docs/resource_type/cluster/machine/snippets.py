@@ -7,7 +7,13 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from cluster.machine.base.feature_levels import LEVEL_9
-from cluster.machine.base.named_resources import Delete, Name, NamedRows, Put, named_resource_type
+from cluster.machine.base.named_resources import (
+    Delete,
+    NamedTable,
+    Put,
+    ResourceName,
+    named_resource_type,
+)
 from cluster.schedule_timing_types import Count, Ms
 
 if TYPE_CHECKING:
@@ -15,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Snippet(Struct, array_like=True, frozen=True, gc=False):
-    name: Name
+    name: ResourceName
     text: str
     version: Count = 0
     changed_ms: Ms = 0
@@ -29,7 +35,7 @@ class DeleteSnippet(Delete, array_like=True, frozen=True, gc=False, tag=131):
     pass
 
 
-class Snippets(NamedRows[Snippet]):
+class Snippets(NamedTable[Snippet]):
     section, row, rows_max = "snippets", Snippet, 10_000
 
 
