@@ -229,14 +229,14 @@ def test_many_waiting_threads_get_their_own_answers(
 
 
 def test_resources_use_asyncio_only_on_a_loop() -> None:
-    """A blocking call has no event loop until it awaits `on_loop()`."""
+    """A blocking call has no event loop until it awaits `switch_to_loop()`."""
     # Locks and streams use `LoopThread.run`.
     only_on_a_loop = {"locks.py", "job_progress_stream.py"}
     uses_loop = re.compile(r"asyncio\.[a-z]|\.session\(\)")
     for file in (ROOT / "quorate" / "clients" / "resources").glob("*.py"):
         text = file.read_text(encoding="utf-8")
         if file.name not in only_on_a_loop:
-            assert "on_loop()" in text or not uses_loop.search(text), file.name
+            assert "switch_to_loop()" in text or not uses_loop.search(text), file.name
 
 
 def test_a_backup_moves_to_the_background_loop(quorate_node: str, tmp_path: Path) -> None:

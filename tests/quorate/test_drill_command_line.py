@@ -74,7 +74,7 @@ async def test_nohup_still_ignores_sighup(monkeypatch: pytest.MonkeyPatch, hangu
 SCRIPT = """
 import sys
 from quorate.cli import main
-from quorate.drill import engine
+from quorate.contrib.drill import runner
 from quorate.drill.report import Report
 
 async def run(kind, client, options, say, began):
@@ -82,7 +82,7 @@ async def run(kind, client, options, say, began):
     say("nor do the next")
     return Report(drill="backup", id="drill-1", summary="", began="2026-12-01", verdict=sys.argv[1])
 
-engine.run = run
+runner.execute_drill = run
 sys.exit(main(["drill", "backup", "--nodes", "http://127.0.0.1:1"]))
 """
 

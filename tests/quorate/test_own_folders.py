@@ -12,8 +12,8 @@ from quorate.wire.self_cleaning_temp_folders import LockedTempFolder
 HOLDS = """
 import sys
 from pathlib import Path
-from quorate.wire.own_folders import OwnFolder
-with OwnFolder("own-", within=Path(sys.argv[1])) as folder:
+from quorate.wire.self_cleaning_temp_folders import LockedTempFolder
+with LockedTempFolder("own-", within=Path(sys.argv[1])) as folder:
     (folder / "log.tar").write_bytes(b"much")
     print(folder, flush=True)
     sys.stdin.read()

@@ -132,7 +132,7 @@ def seal_without_quoting(monkeypatch: pytest.MonkeyPatch) -> None:
         "cluster.actors.payloads.command_encryption",
         "cluster.api.workflows.send_event_route",
     ):
-        monkeypatch.setattr(f"{module}.quoted", lambda text: text)
+        monkeypatch.setattr(f"{module}.escape_secret_refs", lambda text: text)
 
 
 def test_marking_an_envelope_as_data_keeps_the_value_of_text_that_looks_like_one() -> None:

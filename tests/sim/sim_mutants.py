@@ -176,7 +176,7 @@ def forget_what_was_missed(patch: pytest.MonkeyPatch) -> None:
         return msgspec.structs.replace(original(*arguments), missed=[])
 
     for module in (scheduler, launch_fast_path):
-        patch.setattr(module, "command_of", command)
+        patch.setattr(module, "fire_command", command)
 
 
 def launch_the_oldest_only(patch: pytest.MonkeyPatch) -> None:
@@ -188,7 +188,7 @@ def launch_the_oldest_only(patch: pytest.MonkeyPatch) -> None:
         return msgspec.structs.replace(made, launches=(made.launches or [])[:1])
 
     for module in (scheduler, launch_fast_path):
-        patch.setattr(module, "command_of", command)
+        patch.setattr(module, "fire_command", command)
 
 
 def forget_what_is_late(patch: pytest.MonkeyPatch) -> None:

@@ -71,7 +71,7 @@ async def test_quotas_hold_for_concurrent_requests(
 ) -> None:
     """None of the requests is in the state yet when the last one is checked against the quota."""
     await tenants("cluster", "PUT", "/v1/tenants/red", {"jobs": 2, "schedules": 2})
-    asked = {"pending": asyncio.Queue[str](), "count_schedules": asyncio.Queue[str]()}
+    asked = {"count_pending_jobs": asyncio.Queue[str](), "count_schedules": asyncio.Queue[str]()}
 
     def note(name: str) -> None:
         count = getattr(quota_enforcement, name)
@@ -85,7 +85,7 @@ async def test_quotas_hold_for_concurrent_requests(
     every = {"name": "t", "every_seconds": 60}
     jobs = [("POST", "/v1/jobs", {"name": "t"})] * 5
     schedules = [("PUT", f"/v1/schedules/a{n}", every) for n in range(5)]
-    for name, sent in (("pending", jobs), ("count_schedules", schedules)):
+    for name, sent in (("count_pending_jobs", jobs), ("count_schedules", schedules)):
         note(name)
         tenants.api.node.log.held = True
         answers = [asyncio.create_task(tenants("red", *each)) for each in sent]

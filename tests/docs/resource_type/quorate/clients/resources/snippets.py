@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from ...wire.snippets import SnippetRequest, SnippetView
-from .base import Named
+from .base import CrudResource
 
 
-class Snippets(Named[SnippetView]):
+class Snippets(CrudResource[SnippetView]):
     path, view, request = "snippets", SnippetView, SnippetRequest
