@@ -4,11 +4,13 @@ The main types are `Node` (one cluster member) and `Settings` (its configuration
 imports only from the layers below it:
 
     main, node      the command line, and the class that builds and starts all parts
+    cells/          routing between cells; loaded only when cells are used
     api/            the HTTP API and worker sockets (aiohttp)
+    insight/        read-only analyses: forecast, scaling and log replay
     actors/         background tasks of the leader and of every node (asyncio)
     backup/         backups and point-in-time restore
     raft_state      connects the state machine to Raft; each log entry is a batch of commands
-    projections/    views that each node derives from effects: ready queues, metrics
+    projections/    views that each node derives from effects: metrics, time series
     history/        this node's record of finished jobs, in SQLite
     machine/        the replicated state machine, without clock, randomness or I/O
     consensus/      Raft, based on pysyncobj: transport, journal, snapshots, safety guards

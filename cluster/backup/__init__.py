@@ -1,9 +1,9 @@
 """Backups, point-in-time restore, and copies in object stores.
 
-A full backup (`BackupReader`) is a tar file with a `Manifest`, a snapshot of the state at one log
-index and optionally the job history. The log archive (`log_archive.py`) is a continuous backup of
-every applied entry. A restore loads a full backup, replays the archive to the requested time, and
-writes the data folder of a new cluster.
+A full backup is a tar file with a `Manifest`, a snapshot of the state at one log index and
+optionally the job history. `BackupReader` opens such a file. The log archive (`log_archive.py`) is
+a continuous backup of every applied entry. A restore loads a full backup, replays the archive to
+the requested time, and writes the data folder of a new cluster.
 
 Invariants:
 

@@ -1,12 +1,12 @@
 """The `quorate` command line.
 
-`command_line.py` has the table of commands. Each resource type (jobs, queues, ...) has its own
-module, which is imported only when its command runs, so that startup stays fast. `options.py`
-declares flags and their environment variables. `output.py` prints text for terminals and JSON lines
-for programs.
+`command_line.py` has the table of commands, each a `Command` or a `CommandGroup`. Each resource
+type (jobs, queues, ...) has its own module, which is imported only when its command runs, so that
+startup stays fast. `options.py` declares flags and their environment variables. `output.py` prints
+text for terminals and JSON lines for programs.
 
-Exit codes: 0 success, 1 failure, 2 wrong usage, 130 interrupted. An expected error is printed as
-one line on stderr, without a traceback.
+Exit codes: 0 success, 1 failure, 2 wrong usage (`UsageError`), 130 interrupted. An expected error
+is printed as one line on stderr, without a traceback.
 """
 
 from __future__ import annotations

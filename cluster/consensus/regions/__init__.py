@@ -8,7 +8,7 @@ A standby is a set of learners in another region. `RegionCoordinator` connects t
   changes.
 * `new_generation_election` turns some members into the voters of a new generation. It knows nothing
   of regions.
-* `failover` decides whether a founding is safe, and which member should make it.
+* `failover` decides whether such an election (a *founding*) is safe, and which member starts it.
 * `old_generation_fencing` stops the nodes that a founding has left behind.
 * `lease` stops the previous generation before the next one can start.
 

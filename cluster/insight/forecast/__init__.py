@@ -5,6 +5,7 @@ state and the history, and `run_forecast` runs the simulation and builds the res
 changes the state. The simulation itself is the module `discrete_time_model`, which uses no clock,
 randomness or I/O.
 
-A *lane* is a (queue, task) pair. A *kind* is a class of jobs that the simulation treats as equal. A
-*part* is a group of jobs whose finish time is tracked, such as a workflow step.
+A *lane* is a (queue, task) pair. A *kind* (`JobKind`) is a class of jobs that the simulation treats
+as equal. A *part* (`DependencyNode`) is a group of jobs whose finish time is tracked, such as a
+workflow step.
 """

@@ -1,7 +1,17 @@
 """Building blocks that all parts of the state machine use.
 
-`resource_type` declares a resource type, and `reducer_registry` has the reducer registry and the
-protocols of tables. `named_resources`, `dict_with_sorted_index` and `tenant_row_quotas` provide
-tables with names, pagination and per-tenant quotas. `yielding_generators` describes the generators
-with which long work yields to the event loop.
+A `ResourceType` declares one kind of replicated resource: its tables, its commands, their feature
+levels and their audit entries. The decorator `reduces` registers the reducer of a command. A slow
+reducer is a `Yielding` generator, which yields so that the event loop can run.
+
+A table implements `Table` or `RecordTable`, so that snapshots, digests and clock corrections can
+handle it generically. `KeyedTable` and `NamedTable` cover the common cases.
+`PaginatedDict` adds iteration in key order, and `TenantUsage` counts rows for per-tenant quotas.
+
+Invariants:
+
+* A command type has only one reducer.
+* The rows of a table are in the same order on every node.
+* A `PaginatedDict` is changed only with `table[key] = row`, `del` and `pop`. Other methods of
+  `dict` would bypass its index.
 """

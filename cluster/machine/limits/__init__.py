@@ -1,7 +1,10 @@
 """Concurrency limits, rate limits and circuit breakers, which delay the start of jobs.
 
-`table` stores the configured `Limit` of each queue, task, tenant or key value. `rate_limiters`
-holds the state of the rate limiters, and `circuit_breakers` the state of the circuit breakers.
-`jobs.assignment_limit_checks` enforces all three when an assignment is applied, so the limits also
-hold across a change of leader.
+A `Limit` is the configuration of one `LimitSubject`: a queue, task, tenant or key value.
+`RateLimiters` holds the state of the rate limits, which use the generic cell rate algorithm (GCRA)
+and need no timers. An open `Breaker` acts as a `Limit` that allows one probe job at a time.
+
+Invariants: `jobs.assignment_limit_checks` enforces limits and breakers when an assignment is
+applied, so they also hold across a change of leader. An admitted job takes everything that it needs
+at once, and a refused job takes nothing.
 """

@@ -1,7 +1,7 @@
 """The replicated state of workflows: DAGs whose steps run as ordinary jobs.
 
 A `Workflow` holds a `StepPlan` (the definition) and a `Step` (the progress) for each step. A step's
-index in these lists is its `step_index`, or `place` in stored records. A step runs one job, maps a
+index in these lists is its `step_index`, or `place` in a `JobWatcher`. A step runs one job, maps a
 task over a list of items (`is_group`), waits for an event or a time, or stands for a nested
 workflow (`is_whole`).
 

@@ -1,6 +1,6 @@
 """Computes when schedules fire, from cron expressions, intervals, dates, time zones and calendars.
 
-`validate_plan` validates a `Plan` once, and `iter_instants` then yields its `Occurrence`s.
+`validate_plan` validates a `TimingPlan` once, and `iter_instants` then yields its `Occurrence`s.
 Internally, triggers yield `FireCandidate`s (candidate instants), which pass through holidays,
 windows and blackouts.
 

@@ -4,4 +4,9 @@ letter queue).
 `commands.py` declares `quorate jobs` and `quorate why`. `saved_steps.py` adds the subcommand that
 lists the saved steps of a durable function. `job_options.py` declares the flags that `submit` and
 `jobs change` share, so that both commands parse them in the same way.
+
+`submit` builds a `JobRequest`, as the SDK does. Bulk commands guard against mistakes. At a
+terminal, cancelling by filter first shows the number of jobs and a countdown, unless the user
+passes `--yes` or asks for JSON. `dlq replay` and `dlq purge` require exactly one of ids, `--group`
+and `--all`.
 """

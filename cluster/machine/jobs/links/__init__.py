@@ -1,7 +1,10 @@
 """Links between jobs: dependencies, and callbacks that are created when a job ends.
 
-`commands` has the commands, `tables` the rows and `dependencies_and_callbacks` the logic.
-`notify_dependents_of_job_end` is the general mechanism, which workflows and durable functions use
-too. The consequences of a job's end are applied in the log entry that ends it, so a crash cannot
-lose them.
+`SubmitLinked` submits such jobs. A `Dependents` row records what a group of jobs waits for, and a
+`Callbacks` row holds a group's callbacks. A dependent job is due at `BLOCKED_DUE_MS`, a time that
+never arrives, until its dependencies have completed. A `JobWatcher` subscribes a row to the end of
+a job. Workflows and durable functions use watchers too.
+
+Invariants: the consequences of a job's end are applied in the log entry that ends it, so a crash
+cannot lose them. A table must add its watchers again when it is loaded from a snapshot.
 """

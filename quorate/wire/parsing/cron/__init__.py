@@ -1,7 +1,7 @@
 """Parses cron expressions and time zones. `cluster/policy/timing` combines them with calendars and
 windows.
 
-`parse.parse_cron` returns an `CronExpression`, which finds the next matching local time.
+`parse.parse_cron` returns a `CronExpression`, which finds the next matching local time.
 `zones.load_zone` returns a `Zone`, which converts between local time and UTC. Both raise
 `TimingError` for invalid input.
 
