@@ -67,12 +67,14 @@ PARTS ?= 4
 IN_TWO_PROCESSES = e2e sdk
 SIDE_BY_SIDE = --no-print-directory --keep-going --jobs=$(PARTS) $(if $(filter output-sync,$(.FEATURES)),--output-sync)
 
-test: style  ## make check, and all tests except those of make nightly
-	@echo "Running the checks and the tests. This takes 9 to 15 minutes on two cores."
+MARKS = not nightly$(if $(SLOW),, and not slow)
+
+test: style  ## make check and the tests, in about ten minutes; SLOW=yes adds the slow ones, as CI does
+	@echo "Running the checks and the tests. This takes about $(if $(SLOW),15,10) minutes on two cores."
 	@$(MAKE) $(SIDE_BY_SIDE) $(addprefix test-,$(TEST_PARTS)) check
 
 test-%: setup
-	@echo "make $@"; $(PYTEST) -m "not nightly" $(if $(filter $(IN_TWO_PROCESSES),$*),-n 2 --dist loadfile) $(TESTS_$*)
+	@echo "make $@$(if $(SLOW), SLOW=yes)"; $(PYTEST) -m "$(MARKS)" $(if $(filter $(IN_TWO_PROCESSES),$*),-n 2 --dist loadfile) $(TESTS_$*)
 
 quick: style  ## ruff, and the tests of the state machine, actors, API and consensus, in under three minutes
 	@$(MAKE) $(SIDE_BY_SIDE) test-api test-machine test-consensus IN_TWO_PROCESSES=api

@@ -91,7 +91,7 @@ class OutcomeStats:
 
 
 class OutcomeTracker:
-    """Maintains a `OutcomeStats` for each queue and task from the effects of log entries.
+    """Maintains an `OutcomeStats` for each queue and task from the effects of log entries.
     `departures` lists the workers that left within the longest window, each with the time at which
     it left."""
 

@@ -1,6 +1,6 @@
 """The worker's side of the sandbox: what jobs may access, and each job's folder and cgroup.
 
-`SandboxSetup` checks once what this system can enforce. It then opens an `SandboxResources` for
+`SandboxSetup` checks once what this system can enforce. It then opens a `SandboxResources` for
 each command and each pool process, whose policy `sandbox.py` applies in that process.
 """
 

@@ -28,6 +28,7 @@ async def document(api, tmp_path):
     return path
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(
     find_spec("openapi_python_client") is None, reason="needs pip install --group contract"
 )

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from chaos.live.processes import LocalCluster
 from quorate.worker import watchdog
 
@@ -66,6 +68,7 @@ def program(folder: Path, module: str) -> tuple[Path, Path]:
     return script, told
 
 
+@pytest.mark.slow
 async def test_a_cluster_at_rest_loads_nothing_that_it_does_not_use(tmp_path: Path) -> None:
     node, loaded_by_node = program(tmp_path, "cluster.main")
     worker, loaded_by_worker = program(tmp_path, "quorate")
@@ -100,6 +103,7 @@ def test_the_watchdog_of_a_worker_loads_next_to_nothing() -> None:
     assert loaded & {"contextlib", "enum", "json", "re", "signal", "typing"} == set()
 
 
+@pytest.mark.slow
 def test_what_a_node_loads_late_needs_no_package_that_could_be_missing() -> None:
     """Otherwise a missing package would fail some later request instead of the start."""
     at_start, later = loaded_by("import cluster.main"), loaded_by("import cluster.api.route_table")

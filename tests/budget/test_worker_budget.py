@@ -88,6 +88,7 @@ async def steps_per_job(name: str) -> Steps:
     return min(rounds, key=lambda steps: steps.total)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of Python 3.11")
 @in_own_process
 def test_an_ordinary_job_takes_no_more_instructions_than_its_budget() -> None:

@@ -386,6 +386,7 @@ async def test_a_shared_worker_is_told_that_it_serves_only_one_cell(
             await until(lambda: warning in caplog.text)
 
 
+@pytest.mark.slow
 @pytest.mark.e2e
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(

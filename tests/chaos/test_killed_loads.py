@@ -12,6 +12,7 @@ from chaos.live.processes import ROOT
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
 
 
+@pytest.mark.slow
 def test_a_killed_load_has_every_row_once() -> None:
     argv = [sys.executable, "-m", "chaos.live.tables", "--target", "sqlite"]
     argv += ["--rows", "10000", "--batch", "200", "--kills", "2"]

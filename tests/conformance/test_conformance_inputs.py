@@ -46,6 +46,8 @@ from cluster.machine.checkins import PutCheckin
 DOCUMENT = build_document(TABLE, "1")
 ROUTES = routes_of(DOCUMENT)
 RESOURCES = sorted({route.resource for route in ROUTES})
+# The sweep of each of these resources takes several seconds.
+LARGE = ("dlq", "jobs", "schedules", "steps", "templates", "workers", "workflows")
 
 # Routes that are not sent anything, and why.
 EXEMPT = {
@@ -132,7 +134,10 @@ def checked_routes(resource: str) -> list[Route]:
 
 
 @pytest.mark.timeout(600)  # Tracing the routes of jobs can take minutes on a busy machine.
-@pytest.mark.parametrize("resource", RESOURCES)
+@pytest.mark.parametrize(
+    "resource",
+    [pytest.param(each, marks=[pytest.mark.slow] * (each in LARGE)) for each in RESOURCES],
+)
 async def test_no_input_breaks_a_route(resource: str, tmp_path: Path, meter: Meter) -> None:
     findings = await findings_of(checked_routes(resource), tmp_path, meter)
     assert not findings, "\n".join(map(str, findings))

@@ -52,6 +52,7 @@ def faults(*pages: Path) -> list[str]:
     return done.stdout.splitlines()
 
 
+@pytest.mark.slow
 def test_the_examples_of_the_manual_run() -> None:
     assert faults() == []
 

@@ -134,6 +134,7 @@ def test_settings_that_a_node_refuses_are_found() -> None:
     assert "needs --cluster-secret" in refused
 
 
+@pytest.mark.slow
 def test_quoted_log_messages_exist_in_the_source() -> None:
     said = [QUOTED.findall(row) for row in SAID.findall(RUNBOOKS.read_text(encoding="utf-8"))]
     assert len(said) > 4

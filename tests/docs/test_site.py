@@ -62,6 +62,7 @@ def test_every_list_item_is_rendered_in_its_kind_of_list(monkeypatch: pytest.Mon
     assert wrong == []
 
 
+@pytest.mark.slow
 @pytest.mark.e2e
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("colours", first(1, ["false", "true"]))

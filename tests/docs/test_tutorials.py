@@ -88,10 +88,12 @@ def follow(page: str, folder: Path) -> None:
         print(transcript.read_text())
 
 
+@pytest.mark.slow
 def test_the_tutorial(tmp_path: Path) -> None:
     follow("docs/start/tutorial.md", tmp_path)
     assert (tmp_path / "ledger.txt").read_text() == "charged 42\nshipped 42\n"
 
 
+@pytest.mark.slow
 def test_a_single_node_is_restored(tmp_path: Path) -> None:
     follow("docs/run/single-node.md", tmp_path)

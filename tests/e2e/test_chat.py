@@ -11,5 +11,6 @@ from chaos.live.chat import play
 pytestmark = pytest.mark.e2e
 
 
+@pytest.mark.slow
 async def test_every_reader_gets_every_word_once_while_the_leader_is_killed(tmp_path: Path) -> None:
     assert await play(8, 300, 2.0, 1, tmp_path) == []

@@ -59,6 +59,7 @@ async def metric(cluster: LocalCluster, node: NodeChild, name: str) -> float:
     return float(line.split()[1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("jump_ms", [HOUR_MS, -HOUR_MS], ids=["forward", "back"])
 async def test_a_leader_whose_clock_jumps_is_not_followed(
     cluster: LocalCluster, client: Client, jump_ms: int
@@ -198,6 +199,7 @@ async def test_the_cluster_time_is_set_back_when_the_clocks_are_corrected(
     assert await soon.result(60) == "three"
 
 
+@pytest.mark.slow
 async def test_an_operator_sets_back_the_time_of_data_from_another_year(
     cluster: LocalCluster, client: Client
 ) -> None:

@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 ROOT = Path(__file__).parents[2]
 
 
+@pytest.mark.slow
 async def test_the_worker_loss_drill_passes_and_cleans_up(tmp_path: Path) -> None:
     async with local_node(worker_reconnect_grace_seconds=0.2) as url, Client(url) as client:
         others = [await client.submit("nobody", n) for n in range(20)]
@@ -45,6 +46,7 @@ async def come_and_go(client: Client) -> None:
         await asyncio.sleep(0.03)
 
 
+@pytest.mark.slow
 async def test_a_backup_of_a_busy_cluster_passes() -> None:
     async with local_node() as url, Client(url) as client:
         load = asyncio.create_task(come_and_go(client))

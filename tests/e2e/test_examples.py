@@ -14,6 +14,7 @@ from chaos.live.processes import ROOT, Child, LocalCluster, free_ports
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
 
 
+@pytest.mark.slow
 async def test_the_demo_passes_all_its_checks(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

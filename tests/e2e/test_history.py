@@ -23,6 +23,7 @@ TEXT = "x" * 18_000
 PAYLOAD = msgspec.Raw(f'"{TEXT}"'.encode())
 
 
+@pytest.mark.slow
 async def test_finished_jobs_survive_snapshots_and_the_death_of_all_nodes(tmp_path: Path) -> None:
     flags = [*FLAGS, "--snapshot-journal-mb", "8"]
     async with LocalCluster(tmp_path, flags=flags) as cluster, Client(cluster.urls) as client:

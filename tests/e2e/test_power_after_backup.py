@@ -31,6 +31,7 @@ class Unlucky(Random):
         return seq[0]
 
 
+@pytest.mark.slow
 async def test_finished_jobs_and_the_backup_outlive_a_loss_of_power(tmp_path: Path) -> None:
     try:
         recorder()

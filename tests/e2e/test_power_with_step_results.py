@@ -20,6 +20,7 @@ pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 TURNS = 6  # The results of two functions are more than a node keeps in memory.
 
 
+@pytest.mark.slow
 async def test_saved_results_outlive_a_loss_of_power(tmp_path: Path) -> None:
     try:
         recorder()

@@ -43,6 +43,7 @@ async def all_runs(client: Client, schedule_id: str) -> list[JobView]:
             return runs
 
 
+@pytest.mark.slow
 async def test_the_lifecycle_of_a_schedule_from_preview_to_deletion(
     cluster: LocalCluster, client: Client
 ) -> None:

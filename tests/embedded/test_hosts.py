@@ -99,6 +99,7 @@ async def host(
     assert "Traceback" not in log, log
 
 
+@pytest.mark.slow
 async def test_processes_share_a_node_that_outlives_each_of_them(host: Host) -> None:
     first = await host.ask("POST", "/orders/42")
     assert first["result"].startswith("order 42 shipped")

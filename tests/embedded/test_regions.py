@@ -569,6 +569,7 @@ async def test_lost_reads_the_folder_of_a_voter_whose_own_founding_failed(site: 
     assert (code, [each["job_id"] for each in report["jobs"]]) == (0, [job.id])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("order", [("us", "ap"), ("ap", "us")])
 async def test_of_two_rival_failovers_the_later_survives_and_lost_returns_the_others_jobs(
     site: Site, order: tuple[str, str]

@@ -43,6 +43,7 @@ def through(column: Column) -> Column:
     return decode(msgspec.msgpack.encode(column))
 
 
+@pytest.mark.slow
 @few
 @given(values)
 def test_packed_values_round_trip(values: Sequence[Any]) -> None:

@@ -328,6 +328,7 @@ application = get_wsgi_application()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(
     not all(map(find_spec, ("gevent", "gunicorn", "django"))), reason="pip install --group hosts"
 )

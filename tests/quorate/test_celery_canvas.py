@@ -37,6 +37,7 @@ pytestmark = pytest.mark.usefixtures("forked")
 SECONDS = programs.SECONDS
 
 
+@pytest.mark.slow
 @pytest.mark.e2e
 @pytest.mark.parametrize("library", first(1, ["quorate.celery", "celery"]))
 def test_programs_have_the_same_outcomes(library: str, quorate_node: str) -> None:

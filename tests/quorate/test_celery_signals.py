@@ -193,6 +193,7 @@ def test_inspection_replies_have_the_fields_of_celery(way: str, site: Site) -> N
     assert "early" not in replies["revoked"]
 
 
+@pytest.mark.slow
 def test_processes_are_forked_and_survive_the_loss_of_their_parent(site: Site) -> None:
     pytest.importorskip("django")
     site.env |= {"FORKS": "1", "DJANGO_SETTINGS_MODULE": PROJECT}

@@ -82,6 +82,7 @@ async def test_submit_show_and_list(observed: ObservedNode, start_worker: StartW
     assert [row["job_id"] for row in listed.json] == ["4", "3"]
 
 
+@pytest.mark.slow
 async def test_exit_codes(observed: ObservedNode, start_worker: StartWorker) -> None:
     await start_worker()
     failing = ("submit", "simulate", "--payload", '{"fail_rate": 1}', "--max-retries", "0")

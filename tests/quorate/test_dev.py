@@ -38,6 +38,7 @@ def children_of(pid: int) -> list[int]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.e2e
 async def test_dev_goes_on_when_one_node_is_killed_and_ends_with_the_last(tmp_path: Path) -> None:
     http, raft = free_range(3), free_range(3)
@@ -83,6 +84,7 @@ async def endless() -> None:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.e2e
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
 async def test_dev_starts_works_and_ends_all_its_children(tmp_path: Path, number: int) -> None:
@@ -132,6 +134,7 @@ def crash(ctx: Context) -> int:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.e2e
 async def test_dev_goes_on_when_a_task_crashes_its_worker(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(CRASHES)

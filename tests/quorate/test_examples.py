@@ -73,6 +73,7 @@ async def test_an_agent_pays_its_model_once(
     assert len(bill.read_text().splitlines()) == 6
 
 
+@pytest.mark.slow
 async def test_an_agent_of_a_framework_pays_its_model_once() -> None:
     pytest.importorskip("pydantic_ai")
     from pydantic_ai.models.test import TestModel

@@ -347,6 +347,7 @@ def private_uses(trees: list[ast.Module], core: Classes, private: set[str]) -> s
     return found
 
 
+@pytest.mark.slow
 def test_bundled_extensions_use_no_private_attribute_of_the_core() -> None:
     def parse(*folders: Path) -> list[ast.Module]:
         paths = chain(*([each] if each.is_file() else each.rglob("*.py") for each in folders))

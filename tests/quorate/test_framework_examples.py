@@ -98,6 +98,7 @@ async def test_fastapi(observed: ObservedNode, start_worker: StartWorker) -> Non
         assert (await service.look(job_id))["report"] == "report-2026.pdf"
 
 
+@pytest.mark.slow
 @in_own_process  # Sentry patches logging, threads and every HTTP client.
 async def test_sentry(
     observed: ObservedNode, start_worker: StartWorker, monkeypatch: pytest.MonkeyPatch

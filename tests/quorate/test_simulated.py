@@ -113,6 +113,7 @@ async def test_the_same_seed_gives_the_same_run() -> None:
     assert first == again != other
 
 
+@pytest.mark.slow
 def test_the_same_seed_gives_the_same_run_in_every_process() -> None:
     code = (
         "import asyncio, test_simulated as told\n"

@@ -175,6 +175,7 @@ async def test_mocks_of_aiohttp_do_not_cut_the_cluster(monkeypatch: pytest.Monke
     assert await outcome(call) == ("mocked GET http://bank.example.org/", 0.0)
 
 
+@pytest.mark.slow
 async def test_a_wait_for_a_lock_can_take_simulated_hours() -> None:
     app = Scheduler()
 

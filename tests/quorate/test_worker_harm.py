@@ -175,6 +175,7 @@ async def test_a_worker_that_a_task_has_killed_is_started_again(
     assert process.returncode == 0
 
 
+@pytest.mark.slow
 async def test_a_worker_that_computes_beyond_all_timeouts_is_started_again(
     observed: ObservedNode, start: StartProcess
 ) -> None:

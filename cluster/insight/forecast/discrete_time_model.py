@@ -1,6 +1,6 @@
 """A discrete-time simulation that predicts when waiting work will start and finish.
 
-`run` takes a `ModelInput` (the input) and returns an `ModelOutput`. The model tracks each `JobKind`
+`run_model` takes a `ModelInput` and returns a `ModelOutput`. The model tracks each `JobKind`
 of job in bulk instead of single jobs, so a million jobs cost no more than a thousand.
 """
 

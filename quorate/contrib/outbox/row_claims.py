@@ -629,7 +629,7 @@ class RowClaimer:
 
 
 def _row(row_id: int, job: Any, age_seconds: Any) -> OutboxRow:
-    """Builds a `OutboxRow`, decoding bytes, since SQLite lets a column hold a value of any type."""
+    """Builds an `OutboxRow`. It decodes bytes, since a column in SQLite can hold any type."""
     text = job.decode(errors="surrogateescape") if isinstance(job, bytes) else job
     return OutboxRow(row_id, text, float(age_seconds or 0))
 

@@ -32,6 +32,7 @@ HALVES = {
 }
 
 
+@pytest.mark.usefixtures("no_pauses")
 @pytest.mark.parametrize("half", HALVES)
 async def test_an_incomplete_request_times_out(
     served: Served, monkeypatch: pytest.MonkeyPatch, half: str

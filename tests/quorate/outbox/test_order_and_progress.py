@@ -178,6 +178,7 @@ async def test_a_relay_that_stops_passes_its_batch_on_at_once(
     assert await served.arrived() == [0, 1, 2]
 
 
+@pytest.mark.slow
 async def test_keys_keep_their_order_among_relays_that_are_slow_and_lose_answers(
     any_shop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

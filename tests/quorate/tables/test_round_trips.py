@@ -118,6 +118,7 @@ class Places:
         return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_values_survive_every_pair_of_formats(seed: int, pg: Postgres, tmp_path: Path) -> None:
     rng, places, tour = Random(seed), Places(pg, tmp_path), TOUR.split()

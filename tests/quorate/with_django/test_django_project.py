@@ -49,6 +49,7 @@ def run_tests(env: dict[str, str], count: int, what: str = "orders") -> None:
     assert f"Ran {count} test" in run.stderr
 
 
+@pytest.mark.slow
 def test_a_project_of_django(quorate_node: str, tmp_path: Path) -> None:
     run_tests(environment(quorate_node, tmp_path), 13)
 
@@ -70,6 +71,7 @@ print(database_at("default").shown, len(app.tasks))
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "default 0\n"
 
 
+@pytest.mark.slow
 @pytest.mark.e2e
 @pytest.mark.parametrize("kind", ["postgresql", "mariadb"])
 def test_a_project_on_a_server(
@@ -79,6 +81,7 @@ def test_a_project_on_a_server(
     run_tests(environment(quorate_node, tmp_path, database_url=url), 6, "orders.cases.Running")
 
 
+@pytest.mark.slow
 @pytest.mark.e2e
 def test_a_worker_starts_anew_when_the_code_changes(quorate_node: str, tmp_path: Path) -> None:
     shop = shutil.copytree(SHOP, tmp_path / "shop")
