@@ -23,7 +23,7 @@ from cluster.actors.time import time_corrector
 from cluster.actors.workers import failure_detector
 from cluster.api.schedules import task_defaults_sync
 from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, compute_forecast
-from cluster.insight.forecast.run_simulation import ForecastResult
+from cluster.insight.forecast.results_and_slot_search import ForecastResult
 from cluster.insight.forecast.worker_pools import RequestedSize
 from cluster.machine.jobs import lifecycle
 from quorate.testing.simulation.cluster import Cluster

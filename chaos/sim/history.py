@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from cluster.history import FinishedJob, ScheduleEventRecord
 from cluster.history.hourly_and_daily_totals import JobTotals, TotalsKey
 from cluster.history.job_rows_to_records import to_history_record
-from cluster.history.worker_counts import WorkerCountHistory
+from cluster.history.pool_size_samples import WorkerCountHistory
 from cluster.machine.effects import Finished
 
 SYNC_S = 0.3

@@ -24,7 +24,7 @@ from cluster.insight.forecast.forked_forecast_runner import (
     ForecastParameters,
     ForecastService,
 )
-from cluster.insight.forecast.run_simulation import (
+from cluster.insight.forecast.results_and_slot_search import (
     UNKNOWN_ARRIVALS_NOTE,
     ForecastResult,
     QueueResult,

@@ -28,6 +28,7 @@ from cluster.clock import Clock, SystemClock
 from cluster.history import hourly_and_daily_totals
 from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.job_rows_to_records import FinishedBatch, size_bytes, to_history_record
+from cluster.history.pool_size_samples import WorkerCountHistory
 from cluster.history.pruning_and_merging import HistoryMaintenance
 from cluster.history.record_types import (
     FinishedJob,
@@ -41,7 +42,6 @@ from cluster.history.step_journals import StepJournalHistory
 from cluster.history.transfer.gap_tracker import GapTracker
 from cluster.history.transfer.gaps import HistoryGap, total_entries
 from cluster.history.transfer.send_and_receive_thread import HistoryTransfer
-from cluster.history.worker_counts import WorkerCountHistory
 from cluster.machine.effects import Finished
 from cluster.machine.jobs.description_and_metadata import Search
 from cluster.machine.jobs.lifecycle import STATUS

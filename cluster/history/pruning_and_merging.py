@@ -17,7 +17,7 @@ from itertools import chain
 from pathlib import Path
 
 from cluster.clock import Clock
-from cluster.history import hourly_and_daily_totals, schedule_runs, step_journals, worker_counts
+from cluster.history import hourly_and_daily_totals, pool_size_samples, schedule_runs, step_journals
 from cluster.history.chunks import chunk_codec
 from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.chunks.inserts import ChunkInserter
@@ -256,7 +256,7 @@ class TenantEraser:
             if schedule_runs.erase_tenant(self._writer.db, names, until_ms):
                 return True
             hourly_and_daily_totals.erase_tenant(self._writer.db, names, until_ms)
-            worker_counts.erase_tenant(self._writer.db, names)
+            pool_size_samples.erase_tenant(self._writer.db, names)
         return False
 
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from cluster.history import hourly_and_daily_totals, schedule_runs, step_journals, worker_counts
+from cluster.history import hourly_and_daily_totals, pool_size_samples, schedule_runs, step_journals
 from cluster.history.chunks import (
     chunk_signatures_for_search,
     inverted_index,
@@ -254,7 +254,7 @@ def _migrate(db: sqlite3.Connection, migrations: list[str]) -> None:
         f"BEGIN IMMEDIATE; {';'.join([*migrations, ''])} {SCHEMA} {gaps.SCHEMA} "
         f"{schedule_runs.SCHEMA}{hourly_and_daily_totals.SCHEMA} "
         f"{chunk_signatures_for_search.SCHEMA} {metadata_search_index.SCHEMA} "
-        f"{step_journals.SCHEMA}{worker_counts.SCHEMA}"
+        f"{step_journals.SCHEMA}{pool_size_samples.SCHEMA}"
         f"{inverted_index.SCHEMA}"
         f"{FIRST_ROW} PRAGMA application_id = {APPLICATION_ID};"
         f"PRAGMA user_version = {SCHEMA_VERSION}; COMMIT"

@@ -9,12 +9,12 @@ import pytest
 from forecast_rig import NOW_MS, PAST, RUN_MS, jobs, state_of, stored, tell
 
 from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS, JobTotals, histogram_of
-from cluster.insight.forecast import run_simulation as telling
+from cluster.insight.forecast import results_and_slot_search as telling
 from cluster.insight.forecast.arrival_prediction import STEPS_PER_HOUR
 from cluster.insight.forecast.forked_forecast_runner import ForecastParameters, compute_forecast
 from cluster.insight.forecast.historical_job_statistics import RunStatistics
 from cluster.insight.forecast.key_and_lock_grouping import KEYS_MAX
-from cluster.insight.forecast.run_simulation import ForecastResult
+from cluster.insight.forecast.results_and_slot_search import ForecastResult
 from cluster.insight.forecast.worker_pools import RequestedSize
 from cluster.machine.commands import (
     JobGroup,

@@ -25,7 +25,7 @@ from cluster.insight.forecast.forked_forecast_runner import (
     compute_forecast,
     read_history_input,
 )
-from cluster.insight.forecast.run_simulation import RunResult
+from cluster.insight.forecast.results_and_slot_search import RunResult
 from cluster.insight.forecast.worker_pools import (
     UNRESTRICTED_VIEWER,
     CallerVisibility,

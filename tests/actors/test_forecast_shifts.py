@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 from forecast_rig import NOW_MS, PAST, jobs, state_of, tell
 
-from cluster.history import worker_counts as crews
+from cluster.history import pool_size_samples as crews
 from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS
+from cluster.history.pool_size_samples import WorkerCount, WorkerCountHistory
 from cluster.history.sqlite_store import HistoryDatabase
-from cluster.history.worker_counts import WorkerCount, WorkerCountHistory
 from cluster.insight.forecast.forked_forecast_runner import (
     ForecastParameters,
     HistoryInput,

@@ -18,7 +18,7 @@ from cluster.insight.forecast.forked_forecast_runner import (
     ForecastService,
     HistoryInput,
 )
-from cluster.insight.forecast.run_simulation import ForecastResult
+from cluster.insight.forecast.results_and_slot_search import ForecastResult
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
 

@@ -26,8 +26,8 @@ AttachCommands = list[KeyCommand | NoteJobs | AdvanceFunctions]
 def key_and_note_commands(
     services: Services, extras: Sequence[KeysOrNotes]
 ) -> Yielding[AttachCommands]:
-    """Builds the commands that attach keys and notes to submitted jobs. `extras` has one item per
-    job, in submission order. Raises ProblemError."""
+    """Builds the commands that attach limit keys, descriptions and metadata to submitted jobs.
+    `extras` has one item per job, in submission order. Raises ProblemError."""
     if KeysAndNotes not in set(map(type, extras)):
         return (
             [(yield from _key_jobs(services, cast(Sequence[JobKeys], extras)))]

@@ -37,7 +37,7 @@ class GapTracker:
         return True
 
     def pending(self) -> list[HistoryGap]:
-        """Returns the gaps that may not be in the file yet."""
+        """Returns the gaps that may not have been recorded in the history file yet."""
         return [*self.writing, *self.unwritten]
 
     def update_from_file(self, stored: list[HistoryGap], pending_before: list[HistoryGap]) -> None:

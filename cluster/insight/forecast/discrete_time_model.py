@@ -1,7 +1,7 @@
 """A discrete-time simulation that predicts when waiting work will start and finish.
 
-`run_model` takes a `ModelInput` and returns a `ModelOutput`. The model tracks each `JobKind`
-of job in bulk instead of single jobs, so a million jobs cost no more than a thousand.
+`run_model` takes a `ModelInput` and returns a `ModelOutput`. The model tracks the jobs of each
+`JobKind` in bulk instead of single jobs, so a million jobs cost no more than a thousand.
 """
 
 from __future__ import annotations

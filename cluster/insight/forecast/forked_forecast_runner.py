@@ -23,7 +23,7 @@ import msgspec
 from msgspec.structs import replace
 
 from cluster.consensus.snapshots.forked_child import ERROR_BYTES, run_child
-from cluster.history import worker_counts
+from cluster.history import pool_size_samples
 from cluster.history.hourly_and_daily_totals import (
     DAY_MS,
     HOUR_MS,
@@ -32,13 +32,17 @@ from cluster.history.hourly_and_daily_totals import (
     read_encoded,
 )
 from cluster.history.job_rows_to_records import from_history_record
+from cluster.history.pool_size_samples import WorkerCount
 from cluster.history.record_types import HistoryQuery
-from cluster.history.worker_counts import WorkerCount
 from cluster.insight.forecast.arrival_prediction import Lane
 from cluster.insight.forecast.child_job_discovery import RunTraces, live_runs, read_traces
 from cluster.insight.forecast.excluded_queues_and_tasks import UnknownNameError, check_exclusions
 from cluster.insight.forecast.historical_job_statistics import FALLBACK_DAYS, RunStatistics
-from cluster.insight.forecast.run_simulation import ForecastResult, QueueResult, run_forecast
+from cluster.insight.forecast.results_and_slot_search import (
+    ForecastResult,
+    QueueResult,
+    run_forecast,
+)
 from cluster.insight.forecast.simulation_input import build_input
 from cluster.insight.forecast.worker_pools import (
     UNRESTRICTED_VIEWER,
@@ -128,7 +132,7 @@ def read_history_input(
     days = read_encoded(store.db, DAY_MS, now_ms - FALLBACK_DAYS * DAY_MS, "task")
     traces = read_traces(store, live)
     return HistoryInput(
-        hours, days, _priorities(store, hours), worker_counts.read(store.db), traces
+        hours, days, _priorities(store, hours), pool_size_samples.read(store.db), traces
     )
 
 

@@ -10,7 +10,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from cluster.history.hourly_and_daily_totals import DAY_MS, HOUR_MS
-from cluster.history.worker_counts import Queues, WorkerCount
+from cluster.history.pool_size_samples import Queues, WorkerCount
 from cluster.insight.forecast.discrete_time_model import ModelPool
 from cluster.insight.scaling.recommendation_service import pool_names
 from cluster.insight.scaling.worker_pools import LabelledPools

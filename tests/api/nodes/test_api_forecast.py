@@ -13,7 +13,7 @@ from tenants_rig import Tenants
 
 from cluster.api.forecast import _queue_forecast
 from cluster.history import pruning_and_merging as upkeep
-from cluster.insight.forecast.run_simulation import (
+from cluster.insight.forecast.results_and_slot_search import (
     UNKNOWN_ARRIVALS_NOTE,
     UNKNOWN_WORKERS_NOTE,
     QueueResult,
