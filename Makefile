@@ -70,7 +70,7 @@ SIDE_BY_SIDE = --no-print-directory --keep-going --jobs=$(PARTS) $(if $(filter o
 MARKS = not nightly$(if $(SLOW),, and not slow)
 
 test: style  ## make check and the tests, in about ten minutes; SLOW=yes adds the slow ones, as CI does
-	@echo "Running the checks and the tests. This takes about $(if $(SLOW),15,10) minutes on two cores."
+	@echo "Running the checks and the tests. This takes $(if $(SLOW),15 to 20,about 10) minutes on two cores."
 	@$(MAKE) $(SIDE_BY_SIDE) $(addprefix test-,$(TEST_PARTS)) check
 
 test-%: setup

@@ -123,6 +123,7 @@ def count_instructions(folder: Path) -> dict[str, tuple[float, object]]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of Python 3.11")
 @pytest.mark.timeout(600)  # Counting takes most of a minute on a busy machine.
 def test_a_step_takes_no_more_instructions_than_its_budget(tmp_path: Path) -> None:

@@ -92,6 +92,7 @@ async def measure_steps(folder: Path) -> tuple[dict[str, float], dict[str, Any]]
     return measured, where
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of Python 3.11")
 @in_own_process
 def test_a_lone_job_takes_no_more_instructions_than_its_budget(

@@ -128,6 +128,7 @@ async def test_the_leader_dies_under_load_and_nothing_is_lost_or_doubled(
     assert set(ids) == set(executions)
 
 
+@pytest.mark.slow
 async def test_all_nodes_killed_at_once_in_the_middle_of_20000_submissions(
     cluster: LocalCluster, tmp_path: Path
 ) -> None:

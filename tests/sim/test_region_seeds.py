@@ -53,6 +53,7 @@ class LateLearner(RegionWorld):
         await self._repeat("the learner to catch up", is_level)
 
 
+@pytest.mark.slow
 def test_a_distant_learner_catches_up_although_its_snapshot_takes_long() -> None:
     """This seed has a long round trip, small chunks and a short log. The leader used to compact the
     log behind each transfer, so a learner received one snapshot after another."""

@@ -19,6 +19,7 @@ MINUTES = 1.0
 Mutant = Callable[[pytest.MonkeyPatch], None]
 
 
+@pytest.mark.slow
 def test_nodes_of_two_releases_serve_one_cluster() -> None:
     refused = 0
     for seed in SEEDS:

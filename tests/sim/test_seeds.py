@@ -37,17 +37,20 @@ def test_each_occurrence_runs_once_or_is_recorded_as_omitted() -> None:
     assert report.recorded > 50
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", nightly.first(1, [1, 2, 3, 105, 302]))
 def test_nothing_is_lost_while_all_clocks_are_wrong(seed: int) -> None:
     """The cluster follows the wrong clocks for a while, and then its time is set back."""
     assert run_seed(seed, MINUTES if seed < 100 else 2.0, wanders=True).failures == []
 
 
+@pytest.mark.slow
 def test_clusters_of_one_and_five_nodes_keep_their_invariants() -> None:
     for nodes in (1, 5):
         assert run_seed(1, MINUTES, nodes=nodes).failures == []
 
 
+@pytest.mark.slow
 def test_a_seed_is_one_history() -> None:
     """This also holds in another process, whose hash seed orders sets differently."""
     first, other = run_seed(7, 0.2), run_seed(8, 0.2)
