@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Container, Mapping
 from functools import cache
+from itertools import permutations, product
 from operator import attrgetter
 from typing import Any, NamedTuple, get_args
 
@@ -71,8 +72,20 @@ class FieldRules:
         return None
 
     def schemas(self, kind: type) -> list[Schema]:
-        """Returns the schemas that these rules add to the request type."""
-        return [found for rule in self.all if (found := rule.schema(kind))]
+        """Returns the schemas that these rules add to the request type.
+
+        Rules that share an alternative get one schema. A TypeScript client has a type for each
+        combination of alternatives, so every further schema would double the compiler's work.
+        """
+        schemas: list[Schema] = []
+        for schema in filter(None, (rule.schema(kind) for rule in self.all)):
+            for position, earlier in enumerate(schemas):
+                if merged := _merge_schemas(earlier, schema):
+                    schemas[position] = merged
+                    break
+            else:
+                schemas.append(schema)
+        return schemas
 
 
 def _values(*names: str) -> Callable[[Any], tuple[Any, ...]]:
@@ -272,3 +285,19 @@ def object_schema(properties: dict[str, Schema], *required: str) -> Schema:
 def optional_schema(properties: dict[str, Schema]) -> Schema:
     """Returns an object schema in which these properties are optional."""
     return {"properties": properties}
+
+
+def _merge_schemas(first: Schema, second: Schema) -> Schema | None:
+    """Turns "A or B" and "A or C" into "A or (B and C)". Returns None for other schemas, and if B
+    and C constrain the same field."""
+    if any(each.keys() != {"anyOf"} or len(each["anyOf"]) != 2 for each in (first, second)):
+        return None
+    for (a, b), (other_a, c) in product(
+        permutations(first["anyOf"]), permutations(second["anyOf"])
+    ):
+        b_fields, c_fields = b.get("properties", {}), c.get("properties", {})
+        has_only_fields = {*b, *c} <= {"properties", "required"}
+        if a == other_a and has_only_fields and b_fields.keys().isdisjoint(c_fields):
+            required = dict.fromkeys([*b.get("required", ()), *c.get("required", ())])
+            return {"anyOf": [a, object_schema(b_fields | c_fields, *required)]}
+    return None

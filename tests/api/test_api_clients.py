@@ -50,7 +50,7 @@ async def test_a_python_client(api, document, tmp_path, monkeypatch):
     shutil.which("node") is None or not MODULES.is_dir(),
     reason="needs Node, and npm ci in tests/api/clients",
 )
-@pytest.mark.nightly
+@pytest.mark.slow
 async def test_a_typescript_client(api, document, tmp_path):
     (tmp_path / "node_modules").symlink_to(MODULES)
     for name in ("client.ts", "package.json"):

@@ -1,7 +1,8 @@
-"""Classes with the same name do not replace each other in the OpenAPI document."""
+"""Tests the names, patterns and sizes of the schemas in the OpenAPI document."""
 
 from __future__ import annotations
 
+import math
 import re
 from typing import Any
 
@@ -62,3 +63,13 @@ def test_patterns_say_what_the_node_refuses(
     pattern = parameters(document, method, path)[name]["pattern"]
     assert re.search(pattern, good)
     assert not re.search(pattern, bad)
+
+
+def test_no_request_expands_to_a_huge_union(document: Any) -> None:
+    """TypeScript multiplies the alternatives of all rules, and gives up at several thousand."""
+    sizes = {
+        name: math.prod(len(rule.get("anyOf", [rule])) for rule in schema.get("allOf", ()))
+        for name, schema in document["components"]["schemas"].items()
+    }
+    assert sizes["JobRequest"] > 1
+    assert {name: size for name, size in sizes.items() if size > 256} == {}

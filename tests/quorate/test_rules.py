@@ -68,6 +68,30 @@ def test_the_check_refuses_what_the_schema_refuses(rule: FieldRule) -> None:
     assert 0 < refused < len(judged)
 
 
+@pytest.mark.parametrize(
+    ("rules", "schema_count"),
+    [
+        ([not_both("text", name) for name in ("number", "payload", "switch")], 1),
+        ([not_both("number", "text"), only_with("text", "switch")], 1),
+        ([only_with("number", "text"), only_with("switch", "text")], 1),
+        ([only_with("text", "number"), only_with("text", "switch")], 1),
+        ([not_both("text", "number"), only_with("text", "number")], 2),
+        ([not_both("text", "number"), not_both("switch", "payload")], 2),
+        ([at_least_one("text", "number", "switch"), at_least_one("text", "payload")], 2),
+    ],
+)
+def test_merged_schemas_refuse_what_the_checks_refuse(
+    rules: list[FieldRule], schema_count: int
+) -> None:
+    combined = FieldRules(*rules)
+    schemas = combined.schemas(Said)
+    assert len(schemas) == schema_count
+    validator = OAS31Validator({"allOf": schemas})
+    for body in bodies():
+        request = msgspec.json.decode(msgspec.json.encode(body), type=Said)
+        assert validator.is_valid(body) == (combined.broken(request) is None), body
+
+
 def test_refusals_point_to_a_field_and_say_what_to_do() -> None:
     given = Said(number=0, text="a")
     assert exactly_one("number", "text").broken(Said()) == (
