@@ -73,12 +73,12 @@ class QueueMemoryEstimate:
             self._scan_task = asyncio.create_task(self._scan(state, clock))
 
     async def _scan(self, state: State, clock: Clock) -> None:
-        slices = TimeSlicer(clock)
+        slicer = TimeSlicer(clock)
         try:
-            self._sizes = await slices.run(bytes_per_queue(state))
+            self._sizes = await slicer.run(bytes_per_queue(state))
             self._total = self._sizes.total()
         finally:
-            pause_ms = max(BACKLOG_SCAN_PAUSE_MS, BACKLOG_SCAN_IDLE_FACTOR * slices.worked_ms)
+            pause_ms = max(BACKLOG_SCAN_PAUSE_MS, BACKLOG_SCAN_IDLE_FACTOR * slicer.worked_ms)
             self._due_ms, self._scan_task = clock.monotonic_ms() + pause_ms, None
 
     def is_large(self, queue: str, jobs: int) -> bool:

@@ -39,10 +39,10 @@ class NamesQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
 
 async def collect_in_slices(services: Services, answers: Iterable[T]) -> list[T]:
     """Collects an unpaged list, and lets other tasks run between its items."""
-    items, slices = list[T](), TimeSlicer(services.clock)
+    items, slicer = list[T](), TimeSlicer(services.clock)
     for each in answers:
         items.append(each)
-        await slices.step()
+        await slicer.step()
     return items
 
 

@@ -74,17 +74,17 @@ async def declare_tasks(call: ApiRequest[wire.DeclareRequest, Query]) -> wire.De
     services, request = call.services, call.body
     require_level(services.raft.feature_level, LEVEL_12, "declared options of tasks need")
     queues = _by_tenant(services, request.queues)
-    slices, refused = TimeSlicer(services.clock), list[wire.NotDeclared]()
+    slicer, refused = TimeSlicer(services.clock), list[wire.NotDeclared]()
     tasks: dict[str, TaskOptions] = {}
     for task, options in request.tasks.items():
         tasks[task] = _validated_options(services, request, task, options, refused)
-        await slices.step()
+        await slicer.step()
     changed: dict[str, None] = {}
     for tenant, names in _task_chunks([*queues], [*tasks]):
         async with call.singleton(DeclarationLock):
             commands: dict[str, PutDeclaration] = {}
             for task in names:
-                await slices.step()
+                await slicer.step()
                 new = _variant(services, request, tenant, queues[tenant], tasks[task])
                 old = declared_variants(services, tenant, task)
                 merged = _merge_variants(old, new, replaces=request.replace)

@@ -387,9 +387,9 @@ async def _has_data(services: Services, tenant: str) -> bool:
         or any(row.name.startswith(prefix) for row in access_views.secrets(state).rows())
     ):
         return True
-    slices = TimeSlicer(services.clock)
+    slicer = TimeSlicer(services.clock)
     for dead in views.scan_dead_letters(state, JobFilter(queues=QueueSet(beginnings=(prefix,)))):
         if dead:
             return True
-        await slices.step()
+        await slicer.step()
     return False

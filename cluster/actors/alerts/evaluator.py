@@ -89,9 +89,9 @@ class Rankings:
     rankings for one round of evaluation, so each subject is measured once however many alerts watch
     it."""
 
-    def __init__(self, measures: AlertMeasurements, slices: TimeSlicer) -> None:
+    def __init__(self, measures: AlertMeasurements, slicer: TimeSlicer) -> None:
         self._measures = measures
-        self._slices = slices
+        self._slicer = slicer
         self._cache: dict[tuple[str, str, int, bool], Ranking] = {}
 
     async def reached(self, alert: Alert) -> Iterator[str]:
@@ -105,7 +105,7 @@ class Rankings:
                 reading = self._measures.read(alert, name)
                 if reading is not None and reading.value > 0:
                     values[name] = reading.value
-                await self._slices.step()
+                await self._slicer.step()
             ranking = self._cache[cache_key] = Ranking(values)
         return ranking.reached(alert.limit, alert.subject.removesuffix(WILDCARD))
 
@@ -114,7 +114,7 @@ async def defer_unreported_checkins(raft: RaftState, proposer: Proposer, clock: 
     """Propose a new due time for each check-in that could not report because the cluster was
     down. Raises the same errors as `Proposer.propose`, and the next call handles the remaining
     check-ins."""
-    state, slices = raft.state, TimeSlicer(clock)
+    state, slicer = raft.state, TimeSlicer(clock)
     now_ms, days = max(clock.now_ms(), state.now_ms), views.calendar_days(state)
     unreported = [row for row in checkins(state).rows() if row.unheard]
     for start in range(0, len(unreported), CHECKINS_PER_BATCH):
@@ -122,7 +122,7 @@ async def defer_unreported_checkins(raft: RaftState, proposer: Proposer, clock: 
         for row in unreported[start : start + CHECKINS_PER_BATCH]:
             due_ms = expected_ms(row.plan, row.name, now_ms, days)
             commands.append(HearCheckin(row.name, "unheard", due_ms))
-            await slices.step()
+            await slicer.step()
         await proposer.propose_all(commands)
 
 
@@ -172,13 +172,13 @@ class AlertEvaluator(Actor):
 
     async def evaluate(self) -> None:
         """Evaluate every alert once."""
-        now_ms, slices = self._now_ms(), TimeSlicer(self._clock)
+        now_ms, slicer = self._now_ms(), TimeSlicer(self._clock)
         previous_round_ms, self._evaluated_ms = self._evaluated_ms - OVERLAP_MS, now_ms
         measures = AlertMeasurements(
             self._raft.state, self._ready, self._outcomes, now_ms, previous_round_ms
         )
         measures.led_since_ms = self._led_since_ms
-        rankings = Rankings(measures, slices)
+        rankings = Rankings(measures, slicer)
         # Also evaluate the subjects of open incidents, which an edited alert may no longer cover.
         open_subjects: dict[str, dict[str, None]] = {}
         for name, subject in self._raft.state.tables.incidents.open:
@@ -193,7 +193,7 @@ class AlertEvaluator(Actor):
             self._baselines = self._baselines or Baselines(self._history)
             measures.baselines = await self._baselines.get(now_ms)
         for alert in alerts:
-            await slices.step()
+            await slicer.step()
             if alert.watch not in WATCHES:
                 continue  # A later release created this alert.
             if alert.watch == "silence":
@@ -208,7 +208,7 @@ class AlertEvaluator(Actor):
             transitions = []
             for subject in dict.fromkeys((*new_subjects, *incident_subjects)):
                 transitions += self._evaluate_subject(alert, subject, measures)
-                await slices.step()
+                await slicer.step()
             # Create no reminders while notifications are paused, because they would pile up.
             is_paused = any(self._raft.state.tables.controls.pauses(*NOTIFICATION_LANE))
             for target_state in (

@@ -67,7 +67,7 @@ class MissingReleaseMonitor(Actor):
         self._schedule_check()
 
     async def _check(self) -> None:
-        slices, previously_missing, now_ms = (
+        slicer, previously_missing, now_ms = (
             TimeSlicer(self._clock),
             self._missing_since_ms,
             self._clock.monotonic_ms(),
@@ -78,7 +78,7 @@ class MissingReleaseMonitor(Actor):
             release = release_of(lane.wants)
             if not release or lane.is_empty:
                 continue
-            await slices.step()
+            await slicer.step()
             release_key = (*lane.key, release)
             checker = RequirementChecker(self._raft.state, *lane.key)
             requirements = with_release(None, release)

@@ -72,7 +72,7 @@ class FireTimeCalculator:
         """Return the next `count` occurrences after a given time, and whether there are no more.
         With `omitted`, occurrences that the plan's exceptions take out are listed and counted as
         well."""
-        slices, found = TimeSlicer(self._clock), list[Occurrence | OmittedInstant]()
+        slicer, found = TimeSlicer(self._clock), list[Occurrence | OmittedInstant]()
         upcoming = walk_in_steps(
             plan, schedule_id, after_ms, self.calendars, skip_omitted=not omitted
         )
@@ -81,7 +81,7 @@ class FireTimeCalculator:
                 return found, False
             if occurrence is not None and (omitted or isinstance(occurrence, Occurrence)):
                 found.append(occurrence)
-            await slices.step()
+            await slicer.step()
         return found, True
 
     async def nominals(
@@ -89,7 +89,7 @@ class FireTimeCalculator:
     ) -> tuple[list[int], bool]:
         """Return up to `count_max` occurrences in [from_ms, until_ms), and whether these are
         all."""
-        slices, found = TimeSlicer(self._clock), list[int]()
+        slicer, found = TimeSlicer(self._clock), list[int]()
         upcoming = walk_in_steps(plan, schedule_id, from_ms - 1, self.calendars)
         for steps, occurrence in enumerate(upcoming):
             if occurrence is not None and occurrence.nominal_ms >= until_ms:
@@ -98,7 +98,7 @@ class FireTimeCalculator:
                 return found, False
             if isinstance(occurrence, Occurrence):
                 found.append(occurrence.nominal_ms)
-            await slices.step()
+            await slicer.step()
         return found, True
 
     async def interval_start(self, plan: TimingPlan, schedule_id: str, nominal_ms: int) -> int:

@@ -121,7 +121,7 @@ class Replanner(Actor):
 
     async def _replan_after_setback(self) -> None:
         """Recompute the next occurrence of schedules that had advanced with the wrong time."""
-        state, slices, replanned = self._raft.state, TimeSlicer(self._clock), 0
+        state, slicer, replanned = self._raft.state, TimeSlicer(self._clock), 0
         for schedule_id in list(state.needs_replan):
             row = state.tables.schedules.get(schedule_id)
             if row is None or schedule_id not in state.needs_replan:
@@ -129,7 +129,7 @@ class Replanner(Actor):
             expected = (row.version, row.next_fire_ms)
             try:
                 next_occurrence = await self._next_occurrence(
-                    row, views.calendar_days(state), slices
+                    row, views.calendar_days(state), slicer
                 )
             except TimingError as error:
                 log.error(
@@ -151,19 +151,19 @@ class Replanner(Actor):
 
     async def _replan_all(self, change: VersionChange) -> int:
         """Replan all schedules that the change affects, and return their number."""
-        slices, scanned, due = TimeSlicer(self._clock), 0, list[str]()
+        slicer, scanned, due = TimeSlicer(self._clock), 0, list[str]()
         for schedule_id in self._affected_ids(change):
-            await slices.step()
+            await slicer.step()
             row = self._row(schedule_id)
             if row is not None and change.affects(row.plan):
                 scanned += 1
-                if not await self._replan(row, change, slices):
+                if not await self._replan(row, change, slicer):
                     due.append(schedule_id)
         while due:
             # The scheduler launches these, perhaps with the old calendar.
             await asyncio.sleep(RETRY_S)
             rows = [row for schedule_id in due if (row := self._row(schedule_id)) is not None]
-            due = [row.id for row in rows if not await self._replan(row, change, slices)]
+            due = [row.id for row in rows if not await self._replan(row, change, slicer)]
         await self._await_proposals()
         return scanned
 
@@ -188,7 +188,7 @@ class Replanner(Actor):
         row = self._raft.state.tables.schedules.get(schedule_id)
         return row if row is not None and row.next_fire_ms else None
 
-    async def _replan(self, row: ScheduleRow, change: VersionChange, slices: TimeSlicer) -> bool:
+    async def _replan(self, row: ScheduleRow, change: VersionChange, slicer: TimeSlicer) -> bool:
         """Replan one schedule. Return False if it is due or has changed, and must be tried
         again."""
         if row.id in self._raft.state.due_schedules:
@@ -196,7 +196,7 @@ class Replanner(Actor):
         expected = (row.version, row.next_fire_ms, row.next_nominal_ms)
         calendars = views.calendar_days(self._raft.state)
         try:
-            next_occurrence = await self._next_occurrence(row, calendars, slices)
+            next_occurrence = await self._next_occurrence(row, calendars, slicer)
         except TimingError as error:
             log.error(
                 "schedule %s keeps its planned next run, because a new one cannot be computed: %s",
@@ -217,9 +217,9 @@ class Replanner(Actor):
         return True
 
     async def _next_occurrence(
-        self, row: ScheduleRow, calendars: Calendars, slices: TimeSlicer
+        self, row: ScheduleRow, calendars: Calendars, slicer: TimeSlicer
     ) -> Occurrence | None:
-        return await slices.run(search_in_steps(row.plan, row.id, row.accounted_ms, calendars))
+        return await slicer.run(search_in_steps(row.plan, row.id, row.accounted_ms, calendars))
 
     async def _propose(self, command: ReplanSchedule) -> None:
         self._in_flight.append(self._proposer.propose(command))

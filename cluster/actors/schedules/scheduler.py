@@ -108,14 +108,14 @@ class Scheduler(Actor):
     # -- deciding --------------------------------------------------------------------------------
 
     async def receive(self, message: Any) -> None:
-        slices = TimeSlicer(self._clock)
+        slicer = TimeSlicer(self._clock)
         while self._due or self._slow_decisions or self._batch:
             if len(self._batch) >= BATCH_MAX or (self._batch and not self._due):
                 await self._propose()
                 continue
             pending = self._begin_decision() if self._due else self._slow_decisions.popleft()
             if pending is not None:
-                await self._continue_decision(pending, slices)
+                await self._continue_decision(pending, slicer)
 
     def _begin_decision(self) -> PendingDecision | None:
         schedule_id, _ = self._due.popitem(last=False)
@@ -137,13 +137,13 @@ class Scheduler(Actor):
     def _now_ms(self) -> int:
         return max(self._clock.now_ms(), self._raft.state.now_ms)
 
-    async def _continue_decision(self, pending: PendingDecision, slices: TimeSlicer) -> None:
+    async def _continue_decision(self, pending: PendingDecision, slicer: TimeSlicer) -> None:
         try:
             for _ in range(TURN_STEPS):
                 next(pending.work)
-                await slices.step()
+                await slicer.step()
         except StopIteration as done:
-            await slices.step()
+            await slicer.step()
             self._launch(pending, done.value, "")
         except (ValueError, ArithmeticError, LookupError) as error:
             # A TimingError or a bug. Launch this run and end the schedule, because raising would

@@ -105,14 +105,14 @@ class TimeCorrector(Actor):
         return setback if is_dry_run else setback._replace(is_done=await self._set_back(to_ms))
 
     async def _survey(self, setback: SetbackImpact) -> SetbackImpact:
-        state, slices = self._raft.state, TimeSlicer(self._clock)
+        state, slicer = self._raft.state, TimeSlicer(self._clock)
         shift, jobs = ClockCorrection(setback.from_ms, setback.to_ms), state.tables.jobs
         waiting_again = moved = 0
         for entry in list(jobs.entries()):
             correction = due_time_correction(entry, shift)
             waiting_again += correction.waits_again * entry.live
             moved += correction.moves * entry.live
-            await slices.step()
+            await slicer.step()
         rows = state.tables.schedules.values()
         schedules = sum(row.accounted_ms > setback.to_ms for row in rows)
         return setback._replace(

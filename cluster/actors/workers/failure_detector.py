@@ -89,23 +89,23 @@ class FailureDetector(Actor):
         workers = self._raft.state.tables.workers
         if len(self._registry.sessions) >= len(workers):
             return
-        slices = TimeSlicer(self._clock)
+        slicer = TimeSlicer(self._clock)
         for worker_id in list(workers):
             if worker_id in workers and worker_id not in self._registry.sessions:
                 now_ms = self._clock.monotonic_ms()
                 self._registry.add(Session(worker_id, None, now_ms, self._ttl_ms))
-            await slices.step()
+            await slicer.step()
 
     async def _find_overdue(self) -> None:
         """Find attempts whose timer fired, but which the previous leader did not get to fail."""
-        tables, slices = self._raft.state.tables, TimeSlicer(self._clock)
+        tables, slicer = self._raft.state.tables, TimeSlicer(self._clock)
         for worker_id in list(tables.workers):
             worker = tables.workers.get(worker_id)
             for job_id in list(worker.running) if worker is not None else ():
                 job = tables.jobs.row(job_id)
                 if job is not None and job.state == lifecycle.RUNNING and job.timer is None:
                     self._overdue[job_id, job.attempt] = job.worker_id
-                await slices.step()
+                await slicer.step()
         self.tell("check")
 
     def _round(self) -> None:

@@ -191,10 +191,10 @@ class PollingWorkers:
         functions = self._raft.state.tables.functions
         lost = [(i, a) for i, a in running if held.get(i) != a and not functions.is_suspended(i, a)]
         to_cancel = lost + sink.cancelled
-        stop_requested, slices = set[tuple[int, int]](), TimeSlicer(self._clock)
+        stop_requested, slicer = set[tuple[int, int]](), TimeSlicer(self._clock)
         for part in asked_to_stop(self._raft.state, worker_id):
             stop_requested.update(part)
-            await slices.step()
+            await slicer.step()
         stopping = [each for each in running if each in stop_requested and each[0] not in cancelled]
         must_resend, sink.is_new_leader = sink.is_new_leader, False
         # Repeat wake-ups for one TTL, because responses may be lost. After that the worker is lost

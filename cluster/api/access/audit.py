@@ -219,10 +219,10 @@ def audit_entries(state: State) -> Iterator[Entry]:
 async def signed_page(services: Services, tenant: str, limit: int, before: int) -> list[Entry]:
     """Returns up to `limit` entries made with a tenant's keys, with numbers below `before`. The
     tenant "" selects keys without a tenant, and `before=0` starts at the newest entry."""
-    found, slices = list[Entry](), TimeSlicer(services.clock)
+    found, slicer = list[Entry](), TimeSlicer(services.clock)
     for position, entry in enumerate(audit_entries(services.raft.state)):
         if position % SCAN_BATCH == 0:
-            await slices.step()
+            await slicer.step()
         if len(found) >= limit:
             break
         if (not before or entry.number < before) and signature_tenant(entry.by) == tenant:
@@ -234,7 +234,7 @@ async def tenant_page(
     services: Services, tenant: str, limit: int, cursor: str
 ) -> tuple[list[Entry], str | None]:
     """Returns a page of the tenant's entries, newest first, and the cursor of the next page."""
-    state, slices = services.raft.state, TimeSlicer(services.clock)
+    state, slicer = services.raft.state, TimeSlicer(services.clock)
     matcher, activation = (
         TenantEntryMatcher(tenant, views.keys(state)),
         views.access_activation(state),
@@ -249,7 +249,7 @@ async def tenant_page(
     found: list[Entry] = []
     for position, entry in enumerate(audit_entries(state)):
         if position % SCAN_BATCH == 0:
-            await slices.step()
+            await slicer.step()
         # Older entries belong to a deleted tenant with the same name.
         if len(found) > limit or entry.deleted_tenant == tenant:
             break

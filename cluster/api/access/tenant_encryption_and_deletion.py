@@ -92,9 +92,9 @@ async def _count_unfinished_workflows(services: Services, tenant: str) -> int:
     """Counts the tenant's unfinished workflows. A workflow that waits for an event may have no
     job."""
     prefix, count = prefix_for_tenant(tenant), 0
-    slices = TimeSlicer(services.clock)
+    slicer = TimeSlicer(services.clock)
     for view in workflow_views.workflows(services.raft.state, 0, "", ""):
-        await slices.step()
+        await slicer.step()
         if view is not None and not view.ended_ms:
             count += any(queue.startswith(prefix) for queue in view.queues)
     return count
@@ -128,14 +128,14 @@ def _names_text(names: Iterable[str]) -> str:
 async def _purge_dead_letters(services: Services, tenant: str) -> None:
     """Purges the tenant's dead letters, so that a later tenant with the same name cannot read or
     replay them."""
-    tenant_queues, slices = (
+    tenant_queues, slicer = (
         QueueSet(beginnings=(prefix_for_tenant(tenant),)),
         TimeSlicer(services.clock),
     )
     job_ids: list[int] = []
     for part in views.scan_dead_letters(services.raft.state, JobFilter(queues=tenant_queues)):
         job_ids += [each.id for each in part]
-        await slices.step()
+        await slicer.step()
     signer_token = SIGNER.set("")  # The audit log already records the tenant's deletion.
     await propose_in_parts(services, PurgeDead, job_ids)
     SIGNER.reset(signer_token)

@@ -244,13 +244,13 @@ class BodyDecoder(Generic[T]):
         """Decodes like `decode`, but lets other tasks run while a large body is processed."""
         if len(raw) <= CHUNK_BYTES:
             return self.decode(raw, content_type)
-        slices = TimeSlicer(clock)
+        slicer = TimeSlicer(clock)
         if media_type(content_type) in MSGPACK_TYPES:
-            raw = await slices.run(to_json(raw))
+            raw = await slicer.run(to_json(raw))
         else:
             raw = as_utf8(raw, content_type)
         if len(raw) > ITEMS_AT_ONCE:
-            await slices.run(self._check_item_counts(raw))
+            await slicer.run(self._check_item_counts(raw))
         if self._has_slow_rules:
             return await asyncio.to_thread(self.decode_json, raw)
         body = self.decode_json(raw)

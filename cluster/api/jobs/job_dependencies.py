@@ -58,7 +58,7 @@ async def submit_linked(
     result: Result = Rejected.FINISHED
     for _ in range(LOOKUP_TRIES_MAX):
         dependencies_by_id: dict[int, Dependency] = {}
-        resolved, slices = list[LinkedGroup](), TimeSlicer(services.clock)
+        resolved, slicer = list[LinkedGroup](), TimeSlicer(services.clock)
         count, unknown = 0, dict[int, ProblemError]()
         for group in groups:
             try:
@@ -68,7 +68,7 @@ async def submit_linked(
             except ProblemError as problem:
                 unknown |= dict.fromkeys(range(count, count + len(group.payloads)), problem)
             count += len(group.payloads)
-            await slices.step()
+            await slicer.step()
         if unknown:
             raise UnknownJobs(unknown)
         command = _command(services, groups, resolved, key)

@@ -219,9 +219,9 @@ async def items_fitting_page(services: Services, answers: Iterable[T]) -> list[T
     """Returns the leading items that fit in one page by encoded size. It serves items that can be
     large without a payload, such as a worker with thousands of tasks. It consumes `answers` lazily
     and lets other tasks run between items."""
-    items, size, slices = list[T](), 0, TimeSlicer(services.clock)
+    items, size, slicer = list[T](), 0, TimeSlicer(services.clock)
     for each in answers:
-        await slices.step()
+        await slicer.step()
         size += len(encode_json(each))
         if size > PAGE_BYTES_MAX and items:
             break
@@ -299,7 +299,7 @@ async def dead_ids(
 ) -> list[int]:
     """Returns the ids of the next matching dead letters, newest first. It lets other tasks run,
     because it may scan 100,000 dead letters without a match."""
-    found, slices = list[int](), TimeSlicer(services.clock)
+    found, slicer = list[int](), TimeSlicer(services.clock)
     is_plain = not (job_filter.schedule_id or job_filter.created_before_ms)
 
     def fits(job_id: int) -> bool:
@@ -311,7 +311,7 @@ async def dead_ids(
         found += ids if is_plain else filter(fits, ids)
         if len(found) >= limit:
             break
-        await slices.step()
+        await slicer.step()
     return found[:limit]
 
 

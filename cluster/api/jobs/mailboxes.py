@@ -356,7 +356,7 @@ async def list_messages(call: ApiRequest[None, MessagesQuery]) -> Page[wire.Mess
 )
 async def list_undelivered(call: ApiRequest[None, PageQuery]) -> Page[wire.MessageView]:
     services, principal = call.services, PRINCIPAL.get()
-    found, slices = list[tuple[Message, int]](), TimeSlicer(services.clock)
+    found, slicer = list[tuple[Message, int]](), TimeSlicer(services.clock)
     for mailbox in [*services.raft.state.tables.mailboxes.by_job.values()]:
         if (
             mailbox.unread
@@ -367,7 +367,7 @@ async def list_undelivered(call: ApiRequest[None, PageQuery]) -> Page[wire.Messa
                 (each, mailbox.job_id)
                 for each in _messages_after_cursor(call.query, mailbox.unread.values())
             ]
-        await slices.step()
+        await slicer.step()
     return _page(call, heapq.nsmallest(call.query.limit + 1, found, key=lambda pair: pair[0].id))
 
 

@@ -117,7 +117,7 @@ class QuestionsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
 @routes.add("GET", "/v1/questions", "List the open questions, oldest first", need=OPERATE_QUEUE)
 async def list_questions(call: ApiRequest[None, QuestionsQuery]) -> Page[wire.QuestionView]:
     state, query, principal = call.services.raft.state, call.query, PRINCIPAL.get()
-    table, slices = questions(state), TimeSlicer(call.services.clock)
+    table, slicer = questions(state), TimeSlicer(call.services.clock)
     after = parse_cursor(query.cursor, b"q", int) if query.cursor else 0
     if query.job_id is not None:
         function = state.tables.functions.find(job_id_of(query.job_id) or 0)
@@ -137,7 +137,7 @@ async def list_questions(call: ApiRequest[None, QuestionsQuery]) -> Page[wire.Qu
             break
         after = rows[-1].id
         found += [row for row in rows if _is_sent_to(row, query.to)]
-        await slices.step()
+        await slicer.step()
     return Page(
         [_question_view(row) for row in found[: query.limit]], _next_cursor(found, query.limit)
     )

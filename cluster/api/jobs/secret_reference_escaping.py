@@ -79,10 +79,10 @@ async def _secret_names_in_records(services: Services, job_id: int) -> set[str]:
     scan = _scans.pop(job_id, None)
     if scan is not None and scan.length <= len(records) and records[scan.length - 1] is scan.last:
         start, names = scan.length, {*scan.names}
-    slices = TimeSlicer(services.clock)
+    slicer = TimeSlicer(services.clock)
     for batch in chunks_by_weight(records[start:], lambda part: sum([each.size for each in part])):
         for record in await load_spilled(batch):
-            await slices.step()
+            await slicer.step()
             names |= references.mentioned_secret_names(
                 decrypt_payload(services, bytes(record.value))
             )

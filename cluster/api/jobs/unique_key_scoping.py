@@ -52,9 +52,9 @@ async def _use_cache(services: Services, group: JobGroup, keys: list[str]) -> No
     """Turns a group's keys into cache keys. If the history has lost a cached result, the group
     replaces finished jobs instead of returning them."""
     queue, state, mode = group.spec.queue, services.raft.state, ON_CONFLICT_RETURN
-    envelopes, slices = services.data_keys.cipher_for_sealing(queue), TimeSlicer(services.clock)
+    envelopes, slicer = services.data_keys.cipher_for_sealing(queue), TimeSlicer(services.clock)
     for position, key in enumerate(keys):
-        await slices.step()
+        await slicer.step()
         client_key = unique_key_of(queue, key)
         # A plain hash of the arguments would let a reader of the log test guesses.
         hashed_key = client_key if envelopes is None else f"cache:{envelopes.digest(client_key)}"

@@ -341,12 +341,12 @@ async def sync_task_defaults(
     """Stores the schedules again whose options are out of date. With `only`, looks at a limited
     number of schedules of these tasks or templates. Returns False if some must be tried
     again."""
-    slices, is_done, count = TimeSlicer(services.clock), True, 0
+    slicer, is_done, count = TimeSlicer(services.clock), True, 0
     commands: list[PutOpenSchedule] = []
     previous_hashes = input_hashes.copy()
     input_hashes.clear()
     for schedule_id in services.raft.state.tables[ScheduleOmissionTable].ids():
-        await slices.step()
+        await slicer.step()
         if (input_hash := _input_hash(services, schedule_id, only)) is None:
             continue
         count += 1

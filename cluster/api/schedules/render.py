@@ -117,10 +117,10 @@ def _times(at_ms: tuple[int, ...]) -> Any:
 async def cache_time_texts(clock: Clock, *plans: TimingPlan) -> None:
     """Formats the plans' times into the cache, yielding to the event loop in between. A response
     with tens of thousands of times can then be built without blocking."""
-    slices = TimeSlicer(clock)
+    slicer = TimeSlicer(clock)
     for trigger in (each for plan in plans for each in (*plan.triggers, *plan.unless)):
         _times(trigger.at_ms)
-        await slices.step()
+        await slicer.step()
 
 
 def timestamp_text(epoch_ms: int) -> Any:

@@ -270,11 +270,11 @@ async def _latest_runs(
 ) -> AsyncGenerator[RunRecord | int, None]:
     """Yields the runs before `before_ms` that are not superseded, newest first. If older runs may
     follow a page, it also yields the time down to which it has searched."""
-    slices = TimeSlicer(services.clock)
+    slicer = TimeSlicer(services.clock)
     async for by_date, next_page_ms in _pages(services, view, period, before_ms):
         found: list[RunRecord] = []
         for day, all_runs in by_date.items():
-            await slices.step()
+            await slicer.step()
             runs = all_runs
             if not is_regular(runs):
                 starts, is_complete = await _occurrences(services, view, day, MATCHED_MAX)
@@ -299,7 +299,7 @@ async def _pages(
     is partly in the period comes with its other runs too, because they may supersede."""
     margin_ms = 0 if period.first and not view.keep_runs else MARGIN_MS
     from_ms, until_ms = max(period.from_ms - margin_ms, 0), min(period.until_ms, before_ms)
-    page_end_ms, slices = min(until_ms + MARGIN_MS, TIME_MS_MAX), TimeSlicer(services.clock)
+    page_end_ms, slicer = min(until_ms + MARGIN_MS, TIME_MS_MAX), TimeSlicer(services.clock)
     if period.last and not view.keep_runs and until_ms == period.until_ms:
         page_end_ms = until_ms  # The history has no time zones, so no run lies outside its date.
     while page_end_ms > period.from_ms:
@@ -309,7 +309,7 @@ async def _pages(
             continue
         by_date: dict[str, list[RunRecord]] = {}
         for run in reversed(page):
-            await slices.step()
+            await slicer.step()
             dated = run if run.timezone else replace(run, timezone=view.plan.timezone)
             by_date.setdefault(date_of_run(dated), []).append(dated)
         first, last = period.first, period.last or "9999"
@@ -418,7 +418,7 @@ async def list_dates(call: ApiRequest[None, DatesQuery]) -> wire.RunDates:
     if view is None:
         raise unknown_schedule(schedule_id)
     timezone, before_ms = view.plan.timezone, TIME_MS_MAX
-    period, slices = period_of(timezone, query.from_, query.to), TimeSlicer(services.clock)
+    period, slicer = period_of(timezone, query.from_, query.to), TimeSlicer(services.clock)
     answer = wire.RunDates(timezone=timezone)
     if query.cursor:
         if not (query.cursor.isascii() and query.cursor.isdigit() and len(query.cursor) < 17):
@@ -434,7 +434,7 @@ async def list_dates(call: ApiRequest[None, DatesQuery]) -> wire.RunDates:
     items, scanned = list[wire.RunDate](), 0
     async with aclosing(_latest_runs(services, view, period, before_ms)) as runs:
         async for run in runs:
-            await slices.step()
+            await slicer.step()
             if isinstance(run, int):
                 scanned += PAGE_RUNS
                 if scanned >= SCANNED_MAX:

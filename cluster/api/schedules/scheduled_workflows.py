@@ -157,14 +157,14 @@ async def _steps_of(services: Services, workflow: WorkflowRequest) -> tuple[Step
                 f"the workflow is started by a schedule, so all runs would share this `{name}`: "
                 "leave it out",
             )
-    slices = TimeSlicer(services.clock)
-    steps = await slices.run(
+    slicer = TimeSlicer(services.clock)
+    steps = await slicer.run(
         build_step_plans(workflow, services.settings, partial(with_defaults, services))
     )
     require_supported_features(services, workflow, steps)
     for step in steps:
         _check_placeholders(step)
-        await slices.step()
+        await slicer.step()
     queues = {step.spec.queue for step in steps}
     if len({*map(tenant_of, queues)}) > 1 and any(
         map(services.data_keys.cipher_for_sealing, queues)

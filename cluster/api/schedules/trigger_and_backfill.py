@@ -155,11 +155,11 @@ async def backfill_schedule(call: ApiRequest[wire.BackfillRequest, Query]) -> we
     max_parallel = _max_parallel(services, view, request)
     planned = await _nominals(services, view, request)
     nominals = await _not_succeeded(services, view, planned) if request.skip_succeeded else planned
-    occurrences, dates, slices = list[Any](), list[str](), TimeSlicer(services.clock)
+    occurrences, dates, slicer = list[Any](), list[str](), TimeSlicer(services.clock)
     for at_ms in nominals:
         occurrences.append(timestamp_text(at_ms))
         dates.append(date_of(at_ms, view.plan.timezone))
-        await slices.step()
+        await slicer.step()
     overlap = "allow_all" if max_parallel else request.overlap or "buffer_all"
     answer = wire.Backfill(
         backfill_id=None,

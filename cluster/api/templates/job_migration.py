@@ -131,7 +131,7 @@ class TemplateMigration:
 
     def __init__(self, services: Services, target: MigrationTarget) -> None:
         self._services, self._target = services, target
-        self._slices = TimeSlicer(services.clock)
+        self._slicer = TimeSlicer(services.clock)
         last, number = target.row.versions[-1].number, target.version.number
         self._tag = template_tag(target.label, number)
         others = (n for n in range(1, last + 1) if n != number)
@@ -170,7 +170,7 @@ class TemplateMigration:
             views.scan_dead_letters(self._services.raft.state, job_filter) if self._tags else ()
         ):
             ids += [each.id for each in part if each.finished_ms >= since_ms]
-            await self._slices.step()
+            await self._slicer.step()
         ids.reverse()
         for start in range(0, len(ids), PART_JOBS):
             part_ids = ids[start : start + PART_JOBS]
@@ -246,7 +246,7 @@ class TemplateMigration:
         now_ms = self._services.clock.now_ms()
         for count, job_id in enumerate(ids):
             if count % YIELD_EVERY == 0:
-                await self._slices.step()
+                await self._slicer.step()
             job = current_definition(self._services.raft.state, job_id)
             if job is None or not self._is_same_tenant(job.spec):
                 continue
@@ -317,7 +317,7 @@ class TemplateMigration:
             self._services.raft.state, after_id, SCHEDULES_AT_ONCE, visible_queues
         ):
             for view in found:
-                await self._slices.step()
+                await self._slicer.step()
                 if not self._tags.keys().isdisjoint(view.spec.tags) and self._is_same_tenant(
                     view.spec
                 ):

@@ -160,9 +160,9 @@ async def list_releases(call: ApiRequest[None, Query]) -> ReleasesAnswer:
     """Releases that jobs wait for but no worker has come first. The others follow, starting with
     that of the newest worker. Workers without a release are counted under null."""
     services, principal, by_release = call.services, PRINCIPAL.get(), dict[str, Counter[str]]()
-    state, slices = services.raft.state, TimeSlicer(services.clock)
+    state, slicer = services.raft.state, TimeSlicer(services.clock)
     for row in reversed([*table.first_workers(state, COUNT_MAX)]):
-        await slices.step()
+        await slicer.step()
         if principal.queues and not all(map(principal.sees, row.spec.queues)):
             continue
         counts = by_release.setdefault(row.spec.labels.get(RELEASE_LABEL, ""), Counter())
@@ -172,7 +172,7 @@ async def list_releases(call: ApiRequest[None, Query]) -> ReleasesAnswer:
         counts["running"] += len(row.running)
     without_workers = dict[str, Counter[str]]()
     for lane in list(services.ready.all_placed()):  # Copy, because lanes change during awaits.
-        await slices.step()
+        await slicer.step()
         if (
             not (name := release_of(lane.wants))
             or lane.head() is None

@@ -46,11 +46,11 @@ async def pools_of(
     scaling: ScalingService, target_s: float = 0, *, misses_one: bool = False
 ) -> dict[str, SlotDemand]:
     """Returns the needs of the pools whose queues the caller may all see, by pool name."""
-    principal, slices = PRINCIPAL.get(), TimeSlicer(scaling.clock)
+    principal, slicer = PRINCIPAL.get(), TimeSlicer(scaling.clock)
     visible: dict[PoolKey, SlotDemand] = {}
     recommended = await scaling.recommend(target_s, check_worker_changes=misses_one)
     for (label, queues, tasks), demand in recommended.items():
-        await slices.step()
+        await slicer.step()
         if all(map(principal.sees, queues)):
             visible[label, tuple(map(without_tenant, queues)), tasks] = demand
     names = pool_names(visible)
@@ -102,14 +102,14 @@ async def get_scaling(call: ApiRequest[None, ScalingQuery]) -> wire.ScalingAnswe
     else:
         pools = {call.query.pool: await _demand_of_pool(scaling, call.query.pool, target_s)}
         all_pools = await pools_of(scaling, target_s)
-    slots, slices = call.query.worker_slots or 0, TimeSlicer(call.services.clock)
+    slots, slicer = call.query.worker_slots or 0, TimeSlicer(call.services.clock)
     views = list[wire.PoolView]()
     pool_by_queue: dict[str, str] = {}  # by queue: a pool that serves it and has waiting jobs
     for name, demand in all_pools.items():  # Each queue that was never served counts as a pool.
-        await slices.step()
+        await slicer.step()
         pool_by_queue.update(dict.fromkeys(demand.pool.key[1] if demand.waiting else (), name))
     for name, demand in pools.items():
-        await slices.step()
+        await slicer.step()
         minimum = minimums.at(now, demand.lead_ms / 1000) if minimums.periods else 0
         views.append(render_pool(name, demand, slots, pool_by_queue, minimum))
     return wire.ScalingAnswer(views)

@@ -228,13 +228,13 @@ async def _check_steps(
 ) -> list[str]:
     """Refuses a step that no run has. Returns a warning if only some runs have all named steps,
     because the definition has changed."""
-    unknown_steps, incomplete_dates, slices = (
+    unknown_steps, incomplete_dates, slicer = (
         set(request.steps),
         list[str](),
         TimeSlicer(services.clock),
     )
     for workflow in workflows:
-        await slices.step()
+        await slicer.step()
         ids = {plan.id for plan in workflow.plans}
         unknown_steps -= ids
         if not ids.issuperset(request.steps):
@@ -268,9 +268,9 @@ async def _rerun(
     command = RerunSteps((), tuple(request.steps), request.downstream, request.only_failed)
     if isinstance(request, RerunDatesRequest):
         command = replace(command, max_parallel=request.max_parallel)
-    runs, slices = list[wire.ClearedRun](), TimeSlicer(services.clock)
+    runs, slicer = list[wire.ClearedRun](), TimeSlicer(services.clock)
     for workflow in workflows:
-        await slices.step()
+        await slicer.step()
         graph = services.raft.state.tables.workflows.graphs.get(workflow.id)
         if graph is None:
             raise ProblemError("conflict", f"Workflow {workflow.id} is no longer kept. {UNCHANGED}")

@@ -204,11 +204,11 @@ async def list_workflows(call: ApiRequest[None, WorkflowsQuery]) -> Page[wire.Wo
     query = call.query
     items: list[wire.WorkflowSummary] = []
     before_id, state = decode_cursor(query.cursor), call.services.raft.state
-    visible_queues, slices = PRINCIPAL.get().visible_queues, TimeSlicer(call.services.clock)
+    visible_queues, slicer = PRINCIPAL.get().visible_queues, TimeSlicer(call.services.clock)
     since_ms = round(query.since.timestamp() * 1000) if query.since else 0
     until_ms = round(query.until.timestamp() * 1000) if query.until else math.inf
     for view in views.workflows(state, before_id, query.status, query.name, visible_queues):
-        await slices.step()
+        await slicer.step()
         if view is None or not since_ms <= view.created_ms < until_ms:
             continue
         if query.schedule and view.schedule_id != with_tenant(query.schedule):
@@ -397,9 +397,9 @@ def summary_fields(view: WorkflowView | views.WorkflowSummary) -> dict[str, Any]
 
 async def render_workflow(services: Services, view: WorkflowView) -> wire.WorkflowView:
     steps: list[wire.StepView] = []
-    lookups, slices = 0, TimeSlicer(services.clock)
+    lookups, slicer = 0, TimeSlicer(services.clock)
     for step in view.steps:
-        await slices.step()
+        await slicer.step()
         output = step.output
         if output is None and step.job_id and step.status == "completed" and lookups < LOOKUPS_MAX:
             lookups += 1

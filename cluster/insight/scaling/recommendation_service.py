@@ -153,37 +153,37 @@ class ScalingService:
             changes = self._worker_changes
             await self.times.refresh()
             expected = await self._expected_arrivals()
-            slices = TimeSlicer(self.clock)
-            demands = await self._compute_demands(slices, target_s, expected)
+            slicer = TimeSlicer(self.clock)
+            demands = await self._compute_demands(slicer, target_s, expected)
             if target_s == self._target_s:
                 self._startup_times.observe(demands, self._raft.now_ms)
             self._cache.pop(target_s, None)
             while len(self._cache) >= TARGETS_MAX:
                 del self._cache[next(iter(self._cache))]
-            pause_ms = max(CACHE_MIN_MS, IDLE_FACTOR * slices.worked_ms)
+            pause_ms = max(CACHE_MIN_MS, IDLE_FACTOR * slicer.worked_ms)
             self._cache[target_s] = _CachedDemands(
                 demands, self.clock.monotonic_ms() + pause_ms, changes
             )
             return demands
 
     async def _compute_demands(
-        self, slices: TimeSlicer, target_s: float, expected: ExpectedArrivals
+        self, slicer: TimeSlicer, target_s: float, expected: ExpectedArrivals
     ) -> PoolDemands:
         state, now_ms = self._raft.state, self._raft.now_ms
-        groups = await slices.run(count_waiting(self._ready, state))
-        due_soon = await slices.run(count_due_until(state, now_ms + STARTUP_MAX_MS))
+        groups = await slicer.run(count_waiting(self._ready, state))
+        due_soon = await slicer.run(count_due_until(state, now_ms + STARTUP_MAX_MS))
         groups += [DemandGroup(kind, jobs, due_ms) for (kind, due_ms), jobs in due_soon.items()]
-        pools = await slices.run(
+        pools = await slicer.run(
             build_pools(state, _relevant_labels(group.kind for group in groups), now_ms)
         )
         self.times.running_s = pools.running_s
-        demands = await slices.run(
+        demands = await slicer.run(
             compute_demands(
                 state, pools, groups, self.times, target_s, now_ms, self._startup_times.of
             )
         )
         if expected:
-            await slices.run(
+            await slicer.run(
                 add_expected_slots(state, pools, demands, expected, self.times, now_ms)
             )
         return demands
@@ -213,23 +213,23 @@ class ScalingService:
         return nsmallest(count, active, key=lambda row: (len(row.running), -row.id)), draining
 
     async def _workers_of(self, pool: PoolKey) -> list[WorkerRow]:
-        slices, unlabelled = TimeSlicer(self.clock), UnlabelledPools()
+        slicer, unlabelled = TimeSlicer(self.clock), UnlabelledPools()
         rows = list(self._raft.state.tables.workers.values())
         if pool[0]:
-            return await self._labelled_workers(pool, rows, slices)
+            return await self._labelled_workers(pool, rows, slicer)
         unlabelled.add(pool)
         for row in rows:
-            await slices.step()
+            await slicer.step()
             unlabelled.add(pool_of(row.spec))
         workers, key = list[WorkerRow](), unlabelled.pool(pool)
         for row in rows:
-            await slices.step()
+            await slicer.step()
             if unlabelled.pool(pool_of(row.spec)) == key:
                 workers.append(row)
         return workers
 
     async def _labelled_workers(
-        self, pool: PoolKey, rows: list[WorkerRow], slices: TimeSlicer
+        self, pool: PoolKey, rows: list[WorkerRow], slicer: TimeSlicer
     ) -> list[WorkerRow]:
         """Returns the workers of a pool that is defined by a `pool` label. The caller's API key was
         checked against the pool's queues, so a worker that has just come with other queues is left
@@ -237,7 +237,7 @@ class ScalingService:
         labelled, queues, workers = LabelledPools(self._raft.state), set(pool[1]), list[WorkerRow]()
         owner = labelled.owner(pool)
         for row in rows:
-            await slices.step()
+            await slicer.step()
             if queues.issuperset(row.spec.queues) and labelled.owner(pool_of(row.spec)) == owner:
                 workers.append(row)
         return workers

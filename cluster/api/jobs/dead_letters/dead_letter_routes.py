@@ -92,7 +92,7 @@ async def group_dead(call: ApiRequest[None, GroupsQuery]) -> FailureGroups:
     groups = await call.singleton(failures.ScanCache).find(
         services,
         ("groups", msgspec.json.encode(dead_filter, order="sorted")),
-        lambda slices: failures.dead_letter_groups(services, dead_filter, slices),
+        lambda slicer: failures.dead_letter_groups(services, dead_filter, slicer),
         may_be_old=query.consistency == "stale",
     )
     items = [

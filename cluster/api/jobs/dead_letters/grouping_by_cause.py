@@ -140,11 +140,11 @@ async def matching_failures(
     services: Services,
     dead_filter: DeadFilterRequest,
     before_id: int = 0,
-    slices: TimeSlicer | None = None,
+    slicer: TimeSlicer | None = None,
 ) -> AsyncIterator[Failure]:
     """Yields the matching dead letters with ids below `before_id` (0: all), newest first. Raises
     ProblemError if the caller may not see the queue."""
-    slices = slices or TimeSlicer(services.clock)
+    slicer = slicer or TimeSlicer(services.clock)
     matches = _filter_predicate(dead_filter, access_views.tenants(services.raft.state))
     hides_errors = not may_see_errors()
     for batch in views.scan_dead_letters(
@@ -158,7 +158,7 @@ async def matching_failures(
                 failure = replace(failure, error_message="")  # noqa: PLW2901
             if matches(failure):
                 yield failure
-        await slices.step()
+        await slicer.step()
 
 
 class DeadLetterScan(NamedTuple):
@@ -200,9 +200,9 @@ class ScanCache:
                 cached.mark == version or (may_be_old and clock.monotonic_ms() < cached.until_ms)
             ):
                 return cached.found  # type: ignore[no-any-return]
-            slices = TimeSlicer(clock)
-            result = await scan(slices)
-            until_ms = clock.monotonic_ms() + max(STALE_MS_MIN, IDLE_FACTOR * slices.worked_ms)
+            slicer = TimeSlicer(clock)
+            result = await scan(slicer)
+            until_ms = clock.monotonic_ms() + max(STALE_MS_MIN, IDLE_FACTOR * slicer.worked_ms)
             self._cache[cache_key] = DeadLetterScan(version, until_ms, result)
             self._cache.move_to_end(cache_key)
             if len(self._cache) > SCANS_MAX:
@@ -211,12 +211,12 @@ class ScanCache:
 
 
 async def dead_letter_groups(
-    services: Services, dead_filter: DeadFilterRequest, slices: TimeSlicer
+    services: Services, dead_filter: DeadFilterRequest, slicer: TimeSlicer
 ) -> list[DeadLetterGroup]:
     """Returns the groups of the matching dead letters, largest first."""
     groups: dict[str, DeadLetterGroup] = {}
     tenants = access_views.tenants(services.raft.state)
-    async for failure in matching_failures(services, dead_filter, slices=slices):
+    async for failure in matching_failures(services, dead_filter, slicer=slicer):
         key, tenant = _group_of(failure, tenants)
         group = groups.get(key)
         if group is None:

@@ -97,22 +97,22 @@ LAST_DIGITS = [f"{n:03}" for n in range(1_000)]
 async def submit_batch(call: ApiRequest[None, Query]) -> web.Response:
     services, request = call.services, call.request
     key = request_key(request, call.raw, services)
-    slices = TimeSlicer(services.clock)
+    slicer = TimeSlicer(services.clock)
     content_type = request.headers.get("Content-Type")
-    items, pointer = await slices.run(
+    items, pointer = await slicer.run(
         decode_batch(call.raw, content_type, _job_bytes_max(services))
     )
     check_batch_size(len(items), pointer)
     if has_declarations(services):
-        items = await slices.run(batch_with_defaults(services, items))
-    grouped = await slices.run(group_jobs(items, services.clock.now_ms(), services.settings))
-    admission_problems = await slices.run(_refuse_overflow(services, grouped))
+        items = await slicer.run(batch_with_defaults(services, items))
+    grouped = await slicer.run(group_jobs(items, services.clock.now_ms(), services.settings))
+    admission_problems = await slicer.run(_refuse_overflow(services, grouped))
     warnings: list[str] = []
     if isinstance(key, AtomicBatchKey):
         with _with_error_pointers(grouped, pointer):
             result = await submit_atomic(services, key, grouped, admission_problems)
         count = max(len(items), len(grouped.accepted))
-        answer = await slices.run(_answer(grouped, result, count, pointer, False, warnings))
+        answer = await slicer.run(_answer(grouped, result, count, pointer, False, warnings))
         if key.is_counted:
             answer.headers[KEY_NUMBER.name] = key.key.rpartition(".")[2]
         return answer
@@ -125,7 +125,7 @@ async def submit_batch(call: ApiRequest[None, Query]) -> web.Response:
             if problem.code != "queue_full":
                 raise
             # A queue filled up meanwhile. Reject its jobs and try again with the others.
-            admission_problems += await slices.run(_refuse_overflow(services, grouped))
+            admission_problems += await slicer.run(_refuse_overflow(services, grouped))
         else:
             warnings = _requirement_warnings(services, result, keys)
             break
@@ -140,7 +140,7 @@ async def submit_batch(call: ApiRequest[None, Query]) -> web.Response:
     if not grouped.errors and result.ids is None and not warnings:
         headers, body = accepted_response(result, minimal, services.raft.feature_level)
         return respond(body, 201, headers)
-    return await slices.run(_answer(grouped, result, len(items), pointer, minimal, warnings))
+    return await slicer.run(_answer(grouped, result, len(items), pointer, minimal, warnings))
 
 
 def accepted_response(result: Submitted, minimal: bool, level: int) -> tuple[dict[str, str], bytes]:
@@ -198,9 +198,9 @@ def _job_bytes_max(services: Services) -> int:
 async def _original_grouping(call: ApiRequest[None, Query], result: Submitted) -> GroupedBatch:
     """Reconstructs which jobs a repeated batch created the first time, when some of them would be
     rejected now. It validates them at time 0, because their timestamps were valid then."""
-    slices, kind = TimeSlicer(call.services.clock), call.request.headers.get("Content-Type")
-    items, _ = await slices.run(decode_batch(call.raw, kind, _job_bytes_max(call.services)))
-    grouped = await slices.run(group_jobs(items, 0, call.services.settings))
+    slicer, kind = TimeSlicer(call.services.clock), call.request.headers.get("Content-Type")
+    items, _ = await slicer.run(decode_batch(call.raw, kind, _job_bytes_max(call.services)))
+    grouped = await slicer.run(group_jobs(items, 0, call.services.settings))
     if len(submitted_ids(result)) == len(grouped.accepted):
         return grouped
     last = result.first + result.count - 1

@@ -79,7 +79,7 @@ async def per_job_results(
     services: Services, selection: BulkSelection, codes: list[int], status: str
 ) -> list[ItemResult]:
     """Builds one result per job. `codes` has the result codes of the valid ids, in order."""
-    remaining_codes, items, slices = iter(codes), list[ItemResult](), TimeSlicer(services.clock)
+    remaining_codes, items, slicer = iter(codes), list[ItemResult](), TimeSlicer(services.clock)
     if len(codes) == len(selection.ids) and not any(codes):  # the usual case: all succeeded
         for start in range(0, len(codes), PART_JOBS):
             id_texts = selection.id_texts[start : start + PART_JOBS]
@@ -87,7 +87,7 @@ async def per_job_results(
             await asyncio.sleep(0)
         return items
     for job_id, text in zip(selection.ids, selection.id_texts, strict=True):
-        await slices.step()
+        await slicer.step()
         code = Rejected.UNKNOWN_JOB if job_id is None else next(remaining_codes)
         if code == Rejected.UNKNOWN_JOB:  # Hidden jobs get the same message as missing ones.
             items.append(failed_item(text, unknown_job(text)))
@@ -104,9 +104,9 @@ async def _dry_run(
     """Answers a dry run: lists the dead letters that `retry` would run again or, without `retry`,
     the unfinished jobs."""
     state, is_dead = services.raft.state, retry is not None
-    items, slices = list[ItemResult](), TimeSlicer(services.clock)
+    items, slicer = list[ItemResult](), TimeSlicer(services.clock)
     for job_id in selection.valid_ids():
-        await slices.step()
+        await slicer.step()
         view = views.job(state, job_id)
         if retry is not None and why_not_retryable(state, job_id, failed_steps_of(retry)):
             continue
@@ -193,10 +193,10 @@ async def _statuses(
 ) -> list[ItemResult]:
     """Returns one status per job, and asks other nodes for jobs missing from the local history."""
     services = call.services
-    items, slices = list[ItemResult](), TimeSlicer(services.clock)
+    items, slicer = list[ItemResult](), TimeSlicer(services.clock)
     missing: dict[str, list[int]] = {}  # positions in the response, by job id
     for job_id, text in zip(selection.ids, selection.id_texts, strict=True):
-        await slices.step()
+        await slicer.step()
         if job_id is None:
             items.append(failed_item(text, unknown_job(text)))
             continue

@@ -68,9 +68,9 @@ async def _count_live(services: Services, job_filter: JobFilter, status: str) ->
 async def _count_dead_letters(call: ApiRequest[None, FailuresQuery]) -> int:
     services, job_filter = call.services, grouping_by_cause.dead_letter_filter(call.query)
 
-    async def count(slices: TimeSlicer) -> int:
+    async def count(slicer: TimeSlicer) -> int:
         total = 0
-        async for _ in grouping_by_cause.matching_failures(services, job_filter, slices=slices):
+        async for _ in grouping_by_cause.matching_failures(services, job_filter, slicer=slicer):
             total += 1
         return total
 
@@ -92,9 +92,9 @@ async def held_jobs(call: ApiRequest[None, HeldQuery]) -> HeldAnswer:
     """The largest groups come first. Jobs that only wait for a free slot or for a limit are not
     listed, because they start without intervention."""
     services, blocked, principal = call.services, list[HeldJobs](), PRINCIPAL.get()
-    state, slices = services.raft.state, TimeSlicer(services.clock)
+    state, slicer = services.raft.state, TimeSlicer(services.clock)
     for lane in list(services.ready.lanes()):  # Copy, because the lanes change during awaits.
-        await slices.step()
+        await slicer.step()
         if lane.head() is None or not principal.sees(lane.queue):
             continue
         facts = views.gate_facts(state, lane.queue, lane.name)
@@ -104,7 +104,7 @@ async def held_jobs(call: ApiRequest[None, HeldQuery]) -> HeldAnswer:
             blocked.append(HeldJobs(without_tenant(lane.queue), lane.name, reason, len(lane)))
     checkers: dict[tuple[str, str], RequirementChecker] = {}
     for placed in list(services.ready.all_placed()):
-        await slices.step()
+        await slicer.step()
         if placed.wants is None or placed.head() is None or not principal.sees(placed.queue):
             continue
         if not views.gate_facts(state, *placed.key).is_offered:

@@ -77,9 +77,9 @@ async def replay_merged(
     """Replays dead letters with `changes` merged into each payload, and returns one result code per
     job. Raises ProblemError before any replay if a payload is not an object or gets too large."""
     by_payload: dict[bytes, list[int]] = {}
-    slices, added_bytes = TimeSlicer(services.clock), 0
+    slicer, added_bytes = TimeSlicer(services.clock), 0
     for job_id in job_ids:
-        await slices.step()
+        await slicer.step()
         view = views.job(services.raft.state, job_id)
         is_dead = view is not None and view.state == lifecycle.FAILED
         # The state machine rejects a job that is no longer a dead letter, whatever its payload.
