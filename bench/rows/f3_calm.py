@@ -108,7 +108,7 @@ async def _calm(rig: Rig, rng: Random, count: int, what: str, trouble: Trouble) 
         "longest time without an acknowledgement": f"{max(silences_ms):.0f} ms",
         "level again after at most": f"{max(back_ms) / 1000:.1f} s",
     }
-    return Result("F3", f"{what}, under load", figures, TARGET)
+    return Result("F3", f"{what}, under load", figures, TARGET, holds=changes == 0)
 
 
 async def _conclude(rig: Rig, cluster: LocalCluster, rows: list[Result]) -> None:

@@ -29,7 +29,7 @@ async def measure(scale: Scale, folder: Path) -> list[Result]:
         rows.append(await _terminations(rig, max(count // 5, 2)))
         holds = await rig.nothing_lost() and await replicas_equal(cluster)
         for row in rows:
-            row.holds = holds
+            row.holds &= holds
             row.figures["failed batches"] = str(rig.load.failed)
     return rows
 
@@ -87,4 +87,4 @@ def _result(
         "n": str(count),
         "failed": f"{len(failed)} {failed[:3] if failed else ''}".strip(),
     }
-    return Result("F4", f"{what} under load", figures, TARGET)
+    return Result("F4", f"{what} under load", figures, TARGET, holds=not failed)

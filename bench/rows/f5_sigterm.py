@@ -28,7 +28,7 @@ async def measure(scale: Scale, folder: Path) -> list[Result]:
     async with LocalCluster(folder, flags=SHOW_LOGS) as cluster:
         async with under_load(cluster, BATCHES_PER_S) as rig:
             row = await _handovers(rig, count)
-            row.holds = await rig.nothing_lost() and await replicas_equal(cluster)
+            row.holds &= await rig.nothing_lost() and await replicas_equal(cluster)
         return [row, await _all_at_once(cluster)]
 
 
@@ -74,7 +74,7 @@ async def _handovers(rig: Rig, count: int) -> Result:
         "not handed over": str(len(failed)),
         "failed batches": str(rig.load.failed),
     }
-    return Result("F5", "SIGTERM of the leader", figures, TARGET)
+    return Result("F5", "SIGTERM of the leader", figures, TARGET, holds=not failed)
 
 
 def _next_epoch_ms(rig: Rig, since_s: float) -> list[float]:
