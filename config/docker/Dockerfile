@@ -1,9 +1,9 @@
-# Nodes and workers in one image. In the folder of the checkout:
+# One image for nodes and workers. Run these commands in the repository root:
 #
 #     docker build -f config/docker/Dockerfile -t quorate .
 #     docker run quorate node --help
 #
-# `quorate` may be process 1: it reaps orphans and passes signals on. `docker stop` ends it well within its 10 s.
+# `quorate` can run as PID 1: it reaps orphans and forwards signals. It exits well within the 10 s of `docker stop`.
 
 FROM python:3.13-slim
 

@@ -1,5 +1,5 @@
-# Three nodes and two workers on one machine, which is for trying things out: it survives what happens to a container,
-# not what happens to the machine.
+# Three nodes and two workers on one machine, for evaluation. The cluster survives the failure of a container,
+# but not of the machine.
 #
 #     openssl rand -base64 32 > config/docker/cluster_secret
 #     echo "qrt_0_$(openssl rand -hex 32)" > config/docker/admin_key
@@ -44,11 +44,11 @@ services:
     ports: ["127.0.0.1:8003:8000"]
     volumes: ["n3:/data"]
 
-  # For tasks of your own: an image with them, and `worker tasks:app`.
+  # To run your own tasks, use an image that contains them and the command `worker tasks:app`.
   worker:
     image: quorate
     command: ["worker", "--grace-seconds", "5"]
-    # Better a key of their own: quorate access create workers --role worker
+    # Prefer a separate key for workers: quorate access create workers --role worker
     environment: {QUORATE_NODES: "http://n1:8000,http://n2:8000,http://n3:8000", QUORATE_KEY_FILE: /run/secrets/admin_key}
     secrets: [admin_key]
     restart: on-failure

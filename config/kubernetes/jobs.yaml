@@ -4,8 +4,8 @@
 #     kubectl create namespace jobs
 #     kubectl apply -f config/kubernetes/jobs.yaml
 #
-# Whoever may submit the task `kubernetes` can use whatever the namespace `jobs` has: its secrets, volumes and service
-# accounts. Bound it with a ResourceQuota and the label pod-security.kubernetes.io/enforce=restricted.
+# Anyone who can submit the task `kubernetes` can use all secrets, volumes and service accounts in the namespace
+# `jobs`. Restrict the namespace with a ResourceQuota and the label pod-security.kubernetes.io/enforce=restricted.
 
 apiVersion: v1
 kind: ServiceAccount

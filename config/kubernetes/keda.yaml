@@ -2,10 +2,10 @@
 #
 #     kubectl apply -f config/kubernetes/keda.yaml
 #
-# `python -m chaos.sim.scaling keda` runs this file by the rules in the documents of KEDA and Kubernetes; it has not run there.
-# For one pool: `quorate scaling` shows its name, `quorate worker --label pool=NAME` gives it one. The key needs the role
-# viewer. KEDA picks the pods that end: let `--grace-seconds` and `terminationGracePeriodSeconds` of the workers be as long
-# as their jobs, or use scale.sh, which lets idle ones go first.
+# This file has not run on a real KEDA. `python -m chaos.sim.scaling keda` simulates it from the KEDA and Kubernetes docs.
+# It scales one pool. `quorate scaling` lists the pools, and `quorate worker --label pool=NAME` names one. The key needs the
+# role viewer. Scaling down may stop busy pods, so set the workers' `--grace-seconds` and `terminationGracePeriodSeconds`
+# to cover the longest job, or use scale.sh, which removes idle workers first.
 
 apiVersion: keda.sh/v1alpha1
 kind: TriggerAuthentication
@@ -22,20 +22,20 @@ spec:
   minReplicaCount: 0
   maxReplicaCount: 100
   pollingInterval: 5
-  # Up at once, down after ten calm minutes; from one to none as well.
+  # Scale up immediately. Scale down, also to zero, after ten minutes of lower demand.
   cooldownPeriod: 600
   advanced:
     horizontalPodAutoscalerConfig:
       behavior:
         scaleUp:
           stabilizationWindowSeconds: 0
-          # Else the pods double every 15 s at most, and nine o'clock is over.
+          # By default the number of pods only doubles every 15 s, which is too slow for a burst.
           policies: [{type: Pods, value: 100, periodSeconds: 15}]
         scaleDown: {stabilizationWindowSeconds: 600}
   triggers:
     - type: metrics-api
       metadata:
-        # KEDA asks from a namespace of its own: in place of `default.svc` name that of the nodes.
+        # KEDA runs in its own namespace. Replace `default` in `default.svc` with the nodes' namespace.
         url: "http://quorate-api.default.svc:8000/v1/scaling?pool=default&target_seconds=60"
         valueLocation: "items.0.wanted_workers"
         targetValue: "1"
@@ -43,7 +43,7 @@ spec:
         method: header
         keyParamName: X-Quorate-Key
       authenticationRef: {name: quorate}
-    # In place of the first, where Prometheus scrapes all nodes:
+    # An alternative trigger, if Prometheus scrapes all nodes:
     # - type: prometheus
     #   metadata:
     #     serverAddress: http://prometheus.monitoring.svc:9090

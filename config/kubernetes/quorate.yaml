@@ -1,17 +1,17 @@
-# Three nodes and their workers. The image is that of config/docker/Dockerfile.
+# Three nodes and their workers. Build the image from config/docker/Dockerfile.
 #
 #     kubectl create secret generic quorate --from-literal=cluster_secret="$(openssl rand -base64 32)" \
 #       --from-literal=admin_key="qrt_0_$(openssl rand -hex 32)"
 #     kubectl apply -f config/kubernetes/quorate.yaml
 #
-# The API asks for that key, and workers show it. Better a key of their own: quorate access create workers --role worker
+# The API requires the admin key, which workers also use. Prefer a separate key: quorate access create workers --role worker
 
 apiVersion: v1
 kind: Service
 metadata: {name: quorate}
 spec:
   clusterIP: None
-  # Nodes look for each other before they are ready.
+  # Nodes must find each other before they are ready.
   publishNotReadyAddresses: true
   selector: {app: quorate}
   ports:
@@ -39,15 +39,15 @@ metadata: {name: quorate}
 spec:
   serviceName: quorate
   replicas: 3
-  # One alone is never ready: all three have to be started at once.
+  # A node is ready only when a majority runs, so the nodes must start together.
   podManagementPolicy: Parallel
   selector: {matchLabels: {app: quorate}}
   template:
     metadata: {labels: {app: quorate}}
     spec:
-      # 5 s until no request comes any more, 2 s to hand leadership over, 5 s for requests under way.
+      # Covers 5 s for new requests to stop, 2 s for the leadership transfer, and 5 s for requests in flight.
       terminationGracePeriodSeconds: 30
-      # Else each service adds variables that begin with its name, as the settings do.
+      # Service links would add QUORATE_* variables, which is also the prefix of the settings.
       enableServiceLinks: false
       securityContext: {runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001}
       topologySpreadConstraints:
@@ -73,7 +73,7 @@ spec:
             - {name: raft, containerPort: 7001}
             - {name: http, containerPort: 8000}
           readinessProbe: {httpGet: {path: /readyz, port: http}, periodSeconds: 2}
-          # Starting from a large snapshot takes its time; after that a node that stands still ends itself.
+          # Loading a large snapshot is slow. After startup, a stalled node exits by itself.
           startupProbe: {httpGet: {path: /livez, port: http}, periodSeconds: 5, failureThreshold: 120}
           livenessProbe: {httpGet: {path: /livez, port: http}, periodSeconds: 10, failureThreshold: 6}
           # At 90 % of the limit new jobs are refused.
@@ -98,13 +98,13 @@ spec:
   template:
     metadata: {labels: {app: quorate-worker}}
     spec:
-      # The grace of the jobs, and five seconds to hand back what is not finished.
+      # The jobs' grace period, plus 5 s to hand back unfinished jobs.
       terminationGracePeriodSeconds: 30
-      # Else each service adds variables that begin with its name, as the settings do.
+      # Service links would add QUORATE_* variables, which is also the prefix of the settings.
       enableServiceLinks: false
       containers:
         - name: worker
-          # For tasks of your own: an image with them, and `worker tasks:app`.
+          # To run your own tasks, use an image that contains them and the command `worker tasks:app`.
           image: quorate
           args: ["worker", "--grace-seconds", "25"]
           env:

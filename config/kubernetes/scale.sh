@@ -1,5 +1,5 @@
 #!/bin/sh
-# Scales the Deployment quorate-worker, or the one that DEPLOYMENT names. Pods whose workers were told to leave go first.
+# Scales the Deployment $DEPLOYMENT (default: quorate-worker). Pods of draining workers are removed first.
 # They finish their jobs within `--grace-seconds` of the workers and `terminationGracePeriodSeconds` of the pods.
 #
 #     quorate scaling run --pool default --command 'config/kubernetes/scale.sh {workers} {released}'
@@ -10,6 +10,6 @@ set --
 for pod in $released; do
   set -- "$@" "pod/$pod"
 done
-# All in one call: a container whose worker has left starts again, and would take jobs. Some pods may have gone already.
+# One call, for speed: a drained worker's container restarts and would take jobs again. Some pods may already be gone.
 test $# -eq 0 || kubectl annotate --overwrite "$@" controller.kubernetes.io/pod-deletion-cost=-100 || true
 exec kubectl scale "deployment/${DEPLOYMENT:-quorate-worker}" "--replicas=$workers"
