@@ -59,24 +59,26 @@ RUNS = Path(__file__).with_name("runs.md")
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
-    parser.add_argument("--rows", default=",".join(ROWS), help=f"of {', '.join(ROWS)}")
+    parser.add_argument(
+        "--rows", default=",".join(ROWS), help=f"comma-separated: {', '.join(ROWS)}"
+    )
     parser.add_argument("--scale", choices=("quick", "full"), default="quick")
     parser.add_argument(
-        "--access", action="store_true", help="the cluster asks for keys (rows P1 and P2)"
+        "--access", action="store_true", help="require API keys (rows P1 and P2 only)"
     )
     parser.add_argument("--no-record", action="store_true", help="do not append to bench/runs.md")
-    parser.add_argument("--fill", action="store_true", help="put figures into the page")
+    parser.add_argument("--fill", action="store_true", help="update docs/judge/performance.md")
     arguments = parser.parse_args()
     wanted = arguments.rows.upper().split(",")
     unknown = [row for row in wanted if row not in ROWS]
     if unknown:
         parser.error(f"unknown rows: {', '.join(unknown)}")
     if arguments.fill and arguments.scale != "full":
-        parser.error("--fill needs --scale full: the page's figures are not of small runs")
+        parser.error("--fill needs --scale full: the documented figures come from full runs")
     if arguments.access and not {"P1", "P2"}.issuperset(wanted):
-        parser.error("--access needs --rows P1,P2: the others show no key")
+        parser.error("--access needs --rows P1,P2: the other rows send no API key")
     if arguments.access and arguments.fill:
-        parser.error("--fill is without --access: the page's figures are of a cluster without keys")
+        parser.error("--fill excludes --access: the documented figures are measured without keys")
     scale = FULL if arguments.scale == "full" else QUICK
     conditions, before = machine.description(), machine.weather()
     with _asking_for_keys() if arguments.access else contextlib.nullcontext():

@@ -125,8 +125,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.backlog", description=__doc__)
     parser.add_argument("--jobs", type=int, default=100_000_000, help="jobs in all cells together")
     parser.add_argument("--cells", type=int, default=10)
-    parser.add_argument("--memory-gb", type=float, default=14.0, help="budget of all nodes")
-    parser.add_argument("--disk-gb", type=float, default=32.0, help="budget of all nodes")
+    parser.add_argument("--memory-gb", type=float, default=14.0, help="total for all nodes")
+    parser.add_argument("--disk-gb", type=float, default=32.0, help="total for all nodes")
     options = parser.parse_args()
     if options.cells < 1 or options.jobs < options.cells * BATCH:
         parser.error(f"there must be at least one cell, and {BATCH} jobs for each cell")

@@ -45,8 +45,8 @@ import aiohttp
 
 from bench import machine
 from bench.beside_commands import MASS, Command, Commands, children_cpu_s, waiting
-from bench.flow import SLOTS, Load, Posting
 from bench.harness import QUIET, post_batch, replicas_equal
+from bench.throughput import SLOTS, Load, Posting
 from bench.usage import NOTHING, Usage, usage_of
 from chaos.live.processes import ROOT, LocalCluster
 
@@ -373,15 +373,19 @@ def _tell(what: str) -> None:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.beside", description=__doc__)
-    parser.add_argument("--jobs", type=int, default=1_000_000, help="that wait")
-    parser.add_argument("--finished", type=int, default=200_000, help="before it begins")
+    parser.add_argument("--jobs", type=int, default=1_000_000, help="number of pending jobs")
+    parser.add_argument("--finished", type=int, default=200_000, help="jobs to complete first")
     parser.add_argument("--rounds", type=int, default=4)
-    parser.add_argument("--mass", type=int, default=MASS, help="that are purged, or cancelled")
-    parser.add_argument("--price", action="store_true", help="the worker keeps its price")
-    parser.add_argument("--long-rounds", type=int, default=1, help="of commands that take minutes")
-    parser.add_argument("--minutes", type=float, default=30.0, help="no round begins later")
-    parser.add_argument("--seconds", type=float, default=10.0, help="of a turn, at least")
-    parser.add_argument("--only", nargs="+", default=[], help="commands with one of these texts")
+    parser.add_argument("--mass", type=int, default=MASS, help="jobs per bulk purge or cancel")
+    parser.add_argument(
+        "--price", action="store_true", help="keep cost accounting on in the worker"
+    )
+    parser.add_argument("--long-rounds", type=int, default=1, help="rounds for slow commands")
+    parser.add_argument("--minutes", type=float, default=30.0, help="time limit for new rounds")
+    parser.add_argument("--seconds", type=float, default=10.0, help="minimum length of a turn")
+    parser.add_argument(
+        "--only", nargs="+", default=[], help="run only commands whose name contains a given text"
+    )
     options = parser.parse_args()
     conditions, before = machine.description(), machine.weather()
     with tempfile.TemporaryDirectory(prefix="quorate-beside-") as folder:

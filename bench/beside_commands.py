@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlencode
 
-from bench.flow import Load
 from bench.harness import batch_body
+from bench.throughput import Load
 from chaos.live.processes import ROOT, LocalCluster
 from cluster.api.jobs.write_route_helpers import COST_PER_S
 from quorate.resources.backups import LOG

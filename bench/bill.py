@@ -23,8 +23,9 @@ from typing import Any, NamedTuple
 
 import aiohttp
 
-from bench import machine, past
+from bench import machine, synthetic_history
 from bench.harness import QUIET, batch_body, post_batch
+from bench.synthetic_history import ROWS
 from bench.usage import usage_of
 from chaos.live.processes import ROOT, LocalCluster, NodeChild, shown_key
 from cluster.history import hourly_and_daily_totals
@@ -47,11 +48,11 @@ ASKED = ("--span", "week", "--limit", "1000")
 SPECS = [
     JobSpec(each.name, f"{tenant}.{each.queue}", tags=each.tags)
     for tenant in TENANTS
-    for each in past.SPECS
+    for each in synthetic_history.SPECS
 ]
 DAYS = 6  # Not counting today, on which no job has finished yet.
-FIRST_ID = past.ROWS
-WEEK = past.Kind(DAY_MS, SPECS, FAILED, price_of({"price": "0.37/h"}, 7))
+FIRST_ID = ROWS
+WEEK = synthetic_history.Kind(DAY_MS, SPECS, FAILED, price_of({"price": "0.37/h"}, 7))
 
 
 class Bill(NamedTuple):
@@ -66,19 +67,21 @@ def write(path: Path, jobs: int) -> int:
     """Write the history of the past days. Return the job count, which is `jobs` rounded up."""
     now_ms = round(time.time() * 1000)
     begin_ms = now_ms - now_ms % DAY_MS - DAYS * DAY_MS
-    chunks = -(-jobs // (DAYS * past.ROWS * CHUNKS_PER_WRITE)) * CHUNKS_PER_WRITE  # per day
-    every_ms, chance = DAY_MS // (chunks * past.ROWS), random.Random(1)
+    chunks = -(-jobs // (DAYS * ROWS * CHUNKS_PER_WRITE)) * CHUNKS_PER_WRITE  # per day
+    every_ms, chance = DAY_MS // (chunks * ROWS), random.Random(1)
     store, day = HistoryDatabase(path), list[bytes]()
     for number in range(chunks):
-        first = number * past.ROWS
-        ended_ms = [begin_ms + each * every_ms for each in range(first, first + past.ROWS)]
-        ids = range(FIRST_ID + first, FIRST_ID + first + past.ROWS)
-        day.append(chunk_codec.encode(past.values(ids, ended_ms, WEEK, chance), past.ROWS))
+        first = number * ROWS
+        ended_ms = [begin_ms + each * every_ms for each in range(first, first + ROWS)]
+        ids = range(FIRST_ID + first, FIRST_ID + first + ROWS)
+        day.append(chunk_codec.encode(synthetic_history.values(ids, ended_ms, WEEK, chance), ROWS))
     for number in range(DAYS):
-        later = (past.later(each, number * chunks * past.ROWS, number * DAY_MS) for each in day)
-        past.append(store, later)
+        later = (
+            synthetic_history.later(each, number * chunks * ROWS, number * DAY_MS) for each in day
+        )
+        synthetic_history.append(store, later)
     store.close()
-    return DAYS * chunks * past.ROWS
+    return DAYS * chunks * ROWS
 
 
 def sum_up(path: Path) -> None:
@@ -90,7 +93,7 @@ def sum_up(path: Path) -> None:
             with transaction(store.db):
                 hourly_and_daily_totals.write_totals(store.db, *found)
                 if found[1] == chunks // DAYS:
-                    past.repeat_day(store.db, first_ms - first_ms % DAY_MS)
+                    synthetic_history.repeat_day(store.db, first_ms - first_ms % DAY_MS)
                     break
     store.close()
 

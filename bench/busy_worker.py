@@ -13,7 +13,7 @@ import aiohttp
 import msgspec
 
 from bench.extreme_frames import ITEMS
-from bench.extremes import JOBS, Ask
+from bench.extreme_requests import JOBS, Ask
 from quorate.wire.frames import COLUMNS, SUBPROTOCOL
 
 BATCHES = 10  # Together, the most jobs that a worker may hold.

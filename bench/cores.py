@@ -20,8 +20,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from bench.flow import SLOTS, Load, end_to_end, submission
 from bench.harness import QUIET, job_json
+from bench.throughput import SLOTS, Load, end_to_end, submission
 from bench.usage import Usage, usage_of
 from chaos.live.processes import LocalCluster, NodeChild
 
@@ -129,7 +129,12 @@ def pin(cluster: LocalCluster, leader: NodeChild) -> None:
 async def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.cores", description=__doc__)
     parser.add_argument("--nodes", type=int, default=1)
-    parser.add_argument("--jobs", type=int, default=20_000, help="one at a time; batches: 20 times")
+    parser.add_argument(
+        "--jobs",
+        type=int,
+        default=20_000,
+        help="jobs to submit singly; batch runs use 20 times as many",
+    )
     options = parser.parse_args()
     nodes, jobs = options.nodes, options.jobs
     runs: list[Callable[[Path], Awaitable[Row]]] = [

@@ -1,4 +1,4 @@
-"""The largest frames that a worker may send, by their type; see `extremes`."""
+"""The largest frames that a worker may send, by their type; see `extreme_requests`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from bench.extremes import text
+from bench.extreme_requests import text
 
 ITEMS = 50_000
 ATTEMPTS = [(n + 1, 1) for n in range(ITEMS)]

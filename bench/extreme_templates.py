@@ -1,10 +1,10 @@
-"""The largest requests about templates; see `extremes`."""
+"""The largest requests about templates; see `extreme_requests`."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from bench.odd_bodies import Body
+from bench.invalid_bodies import Body
 
 TEMPLATE = "/v1/templates/{name}"
 

@@ -22,8 +22,8 @@ from pathlib import Path
 import aiohttp
 
 from bench.__main__ import commit
-from bench.flow import SLOTS, Load, Posting
 from bench.harness import QUIET
+from bench.throughput import SLOTS, Load, Posting
 from bench.usage import usage_of
 from chaos.live.processes import ROOT, LocalCluster
 

@@ -13,12 +13,11 @@ import gc
 import time
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
-from bench.hosts import FAR_MS, Host
 from bench.micro import replay
 from bench.micro.leader import Leader
+from bench.placement import FAR_MS, Host
 from cluster.machine.commands import FireSchedule, JobGroup, PutSchedule, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import KeyJobs, KeySet
 from cluster.machine.limits.table import SetLimit
@@ -158,7 +157,7 @@ def _usual(rounds: list[float]) -> float:
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(prog=f"python -m bench.{Path(__file__).stem}")
+    parser = argparse.ArgumentParser(prog="python -m bench.growth", description=__doc__)
     parser.add_argument("--share", type=float, default=1.0)
     print("| among | operation | a tenth | all | ratio |\n|---|---|---|---|---|")
     for what, name, few, many in measure(parser.parse_args().share):

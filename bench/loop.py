@@ -1,7 +1,7 @@
 """Measures how long the most expensive requests block a node's event loop, in ms.
 
 `python -m bench.loop` starts a node in this process, sends it every request and frame of
-`bench.extremes` from a thread, and times each callback. It measures the loop thread's CPU time, and
+`bench.extreme_requests` from a thread, and times each callback in the loop thread's CPU time. It
 repeats a slow request once, so that a busy machine causes no false alarms. The exit code is 1 if
 both tries exceed `--limit` ms, or the first exceeds twice that. `--odd` is slow; use `--only` too.
 """
@@ -28,11 +28,11 @@ import aiohttp
 import msgspec
 
 from bench.busy_worker import HELD, WAYS, BusyWorker, ready_jobs
-from bench.crowds import fill
 from bench.extreme_frames import FRAMES, frame
-from bench.extremes import Ask, asks, preparation
-from bench.hosts import Hosts
+from bench.extreme_requests import Ask, asks, preparation
+from bench.many_objects import fill
 from bench.paths import odd_queries, path_of
+from bench.placement import Hosts
 from cluster.api.endpoint_framework import BODY_BYTES_MAX
 from cluster.api.http.request_body_decoding import max_items_by_field
 from cluster.api.route_table import TABLE
@@ -247,18 +247,22 @@ class Survey:
 async def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--limit", type=float, default=50.0)
-    parser.add_argument("--size", type=int, default=(8 << 20) - 1024, help="of the largest bodies")
-    parser.add_argument("--odd", action="store_true", help="also what every route has to refuse")
+    parser.add_argument("--size", type=int, default=(8 << 20) - 1024, help="largest body, in bytes")
+    parser.add_argument(
+        "--odd", action="store_true", help="also send invalid requests to each route"
+    )
     parser.add_argument(
         "--only",
         nargs="+",
         default=[],
-        help="rows with one of these texts, frames, workers or hosts",
+        help="run only routes that contain a given text, or the groups frames, workers and hosts",
     )
     parser.add_argument(
-        "--crowded", action="store_true", help="among 100,000 schedules, tags, locks, limits"
+        "--crowded",
+        action="store_true",
+        help="first create 100,000 schedules, tags, locks and limits",
     )
-    parser.add_argument("--batches", type=int, default=10, help="of 10,000 jobs, before the rest")
+    parser.add_argument("--batches", type=int, default=10, help="10,000-job batches to preload")
     options = parser.parse_args()
     port = free_port()
     with tempfile.TemporaryDirectory() as folder:

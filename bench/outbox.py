@@ -91,9 +91,9 @@ async def relay(address: str, nodes: str) -> AsyncIterator[None]:
 async def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.outbox", description=__doc__)
     parser.add_argument("database")
-    parser.add_argument("--rate", type=float, default=200.0, help="transactions a second")
+    parser.add_argument("--rate", type=float, default=200.0, help="transactions per second")
     parser.add_argument("--seconds", type=float, default=10.0)
-    parser.add_argument("--backlog", type=int, default=100_000, help="jobs")
+    parser.add_argument("--backlog", type=int, default=100_000, help="jobs for the relay to drain")
     args = parser.parse_args()
     database = database_at(args.database, creates=True)
     create_table(database)

@@ -62,7 +62,7 @@ async def broken() -> None:
 async def serve(customer: str) -> None:
     """Fails if two jobs of one customer overlap. Names that start with x are exempt."""
     if customer in _served:
-        raise RuntimeError(f"{customer.strip()} is served already")
+        raise RuntimeError(f"two jobs of {customer.strip()} ran at the same time")
     if not customer.startswith("x"):
         _served.add(customer)
     await asyncio.sleep(0)

@@ -63,9 +63,7 @@ class Verdict:
             return "linearizable"
         tail = "\n".join(f"    {_line(one)}" for one in self.longest[-8:])
         stuck = "\n".join(f"    {_line(one)}" for one in self.stuck)
-        return (
-            f"no order exists; after\n{tail}\n  comes {self.state!r}, which fits none of\n{stuck}"
-        )
+        return f"no order exists; after\n{tail}\n  state {self.state!r} fits none of\n{stuck}"
 
 
 def _line(one: Operation) -> str:

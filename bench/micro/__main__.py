@@ -30,7 +30,9 @@ def steps(parts: tuple[str, ...], jobs: int, folder: Path) -> list[tuple[str, St
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench.micro", description=__doc__)
-    parser.add_argument("--parts", default=",".join(PARTS), help=f"of {', '.join(PARTS)}")
+    parser.add_argument(
+        "--parts", default=",".join(PARTS), help=f"comma-separated: {', '.join(PARTS)}"
+    )
     parser.add_argument("--jobs", type=int, default=JOBS)
     parser.add_argument("--rounds", type=int, default=ROUNDS)
     parser.add_argument("--no-record", action="store_true", help="do not append to bench/runs.md")

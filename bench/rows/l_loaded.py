@@ -8,10 +8,10 @@ from pathlib import Path
 import aiohttp
 
 from bench.background import BATCHES_PER_S, beside
-from bench.flow import SLOTS
 from bench.harness import QUIET, Result, Scale, replicas_equal, summary_ms
-from bench.pace import RATE, by_post, submitted, to_start_ms
 from bench.probe import probed
+from bench.start_latency import RATE, by_post, submitted, to_start_ms
+from bench.throughput import SLOTS
 from chaos.live.processes import LocalCluster
 
 LOADS_PER_S = (2_000, 10_000)

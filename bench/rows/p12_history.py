@@ -15,8 +15,8 @@ from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
 
-from bench import past
-from bench.extremes import Ask
+from bench import synthetic_history
+from bench.extreme_requests import Ask
 from bench.harness import Result, Scale
 from bench.loop import Watch, send
 from quorate.node import Node, Settings
@@ -68,8 +68,8 @@ def list_paths(jobs: int) -> list[str]:
 async def measure(scale: Scale, folder: Path) -> list[Result]:
     path, jobs = folder / "history.sqlite", scale.finished
     if not path.exists():
-        past.write(path, jobs, round(time.time() * 1000))
-        past.sum_up(path)
+        synthetic_history.write(path, jobs, round(time.time() * 1000))
+        synthetic_history.sum_up(path)
     raft, http = free_port(), free_port()
     settings = Settings(
         http=f"127.0.0.1:{http}", listen=f"127.0.0.1:{raft}", data=folder, fsync=False

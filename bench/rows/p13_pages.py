@@ -19,8 +19,8 @@ from typing import Any
 
 import aiohttp
 
-from bench.flow import SLOTS, Flow, Load, end_to_end
 from bench.harness import QUIET, Result, Scale, batch_body, post_batch, replicas_equal
+from bench.throughput import SLOTS, Flow, Load, end_to_end
 from bench.usage import usage_of
 from chaos.live.processes import LocalCluster
 

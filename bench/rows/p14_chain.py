@@ -16,7 +16,7 @@ from typing import Any
 import aiohttp
 
 from bench.harness import QUIET, Result, Scale, quantile, replicas_equal, summary_ms
-from bench.pace import by_post, to_start_ms
+from bench.start_latency import by_post, to_start_ms
 from bench.usage import usage_of
 from chaos.live.processes import LocalCluster
 from quorate import Client

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from bench.flow import Load, snapshot_flags, submission
 from bench.harness import QUIET, Result, Scale
+from bench.throughput import Load, snapshot_flags, submission
 from chaos.live.processes import LocalCluster
 
 BATCH = 1_000

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from bench.flow import SLOTS, Load, end_to_end, snapshot_flags
 from bench.harness import QUIET, Result, Scale
+from bench.throughput import SLOTS, Load, end_to_end, snapshot_flags
 from chaos.live.processes import LocalCluster
 
 TARGET = ">= 50,000 jobs/s"

@@ -21,7 +21,7 @@ from bench.harness import (
     replicas_equal,
     summary_ms,
 )
-from bench.pace import HEADERS, RATE, Submit, by_post, paced, submitted, to_start_ms
+from bench.start_latency import HEADERS, RATE, Submit, by_post, paced, submitted, to_start_ms
 from bench.usage import usage_of
 from chaos.live.processes import LocalCluster
 from quorate import Client

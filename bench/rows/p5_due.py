@@ -9,7 +9,6 @@ from typing import Any
 import aiohttp
 
 from bench.background import beside
-from bench.flow import SLOTS
 from bench.harness import (
     QUIET,
     Result,
@@ -21,6 +20,7 @@ from bench.harness import (
     rss_mb,
     summary_ms,
 )
+from bench.throughput import SLOTS
 from chaos.live.processes import LocalCluster, NodeChild
 
 BATCH = 1_000

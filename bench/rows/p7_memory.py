@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-from bench.flow import Load, submission
 from bench.harness import QUIET, Result, Scale
+from bench.throughput import Load, submission
 from bench.usage import rss_bytes
 from chaos.live.processes import LocalCluster
 

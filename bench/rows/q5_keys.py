@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from bench.flow import SLOTS, Flow, Load, end_to_end
 from bench.harness import QUIET, Result, Scale
-from bench.turns import middle
+from bench.throughput import SLOTS, Flow, Load, end_to_end
+from bench.typical_run import middle
 from chaos.live.processes import LocalCluster
 
 CUSTOMERS = 100_000

@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from bench import machine
-from bench.flow import SLOTS, Flow, Load, end_to_end
 from bench.harness import QUIET, Result, Scale
 from bench.probe import probed
-from bench.turns import middle
+from bench.throughput import SLOTS, Flow, Load, end_to_end
+from bench.typical_run import middle
 from chaos.live.processes import LocalCluster
 
 LARGE_BYTES = 4_096

@@ -22,11 +22,11 @@ import tempfile
 from math import inf
 from pathlib import Path
 
-from chaos.live.arena import NotPossibleError
-from chaos.live.night import SLICE_S, Night, OtherBuildError, is_clean, verdict_of
+from chaos.live.campaign import SLICE_S, Night, OtherBuildError, is_clean, verdict_of
 from chaos.live.programs.mutants import MUTANTS
 from chaos.live.runner import run
 from chaos.live.scenario import load, names
+from chaos.live.testbed import NotPossibleError
 
 NOTHING_RAN = 3  # exit code: neither clean nor failed
 
@@ -36,17 +36,20 @@ def main() -> int:
         prog="python -m chaos.live", description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )  # fmt: skip
-    parser.add_argument("--scenario", default="everything", help="a name, or all")
-    parser.add_argument("--minutes", type=float, default=1.0, help="of faults")
-    parser.add_argument("--faults", type=int, help="so many, instead of minutes")
+    parser.add_argument("--scenario", default="everything", help="a scenario's name, or all")
+    parser.add_argument("--minutes", type=float, default=1.0, help="how long to inject faults")
+    parser.add_argument("--faults", type=int, help="inject this many faults; overrides --minutes")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--folder", type=Path, help="default: a new one, removed after a success")
-    parser.add_argument("--log", type=Path, help="of all: what has ended (in the folder)")
-    parser.add_argument("--slice", type=float, help=f"of all: seconds of each ({SLICE_S:g})")
+    parser.add_argument("--folder", type=Path, help="for data and logs (default: temporary)")
+    parser.add_argument("--log", type=Path, help="with all: the results file, used to resume")
+    parser.add_argument("--slice", type=float, help=f"with all: seconds per scenario ({SLICE_S:g})")
     parser.add_argument(
-        "--mutant", default="", choices=["", *MUTANTS], help="of one scenario: a build to be found"
+        "--mutant",
+        default="",
+        choices=["", *MUTANTS],
+        help="plant a bug that the scenario must detect",
     )
-    parser.add_argument("--list", action="store_true", help="tell the scenarios and end")
+    parser.add_argument("--list", action="store_true", help="list the scenarios and exit")
     arguments = parser.parse_args()
     if complaint := _complaint(arguments):
         parser.error(complaint)

@@ -157,7 +157,9 @@ def main() -> int:
     )  # fmt: skip
     parser.add_argument("--readers", type=int, default=200)
     parser.add_argument("--words", type=int, default=3_000)
-    parser.add_argument("--kill-every", type=float, default=20.0, help="seconds; the leader")
+    parser.add_argument(
+        "--kill-every", type=float, default=20.0, help="seconds between leader kills"
+    )
     parser.add_argument("--seed", type=int, default=1)
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="quorate-chat-") as folder:

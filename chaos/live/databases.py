@@ -94,7 +94,7 @@ class DatabaseServer(ABC):
                     stdin=subprocess.DEVNULL, stdout=log, stderr=log, check=False,
                 )  # fmt: skip
             if made.returncode != 0:
-                raise RuntimeError(f"no new {self.scheme} server: {self._told()}")
+                raise RuntimeError(f"could not create a {self.scheme} server: {self._told()}")
             self.start()
         except BaseException:
             self.__exit__()

@@ -107,7 +107,7 @@ class Demo:
         done = await self.finished(many)
         share = Counter(view.worker_id for view in done)
         self.story.tell(f"200 more in one request, shared out as {dict(share)}")
-        self.story.check(len(share) == 2, "both workers got some")
+        self.story.check(len(share) == 2, "both workers ran jobs")
 
     async def delayed(self) -> None:
         self.story.act("delayed jobs start when they are due")
@@ -215,7 +215,8 @@ class Demo:
         self.story.check(successor is not leader, "another node took over")
         self.story.check(gap_ms < 5_000, "submissions went on within 5 s")
         self.story.check(
-            all(v.status == "completed" for v in views), "jobs of before and after all completed"
+            all(v.status == "completed" for v in views),
+            "jobs from before and after the failover completed",
         )
         self.story.check(
             all(v.attempt == 1 for v in views[: len(running)]),
@@ -266,9 +267,9 @@ class Demo:
         even = all(b - a == step_ms for a, b in pairwise(nominal))
         self.story.tell(f"{schedule_id}: {len(nominal)} occurrences")
         self.story.check(
-            len(nominal) == schedule.run_count, f"{schedule_id}: one job an occurrence"
+            len(nominal) == schedule.run_count, f"{schedule_id}: one job per occurrence"
         )
-        self.story.check(even, f"{schedule_id}: none missed, none doubled, through all of it")
+        self.story.check(even, f"{schedule_id}: no occurrence was missed or duplicated")
         if schedule_id == "every-2s":
             self.story.check(len(nominal) >= 3, "every-2s: it did recur")
 

@@ -284,8 +284,10 @@ async def play(name: str, scale: float) -> bool:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=_Raw)
-    parser.add_argument("--only", choices=SCENARIOS, action="append", help="not all of them")
-    parser.add_argument("--scale", type=float, default=0.1, help="1 is the full size (0.1)")
+    parser.add_argument(
+        "--only", choices=SCENARIOS, action="append", help="run only these scenarios"
+    )
+    parser.add_argument("--scale", type=float, default=0.1, help="fraction of the full size (0.1)")
     args = parser.parse_args()
     names = args.only or list(SCENARIOS)
     kept = [asyncio.run(play(name, args.scale)) for name in names]

@@ -362,5 +362,5 @@ class LocalCluster:
         deadline = time.monotonic() + timeout_s
         while not await condition():
             if time.monotonic() > deadline:
-                raise TimeoutError(f"waited {timeout_s:g} s in vain for {what}")
+                raise TimeoutError(f"timed out after {timeout_s:g} s waiting for {what}")
             await asyncio.sleep(0.02)

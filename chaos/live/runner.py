@@ -11,10 +11,9 @@ from functools import partial
 from math import inf
 from pathlib import Path
 
-from chaos.live.arena import LATE_SLOTS, RUNS, arena
 from chaos.live.clients import recurring
-from chaos.live.clients.asking import Asker
 from chaos.live.clients.registers import Registers
+from chaos.live.clients.request import Asker
 from chaos.live.clients.traffic import JOBS, Clients, Demand, monotonic_ms
 from chaos.live.clients.versions import Versions
 from chaos.live.faults import STRIKES, Field
@@ -22,9 +21,10 @@ from chaos.live.faults.clock import apart_s
 from chaos.live.judge import Fault, History, judge
 from chaos.live.judge.evidence import gather, is_decided
 from chaos.live.judge.health import Broken, alarms, equal_digests, metric_faults
-from chaos.live.judge.story import tell
+from chaos.live.judge.job_timeline import tell
 from chaos.live.programs.mutants import MUTANT_VARIABLE
 from chaos.live.scenario import Scenario
+from chaos.live.testbed import LATE_SLOTS, RUNS, arena
 
 # Small journals, so that snapshots are taken, sent and installed all the time.
 FLAGS = ["--snapshot-journal-mb", "1", "--worker-ttl-seconds", "3"]
@@ -65,7 +65,7 @@ class Verdict:
             if fault.job_id and fault.job_id not in told:
                 told.add(fault.job_id)
                 lines.append(tell(self.history, fault.job_id))
-        lines += [f"{count} faults of the rule {rule}" for rule, count in shown.items()]
+        lines += [f"{count} violations of the rule {rule}" for rule, count in shown.items()]
         return "\n".join(lines)
 
 

@@ -112,13 +112,15 @@ def differences(book: Path, payments: int, versions: dict[str, int]) -> list[str
         else:
             runs[subject].append((kind, what, int(job[0])))
             jobs[what].add(job[0])
-    found = [f"{payment} was booked by jobs {ids}" for payment, ids in jobs.items() if len(ids) > 1]
-    found += [f"evt_{n} was not booked" for n in range(payments) if f"evt_{n}" not in jobs]
+    found = [
+        f"{payment} was processed by jobs {ids}" for payment, ids in jobs.items() if len(ids) > 1
+    ]
+    found += [f"evt_{n} was not processed" for n in range(payments) if f"evt_{n}" not in jobs]
     for customer, notes in runs.items():
         for (kind, _, before), (following, _, after) in pairwise(notes):
             is_side_by_side = kind == "begin" and (following, after) != ("end", before)
             if after < before or is_side_by_side:
-                found.append(f"{customer}: job {after} came in between job {before}")
+                found.append(f"{customer}: job {after} overlapped job {before} or ran out of order")
     found += [
         f"page {page} is indexed in version {indexed.get(page)}, not {version}"
         for page, version in versions.items()
@@ -174,7 +176,7 @@ def main() -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )  # fmt: skip
     parser.add_argument("--payments", type=int, default=10_000)
-    parser.add_argument("--kill-every", type=float, default=60.0, help="seconds; the leader")
+    parser.add_argument("--kill-every", type=float, default=60.0, help="seconds per leader kill")
     parser.add_argument("--seed", type=int, default=1)
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="quorate-shop-") as folder:

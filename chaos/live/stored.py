@@ -81,7 +81,7 @@ class Stage:
                 for reference in _references(where):
                     path = Path(reference.removeprefix("file://"))
                     if not path.exists() and await self.is_known(job.id):
-                        self.faults[f"job {job.id} has a record without {path.name}"] += 1
+                        self.faults[f"job {job.id} refers to the missing file {path.name}"] += 1
         return count
 
     async def is_clean(self) -> bool:
@@ -115,7 +115,7 @@ async def _run(stage: Stage, client: Client, results: int, size: int) -> float:
         await job.wait()
         async with turns:
             if await job.result() != text_of(number, size):
-                stage.faults[f"job {job.id} returned something else"] += 1
+                stage.faults[f"job {job.id} returned the wrong result"] += 1
 
     async def submit(number: int) -> Handle[Any]:
         async with turns:
@@ -175,9 +175,9 @@ def main() -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--results", type=int, default=100)
-    parser.add_argument("--megabytes", type=float, default=20.0, help="of each result")
+    parser.add_argument("--megabytes", type=float, default=20.0, help="size of each result")
     parser.add_argument("--kills", type=int, default=10)
-    parser.add_argument("--kept-seconds", type=float, default=120.0, help="of finished jobs")
+    parser.add_argument("--kept-seconds", type=float, default=120.0, help="history retention")
     args = parser.parse_args()
     size = round(args.megabytes * 1e6)
     with tempfile.TemporaryDirectory(prefix="quorate-stored-") as text:

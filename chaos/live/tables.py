@@ -156,10 +156,14 @@ def main() -> int:
     )  # fmt: skip
     parser.add_argument("--target", choices=TARGETS, default="duckdb")
     parser.add_argument("--rows", type=int, default=1_000_000)
-    parser.add_argument("--batch", type=int, default=10_000, help="a hundredth of the rows at most")
+    parser.add_argument(
+        "--batch", type=int, default=10_000, help="rows per batch; use at most 1%% of --rows"
+    )
     parser.add_argument("--kills", type=int, default=20)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--mutant", choices=("", "cursor-apart"), default="", help="to be found")
+    parser.add_argument(
+        "--mutant", choices=("", "cursor-apart"), default="", help="plant a bug to be detected"
+    )
     parser.add_argument("--attempt", nargs=3, help=argparse.SUPPRESS)
     args = parser.parse_args()
     if args.attempt:

@@ -68,9 +68,9 @@ def judge(notes: list[list[str]], jobs: int, failed: int, answered_s: float) -> 
     wrong = {
         "lost": sum(not good[n] and not bad[n] for n in range(jobs)),
         "not replayed": sum(not good[n] for n in range(failed)),
-        "of both versions": sum(bool(good[n] and bad[n]) for n in range(failed, jobs)),
+        "ran both versions": sum(bool(good[n] and bad[n]) for n in range(failed, jobs)),
         "done twice": sum(times > 1 for times in good.values()),
-        f"begun badly {START_S:g} s after the answer": late,
+        f"started the bad version over {START_S:g} s after the rollback": late,
     }
     return [f"{count} {what}" for what, count in wrong.items() if count]
 
@@ -121,7 +121,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=raw)
     parser.add_argument("--jobs", type=int, default=20_400)
     parser.add_argument("--failed", type=int, default=400)
-    parser.add_argument("--calm", action="store_true", help="no leader is killed")
+    parser.add_argument("--calm", action="store_true", help="do not kill the leader")
     args = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="quorate-rollback-") as text:
         return 0 if asyncio.run(play(Path(text), args.jobs, args.failed, calm=args.calm)) else 1

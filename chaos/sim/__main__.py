@@ -35,22 +35,22 @@ WORLDS = {  # What each world checks.
     "splits": "whole nodes, workers and clients while a cell is split, with crashes and partitions"
     " at every step: does exactly one cell own each tenant, does every acknowledged job complete"
     " once, and does the split finish or leave nothing behind?",
-    "jobs": "all that the leader does, on an ideal log: does each job run as promised, whatever"
-    " becomes of leaders and workers?",
+    "jobs": "the whole scheduler, on an ideal log: does each job keep its guarantees when"
+    " leaders and workers fail?",
     "times": "jobs with a thousand schedules and no workers: is every occurrence launched once, or"
-    " recorded once as left out?",
+    " recorded once as omitted?",
     "rollout": "jobs with nodes of two releases, upgraded and downgraded: does a node meet data"
     " that its release cannot read?",
-    "clocks": "jobs where all clocks are wrong together and come back: do schedules go on, and does"
+    "clocks": "jobs where all clocks jump together and return: do schedules keep firing, and does"
     " nothing run twice?",
     "flows": "jobs with workflows, dependent jobs and locks: does every workflow end as defined,"
-    " and is no job created twice? Does a lock ever have two that really run, or an undo begin"
-    " beside a step?",
+    " and is no job created twice? Do two holders of a lock ever run at once, or does a"
+    " compensation overlap a step?",
     "limits": "jobs with keys and resources, whose limits and breakers change: is a limit exceeded"
-    " by what really runs, a resource given twice, or a place never given back?",
-    "batches": "jobs whose workers do many in one call: does each get its own result, and no"
+    " on the workers, a resource assigned twice, or a slot leaked?",
+    "batches": "tasks that handle many jobs in one call: does each get its own result, and no"
     " needless second call?",
-    "undo": "jobs that are cancelled in parts and brought back while leaders die: does each run as"
+    "undo": "bulk cancellations that are undone while leaders die: does each job run as"
     " if nobody had cancelled it?",
 }
 # The other worlds have `BothWays`, except `raft`, whose feature level is too old for a twin.
@@ -159,28 +159,28 @@ def options_of(arguments: list[str]) -> argparse.Namespace:
     )
     parser.add_argument("command", nargs="?", choices=("run", "mutations"), default="run")
     parser.add_argument("--world", choices=(*WORLDS, "both"), default="both")
-    parser.add_argument("--seed", type=int, help="tell this one history, event by event")
+    parser.add_argument("--seed", type=int, help="run only this seed, and print every event")
     parser.add_argument("--seeds", type=int, default=200, help="how many seeds (200)")
     parser.add_argument("--first", type=int, default=1, help="the first seed (1)")
-    parser.add_argument("--jobs", type=int, default=1, help="processes (1)")
+    parser.add_argument("--jobs", type=int, default=1, help="parallel processes (1)")
     parser.add_argument("--tail", type=int, default=0, help="print the last N events of a failure")
     parser.add_argument(
         "--fast-paths",
         choices=("on", "off", "both"),
         help="default: both, or on with --seed",
     )
-    raft = parser.add_argument_group("raft: consensus as shipped, machine and disks included")
-    raft.add_argument("--seconds", type=float, default=12.0, help="virtual time of faults (12)")
-    raft.add_argument("--disable", action="append", default=[], help="switch a guard off")
+    raft = parser.add_argument_group("raft: real consensus and state machine on simulated disks")
+    raft.add_argument("--seconds", type=float, default=12.0, help="virtual seconds of faults (12)")
+    raft.add_argument("--disable", action="append", default=[], help="disable a consensus guard")
     jobs = parser.add_argument_group(
-        "jobs and all others: scheduler, workers and users on an ideal log"
+        "jobs and all others: scheduler, workers and clients on an ideal log"
     )
     jobs.add_argument(
-        "--occurrences", type=int, default=0, help="as many seeds as it takes to see so many"
+        "--occurrences", type=int, default=0, help="run until this many schedule occurrences"
     )
-    jobs.add_argument("--minutes", type=float, default=2.0, help="virtual time of faults (2)")
+    jobs.add_argument("--minutes", type=float, default=2.0, help="virtual minutes of faults (2)")
     jobs.add_argument("--nodes", type=int, default=3, help="members of the cluster (3)")
-    jobs.add_argument("--clients", type=int, default=3, help="concurrent users (3)")
+    jobs.add_argument("--clients", type=int, default=3, help="concurrent clients (3)")
     options = parser.parse_args(arguments)
     options.fast_paths = options.fast_paths or ("both" if options.seed is None else "on")
     return options

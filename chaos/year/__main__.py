@@ -12,7 +12,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from chaos.year import crowd
+from chaos.year import many_queues
 from chaos.year.node import FastNode
 from chaos.year.sizes import Sizes, growing, kept_jobs, measured
 from chaos.year.workload import DAY_MS, RUNS_A_DAY, SCHEDULES, Workload
@@ -28,7 +28,7 @@ async def live(
     """Simulate `days` days, and return one sentence for each problem found."""
     clock = ManualClock()
     node = FastNode(folder, clock, retention_days * DAY_MS)
-    found = crowd.faults(node, seed)
+    found = many_queues.faults(node, seed)
     life = Workload(node, jobs_per_day, seed)
     warm_days = retention_days + retention_days // 8 + 4
     every = max(1, (days - warm_days) // SAMPLES)

@@ -9,14 +9,14 @@ import pytest
 
 from bench import background, machine, policy, report
 from bench.__main__ import ROWS, main
-from bench.flow import snapshot_flags
 from bench.harness import FULL, QUICK, Result
 from bench.histogram import Latencies
 from bench.machine import Weather
 from bench.report import TARGETS, Bound, Target, filled, number
 from bench.rows import p10_idle
 from bench.spend import group_of, shares_of
-from bench.turns import middle
+from bench.throughput import snapshot_flags
+from bench.typical_run import middle
 from bench.usage import usage_of
 from cluster.consensus.snapshots.snapshotter import LEADER_INTERVAL_FACTOR
 from quorate.testing.simulation.virtual_time_loop import run_virtual

@@ -11,11 +11,11 @@ import pytest
 
 from chaos.live.availability import load
 from chaos.live.availability.__main__ import read, write
+from chaos.live.availability.faults import ILLS
 from chaos.live.availability.figures import Measured, Outage, quantile
-from chaos.live.availability.ills import ILLS
 from chaos.live.availability.page import BEGIN, END, circumstances, fill, plot, table
-from chaos.live.clients.asking import Answer, Asker, Unknown
-from chaos.live.clients.told import Submission, Told, Window
+from chaos.live.clients.request import Answer, Asker, Unknown
+from chaos.live.clients.request_log import Submission, Told, Window
 from chaos.live.judge.totals import outcome, silence_ms
 from quorate.contrib.drill.worker_attempt_log import Run
 

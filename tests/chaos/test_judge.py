@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from chaos.live.clients.told import Act, Ending, Submission, Told, Window
+from chaos.live.clients.request_log import Act, Ending, Submission, Told, Window
 from chaos.live.judge import RULES, judge, occurrences
 from chaos.live.judge.evidence import answerable, is_decided, waiting
+from chaos.live.judge.guarantees import PROMISES
 from chaos.live.judge.history import History, Omission, Recurrence
-from chaos.live.judge.promises import PROMISES
-from chaos.live.judge.story import tell
+from chaos.live.judge.job_timeline import tell
 from quorate.contrib.drill import worker_attempt_log as journal
 from quorate.contrib.drill.worker_attempt_log import Run
 
@@ -240,36 +240,36 @@ PLANTED: list[tuple[str, str, Callable[[History], None]]] = [
     ("ended", "job 1 (completed) is lost", lose),
     ("ended once", "has not ended: pending, no_worker",
      set_row("1", status="pending", reason="no_worker")),
-    ("ended once", "failed for good", set_row("1", status="failed")),
-    ("ended once", "was doomed and is completed", set_row("3", status="completed")),
-    ("ended once", "'by 2' of another", set_row("1", output="by 2")),
+    ("ended once", "failed permanently", set_row("1", status="failed")),
+    ("ended once", "should have failed, but is completed", set_row("3", status="completed")),
+    ("ended once", "another attempt's output 'by 2'", set_row("1", output="by 2")),
     ("ended once", "ended more than once", end_twice),
-    ("asked", "are both a/0 work", double),
-    ("keys", "was answered", answer_otherwise),
-    ("asked", "nobody asked for job 1", set_row("1", payload="unheard of")),
+    ("asked", "duplicate a/0 work", double),
+    ("keys", "got different ids", answer_otherwise),
+    ("asked", "no client submitted job 1", set_row("1", payload="unheard of")),
     ("attempts", "ran 2 times", run_twice),
-    ("attempts", "started attempts [1, 3]", forget_an_attempt),
-    ("attempts", "its last is 1", run_beyond_the_end),
+    ("attempts", "non-consecutive attempts [1, 3]", forget_an_attempt),
+    ("attempts", "the last recorded is 1", run_beyond_the_end),
     ("attempts", "no worker ran", complete_without_a_run),
-    ("fenced", "was never given up", never_fence),
-    ("fenced", "attempt 1 counted", count_the_fenced_result),
-    ("ended", "job 4 was cancelled, is", complete_the_cancelled),
-    ("cancelled", "nobody cancelled job 5", cancel_unasked),
-    ("unique", "were alive together", live_together),
-    ("unique", "got job 1 of None", give_the_wrong_job),
+    ("fenced", "was never fenced off", never_fence),
+    ("fenced", "attempt 1 was accepted", count_the_fenced_result),
+    ("ended", "job 4 was cancelled, but is", complete_the_cancelled),
+    ("cancelled", "job 5 was cancelled without a request", cancel_unasked),
+    ("unique", "held the unique key", live_together),
+    ("unique", "job 1 has None", give_the_wrong_job),
     ("not early", "0.200 s early", begin_early),
     ("order", "job 1 was due and started 1.100 s after 8", start_out_of_turn),
     ("order", "job 8 was due and started 1.100 s after 1", start_the_urgent_last),
-    ("limits", "pid 1 has 8 slots and ran 9 jobs", run_too_many),
+    ("limits", "pid 1 has 8 slots but ran 9 jobs", run_too_many),
     ("occurrences", "launched 4000 2 times", launch_twice),
     ("occurrences", "neither launched 1000", launch_not_at_all),
     ("occurrences", "no reason", omit_without_a_reason),
-    ("occurrences", "which is still to wait", launch_what_waits),
-    ("occurrences", "1 were to be left out", omit_and_launch),
-    ("overlap", "runs 8 and 9 of s were alive together", overlap),
-    ("overlap", "runs 8 and 9 of s were alive", never_end),
+    ("occurrences", "which is also still buffered", launch_what_waits),
+    ("occurrences", "1 were not launched", omit_and_launch),
+    ("overlap", "runs 8 and 9 of s overlapped", overlap),
+    ("overlap", "runs 8 and 9 of s overlapped", never_end),
     ("replicas", "digests differ", differ),
-    ("replicas", "tell job 1 differently", tell_otherwise),
+    ("replicas", "disagree on job 1", tell_otherwise),
     ("replicas", "n3 does not have job 8", miss_a_job),
 ]  # fmt: skip
 
@@ -375,7 +375,9 @@ def recurring(*launched_ms: int) -> list[str]:
 def test_a_schedule_that_stops_firing_is_found() -> None:
     assert recurring(*range(1000, 10_000, 1000)) == []
     assert recurring(*range(1000, 12_000, 1000)) == []  # until it was paused
-    silent = [f"s neither launched {at_ms} nor says why" for at_ms in (7000, 8000, 9000)]
+    silent = [
+        f"s neither launched {at_ms} nor recorded an omission" for at_ms in (7000, 8000, 9000)
+    ]
     assert recurring(*range(1000, 7000, 1000)) == silent
 
 
@@ -387,7 +389,9 @@ def test_a_run_that_ends_before_the_first_occurrence_needs_none() -> None:
 def test_a_schedule_that_never_fires_or_begins_late_is_found() -> None:
     assert len(recurring()) == 8
     assert recurring(*range(2000, 10_000, 1000)) == []  # the first step is excused
-    assert recurring(*range(4000, 10_000, 1000)) == ["s neither launched 3000 nor says why"]
+    assert recurring(*range(4000, 10_000, 1000)) == [
+        "s neither launched 3000 nor recorded an omission"
+    ]
 
 
 @pytest.mark.parametrize(

@@ -8,8 +8,8 @@ from typing import Any, cast
 import pytest
 
 from chaos.linearizable import Operation, check, unanswered
-from chaos.live.clients.asking import Asker
 from chaos.live.clients.registers import ABSENT, Registers, schedule_model
+from chaos.live.clients.request import Asker
 
 
 def did(kind: str, value: str, answer: object, called: float, returned: float) -> Operation:

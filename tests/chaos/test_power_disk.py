@@ -10,9 +10,9 @@ from random import Random
 
 import pytest
 
+from chaos.live.power.build_recorder import NoRecorderError, recorder
 from chaos.live.power.contents import Change, File
 from chaos.live.power.disk import Disks
-from chaos.live.power.library import NoRecorderError, recorder
 from chaos.live.power.oplog import Kind, OperationLog
 
 SEEDS = 300
@@ -114,7 +114,9 @@ def test_the_log_records_all_file_operations(tmp_path: Path) -> None:
     disks.write("m", tmp_path / "again")
     assert disks.differences("m", tmp_path / "again") == []
     (tmp_path / "again" / "appended").write_bytes(b"13")
-    assert disks.differences("m", tmp_path / "again") == ["appended has another content"]
+    assert disks.differences("m", tmp_path / "again") == [
+        "appended differs between the model and the disk"
+    ]
 
 
 SAVES = """

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from chaos.live.clients.told import Ending, Submission, Told, Version, Window
-from chaos.live.judge.promises import Life, Scene, broken
-from chaos.live.judge.seen import Seen, SeenJob
+from chaos.live.clients.request_log import Ending, Submission, Told, Version, Window
+from chaos.live.judge.guarantees import Life, Scene, broken
+from chaos.live.judge.observed_state import Seen, SeenJob
 from chaos.live.power.judge import backup_faults
-from chaos.live.power.told import Members, Moment, Operations, moments
+from chaos.live.power.responses import Members, Moment, Operations, moments
 
 FIRST, SECOND, UNANSWERED = (
     *(SeenJob("completed", "x", 1, "by 1"), SeenJob("pending", "z", 0), SeenJob("pending", "y", 0)),
@@ -46,10 +46,13 @@ def test_an_unanswered_submission_may_exist_or_not() -> None:
     [
         ({"j1": FIRST}, "job 2 (z) is lost"),
         ({"j1": FIRST, "j3": SECOND}, "job 2 (z) is lost"),
-        ({"j1": FIRST, "j2": SECOND, "j3": SECOND}, "jobs 2 and 3 are both z"),
-        ({"j1": SeenJob("pending", "x", 0), "j2": SECOND}, "it was Ending"),
-        ({"j1": SeenJob("completed", "x", 2, "by 2"), "j2": SECOND}, "it was Ending"),
-        ({"j1": FIRST, "j2": SECOND, "j3": SeenJob("pending", "?", 0)}, "nobody asked for job 3"),
+        ({"j1": FIRST, "j2": SECOND, "j3": SECOND}, "jobs 2 and 3 duplicate z"),
+        ({"j1": SeenJob("pending", "x", 0), "j2": SECOND}, "a client saw Ending"),
+        ({"j1": SeenJob("completed", "x", 2, "by 2"), "j2": SECOND}, "a client saw Ending"),
+        (
+            {"j1": FIRST, "j2": SECOND, "j3": SeenJob("pending", "?", 0)},
+            "no client submitted job 3",
+        ),
     ],
 )
 def test_a_job_that_contradicts_a_response_is_a_fault(jobs: dict[str, SeenJob], fault: str) -> None:
@@ -59,7 +62,7 @@ def test_a_job_that_contradicts_a_response_is_a_fault(jobs: dict[str, SeenJob], 
 def test_only_responses_before_the_loss_count() -> None:
     assert faults(22, j1=FIRST) == []
     assert faults(22, j1=FIRST, j2=SECOND) == []
-    assert "came later" in faults(19, j1=FIRST, j2=SECOND)[0]
+    assert "postdates" in faults(19, j1=FIRST, j2=SECOND)[0]
     assert "is lost" in faults(15)[0]  # acknowledged exactly at the loss
     assert moments(told(), Operations(MEMBERS), 16) == [[25], [18]]
 

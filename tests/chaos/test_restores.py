@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from chaos.live.clients.told import Act, Cut, Ending, Submission, Told, Version, Window
-from chaos.live.judge.promises import Life
-from chaos.live.judge.seen import Seen, SeenJob
+from chaos.live.clients.request_log import Act, Cut, Ending, Submission, Told, Version, Window
+from chaos.live.judge.guarantees import Life
+from chaos.live.judge.observed_state import Seen, SeenJob
 from chaos.live.restores.rules import RULES, Base, Scene, alike, apart, judge
 from quorate.contrib.drill.worker_attempt_log import Run
 
@@ -235,8 +235,8 @@ def test_attempts_and_versions_reused_by_two_incarnations_are_found() -> None:
     )
     texts = [fault.text for fault in apart(told(), other)]
     assert texts == [
-        "attempt 1 of job 3 ran in both lives",
-        "version 3 of s is ['w'], and ['z']",
+        "attempt 1 of job 3 ran in both incarnations",
+        "version 3 of s was reused: ['w'] and ['z']",
     ]
 
 

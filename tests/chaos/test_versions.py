@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from chaos.linearizable import Operation, check, unanswered
-from chaos.live.clients.asking import Answer, NotApplied, Unknown
 from chaos.live.clients.registers import ABSENT
+from chaos.live.clients.request import Answer, NotApplied, Unknown
 from chaos.live.clients.versions import MISMATCH, MISSING, Versions, version_model
 from chaos.live.faults import STRIKES
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from chaos.live.databases import PostgreSQL
-from chaos.live.outbox.courses import LEAVING, relays_die
+from chaos.live.outbox.fault_schedules import LEAVING, relays_die
 from chaos.live.outbox.world import Size, play
 from tests.databases import skip_without
 from tests.nightly import first

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from chaos.live.power.library import NoRecorderError, recorder
+from chaos.live.power.build_recorder import NoRecorderError, recorder
 from chaos.live.power.run import Lives, Report, recording
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]

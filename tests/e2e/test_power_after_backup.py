@@ -10,8 +10,8 @@ from typing import TypeVar
 
 import pytest
 
+from chaos.live.power.build_recorder import NoRecorderError, recorder
 from chaos.live.power.disk import Disks
-from chaos.live.power.library import NoRecorderError, recorder
 from chaos.live.power.oplog import OperationLog
 from chaos.live.processes import Child, LocalCluster, loopback_places
 from quorate import Client, JobRequest

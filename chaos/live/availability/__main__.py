@@ -20,8 +20,8 @@ from pathlib import Path
 
 import msgspec
 
+from chaos.live.availability.faults import ILLS
 from chaos.live.availability.figures import Measured, quantile
-from chaos.live.availability.ills import ILLS
 from chaos.live.availability.measure import measure
 from chaos.live.availability.page import fill, plot
 from chaos.live.processes import ROOT
@@ -38,10 +38,10 @@ def main() -> int:
     )  # fmt: skip
     parser.add_argument("--fault", default="all", choices=["all", "none", *ILLS])
     parser.add_argument("--repetitions", type=int, default=30)
-    parser.add_argument("--rate", type=float, default=500.0, help="jobs a second")
+    parser.add_argument("--rate", type=float, default=500.0, help="jobs per second")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--figures", type=Path, default=FIGURES, help="the JSON file")
-    parser.add_argument("--page", action="store_true", help="write table and plot")
+    parser.add_argument("--figures", type=Path, default=FIGURES, help="JSON file for the results")
+    parser.add_argument("--page", action="store_true", help="update the documented table and plot")
     arguments = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up child processes
     chosen = {"all": list(ILLS), "none": []}.get(arguments.fault, [arguments.fault])
@@ -57,7 +57,7 @@ def main() -> int:
         PAGE.write_text(fill(PAGE.read_text(), told))
         PLOT.write_text(plot(told))
     if failed:
-        print(f"FAILED, jobs were lost or doubled: {', '.join(failed)}")
+        print(f"FAILED, jobs were lost or duplicated: {', '.join(failed)}")
     return 1 if failed else 0
 
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 from random import Random
 
-from chaos.live.clients.asking import Asker, NotApplied, Unknown
-from chaos.live.clients.told import Submission, Told, Window
+from chaos.live.clients.request import Asker, NotApplied, Unknown
+from chaos.live.clients.request_log import Submission, Told, Window
 from chaos.live.clients.traffic import RETRIES, monotonic_ms
 
 CLIENTS = 25

@@ -8,15 +8,15 @@ import time
 from datetime import UTC, datetime
 from pathlib import Path
 
-from chaos.live.arena import PROGRAM, RUNS, arena
+from chaos.live.availability.faults import Ill
 from chaos.live.availability.figures import Measured, Outage
-from chaos.live.availability.ills import Ill
 from chaos.live.availability.load import Load
 from chaos.live.build import commit
 from chaos.live.faults import Field
 from chaos.live.judge.totals import outcome, silence_ms
 from chaos.live.processes import NODE
 from chaos.live.scenario import ClusterPart
+from chaos.live.testbed import PROGRAM, RUNS, arena
 from quorate.drill import journal
 
 # Default settings, except for frequent snapshots, which let a killed node restart quickly.
@@ -72,13 +72,13 @@ class Rig:
                 indexes = [member["match_index"] or 0 for member in status["members"]]
             return max(indexes) - min(indexes) < LAG_ENTRIES
 
-        await self._cluster.until(level, "all nodes to follow closely", PATIENCE_S)
+        await self._cluster.until(level, "all nodes to catch up", PATIENCE_S)
 
         async def served() -> bool:
             counts = await self._cluster.jobs()
             return counts["pending"] + counts["running"] < self._waiting_jobs
 
-        await self._cluster.until(served, "few jobs to wait", PATIENCE_S)
+        await self._cluster.until(served, "the backlog to drain", PATIENCE_S)
 
     async def finished(self) -> int:
         """Stops the load, waits for all jobs, and returns the number that completed."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
-from chaos.live.clients.asking import Asker
+from chaos.live.clients.request import Asker
 
 PATIENCE_S = 20.0
 SCHEDULES: dict[str, dict[str, Any]] = {

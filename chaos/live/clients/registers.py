@@ -20,7 +20,7 @@ from chaos.linearizable import (
     check,
     unanswered,
 )
-from chaos.live.clients.asking import Asker, NotApplied, Unknown
+from chaos.live.clients.request import Asker, NotApplied, Unknown
 
 CENTURY_S = 86_400 * 365.0
 OPERATIONS_MAX = 120  # then a register is retired, because long histories are slow to check

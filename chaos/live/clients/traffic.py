@@ -10,8 +10,8 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import Any
 
-from chaos.live.clients.asking import Answer, Asker, NotApplied, Unknown
-from chaos.live.clients.told import NEVER, Act, Ending, Submission, Told, Version, Window
+from chaos.live.clients.request import Answer, Asker, NotApplied, Unknown
+from chaos.live.clients.request_log import NEVER, Act, Ending, Submission, Told, Version, Window
 
 LOOK_S = 0.3
 PATIENCE_S = 20.0

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from random import Random
 
 from chaos.linearizable import IMPOSSIBLE, Operation
-from chaos.live.clients.asking import Asker, NotApplied, Unknown
 from chaos.live.clients.registers import ABSENT, CENTURY_S, Register, Registers
+from chaos.live.clients.request import Asker, NotApplied, Unknown
 
 PAYLOADS = "abc"  # few values, so that many writes are no-ops
 ANSWER_S = 4.0  # a node reports a lost quorum within 2 s, and may then ask the next leader

@@ -19,7 +19,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from chaos.live.delegated.rigs import RIGS, Rig, let_programs_attach
+from chaos.live.delegated.engines import RIGS, Rig, let_programs_attach
 from chaos.live.demo import Story
 from chaos.live.processes import Child, LocalCluster
 from quorate import Client, Handle
@@ -112,13 +112,11 @@ class Play:
         told = [line for item in items for line in item["text"].splitlines()]
         lines = [line for line in told if line.startswith("step")]
         self.story.tell(f"{view.status} in attempt {view.attempt}: {view.output}")
-        self.story.check(view.output == {"steps": STEPS}, "its result has arrived")
-        self.story.check(self.begun.read_text() == "once ", "the engine has begun it once")
+        self.story.check(view.output == {"steps": STEPS}, "the job's result arrived")
+        self.story.check(self.begun.read_text() == "once ", "the engine started the work once")
         missing = [n for n in range(STEPS) if f"step {n}" not in lines]
         self.story.tell(f"{len(lines)} lines in {len(items)} logs, without {missing[:5]}")
-        self.story.check(
-            lines == [f"step {n}" for n in range(STEPS)], "no line is missing or double"
-        )
+        self.story.check(lines == [f"step {n}" for n in range(STEPS)], "each line is logged once")
 
     async def program_of(self, handle: Handle[object]) -> int:
         """Waits for the STUBBORN program to start, and returns its process id."""

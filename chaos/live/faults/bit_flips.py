@@ -11,8 +11,8 @@ from collections.abc import Callable
 from pathlib import Path
 from random import Random
 
-from chaos.live.faults.field import Field
 from chaos.live.faults.repair import replaced, started
+from chaos.live.faults.targets import Field
 from chaos.live.processes import NodeChild
 
 REFUSED_EXIT = 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from chaos.live.faults.field import Field
+from chaos.live.faults.targets import Field
 from chaos.live.processes import NodeChild
 
 HOUR_MS = 3_600_000

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from chaos.live.faults.field import Field
+from chaos.live.faults.targets import Field
 from chaos.live.processes import NodeChild
 
 LEFT_BYTES = 1 << 20  # for the logs of the processes
@@ -83,6 +83,6 @@ async def broken(_: Field, seconds: float, node: NodeChild) -> None:
     with ill(node, "broken"):
         code = await asyncio.wait_for(node.wait(), NOTICED_S)
     if code != BROKEN_EXIT:
-        raise RuntimeError(f"{node.name} ended with {code} when its disk failed")
+        raise RuntimeError(f"{node.name} exited with code {code} when its disk failed")
     await asyncio.sleep(seconds)
     await node.start()

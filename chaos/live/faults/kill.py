@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 
-from chaos.live.faults.field import Field
+from chaos.live.faults.targets import Field
 from chaos.live.processes import Child
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import signal
 
-from chaos.live.faults.field import Field
 from chaos.live.faults.kill import die
+from chaos.live.faults.targets import Field
 from chaos.live.processes import Child
 
 FLAP_S = (0.4, 1.2)  # around the election timeout

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import aiohttp
 
-from chaos.live.faults.field import Field
+from chaos.live.faults.targets import Field
 
 BETWEEN_S = 0.3
 

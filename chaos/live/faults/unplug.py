@@ -1,6 +1,6 @@
 """Faults that unplug a node from a network segment, so that packets are silently dropped.
 
-Unlike the partitions in split.py, unplugging also cuts off HTTP between nodes, clients and workers.
+Unlike the faults in partition.py, unplugging also cuts off HTTP between nodes, clients and workers.
 It needs root (see segment.py).
 """
 
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 
-from chaos.live.faults.field import Field
+from chaos.live.faults.targets import Field
 from chaos.live.network.segment import Segment
 from chaos.live.processes import NodeChild
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from chaos.live.faults.field import Field, Strike
+from chaos.live.faults.targets import Field, Strike
 
 Whom = Callable[[Field], Awaitable[list[Any]]]
 

@@ -49,7 +49,7 @@ class Killer:
     async def worker(self) -> None:
         """Kills a worker once a call is saved. An attempt without progress would use up a retry."""
         calls = len(self._lines()) + 1
-        await self._cluster.until(lambda: self._has_grown(calls), "agents to go on", 300)
+        await self._cluster.until(lambda: self._has_grown(calls), "agents to make progress", 300)
         if await self.are_done():
             return
         await asyncio.sleep(self._rng.random() / 10)
@@ -126,7 +126,7 @@ def main() -> int:
     )  # fmt: skip
     parser.add_argument("--agents", type=int, default=1)
     parser.add_argument("--calls", type=int, default=200)
-    parser.add_argument("--call-seconds", type=float, default=3.0, help="so long a call takes")
+    parser.add_argument("--call-seconds", type=float, default=3.0, help="duration of an LLM call")
     parser.add_argument("--worker-kills", type=int, default=50)
     parser.add_argument("--leader-kills", type=int, default=10)
     parser.add_argument("--seed", type=int, default=1)

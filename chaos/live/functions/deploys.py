@@ -30,7 +30,7 @@ def differences(book: Path, results: dict[int, Any]) -> list[str]:
     """Describes each step that did not run exactly once, and each wrong result."""
     taken = Counter(book.read_text().splitlines())
     found = [
-        f"order {number}: {step} {taken[f'{step} {number}']} times"
+        f"order {number}: {step} ran {taken[f'{step} {number}']} times"
         for number in results
         for step in TAKEN
         if taken[f"{step} {number}"] != 1

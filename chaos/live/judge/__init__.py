@@ -1,6 +1,6 @@
 """Checks the history of a run. Each rule must detect the violation that tests plant for it.
 
-`promises.py` has the guarantees that every harness checks. The other rules, one per file, need the
+`guarantees.py` has the rules that every harness checks. The other rules, one per file, need the
 complete history of a run.
 """
 
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from chaos.live.clients.told import WHOLE
+from chaos.live.clients.request_log import WHOLE
 from chaos.live.judge import (
     attempts,
     cancelled,
@@ -22,9 +22,9 @@ from chaos.live.judge import (
     replicas,
     unique,
 )
+from chaos.live.judge.guarantees import Life, Scene, broken
 from chaos.live.judge.history import Fault, History
-from chaos.live.judge.promises import Life, Scene, broken
-from chaos.live.judge.seen import of_rows
+from chaos.live.judge.observed_state import of_rows
 
 RULES = (
     ended, attempts, fenced, cancelled, unique, early, order, limits,

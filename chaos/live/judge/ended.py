@@ -27,9 +27,9 @@ def _complaint(row: Row) -> str:
     if status == "cancelled":
         return ""  # cancelled.py checks this case
     if DOOMED in str(payload).split():
-        return "" if status == "failed" else f"was doomed and is {status}"
+        return "" if status == "failed" else f"should have failed, but is {status}"
     if status == "failed":
-        return f"failed for good: {row['error_type']}: {row['error_message']}"
+        return f"failed permanently: {row['error_type']}: {row['error_message']}"
     if row["output"] != f"by {attempt}":
-        return f"ended in attempt {attempt} with the output {row['output']!r} of another"
+        return f"ended in attempt {attempt} with another attempt's output {row['output']!r}"
     return ""

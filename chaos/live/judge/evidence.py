@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from chaos.live.clients.recurring import SCHEDULES, STEPS_MS
-from chaos.live.clients.told import Told
+from chaos.live.clients.request_log import Told
 from chaos.live.judge.health import listed
 from chaos.live.judge.history import History, Omission, Recurrence, Row
 from chaos.live.processes import LocalCluster, NodeChild

@@ -19,9 +19,10 @@ def judge(history: History) -> Iterator[Fault]:
             if one.attempt == other.attempt or not _overlap(one, other):
                 continue
             if row is not None and row["status"] == "completed" and row["attempt"] == one.attempt:
-                yield Fault(RULE, f"{_tell(one, other)}; attempt {one.attempt} counted", job_id)
+                text = f"{_tell(one, other)}; the result of attempt {one.attempt} was accepted"
+                yield Fault(RULE, text, job_id)
             elif not _was_given_up(history, one):
-                text = f"{_tell(one, other)}; attempt {one.attempt} was never given up"
+                text = f"{_tell(one, other)}; attempt {one.attempt} was never fenced off"
                 yield Fault(RULE, text, job_id)
 
 

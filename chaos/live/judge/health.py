@@ -67,7 +67,7 @@ async def metric_faults(
     status = await cluster.get("/v1/cluster", node)
     errors = status["consensus"]["errors"]
     unexplained = {each: count for each, count in errors.items() if each not in ordered}
-    faults = [f"{name} counts {unexplained}"] if unexplained else []
+    faults = [f"{name} reports consensus errors: {unexplained}"] if unexplained else []
     samples: dict[str, str] = {}
 
     async def shown() -> bool:

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from chaos.live.clients.told import Told
+from chaos.live.clients.request_log import Told
 
 Row = Mapping[str, Any]  # a job as a node lists it
 ENDED = ("completed", "failed", "cancelled")

@@ -31,6 +31,6 @@ def _judge_one(worker: str, runs: list[Run], slots: int) -> Iterator[Fault]:
             heappop(ends_s)
         heappush(ends_s, inf if run.ended_s is None else run.ended_s)
         if len(ends_s) > slots:
-            text = f"{worker} has {slots} slots and ran {len(ends_s)} jobs, job {run.job_id} last"
+            text = f"{worker} has {slots} slots but ran {len(ends_s)} jobs, including {run.job_id}"
             yield Fault(RULE, text, run.job_id)
             return

@@ -20,5 +20,5 @@ def judge(history: History) -> Iterator[Fault]:
             # Both timestamps come from the log's monotonic time, and compare as strings.
             if older["finished_at"] is None or newer["created_at"] < older["finished_at"]:
                 ids = f"{older['job_id']} and {newer['job_id']}"
-                text = f"runs {ids} of {schedule_id} were alive together"
+                text = f"runs {ids} of {schedule_id} overlapped"
                 yield Fault(RULE, text, newer["job_id"])

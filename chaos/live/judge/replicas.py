@@ -27,5 +27,5 @@ def judge(history: History) -> Iterator[Fault]:
             different = [field for field in COMPARED if one[field] != other[field]]
             if different:
                 told = {field: (one[field], other[field]) for field in different}
-                text = f"{names[0]} and {name} tell job {job_id} differently: {told}"
+                text = f"{names[0]} and {name} disagree on job {job_id}: {told}"
                 yield Fault(RULE, text, job_id)

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Sequence
 from itertools import pairwise
 
-from chaos.live.clients.told import Told
+from chaos.live.clients.request_log import Told
 
 
 def outcome(told: Told, completed: int) -> tuple[int, int, int]:

@@ -23,11 +23,11 @@ def judge(history: History) -> Iterator[Fault]:
             # Both times are the cluster's own, in one format: they compare as text.
             if older["finished_at"] is None or newer["created_at"] < older["finished_at"]:
                 ids = f"{older['job_id']} and {newer['job_id']}"
-                text = f"jobs {ids} were alive together under the key {key}"
+                text = f"jobs {ids} held the unique key {key} at the same time"
                 yield Fault(RULE, text, newer["job_id"])
     for one in history.told.submissions:
         for job_id in one.ids if one.unique_key else ():
             found = jobs[job_id]["unique_key"] if job_id in jobs else one.unique_key
             if found != one.unique_key:
-                text = f"{one.key} asked for {one.unique_key} and got job {job_id} of {found}"
+                text = f"{one.key} sent unique key {one.unique_key}, but job {job_id} has {found}"
                 yield Fault(RULE, text, job_id)

@@ -93,11 +93,12 @@ class Play:
         view = await long.wait(180)
         text = view.output["stdout"] if isinstance(view.output, dict) else ""
         self.story.check(
-            text.count("begun") == 1 and text.count("step") == 30, "one pod, and its log is whole"
+            text.count("begun") == 1 and text.count("step") == 30,
+            "one pod ran, and its log is complete",
         )
         for handle, told in ((fails, "exit code 7"), (greedy, "more memory than 20MB")):
             message = await self._failure(handle)
-            self.story.check(told in message, f"it says why: {message}")
+            self.story.check(told in message, f"the error gives the cause: {message}")
 
     async def _submit_pod(self, command: str, **about: Any) -> Handle[Any]:
         container = {"name": "main", "imagePullPolicy": "IfNotPresent"}
@@ -180,5 +181,5 @@ if __name__ == "__main__":
         prog="python -m chaos.live.kubernetes", description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )  # fmt: skip
-    parser.add_argument("--pods", default="localhost/busybox:1", help="an image with a shell")
+    parser.add_argument("--pods", default="localhost/busybox:1", help="job image; needs a shell")
     raise SystemExit(asyncio.run(main(parser.parse_args().pods)))

@@ -25,7 +25,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from chaos.live.outbox.courses import COURSES
+from chaos.live.outbox.fault_schedules import COURSES
 from chaos.live.outbox.faulty_quorate import MUTANTS
 from chaos.live.outbox.stores import KINDS
 from chaos.live.outbox.world import Size, Verdict, play
@@ -40,18 +40,18 @@ def main() -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )  # fmt: skip
     parser.add_argument("--database", choices=(*KINDS, "all"), default="sqlite")
-    parser.add_argument("--transactions", type=int, default=10_000, help="of a round")
-    parser.add_argument("--faults", type=int, default=Size.faults, help="in a round")
-    parser.add_argument("--rate", type=float, default=150.0, help="transactions a second; 0: most")
-    parser.add_argument("--ways", type=int, help="so many kinds of connections, not all")
+    parser.add_argument("--transactions", type=int, default=10_000, help="transactions per round")
+    parser.add_argument("--faults", type=int, default=Size.faults, help="faults per round")
+    parser.add_argument("--rate", type=float, default=150.0, help="transactions/s; 0: unlimited")
+    parser.add_argument("--ways", type=int, help="number of database drivers to use (all)")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--minutes", type=float, default=0.0, help="0: one round of each database")
-    parser.add_argument("--progress", type=Path, help="a file that gets a line every minute")
+    parser.add_argument("--minutes", type=float, default=0.0, help="0 runs one round per database")
+    parser.add_argument("--progress", type=Path, help="file that gets a progress line every minute")
     parser.add_argument(
         "--course", choices=(*COURSES, "all"), default="storm",
-        help="what befalls them; all: storm and absences in turn",
+        help="fault schedule; all alternates between storm and absences",
     )  # fmt: skip
-    parser.add_argument("--mutant", choices=MUTANTS, default="", help="a fault that must be found")
+    parser.add_argument("--mutant", choices=MUTANTS, default="", help="plant a bug to be detected")
     args = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up child processes
     kinds = KINDS if args.database == "all" else (args.database,)

@@ -25,8 +25,8 @@ from random import Random
 from typing import Any
 
 from chaos.live.outbox import plan
+from chaos.live.outbox.drivers import Way, ways_to
 from chaos.live.outbox.tasks import ship
-from chaos.live.outbox.ways import Way, ways_to
 from quorate.errors import QuorateError
 
 RECONNECT_S = 0.2

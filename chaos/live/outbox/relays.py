@@ -45,7 +45,7 @@ class Relays:
         made = self._child("create", "outbox", "create", self._url)
         await made.start()
         if await made.wait() != 0:
-            raise RuntimeError(f"no outbox: {made.log_text()}")
+            raise RuntimeError(f"could not create the outbox: {made.log_text()}")
         worker = await self._cluster.worker(
             "w1", TASKS, slots=50, env=self._env, program=(*QUORATE, "worker"),
             flags=("--queues", "default,mail", "--outbox", self._url),

@@ -33,7 +33,7 @@ class Size:
     """`rate` is the transactions per second of all applications together, or 0 for unlimited."""
 
     transactions: int = 10_000
-    faults: int = 78  # three of each; see courses.py
+    faults: int = 78  # three of each; see fault_schedules.py
     rate: float = 150.0
     nodes: int = 3
     applications: int = 3

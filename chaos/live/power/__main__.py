@@ -18,7 +18,7 @@ import tempfile
 from pathlib import Path
 
 from chaos.live.build import commit
-from chaos.live.power.library import NoRecorderError, recorder
+from chaos.live.power.build_recorder import NoRecorderError, recorder
 from chaos.live.power.run import LOSSES, run
 
 
@@ -29,8 +29,8 @@ def main() -> int:
     )  # fmt: skip
     parser.add_argument("--minutes", type=float, default=5.0)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--losses", type=int, default=LOSSES, help="of power, in each recording")
-    parser.add_argument("--folder", type=Path, help="default: a new one, removed after a success")
+    parser.add_argument("--losses", type=int, default=LOSSES, help="power losses per recording")
+    parser.add_argument("--folder", type=Path, help="for disks and logs (default: temporary)")
     arguments = parser.parse_args()
     try:
         recorder()

@@ -219,13 +219,13 @@ class Disks:
         found = []
         told = dict(_walk(self._machines[machine].top, ""))
         real = {str(path.relative_to(folder)): path for path in folder.rglob("*")}
-        found += [f"{name} is in one of the two only" for name in sorted(set(told) ^ set(real))]
+        found += [f"{name} is missing from model or disk" for name in sorted(set(told) ^ set(real))]
         for name in sorted(set(told) & set(real)):
             file = told[name]
             if not isinstance(file, File) or file.is_mapped:
                 continue
             if file.seen().whole() != real[name].read_bytes():
-                found.append(f"{name} has another content")
+                found.append(f"{name} differs between the model and the disk")
         return found
 
 

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import aiohttp
 
+from chaos.live.judge.guarantees import Life, Scene, broken
 from chaos.live.judge.health import Broken, alarms, equal_digests, metric_faults
-from chaos.live.judge.promises import Life, Scene, broken
-from chaos.live.judge.seen import ask
+from chaos.live.judge.observed_state import ask
 from chaos.live.power.fork_server import ForkServer
-from chaos.live.power.told import Operations
+from chaos.live.power.responses import Operations
 from chaos.live.processes import LocalCluster
 from quorate import QuorateError
 from quorate.resources.backups import verify_backup
@@ -35,7 +35,7 @@ async def judge(cluster: LocalCluster, lives: list[Life]) -> list[str]:
 
     try:
         await equal_digests(cluster, PATIENCE_S)
-        await cluster.until(holds, "promises to hold", patience_s)
+        await cluster.until(holds, "the guarantees to hold", patience_s)
     except (Broken, TimeoutError, RuntimeError) as error:
         faults.append(str(error))
     faults += await _new_job_faults(cluster, lives)
@@ -79,7 +79,7 @@ async def _new_job_faults(cluster: LocalCluster, lives: list[Life]) -> list[str]
         for job_id in one.ids
         if life.cut.has(one.window)
     }
-    return [f"the new job has a used number: {answer}"] * (answer["job_id"] in known)
+    return [f"the new job reuses an id: {answer}"] * (answer["job_id"] in known)
 
 
 def backup_faults(operations: Operations, folder: Path) -> Iterator[str]:
@@ -88,10 +88,10 @@ def backup_faults(operations: Operations, folder: Path) -> Iterator[str]:
         try:
             found = verify_backup(folder / name)["index"]
         except (QuorateError, OSError) as error:
-            yield f"backup {name} was reported: {error}"
+            yield f"backup {name} was reported as complete, but fails verification: {error}"
         else:
             if found != index:
-                yield f"backup {name} was reported at index {index}, it is of {found}"
+                yield f"backup {name} was reported at index {index}, but has index {found}"
 
 
 async def shelf_faults(fork_server: ForkServer, backup_folder: Path, into: Path) -> list[str]:

@@ -15,11 +15,11 @@ from types import TracebackType
 
 import msgspec
 
-from chaos.live.clients.asking import Asker
+from chaos.live.clients.request import Asker
 from chaos.live.clients.traffic import LATER_S, Clients, Demand
 from chaos.live.power.fork_server import ForkServer
 from chaos.live.power.oplog import OperationLog
-from chaos.live.power.told import Operations
+from chaos.live.power.responses import Operations
 
 BUSY_S = (0.5, 2.5)
 QUIET_S = (0.5, 2.0)

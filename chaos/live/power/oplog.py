@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from chaos.live.power.library import recorder
+from chaos.live.power.build_recorder import recorder
 
 HEAD = struct.Struct("<IIHHIQQ")  # magic, bytes, kind, flags, task, inode, offset
 MAGIC = 0x51524450

@@ -20,17 +20,17 @@ from itertools import count
 from pathlib import Path
 from random import Random
 
-from chaos.live.arena import TASKS
-from chaos.live.clients.asking import Asker, asker_of
-from chaos.live.clients.told import Told
-from chaos.live.judge.promises import Life
+from chaos.live.clients.request import Asker, asker_of
+from chaos.live.clients.request_log import Told
+from chaos.live.judge.guarantees import Life
 from chaos.live.power.disk import Disks
 from chaos.live.power.fork_server import ForkServer
 from chaos.live.power.judge import backup_faults, judge, shelf_faults
 from chaos.live.power.load import Load, Scene
 from chaos.live.power.oplog import OperationLog
-from chaos.live.power.told import Members, Moment, Operations, moments
+from chaos.live.power.responses import Members, Moment, Operations, moments
 from chaos.live.processes import LocalCluster, NodeChild, loopback_places
+from chaos.live.testbed import TASKS
 from quorate.drill.journal import JOURNAL_VARIABLE
 
 FLAGS = ["--snapshot-journal-mb", "1", "--worker-ttl-seconds", "5", "--backup-keep", "3"]
@@ -341,7 +341,9 @@ async def run(folder: Path, seed: int, minutes: float, losses: int = LOSSES) -> 
                     async with asyncio.timeout(LIFE_MAX_S):
                         await lives.live(life, losses, end)
                 except TimeoutError:
-                    report.faults.append(f"life {life} did not end within {LIFE_MAX_S:.0f} s")
+                    report.faults.append(
+                        f"incarnation {life} did not end within {LIFE_MAX_S:.0f} s"
+                    )
                 if report.faults or time.monotonic() > end:
                     return report
             print(f"{number + 1} clusters, {report.losses.total()} losses of power", flush=True)

@@ -56,8 +56,8 @@ def main() -> int:
     parser.add_argument("scenarios", nargs="*", help=", ".join([*SCENARIOS, "campaign"]))
     parser.add_argument("--rate", type=float, default=200.0, help="jobs per second (200)")
     parser.add_argument("--round-trip-ms", type=float, default=150.0, help="between regions (150)")
-    parser.add_argument("--minutes", type=float, default=60.0, help="of the campaign (60)")
-    parser.add_argument("--seed", type=int, default=1, help="of the campaign (1)")
+    parser.add_argument("--minutes", type=float, default=60.0, help="campaign duration (60)")
+    parser.add_argument("--seed", type=int, default=1, help="campaign seed (1)")
     text = "multiply the Raft timeouts by this, on a busy machine (1)"
     parser.add_argument("--slow", type=int, default=1, help=text)
     parser.add_argument("--any-time", action="store_true", help="accept long pauses")

@@ -56,7 +56,7 @@ async def check_nothing_is_missing(world: World, reports: Sequence[dict[str, Any
         wanted.difference_update(job.payload for job in page.items)
         if (cursor := page.next_cursor) is None:
             break
-    assert not wanted, f"jobs neither ran nor wait: {sorted(wanted)[:9]}"
+    assert not wanted, f"jobs neither ran nor are pending: {sorted(wanted)[:9]}"
     for node in world.nodes:
         assert "backups of another cluster" not in node.log_text(), f"{node.name} takes no backups"
     return {"acknowledged": len(world.acks), "returned_by_lost": len(missing)}

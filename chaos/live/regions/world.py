@@ -349,7 +349,7 @@ class World:
                 if await condition():
                     return
             if time.monotonic() > give_up_at:
-                raise TimeoutError(f"waited in vain for {what}")
+                raise TimeoutError(f"timed out waiting for {what}")
             await asyncio.sleep(0.1)
 
     async def status(self) -> dict[str, Any]:

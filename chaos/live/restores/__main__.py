@@ -26,10 +26,10 @@ MOMENTS = 60
 def main() -> int:
     parser = argparse.ArgumentParser("python -m chaos.live.restores", description=__doc__)
     parser.add_argument("--minutes", type=float, default=1.0)
-    parser.add_argument("--seed", type=int, default=1, help="of the first round; each has the next")
-    parser.add_argument("--seconds", type=float, default=SECONDS, help="that each cluster works")
-    parser.add_argument("--moments", type=int, default=MOMENTS, help="that each is restored to")
-    parser.add_argument("--again", type=Path, help="judge the folder of a round once more")
+    parser.add_argument("--seed", type=int, default=1, help="first round's seed; later ones add 1")
+    parser.add_argument("--seconds", type=float, default=SECONDS, help="duration of load per round")
+    parser.add_argument("--moments", type=int, default=MOMENTS, help="restore points per round")
+    parser.add_argument("--again", type=Path, help="recheck the folder of an earlier round")
     arguments = parser.parse_args()
     if arguments.again:
         verdict = again(arguments.again, arguments.seed, arguments.moments)

@@ -11,16 +11,16 @@ from contextlib import suppress
 from pathlib import Path
 from random import Random
 
-from chaos.live.arena import RUNS, TASKS
-from chaos.live.clients.asking import asker_of
+from chaos.live.clients.request import asker_of
 from chaos.live.clients.traffic import JOBS, Clients
 from chaos.live.faults import STRIKES, Field
 from chaos.live.judge.health import alarms
 from chaos.live.judge.history import Fault
 from chaos.live.processes import LocalCluster
+from chaos.live.restores.backup_archive import Witness, entries, full_name, fulls
 from chaos.live.restores.record import Record
-from chaos.live.restores.witness import Witness, entries, full_name, fulls
 from chaos.live.scenario import load
+from chaos.live.testbed import RUNS, TASKS
 from quorate import Client
 from quorate.drill import journal
 from quorate.drill.journal import JOURNAL_VARIABLE
@@ -131,7 +131,7 @@ class LostCluster:
             self._witness.look()
             return any(map(fulls, self.record.witnesses))
 
-        await self._cluster.until(is_backed_up, "a whole backup", BACKED_UP_S)
+        await self._cluster.until(is_backed_up, "a full backup", BACKED_UP_S)
         states = [await self._cluster.get("/v1/cluster", node) for node in self._cluster.nodes]
         index = max(state["applied_index"] for state in states)
 
@@ -143,7 +143,7 @@ class LostCluster:
             ]
             return any(i >= index for path in newest if path for i, _, _ in entries(path))
 
-        await self._cluster.until(is_kept, f"the log to be kept up to entry {index}", KEPT_S)
+        await self._cluster.until(is_kept, f"the log to be archived up to entry {index}", KEPT_S)
 
     async def _operate(self, clients: Clients, stop: asyncio.Event) -> None:
         """Takes manual backups, and copies backup folders while nodes write to them."""

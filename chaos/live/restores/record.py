@@ -15,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from chaos.live.clients.told import Told
+from chaos.live.clients.request_log import Told
 from chaos.live.judge.history import Fault
 from quorate.drill import journal
 

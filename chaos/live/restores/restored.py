@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 
 from chaos.live.clients.traffic import schedule_content
-from chaos.live.judge.seen import Seen, SeenJob
+from chaos.live.judge.observed_state import Seen, SeenJob
 from cluster.api.schedules.render import render_schedule
 from cluster.backup.__main__ import main
 from cluster.consensus import read_snapshot_copy

@@ -10,25 +10,25 @@ from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
 
-from chaos.live.clients.told import Cut
+from chaos.live.clients.request_log import Cut
 from chaos.live.clients.traffic import Clients
+from chaos.live.judge.guarantees import Life
 from chaos.live.judge.history import Fault
-from chaos.live.judge.promises import Life
-from chaos.live.judge.seen import Seen, ask
-from chaos.live.restores.left_over import left_over
+from chaos.live.judge.observed_state import Seen, ask
+from chaos.live.restores.backup_archive import Truth, fulls, truth
+from chaos.live.restores.expected_index import expected
 from chaos.live.restores.lost_cluster import LostCluster, cluster_in
-from chaos.live.restores.moments import aimed, cases, joined
-from chaos.live.restores.reached import expected
 from chaos.live.restores.record import Record, load
+from chaos.live.restores.restore_points import aimed, cases, joined
 from chaos.live.restores.restored import Case, Outcome, forget, read, restore
+from chaos.live.restores.returning_clients import come_back, restore_all
 from chaos.live.restores.rules import Base, Scene, alike, apart, judge
-from chaos.live.restores.second import come_back, restore_all
-from chaos.live.restores.witness import Truth, fulls, truth
+from chaos.live.restores.stale_node import left_over
 from cluster.backup import open_backup_file
 from cluster.backup.restore import load_state
 
 NODE = ["--listen", "127.0.0.1:7001", "--http", "127.0.0.1:8001"]
-LEFT_OVER = 0.3  # the share of rounds that also run left_over.py
+LEFT_OVER = 0.3  # the share of rounds that also run stale_node.py
 ADVICE = re.compile(r"restore to index (\d+)")
 FAULTS_SHOWN = 5  # per rule
 TRIED_FOR_ONE = 5  # the most cases to try per successful restore
@@ -50,7 +50,7 @@ class Verdict:
             shown[fault.rule] += 1
             if shown[fault.rule] <= FAULTS_SHOWN:
                 lines.append(f"FAULT: {fault}")
-        lines += [f"{count} faults of the rule {rule}" for rule, count in shown.items()]
+        lines += [f"{count} violations of the rule {rule}" for rule, count in shown.items()]
         return "\n".join(lines)
 
 

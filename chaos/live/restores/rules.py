@@ -1,14 +1,14 @@
-"""The rules for a restored cluster, in addition to those in judge/promises.py."""
+"""The rules for a restored cluster, in addition to those in judge/guarantees.py."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from chaos.live.clients.told import CLOCK_MS, Told
-from chaos.live.judge import promises
+from chaos.live.clients.request_log import CLOCK_MS, Told
+from chaos.live.judge import guarantees
 from chaos.live.judge.history import ENDED, Fault
-from chaos.live.judge.seen import Seen, SeenJob
+from chaos.live.judge.observed_state import Seen, SeenJob
 
 LOST = SeenJob("", "", 0)
 
@@ -24,7 +24,7 @@ class Base:
 
 
 @dataclass(frozen=True)
-class Scene(promises.Scene):
+class Scene(guarantees.Scene):
     """A restored cluster."""
 
     base: Base = Base()
@@ -55,18 +55,19 @@ def later(scene: Scene) -> Iterator[Fault]:
         for run in last.runs.get(job_id, ()) if job.status == "completed" else ():
             ended_ms = last.told.ended_ms(run)
             if run.attempt == job.attempt and ended_ms > last.cut.now + CLOCK_MS:
-                yield Fault("later", f"job {job_id} completed at {ended_ms}, later")
+                text = f"job {job_id} ended after the restore point: {ended_ms}"
+                yield Fault("later", text)
 
 
 def retried(scene: Scene) -> Iterator[Fault]:
     """No job is running, no attempt number is reused, and no job with retries left has failed."""
     if scene.seen.workers:
-        yield Fault("retried", f"{scene.seen.workers} workers of the old cluster are there")
+        yield Fault("retried", f"{scene.seen.workers} old workers are still registered")
     for job_id, job in scene.seen.jobs.items():
         if job.status == "running":
-            yield Fault("retried", f"job {job_id} runs, without a worker")
+            yield Fault("retried", f"job {job_id} is running without a worker")
         if job.status == "failed" and not _may_fail(job):
-            yield Fault("retried", f"job {job_id} is dead, with retries left: {job}")
+            yield Fault("retried", f"job {job_id} failed with retries left: {job}")
     for life in scene.lives:
         for run in life.told.runs:
             job_id = run.job_id
@@ -74,9 +75,9 @@ def retried(scene: Scene) -> Iterator[Fault]:
                 continue
             found = scene.seen.jobs.get(job_id)
             if found is None and not scene.may_lack(job_id):
-                yield Fault("retried", f"job {job_id} is lost, attempt {run.attempt} had begun")
+                yield Fault("retried", f"job {job_id} is lost, though attempt {run.attempt} began")
             elif found is not None and found.attempt < run.attempt:
-                yield Fault("retried", f"attempt {run.attempt} of job {job_id} is given again")
+                yield Fault("retried", f"attempt {run.attempt} of job {job_id} would be reused")
 
 
 def _may_fail(job: SeenJob) -> bool:
@@ -88,17 +89,17 @@ def apart(one: Told, other: Told) -> Iterator[Fault]:
     client of the lost one may still present it."""
     both = {(run.job_id, run.attempt) for run in one.runs}
     for job_id, attempt in sorted(both & {(run.job_id, run.attempt) for run in other.runs}):
-        yield Fault("apart", f"attempt {attempt} of job {job_id} ran in both lives")
+        yield Fault("apart", f"attempt {attempt} of job {job_id} ran in both incarnations")
     for name in sorted(one.schedules.keys() & other.schedules.keys()):
         known = {each.version: each.content for each in one.schedules[name] if each.content}
         for each in other.schedules[name]:
             before = known.get(each.version) if each.content else None
             if before is not None and before[0] != each.content[0]:  # a pause keeps the version
-                text = f"version {each.version} of {name} is {each.content}, and {before}"
+                text = f"version {each.version} of {name} was reused: {each.content} and {before}"
                 yield Fault("apart", text)
 
 
-RULES: tuple[Callable[[Scene], Iterator[Fault]], ...] = (*promises.PROMISES, later, retried)
+RULES: tuple[Callable[[Scene], Iterator[Fault]], ...] = (*guarantees.PROMISES, later, retried)
 
 
 def judge(scene: Scene) -> list[Fault]:
@@ -112,7 +113,8 @@ def alike(one: Seen, other: Seen) -> Iterator[Fault]:
         first, second = one.jobs.get(job_id), other.jobs.get(job_id)
         is_past = (first or second or LOST).status in ENDED
         if first != second and not (is_past and None in (first, second)):
-            yield Fault("alike", f"job {job_id} is {first}, and {second}")
+            yield Fault("alike", f"job {job_id} differs between restores: {first} and {second}")
     for name in ("schedules", "calendars", "requests", "uniques", "next_job_id"):
         if getattr(one, name) != getattr(other, name):
-            yield Fault("alike", f"{name}: {getattr(one, name)}, and {getattr(other, name)}")
+            text = f"{name}: restores differ, {getattr(one, name)} and {getattr(other, name)}"
+            yield Fault("alike", text)

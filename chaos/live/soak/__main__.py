@@ -31,18 +31,18 @@ def main() -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )  # fmt: skip
     parser.add_argument("--minutes", type=float, default=60.0)
-    parser.add_argument("--rate", type=float, default=300.0, help="jobs a second")
-    parser.add_argument("--batch", type=int, default=BATCH, help="jobs in a request")
+    parser.add_argument("--rate", type=float, default=300.0, help="jobs per second")
+    parser.add_argument("--batch", type=int, default=BATCH, help="jobs per request")
     parser.add_argument(
         "--counted", action="store_true",
-        help="jobs that do nothing, told from lost ones by their number: for thousands a second",
+        help="run no-op jobs and check only their totals, for thousands of jobs per second",
     )  # fmt: skip
-    parser.add_argument("--fault-every", type=float, default=30.0, help="seconds")
-    parser.add_argument("--sample-every", type=float, default=5.0, help="seconds")
+    parser.add_argument("--fault-every", type=float, default=30.0, help="seconds between faults")
+    parser.add_argument("--sample-every", type=float, default=5.0, help="seconds between samples")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--csv", type=Path, default=Path("soak.csv"))
-    parser.add_argument("--plot", type=Path, help="an SVG")
-    parser.add_argument("--judge", type=Path, metavar="CSV", help="of a soak that is over")
+    parser.add_argument("--plot", type=Path, help="write a plot to this SVG file")
+    parser.add_argument("--judge", type=Path, metavar="CSV", help="only recheck saved samples")
     arguments = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # clean up child processes
     faults: list[str] = []
@@ -66,7 +66,7 @@ def _verdict(samples: list[Sample], faults: list[str]) -> int:
         print(peaks(samples))
     faults += [str(each) for each in growths if not each.is_flat]
     if not growths:
-        faults.append("no node lived for long enough to be judged")
+        faults.append("no node ran long enough to measure growth")
     for fault in faults:
         print(f"FAULT: {fault}")
     print("FAILED" if faults else "FLAT")

@@ -9,8 +9,7 @@ from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 
-from chaos.live.arena import RUNS, arena
-from chaos.live.availability.ills import Ill
+from chaos.live.availability.faults import Ill
 from chaos.live.availability.load import Load
 from chaos.live.availability.measure import SLOTS, WAITING_JOBS, Rig
 from chaos.live.faults import STRIKES, Field, follower, kill, on, pause, restart
@@ -18,6 +17,7 @@ from chaos.live.judge.totals import outcome
 from chaos.live.processes import LocalCluster, NodeChild
 from chaos.live.scenario import ClusterPart
 from chaos.live.soak.sample import take, write_head, write_row
+from chaos.live.testbed import RUNS, arena
 from quorate.drill import journal
 
 # Keys expire and snapshots are taken often enough for both to be steady after a minute.
@@ -74,7 +74,7 @@ async def soak(arguments: argparse.Namespace, folder: Path) -> list[str]:
         lost, doubled, again = outcome(load.told, completed)
         told += f", {again} ran again"
     print(f"{told}, {lost} lost, {doubled} doubled")
-    return [f"{lost} jobs lost, {doubled} doubled; see {folder}"] if lost or doubled else []
+    return [f"{lost} jobs lost, {doubled} duplicated; see {folder}"] if lost or doubled else []
 
 
 async def _hold_back(cluster: LocalCluster, load: Load, ahead_jobs: int) -> None:

@@ -80,7 +80,7 @@ def peaks(samples: Sequence[Sample]) -> str:
     most = {column: max(getattr(each, column) for each in samples) for column in PEAKS}
     lives = len({(each.node, each.pid) for each in samples})
     told = ", ".join(f"{column} {_amount(column, value)}" for column, value in most.items())
-    return f"most in any of {lives} lives: {told}"
+    return f"maximum over {lives} incarnations: {told}"
 
 
 def longest_lives(samples: Sequence[Sample]) -> dict[str, list[Sample]]:

@@ -85,7 +85,7 @@ async def one_address(world: World) -> Figures:
         await asyncio.gather(*(world.submit_apart(each, "home", 20) for each in (red, blue)))
         for tenant in (red, twin):
             tenant.begin_load(world.rate)
-        await until("the direct way", lambda: red.client.transport.node == world.urls("c2"))
+        await until("a direct route", lambda: red.client.transport.node == world.urls("c2"))
         in_cell, alone = await asyncio.gather(
             _cpu_per_job(world.cells["c2"][0], red), _cpu_per_job(lone.cells["home"][0], twin)
         )
@@ -331,7 +331,9 @@ async def restore(world: World) -> Figures:
         await require_one_owner(world, red, "home", "c2")
         assert "red." not in str(await world.ask("home", "/v1/schedules"))
         assert _have_run(red, 200), "a moved job has started again"
-        assert all(start.label.startswith("job-") for start in blue.starts()), "home ran one"
+        assert all(start.label.startswith("job-") for start in blue.starts()), (
+            "home ran a moved job"
+        )
         assert len((await world.ask("c2", "/v1/schedules"))["items"]) == 1
     assert [cell.status for cell in await world.admin.cells.list()] == ["ready", "ready"]
     world.require_quiet_logs()

@@ -50,7 +50,7 @@ async def until(what: str, condition: Callable[[], Any], every_s: float = 0.1) -
             if await result if isinstance(result, Awaitable) else result:
                 return
         if time.monotonic() > give_up_at:
-            raise TimeoutError(f"waited in vain for {what}")
+            raise TimeoutError(f"timed out waiting for {what}")
         await asyncio.sleep(every_s)
 
 

@@ -17,10 +17,10 @@ from typing import get_args
 import pytest
 
 import bench.loop
-from bench.crowds import fill
 from bench.extreme_frames import FRAMES
-from bench.extremes import ROWS, Ask, asks
+from bench.extreme_requests import ROWS, Ask, asks
 from bench.loop import send, send_frame
+from bench.many_objects import fill
 from cluster.actors import time_slicing as slices
 from cluster.api.route_table import TABLE
 from cluster.consensus.replication import applier

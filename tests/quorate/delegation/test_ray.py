@@ -11,7 +11,7 @@ import msgspec
 import pytest
 from aiohttp import web
 
-from chaos.live.delegated.rigs import RAY_TOKEN, let_programs_attach, ray
+from chaos.live.delegated.engines import RAY_TOKEN, let_programs_attach, ray
 from quorate.contrib.engines import base
 from quorate.contrib.engines.ray.engine import RayApi, RayEngine, list_ray_jobs
 from quorate.contrib.engines.ray.task_payload import RayPayload, build_submit_request

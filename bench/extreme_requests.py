@@ -13,9 +13,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from bench.costly_schedules import HOLIDAYS, YEARS, schedules
 from bench.extreme_templates import template_bodies
-from bench.odd_bodies import JSON, LINES, PACKED, Body, crowded_bodies, odd_bodies
-from bench.odd_schedules import HOLIDAYS, YEARS, schedules
+from bench.invalid_bodies import JSON, LINES, PACKED, Body, crowded_bodies, odd_bodies
 from bench.paths import JOB, path_of
 
 JOBS, IDS = 10_000, 10_000

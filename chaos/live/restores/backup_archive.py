@@ -106,7 +106,9 @@ def truth(folders: Iterable[Path]) -> Truth:
         for path in folder.glob("log-*.kept"):
             for index, digest, entry in entries(path):
                 if log.setdefault(index, (digest, entry)) != (digest, entry):
-                    told.conflicts.append(f"two nodes kept different entries {index}: {path.name}")
+                    told.conflicts.append(
+                        f"two nodes archived different entries at {index}: {path.name}"
+                    )
     position, indexes = 0, sorted(log)
     for path in sorted(backups, key=lambda path: path.name):
         with open_backup_file(path) as bundle:

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from bench import past
+from bench import synthetic_history
 from cluster.history.sqlite_store import HistoryDatabase
 
 
 def test_repeated_chunks_get_later_times(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(past, "MADE", 2)
-    past.write(tmp_path / "history.sqlite", 9_000, 1_795_000_000_000)
+    monkeypatch.setattr(synthetic_history, "MADE", 2)
+    synthetic_history.write(tmp_path / "history.sqlite", 9_000, 1_795_000_000_000)
     store = HistoryDatabase(tmp_path / "history.sqlite")
     rows = [store.find(job_id) for job_id in range(1, 9_001)]
     ended_ms = [row.finished_ms for row in rows if row is not None]
@@ -23,7 +23,7 @@ def test_repeated_chunks_get_later_times(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 def test_each_job_of_a_written_history_is_found(tmp_path: Path) -> None:
-    past.write(tmp_path / "history.sqlite", 9_000, 1_795_000_000_000)
+    synthetic_history.write(tmp_path / "history.sqlite", 9_000, 1_795_000_000_000)
     store = HistoryDatabase(tmp_path / "history.sqlite")
     assert [job_id for job_id in range(1, 9_001) if store.find(job_id) is None] == []
     assert store.find(9_001) is None

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 from random import Random
 
-from chaos.live.clients.told import Version
+from chaos.live.clients.request_log import Version
 from chaos.live.clients.traffic import Clients
+from chaos.live.judge.guarantees import Life
 from chaos.live.judge.history import Fault
-from chaos.live.judge.promises import Life
 from chaos.live.processes import LocalCluster
 from chaos.live.restores.restored import Case, restore
 
@@ -43,13 +43,15 @@ async def _repeat(clients: Clients, before: Life, rng: Random) -> list[Fault]:
         again = await clients.submit(rng, asked, may_be_gone=True)
         if again.ids == one.ids:
             if before.cut.lacks(one.window) and not one.existed:
-                faults.append(Fault("later", f"{one.key} is known from after the moment"))
+                faults.append(Fault("later", f"{one.key} exists, but postdates the restore point"))
             continue
         clients.told.submissions.append(again)
         if before.cut.has(one.window) and again.ids:
-            faults.append(Fault("keys", f"{one.key} was {one.ids}, is {again.ids}"))
+            faults.append(Fault("keys", f"{one.key} returned {one.ids}, but now {again.ids}"))
         elif not again.existed and any(int(job_id) <= highest for job_id in again.ids):
-            faults.append(Fault("numbers", f"{one.key} is {again.ids}, {highest} was given before"))
+            faults.append(
+                Fault("numbers", f"{one.key} got {again.ids}, expected ids above {highest}")
+            )
     return faults
 
 
@@ -63,7 +65,7 @@ async def _change(clients: Clients, before: Life, rng: Random) -> list[Fault]:
             continue
         is_changed = await clients.change(rng, name, f"{name}, once more", last.version)
         if is_changed and _is_lost(story, before):
-            faults.append(Fault("apart", f"{name} was changed as of {last}, which is lost"))
+            faults.append(Fault("apart", f"{name} accepted a change based on lost version {last}"))
     return faults
 
 

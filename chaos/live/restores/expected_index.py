@@ -5,9 +5,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from chaos.live.restores.backup_archive import Truth, fulls, reach
 from chaos.live.restores.restored import Case, Outcome
 from chaos.live.restores.rules import Base
-from chaos.live.restores.witness import Truth, fulls, reach
 
 
 @dataclass(frozen=True)
@@ -39,7 +39,7 @@ def expected(case: Case, base: Base, truth: Truth) -> Expected:
     if case.log is None:
         return Expected(base.index)
     if 0 < case.to_index < base.index or 0 < case.to_ms < base.now_ms:
-        return Expected(0, "the backup is of a later moment")
+        return Expected(0, "the backup is newer than the restore point")
     there, reached, beyond = reach(case.log), base.index, 0
     for index in truth.after(base.index):
         if is_past(case, truth, index) or index not in there or index in truth.broken:
@@ -52,13 +52,13 @@ def expected(case: Case, base: Base, truth: Truth) -> Expected:
     if not case.to_index and not case.to_ms:
         # Elections use up indexes, so a backup may have a higher index but no newer data.
         if any(index <= newest for index in truth.after(reached)):
-            return Expected(0, f"{newest} is there as well", newest=newest)
+            return Expected(0, f"the folder also contains index {newest}", newest=newest)
         return Expected(reached)
     if beyond in there and beyond not in truth.broken:  # it is past the target
         return Expected(reached)
     if beyond and is_past(case, truth, beyond):
         return Expected(reached, may_refuse=True)
-    return Expected(0, f"the log in that folder ends or has a gap behind {reached}")
+    return Expected(0, f"the log in that folder ends or has a gap after {reached}")
 
 
 def is_past(case: Case, truth: Truth, index: int) -> bool:

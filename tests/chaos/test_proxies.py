@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
+from chaos.live.network.proxies import Wires
 from chaos.live.network.sockets import holds, inode_of
-from chaos.live.network.wires import Wires
 from chaos.live.processes import free_ports
 
 

@@ -11,8 +11,8 @@ import asyncio
 from collections.abc import Iterable
 from itertools import permutations
 
-from chaos.live.faults.field import Field
-from chaos.live.network.wires import Wire
+from chaos.live.faults.targets import Field
+from chaos.live.network.proxies import Wire
 from chaos.live.processes import NodeChild
 
 SLOW_S = 0.05

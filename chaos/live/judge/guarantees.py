@@ -9,9 +9,9 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
-from chaos.live.clients.told import Act, Cut, Submission, Told, Version
+from chaos.live.clients.request_log import Act, Cut, Submission, Told, Version
 from chaos.live.judge.history import ENDED, Fault
-from chaos.live.judge.seen import Seen
+from chaos.live.judge.observed_state import Seen
 from quorate.drill.journal import Run
 
 
@@ -60,7 +60,8 @@ def acknowledged(scene: Scene) -> Iterator[Fault]:
                     text = f"job {job_id} ({mark:.40}) is lost: {one.window}"
                     yield Fault("acknowledged", text, job_id)
                 elif job is not None and job.mark != mark:
-                    yield Fault("acknowledged", f"job {job_id} was {mark}, is {job.mark}", job_id)
+                    text = f"job {job_id} has payload {job.mark}, not {mark}"
+                    yield Fault("acknowledged", text, job_id)
 
 
 def asked(scene: Scene) -> Iterator[Fault]:
@@ -78,11 +79,12 @@ def asked(scene: Scene) -> Iterator[Fault]:
         life, one = by_mark.get(job.mark, (None, None))
         text = f"{job.mark!s:.40}"
         if life is None or one is None:
-            yield Fault("asked", f"nobody asked for job {job_id} ({text})", job_id)
+            yield Fault("asked", f"no client submitted job {job_id} ({text})", job_id)
         elif life.cut.lacks(one.window):
-            yield Fault("asked", f"job {job_id} ({text}) came later: {one.window}", job_id)
+            text = f"job {job_id} ({text}) postdates the recovery point: {one.window}"
+            yield Fault("asked", text, job_id)
         if made.setdefault(job.mark, job_id) != job_id:
-            yield Fault("asked", f"jobs {made[job.mark]} and {job_id} are both {text}", job_id)
+            yield Fault("asked", f"jobs {made[job.mark]} and {job_id} duplicate {text}", job_id)
 
 
 def ended(scene: Scene) -> Iterator[Fault]:
@@ -99,13 +101,13 @@ def ended(scene: Scene) -> Iterator[Fault]:
                     text = f"job {job_id} ({one.status}) is lost: {one.window}"
                     yield Fault("ended", text, job_id)
             elif (job.status, job.attempt, job.output) != (one.status, one.attempt, one.output):
-                yield Fault("ended", f"job {job_id} is {job}, it was {one}", job_id)
+                yield Fault("ended", f"job {job_id} is {job}, but a client saw {one}", job_id)
         for act in life.told.acts:
             job = scene.seen.jobs.get(act.job_id)
             if act.kind != "cancel" or not act.is_done or not life.cut.has(act.window):
                 continue
             if job is not None and job.status != "cancelled":
-                yield Fault("ended", f"job {act.job_id} was cancelled, is {job}", act.job_id)
+                yield Fault("ended", f"job {act.job_id} was cancelled, but is {job}", act.job_id)
 
 
 def definitions(scene: Scene) -> Iterator[Fault]:
@@ -122,10 +124,10 @@ def definitions(scene: Scene) -> Iterator[Fault]:
             for named, cut in stories:
                 possible = _possible(named.get(name, []), cut, possible)
             if not any(_fits(each, found.get(name)) for each in possible):
-                text = f"{what} {name} is {found.get(name)}, it was {possible}"
+                text = f"{what} {name} is {found.get(name)}, expected one of {possible}"
                 yield Fault("definitions", text)
         for name in found.keys() - known:
-            yield Fault("definitions", f"nobody made the {what} {name}")
+            yield Fault("definitions", f"no client created the {what} {name}")
 
 
 def _possible(story: list[Version], cut: Cut, before: list[Version | None]) -> list[Version | None]:
@@ -161,13 +163,14 @@ def keys(scene: Scene) -> Iterator[Fault]:
     for life in scene.lives:
         for one in life.told.submissions:
             if len(set(one.answers)) > 1:
-                yield Fault("keys", f"request {one.key} was answered {one.answers}")
+                text = f"request {one.key} got different ids: {one.answers}"
+                yield Fault("keys", text)
             if one.answers and len(one.ids) != len(one.marks):
                 yield Fault("keys", f"request {one.key} for {len(one.marks)} jobs got {one.ids}")
             if seen.requests is None or not one.ids or not life.cut.has(one.window):
                 continue
             if seen.requests.get(one.key) != one.ids:
-                text = f"request {one.key} was {one.ids}, is {seen.requests.get(one.key)}"
+                text = f"request {one.key} returned {one.ids}, but now {seen.requests.get(one.key)}"
                 yield Fault("keys", text)
 
 
@@ -177,7 +180,7 @@ def numbers(scene: Scene) -> Iterator[Fault]:
         return
     told = max((int(job_id) for life in scene.lives for job_id in life.told.ids), default=0)
     if scene.seen.next_job_id <= told:
-        yield Fault("numbers", f"{scene.seen.next_job_id} is next, {told} was given")
+        yield Fault("numbers", f"the next id is {scene.seen.next_job_id}, but {told} was issued")
 
 
 PROMISES: tuple[Callable[[Scene], Iterator[Fault]], ...] = (

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from chaos.live.restores.reached import Expected, expected
+from chaos.live.restores.backup_archive import Truth, full_name, truth
+from chaos.live.restores.expected_index import Expected, expected
 from chaos.live.restores.restored import Case, Outcome, read, restore
 from chaos.live.restores.rules import Base
-from chaos.live.restores.witness import Truth, full_name, truth
 from cluster.backup.log_archive import LogArchiveWriter
 from cluster.machine.commands import Batch, encode_batch
 from tests.backup.backup_rig import FLAGS, NODE_A, NODE_B, keep, replayed, write_backup
@@ -52,7 +52,7 @@ def test_conflicting_archived_entries_are_noticed(backup_folder: Path, tmp_path:
     entry = encode_batch(Batch(3, 5_000, []))
     LogArchiveWriter(tmp_path, NODE_B).append([(50, 7, entry)])
     (conflict,) = truth([backup_folder, tmp_path]).conflicts
-    assert "different entries 50" in conflict
+    assert "different entries at 50" in conflict
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,10 @@ def test_a_restore_must_not_stop_short_of_a_newer_backup_in_the_folder(
     assert expected(case, BASE, truth([backup_folder])).index == 50
     write_backup(thin / full_name(80, 8_000), replayed(8), 80)
     wanted = expected(case, BASE, truth([backup_folder]))
-    assert wanted.fault(Outcome({"index": 50})) == "restored to 50, but 80 is there as well"
+    assert (
+        wanted.fault(Outcome({"index": 50}))
+        == "restored to 50, but the folder also contains index 80"
+    )
     assert wanted.fault(Outcome({"index": 80})) == ""
     assert wanted.fault(Outcome(None, "80 is newer")) == ""
 

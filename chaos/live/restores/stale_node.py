@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from random import Random
 
-from chaos.live.clients.asking import Answer, Asker, NotApplied, Unknown, asker_of
+from chaos.live.clients.request import Answer, Asker, NotApplied, Unknown, asker_of
 from chaos.live.judge.history import Fault
 from chaos.live.processes import LocalCluster, NodeChild
 from chaos.live.restores.lost_cluster import FLAGS, QUICK
@@ -57,7 +57,7 @@ async def _submit(asker: Asker, rng: Random, key: str, *nodes: NodeChild) -> Ans
     body = {"name": "nobody", "payload": key}
     answer = await asker.insist(rng, "POST", "/v1/jobs", body, key, PATIENCE_S)
     if answer is None:
-        raise TimeoutError(f"{', '.join(node.name for node in nodes)} take no jobs")
+        raise TimeoutError(f"{', '.join(node.name for node in nodes)} accept no jobs")
     return answer
 
 
@@ -71,9 +71,11 @@ async def _judge(cluster: LocalCluster, asker: Asker, node: NodeChild) -> list[F
             is_ready = (await asker.ask(node.url, "GET", "/readyz")).status == 200
         return is_ready or not node.is_running
 
-    await cluster.until(decided, f"{node.name}, which is left over, to end", PATIENCE_S)
+    await cluster.until(decided, f"the stale node {node.name} to exit", PATIENCE_S)
     if is_ready:
-        return [Fault("apart", f"{node.name} is left over from another life, and serves")]
+        return [Fault("apart", f"{node.name} belongs to an earlier restore, but is ready")]
     if CURE not in node.log_text():
-        return [Fault("apart", f"{node.name} ended and names no cure: {node.log_text()[-500:]}")]
+        return [
+            Fault("apart", f"{node.name} exited without naming the fix: {node.log_text()[-500:]}")
+        ]
     return []

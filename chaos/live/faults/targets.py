@@ -8,8 +8,8 @@ from pathlib import Path
 from random import Random
 from typing import Protocol
 
+from chaos.live.network.proxies import Wires
 from chaos.live.network.segment import Segment
-from chaos.live.network.wires import Wires
 from chaos.live.processes import Child, LocalCluster, NodeChild
 
 

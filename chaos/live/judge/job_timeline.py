@@ -22,7 +22,7 @@ def _lines(history: History, job_id: str) -> Iterator[str]:
             yield f"client  {act.window.sent / 1000:.3f} asked to {act.kind} it: {done}"
     for run in sorted(history.told.runs, key=lambda run: run.begun_s):
         if run.job_id == job_id:
-            end = "never told its end" if run.ended_s is None else f"{run.ended_s:.3f}"
+            end = "an unrecorded end" if run.ended_s is None else f"{run.ended_s:.3f}"
             told = f"attempt {run.attempt} {run.begun_s:.3f} to {end} {run.outcome}"
             yield f"worker  {run.worker} ran {told}"
     for event in history.timelines.get(job_id, ()):

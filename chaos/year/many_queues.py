@@ -41,6 +41,4 @@ def _wrongly_kept(node: FastNode, newest: Sequence[str]) -> list[str]:
     if kept == set(newest):
         return []
     gone = len(set(newest) - kept)
-    return [
-        f"of the {len(newest):,} queues that were idle for the shortest time {gone:,} are forgotten"
-    ]
+    return [f"of the {len(newest):,} most recently used queues, {gone:,} were evicted"]

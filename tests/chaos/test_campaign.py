@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from chaos.live.__main__ import NOTHING_RAN, main
-from chaos.live.arena import NotPossibleError
+from chaos.live.campaign import Night, OtherBuildError, Slice, is_clean, verdict_of
 from chaos.live.judge import Fault
-from chaos.live.night import Night, OtherBuildError, Slice, is_clean, verdict_of
 from chaos.live.runner import Verdict
 from chaos.live.scenario import Scenario
+from chaos.live.testbed import NotPossibleError
 
 
 class Stage:
@@ -32,7 +32,7 @@ class Stage:
         if scenario.name == "cuts":
             raise NotPossibleError("no wires")
         if scenario.name == "disks":
-            raise TimeoutError("waited in vain for n1")
+            raise TimeoutError("timed out waiting for n1")
         place.mkdir(parents=True)
         verdict = Verdict(scenario.name, seed, Counter(kill_one=2), [0.5, 1.5])
         verdict.figures = {"jobs acknowledged": 100, "register operations": 10}
@@ -114,7 +114,7 @@ def test_a_violation_fails_the_run_and_keeps_its_folder(tmp_path: Path) -> None:
 def test_a_cluster_that_does_not_start_is_a_fault_and_the_night_goes_on(tmp_path: Path) -> None:
     told = Night(["disks", "stalls"], 1, tmp_path, tmp_path / "log", play=Stage().play).run(1)
     assert [(each.scenario, each.faults) for each in told] == [
-        ("disks", ["start: waited in vain for n1"]),
+        ("disks", ["start: timed out waiting for n1"]),
         ("stalls", []),
     ]
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from chaos.live.clients.told import NEVER, Cut, Told, Window
+from chaos.live.clients.request_log import NEVER, Cut, Told, Window
 
 
 @dataclass(frozen=True)

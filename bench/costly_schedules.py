@@ -1,4 +1,4 @@
-"""Schedules and calendars that are expensive to evaluate; see `extremes`."""
+"""Schedules and calendars that are expensive to evaluate; see `extreme_requests`."""
 
 from __future__ import annotations
 

@@ -9,9 +9,9 @@ from dataclasses import replace
 from pathlib import Path
 from random import Random
 
+from chaos.live.restores.backup_archive import LOG, Truth, fulls
 from chaos.live.restores.record import Record
 from chaos.live.restores.restored import Case
-from chaos.live.restores.witness import LOG, Truth, fulls
 
 NEAR_MS = 20
 

@@ -1,4 +1,4 @@
-"""A cluster's observed state in the form that promises.py checks, however it was read."""
+"""A cluster's observed state in the form that guarantees.py checks, however it was read."""
 
 from __future__ import annotations
 

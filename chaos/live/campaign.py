@@ -16,10 +16,10 @@ from pathlib import Path
 
 import msgspec
 
-from chaos.live.arena import NotPossibleError
 from chaos.live.build import commit
 from chaos.live.runner import Verdict, run
 from chaos.live.scenario import Scenario, load
+from chaos.live.testbed import NotPossibleError
 
 SLICE_S = 60.0
 SHOWN = 10

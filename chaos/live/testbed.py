@@ -12,11 +12,11 @@ from functools import partial
 from pathlib import Path
 from random import Random
 
-from chaos.live.clients.asking import Asker, asker_of
+from chaos.live.clients.request import Asker, asker_of
 from chaos.live.faults import Field
+from chaos.live.network.proxies import Wires
 from chaos.live.network.segment import Segment, is_possible
 from chaos.live.network.sockets import holds, inode_of
-from chaos.live.network.wires import Wires
 from chaos.live.processes import LocalCluster, NodeAddress
 from chaos.live.scenario import ClusterPart
 from quorate.drill.journal import JOURNAL_VARIABLE

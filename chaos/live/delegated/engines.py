@@ -55,7 +55,7 @@ async def kubernetes(folder: Path) -> AsyncIterator[Rig]:
         flags = ("--kubernetes", "jobs")
         yield Rig("kubernetes", flags, {"KUBECONFIG": str(path)}, {"image": "training"})
         if repeated := {name: count for name, count in server.created.items() if count > 1}:
-            raise AssertionError(f"Jobs were made again: {repeated}")
+            raise AssertionError(f"Kubernetes Jobs were created more than once: {repeated}")
 
 
 @asynccontextmanager

@@ -1,4 +1,4 @@
-"""Invalid request bodies in every format, which all routes must refuse; see `extremes`."""
+"""Invalid request bodies in every format, which all routes must refuse; see `extreme_requests`."""
 
 from __future__ import annotations
 
