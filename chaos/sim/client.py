@@ -59,7 +59,7 @@ class SimClient:
         if not node.alive or not world.reachable(node):
             raise Unanswered
         task = node.process.spawn(work())
-        task.add_done_callback(_look_at)  # Retrieve the exception even if nobody waits.
+        task.add_done_callback(_retrieve_exception)  # The caller may have stopped waiting.
         crashed, on_kill = world.loop.create_future(), node.process.on_kill
         on_kill[notify := partial(crashed.set_result, None)] = None
         await asyncio.wait([task, crashed], timeout=CALL_TIMEOUT_S, return_when="FIRST_COMPLETED")
@@ -157,18 +157,13 @@ class SimClient:
     async def _wait(self) -> None:
         job_id = self.world.rng.choice(self._jobs)
         node = self.world.rng.choice(list(self.world.nodes.values()))
-
-        async def wait() -> None:
-            if await node.waiters.finished(job_id, 2.0):
-                self.world.waited(node, job_id)
-
         try:
-            await self._call(node, wait)
+            await self._call(node, partial(self.world.wait_for_job, node, job_id, 2.0))
         except Unanswered:
             return
 
 
-def _look_at(task: asyncio.Task[Any]) -> None:
+def _retrieve_exception(task: asyncio.Task[Any]) -> None:
     if not task.cancelled():
         task.exception()
 

@@ -142,6 +142,7 @@ class World(Simulation):
         self.peaceful = False
         self.front = 0  # the newest log entry that any node has applied
         self._started: dict[tuple[int, int], str] = {}
+        self._ended_s: dict[tuple[str, int], float] = {}  # (node, job id) -> time of its last end
         self._digests = SameDigests(self)
         self.occurrences = Occurrences(self)
         self._agreement = Agreement(self)
@@ -189,6 +190,8 @@ class World(Simulation):
     def observe(self, node: SimNode, effects: Effects, index: int) -> None:
         """Called when a node applies an entry. The checkers see only the first application."""
         self._digests.applied(node, index)
+        for job_id in effects.jobs_finished.job_ids():
+            self._ended_s[node.name, job_id] = self.loop.time()
         if index != self.front + 1:
             return
         self.front = index
@@ -218,9 +221,18 @@ class World(Simulation):
     def cancelled(self, job_id: int) -> None:
         self.acked_cancels[job_id] = None
 
-    def waited(self, node: SimNode, job_id: int) -> None:
-        """Trace that a node told a waiting client that the job has finished."""
-        self.trace(f"waited for {job_id} at {node.name}")
+    async def wait_for_job(self, node: SimNode, job_id: int, timeout_s: float) -> None:
+        """Wait for a job as a client's long poll does. Fail if the node wakes the client although
+        the job has not ended there, or lets the wait time out although it has."""
+        began_s = self.loop.time()
+        is_woken = await node.waiters.finished(job_id, timeout_s)
+        ended_s = self._ended_s.get((node.name, job_id), -1.0)
+        if is_woken:
+            self.trace(f"waited for {job_id} at {node.name}")
+            if ended_s < began_s and job_id in node.raft.state.tables.jobs:
+                self.fail(f"{node.name} woke a client before job {job_id} had ended")
+        elif began_s < ended_s < self.loop.time():
+            self.fail(f"{node.name} did not wake a client when job {job_id} ended")
 
     def backfilled(self, schedule_id: str, backfill_id: int, nominals: list[int]) -> None:
         """Record the nominal times of an acknowledged backfill."""

@@ -16,6 +16,7 @@ from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
 from cluster.actors.dispatch.queues.ready_queues import Lane, ReadyQueues
+from cluster.actors.proposals.result_waiters import ResultWaiters
 from cluster.actors.schedules import launch_fast_path, scheduler
 from cluster.actors.schedules.fire_time_calculator import FireTimeCalculator
 from cluster.actors.schedules.scheduler import Scheduler
@@ -251,6 +252,21 @@ def let_replicas_differ(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RaftState, "restore", restore)
 
 
+def wake_no_client(patch: pytest.MonkeyPatch) -> None:
+    """A client that waits for a job is not told that the job has ended."""
+    patch.setattr(ResultWaiters, "_resolve", lambda self, job_id: None)
+
+
+def wake_every_client(patch: pytest.MonkeyPatch) -> None:
+    """Every log entry wakes all waiting clients."""
+
+    def wake(self: ResultWaiters, effects: Effects, index: int) -> None:
+        for job_id in [*self._watchers]:
+            self._resolve(job_id)
+
+    patch.setattr(ResultWaiters, "_on_effects", wake)
+
+
 MUTANTS: tuple[Mutant, ...] = (
     fire_without_compare,
     no_attempt_fence,
@@ -275,4 +291,6 @@ MUTANTS: tuple[Mutant, ...] = (
     truncate_before_the_history,
     restore_without_ready_queues,
     let_replicas_differ,
+    wake_no_client,
+    wake_every_client,
 )

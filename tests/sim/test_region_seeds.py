@@ -71,12 +71,13 @@ MUTANTS = {
         "R3",
     ),
 }
+# The seed at which a search begins, if the earlier seeds take long to find the mutant.
+BEGIN = {"the standby does not wait": 2, "the cut is reported too late": 8}
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_broken_rule_is_noticed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, attribute, broken, invariant = MUTANTS[name]
     monkeypatch.setattr(owner, attribute, broken)
-    failures = ("".join(run_seed(seed).failures) for seed in range(1, 40))
+    failures = ("".join(run_seed(seed).failures) for seed in range(BEGIN.get(name, 1), 40))
     assert any(invariant in text for text in failures)

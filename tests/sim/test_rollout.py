@@ -59,14 +59,14 @@ def go_on_whatever_the_level(patch: pytest.MonkeyPatch) -> None:
 # Each mutant with its expected failure, and a first seed that finds it quickly.
 MUTANTS: tuple[tuple[Mutant, str, int], ...] = (
     (propose_without_asking, "met AssignRun", 2),
-    (raise_without_asking, f"the level was raised to {NEW} without", 1),
-    (go_on_whatever_the_level, "its release knows", 3),
+    (raise_without_asking, f"the level was raised to {NEW} without", 11),
+    (go_on_whatever_the_level, "its release knows", 6),
 )
 
 
 @pytest.mark.parametrize(
     ("mutant", "complaint", "first"),
-    [pytest.param(*row, id=row[0].__name__, marks=pytest.mark.nightly) for row in MUTANTS],
+    [pytest.param(*row, id=row[0].__name__) for row in MUTANTS],
 )
 def test_a_mutant_is_found(
     mutant: Mutant, complaint: str, first: int, monkeypatch: pytest.MonkeyPatch

@@ -9,48 +9,31 @@ from chaos.sim.world import run_seed
 
 SEEDS_MAX = 40
 MINUTES = 1.0
-# The first seed for mutants that need a rare coincidence, so that they are found quickly.
+# The seed at which each search begins, chosen so that it finds the mutant early in its first run.
 BEGIN = {
-    "keep_missing_assignments": 4,
-    "keep_the_credit": 7,
+    "fire_without_compare": 23,
+    "forget_due_schedules": 2,
+    "forget_the_last_leaders_workers": 2,
+    "forget_what_is_late": 6,
+    "forget_what_was_missed": 6,
+    "ignore_lost_answers": 8,
+    "keep_missing_assignments": 14,
+    "keep_the_credit": 8,
+    "launch_the_oldest_only": 6,
+    "lose_half_a_backfill": 2,
     "no_attempt_fence": 4,
-    "queue_up_again": 4,
-    "restore_without_ready_queues": 3,
-    "skip_what_a_pause_missed": 3,
+    "push_what_was_cancelled": 18,
+    "queue_up_again": 24,
+    "restore_without_ready_queues": 24,
+    "run_once_too_often": 2,
+    "skip_what_a_pause_missed": 10,
+    "truncate_before_the_history": 2,
+    "wake_every_client": 7,
+    "wake_no_client": 7,
 }
 
 
-# These take seconds to find, so only `make nightly` runs them.
-SLOW = {
-    "fire_without_compare",
-    "forget_the_last_leaders_workers",
-    "forget_what_is_late",
-    "forget_what_was_missed",
-    "forget_what_was_taken",
-    "keep_missing_assignments",
-    "keep_the_credit",
-    "launch_the_oldest_only",
-    "lose_half_a_backfill",
-    "no_attempt_fence",
-    "queue_up_again",
-    "restore_without_ready_queues",
-    "run_once_too_often",
-    "skip_what_a_pause_missed",
-    "truncate_before_the_history",
-}
-
-
-@pytest.mark.parametrize(
-    "mutant",
-    [
-        pytest.param(
-            mutant,
-            id=mutant.__name__,
-            marks=[pytest.mark.nightly] if mutant.__name__ in SLOW else [],
-        )
-        for mutant in MUTANTS
-    ],
-)
+@pytest.mark.parametrize("mutant", MUTANTS)
 def test_a_mutant_is_found(mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> None:
     mutant(monkeypatch)
     first = BEGIN.get(mutant.__name__, 1)
@@ -58,3 +41,9 @@ def test_a_mutant_is_found(mutant: Mutant, monkeypatch: pytest.MonkeyPatch) -> N
     assert any(run_seed(seed, MINUTES).failures for seed in seeds), (
         f"{mutant.__name__} was not found in {SEEDS_MAX} seeds"
     )
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("seed", sorted({1, *BEGIN.values()}))
+def test_the_first_seeds_pass_without_a_mutant(seed: int) -> None:
+    assert run_seed(seed, MINUTES).failures == []

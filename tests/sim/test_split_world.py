@@ -59,13 +59,14 @@ MUTANTS = {
         "exits",
     ),
 }
+# The seed at which a search begins, if the earlier seeds take long to find the mutant.
+BEGIN = {"the new cell reuses ids": 20, "the new nodes are removed too early": 14}
 
 
-@pytest.mark.nightly
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_broken_split_is_noticed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, attribute, broken, text = MUTANTS[name]
     monkeypatch.setattr(owner, attribute, broken)
-    failures = ("".join(run_seed(seed).failures) for seed in range(8, 40))
+    failures = ("".join(run_seed(seed).failures) for seed in range(BEGIN.get(name, 8), 40))
     assert any(text in found for found in failures if found)

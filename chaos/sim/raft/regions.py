@@ -220,7 +220,7 @@ class RegionWorld(World):
         give_up_at = self.loop.time() + WITHIN_S
         while not is_done():
             if self.loop.time() > give_up_at:
-                self.fail(f"waited in vain for {what}: {self._roles()}")
+                self.fail(f"timed out waiting for {what}: {self._roles()}")
             if attempt is not None:
                 await attempt()
             await asyncio.sleep(0.05)

@@ -136,7 +136,7 @@ class World(Simulation):
     async def until(self, what: str, condition: Callable[[], object]) -> None:
         give_up_s = self.loop.time() + PATIENCE_S
         while not condition():
-            assert self.loop.time() < give_up_s, f"waited in vain for {what}"
+            assert self.loop.time() < give_up_s, f"timed out waiting for {what}"
             await asyncio.sleep(0.05)
 
     def trace(self, event: str) -> None:
