@@ -320,13 +320,19 @@ def schemas_of(types: list[Any]) -> tuple[list[dict[str, Any]], dict[str, Any]]:
     for key, kind in classes.items():
         rules: FieldRules | None = getattr(kind, "RULES", None)
         if kind is not None and rules and (found := rules.schemas(kind)):
-            components[key]["allOf"] = found
+            # openapi-python-client would merge the fields of a rule without `anyOf` into the model,
+            # and drop the model where their types differ.
+            components[key]["allOf"] = [
+                rule if "anyOf" in rule else {"anyOf": [rule]} for rule in found
+            ]
     names = {key: _finish_schema(schema, classes[key]) for key, schema in components.items()}
     _require_distinct(names)
     text = msgspec.json.encode(
         (schemas[: len(types)], {names[key]: components[key] for key in components})
     )
     plain = _REDUNDANT_TYPE.sub(r"\1", text.decode())
+    # msgspec omits `items` for `list[Any]`, but openapi-python-client requires it.
+    plain = plain.replace('{"type":"array"}', '{"type":"array","items":{}}')
     renamed = _REFERENCED_NAME.sub(lambda found: names[found[0]], plain)
     result: tuple[list[dict[str, Any]], dict[str, Any]] = msgspec.json.decode(renamed)
     return result

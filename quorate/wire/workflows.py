@@ -179,7 +179,7 @@ class StepRequest(CallbackRequest, forbid_unknown_fields=True, gc=False, kw_only
         Raw | UnsetType,
         Meta(
             description="A list, or the id of a step that returns one: a job for each item.",
-            extra_json_schema={"type": ["array", "string"]},
+            extra_json_schema={"type": ["array", "string"], "items": {}},
         ),
     ] = UNSET
     max_parallel: Annotated[

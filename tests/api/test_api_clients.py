@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import sys
 from asyncio.subprocess import PIPE, STDOUT, create_subprocess_exec
@@ -36,12 +37,17 @@ async def test_a_python_client(api, document, tmp_path, monkeypatch):
     monkeypatch.delenv("SSL_CERT_FILE")  # httpx fails unless the file has certificates
     (tmp_path / "config.yml").write_text("post_hooks: []\n")
     generate = (sys.executable, "-m", "openapi_python_client", "generate")
-    told = await run(
+    output = await run(
         tmp_path, *generate, "--path", document, "--config", "config.yml", "--output-path", "made"
     )
     # JSON is enough: bodies may be MessagePack, too.
-    reasons = [line for line in told.splitlines() if line.startswith(("Cannot", "Unsupported"))]
-    assert all("nsupported content" in line for line in reasons), told
+    reasons = [line for line in output.splitlines() if line.startswith(("Cannot", "Unsupported"))]
+    assert all("nsupported content" in line for line in reasons), output
+    # The generator only warns when it leaves out an operation or a schema.
+    assert "Unable to process" not in output
+    paths = json.loads(document.read_bytes())["paths"].values()
+    generated = {each.stem for each in tmp_path.glob("made/quorate_client/api/*/*.py")}
+    assert {each["operationId"] for path in paths for each in path.values()} - generated == set()
     shutil.copy(HERE / "client.py", tmp_path / "made")
     assert "ok" in await run(tmp_path / "made", sys.executable, "client.py", api.url)
 
