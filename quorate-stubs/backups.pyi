@@ -1,1 +1,3 @@
 from quorate.clients.resources.backups import *
+
+check = verify_backup

@@ -1,1 +1,2 @@
 from quorate.application.context import *
+from quorate.application.context import Port as Port

@@ -1,1 +1,3 @@
 from quorate.clients.large_outputs import *
+
+LargeOutputs = LargeOutputStore

@@ -1,1 +1,3 @@
 from quorate.clients.schedule_options import *
+
+ranges = time_range_fields

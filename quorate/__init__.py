@@ -130,8 +130,10 @@ _DEFINING_MODULES = {
 
 def __getattr__(name: str) -> Any:
     if name not in __all__:
-        if module := sys.modules.get(aliases.current_name(f"quorate.{name}")):
-            return module  # A loaded submodule, under its old name.
+        path = f"quorate.{name}"
+        if path in sys.modules or aliases.current_name(path) != path:
+            # Earlier releases imported some moved modules as a side effect, such as `outbox`.
+            return importlib.import_module(aliases.current_name(path))
         raise AttributeError(f"module 'quorate' has no attribute {name!r}")
     module_name = _DEFINING_MODULES.get(name, "quorate.errors")
     value = getattr(importlib.import_module(module_name), name)

@@ -1,1 +1,3 @@
 from quorate.wire.parsing.timestamps import *
+
+parse_moment = parse_timestamp

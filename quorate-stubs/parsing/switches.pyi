@@ -1,1 +1,3 @@
 from quorate.wire.parsing.booleans import *
+
+parse_switch = parse_boolean

@@ -9,7 +9,6 @@ from collections.abc import Callable, Container, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from ..aliases import add_old_names
 from ..wire.parsing.booleans import parse_boolean
 from ..wire.parsing.durations import parse_duration
 from ..wire.parsing.env_value_cleanup import strip_quotes
@@ -340,6 +339,3 @@ def parse_resources(texts: list[str] | None) -> dict[str, float] | None:
         return {name: float(text) for name, text in pairs.items()} if pairs else None
     except ValueError:
         raise UsageError("--resource takes a name and a number: gpu=1") from None
-
-
-add_old_names(__name__)  # This module has kept its path, so no import by an old path adds them.

@@ -1,5 +1,6 @@
 """Every import path of an earlier release still works. `released_modules.txt` lists those paths."""
 
+import builtins
 import pickle
 import subprocess
 import sys
@@ -40,7 +41,7 @@ for name in names:
         continue  # An optional package is not installed.
     assert module is sys.modules[current_name(name)], name
     assert module.__spec__.name == module.__name__ == current_name(name), name
-    for pair in RENAMED.get(module.__name__, "").split() if name != module.__name__ else ():
+    for pair in RENAMED.get(module.__name__, "").split():
         old, new = pair.split("=")
         assert getattr(module, old) is getattr(module, new), (name, pair)
     parent, _, last = name.rpartition(".")
@@ -61,10 +62,22 @@ def test_every_released_path_gives_the_module_itself() -> None:
     python("-c", IMPORT_ALL, *RELEASED)
 
 
-def test_every_module_with_old_names_has_an_old_path() -> None:
-    moved = {current_name(name) for name in RELEASED if current_name(name) != name}
-    assert RENAMED.keys() - moved == {"quorate.cli.options"}
-    python("-c", "from quorate.cli.options import leaf")
+@pytest.mark.parametrize(
+    "program",
+    [
+        "from quorate import Client, large_outputs; large_outputs.LargeOutputs",
+        "from quorate.resources import backups; backups.check",
+        "from quorate.cli.options import leaf; from quorate.worker import within",
+        "import quorate; quorate.outbox.Relay; assert not hasattr(quorate, 'nothing')",
+    ],
+)
+def test_an_old_name_exists_however_its_module_was_imported(program: str) -> None:
+    python("-c", program)
+
+
+def test_no_old_name_hides_a_builtin() -> None:
+    old_names = {pair.partition("=")[0] for row in RENAMED.values() for pair in row.split()}
+    assert old_names & vars(builtins).keys() == set()
 
 
 def test_a_moved_module_can_be_imported_from_its_old_package() -> None:
@@ -121,3 +134,12 @@ def test_every_stub_names_the_module_of_its_path() -> None:
         name = ".".join(("quorate", *parts)).removesuffix(".__init__")
         assert stub.read_text().startswith(f"from {current_name(name)} import *"), name
         assert find_spec(name) is not None
+
+
+def test_type_checkers_find_every_moved_module_that_has_public_names() -> None:
+    lines = Path(__file__).with_name("released_names.txt").read_text().splitlines()
+    moved = {name for name, *_ in map(str.split, lines) if current_name(name) != name}
+    paths = {ROOT.joinpath("quorate-stubs", *name.split(".")[1:]) for name in moved}
+    assert (
+        sorted(p for p in paths if not {p.with_suffix(".pyi"), p / "__init__.pyi"} & {*STUBS}) == []
+    )

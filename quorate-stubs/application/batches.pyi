@@ -1,0 +1,1 @@
+from quorate.application.batch_task_option import *

@@ -1,0 +1,3 @@
+from quorate.application.workflow_functions import *
+
+Output = StepOutput

@@ -1,0 +1,5 @@
+from quorate.application.workflow_functions import *
+
+Pause = WaitStep
+Whole = SubWorkflowStep
+Step = TaskStep

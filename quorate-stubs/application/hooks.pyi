@@ -1,0 +1,1 @@
+from quorate.application.lifecycle_hooks import *

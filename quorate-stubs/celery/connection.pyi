@@ -1,0 +1,1 @@
+from quorate.contrib.celery.broker_connection_shim import *

@@ -1,0 +1,1 @@
+from quorate.contrib.engines import *

@@ -1,0 +1,1 @@
+from quorate.clients.resources.backups import *

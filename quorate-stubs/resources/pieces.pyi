@@ -1,0 +1,1 @@
+from quorate.clients.resources.job_output_stream import *

@@ -1,0 +1,1 @@
+from quorate.contrib.tables.load_runner import *

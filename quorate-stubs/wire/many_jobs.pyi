@@ -1,0 +1,1 @@
+from quorate.wire.bulk_operations import *

@@ -1,0 +1,1 @@
+from quorate.wire.load_shedding import *

@@ -1,0 +1,1 @@
+from quorate.wire.outcome_and_cost_report import *

@@ -1,0 +1,1 @@
+from quorate.wire.triggered_jobs import *
