@@ -27,6 +27,7 @@ from cluster.consensus.snapshots.file import snapshot_file_name, write_snapshot_
 from quorate.testing.simulation.virtual_time_loop import run_virtual
 
 STEP_S = 0.01
+OPEN_NETS: list[Net] = []  # `conftest.py` closes these after each test.
 
 
 class NetDisk:
@@ -234,6 +235,7 @@ class Net:
             node.write_log(log, term)
             node.abort()
         self.nodes = {node_id: NetNode(self, self.configs[node_id]) for node_id in ids}
+        OPEN_NETS.append(self)
         self.connect_all()
         self.run()
 
