@@ -16,6 +16,7 @@ import tempfile
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager, suppress
 from datetime import UTC, datetime
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -44,7 +45,7 @@ __all__ = ["ContextStub", "NotDurable", "Stuck", "SubmittedJob", "SubmittedJobs"
 
 R = TypeVar("R")
 _PORTS = range(16_000, 32_000)  # Below the ephemeral ports of outgoing connections.
-_PORTS_PER_PROCESS = 250  # Per process, so that parallel test processes rarely share a port.
+_PORTS_PER_PROCESS = 250
 _port_counter = itertools.count(random.SystemRandom().randrange(_PORTS_PER_PROCESS))
 
 
@@ -197,10 +198,26 @@ def faked(app: Scheduler, cluster: FakeCluster) -> Iterator[SubmittedJobs]:
         cluster.close()
 
 
+@cache
+def _claim_port_range(pid: int) -> int:
+    """Returns the first port of a range that no other process has claimed, unless all are taken.
+
+    The claim is a UDP socket on that port, which stays open until the process ends. A forked child
+    has another `pid`, and so claims its own range."""
+    starts = _PORTS[::_PORTS_PER_PROCESS]
+    preferred = pid % len(starts)
+    for first in (*starts[preferred:], *starts[:preferred]):
+        with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as claim:
+            claim.bind(("127.0.0.1", first))
+            claim.detach()
+            return first
+    return starts[preferred]
+
+
 def free_port() -> int:
     """Returns a loopback port that is free now. No outgoing connection can take the port before it
-    is used, and other callers of this function are unlikely to get it."""
-    first = _PORTS.start + os.getpid() * _PORTS_PER_PROCESS % len(_PORTS)
+    is used, and up to 64 processes that call this function get different ports."""
+    first = _claim_port_range(os.getpid())
     for _ in range(_PORTS_PER_PROCESS):
         port = first + next(_port_counter) % _PORTS_PER_PROCESS
         with socket.socket() as probe, suppress(OSError):
