@@ -49,6 +49,9 @@ class Steps:
 
     def within(self, *folders: str) -> int:
         """Returns the instructions executed in files whose path contains one of `folders`."""
+        files = [str(getattr(module, "__file__", "")) for module in [*sys.modules.values()]]
+        for folder in folders:
+            assert any(folder in file for file in files), f"{folder} matches no imported module"
         return sum(
             steps
             for code, steps in self._by_code.items()

@@ -25,7 +25,7 @@ from tests.stopped_clock import StoppedClock, stopped_clock
 pytestmark = pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of 3.11")
 
 CALLS = 10
-EDGE = ("cluster/api/", "proposals/under_way", "proposals/result_waiters")
+EDGE = ("cluster/api/", "proposals/quota_reservations", "proposals/result_waiters")
 
 
 async def measure(clock: StoppedClock) -> dict[str, tuple[int, Steps]]:
