@@ -215,7 +215,8 @@ class Executor(ABC):
     stops_cooperatively = False
     # True for a plain function, which an interruption can hit between its effect and its return.
     is_plain = False
-    # False until one of its jobs has awaited something. Until then its jobs share an asyncio task.
+    # While this is False, queued jobs share an asyncio task. `AsyncFunction` starts with False, and
+    # the worker sets True once one of its jobs suspends while another job is queued.
     waits = True
     non_retryable: tuple[type[BaseException], ...] = ()
     repeats: Collection[str] = INTERRUPTIONS

@@ -87,7 +87,7 @@ class AttemptTasks(JobPort):
         While more attempts are queued, a successor task is scheduled. It takes over if an attempt
         suspends. This task also ends after its time slice, and when an attempt has changed the task
         or a context variable."""
-        self._next_task = None
+        self._next_task = None  # Tells a suspended predecessor that its successor has started.
         task, queue = cast(SharedTask, asyncio.current_task(self._loop)), self._queue
         # A task from a user's task factory cannot report `has_job_state`, so it runs only one job.
         slice_end = -math.inf

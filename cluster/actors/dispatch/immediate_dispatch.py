@@ -82,7 +82,7 @@ class ImmediateDispatch:
         return proposals
 
     @property
-    def shares_assignments(self) -> bool:
+    def supports_assign_submitted(self) -> bool:
         """Whether every member can read the commands of `assign_single_jobs`."""
         return self._raft.feature_level >= ASSIGN_SUBMITTED_LEVEL
 

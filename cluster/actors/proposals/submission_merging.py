@@ -92,12 +92,12 @@ class SubmissionBatcher:
         adds other callers' jobs to the command. Errors are the same as for `Proposer.propose`.
 
         The commands in `attachments` follow it in the same entry, and carry the jobs' keys, notes
-        or initial steps. Jobs with keys skip immediate dispatch, because the dispatcher enforces
+        or initial steps. Jobs with limit keys skip immediate dispatch, as the dispatcher enforces
         per-key limits.
         """
         if (
             attachments
-            or not self._immediate.shares_assignments
+            or not self._immediate.supports_assign_submitted
             or IDEMPOTENCY_RECORD.get()  # That record must directly precede its request's command.
             or type(command) is not SubmitJobs
             or not _is_single(command)

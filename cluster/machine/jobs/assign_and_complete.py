@@ -29,7 +29,7 @@ from cluster.machine.tables import Job
 JOBS_PER_YIELD = 2_000  # jobs between yields
 LOCK_JOBS_PER_YIELD = 250  # jobs between yields while any job needs a lock, which is slower
 
-COMPLETE = lifecycle.transitions("complete")
+STATE_AFTER_COMPLETE = lifecycle.transitions("complete")
 
 
 @reduces(AssignJobs)
@@ -149,7 +149,7 @@ def _remove_completed(
         if (
             job is None
             or job.attempt != attempt
-            or job.state not in COMPLETE
+            or job.state not in STATE_AFTER_COMPLETE
             or (reporter_id and job.worker_id != reporter_id)
         ):
             refused.append(index)

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from cluster.machine.state import State
 
 SHARE_JOBS_MIN = 8  # With fewer jobs per worker, splitting a run by worker is no faster.
-ASSIGN = lifecycle.transitions("assign")
+STATE_AFTER_ASSIGN = lifecycle.transitions("assign")
 
 
 def start_attempts(
@@ -43,14 +43,14 @@ def start_attempts(
     refused: list[int] = []
     while index < len(ids):
         job = table.find(ids[index])
-        if isinstance(job, Block) and job.state in ASSIGN:
+        if isinstance(job, Block) and job.state in STATE_AFTER_ASSIGN:
             index += _start_in_block(
                 state, job, ids, worker_ids, index, admit, overdue.timer, refused, effects
             )
             continue
         if (
             isinstance(job, Job)
-            and job.state in ASSIGN
+            and job.state in STATE_AFTER_ASSIGN
             and (admit is None or admit(job.spec_row, (job.id,), (worker_ids[index],)))
         ):
             _start_attempt(state, job, worker_ids[index], overdue)
@@ -85,7 +85,7 @@ class _OverdueTimers:
 
 def _start_attempt(state: State, job: Job, worker_id: int, overdue: _OverdueTimers) -> None:
     """Begin the next attempt of a job."""
-    job.state = ASSIGN[job.state]
+    job.state = STATE_AFTER_ASSIGN[job.state]
     if job.id < state.first_id_after_restore and job.attempt < state.attempts_from:
         job.attempt = state.attempts_from  # Skip the numbers that the old cluster may have used.
     job.attempt += 1

@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     from cluster.machine.undo.job_restoration import UndoPageData
 
 BULK_JOBS_MIN = 8  # for fewer jobs, the bulk path is no faster
-COMPLETE = lifecycle.transitions("complete")
+STATE_AFTER_COMPLETE = lifecycle.transitions("complete")
 CANCEL = lifecycle.transitions("cancel")
 
 P = ParamSpec("P")
@@ -175,7 +175,7 @@ def _complete_rows(
         reporters, count = worker_ids[start:index], index - start
         if (
             extra is not None
-            or job_state not in COMPLETE
+            or job_state not in STATE_AFTER_COMPLETE
             or command.attempts[start:index].count(attempt) < count
             or reporters.count(worker_id) + (reporters.count(0) if worker_id else 0) < count
         ):
