@@ -13,7 +13,9 @@ schema. After each accepted write, the reads and lists of the resource must stil
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import inspect
+import sys
+from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -76,6 +78,16 @@ NEVER_ACCEPTED = {
     "POST /v1/access/login": "It needs a token that an issuer has signed.",
     "GET /v1/access/return": "It needs a code that an issuer redeems.",
 }
+
+
+@pytest.fixture(autouse=True)
+def stack_of_a_real_node() -> Iterator[None]:
+    """Keeps pytest's own frames from counting towards the recursion limit. The deepest bodies need
+    most of that limit, and pytest has more frames with `-n`."""
+    limit = sys.getrecursionlimit()
+    sys.setrecursionlimit(limit + len(inspect.stack(0)))
+    yield
+    sys.setrecursionlimit(limit)
 
 
 @pytest.fixture
