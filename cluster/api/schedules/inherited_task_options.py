@@ -69,6 +69,9 @@ log = logging.getLogger("quorate.schedules")
 REASON = "declaration"
 PROPOSALS_AT_ONCE = 100
 IN_REQUEST_MAX = 1_000  # The most schedules that are updated while the declaring worker waits.
+# Follow-up jobs beyond this depth keep the options that they have. The record of given options has
+# a path for each, so its size would otherwise grow with the square of a chain's length.
+RECORDED_DEPTH_MAX = 8
 OMITTED_VALUES = {name: getattr(CallbackRequest(), name) for name in OPTIONS}
 _decode: BodyDecoder[wire.ScheduleRequest] = BodyDecoder(wire.ScheduleRequest, False)
 
@@ -111,21 +114,27 @@ def nothing_omitted(request: wire.ScheduleRequest) -> Omissions:
     return _of_current_key({*_all_options(request)}, has_defaults=False)
 
 
+def _recorded_follow_ups(job: Any, path: str) -> Iterator[tuple[str, Any]]:
+    """Yields the field name and request of each follow-up job whose options are recorded."""
+    if path.count("/") < RECORDED_DEPTH_MAX:
+        for name in FOLLOW_UPS:
+            if (follow_up := getattr(job, name)) is not None:
+                yield name, follow_up
+
+
 def _explicit_options(job: Any, path: str = "") -> Iterator[str]:
     """Yields the options that a request gives, as `queue` or `on_success/queue`. No declaration
     applies to a shell command, so all of its options count as given."""
     for name in OPTIONS if job.command is not None else given_options(job):
         yield path + name
-    for name in FOLLOW_UPS:
-        if (follow_up := getattr(job, name)) is not None:
-            yield from _explicit_options(follow_up, f"{path}{name}/")
+    for name, follow_up in _recorded_follow_ups(job, path):
+        yield from _explicit_options(follow_up, f"{path}{name}/")
 
 
 def _all_options(job: Any, path: str = "") -> Iterator[str]:
     yield from (path + name for name in OPTIONS)
-    for name in FOLLOW_UPS:
-        if (follow_up := getattr(job, name)) is not None:
-            yield from _all_options(follow_up, f"{path}{name}/")
+    for name, follow_up in _recorded_follow_ups(job, path):
+        yield from _all_options(follow_up, f"{path}{name}/")
 
 
 def _option(path: str) -> str:
@@ -219,8 +228,8 @@ def _only_given(job: Any, given: Collection[str], path: str = "") -> Any:
     origins = [tag for tag in dict.fromkeys(job.tags or ()) if tag.startswith(ORIGIN_TAGS)]
     if "tags" in changes and origins:
         changes["tags"] = origins
-    for name in FOLLOW_UPS:
-        if name not in changes and (follow_up := getattr(job, name)) is not None:
+    for name, follow_up in _recorded_follow_ups(job, path):
+        if name not in changes:
             changes[name] = _only_given(follow_up, given, f"{path}{name}/")
     return replace(job, **changes)
 

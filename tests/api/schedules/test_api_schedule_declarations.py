@@ -139,3 +139,28 @@ async def test_the_leader_updates_the_schedules_that_a_declaration_left_over(
     await follower.receive(None)
     follower._cancel_timer()
     assert await options(api) == await options(api, "/v1/schedules/deleted") == ("mail", 20)
+
+
+def chain_of(job: dict[str, Any], length: int) -> dict[str, Any]:
+    return job if length == 1 else {**job, "on_success": chain_of(job, length - 1)}
+
+
+@pytest.mark.parametrize("job", [{"name": "alert"}, {"command": ["true"]}])
+async def test_a_longer_chain_does_not_enlarge_the_record_of_options(api: Api, job: Any) -> None:
+    sizes = []
+    for length in (20, 200):
+        await api("PUT", PATH, {**HOURLY, "on_success": chain_of(job, length)})
+        assert str(await api.get(PATH)).count("'on_success': {") == length
+        sizes.append(sum(map(len, omissions.omitted_options(api.node.services, "s").given)))
+    assert sizes[0] == sizes[1]
+
+
+async def test_the_end_of_a_long_chain_keeps_its_options(api: Api) -> None:
+    await declare(api, {"max_retries": 20}, "alert")
+    await api("PUT", PATH, {**HOURLY, "on_success": chain_of({"name": "alert", "priority": 5}, 12)})
+    await api("PATCH", PATH, {"priority": 2})
+    await declare(api, {"max_retries": 11, "priority": 1}, "alert")
+    job, found = await api.get(PATH), []
+    while job := job.get("on_success"):
+        found.append((job["max_retries"], job["priority"]))
+    assert found == [(11, 5)] * 8 + [(20, 5)] * 4
