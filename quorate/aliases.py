@@ -681,7 +681,7 @@ class _OldNamesLoader:
         self._loader: Any = spec.loader
 
     def __getattr__(self, name: str) -> Any:
-        return getattr(self._loader, name)
+        return getattr(vars(self).get("_loader"), name)  # `copy` asks before `_loader` is set.
 
     def exec_module(self, module: ModuleType) -> None:
         module.__loader__ = self._spec.loader = self._loader

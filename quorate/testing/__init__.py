@@ -206,7 +206,7 @@ def _claim_port_range(pid: int) -> int:
     has another `pid`, and so claims its own range."""
     starts = _PORTS[::_PORTS_PER_PROCESS]
     preferred = pid % len(starts)
-    for first in (*starts[preferred:], *starts[:preferred]):
+    for first in itertools.chain(starts[preferred:], starts[:preferred]):
         with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as claim:
             claim.bind(("127.0.0.1", first))
             claim.detach()
