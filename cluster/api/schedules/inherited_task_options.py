@@ -18,6 +18,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
@@ -73,6 +74,11 @@ IN_REQUEST_MAX = 1_000  # The most schedules that are updated while the declarin
 # a path for each, so its size would otherwise grow with the square of a chain's length.
 RECORDED_DEPTH_MAX = 8
 OMITTED_VALUES = {name: getattr(CallbackRequest(), name) for name in OPTIONS}
+# A stored definition does not tell an empty value of these options from an omitted one.
+EMPTY_VALUES: dict[str, Any] = {
+    "tags": [], "locks": [], "keys": {}, "costs": {}, "resources": {}, "requires": {}, "avoids": {},
+    "prefers": {}, "metadata": {}, "description": "",
+}  # fmt: skip
 _decode: BodyDecoder[wire.ScheduleRequest] = BodyDecoder(wire.ScheduleRequest, False)
 
 # For each schedule, a hash of everything that its options were last computed from.
@@ -224,7 +230,12 @@ def acting_as_author(omissions: Omissions, creator: str = "") -> Iterator[None]:
 
 
 def _only_given(job: Any, given: Collection[str], path: str = "") -> Any:
+    """Turns a stored definition back into a request that has only the options in `given`."""
     changes = {name: value for name, value in OMITTED_VALUES.items() if path + name not in given}
+    if job.name is not UNSET:  # A schedule that starts a workflow has no task, and no such options.
+        for name, empty in EMPTY_VALUES.items():
+            if getattr(job, name) is None:
+                changes.setdefault(name, empty)
     origins = [tag for tag in dict.fromkeys(job.tags or ()) if tag.startswith(ORIGIN_TAGS)]
     if "tags" in changes and origins:
         changes["tags"] = origins
@@ -234,6 +245,23 @@ def _only_given(job: Any, given: Collection[str], path: str = "") -> Any:
     return replace(job, **changes)
 
 
+def _with_recorded_defaults(services: Services, bare: wire.ScheduleRequest) -> Any:
+    """Applies `with_defaults`, except to follow-up jobs whose options are not recorded. A default
+    that was added there could never be removed again."""
+
+    def restore_unrecorded(after: Any, before: Any, depth: int) -> Any:
+        if after is before or depth > RECORDED_DEPTH_MAX:
+            return before
+        follow_ups = {
+            name: restore_unrecorded(getattr(after, name), follow_up, depth + 1)
+            for name in FOLLOW_UPS
+            if (follow_up := getattr(before, name)) is not None
+        }
+        return replace(after, **follow_ups)
+
+    return restore_unrecorded(with_defaults(services, bare), bare, 0)
+
+
 def with_current_defaults(
     services: Services, put: PutSchedule, omissions: Omissions, stored: ScheduleView | None
 ) -> PutOpenSchedule:
@@ -241,12 +269,13 @@ def with_current_defaults(
     ProblemError and KeyMissing."""
     with acting_as_author(omissions, split_tags(put.spec)[1] or ""):
         bare = _only_given(explicit_request(put), omissions.given)
-        request = with_defaults(services, bare)
+        request = _with_recorded_defaults(services, bare)
         spec = with_creator_of(spec_of(request, services.settings), put.spec)
         owner_of = services.data_keys.owner_of
         if not PRINCIPAL.get().sees(spec.queue) or owner_of(spec.queue) != owner_of(put.spec.queue):
             # The key may not use `default`, or the queue is another tenant's: stay in the queue.
-            request = with_defaults(services, replace(bare, queue=explicit_request(put).queue))
+            in_same_queue = replace(bare, queue=explicit_request(put).queue)
+            request = _with_recorded_defaults(services, in_same_queue)
             spec = with_creator_of(spec_of(request, services.settings), put.spec)
         require_queue_access(spec.queue)
         fields = {name: getattr(put, name) for name in PutSchedule.__struct_fields__}
@@ -270,7 +299,7 @@ async def _with_current_workflow(
 
     with acting_as_author(omissions, split_tags(put.spec)[1] or ""):
         bare = _only_given(without_job_options(explicit_request(put)), omissions.given)
-        request = with_defaults(services, bare)
+        request = _with_recorded_defaults(services, bare)
         spec, _, workflow = await build(services, request, stored)
         changed = with_callbacks_and_requirements(
             services, replace(put, spec=spec), request, stored

@@ -159,8 +159,24 @@ async def test_the_end_of_a_long_chain_keeps_its_options(api: Api) -> None:
     await declare(api, {"max_retries": 20}, "alert")
     await api("PUT", PATH, {**HOURLY, "on_success": chain_of({"name": "alert", "priority": 5}, 12)})
     await api("PATCH", PATH, {"priority": 2})
-    await declare(api, {"max_retries": 11, "priority": 1}, "alert")
+    await declare(api, {"max_retries": 11, "priority": 1, "total_timeout_seconds": 60}, "alert")
     job, found = await api.get(PATH), []
     while job := job.get("on_success"):
-        found.append((job["max_retries"], job["priority"]))
-    assert found == [(11, 5)] * 8 + [(20, 5)] * 4
+        found.append((job["max_retries"], job["priority"], job.get("total_timeout_seconds")))
+    assert found == [(11, 5, 60)] * 8 + [(20, 5, None)] * 4
+
+
+async def test_an_option_that_was_given_as_empty_stays_empty(api: Api) -> None:
+    declared = {
+        "tags": ["x"], "locks": ["a"], "keys": {"k": "v"}, "costs": {"k": 2},
+        "resources": {"gpu": 1}, "requires": {"a": "b"}, "avoids": {"c": "d"},
+        "prefers": {"e": "f"}, "metadata": {"g": "h"}, "description": "text",
+    }  # fmt: skip
+    empty = {name: type(value)() for name, value in declared.items()}
+    body = {**HOURLY, **empty, "on_failure": {"name": "t", **empty}}
+    assert (await api("PUT", PATH, body)).status == 201
+    await declare(api, {**declared, "max_retries": 11})
+    schedule = await api.get(PATH)
+    for job in (schedule, schedule["on_failure"]):
+        assert job["max_retries"] == 11
+        assert [name for name in declared if job.get(name)] == []
