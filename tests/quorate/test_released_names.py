@@ -20,6 +20,7 @@ MODULES = sorted({line.split()[0] for line in RELEASED.read_text().splitlines()}
 OPTIONAL_PACKAGES = {
     "quorate.integrations.opentelemetry": "opentelemetry",
     "quorate.integrations.sentry": "sentry_sdk",
+    "quorate.outbox": "sqlalchemy",
 }
 
 
@@ -118,7 +119,7 @@ def _fault(line: str) -> str:
 @pytest.mark.parametrize("module", MODULES)
 def test_released_names_and_arguments_still_exist(module: str) -> None:
     if module in OPTIONAL_PACKAGES:
-        pytest.importorskip(OPTIONAL_PACKAGES[module], reason="pip install --group integrations")
+        pytest.importorskip(OPTIONAL_PACKAGES[module])
     lines = [line for line in RELEASED.read_text().splitlines() if line.startswith(f"{module} ")]
     assert lines
     assert [f"{line}: {fault}" for line in lines if (fault := _fault(line))] == []
