@@ -69,14 +69,14 @@ SIDE_BY_SIDE = --no-print-directory --keep-going --jobs=$(PARTS) $(if $(filter o
 
 MARKS = not nightly$(if $(SLOW),, and not slow)
 
-test: style  ## make check and the tests, in 10 to 12 minutes; SLOW=yes adds the slow ones, as CI does
-	@echo "Running the checks and the tests. This takes $(if $(SLOW),15 to 20,10 to 12) minutes on two cores."
+test: style  ## make check and the tests, in 6 to 12 minutes; SLOW=yes adds the slow ones, as CI does
+	@echo "Running the checks and the tests. This takes $(if $(SLOW),10 to 20,6 to 12) minutes on two cores, depending on their speed."
 	@$(MAKE) $(SIDE_BY_SIDE) $(addprefix test-,$(TEST_PARTS)) check
 
 test-%: setup
 	@echo "make $@$(if $(SLOW), SLOW=yes)"; $(PYTEST) -m "$(MARKS)" $(if $(filter $(IN_TWO_PROCESSES),$*),-n 2 --dist loadfile) $(TESTS_$*)
 
-quick: style  ## ruff, and the tests of the state machine, actors, API and consensus, in about three minutes
+quick: style  ## ruff, and the tests of the state machine, actors, API and consensus, in 2 to 4 minutes
 	@$(MAKE) $(SIDE_BY_SIDE) test-api test-machine test-consensus IN_TWO_PROCESSES=api
 
 room: setup  ## the tests of one subject in every layer, in one process each: make room ROOM=queues
