@@ -30,6 +30,7 @@ from cluster.machine.base.feature_levels import (
     LEVEL_10,
     LEVEL_11,
     LEVEL_12,
+    LEVEL_13,
     LEVEL_DESCRIPTIONS,
 )
 from cluster.machine.resource_types import RESOURCE_TYPES

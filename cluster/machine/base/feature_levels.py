@@ -4,6 +4,7 @@ them. Code compares with these constants instead of numbers, so that a search fi
 BASE_LEVEL = 2  # the level of a cluster that was never upgraded; every release supports it
 LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_6, LEVEL_7, LEVEL_8, LEVEL_9, LEVEL_10, LEVEL_11 = range(3, 12)
 LEVEL_12 = 12
+LEVEL_13 = 13
 LEVEL_DESCRIPTIONS: dict[int, str] = {
     BASE_LEVEL: "jobs, workers, schedules, calendars, dead letters",
     LEVEL_3: "AssignNew: assignments in the entry of the submission",
@@ -62,4 +63,5 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "functions that are entitled to them; fencing tokens grow through restores; durable functions "
     "have mailboxes, clean-up steps and a larger limit for results on disk; AssignSubmitted: "
     "single jobs share their assignment",
+    LEVEL_13: "finished work is kept within byte budgets",
 }
