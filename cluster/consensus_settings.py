@@ -14,11 +14,13 @@ from cluster.consensus.regions.switchover_decisions import PREFERRED, REGION
 from cluster.machine.feature_level_support import LevelSupport
 from cluster.settings import Settings
 from cluster.vitals import memory
+from cluster.vitals.budgets import Budgets, volume_bytes
 from quorate.wire.installed_package_version import package_version
 
 LOG_MEMORY_DIVISOR = (
     8  # The log since the last snapshot stays in memory, and may use 1/8 of the limit.
 )
+LOG_VOLUME_DIVISOR = 32
 
 
 @cache
@@ -74,12 +76,26 @@ def _region_meta(settings: Settings) -> dict[str, str]:
     return {REGION: settings.region, **({PREFERRED: "1"} if is_preferred else {})}
 
 
+def _log_bytes_max(settings: Settings) -> int:
+    """Return how much log may accumulate between two snapshots on a node of this size."""
+    in_memory = memory.effective_limit(settings.memory_limit_mb).limit // LOG_MEMORY_DIVISOR
+    on_disk = volume_bytes(settings.data) // LOG_VOLUME_DIVISOR
+    return min(in_memory or sys.maxsize, on_disk or sys.maxsize)
+
+
+def budgets_of(settings: Settings) -> Budgets:
+    return Budgets(
+        memory.effective_limit(settings.memory_limit_mb).limit,
+        settings.data,
+        min(settings.snapshot_journal_mb << 20, _log_bytes_max(settings)),
+        backs_up_history=settings.backup_history,
+    )
+
+
 def consensus_config(
     settings: Settings, support: LevelSupport, on_fatal: Callable[[str], None]
 ) -> ConsensusConfig:
-    log_max = (
-        memory.effective_limit(settings.memory_limit_mb).limit // LOG_MEMORY_DIVISOR or sys.maxsize
-    )
+    log_max = _log_bytes_max(settings)
     return ConsensusConfig(
         node_id=settings.advertise,
         listen=settings.listen,

@@ -60,7 +60,7 @@ from cluster.clock import Clock, GuardedClock, SystemClock, elapsed_ms, host_id
 from cluster.consensus import ConsensusConfig, ConsensusStartError, TransferError
 from cluster.consensus.read_only_views import observe_timer
 from cluster.consensus.snapshots.new_cluster_from_member import adopt_successor
-from cluster.consensus_settings import consensus_config, release
+from cluster.consensus_settings import budgets_of, consensus_config, release
 from cluster.feature_level_file import FeatureLevelError, FeatureLevelFile
 from cluster.history import History
 from cluster.machine.cells import identity
@@ -143,6 +143,7 @@ class Node:
 
     def _build(self) -> None:
         settings, clock = self.settings, self.clock
+        self.budgets = budgets_of(settings)
         retention_ms = round(settings.history_retention_days * DAY_MS)
         self.history = self.open_history(settings.data / "history.sqlite", retention_ms, clock)
         support = self._level_file.support(settings.feature_level_max)
@@ -157,10 +158,12 @@ class Node:
             settings.loop_stall_exit_seconds,
             self._on_stuck,
             settings.memory_limit_mb,
+            self.budgets,
         )
         self.vitals.queues = self._queue_sizes
-        stall_seconds = self.vitals.loop.stall_seconds
-        self.leader_watch = LeaderMonitor(self.raft, stall_seconds, settings.election_min_ms)
+        self.leader_watch = LeaderMonitor(
+            self.raft, self.vitals.loop.stall_seconds, settings.election_min_ms
+        )
         self.metrics.add_gauges(self.vitals.gauges)
         self.metrics.add_gauges(self.raft.step_store.gauges)
         self._measure()

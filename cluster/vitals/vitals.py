@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from . import file_descriptors, malloc_tuning, memory
+from .budgets import Budgets
 from .event_loop_watchdog import LoopWatchdog
 
 log = logging.getLogger("quorate.vitals")
@@ -45,7 +46,9 @@ class Vitals:
         stall_exit_s: float = 0.0,
         on_stuck: Callable[[str], None] | None = None,
         memory_limit_mb: int = 0,
+        budgets: Budgets | None = None,
     ) -> None:
+        self.budgets = budgets or Budgets()
         self.recent = RecentLogHandler()
         self.queues: Callable[[], dict[str, int]] = dict  # Returns the sizes of internal queues.
         self._jobs_at_exhaustion: int | None = None
@@ -63,7 +66,9 @@ class Vitals:
         self.files = ResourceUsage(
             "file descriptors", 1, file_descriptors.limit(), "raise the limit (ulimit -n)"
         )
-        self.loop = LoopWatchdog(observe_lag_ms, stall_warn_ms, stall_exit_s, on_stuck, self.check)
+        self.loop = LoopWatchdog(
+            observe_lag_ms, stall_warn_ms, stall_exit_s, on_stuck, self._check_all
+        )
 
     def start(self) -> None:
         logging.getLogger(ROOT_LOGGER).addHandler(self.recent)
@@ -83,6 +88,10 @@ class Vitals:
         if number + 1 > files.used or not files.is_warned:
             files.note(number + 1)
         return not files.is_exhausted
+
+    def _check_all(self) -> None:
+        self.check()
+        self.budgets.measure()
 
     def check(self) -> None:
         """Measure memory and descriptor use. Called about once a second, from any thread."""

@@ -1,0 +1,134 @@
+"""Divides a node's memory and volume among the things that it keeps.
+
+The journal, the snapshots and the scratch files hold unfinished work, so they come first, together
+with the room that they need to grow. The history may use the rest of the volume, and the kept log
+may use what the history leaves.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+
+MIB = 1 << 20
+UNLIMITED = sys.maxsize
+
+COLD_MEMORY_DIVISOR = 32
+COLD_MEMORY_BYTES_MAX = 64 * MIB
+# Two snapshots are kept, a third is being written, and a backup can hold a fourth open.
+SNAPSHOTS_AT_PEAK = 4
+# The journal reaches back to the older snapshot, and a leader waits 1.5 intervals for the next one.
+JOURNAL_INTERVALS_AT_PEAK = 3
+SPARE_JOURNAL_BYTES = 32 * MIB  # The journal is allocated and deleted in whole segments.
+MARGIN_DIVISOR = 20  # This part of the volume absorbs the writes between two measurements.
+MARGIN_BYTES_MAX = 1024 * MIB
+
+
+@dataclass(frozen=True)
+class DiskUse:
+    """One measurement of the volume, in bytes. `volume` is 0 if it could not be measured."""
+
+    volume: int = 0
+    free: int = 0
+    journal: int = 0
+    snapshots: int = 0
+    scratch: int = 0
+    history: int = 0
+    kept_log: int = 0
+    reserve: int = 0  # The free space that the journal, the next snapshot and a backup need.
+
+    @property
+    def spare(self) -> int:
+        """The bytes that unfinished work does not need. Negative if the reserve does not fit."""
+        return self.free + self.history + self.kept_log - self.reserve
+
+
+class Budgets:
+    """The byte budgets of one node. Any thread may read them, and reading does no I/O.
+
+    The disk budgets follow the last call of `measure`, and are `UNLIMITED` before the first.
+    """
+
+    def __init__(
+        self,
+        memory_limit: int = 0,
+        folder: Path | None = None,
+        snapshot_journal_bytes: int = 0,
+        *,
+        backs_up_history: bool = False,
+    ) -> None:
+        self.memory_limit = memory_limit
+        self.disk = DiskUse()
+        self.scratch_bytes: Callable[[], int] = int
+        self._folder = folder
+        self._snapshot_journal_bytes = snapshot_journal_bytes
+        self._history_copies = 2 if backs_up_history else 1
+
+    @property
+    def cold_memory_bytes(self) -> int:
+        """The memory that values may keep although they could be in scratch files."""
+        return min(self.memory_limit // COLD_MEMORY_DIVISOR or UNLIMITED, COLD_MEMORY_BYTES_MAX)
+
+    @property
+    def history_bytes(self) -> int:
+        """The size that the history's files may have together."""
+        disk = self.disk
+        return max(disk.spare // self._history_copies, 0) if disk.volume else UNLIMITED
+
+    @property
+    def kept_log_bytes(self) -> int:
+        """The size that the kept log may have. It reaches 0 before the history has to shrink."""
+        disk = self.disk
+        left = disk.spare - disk.history * self._history_copies
+        return max(left, 0) if disk.volume else UNLIMITED
+
+    def measure(self) -> DiskUse:
+        """Measure the data folder and its volume. This blocks, so call it in a thread."""
+        if self._folder is not None:
+            with contextlib.suppress(OSError):  # The journal reports a disk that fails.
+                self.disk = self._measure(self._folder)
+        return self.disk
+
+    def _measure(self, folder: Path) -> DiskUse:
+        _, used, free = shutil.disk_usage(folder)
+        journal, snapshots = sum(_sizes(folder / "journal")), _sizes(folder / "snapshots")
+        scratch = self.scratch_bytes()
+        snapshot = max(snapshots, default=0)
+        interval = max(self._snapshot_journal_bytes, snapshot // 2)
+        reserve = (
+            max(SNAPSHOTS_AT_PEAK * snapshot - sum(snapshots), 0)
+            + max(JOURNAL_INTERVALS_AT_PEAK * interval + SPARE_JOURNAL_BYTES - journal, 0)
+            + min((used + free) // MARGIN_DIVISOR, MARGIN_BYTES_MAX)
+        )
+        history, kept_log = sum(_sizes(folder, "history")), sum(_sizes(folder / "past"))
+        return DiskUse(
+            used + free, free, journal, sum(snapshots), scratch, history, kept_log, reserve
+        )
+
+
+def volume_bytes(folder: Path) -> int:
+    """Return the size of the volume that holds `folder`, or 0 if the folder does not exist."""
+    try:
+        return shutil.disk_usage(folder).total
+    except OSError:
+        return 0
+
+
+def _sizes(folder: Path, prefix: str = "") -> list[int]:
+    """Return the allocated bytes of each file in and below `folder`, for names with `prefix`."""
+    sizes: list[int] = []
+    with contextlib.suppress(FileNotFoundError), os.scandir(folder) as entries:
+        for entry in entries:
+            if not entry.name.startswith(prefix):
+                continue
+            if entry.is_dir(follow_symlinks=False):
+                sizes += _sizes(Path(entry.path))
+            else:
+                with contextlib.suppress(FileNotFoundError):
+                    sizes.append(entry.stat().st_blocks * 512)
+    return sizes
