@@ -3,14 +3,15 @@
     async with Node(Settings(data=Path("jobs"))) as node:
         ...
 
-The server is the package `cluster`. Your program may have its own single module of that name, but
-not a package, because their submodules would collide.
+The server is the package `cluster`. Your program may have its own module or package of that name,
+unless one of its submodules has the same name as one of the server's.
 """
 
 from __future__ import annotations
 
 import importlib
 import importlib.util
+import pkgutil
 import sys
 from pathlib import Path
 from types import ModuleType
@@ -36,13 +37,17 @@ def _load() -> None:
     if not HOME.exists() or (origin is not None and HOME.samefile(origin)):
         importlib.import_module("cluster.node")
         return
-    if getattr(existing_module, "__path__", None) or getattr(
+    submodules = [each.name for each in pkgutil.iter_modules([str(HOME.parent)])]
+    own_path = getattr(existing_module, "__path__", None) or getattr(
         spec, "submodule_search_locations", None
-    ):
-        raise ImportError(
-            f"this program has a package named 'cluster' of its own ({origin}), and so has "
-            "Quorate's server: rename yours, or run the node as its own process (quorate node)"
-        )
+    )
+    for own in pkgutil.iter_modules(own_path or []):
+        if own.name in submodules:
+            raise ImportError(
+                f"this program has a package named 'cluster' of its own ({origin}), and its "
+                f"module 'cluster.{own.name}' is also a module of Quorate's server: rename yours, "
+                "or run the node as its own process (quorate node)"
+            )
     server_spec = importlib.util.spec_from_file_location(
         "cluster", HOME, submodule_search_locations=[str(HOME.parent)]
     )
@@ -51,7 +56,10 @@ def _load() -> None:
     sys.modules["cluster"] = package
     try:
         server_spec.loader.exec_module(package)
-        importlib.import_module("cluster.node")  # This imports everything that a node needs.
+        # Python finds a module through its direct parent. Once these modules are loaded, later
+        # imports of the server's modules do not need the name `cluster`.
+        for name in ("node", *submodules):
+            importlib.import_module(f"cluster.{name}")
     finally:
         if existing_module is not None:
             sys.modules["cluster"] = existing_module

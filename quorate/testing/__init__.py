@@ -277,6 +277,7 @@ async def simulated(
     Raises:
         Stuck: The test would wait forever, or the jobs exceed `jobs_max` or are predicted to.
     """
+    from .. import node as _server  # noqa: F401  (a project's `cluster` may hide it)
     from .simulation.time_and_fault_control import simulate
 
     if min(nodes, workers, slots) < 1:

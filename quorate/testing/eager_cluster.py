@@ -16,6 +16,7 @@ import os
 import re
 import sys
 import threading
+from asyncio.tasks import sleep  # A test may have replaced `asyncio.sleep` with a mock.
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -239,6 +240,7 @@ class FakeCluster:
                     "`eager` or `submitted`"
                 )
             if self._started_node is None:
+                from .. import node as _server  # noqa: F401  (a project's `cluster` may hide it)
                 from .memory_node import MemoryNode  # importing the server takes about a second
 
                 limits = {"output_max_bytes": BYTES_MAX}
@@ -391,7 +393,7 @@ class FakeCluster:
         if job.status in FINISHED or response.status >= 400:
             return self._allow_for_skipped_delay(int(resource_id), "GET", [], response)
         if running_elsewhere:
-            await asyncio.sleep(POLL_SECONDS)  # the client asks again
+            await sleep(POLL_SECONDS)  # the client asks again
             return response
         if resource == "jobs":
             raise QuorateError(f"job {job.id} ({job.name}) {self._obstacle(job)}")
@@ -428,7 +430,7 @@ class FakeCluster:
         if has_arrived(response):
             return response
         if running_elsewhere:
-            await asyncio.sleep(POLL_SECONDS)  # the client asks again
+            await sleep(POLL_SECONDS)  # the client asks again
             return response
         job = self._jobs_by_id[int(job_id)]
         raise QuorateError(
@@ -483,7 +485,7 @@ class FakeCluster:
         while (response := send(msgspec.json.encode(request))).status == 409:
             if loop.time() >= give_up_at:
                 break
-            await asyncio.sleep(POLL_SECONDS)
+            await sleep(POLL_SECONDS)
         return self._renumber_fences(response)
 
     def _renumber_fences(self, response: Response) -> Response:

@@ -13,8 +13,9 @@ from __future__ import annotations
 import asyncio
 import tempfile
 import time
-from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar, cast
 from urllib.parse import urlencode
@@ -400,11 +401,29 @@ class MemoryLoop(asyncio.BaseEventLoop):
         self._give_up_at = self._now + SKIPPED_SECONDS_MAX
         call = self.create_task(work)
         self._call = call
-        self.run_forever()
+        with self._real_sleep():
+            self.run_forever()
         if not call.done():
             call.cancel()
             raise RuntimeError("the in-memory node did not answer; please report this as a bug")
         return call.result()
+
+    @contextmanager
+    def _real_sleep(self) -> Iterator[None]:
+        """Hides a test's mock of `asyncio.sleep` from the node. Other event loops still get it."""
+        mock, names = asyncio.sleep, vars(asyncio)
+
+        def sleep(*args: Any, **options: Any) -> Any:
+            is_node = asyncio._get_running_loop() is self
+            return (asyncio.tasks.sleep if is_node else mock)(*args, **options)
+
+        if mock is not asyncio.tasks.sleep:
+            names["sleep"] = sleep
+        try:
+            yield
+        finally:
+            if names["sleep"] is sleep:
+                names["sleep"] = mock
 
     def time(self) -> float:
         return self._now

@@ -158,9 +158,10 @@ def test_a_program_may_have_a_module_named_cluster(tmp_path: Path, first: str) -
     assert (ended.stdout, ended.stderr) == ("mine 127.0.0.1:8000\n", "")
 
 
-def test_a_package_named_cluster_causes_a_clear_import_error(tmp_path: Path) -> None:
+def test_a_submodule_that_the_server_has_too_causes_a_clear_import_error(tmp_path: Path) -> None:
     (tmp_path / "cluster").mkdir()
     (tmp_path / "cluster" / "__init__.py").touch()
+    (tmp_path / "cluster" / "settings.py").touch()
     ended = run_program(tmp_path, "import quorate.node\n")
     assert "ImportError: this program has a package named 'cluster'" in ended.stderr
 

@@ -1,0 +1,75 @@
+"""The test kit and the embedded node work beside a project's own modules and mocks."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+from pathlib import Path
+from unittest.mock import AsyncMock, call, patch
+
+import pytest
+
+from chaos.live.processes import ROOT
+from quorate import Scheduler
+from quorate.testing import eager
+from tests.nightly import first
+
+PROGRAM = """
+import asyncio, aiohttp, cluster
+from quorate import Scheduler, testing
+
+app = Scheduler("http://127.0.0.1:1")
+
+@app.task(name="double")
+async def double(n: int) -> int:
+    return 2 * n
+
+async def eager():
+    with testing.eager(app):
+        assert await (await double.submit(2)).result() == 4
+    await local_node()
+
+async def simulated():
+    async with testing.simulated(app):
+        assert await (await double.submit(2)).result() == 4
+
+async def local_node():
+    async with testing.local_node() as url, aiohttp.ClientSession() as session:
+        for path in ("/openapi.json", "/v1/cells"):
+            assert (await session.get(url + path)).status == 200
+
+asyncio.run({entry}())
+import cluster as again
+assert again is cluster and cluster.node == "mine"
+"""
+
+
+@pytest.mark.parametrize("entry", first(1, ["eager", "simulated", "local_node"]))
+@pytest.mark.parametrize("own", ["cluster.py", "cluster/__init__.py"])
+def test_a_project_may_use_the_name_cluster(tmp_path: Path, own: str, entry: str) -> None:
+    (tmp_path / own).parent.mkdir(exist_ok=True)
+    (tmp_path / own).write_text("node = 'mine'\n")
+    (tmp_path / "program.py").write_text(PROGRAM.format(entry=entry))
+    argv = [sys.executable, "program.py"]
+    subprocess.run(argv, cwd=tmp_path, env={"PYTHONPATH": str(ROOT)}, check=True)
+
+
+def test_a_mock_of_asyncio_sleep_sees_only_the_calls_of_the_task() -> None:
+    app = Scheduler("http://127.0.0.1:1")
+
+    @app.task(name="slow")
+    async def slow(seconds: int) -> int:
+        await asyncio.sleep(seconds)
+        return seconds
+
+    with patch("asyncio.sleep", AsyncMock()) as sleep, eager(app):
+        assert slow.submit_sync(3600).result() == 3600
+        assert asyncio.sleep is sleep
+    assert sleep.await_args_list == [call(3600)]
+
+
+def test_the_parsers_of_earlier_releases_are_attributes_of_their_package() -> None:
+    source = "import quorate.parsing as p; p.sizes, p.moments.parse_moment, p.switches, p.traces\n"
+    source += "from quorate.parsing import *; durations; assert not hasattr(p, 'other')"
+    subprocess.run([sys.executable, "-c", source], cwd=ROOT, check=True)
