@@ -37,8 +37,9 @@ style: setup
 	@$(BIN)/ruff format --check .
 	@$(BIN)/ruff check .
 
-check: style  ## ruff, mypy --strict, import-linter and the other rules of tests/test_tidy.py
+check: style  ## ruff, mypy --strict, import-linter and the other rules of tests/test_tidy.py; SLOW=yes adds mypy for macOS
 	@$(BIN)/mypy & $(BIN)/python -m pytest -n 0 tests/test_tidy.py; tidy=$$?; wait $$! && exit $$tidy
+	@$(if $(SLOW),$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin)
 
 # The folders of tests lie in memory where there is enough: they wait for the disk a third of their time.
 IN_MEMORY = PYTEST_DEBUG_TEMPROOT=$$($(BIN)/python -c "import shutil; print('/dev/shm' if shutil.disk_usage('/dev/shm').free > 4 << 30 else '')" 2>/dev/null)

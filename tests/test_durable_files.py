@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import io
 import os
 import tarfile
 from collections.abc import AsyncIterator, Callable
+from contextlib import nullcontext
 from pathlib import Path
+from unittest.mock import Mock
 
 import aiohttp
 import pytest
@@ -22,6 +25,7 @@ from quorate.clients.resources.debug import DebugBundles
 from quorate.clients.transport import Transport
 from quorate.clients.upload_file_to_url import upload
 from quorate.utils.atomic_files import AtomicFile, sync_folder
+from quorate.wire.disk_sync import sync_file
 
 
 class Disk:
@@ -167,3 +171,16 @@ def test_a_mount_that_cannot_sync_folders_takes_files(
     sync_folder(tmp_path)
     with pytest.raises(OSError, match="refused"):
         sync_folder(tmp_path)
+
+
+@pytest.mark.parametrize("code", [errno.ENOTSUP, errno.EIO])
+def test_only_an_unsupported_full_sync_falls_back_to_fsync(
+    monkeypatch: pytest.MonkeyPatch, code: int
+) -> None:
+    synced: list[int] = []
+    monkeypatch.setattr("fcntl.F_FULLFSYNC", 51, raising=False)
+    monkeypatch.setattr("fcntl.fcntl", Mock(side_effect=OSError(code, os.strerror(code))))
+    monkeypatch.setattr(os, "fsync", synced.append)
+    with pytest.raises(OSError) if code == errno.EIO else nullcontext():
+        sync_file(7)
+    assert synced == ([] if code == errno.EIO else [7])

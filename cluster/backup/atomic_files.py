@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from cluster.consensus.log.file_system_interface import OS_FILES
+from quorate.wire.disk_sync import sync_file
 
 TEMPORARY_SUFFIX = ".part"  # The suffix of a file that is still being written.
 
@@ -34,7 +35,7 @@ def replace_file(path: Path, chunks: Iterable[bytes]) -> None:
             for chunk in chunks:
                 file.write(chunk)
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
         temporary.replace(path)
     except BaseException:
         with contextlib.suppress(OSError):  # Raise the original error instead.

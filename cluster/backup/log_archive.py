@@ -35,6 +35,7 @@ from quorate.wire.archived_log_format import (
     encode_record,
     encode_sync_marker,
 )
+from quorate.wire.disk_sync import sync_file_data
 
 from .atomic_files import make_folder
 from .errors import BackupError
@@ -121,7 +122,7 @@ class LogArchiveWriter:
             self._open(entries[0][0])
         data = b"".join(encode_record(*entry) for entry in entries)
         _write_all(self._file, data)
-        os.fdatasync(self._file)
+        sync_file_data(self._file)
         _write_all(self._file, encode_sync_marker(entries[-1][0]))
         self._size += len(data)
         return not self._path.exists()
@@ -132,7 +133,7 @@ class LogArchiveWriter:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
         self._file, self._path, self._size = os.open(path, flags, 0o600), path, 0
         _write_all(self._file, MAGIC + encode_sync_marker(0))
-        os.fdatasync(self._file)
+        sync_file_data(self._file)
         OS_FILES.sync_folder(self._folder)
 
     def close(self) -> None:

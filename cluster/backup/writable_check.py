@@ -6,6 +6,8 @@ import errno
 import os
 from pathlib import Path
 
+from quorate.wire.disk_sync import sync_file
+
 from .atomic_files import make_folder, temporary_name
 from .errors import BackupError
 
@@ -31,7 +33,7 @@ def require_writable(folder: Path) -> None:
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         os.write(descriptor, bytes(PROBE_BYTES))
-        os.fsync(descriptor)
+        sync_file(descriptor)
     finally:
         os.close(descriptor)
         path.unlink()

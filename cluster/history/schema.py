@@ -119,6 +119,7 @@ def connect(path: Path) -> sqlite3.Connection:
                 f"the job history {path} was written by a release before feature level 4, which "
                 "this one does not read: move it away"
             )
+        db.execute("PRAGMA fullfsync = ON")  # Only macOS has this kind of sync.
         db.execute("PRAGMA journal_mode = WAL")
         db.execute("PRAGMA journal_size_limit = 67108864")
         db.execute("PRAGMA synchronous = NORMAL")

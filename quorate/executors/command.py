@@ -7,6 +7,7 @@ worker's limits. A child that starts its own session leaves the group and is not
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import json
 import os
@@ -305,6 +306,7 @@ class ProcessGroup:
         self._process = process
         self.cpu_us = 0  # of the program and its reaped children, once it has ended
         self.most_kib = 0  # the peak memory of any of them
+        self._exit_code: int | None = None
         self.group = process.pid  # the leader of a new session leads its group
         loop = asyncio.get_running_loop()
         self._exit = loop.create_task(self._wait_exit())
@@ -347,11 +349,13 @@ class ProcessGroup:
         return cls(process, sinks)
 
     async def _wait_exit(self) -> None:
-        """Waits until the process group's leader has exited. It does not reap the process, so that
-        the system cannot reuse the group's id."""
-        try:
-            descriptor = os.pidfd_open(self._process.pid)
-        except (AttributeError, OSError):  # no Linux, or an old one
+        """Waits until the process group's leader has exited. Where possible, it does not reap the
+        process, so that the system cannot reuse the group's id."""
+        descriptor = None
+        if hasattr(os, "pidfd_open"):
+            with contextlib.suppress(OSError):  # The kernel may be too old.
+                descriptor = os.pidfd_open(self._process.pid)
+        if descriptor is None:
             while not self._has_exited():  # noqa: ASYNC110 - no event to wait for
                 await asyncio.sleep(POLL_SECONDS)
             return
@@ -365,6 +369,9 @@ class ProcessGroup:
             os.close(descriptor)
 
     def _has_exited(self) -> bool:
+        if not hasattr(os, "waitid"):  # macOS before Python 3.13
+            self._reap(os.WNOHANG)
+            return self._process.returncode is not None
         options = os.WEXITED | os.WNOHANG | os.WNOWAIT
         try:
             return os.waitid(os.P_PID, self._process.pid, options) is not None
@@ -375,18 +382,22 @@ class ProcessGroup:
         """Returns when the program has ended; others of its group may still run."""
         await asyncio.shield(self._exit)
 
-    def _reap(self) -> int | None:
+    def _reap(self, options: int = 0) -> int | None:
         """Reaps the program and returns its exit code. `Popen.wait` would return 0 if it is already
         reaped."""
+        if self._process.returncode is not None:
+            return self._exit_code
         try:
-            _, status, usage = os.wait4(self._process.pid, 0)
+            pid, status, usage = os.wait4(self._process.pid, options)
         except ChildProcessError:
             self._process.returncode = 0  # so that Popen does not wait for it
             return None
+        if not pid:
+            return None
         self.cpu_us = round((usage.ru_utime + usage.ru_stime) * 1e6)
         self.most_kib = usage.ru_maxrss
-        self._process.returncode = os.waitstatus_to_exitcode(status)
-        return self._process.returncode
+        self._exit_code = self._process.returncode = os.waitstatus_to_exitcode(status)
+        return self._exit_code
 
     async def end(self) -> int | None:
         """Ends every process of the group with SIGTERM, and with SIGKILL after TERM_SECONDS.

@@ -205,6 +205,7 @@ def is_within(path: str, folder: str) -> bool:
 def _restrict_access(libc: ctypes.CDLL, policy: Policy, write: list[str]) -> None:
     """Applies the Landlock rules. No rule grants RESOLVE_UNIX, so the job can connect only to the
     sockets that it has created itself."""
+    assert sys.platform == "linux"
     abi = policy["abi"]
     handled = sum(rights for rights, since in RIGHTS_SINCE.items() if abi >= since)
     ruleset_attr = struct.pack("=QQQ", handled, 0, LANDLOCK_SCOPES if abi >= SCOPES_SINCE else 0)

@@ -11,6 +11,8 @@ import os
 from pathlib import Path
 from typing import BinaryIO, Self
 
+from ..wire.disk_sync import sync_file
+
 NO_SYNC = frozenset({errno.EINVAL, errno.ENOTSUP, errno.EACCES, errno.EPERM})
 
 
@@ -31,7 +33,7 @@ class AtomicFile:
     def publish(self) -> None:
         """Syncs the file and renames it into place. Raises OSError."""
         self.file.flush()
-        os.fsync(self.file.fileno())
+        sync_file(self.file.fileno())
         self.part.replace(self.path)
         sync_folder(self.path.parent)
 
@@ -48,7 +50,7 @@ def create_synced_file(path: Path, content: bytes, mode: int) -> None:
     with os.fdopen(descriptor, "wb") as file:
         file.write(content)
         file.flush()
-        os.fsync(descriptor)
+        sync_file(descriptor)
     sync_folder(path.parent)
 
 
@@ -66,7 +68,7 @@ def sync_folder(folder: Path) -> None:
     descriptor = -1
     try:
         descriptor = os.open(folder, os.O_RDONLY)
-        os.fsync(descriptor)
+        sync_file(descriptor)
     except OSError as error:
         if error.errno not in NO_SYNC:
             raise

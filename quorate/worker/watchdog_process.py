@@ -10,8 +10,6 @@ It reads lines from stdin. Each is empty or JSON (see `_apply`), and shows that 
 responsive, except for a list of `waiting` attempts.
 """
 
-# ruff: noqa: SIM105
-
 from __future__ import annotations
 
 import math
@@ -277,8 +275,9 @@ def main() -> None:
     os.set_blocking(pipe, False)
     sources = [pipe]
     try:  # On Linux, this reports the worker's exit at once.
-        sources.append(os.pidfd_open(parent))
-    except (AttributeError, OSError):
+        if hasattr(os, "pidfd_open"):
+            sources.append(os.pidfd_open(parent))
+    except OSError:
         pass
     while os.getppid() == parent:
         ready, _, _ = select.select(sources, (), (), watched.ttl_seconds / CHECKS_PER_TTL)

@@ -20,6 +20,7 @@ from typing import NamedTuple
 from cluster.consensus.public_types import ConsensusConfig
 from cluster.consensus.snapshots.file import SNAPSHOT_PATTERN as SNAPSHOT
 from cluster.consensus.snapshots.file import SnapshotFile
+from quorate.wire.disk_sync import sync_file
 
 logger = logging.getLogger("quorate.consensus.past")
 
@@ -98,7 +99,7 @@ class LogArchive:
         with contextlib.suppress(OSError):
             descriptor = os.open(self._folder, os.O_RDONLY)
             try:
-                os.fsync(descriptor)
+                sync_file(descriptor)
             finally:
                 os.close(descriptor)
 

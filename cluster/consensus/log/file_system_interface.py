@@ -16,6 +16,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Protocol
 
+from quorate.wire.disk_sync import sync_file, sync_file_data
+
 IOV_PARTS_MAX = 512  # below IOV_MAX (1,024) everywhere
 FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT})
 NO_PREALLOCATION = frozenset({errno.EOPNOTSUPP, errno.EINVAL, errno.ENODEV, errno.ENOSYS})
@@ -103,7 +105,7 @@ class OsFileSystem:
     def sync_folder(self, folder: Path) -> None:
         descriptor = os.open(folder, os.O_RDONLY)
         try:
-            os.fsync(descriptor)
+            sync_file(descriptor)
         finally:
             os.close(descriptor)
 
@@ -157,10 +159,10 @@ class OsFileSystem:
         os.ftruncate(descriptor, size)
 
     def sync(self, descriptor: int) -> None:
-        os.fsync(descriptor)
+        sync_file(descriptor)
 
     def sync_data(self, descriptor: int) -> None:
-        os.fdatasync(descriptor)
+        sync_file_data(descriptor)
 
     def lock(self, path: Path) -> int:
         descriptor = self.open(path, OpenMode.LOCK)

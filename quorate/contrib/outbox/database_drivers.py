@@ -82,6 +82,7 @@ def configure_sqlite(connection: Any) -> Any:
     connection.isolation_level = None
     # If a power cut undid a claim, its jobs would be submitted twice.
     connection.execute("PRAGMA synchronous = FULL")
+    connection.execute("PRAGMA fullfsync = ON")  # Only macOS has this kind of sync.
     connection.execute("PRAGMA busy_timeout = 0")  # We retry in `execute_retrying_locks`.
     return connection
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 import shutil
 from collections.abc import Iterator, Sequence
@@ -15,6 +14,7 @@ from typing import Any
 
 from ...errors import QuorateError
 from ...extend import sync_folder
+from ...wire.disk_sync import sync_file
 from ...wire.outgoing.fsspec_transfer import put_file
 from ...wire.self_cleaning_temp_folders import LockedTempFolder
 from .column_types import ColumnKind
@@ -177,7 +177,7 @@ class TargetFile:
             put_file(filesystem, part, target.rpartition("/")[0] + "/" + name)
         else:
             with part.open("rb") as file:
-                os.fsync(file.fileno())
+                sync_file(file.fileno())
             part.replace(self._path.with_name(name))
             sync_folder(self._path.parent)
         return count
