@@ -506,14 +506,24 @@ class Context(DurableMethods):
             self.request_stop("cancelled")
             self.is_cleaning_up = True
 
+    def admit(self) -> None:
+        """Raises NeverStarted if the worker no longer lets this attempt start. An executor that has
+        waited for a resource calls it before it runs the job's code."""
+        if (admit := getattr(self._port, "admit", None)) is not None:
+            admit(self.key)
+
+    def mark_stopped(self, reason: StopReason) -> None:
+        """Sets `cancelled` and `stop_reason`, and wakes nothing. It is safe in a signal handler."""
+        self.stop_reason = reason if self.is_cleaning_up else self.stop_reason or reason
+        self.is_cleaning_up = False
+        self._cancelled = True
+
     def request_stop(self, reason: StopReason = "cancelled") -> bool:
         """Sets `cancelled` and wakes `wait_cancelled`. Returns whether any code was waiting there.
 
         Only the worker calls it, on its event loop.
         """
-        self.stop_reason = reason if self.is_cleaning_up else self.stop_reason or reason
-        self.is_cleaning_up = False
-        self._cancelled = True
+        self.mark_stopped(reason)
         for child_jobs in [*self.offspring.values()] if self.stop_reason == "cancelled" else ():
             child_jobs.end()
         waiting = [waiter for waiter in self._waiters or () if not waiter.done()]

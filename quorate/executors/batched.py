@@ -18,7 +18,7 @@ from ..application.context import GetContext
 from ..application.tasks import Task
 from ..errors import PayloadInvalid
 from .async_function import AsyncFunction
-from .base import Executor, Tools
+from .base import Executor, NeverStarted, Tools
 from .thread_function import ThreadFunction
 
 WAITING_JOBS_MAX = 10_000  # If more jobs of a task are waiting, the oldest batch starts.
@@ -26,9 +26,11 @@ WAITING_JOBS_MAX = 10_000  # If more jobs of a task are waiting, the oldest batc
 
 class _Member(msgspec.Struct, eq=False):
     job_number: int
+    admit: Callable[[], None]
     item: Any
     result: asyncio.Future[Any]
     slot_seconds: float = 0.0  # its share of the call's time
+    has_started: bool = False
 
 
 class _Group(msgspec.Struct, eq=False):
@@ -78,7 +80,7 @@ class Batched(Executor):
     async def _wait(self, key: object, item: Any, get_context: GetContext) -> Any:
         loop = asyncio.get_running_loop()
         context, started_at = get_context(), loop.time()
-        member = _Member(context.job_number, item, loop.create_future())
+        member = _Member(context.job_number, context.admit, item, loop.create_future())
         group = self._groups.get(key)
         if group is None:
             group = self._groups[key] = _Group(contextvars.copy_context())
@@ -94,6 +96,8 @@ class Batched(Executor):
             return await member.result
         except asyncio.CancelledError:
             await self._leave(key, group, member)
+            if not member.has_started:
+                raise NeverStarted("the job was stopped while it waited for its batch") from None
             raise
         finally:
             self._tools.release_slots(-1)
@@ -110,6 +114,8 @@ class Batched(Executor):
                 del self._groups[key]
                 assert group.timer is not None
                 group.timer.cancel()
+            return
+        if not member.has_started:
             return
         await asyncio.sleep(0)  # others may be told to stop in the same moment
         if not group.members and group.last is None:
@@ -147,8 +153,14 @@ class Batched(Executor):
         """Calls the function, and delivers a result or an error to each job."""
         members: Sequence[_Member] = []
         try:
+            must_wait = self._call_slots.locked()
             async with self._call_slots:
-                members = sorted(group.members, key=lambda member: member.job_number)
+                if must_wait:
+                    self._admit(group)
+                waiting = (member for member in group.members if not member.result.done())
+                members = sorted(waiting, key=lambda member: member.job_number)
+                for member in members:
+                    member.has_started = True
                 if members:
                     self._distribute_results(members, await self._run_timed(members))
         except BaseException as error:  # sys.exit() in a task must not end the worker
@@ -163,6 +175,14 @@ class Batched(Executor):
                     member.result.set_exception(error)
         finally:
             self._tools.release_slots(1)
+
+    def _admit(self, group: _Group) -> None:
+        """Stops the jobs that may no longer start, now that their batch has got a slot."""
+        for member in group.members:
+            try:
+                member.admit()
+            except NeverStarted:
+                member.result.cancel()
 
     async def _run_timed(self, members: Sequence[_Member]) -> Sequence[Any]:
         """Runs the batch, and divides its duration among its jobs."""

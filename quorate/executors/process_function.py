@@ -84,6 +84,11 @@ class ProcessFunction(Executor):
         except asyncio.CancelledError:
             error_class = asyncio.CancelledError if pool.is_broken else NeverStarted
             raise error_class("the job was cancelled while no process was ready for it") from None
+        try:
+            context.admit()
+        except NeverStarted:
+            pool.release(process)
+            raise
         timeout_stacks: list[str] = []
         try:
             outcome = await self._run_in_process(process, payload, context, timeout_stacks)

@@ -7,6 +7,7 @@ cluster. The `Runner` (runner.py) runs each attempt through an executor. The `Re
 Invariants:
 
 * Each attempt reports at most one result, which is resent until the cluster acknowledges it.
+* A stopping worker starts no job. `AttemptTasks.admit` alone decides whether a job may start.
 * Jobs keep running while the link is down.
 * Shutdown has a fixed order: take no more jobs, let jobs finish within the grace period, hand back
   the rest, and deregister.
@@ -16,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import importlib
 import logging
 import os
 import socket
@@ -82,8 +84,10 @@ DEFAULT_SLOTS = 16
 DEFAULT_GRACE_SECONDS = 5.0
 SHUTDOWN_SECONDS = 3.5  # for all steps after the grace period
 HAND_BACK_SECONDS = 2.5  # a command may take 2 s from SIGTERM to SIGKILL
-DELIVER_SECONDS = 5.0  # for delivering the last results, if that much time is left
+DELIVER_SECONDS = 60.0  # for delivering the last results, if that much time is left
 LAST_SECONDS = 0.5  # the minimum for each final step
+# The modules of `application.durable` that a job's Context imports on first use.
+DURABLE_MODULES = ("function_attempt", "step_retries", "child_calls", "mailbox", "questions")
 
 LINKS: dict[str, Callable[[LinkParts], Link]] = {"stream": WebSocketLink, "poll": PollLink}
 
@@ -316,11 +320,11 @@ class Worker:
             WorkerAborted: `abort` was called.
             ResultsUndelivered: No node acknowledged the last results.
         """
+        await self._start_up()  # No companion may take a job before signals are handled.
         async with run_companions(self, self.beside):
             await self._serve(handle_signals)
 
     async def _serve(self, handle_signals: bool) -> None:
-        await self._start_up()
         watchdog = self.make_watchdog()
         tools = self._tools(watchdog)
         tasks = self.app.tasks.values() if self.app is not None else ()
@@ -417,6 +421,9 @@ class Worker:
             await self.app.hooks.start_worker()
             self.app.hooks.start_process()
             tasks |= self.app.tasks
+        if any(task.signature().context is not None for task in tasks.values()):
+            for module in DURABLE_MODULES:  # A slow import inside a job would block all others.
+                importlib.import_module(f"quorate.application.durable.{module}")
         if tasks or self.app is not None:
             from .task_declarations import TaskDeclarer  # a worker without tasks does not load it
 
@@ -545,11 +552,12 @@ class Worker:
             runner.release_all()
             await finishes_within(runner.wait_idle(), HAND_BACK_SECONDS)
         runner.abandon_all()
+        deliver_seconds = max(self.left_seconds() - LAST_SECONDS, LAST_SECONDS)
         delivered = await finishes_within(
-            outbox.wait_empty(), min(self.left_seconds(), DELIVER_SECONDS)
+            outbox.wait_empty(), min(deliver_seconds, DELIVER_SECONDS)
         )
         await finishes_within(link.leave(), self.left_seconds())
-        if not delivered:
+        if not delivered and outbox.held:
             raise ResultsUndelivered(
                 f"{len(outbox.held)} results could not be delivered before the worker stopped: "
                 "their jobs run again"

@@ -22,13 +22,14 @@ from ..application.context import CURRENT, GetContext
 from ..application.telemetry_observers import WATCHERS
 from ..clients import payloads
 from ..executors.async_function import AsyncFunction
+from ..executors.base import NeverStarted
 from ..wire.parsing.trace_context_in_payload import split_traceparent
 from .attempt_result_reporting import OutcomeReporter
 from .frame_decoding import AttemptKey
 from .job_context_backend import JobPort
 from .large_output_store import SMALL_OUTPUT_BYTES, check_output_size
 from .report_queue import ReportQueue
-from .running_attempt import RunningAttempt
+from .running_attempt import RELEASED, RunningAttempt
 
 SLICE_SECONDS = 0.005  # After so long, a shared task yields to results and heartbeats.
 
@@ -66,6 +67,25 @@ class AttemptTasks(JobPort):
     def last_stop_at(self) -> float:
         """Returns the latest deadline of the running attempts, or 0 if there are none."""
         return max([run.stop_at or math.inf for run in [*self._running.values()]], default=0.0)
+
+    def admit(self, key: AttemptKey) -> None:
+        """Decides whether the attempt's code may start now, and raises NeverStarted if not.
+
+        Every attempt passes here before its executor gets it, and again after each wait that
+        precedes its code. A stopping worker thus starts nothing that would lack a full grace
+        period. It hands such an attempt back, which uses no retry.
+        """
+        run = self._running[key]
+        if run.stop_reason is None and not self.accepting:
+            self._mark_stopping(run, RELEASED)
+        if run.stop_reason is not None:
+            raise NeverStarted("the job was stopped before it started")
+
+    def _mark_stopping(self, run: RunningAttempt, reason: str) -> None:
+        """Records that the attempt must stop. It is safe in a signal handler."""
+        run.stop_reason = reason
+        run.stop_since = run.last_interrupt_at = self._loop.time()
+        self._stopping[run.key] = run
 
     def _run_in_own_task(self, run: RunningAttempt) -> None:
         work = self._run_attempt(run)
@@ -136,8 +156,8 @@ class AttemptTasks(JobPort):
         error: BaseException | None = None
         # Call the function, and encode what it returns.
         try:
-            if run.stop_reason is not None:  # told to stop before the first step
-                raise asyncio.CancelledError
+            if run.stop_reason is not None or not self.accepting:  # saves other jobs the call
+                self.admit(run.key)
             must_fetch = definition.has_references or run.has_steps
             payload = await self._prepare(run) if must_fetch else run.payload
             # This calls the user's function. For an `async def`, see `AsyncFunction.start`.
@@ -191,17 +211,20 @@ class AttemptTasks(JobPort):
 
     async def _prepare(self, run: RunningAttempt) -> bytes:
         """Fetches what the job needs before it starts, and returns its payload."""
-        if run.has_steps and isinstance(run.definition.executor, AsyncFunction):
-            # Otherwise the function's own timers would run while its steps are fetched.
-            await run.context().function().read_journal()
-        if not run.definition.has_references:
-            return run.payload
-        payload, run.origin = split_traceparent(run.payload)
-        return (
-            payload
-            if self.resolve_references is None
-            else await self.resolve_references(run.key, payload)
-        )
+        payload = run.payload
+        try:
+            if run.has_steps and isinstance(run.definition.executor, AsyncFunction):
+                # Otherwise the function's own timers would run while its steps are fetched.
+                await run.context().function().read_journal()
+            if run.definition.has_references:
+                payload, run.origin = split_traceparent(payload)
+                if self.resolve_references is not None:
+                    payload = await self.resolve_references(run.key, payload)
+        except asyncio.CancelledError:
+            self.admit(run.key)
+            raise
+        self.admit(run.key)
+        return payload
 
 
 async def _start_after_yield(work: Coroutine[Any, Any, None]) -> None:

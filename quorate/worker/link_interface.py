@@ -13,6 +13,8 @@ from .report_queue import ReportQueue
 from .runner import Runner
 from .watchdog import Watchdog
 
+LEAVE_SECONDS = 8.0  # for the deregistration, which may have to wait for an election
+
 
 class LinkLost(Exception):
     """The node is gone, silent or no longer the leader, so the worker must reconnect."""

@@ -53,7 +53,7 @@ from ..wire.workers import (
 from .connection_failure_logging import OutageLog
 from .frame_decoding import AttemptKey
 from .function_wakeups import wake_durable_functions
-from .link_interface import LinkParts
+from .link_interface import LEAVE_SECONDS, LinkParts
 from .report_queue import Result
 from .stream_chunk_sender import ChunkPoster
 
@@ -61,6 +61,7 @@ logger = logging.getLogger("quorate.worker")
 
 POLL_SECONDS = 10.0
 POLL_JOBS_MAX = 1000
+REGISTERING_SECONDS = 1.0  # how long a leaving worker waits for a registration that is under way
 PAUSE_SECONDS = 0.5  # after an error, to avoid a busy loop
 DENIED_PAUSE_SECONDS = 2.0  # before a refused key is tried again
 USAGE_PAUSE_SECONDS = 600.0  # before usage is offered again to a node that has refused it
@@ -114,6 +115,7 @@ class PollLink:
         )
         self._ttl_seconds = 10.0
         self._draining = asyncio.Event()
+        self._leaving = False
         self._report_slots = asyncio.Semaphore(REPORTS_AT_ONCE)
         self._report_tasks: set[asyncio.Task[None]] = set()
         self._register_lock = asyncio.Lock()
@@ -152,15 +154,21 @@ class PollLink:
 
     async def leave(self) -> None:
         """Deregisters the worker and ends `run`."""
-        worker_id, self._parts.identity.worker_id = self._parts.identity.worker_id, None
-        self._transport.retry_seconds = 3.0
+        self._leaving = True
+        with suppress(TimeoutError):
+            async with asyncio.timeout(REGISTERING_SECONDS), self._register_lock:
+                pass
+        worker_id = self._parts.identity.worker_id
+        self._transport.retry_seconds = LEAVE_SECONDS
         try:
-            if worker_id is not None:
+            # The deregistration could overtake a result, and would then requeue a finished job.
+            if worker_id is not None and not self._parts.reports.held:
                 await self._transport.request("DELETE", f"/v1/workers/{worker_id}")
         except QuorateError as error:
             logger.warning(
                 "the worker stopped without deregistering, because the request failed: %s", error
             )
+        self._parts.identity.worker_id = None
         for task in self._loops:
             task.cancel()
 
@@ -187,8 +195,8 @@ class PollLink:
         identity = self._parts.identity
         previous_id = identity.worker_id
         async with self._register_lock:
-            if identity.worker_id != previous_id:
-                return  # Another loop has registered already.
+            if identity.worker_id != previous_id or self._leaving:
+                return  # Another loop has registered already, or no registration is needed.
             body = WorkerRequest(
                 name=identity.name, slots=identity.slots, queues=identity.queues,
                 tasks=identity.tasks, labels=identity.labels,

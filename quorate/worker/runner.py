@@ -80,7 +80,11 @@ class Runner(AttemptTasks):
 
     def _is_out_of_time(self, task: asyncio.Task[None]) -> bool:
         """Returns whether the task's job has timed out. The alarm calls it while the task blocks
-        the loop."""
+        the loop.
+
+        It runs in a signal handler, which may have interrupted the holder of any lock. So it only
+        sets attributes and writes to pipes, and never creates a Context, logs or imports.
+        """
         now = self._loop.time()
         if now - self._sweep_due > HAND_OVER_SECONDS:
             self._release_unstarted()
@@ -89,7 +93,10 @@ class Runner(AttemptTasks):
                 self._blocking_task_name = run.definition.name
                 if run.stop_at and now >= run.stop_at:
                     if run.stop_reason is None:
-                        self._begin_stop(run, TIMEOUT)
+                        self._mark_stopping(run, TIMEOUT)
+                        if (context := run.created_context) is not None:
+                            context.mark_stopped("timeout")
+                            self._loop.call_soon_threadsafe(context.request_stop, "timeout")
                     return True
         return False
 
@@ -97,7 +104,7 @@ class Runner(AttemptTasks):
         """Hands back the unstarted jobs for other workers. They end here without running."""
         unstarted = [run for run in self.running.values() if not (run.started or run.stop_reason)]
         for run in unstarted:
-            self._begin_stop(run, RELEASED)
+            self._mark_stopping(run, RELEASED)
         if unstarted:
             self._hand_over([run.key for run in unstarted])
 
@@ -239,16 +246,10 @@ class Runner(AttemptTasks):
             if reason in (CANCELLED, STALE):
                 run.stop_reason = reason
             return
-        is_listening = self._begin_stop(run, reason)
+        self._mark_stopping(run, reason)
+        is_listening = run.context().request_stop(STOP_REASONS[reason])
         if not is_listening and not run.definition.executor.stops_cooperatively:
             self._interrupt(run)
-
-    def _begin_stop(self, run: RunningAttempt, reason: str) -> bool:
-        """Marks the attempt as stopping. Returns whether its code was in `wait_cancelled`."""
-        run.stop_reason = reason
-        run.stop_since = run.last_interrupt_at = self._loop.time()
-        self._stopping[run.key] = run
-        return run.context().request_stop(STOP_REASONS[reason])
 
     def _interrupt(self, run: RunningAttempt) -> None:
         """Cancels the task once, because a second cancellation would cut its clean-up short.
@@ -354,7 +355,7 @@ class Runner(AttemptTasks):
     # -- leaving -------------------------------------------------------------------------------
 
     def stop_accepting(self) -> None:
-        """Grants no more credit, and sets `shutdown_requested` for the running jobs."""
+        """Starts no more jobs, grants no more credit, and sets `shutdown_requested`."""
         self.accepting = False
         self.shutdown_requested = True
         self.hurry_functions()

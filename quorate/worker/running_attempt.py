@@ -92,6 +92,8 @@ class RunningAttempt(msgspec.Struct, eq=False):
             origin=self.origin,
         )
         context.logical_time = definition.logical
+        if self.stop_reason is not None:
+            context.mark_stopped(STOP_REASONS[self.stop_reason])
         if self.has_steps:
             context.function().expects_past = True
         return context

@@ -115,9 +115,13 @@ class Watchdog:
         It is called from a signal handler. If it fails, the worker hands them back when the loop
         resumes.
         """
-        for start in range(0, len(keys), KEYS_AT_ONCE):
-            message = {"waiting": keys[start : start + KEYS_AT_ONCE]}
-            self._write(json.dumps(message).encode() + b"\n")
+        pipe = None if self._process is None else self._process.stdin
+        if pipe is None:
+            return
+        with contextlib.suppress(OSError):  # `_write` would log and start a process.
+            for start in range(0, len(keys), KEYS_AT_ONCE):
+                message = {"waiting": keys[start : start + KEYS_AT_ONCE]}
+                os.write(pipe.fileno(), json.dumps(message).encode() + b"\n")
 
     def _tick(self) -> None:
         """Tells the watchdog periodically that the loop is responsive."""

@@ -25,7 +25,7 @@ from ..wire.parsing import trace_ids as traces
 from .connection_failure_logging import OutageLog
 from .frame_decoding import CAPABILITIES, decode_frame
 from .function_wakeups import wake_durable_functions
-from .link_interface import KeyRefused, LinkLost, LinkParts
+from .link_interface import LEAVE_SECONDS, KeyRefused, LinkLost, LinkParts
 from .worker_labels import current_labels
 
 logger = logging.getLogger("quorate.worker")
@@ -33,13 +33,16 @@ logger = logging.getLogger("quorate.worker")
 REGISTER_SECONDS = 5.0
 BACKOFF_FIRST_SECONDS = 0.05
 BACKOFF_MAX_SECONDS = 2.0
-LEAVE_SECONDS = 3.0
-GOODBYE_SECONDS = 1.5  # for the node to read the Bye frame
+STOPPING_BACKOFF_MAX_SECONDS = 0.25  # A stopping worker has only seconds to find the leader.
 DOUBT_SECONDS = 0.5
 RELAY = "X-Quorate-Relay"  # asks a node to pass the stream on to the leader
 NOT_LEADER_STATUS = 503
 FRAME_BYTES_MAX = 64 * 1024 * 1024
 TRANSIENT_ERRORS = frozenset({"try_again", "not_leader", "no_quorum", "overloaded", "draining"})
+
+
+class ClusterUnreachable(LinkLost):
+    """No node answers at all."""
 
 
 class WebSocketLink:
@@ -58,7 +61,8 @@ class WebSocketLink:
         self._draining = False
         self._drain_sent = False
         self._leaving = False
-        self._bye_sent = False
+        self._bye_sent = False  # on the current connection
+        self._has_left = False  # The leader has confirmed the deregistration.
         self._finished = asyncio.Event()  # set when `run` has finished
         self._registered = False
         self._registered_key: str | None = None
@@ -69,14 +73,14 @@ class WebSocketLink:
     # -- lifetime ------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Connects to the leader, and reconnects with backoff until `leave`."""
+        """Connects to the leader, and reconnects with backoff until the worker has left."""
         tries = 0
         async with aiohttp.ClientSession(
             middlewares=(self._parts.credentials.show,)
         ) as self._session:
             self._finder.session = self._session
-            while not self._bye_sent:
-                self._registered = False
+            while True:
+                self._registered = self._bye_sent = False
                 try:
                     await self._serve(await self._finder.leader())
                 except KeyRefused as error:
@@ -87,14 +91,21 @@ class WebSocketLink:
                     # jobs still run, and a key can be renewed
                     self._outage_log.record_failure(str(error))
                 except (LinkLost, aiohttp.ClientError, TimeoutError, OSError) as error:
-                    if self._leaving:
+                    if self._leaving and not self._must_deregister(error):
                         break
                     self._outage_log.record_failure(str(error) or type(error).__name__)
                 tries = 0 if self._registered else tries + 1
-                pause = min(BACKOFF_MAX_SECONDS, BACKOFF_FIRST_SECONDS * 2 ** min(tries, 8))
+                pause_max = STOPPING_BACKOFF_MAX_SECONDS if self._draining else BACKOFF_MAX_SECONDS
+                pause = min(pause_max, BACKOFF_FIRST_SECONDS * 2 ** min(tries, 8))
                 await asyncio.sleep(random.uniform(pause / 4, pause))
             await asyncio.gather(*self._close_tasks, return_exceptions=True)
         self._finished.set()
+
+    def _must_deregister(self, error: Exception) -> bool:
+        """Returns whether a leaving worker reconnects after this error. Without a deregistration it
+        would count as lost, and jobs that were on their way to it would lose a retry."""
+        is_registered = self._parts.identity.worker_id is not None and not self._has_left
+        return is_registered and not isinstance(error, ClusterUnreachable)
 
     def stop_taking(self) -> None:
         """Tells the leader to send no more jobs."""
@@ -238,6 +249,8 @@ class WebSocketLink:
         gone."""
         message = await socket.receive()
         if message.type is not aiohttp.WSMsgType.BINARY:
+            # A node that could not deregister the worker sends `moved` or `error` first.
+            self._has_left = self._bye_sent and message.type is aiohttp.WSMsgType.CLOSE
             raise LinkLost(
                 f"the node closed the worker's stream (WebSocket close code {socket.close_code})"
             )
@@ -295,13 +308,13 @@ class WebSocketLink:
         loop, reports = asyncio.get_running_loop(), self._parts.reports
         while True:
             await reports.wake.wait()
+            if self._draining and not self._drain_sent:  # first, so no released job comes back
+                self._drain_sent = True
+                await socket.send_bytes(frames.encode(from_worker.Drain()))
             for frame in reports.take_frames():
                 await socket.send_bytes(frame)
                 # Only what was really sent may postpone a heartbeat: a round can be empty.
                 self._sent_at = loop.time()
-            if self._draining and not self._drain_sent:
-                self._drain_sent = True
-                await socket.send_bytes(frames.encode(from_worker.Drain()))
             if (usage := self._usage) is not None:
                 self._usage = None
                 await socket.send_bytes(frames.encode(from_worker.Usage(*usage)))
@@ -310,11 +323,9 @@ class WebSocketLink:
                 await socket.send_bytes(frames.encode(from_worker.Heartbeat()))
                 self._sent_at = loop.time()
             if self._leaving:
-                await socket.send_bytes(frames.encode(from_worker.Bye()))
                 self._bye_sent = True
-                # Let the node close the socket, or it might lose frames that it has not read yet.
-                await asyncio.sleep(GOODBYE_SECONDS)
-                return
+                await socket.send_bytes(frames.encode(from_worker.Bye()))
+                await self._finished.wait()  # The node confirms by closing the socket.
 
     async def _watch(self, route: LeaderRoute) -> None:
         """Schedules heartbeats, and reconnects if the node is silent or the key, price or route
@@ -362,10 +373,9 @@ class WebSocketLink:
         pause_s, awaits_ack, contact_at = DOUBT_SECONDS, False, 0.0
         while True:
             await asyncio.sleep(random.uniform(pause_s / 2, pause_s))
-            is_silent = (
-                awaits_ack and reports.has_unacknowledged and contact_at == self._received_at
-            )
-            awaits_ack, contact_at = reports.has_unacknowledged, self._received_at
+            is_due = reports.has_unacknowledged or self._bye_sent
+            is_silent = awaits_ack and is_due and contact_at == self._received_at
+            awaits_ack, contact_at = is_due, self._received_at
             # A node sends a frame at least every third of the TTL.
             is_silent |= loop.time() - contact_at > self._ttl_seconds / 3 + DOUBT_SECONDS
             if not is_silent:
@@ -429,7 +439,7 @@ class LeaderFinder:
                 return LeaderRoute(node.rstrip("/") if is_relayed else leader, leader)
             reachable = node
         if reachable is None:
-            raise LinkLost(
+            raise ClusterUnreachable(
                 f"the worker cannot reach the cluster: none of {', '.join(sorted(candidates))} "
                 "answers as a current Quorate node"
             )

@@ -15,9 +15,9 @@ from observed_nodes import ObservedNode, StartProcess, ended
 pytestmark = pytest.mark.usefixtures("forked")
 
 APP = """
-import multiprocessing, os, re, time
-from quorate import Scheduler
-from quorate.worker import runner
+import multiprocessing, os, re, sys, time
+from quorate import Context, Scheduler
+from quorate.worker import runner, running_attempt
 
 runner.COOPERATIVE_SECONDS = runner.REINTERRUPT_SECONDS = 0.2
 runner.HUNG_SECONDS = 0.5
@@ -27,6 +27,17 @@ app = Scheduler()
 async def blocks(seconds: float) -> str:
     time.sleep(seconds)
     return "done"
+
+@app.task()
+async def blocks_with_lock() -> None:
+    with running_attempt._context_lock:
+        time.sleep(600)
+
+@app.task()
+async def imports(ctx: Context) -> list[str]:
+    before = set(sys.modules)
+    await ctx.run("one", lambda: 1)
+    return [name for name in sys.modules if name not in before and ".durable" in name]
 
 @app.task()
 async def crashes() -> None:
@@ -103,6 +114,16 @@ async def test_jobs_that_a_blocked_worker_cannot_start_are_released(
     assert [observed.job(job_id)["attempt"] for job_id in (blocker, *waiting)] == [1, 2, 2]
     process.terminate()
     await ended(process)
+
+
+async def test_the_alarm_needs_no_lock_and_jobs_import_no_durable_module(
+    observed: ObservedNode, start: StartProcess
+) -> None:
+    blocker = await observed.add("blocks_with_lock", timeout_seconds=2.5, max_retries=0)
+    waiting = await observed.add("imports", max_retries=0)
+    await start()
+    assert (await observed.finished(blocker))["error_type"] == "timeout"
+    assert (await observed.finished(waiting))["output"] == []
 
 
 async def test_the_watchdog_sends_no_heartbeats_for_a_stopped_worker(

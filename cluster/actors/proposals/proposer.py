@@ -52,6 +52,10 @@ _encode = msgspec.msgpack.Encoder().encode
 T = TypeVar("T")
 
 
+class CommitsStalled(Overloaded):
+    """A command has waited QUEUE_WAIT_S behind an entry that is not being committed."""
+
+
 class ResultCallback(Protocol):
     """A callback that receives the outcome of a proposed command exactly once.
 
@@ -381,7 +385,7 @@ class Proposer:
             self._queue_bytes -= queued.size
             _refuse(
                 queued,
-                Overloaded(
+                CommitsStalled(
                     "earlier writes are not being committed, so this request was not started"
                 ),
             )

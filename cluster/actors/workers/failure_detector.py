@@ -54,6 +54,9 @@ class FailureDetector(Actor):
     ) -> None:
         super().__init__()
         self._raft = raft
+        self._proposer = proposer
+        self._applied_index = 0
+        self._stalled_rounds = 0  # in a row, in which commands waited and no entry was applied
         self._registry = registry
         self._clock = clock
         self._ttl_ms = ttl_ms
@@ -114,12 +117,26 @@ class FailureDetector(Actor):
         self._round_ms = now_ms
         if late_ms > STALL_MS:
             self._extend_deadlines(late_ms)
+        elif self._are_commits_stalled():
+            self._extend_deadlines(late_ms + round(CHECK_S * 1000))
         self.tell("check")
         self._call_in(CHECK_S, self._round)
 
+    def _are_commits_stalled(self) -> bool:
+        """Return whether commands have waited for STALL_MS, and no entry was applied since."""
+        was_stalled = self._stalled_rounds * CHECK_S * 1000 >= STALL_MS
+        previous_index, self._applied_index = self._applied_index, self._raft.applied_index
+        if previous_index != self._applied_index or not (was_stalled or self._proposer.is_busy):
+            self._stalled_rounds = 0
+            return False
+        self._stalled_rounds += 1
+        if not self._proposer.is_busy:  # The proposals have timed out. This one shows the recovery.
+            self._proposer.tick()
+        return was_stalled
+
     def _extend_deadlines(self, late_ms: int) -> None:
-        """Extend all deadlines after this process stalled, because workers' messages are still
-        unread."""
+        """Extend all deadlines after this process or its log stalled, because workers' messages are
+        still unread or uncommitted."""
         for session in self._registry.sessions.values():
             session.seen_ms += late_ms
             session.disconnected_at_ms += late_ms

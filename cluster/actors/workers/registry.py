@@ -11,14 +11,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from cluster.actors.dispatch.available_worker_index import DispatchPools
 from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
-from cluster.actors.proposals.proposer import FutureCallback, Proposer
+from cluster.actors.proposals.proposer import CommitsStalled, FutureCallback, Proposer
 from cluster.actors.services_for_api import (
     AttemptError,
     NotLeader,
@@ -60,6 +61,7 @@ USAGE_SERIES_MAX = 1_000  # workers whose CPU and memory use is exported as metr
 
 log = logging.getLogger("quorate.workers")
 
+T = TypeVar("T")
 Attempts = list[tuple[int, int]]
 
 # The time that a reconnected worker has to report its overrunning attempts.
@@ -74,6 +76,16 @@ LOST_WORKERS_REMEMBERED = 1_000
 
 DEPRIORITISE_AFTER_FAILURES = 5  # Consecutive retryable failures.
 DEPRIORITISED_S = 30.0
+STALLED_TRIES_MAX = 24  # two minutes
+
+
+async def outlast_stall(propose: Callable[[], Awaitable[T]]) -> T:
+    """Await a proposal, and repeat it while commits are stalled. A stopping worker may have exited
+    by the end of the stall, and then cannot send its last reports again."""
+    for _ in range(STALLED_TRIES_MAX - 1):
+        with suppress(CommitsStalled):
+            return await propose()
+    return await propose()
 
 
 class WorkerRegistry:
@@ -200,7 +212,9 @@ class WorkerRegistry:
     async def leave(self, worker_id: int) -> bool:
         """Remove a worker that shuts down cleanly. Its jobs are requeued without using up an
         attempt."""
-        result = await self._proposer.propose(RemoveWorker(worker_id, False, "left"))
+        result = await outlast_stall(
+            partial(self._proposer.propose, RemoveWorker(worker_id, False, "left"))
+        )
         return result is not Rejected.UNKNOWN_WORKER
 
     async def remove_lost(self, worker_id: int, reason: str) -> None:
@@ -393,11 +407,15 @@ class WorkerRegistry:
         logs: list[str | None] | None,
     ) -> list[int]:
         """Commit successes. Return the ids of the jobs whose attempts were stale."""
-        callback = FutureCallback[list[int]]()
-        self.completions.add(
-            CompletionReport(worker_id, job_ids, attempts, outputs, logs, callback)
-        )
-        return await callback.future
+
+        def propose() -> Awaitable[list[int]]:
+            callback = FutureCallback[list[int]]()
+            self.completions.add(
+                CompletionReport(worker_id, job_ids, attempts, outputs, logs, callback)
+            )
+            return callback.future
+
+        return await outlast_stall(propose)
 
     async def fail(self, worker_id: int, errors: Sequence[AttemptError]) -> list[int]:
         """Commit failures with their retry times. Return the ids of the jobs that were rejected."""
@@ -425,7 +443,7 @@ class WorkerRegistry:
         return await self._propose_for_refused_ids(ReleaseJobs(worker_id, job_ids, attempts))
 
     async def _propose_for_refused_ids(self, command: Command) -> list[int]:
-        result: Result = await self._proposer.propose(command)
+        result: Result = await outlast_stall(partial(self._proposer.propose, command))
         if isinstance(result, Settled):
             return result.refused
         raise Overloaded(f"the job's result was not recorded: {result!r}")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from cluster.actors.services_for_api import AttemptError, Overloaded
+from cluster.actors.services_for_api import AttemptError, OutcomeUnknown, Overloaded
 from cluster.actors.workers.completion_merging import CompletionReport
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.api.jobs.output_limits import OutputChecker, OutputRejection, output_rejection
@@ -45,6 +45,7 @@ class ResultCommitter:
         `on_failure` is called once if a commit fails."""
         self.unacknowledged = 0
         self.has_ended = False
+        self.is_worker_stopping = False  # It may exit before it can send its results again.
         self.measurements: StreamMeasurements | None = (
             None  # set once the worker sends measurements
         )
@@ -156,7 +157,9 @@ class ResultCommitter:
         """Handles a failed proposal: retries it if the proposer was overloaded, or else stops."""
         if self.has_ended:
             return
-        if isinstance(error, Overloaded) and self._tries_left > 0:
+        # Attempt numbers make it safe to repeat a command that may have been committed.
+        must_repeat = self.is_worker_stopping and isinstance(error, OutcomeUnknown)
+        if (must_repeat or isinstance(error, Overloaded)) and self._tries_left > 0:
             loop = asyncio.get_running_loop()
             self._retry = loop.call_later(OVERLOAD_PAUSE_SECONDS, self._propose)
             return

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
-from cluster.actors.workers.registry import REDIRECT_DELAY_S
+from cluster.actors.workers.registry import REDIRECT_DELAY_S, outlast_stall
 from cluster.api.access.principals import PRINCIPAL, Keyring, request_api_key
 from cluster.api.access.queue_scope import may_see_worker, require_this_cell, served_queues
 from cluster.api.access.role_permissions import WORK
@@ -126,6 +126,7 @@ class WorkerConnection:
         self._prefix = PRINCIPAL.get().prefix
         self._drain_reason = ""  # set when the worker's API key is no longer valid
         self._received_bye = False
+        self._draining: asyncio.Task[None] | None = None
         self._accepts_columns = False  # The worker accepts columnar job frames.
         self._accepts_nulls = False  # The worker distinguishes a null payload from none.
         self._accepts_woken = False  # The worker accepts `woken` frames for durable functions.
@@ -406,11 +407,23 @@ class WorkerConnection:
                     worker_id, [(i.job_id, i.attempt) for i in frame.items]
                 )
             case from_worker.Drain():
-                await self._registry.drain(worker_id)
+                assert self._committer is not None
+                self._committer.is_worker_stopping = True
+                self._draining = self._draining or asyncio.create_task(self._drain())
             case from_worker.Heartbeat() | from_worker.Bye():  # A heartbeat only needs to arrive.
                 self._received_bye = isinstance(frame, from_worker.Bye)
             case from_worker.Register():
                 raise BadFrame("a connection may send only one register frame")
+
+    async def _drain(self) -> None:
+        """Commits the worker's request for no more jobs. The connection is read meanwhile, because
+        the worker's last results follow, and it may exit before a slow commit ends."""
+        try:
+            await outlast_stall(partial(self._registry.drain, self.worker_id))
+        except OutcomeUnknown:
+            pass  # The entry commits later, or the worker is redirected and asks the next leader.
+        except (NotLeader, Overloaded) as error:
+            self._on_commit_failed(error)
 
     async def _on_done(self, frame: from_worker.Done) -> None:
         for part in frame_codec.to_completed_frames(frame, DONE_AT_ONCE):
@@ -504,22 +517,37 @@ class WorkerConnection:
     async def _shut_down(self, writer: asyncio.Task[None]) -> None:
         """Commits the received results, notifies the registry and closes the socket."""
         self._member_changes.forget(self._send_members)
+        is_settled = True
         if self._committer is not None:
             await self._finish_commits(self._committer)
+            is_settled = not self._committer.unacknowledged
             self._committer = None  # breaks the reference cycle with this connection
         if self.worker_id:
             # Disconnect first. Otherwise the registry would send `moved`, which makes a departing
             # worker reconnect.
             self._registry.disconnected(self.worker_id, self)
-            if self._received_bye:
-                with contextlib.suppress(NotLeader, OutcomeUnknown, Overloaded):
-                    await self._registry.leave(self.worker_id)
+            # With uncommitted results, the deregistration would requeue finished jobs.
+            if self._received_bye and not (is_settled and await self._deregister()):
+                message = "the worker could not be deregistered; connect again and repeat `bye`"
+                self._send_queue.close(encode(from_node.Error("try_again", message)))
+        if self._draining is not None:
+            self._draining.cancel()
         self._send_queue.close(None)
         await writer
         await self._socket.close()
 
+    async def _deregister(self) -> bool:
+        """Removes the worker, and returns whether the removal was committed."""
+        with contextlib.suppress(NotLeader, OutcomeUnknown, Overloaded):
+            await self._registry.leave(self.worker_id)
+            return True
+        return False
+
     async def _finish_commits(self, committer: ResultCommitter) -> None:
-        while committer.unacknowledged and not committer.has_ended and not self._send_queue.closing:
+        """Commits the waiting results, unless the worker will reconnect and send them again."""
+        while committer.unacknowledged and not committer.has_ended:
+            if self._send_queue.closing and not self._received_bye and self._draining is None:
+                break
             await committer.wait_for_progress()
         committer.stop()
 
