@@ -15,6 +15,7 @@ from ..clients import payloads
 from ..clients.durations import Duration
 from ..clients.job_request_builder import option_fields
 from ..errors import PayloadInvalid, TaskDefinitionError
+from ..wire import decoders
 from ..wire.event_rules import RuleRequest
 from .computed_limit_keys import is_computed
 from .context import Context
@@ -69,7 +70,7 @@ class DeclaredRule(msgspec.Struct, frozen=True):
         try:
             # Through JSON, because `convert` cannot make the raw payload of a follow-up job.
             encoded = payloads.encode_payload({"event": self.event, "job": job, "when": when})
-            return msgspec.json.decode(encoded, type=RuleRequest)
+            return decoders.decode(encoded, type=RuleRequest)
         except (msgspec.ValidationError, PayloadInvalid) as error:
             raise TaskDefinitionError(f"the event rule {description} is invalid: {error}") from None
 

@@ -23,6 +23,7 @@ from ..clients.custom_codecs import has_pydantic_model
 from ..clients.job_request_builder import JobRequest, encode_requests, option_fields
 from ..clients.schedule_options import schedule_fields
 from ..errors import PayloadInvalid, TaskDefinitionError, ValidationError
+from ..wire import decoders
 from ..wire.parsing.app_release_label import ANY
 from ..wire.parsing.job_fields import CallbackRequest, LaterRequest
 from ..wire.parsing.name_validation import is_label
@@ -40,7 +41,7 @@ logger = logging.getLogger("quorate")
 SUCCESSORS = ("on_success", "on_failure")
 SCHEDULE_LINES = ("any_of", "except")
 _ERROR_PATH = re.compile(r" - at `(?:key` in `)?\$\.?([^`]*)`$")
-_decode_job = msgspec.json.Decoder(CallbackRequest).decode
+_decode_job = decoders.decoder(CallbackRequest).decode
 
 
 def check_task(name: str, options: Mapping[str, Any]) -> None:
@@ -162,7 +163,7 @@ def checked_requests(requests: Sequence[JobRequest]) -> list[bytes]:
 def _request_decoder() -> msgspec.json.Decoder[Any]:
     from ..wire.jobs import JobRequest as WholeRequest
 
-    return msgspec.json.Decoder(WholeRequest)
+    return decoders.decoder(WholeRequest)
 
 
 def _labels(request: Any) -> Iterator[tuple[str, str]]:
@@ -188,7 +189,7 @@ def check_schedule_request(schedule_id: str, body: Mapping[str, Any]) -> None:
 
     if not re.match(SCHEDULE_ID, schedule_id):
         raise ValueError(f"a schedule's id must have {SCHEDULE_ID_RULE}: set one with id=")
-    _check(msgspec.json.Decoder(ScheduleFields).decode, body)
+    _check(decoders.decoder(ScheduleFields).decode, body)
     check_timing(schedule_id, body)
 
 

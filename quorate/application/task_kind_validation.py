@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from .. import extend
 from ..errors import TaskDefinitionError
+from ..wire import decoders
 
 if TYPE_CHECKING:
     pass
@@ -53,7 +54,7 @@ def _check_runs_in(name: str, kind: str, runs_in: Mapping[str, Any]) -> None:
             "run the function"
         )
     try:
-        msgspec.convert({"command": ["python"], **runs_in}, extend.hook(f"{kind}.payload"))
+        decoders.convert({"command": ["python"], **runs_in}, extend.hook(f"{kind}.payload"))
     except msgspec.ValidationError as error:
         raise TaskDefinitionError(
             f'the option runs_in of {name} is invalid for kind="{kind}": {error}'

@@ -21,6 +21,7 @@ from ..clients.job_request_builder import option_fields
 from ..clients.schedule_options import Moment, ScheduleOptions, Trigger, schedule_fields
 from ..errors import PayloadInvalid, TaskDefinitionError
 from ..utils.lazy_annotations import header_of
+from ..wire import decoders
 from ..wire.template_digest import canonical_content, content_digest
 from ..wire.template_parameters import PARAM, Parameter
 from ..wire.templates import TemplateContent
@@ -162,7 +163,7 @@ def _parameters(task: Task[Any], declared: Mapping[str, Mapping[str, Any]]) -> d
         ):
             fields["default"] = _encoded_default(name, function_parameters[name].default)
         try:
-            parameters[name] = msgspec.convert(fields, Parameter)
+            parameters[name] = decoders.convert(fields, Parameter)
         except msgspec.ValidationError as error:
             raise ValueError(f"the template parameter {name} is invalid: {error}") from None
     return parameters

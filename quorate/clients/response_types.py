@@ -12,6 +12,7 @@ from typing import TypeVar
 import msgspec
 
 from ..errors import QuorateError
+from ..wire import decoders
 from ..wire.base import Page
 from ..wire.bulk_operations import ItemResult
 from ..wire.clock import ClockCorrectionView, ClockView, PeerClockView
@@ -55,11 +56,11 @@ T = TypeVar("T")
 def read(raw: bytes, kind: type[T]) -> T:
     """Decodes the JSON `raw` as `kind`. Raises QuorateError if it does not match."""
     try:
-        return msgspec.json.decode(raw, type=kind, strict=False)
+        return decoders.decode(raw, type=kind, strict=False)
     except msgspec.ValidationError as validation_error:
         # One job's number beyond a double (1e999) must not hide a whole page.
         try:
-            return msgspec.convert(json.loads(raw), kind, strict=False)
+            return decoders.convert(json.loads(raw), kind, strict=False)
         except (ValueError, RecursionError):
             raise QuorateError(
                 f"cannot read the node's answer: {validation_error}"

@@ -25,6 +25,7 @@ from ..errors import (
     ValidationError,
     error_from_problem,
 )
+from ..wire import decoders
 from ..wire.bulk_operations import TAKES_COMPACT_BATCH, TAKES_HEADER, BatchAnswer
 from ..wire.parsing.locate_unpaired_surrogate import HALF_CHARACTER, find_lone_surrogate
 from ..wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
@@ -57,7 +58,7 @@ _TRACE = re.compile(rb',"traceparent":"[0-9a-f-]*"}\Z')  # the last field of a r
 # A JSON pointer: the job's index in a batch, then a field.
 _BATCH_POINTER = re.compile(r"/([0-9]{1,6})(/.*)?", re.DOTALL)
 _check_json_syntax = msgspec.json.Decoder(msgspec.Raw).decode
-_decode_batch_response = msgspec.json.Decoder(BatchAnswer, strict=False).decode
+_decode_batch_response = decoders.decoder(BatchAnswer, strict=False).decode
 
 
 IdsAndErrors = tuple[list[str | None], dict[int, QuorateError]]

@@ -15,6 +15,7 @@ import msgspec
 
 from ...clients import payloads
 from ...errors import QuorateError
+from ...wire import decoders
 from ...wire.parsing.size_limits import CHECKPOINT_BYTES_MAX
 
 T = TypeVar("T")
@@ -47,9 +48,7 @@ class AttemptCheckpoint:
     def __init__(self, left: bytes, save: Callable[[bytes], None]) -> None:
         self._save = save
         try:
-            self._saved = (
-                msgspec.json.decode(left, type=SavedCheckpoint) if left else SavedCheckpoint()
-            )
+            self._saved = decoders.decode(left, type=SavedCheckpoint) if left else SavedCheckpoint()
         except msgspec.MsgspecError:  # A worker in another language wrote it.
             self._saved = SavedCheckpoint(msgspec.json.decode(left))
 

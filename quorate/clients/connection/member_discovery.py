@@ -21,6 +21,7 @@ import aiohttp
 import msgspec
 
 from ...errors import ClientClosed
+from ...wire import decoders
 from ...wire.cluster import MembersAnswer
 from .addresses import NodeAddresses
 from .blocking_sockets import SocketPool
@@ -193,7 +194,7 @@ class _DiscoveryLoop:
                 f"the node {node} has answered the request for its members with status "
                 f"{response.status}"
             )
-        reported = msgspec.json.decode(response.body, type=MembersAnswer)
+        reported = decoders.decode(response.body, type=MembersAnswer)
         if LEADER_HEADER not in response.headers:
             raise ValueError(
                 f"the node {node} knows no leader, so its member list may be out of date"

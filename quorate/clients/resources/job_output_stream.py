@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 import msgspec
 
+from ...wire import decoders
 from ..current_job import waiting_for_others
 from ..response_types import JobView
 from .job_progress_stream import EventCursor, stream_events
@@ -38,8 +39,8 @@ class _Chunk(msgspec.Struct):
     step: msgspec.Raw = msgspec.Raw(b"")
 
 
-_read_chunk = msgspec.json.Decoder(_Chunk).decode
-_read_gap = msgspec.json.Decoder(Gap).decode
+_read_chunk = decoders.decoder(_Chunk).decode
+_read_gap = decoders.decoder(Gap).decode
 
 
 class Stream(Generic[R]):
@@ -65,7 +66,7 @@ class Stream(Generic[R]):
                     self._transport, self._handle.id, self._cursor, self._query
                 ):
                     if kind == "end":
-                        self._finished_job = msgspec.json.decode(data, type=JobView, strict=False)
+                        self._finished_job = decoders.decode(data, type=JobView, strict=False)
                     elif kind == "gap":
                         yield _read_gap(data)
                     elif kind in ("piece", "restart"):

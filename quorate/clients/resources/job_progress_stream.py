@@ -11,6 +11,7 @@ import aiohttp
 import msgspec
 
 from ...errors import Unavailable
+from ...wire import decoders
 from ...wire.parsing.log_tail_diff import appended_text
 from ..response_types import JobView, Progress
 from ..transport import CONNECT_TIMEOUT_SECONDS, Response, Transport, error_from_response
@@ -64,13 +65,13 @@ class _Deduplicator:
             self._delivered_logs[attempt] = full_log
             return JobEvent(kind="log", attempt=attempt, text=text)
         if kind == "state":
-            event = msgspec.convert(
+            event = decoders.convert(
                 {**msgspec.json.decode(data), "kind": kind}, JobEvent, strict=False
             )
         elif kind == "progress":
-            event = JobEvent(kind="progress", progress=msgspec.json.decode(data, type=Progress))
+            event = JobEvent(kind="progress", progress=decoders.decode(data, type=Progress))
         elif kind == "end":
-            job = msgspec.json.decode(data, type=JobView, strict=False)
+            job = decoders.decode(data, type=JobView, strict=False)
             return JobEvent(kind="end", attempt=job.attempt, status=job.status, job=job)
         else:
             return None

@@ -26,6 +26,7 @@ from msgspec.structs import replace
 from ...application.context import Context, current
 from ...errors import RETRY_LATER_SECONDS_MAX, QuorateError, RetryLater
 from ...extend import ThreadCall
+from ...wire import decoders
 from ...wire.parsing.size_limits import CHECKPOINT_BYTES_MAX
 from . import canvas_to_steps as plans
 from . import internal_canvas_jobs, signals, states
@@ -215,7 +216,7 @@ def work(task: Task, message: Message) -> Any:
     checkpoint = (
         RetryCheckpoint()
         if raw_checkpoint is None
-        else msgspec.convert(raw_checkpoint, RetryCheckpoint)
+        else decoders.convert(raw_checkpoint, RetryCheckpoint)
     )
     if checkpoint.is_long and checkpoint.until - time.time() > SOON_SECONDS:
         checkpoint.attempt = context.attempt

@@ -21,6 +21,7 @@ import msgspec
 
 from ...clients.response_types import EndedJob, JobView
 from ...errors import QuorateError, RetryLater
+from ...wire import decoders
 from . import canvas_to_steps as plans
 from . import signals, states, task_revoked_signal
 from . import states_beyond_job_status as records
@@ -199,7 +200,7 @@ def with_chord_results(app: Celery, args: list[Any]) -> list[Any]:
 
 
 def _on_failure(sender: WorkerSender) -> None:
-    store, app, ended_job = sender.store, sender.app, msgspec.convert(sender.message.job, EndedJob)
+    store, app, ended_job = sender.store, sender.app, decoders.convert(sender.message.job, EndedJob)
     job = store.run(store.client.jobs.get(ended_job.id))
     if not job.finished or job.status == "completed":  # Somebody has replayed the job already.
         return

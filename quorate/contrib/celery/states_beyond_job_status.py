@@ -33,6 +33,7 @@ from ...aliases import current_name, stored_name
 from ...clients.job_request_builder import JobRequest, job_request
 from ...clients.response_types import JobView
 from ...errors import AccessDenied, Conflict, QuorateError, Unavailable
+from ...wire import decoders
 from ...wire.parsing.job_fields import TAGS_MAX
 from ...wire.parsing.size_limits import PROGRESS_CHARS_MAX
 from . import states
@@ -286,7 +287,7 @@ class Store:
         """Returns the job's message. It is empty if the key may not see payloads, or the job is not
         a Celery task."""
         try:
-            return msgspec.convert(await self.client.large_outputs.load(job.payload), Message)
+            return decoders.convert(await self.client.large_outputs.load(job.payload), Message)
         except msgspec.ValidationError:
             return Message()
 
@@ -309,7 +310,7 @@ class Store:
         )
         state = None
         with suppress(IndexError, msgspec.DecodeError):
-            state = msgspec.json.decode(lines[-1], type=State)
+            state = decoders.decode(lines[-1], type=State)
         return state, attempt_logs[-1].text if attempt_logs else ""
 
     async def failure_of(self, job: JobView) -> State:

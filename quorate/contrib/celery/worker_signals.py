@@ -18,10 +18,9 @@ from threading import Thread
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
-import msgspec
-
 from ...extend import LOG_FORMAT, Watcher, WorkerFlags, is_default_log_handler, watch
 from ...extend import Outcome as Ended
+from ...wire import decoders
 from . import beat, signals, states
 from . import rate_limits as limits
 from .exceptions import LOST, TIMEOUT, exception_of
@@ -202,7 +201,7 @@ class LostTaskReporter(Watcher):
             client, thread = self._app.scheduler.sync_parts()
             payload: Any = thread.call(client.jobs.get(context.job_id)).payload
             request = request_of_job(
-                task, msgspec.convert(payload, Message), context, RetryCheckpoint()
+                task, decoders.convert(payload, Message), context, RetryCheckpoint()
             )
             with running(task, request):
                 signal_outcome(task, request, Outcome(states.FAILURE, error, ExceptionInfo(error)))

@@ -9,7 +9,6 @@ from datetime import datetime
 from functools import partial
 from typing import Any
 
-import msgspec
 from asgiref.sync import sync_to_async
 from django.core import checks
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
@@ -19,6 +18,7 @@ from msgspec import Struct
 from ...clients.response_types import JobView
 from ...errors import NotFound, QuorateError, Unavailable
 from ...extend import compute_keys, signature_of
+from ...wire import decoders
 from ..outbox.database_drivers import (
     CONNECT_SECONDS,
     Database,
@@ -300,7 +300,7 @@ def written_result(alias: str, result_id: str, backend: str) -> Any:
     if row is None:
         return None
     job, batch, error = row
-    outbox_job = msgspec.json.decode(job, type=Written)
+    outbox_job = decoders.decode(job, type=Written)
     call, task = outbox_job.payload, find_task(outbox_job.name)
     if task is None or call.backend != backend:
         return None

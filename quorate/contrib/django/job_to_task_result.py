@@ -12,6 +12,7 @@ import msgspec
 from ...clients.client import Client
 from ...clients.response_types import JobView, TimelineEvent
 from ...errors import AccessDenied
+from ...wire import decoders
 from .django_tasks_imports import TaskError, TaskResult, TaskResultDoesNotExist, TaskResultStatus
 from .task_payloads_and_discovery import Call, as_called
 
@@ -51,7 +52,7 @@ async def result_of(client: Client, view: JobView, task: Any, backend: str) -> A
         await client.transport.require_shown(view.id)
     try:
         # A schedule may have submitted it without arguments.
-        call = msgspec.convert({} if view.payload is None else view.payload, Call, strict=False)
+        call = decoders.convert({} if view.payload is None else view.payload, Call, strict=False)
     except msgspec.ValidationError:
         raise TaskResultDoesNotExist(
             f"job {view.id} was not submitted by Django, so it has no Django task result"

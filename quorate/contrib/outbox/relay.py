@@ -23,6 +23,7 @@ from ...clients.client import Client
 from ...clients.sync import LoopThread
 from ...errors import Conflict, PayloadTooLarge, QuorateError, ValidationError, error_from_problem
 from ...extend import ThreadPool, Transport
+from ...wire import decoders
 from ...wire.bulk_operations import BatchAnswer
 from . import relay_wakeup
 from .database_drivers import database_at
@@ -345,7 +346,7 @@ SMALLER = "keep the data in a table of this database, and submit its key"
 NEAR_SECONDS = 60  # Allowance for clock skew.
 TIMES = ('"delay_seconds"', '"run_at"')
 
-_decode_answer = msgspec.json.Decoder(BatchAnswer, strict=False).decode
+_decode_answer = decoders.decoder(BatchAnswer, strict=False).decode
 _decode_single_value = msgspec.json.Decoder(msgspec.Raw).decode
 _decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 

@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from ...wire import decoders
 from .database_drivers import Database
 from .relay_connection import Connection
 from .table import MYSQL, REFUSED, TABLE
@@ -63,7 +64,7 @@ class _Fields(msgspec.Struct):
     on_conflict: Any = None
 
 
-_decode = msgspec.json.Decoder(_Fields).decode
+_decode = decoders.decoder(_Fields).decode
 
 
 class OrderingKey(NamedTuple):
