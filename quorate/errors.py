@@ -278,6 +278,13 @@ class NonRetryable(QuorateError):
     code = "non_retryable"
 
 
+class ReplayDiverged(QuorateError):
+    """A durable function was stopped because its code does not match its saved steps. The job keeps
+    its steps and waits, uses up no retry, and continues when the code is fixed."""
+
+    code = "replay_diverged"
+
+
 class FieldNotSaved(NonRetryable, AttributeError):
     """The code read a field of a step's error that could not be saved with the error."""
 

@@ -119,14 +119,15 @@ class StepCapacity:
             return 0.0  # A cancelled function gives its room back once it has cleaned up.
         if row is None or not row.records:
             watermark, tenant = NEW_FUNCTIONS_MARK, table.tenant_of(job)
-            waiting = len(tables.jobs) - len(tables.functions)
         else:
-            watermark, tenant, waiting = ALL_STEPS_MARK, row.tenant, len(tables.jobs)
+            watermark, tenant = ALL_STEPS_MARK, row.tenant
         if self.fill(tenant) < watermark:
             return 0.0
         if row is not None and self._may_have_permit(row) and self._has_permit(row, takes_permit):
             return 0.0
-        return min(max(waiting / ATTEMPTS_PER_SECOND, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX)
+        return min(
+            max(len(tables.jobs) / ATTEMPTS_PER_SECOND, PAUSE_SECONDS_MIN), PAUSE_SECONDS_MAX
+        )
 
     def _may_have_permit(self, row: Function) -> bool:
         """Return whether a durable function may be one of the few that continue (get a turn) when
@@ -185,6 +186,7 @@ class StepCapacity:
 
     def gauges(self) -> dict[str, float]:
         return {
+            "quorate_functions_diverged": len(self._state().tables.functions.declarations.diverged),
             "quorate_step_results_bytes": self._state().tables.functions.size_bytes,
             "quorate_step_results_fill_ratio": self.fill() / NEW_FUNCTIONS_MARK,
         }

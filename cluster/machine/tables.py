@@ -32,6 +32,7 @@ from cluster.machine.calendars import Calendars
 from cluster.machine.cell_split_table import Splits
 from cluster.machine.checkins import Checkins
 from cluster.machine.durable.child_call_table import Callers
+from cluster.machine.durable.declarations import Declarations
 from cluster.machine.durable.questions import Questions
 from cluster.machine.durable.table import Functions, PastEvents
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
@@ -311,6 +312,7 @@ class Tables:
         self.events, self.checkpoints = self[Events], self[Checkpoints]
         self.functions = self[Functions]
         self.functions.questions = self[Questions]
+        self.functions.declarations = self[Declarations]
         self.breakers, self.payload_keys = self[Breakers], self[PayloadKeys]
         self.alerts, self.channels, self.incidents = self[Alerts], self[Channels], self[Incidents]
         self.undo_log = self[UndoLog]

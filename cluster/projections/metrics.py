@@ -311,6 +311,7 @@ GAUGE_HELP = {
     "clock_releases_differ": "1 if members compute schedules with different time zone data",
     "quorate_step_results_bytes": "Bytes that durable functions and their dead letters have saved",
     "quorate_step_results_disk_bytes": "Bytes of the scratch files that hold step results",
+    "quorate_functions_diverged": "Durable functions whose code does not match their saved steps",
     "quorate_step_results_fill_ratio": "Share of step storage in use; at 1, new functions wait",
     "quorate_members_differing": "Members whose state differs from this node's",
     "quorate_generation": "Failovers to a standby region that this cluster has gone through",

@@ -100,6 +100,14 @@ groups:
           summary: New durable functions wait, because there is no room for their step results
           description: Other jobs are not affected. Cancel functions, or purge dead letters.
 
+      - alert: QuorateFunctionsDiverged
+        expr: max by (job, cell) (quorate_functions_diverged) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: Durable functions have stopped, because their code does not match their saved steps
+          description: Search the workers' logs for ReplayDiverged, and fix or roll back the code.
+
       - alert: QuorateWorkersLost
         expr: max by (job, cell) (increase(workers_lost_total[15m])) > 0
         labels: {severity: warning}

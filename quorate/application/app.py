@@ -172,6 +172,7 @@ class Scheduler:
         on_failure: Successor | None = None,
         batch: Batch | None = None,
         cache: Duration | None = None,
+        clean_up: bool = True,
     ) -> Any:
         """Returns a decorator that declares a function as a task.
 
@@ -190,6 +191,8 @@ class Scheduler:
             batch: Calls the function once for many jobs. See `Batch`.
             cache: For this long after a job has completed, a submission with equal arguments
                 returns that job instead of running the function again. Failures are not cached.
+            clean_up: If False, a cancellation or `total_timeout` ends a durable function at once,
+                and the steps in its `except` and `finally` blocks do not run.
 
         Raises:
             TaskDefinitionError: The function or an option is invalid, or the name is taken.
@@ -243,6 +246,11 @@ class Scheduler:
                 batch=batch,
             )
             check_task(task.name, options)
+            if clean_up not in (True, False):
+                raise TaskDefinitionError(
+                    f"task {task.name}: clean_up must be True or False, not {clean_up!r}"
+                )
+            task.clean_up = bool(clean_up)
             try:
                 task.cache = cache_seconds(cache)
             except (TypeError, ValueError) as error:

@@ -121,6 +121,7 @@ if TYPE_CHECKING:
         description: str | None
         metadata: Mapping[str, str] | None
         locks: Sequence[str] | None
+        clean_up: bool
         non_retryable: type[BaseException] | Iterable[type[BaseException]]
         on_success: Successor | None
         on_failure: Successor | None

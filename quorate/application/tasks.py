@@ -143,6 +143,7 @@ class Task(Undoable, Generic[R]):
         self.runs_in = runs_in or {}
         self.outbox: Any = None  # set by `with_options`
         self.cache = 0.0  # How long a successful result is reused, in seconds.
+        self.clean_up = True  # A durable function is resumed for a cancellation or deadline.
         self.repeats: Collection[str] = INTERRUPTIONS
         self.fallback_timeout = 0.0  # In seconds, for jobs that have NO_TIMEOUT_SECONDS.
         self._signature: Signature | None = None

@@ -164,9 +164,10 @@ class Handle(msgspec.Struct, Generic[R], eq=False, gc=False):
         waiting for `wait`."""
         return await self.client.messages.state(self.id, name, returns, wait=wait)
 
-    async def cancel(self) -> JobView:
-        """Cancels the job, and stops it if it is running. Raises Conflict if it has finished."""
-        return await self.client.jobs.cancel(self.id)
+    async def cancel(self, *, clean_up: bool = True) -> JobView:
+        """Cancels the job, and stops it if it is running. Raises Conflict if it has finished.
+        With `clean_up=False`, a durable function ends at once and runs no clean-up steps."""
+        return await self.client.jobs.cancel(self.id, clean_up=clean_up)
 
     async def wait(self, timeout: Duration | None = None) -> JobView:
         """Waits until the job has finished, successfully or not, and returns the job.

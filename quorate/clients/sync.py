@@ -396,9 +396,9 @@ class SyncHandle(Generic[R]):
         """Returns the latest value that the function has published; see `Handle.state`."""
         return self._thread.call(self._handle.state(name, returns, wait=wait))
 
-    def cancel(self) -> JobView:
-        """Cancels the job. Raises Conflict if it has finished."""
-        return self._thread.call(self._handle.cancel())
+    def cancel(self, *, clean_up: bool = True) -> JobView:
+        """Cancels the job; see `Handle.cancel`. Raises Conflict if it has finished."""
+        return self._thread.call(self._handle.cancel(clean_up=clean_up))
 
     def wait(self, timeout: Duration | None = None) -> JobView:
         """Waits until the job has finished and returns it. Raises ResultTimeout after `timeout`."""

@@ -648,7 +648,7 @@ class SyncJobs:
     def iterate(self, **filters: Any) -> Iterator[JobView]:
         """Yields all jobs that match the filters of `list`, across pages."""
         ...
-    def cancel(self, job_id: str) -> JobView:
+    def cancel(self, job_id: str, *, clean_up: bool=True) -> JobView:
         """Cancels a job. Raises Conflict if it has already finished."""
         ...
     def retry(self, job_id: str, *, from_step: Name | None=None, failed_steps: FailedSteps='refuse', payload: Any=None, **changes: Unpack[SubmitOptions]) -> JobView:
@@ -678,8 +678,8 @@ class SyncJobs:
     def result(self, job_id: str, *, consistency: Consistency | None=None) -> Any:
         """Returns the parsed response of `GET /v1/jobs/{id}/result`, without waiting for the job."""
         ...
-    def cancel_many(self, ids: Iterable[str] | None=None, **filters: Any) -> Sequence[ItemResult]:
-        """Cancels by ids or by filter (status, queue, name, tag, metadata, description)."""
+    def cancel_many(self, ids: Iterable[str] | None=None, *, clean_up: bool=True, **filters: Any) -> Sequence[ItemResult]:
+        """Cancels by ids or by filter (status, queue, name, tag, metadata, description). For `clean_up` see `cancel`."""
         ...
     def retry_many(self, ids: Iterable[str] | None=None, *, failed_steps: FailedSteps='refuse', **filters: Any) -> Sequence[ItemResult]:
         """Runs failed jobs again, by ids or by filter. For `failed_steps` see `retry`."""

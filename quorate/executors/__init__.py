@@ -122,7 +122,7 @@ def executor_of(task: Task[Any], tools: Tools, plain: Kind = "thread") -> Execut
     if task.batch is not None:
         return Batched(task, tools)
     executor = KINDS[plain if task.is_plain else task.kind](task, tools)
-    executor.repeats = task.repeats
+    executor.repeats, executor.cleans_up = task.repeats, task.clean_up
     executor.fallback_timeout_ms = round(task.fallback_timeout * 1000)
     return executor
 

@@ -220,6 +220,7 @@ class Executor(ABC):
     waits = True
     non_retryable: tuple[type[BaseException], ...] = ()
     repeats: Collection[str] = INTERRUPTIONS
+    cleans_up = True  # Its durable functions are resumed for a cancellation or deadline.
     fallback_timeout_ms = 0  # For jobs that leave their time limit to the worker.
     # The class of the context that its functions receive.
     context: type[Context] = Context

@@ -52,6 +52,9 @@ class PipeStepStore(Store):
             self._ownership_confirmed_at = asked_at
         return asyncio.get_running_loop().time() - self._ownership_confirmed_at <= HELD_SECONDS
 
+    async def begin(self, release: str) -> None:
+        await self.send_move(DurableRequest("begin", release.encode()))
+
     async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
         return await self._await_response(StepsAnswer, self._send_request(after=after, news=news))
 
@@ -140,12 +143,8 @@ class ProcessStepRelay:
         store = self._store = self._store or self._context.step_store()
         try:
             if message.move:
-                move = msgspec.json.decode(message.move, type=DurableRequest)
-                await wait_for_acks(self._context)
-                answer = await (
-                    confirm_ownership(store, store.send_move)
-                    if move == OWNERSHIP_CHECK
-                    else store.send_move(move)
+                answer = await self._pass_on(
+                    store, msgspec.json.decode(message.move, type=DurableRequest)
                 )
             else:
                 answer = await store.read(message.after, news=message.news)
@@ -155,6 +154,15 @@ class ProcessStepRelay:
             self._process.send(wire.StoreResponse(message.number, b"", error_text, later_ms))
             return
         self._process.send(wire.StoreResponse(message.number, msgspec.json.encode(answer)))
+
+    async def _pass_on(self, store: Store, move: DurableRequest) -> MoveAnswer:
+        if move.kind == "begin":
+            await store.begin(move.name.decode())
+            return MoveAnswer()
+        await wait_for_acks(self._context)
+        if move == OWNERSHIP_CHECK:
+            return await confirm_ownership(store, store.send_move)
+        return await store.send_move(move)
 
     def close(self) -> None:
         """Stops waiting for responses. Moves that were sent still reach the cluster."""

@@ -17,7 +17,7 @@ from .cross_field_rules import (
     nested_rules,
     optional_schema,
 )
-from .jobs import FailedSteps, JobId, JobRequest, Status
+from .jobs import CleanUp, FailedSteps, JobId, JobRequest, Status
 from .parsing.job_fields import YEAR_SECONDS, Instant, Label, WantedMetadata, WantedWords
 
 IDS_MAX = 10_000
@@ -79,6 +79,13 @@ class BulkRequest(Request):
     ids: Annotated[list[JobId], Meta(max_length=IDS_MAX)] | None = None
     filter: JobFilterRequest | None = None
     undo: PreviousUndoId = None
+
+
+class BulkCancelRequest(BulkRequest):
+    """The jobs to cancel, by `ids` or by `filter`. Unless `clean_up` is false, a filter skips the
+    durable functions that are already cancelled."""
+
+    clean_up: CleanUp = True
 
 
 class BulkRetryRequest(BulkRequest):

@@ -19,6 +19,8 @@ STEP_BYTES_MAX = 4 << 20  # For one step's result.
 JOB_BYTES_MAX = 64 << 20  # For all step results of a job.
 MOVES_MAX = 1_000
 WAIT_SECONDS_MAX = 10 * YEAR_SECONDS
+RELEASE_CHARACTERS_MAX = 200
+REPLAY_DIVERGED = "ReplayDiverged"  # the error type of an attempt that left its journal
 CLEAN_UP_NAME = b'"(has clean-up)"'
 CANCELLATION_NAME = b'"(cancelled)"'
 CUT_OFF = "(cut off)"  # The call was cancelled, by a timer or by the function.
@@ -31,7 +33,7 @@ ONLY_DEAD_FROM_STEP = (
 
 Kind = Literal[
     "completed", "failed", "tried", "sleep", "slept", "wait", "call", "missed", "close", "leave",
-    "again", "clean_up",
+    "again", "clean_up", "begin",
     "receive", "reply", "reject", "give_back", "publish", "close_mailbox",
 ]  # fmt: skip
 Number = Annotated[int, Meta(ge=0, le=COUNT_MAX)]
@@ -63,9 +65,10 @@ class Move(Request):
     * `call`: submits the job in `value` (a CallRequest) and waits for it. `close` cancels that job.
     * `leave`: the function is idle for `seconds`, unless more than `known` waits have ended.
     * `again`: the job restarts with `value` as its payload.
-    * `clean_up`: the function has steps to run on cancellation. A cancellation then only adds a
-      `cancellation` record and wakes the function. The job ends when an attempt fails with the
-      error type `cancelled`.
+    * `begin`: the attempt runs a durable function; `value` is a `FunctionStart`. A cancellation
+      then only adds a `cancellation` record and wakes the function. The job ends when an attempt
+      fails with the error type `cancelled`.
+    * `clean_up`: has the same effect on cancellations below feature level 13.
     * `receive`: waits for a message whose topic is in `events`.
     * `reply`, `reject`: answers the message whose id is `wait`, with `value`.
     * `give_back`: makes that message unread again if this attempt ends or restarts the job. The id
@@ -90,6 +93,14 @@ class Move(Request):
     known: Number = 0
     pause: Seconds | None = None
     question: Asked | None = None
+
+
+class FunctionStart(Request):
+    """What an attempt declares before its first call. `release` identifies its code. Without
+    `clean_up`, the function is not resumed for a cancellation or deadline."""
+
+    release: Annotated[str, Meta(max_length=RELEASE_CHARACTERS_MAX)] = ""
+    clean_up: bool = True
 
 
 class CallRequest(Request):
@@ -189,7 +200,9 @@ class StepsAnswer(Answer):
     steps. `holds` is true if the job holds locks, limits or resources while it is on a worker.
     `logged` lists the finished attempts that have a stored log. `is_stopping` is true while the
     worker stops the cancelled job. `has_stopping_calls` is true while a cancelled call with an
-    undo still runs."""
+    undo still runs. The steps with numbers above `release_since` were saved by the code that
+    `release` identifies. `was_interrupted` is true if an attempt was lost, handed back or timed
+    out after the last saved step, so that a further step may have begun."""
 
     items: list[StepView]
     next_cursor: str | None = None
@@ -200,3 +213,6 @@ class StepsAnswer(Answer):
     is_stopping: bool = False
     room_pause_seconds: RoomPause = 0.0
     has_stopping_calls: bool = False
+    release: str | None = None
+    release_since: int | None = None
+    was_interrupted: bool = False

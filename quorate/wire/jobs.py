@@ -230,6 +230,18 @@ FailedSteps = Annotated[
 ]
 
 
+CleanUp = Annotated[
+    bool,
+    Meta(description="If false, a durable function ends at once and runs no clean-up steps."),
+]
+
+
+class JobCancelRequest(Request):
+    """The options of a cancellation."""
+
+    clean_up: CleanUp = True
+
+
 class JobRetryRequest(RepeatRequest):
     """Retries a dead letter. `failed_steps` has no effect with `from_step` or a new payload."""
 

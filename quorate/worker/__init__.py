@@ -338,6 +338,7 @@ class Worker:
         runner.resolve_references, runner.store_large_output = outputs.fill, outputs.keep
         runner.costs = costs = CostReporter(self.nodes, self._credentials)
         runner.steps = steps = StepLink(self.nodes, self._credentials, outbox.steps, outputs.keep)
+        steps.release = self.labels.get(RELEASE_LABEL) or steps.release
         self._watch_for_hangs(runner, watchdog)
         self._parts = LinkParts(
             self.nodes,

@@ -24,11 +24,14 @@ from ..application.durable.unawaited_calls import cause_of
 from ..application.telemetry_observers import WATCHERS, Outcome, notify_ended, notify_failed
 from ..errors import BeginAgain, NonRetryable
 from ..executors.base import NeverStarted, ProcessCrashed
+from ..wire.durable import REPLAY_DIVERGED
 from .frame_decoding import AttemptKey
 from .report_queue import ReportQueue
 from .running_attempt import CANCELLED, RELEASED, STALE, STOPPED, SUSPENDED, TIMEOUT, RunningAttempt
 
 logger = logging.getLogger("quorate.worker")
+
+DIVERGED_DELAY_MS = 60_000  # From feature level 13 on, the leader chooses the delay.
 
 
 def _has_cleaned_up(run: RunningAttempt, error: BaseException | None) -> bool:
@@ -90,6 +93,9 @@ class OutcomeReporter:
         if is_retry_later(error):
             self._postpone(run, error)
             return
+        if type_name(error) == REPLAY_DIVERGED:
+            self._report_divergence(run, error)
+            return
         if isinstance(error, BeginAgain) and run.context().begin_again(error.payload):
             return
         if isinstance(error, ProcessCrashed) and "crash" not in run.definition.executor.repeats:
@@ -108,6 +114,19 @@ class OutcomeReporter:
         self._log(run, error_type, message, error, is_final=not retryable)
         self._reports.add_failure(
             run.key, error_type, message, retryable, run.log_text(), retry_after_ms(error)
+        )
+
+    def _report_divergence(self, run: RunningAttempt, error: BaseException) -> None:
+        message = exception_message(error)
+        self._log(run, REPLAY_DIVERGED, message, error)
+        self._reports.add_failure(
+            run.key,
+            REPLAY_DIVERGED,
+            message,
+            True,
+            run.log_text(),
+            DIVERGED_DELAY_MS,
+            postpones=True,
         )
 
     def _postpone(self, run: RunningAttempt, error: BaseException) -> None:

@@ -18,7 +18,7 @@ from msgspec import Raw, Struct
 
 from ..application.attempts.exception_reports import NO_MASK
 from ..clients.texts.secret_masking import SecretMask
-from ..wire.durable import MoveAnswer, StepsAnswer
+from ..wire.durable import FunctionStart, MoveAnswer, StepsAnswer
 from ..wire.frames import encode
 from ..wire.frames.from_node import Begun, Saved
 from ..wire.frames.from_worker import STEPS_AT_ONCE
@@ -33,7 +33,8 @@ RESULT_BYTES_MAX = 64 << 10  # Larger results would delay other frames.
 FRAME_BYTES_MAX = 512 << 10
 EPOCH, MILLISECOND = datetime.fromtimestamp(0, UTC), timedelta(milliseconds=1)
 
-Beginning = tuple[AttemptKey, asyncio.Future[StepsAnswer | None]]
+Opened = tuple[StepsAnswer | None, bool]
+Beginning = tuple[tuple[object, ...], asyncio.Future[Opened]]
 Item = tuple[int, int, int, bytes, bytes, int, int]
 
 
@@ -75,13 +76,14 @@ class StepOutbox:
         """Whether any frame is unacknowledged."""
         return bool(self._unacked or self._unacked_begins)
 
-    async def begin(self, key: AttemptKey) -> StepsAnswer | None:
-        """Announces a durable function that has no saved steps to the leader, and returns its empty
-        journal with the job's creation time. Returns None if HTTP must be used instead."""
+    async def begin(self, key: AttemptKey, start: FunctionStart | None) -> Opened:
+        """Announces an attempt's first step to the leader. Returns the job's empty journal, or None
+        if it must be read by HTTP, and whether the cluster has committed `start`."""
         if not self.is_supported:
-            return None
-        answer: asyncio.Future[StepsAnswer | None] = asyncio.get_running_loop().create_future()
-        self._unsent_begins.append((key, answer))
+            return None, False
+        answer: asyncio.Future[Opened] = asyncio.get_running_loop().create_future()
+        item = key if start is None else (*key, start.release, start.clean_up)
+        self._unsent_begins.append((item, answer))
         self._wake.set()
         return await answer
 
@@ -102,7 +104,7 @@ class StepOutbox:
             )
             seq = next_number()
             self._unacked_begins[seq] = announcements
-            yield encode(("begin", seq, [key for key, _ in announcements]))
+            yield encode(("begin", seq, [item for item, _ in announcements]))
         ready, self._ready = self._ready, {}
         pending_moves, items, size = list[PendingMove](), list[Item](), 0
         for store in ready:
@@ -145,7 +147,8 @@ class StepOutbox:
             announcements, frame.created_ms, frame.holds, strict=False
         ):
             if not answer.done():
-                answer.set_result(_empty_journal(created_ms, holds) if created_ms else None)
+                journal = _empty_journal(created_ms, holds) if created_ms else None
+                answer.set_result((journal, frame.is_declared))
 
     def _on_saved(self, frame: Saved) -> None:
         """Resolves the saved steps. Those that got no number are resent by HTTP."""
@@ -176,7 +179,7 @@ class StepOutbox:
         self._unsent_begins = []
         for _, answer in chain.from_iterable(announcements):
             if not answer.done():
-                answer.set_result(None)
+                answer.set_result((None, False))
         unacked, self._unacked = self._unacked, {}
         for pending_moves in unacked.values():
             self.link.resend_over_http(pending_moves)
@@ -186,7 +189,9 @@ class StepOutbox:
 
 
 def _empty_journal(created_ms: int, holds: bool) -> StepsAnswer:
-    return StepsAnswer([], created_at=EPOCH + created_ms * MILLISECOND, holds=holds)
+    return StepsAnswer(
+        [], created_at=EPOCH + created_ms * MILLISECOND, holds=holds, release_since=0
+    )
 
 
 # -- job lease -------------------------------------------------------------------------------------

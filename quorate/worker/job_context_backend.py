@@ -137,6 +137,7 @@ class JobPort:
         if self.steps is None:
             return NullStepStorage()
         store = self.steps.store_of(context.key)
+        store.cleans_up = self._executors[context.name].cleans_up
         if isinstance(context, SyncContext):
             store.suspend_timeouts = IN_THREAD
         return store

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import secrets
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
@@ -31,7 +32,17 @@ from ..errors import (
     RetryLater,
     Unavailable,
 )
-from ..wire.durable import MOVES_MAX, Move, MoveAnswer, MovesAnswer, MovesRequest, StepsAnswer
+from ..wire.durable import (
+    CLEAN_UP_NAME,
+    MOVES_MAX,
+    RELEASE_CHARACTERS_MAX,
+    FunctionStart,
+    Move,
+    MoveAnswer,
+    MovesAnswer,
+    MovesRequest,
+    StepsAnswer,
+)
 from ..wire.jobs import JobView
 from .durable_step_frames import PendingMove, StepOutbox
 from .frame_decoding import AttemptKey
@@ -58,6 +69,9 @@ class WorkerStepStore(Store):
         self.waiting: deque[tuple[DurableRequest, asyncio.Future[MoveAnswer]]] = deque()
         self.number = 0
         self.is_busy = False  # A move is in flight.
+        self.cleans_up = True  # the task's option `clean_up`
+        self._start: FunctionStart | None = None  # The next read declares it.
+        self._needs_clean_up_record = False
         self._link = link
         self._loop = asyncio.get_running_loop()
         self._held_at = link.outbox.hold.since()
@@ -69,9 +83,45 @@ class WorkerStepStore(Store):
         self._held_at = asked_at
         return lease.is_certainly_held(asked_at) or asked_at >= lease.since()
 
+    async def begin(self, release: str) -> None:
+        release = release or self._link.release
+        self._start = FunctionStart(release[-RELEASE_CHARACTERS_MAX:], self.cleans_up)
+
     async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
-        if not (after or news) and (journal := await self._link.outbox.begin(self.key)) is not None:
+        page = None if after or news else await self._open()
+        page = page or await self._read_page(after, news=news)
+        if self._needs_clean_up_record and await self._save_clean_up_record(page):
+            return await self._read_page(after, news=news)
+        return page
+
+    async def _open(self) -> StepsAnswer | None:
+        """Declares the function to the cluster. Returns its journal if it is known to be empty."""
+        start, self._start = self._start, None
+        journal, is_declared = await self._link.outbox.begin(self.key, start)
+        if start is None or is_declared:
             return journal
+        if self._loop.time() >= self._link.declares_from:
+            value = msgspec.Raw(msgspec.json.encode(start))
+            code = (await self.send_move(DurableRequest("begin", value=value))).code
+            if not code:
+                return None  # A cancellation may have arrived since the journal was read.
+            if code in ("feature_level", "validation"):
+                self._link.declares_from = self._loop.time() + UPGRADE_SECONDS
+        self._needs_clean_up_record = start.clean_up
+        return journal
+
+    async def _save_clean_up_record(self, page: StepsAnswer) -> bool:
+        """Saves the record that takes the place of a declaration below feature level 13, unless it
+        exists. Returns whether it was saved."""
+        if any(item.kind == "clean_up" for item in page.items):
+            self._needs_clean_up_record = False
+        # With a record, a new function would no longer have to wait for room.
+        if not self._needs_clean_up_record or page.next_cursor or page.room_pause_seconds:
+            return False
+        self._needs_clean_up_record = False
+        return not (await self.send_move(DurableRequest("clean_up", CLEAN_UP_NAME))).code
+
+    async def _read_page(self, after: int, *, news: bool) -> StepsAnswer:
         try:
             return await self._link.read(self.key, after, news=news)
         except RetryLater as error:
@@ -112,6 +162,9 @@ class StepLink:
         """Creates the link. The mask of `reports` hides secrets in step errors and in values that
         people can see. Other step results are not masked. `keep` stores large outputs."""
         self.keep = keep
+        # Without a release, only this worker is known to have the same code.
+        self.release = f"worker {secrets.token_hex(8)}"
+        self.declares_from = 0.0  # Until this time, the cluster is assumed to refuse `begin`.
         self.outbox = StepOutbox(asyncio.Event()) if reports is None else reports
         self.outbox.link = self
         self._transport = Transport(nodes, retry_seconds=TRY_SECONDS, credentials=credentials)

@@ -173,6 +173,19 @@ tests:
 
   - interval: 1m
     input_series:
+      - {series: 'quorate_functions_diverged{job="quorate",instance="a"}', values: "0x4 2x9"}
+    alert_rule_test:
+      - {alertname: QuorateFunctionsDiverged, eval_time: 7m}
+      - alertname: QuorateFunctionsDiverged
+        eval_time: 12m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: quorate}
+            exp_annotations:
+              summary: Durable functions have stopped, because their code does not match their saved steps
+              description: Search the workers' logs for ReplayDiverged, and fix or roll back the code.
+
+  - interval: 1m
+    input_series:
       - {series: 'quorate_step_results_fill_ratio{job="quorate",instance="a"}', values: "0.5x9 0.9x9 1.01x9"}
     alert_rule_test:
       - {alertname: QuorateStepResultsNearlyFull, eval_time: 9m}

@@ -16,6 +16,7 @@ from cluster.machine.durable.step_journal import (
     Begin,
     Close,
     CloseMailbox,
+    Declare,
     Function,
     GiveBack,
     JournalOperation,
@@ -44,6 +45,8 @@ def function(state: State, m: Move) -> c.Command:
         row = state.tables.functions.find(job.id) or Function(job.id)
         said = row.move_number if row.attempt == job.attempt else 0
         who = job.id, job.attempt + (m.b == 7), said + 1 - (m.c == 7)
+        if m.a % 2:
+            moves.append(Declare(*who, m.d != 4, "ab"[m.b % 2]))
         if m.c % 4 == 0:
             told = sum(record.kind not in SELF_SAVED_KINDS for record in row.records)
             moves.append(Leave(*who, told + (m.d == 7), later(state, m.d)))

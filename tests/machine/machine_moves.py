@@ -54,7 +54,7 @@ from cluster.machine.feature_level_support import LEVEL_7
 from cluster.machine.incoming_webhooks import DeleteHook, Hook, PutHook
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
-from cluster.machine.jobs.commands import CorrectCost, ExpireOfRelease
+from cluster.machine.jobs.commands import CancelWithoutCleanUp, CorrectCost, ExpireOfRelease
 from cluster.machine.jobs.dead_letters import RetryFunctions
 from cluster.machine.jobs.description_and_metadata import NoteJobs, Notes
 from cluster.machine.jobs.keys.limit_key_table import (
@@ -239,7 +239,8 @@ def _release(state: State, m: Move) -> c.Command:
 
 
 def _cancel(state: State, m: Move) -> c.Command:
-    return c.CancelJobs([pick(list(state.tables.jobs), m.a)] * (1 + m.b % 2), "enough")
+    kind = CancelWithoutCleanUp if m.c % 4 == 3 else c.CancelJobs
+    return kind([pick(list(state.tables.jobs), m.a)] * (1 + m.b % 2), "enough")
 
 
 def _retry(state: State, m: Move) -> c.Command:

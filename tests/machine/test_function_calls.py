@@ -29,7 +29,7 @@ from cluster.machine.durable.steps_kept_on_retry import KEEP, REPEAT
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_11
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.commands import Remade, RemakeJobs
+from cluster.machine.jobs.commands import CancelWithoutCleanUp, Remade, RemakeJobs
 from cluster.machine.jobs.dead_letters import RetryFunctions
 from cluster.machine.jobs.edit_pending_jobs import job_version
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup
@@ -153,7 +153,7 @@ def test_open_calls_are_cancelled_with_a_suspended_caller(cluster: Cluster) -> N
     cluster.complete(2, b"7")
     cluster.call("open")
     cluster.tell(AdvanceFunctions(1, [Leave(1, 1, 3, 1, 1 << 40)]))
-    _, effects = cluster.tell(c.CancelJobs([1]))
+    _, effects = cluster.tell(CancelWithoutCleanUp([1]))
     ended = [(each.job.id, each.error_message) for each in effects.jobs_finished]
     assert ended == [(1, ""), (3, "job 1, which called it, was cancelled")]
     assert cluster.undos() == [(lifecycle.READY, "done", 7)]

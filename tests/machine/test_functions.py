@@ -22,6 +22,7 @@ from cluster.machine.durable import table
 from cluster.machine.durable.step_journal import (
     AdvanceFunctions,
     Await,
+    Declare,
     Function,
     Leave,
     Record,
@@ -112,6 +113,8 @@ class Life:
         ready = [job.id for job in self.state.tables.jobs.values() if job.state == lifecycle.READY]
         some = sorted(self.rng.sample(ready, self.rng.randrange(len(ready) + 1)))
         self.tell(c.AssignJobs(next(iter(self.state.tables.workers)), some))
+        jobs = self.state.tables.jobs.rows_of(some)  # These programs have no clean-up.
+        self.tell(AdvanceFunctions(0, [Declare(job.id, job.attempt, 0, False, "") for job in jobs]))
 
     def work(self) -> None:
         """Lets one of the running functions take its next action."""

@@ -54,7 +54,14 @@ from cluster.machine.event_rules import DeleteRule, PutRule, Rule
 from cluster.machine.incoming_webhooks import DeleteHook, Hook, PutHook
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
-from cluster.machine.jobs.commands import CorrectCost, ExpireOfRelease, HoldJobs, Remade, RemakeJobs
+from cluster.machine.jobs.commands import (
+    CancelWithoutCleanUp,
+    CorrectCost,
+    ExpireOfRelease,
+    HoldJobs,
+    Remade,
+    RemakeJobs,
+)
 from cluster.machine.jobs.dead_letters import RetryFunctions
 from cluster.machine.jobs.description_and_metadata import NoteJobs, Notes
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyColumns, KeyJobs, KeySet
@@ -141,6 +148,7 @@ SAMPLES: list[Command] = [
     c.FailJobs(1, [c.JobFailure(2, 3, "E", "m", 4, "l", "timeout")]),
     c.ReleaseJobs(1, [2], [3]),
     c.CancelJobs([1, 2], "why", 3, True),
+    CancelWithoutCleanUp([1, 2], "why", 3, True),
     c.RetryJobs([1], 2, c.JobChanges(b"p", "q", 3, 4, 5), 6, "4f2c", 7),
     RetryFunctions([1], 2, c.JobChanges(b"p", "q", 3, 4, 5), 6, "4f2c", 7, 2),
     ExpireOfRelease("4f2c", [1, 2], "why"),

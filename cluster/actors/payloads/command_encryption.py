@@ -33,6 +33,7 @@ from cluster.machine.durable.step_journal import (
     Call,
     Close,
     CloseMailbox,
+    Declare,
     GiveBack,
     JournalOperation,
     Leave,
@@ -197,7 +198,7 @@ class PayloadSealer:
     def _move(
         self, move: JournalOperation | Begin, envelopes: TenantCipher | None
     ) -> JournalOperation | Begin:
-        if isinstance(move, Leave | Close | Begin):
+        if isinstance(move, Leave | Close | Begin | Declare):
             return move
         if isinstance(move, CloseMailbox | GiveBack):
             return move

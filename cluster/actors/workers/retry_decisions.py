@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from itertools import islice
+from itertools import islice, takewhile
 
 from msgspec.structs import replace
 
@@ -34,8 +34,11 @@ from cluster.machine.tables import Job
 from cluster.policy.outage_error_detection import is_outage_error
 from cluster.policy.retry_backoff import retry_delay_ms
 from cluster.raft_state import RaftState
+from quorate.wire.durable import REPLAY_DIVERGED
 
 POSTPONED_MIN_MS = 100  # A task that always postpones itself must not keep the cluster busy.
+# The delay after a diverged replay doubles from the first of these values to the second.
+DIVERGED_MIN_MS, DIVERGED_MAX_MS = 10_000, 600_000
 
 LOST_LOGS_CHARS_MAX = 256 << 10  # The live log text that is saved for all jobs of one lost worker.
 
@@ -58,7 +61,9 @@ class FailurePolicy:
         postponements: list[JobPostponement] = []
         now_ms = self._now_ms()
         for error in errors:
-            if error.postpones and may_postpone:
+            if error.postpones and (divergence := self._divergence(error, now_ms)):
+                failures.append(divergence)
+            elif error.postpones and may_postpone:
                 postponements.append(_postponement(error, now_ms))
             elif has_breakers and error.retryable and is_outage_error(error.error_type):
                 outages.append(self._failure(error, now_ms))
@@ -123,6 +128,19 @@ class FailurePolicy:
         if job is None or not failure.retry_at_ms or not failure.error_type:
             return failure
         return replace(failure, retry_at_ms=self._retry_at_ms(job, self._now_ms(), None))
+
+    def _divergence(self, error: AttemptError, now_ms: int) -> JobFailure | None:
+        """Return the failure for a durable function whose replay has diverged, or None for any
+        other report. Workers send it as a postponement, which older nodes understand."""
+        tables = self._raft.state.tables
+        if error.error_type != REPLAY_DIVERGED or (job := tables.jobs.get(error.job_id)) is None:
+            return None
+        if not tables.functions.declarations.is_declared(job.id, error.attempt):
+            return None
+        attempts = reversed((job.extra.attempts if job.extra is not None else None) or ())
+        repeats = len([*takewhile(lambda each: each.error_type == REPLAY_DIVERGED, attempts)])
+        delay_ms = min(DIVERGED_MIN_MS << repeats, DIVERGED_MAX_MS)
+        return self._failure(replace(error, retry_after_ms=delay_ms), now_ms)
 
     def _has_breakers(self) -> bool:
         """Return whether any circuit breaker is configured."""

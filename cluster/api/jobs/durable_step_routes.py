@@ -34,7 +34,7 @@ from cluster.api.jobs.secret_reference_escaping import with_data_quoted
 from cluster.api.jobs.step_journal_queries import find_step_journal, records_before_step
 from cluster.api.jobs.worker_mailbox_operations import MAILBOX_KINDS, mailbox_operation
 from cluster.api.jobs.write_route_helpers import CAPACITY_ERRORS, propose
-from cluster.machine.base.feature_levels import LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
 from cluster.machine.command_results import PerJobCodes, Rejected
 from cluster.machine.durable import step_journal as records
 from cluster.machine.durable.step_journal import (
@@ -88,6 +88,7 @@ KIND_AND_STATUS = {
 }
 AFTER_LAST_RECORD = wire.STEPS_MAX + 1  # higher than any record number
 STEP_RECORD_KINDS = (records.COMPLETED, records.FAILED, records.TRIED)
+INTERRUPTIONS = ("lost", "released", "timeout")  # outcomes of attempts
 _rng = random.SystemRandom()
 
 
@@ -229,6 +230,8 @@ async def _prepare_move(
         raise ProblemError("payload_too_large", message)
     if move.kind in MAILBOX_KINDS:
         return mailbox_operation(services, now_ms, job_id, move), 0, ()
+    if move.kind == "begin":
+        return _declaration(services, job_id, move), 0, ()
     spec = job.spec_row.spec
     if move.kind == "clean_up":
         require_level(services.raft.feature_level, LEVEL_12, "clean-up after a cancellation needs")
@@ -242,6 +245,15 @@ async def _prepare_move(
         if move.question is not None:
             questions.validate_question(services, move.question)
         return *_operation_of(services, now_ms, job_id, spec.retry, move), ()
+
+
+def _declaration(services: Services, job_id: int, move: wire.Move) -> records.Declare:
+    require_level(services.raft.feature_level, LEVEL_13, "the move `begin` needs")
+    try:
+        start = json.decode(b"{}" if move.value is UNSET else move.value, type=wire.FunctionStart)
+    except (DecodeError, UnicodeError) as error:
+        raise ProblemError("validation", f"the value of `begin` is invalid: {error}") from None
+    return records.Declare(job_id, move.attempt, move.number, start.clean_up, start.release)
 
 
 def _operation_of(
@@ -352,17 +364,37 @@ def _steps_answer(
     ]
     last = after + len(steps)
     is_last = last >= len(row.records)
+    declaration = tables.functions.declarations.by_job.get(view.id)
+    # An older worker that ignores the cancellation then suspends at once, which ends the job.
+    should_leave = (
+        view.state == lifecycle.RUNNING
+        and tables.functions.may_ignore_cancellation(row, view.attempt)
+        and row.cancellation() is not None
+    )
     return wire.StepsAnswer(
         [*steps, *(_wait_views(row.waits, now_ms) if is_last else ())],
         None if is_last else str(last),
         time_field(view.created_ms),
         row.restarts,
-        holds_lock_or_limit(services, view),
+        should_leave or holds_lock_or_limit(services, view),
         [each.number for each in view.attempts or () if each.log],
         view.id in tables.stopping.by_job,
         room_pause_seconds=services.step_capacity.pause_seconds(view.id),
         has_stopping_calls=bool(tables.callers.stopping_calls(view.id)),
+        release=None if declaration is None else declaration.release,
+        release_since=None if declaration is None else declaration.release_since,
+        was_interrupted=was_interrupted(view, row),
     )
+
+
+def was_interrupted(view: JobView, row: Function | None) -> bool:
+    """Returns whether an attempt was cut short, and no later one has saved or suspended."""
+    cut_short = [each.number for each in view.attempts or () if each.outcome in INTERRUPTIONS]
+    if not cut_short or row is None:
+        return bool(cut_short)
+    own = (each for each in reversed(row.records) if each.kind in SELF_SAVED_KINDS)
+    last_saver = next((each.attempt for each in own if each.kind != records.CLEAN_UP), 0)
+    return cut_short[-1] >= max(last_saver, row.away)
 
 
 def holds_lock_or_limit(services: Services, view: JobView) -> bool:

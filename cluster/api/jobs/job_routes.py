@@ -20,7 +20,7 @@ from cluster.api.access.role_permissions import (
     SUBMIT_QUEUE,
 )
 from cluster.api.access.tenant_name_prefixes import with_tenant
-from cluster.api.endpoint_framework import ApiRequest, Empty, ExtraResponse, Query, Routes, respond
+from cluster.api.endpoint_framework import ApiRequest, ExtraResponse, Query, Routes, respond
 from cluster.api.errors import ProblemError, outcome_unknown, problem_from_rejection, require_level
 from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.idempotency import REPLAYED
@@ -61,6 +61,7 @@ from cluster.api.jobs.step_journal_queries import (
     add_waited_event,
     copy_steps_command,
     find_step_journal,
+    has_diverged,
     records_before_step,
 )
 from cluster.api.jobs.unique_key_scoping import unique_key_holders
@@ -85,12 +86,13 @@ from cluster.api.undo.begin_undoable_operation import (
 )
 from cluster.history import HistoryError
 from cluster.machine import views
-from cluster.machine.base.feature_levels import LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
 from cluster.machine.command_results import PerJobCodes, Rejected, Submitted
 from cluster.machine.commands import CancelJobs, JobChanges, JobGroup, RetryJobs
 from cluster.machine.durable.steps_kept_on_retry import KEEP, REPEAT
 from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle, wait_reasons
+from cluster.machine.jobs.commands import CancelWithoutCleanUp, ChangeJob
 from cluster.machine.jobs.dead_letters import RetryFunctions
 from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup
 from cluster.machine.shared_value_types import changed_spec
@@ -287,6 +289,14 @@ def log_texts(services: Services, view: JobView) -> dict[int, str]:
     return texts
 
 
+def cancel_command_type(services: Services, *, clean_up: bool) -> type[CancelJobs]:
+    """Returns the command for a cancellation with this option. Raises ProblemError."""
+    if clean_up:
+        return CancelJobs
+    require_level(services.raft.feature_level, LEVEL_13, "cancelling without clean-up needs")
+    return CancelWithoutCleanUp
+
+
 def require_accepted(result: PerJobCodes) -> None:
     """Raises the problem of the only job in the command, if it was refused."""
     if result.codes[0]:
@@ -304,11 +314,12 @@ def require_accepted(result: PerJobCodes) -> None:
     response_headers=(UNDO,),
     problems=("not_cancellable",),
 )
-async def cancel_job(call: ApiRequest[Empty, Query]) -> web.Response:
+async def cancel_job(call: ApiRequest[wire.JobCancelRequest, Query]) -> web.Response:
     job_id = parse_job_id(call.path("job_id"))
     await require_visible(call.services, job_id)
+    command_type = cancel_command_type(call.services, clean_up=call.body.clean_up)
     undo = await open_undo_if_requested(call, "cancel jobs")
-    command = CancelJobs([job_id], "cancelled by a client", undo.id)
+    command = command_type([job_id], "cancelled by a client", undo.id)
     require_accepted(await propose(call.services, command))
     return respond(await fetch_job_response(call.services, job_id), headers=undo.headers)
 
@@ -327,6 +338,9 @@ async def cancel_job(call: ApiRequest[Empty, Query]) -> web.Response:
 async def retry_job(call: ApiRequest[JobRetryRequest, Query]) -> web.Response:
     job_id, step = parse_job_id(call.path("job_id")), call.body.from_step
     await require_visible(call.services, job_id)
+    live = views.job(call.services.raft.state, job_id)
+    if live is not None and has_diverged(call.services, live):
+        return await _resume_diverged(call.services, job_id, call.body)
     command = retry_command(call.services, [job_id], call.body)
     command = with_failed_steps(call.services, command, call.body.failed_steps)
     if step is not None:
@@ -339,6 +353,19 @@ async def retry_job(call: ApiRequest[JobRetryRequest, Query]) -> web.Response:
         undo = await open_undo_if_requested(call, "retry jobs")
         require_accepted(await propose(call.services, replace(command, undo_id=undo.id)))
     return respond(await fetch_job_response(call.services, job_id), headers=undo.headers)
+
+
+async def _resume_diverged(services: Services, job_id: int, body: JobRetryRequest) -> web.Response:
+    """Starts the next attempt of a function whose replay has diverged, with all its saved steps."""
+    if body != JobRetryRequest():
+        raise ProblemError(
+            "not_retryable",
+            "This job has stopped on a diverged replay, and can only be retried without options. "
+            "To start from a step, cancel it with `--no-clean-up`, and use `quorate jobs clone ID "
+            "--from STEP`.",
+        )
+    await propose(services, ChangeJob(job_id, run_at_ms=0))
+    return respond(await fetch_job_response(services, job_id))
 
 
 def with_failed_steps(services: Services, command: RetryJobs, choice: str) -> RetryJobs:

@@ -16,6 +16,7 @@ from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.name_validation import validation_error
+from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.durable.cleanup_on_cancel import FORCE_AFTER_MS
 from cluster.machine.durable.step_journal import SLEPT, TRIED, AdvanceFunctions, Begin, Function
 from cluster.machine.jobs import lifecycle
@@ -100,6 +101,26 @@ def is_suspended_for_capacity(view: JobView) -> bool:
     return all(each.number != view.attempt for each in view.attempts or ())
 
 
+def describe_cancellation(services: Services, view: JobView) -> str:
+    """Explains why a cancelled function has not ended, or returns "" for any other job."""
+    row = services.raft.state.tables.functions.find(view.id)
+    if row is None or (record := row.cancellation()) is None:
+        return ""
+    cause = "passed its total timeout" if record.event_number else "was cancelled"
+    stage = "waits for a worker to run" if view.state == lifecycle.READY else "ends after"
+    advice = f"run `quorate jobs cancel {view.id} --no-clean-up`"
+    if services.raft.feature_level < LEVEL_13:
+        advice = f"cancel it again at least {FORCE_AFTER_MS // 1000} seconds after the first time"
+    return f"it {cause} and {stage} its clean-up steps; to skip them, {advice}"
+
+
+def has_diverged(services: Services, view: JobView) -> bool:
+    """Returns whether a job waits for its next attempt because its replay has diverged."""
+    declarations = services.raft.state.tables.functions.declarations
+    is_latest = declarations.is_declared(view.id, view.attempt)
+    return view.state == lifecycle.RETRYING and is_latest and view.id in declarations.diverged
+
+
 def describe_waits(services: Services, view: JobView) -> Iterator[tuple[str, int]]:
     """Yields a description and a deadline (0 if none) for each thing that a function waits for."""
     functions, now_ms = services.raft.state.tables.functions, services.raft.now_ms
@@ -113,11 +134,8 @@ def describe_waits(services: Services, view: JobView) -> Iterator[tuple[str, int
         yield "step storage is nearly full, so a large step result would have to wait for room", 0
     if row is None:
         return
-    if row.cancellation() is not None:
-        force_advice = (
-            f"cancel it again at least {FORCE_AFTER_MS // 1000} seconds after the first time"
-        )
-        yield f"it was cancelled and ends after its clean-up steps; to skip them, {force_advice}", 0
+    if is_running and (cancellation := describe_cancellation(services, view)):
+        yield cancellation, 0
     for wait in row.waits[:WAITS_REPORTED_MAX]:
         awaited = (
             f"job {wait.awaited_job}"

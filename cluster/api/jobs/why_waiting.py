@@ -20,7 +20,9 @@ from cluster.api.job_rendering import format_worker_id, time_field, time_text
 from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id
 from cluster.api.jobs.step_journal_queries import (
     NO_ROOM_MESSAGE,
+    describe_cancellation,
     describe_waits,
+    has_diverged,
     is_suspended_for_capacity,
 )
 from cluster.machine import views
@@ -91,6 +93,8 @@ async def why_job(call: ApiRequest[None, Query]) -> Why:
     if status != "pending":
         return Why(str(view.id), status, _explain_start(services, view), [], None, None)
     obstacles = [*_not_due_obstacles(services, view), *_closed_gates(services, view)]
+    if cancellation := describe_cancellation(services, view):
+        obstacles.insert(0, Obstacle("waiting", cancellation, "passes"))
     position, estimate = None, None
     row = wait_reasons.live_row(services.raft.state, view.id)
     if services.raft.is_leader and view.state == lifecycle.READY and row is not None:
@@ -142,6 +146,13 @@ def _not_due_obstacles(services: Services, view: JobView) -> Iterator[Obstacle]:
     elif view.is_away:
         for text, due_ms in describe_waits(services, view):
             yield Obstacle("waiting", text, "passes", time_field(due_ms))
+    elif has_diverged(services, view):
+        message = visible_error(decrypted_text(services, view.error_message))
+        text = (
+            f"it has stopped, because its code does not match its saved steps ({message}). Deploy "
+            f"a fix. The job resumes at {until}, or when you run `quorate jobs retry {view.id}`"
+        )
+        yield Obstacle("retrying", text, "yours", time_field(view.run_at_ms))
     elif is_suspended_for_capacity(view):
         text = f"its first step has not started: {NO_ROOM_MESSAGE}. It asks again at {until}"
         yield Obstacle("waiting", text, "passes", time_field(view.run_at_ms))

@@ -164,7 +164,11 @@ async def propose_in_parts(
     with single_audit_entry(multipart_count, services.raft.feature_level) as record_audit:
         for start in range(0, len(job_ids), PART_JOBS):
             part = command(job_ids[start : start + PART_JOBS])
-            cost = cancel_cost(services.raft.state, part.job_ids) if type(part) is CancelJobs else 0
+            cost = (
+                cancel_cost(services.raft.state, part.job_ids)
+                if isinstance(part, CancelJobs)
+                else 0
+            )
             began_ms = services.clock.monotonic_ms()
             try:
                 result = await propose(services, part)

@@ -15,13 +15,14 @@ from cluster.api.jobs.durable_step_routes import (
     last_own_record,
 )
 from cluster.machine import views
+from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.command_results import PerJobCodes, Result
-from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
+from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Declare, Record, Save
 from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs.ending.outcome_json_for_dependents import output_as_json
 from quorate.wire.frames import encode
 from quorate.wire.frames.from_node import Begun, Saved
-from quorate.wire.frames.from_worker import Begin, Held, Steps
+from quorate.wire.frames.from_worker import Begin, BeginItem, Steps
 
 
 def handle_frame(
@@ -41,24 +42,45 @@ def handle_frame(
     elif isinstance(frame, Steps):
         _save(services, worker_id, frame, send_frame)
     else:
+        _begin(services, worker_id, frame, send_frame)
+
+
+def _begin(
+    services: Services, worker_id: int, frame: Begin, send_frame: Callable[[bytes], None]
+) -> None:
+    def answer(proposal: Future[Result] | None) -> None:
+        is_declared = False
+        if proposal is not None and not (proposal.cancelled() or proposal.exception()):
+            is_declared = isinstance(proposal.result(), PerJobCodes)
         starts = [_new_function_facts(services, worker_id, item) for item in frame.items]
-        send_frame(
-            encode(
-                Begun(frame.seq, [created for created, _ in starts], [holds for _, holds in starts])
-            )
-        )
+        created_ms, holds = [each[0] for each in starts], [each[1] for each in starts]
+        send_frame(encode(Begun(frame.seq, created_ms, holds, is_declared)))
+
+    moves = [
+        Declare(item.job_id, item.attempt, 0, item.clean_up, item.release)
+        for item in frame.items
+        if item.release is not None
+    ]
+    if not moves or services.raft.feature_level < LEVEL_13:
+        answer(None)
+        return
+    try:
+        services.proposer.propose(AdvanceFunctions(worker_id, [*moves])).add_done_callback(answer)
+    except (NotLeader, Overloaded, LevelTooLow):
+        answer(None)
 
 
-def _new_function_facts(services: Services, worker_id: int, item: Held) -> tuple[int, bool]:
+def _new_function_facts(services: Services, worker_id: int, item: BeginItem) -> tuple[int, bool]:
     """Returns a new function's creation time and whether it holds locks or limits. The time is 0 if
     the worker must ask over HTTP, for example because steps are already saved."""
     state = services.raft.state
     view = views.job(state, item.job_id)
     if view is None or (view.attempt, view.worker_id) != (item.attempt, worker_id):
         return 0, False
-    if state.tables.functions.find(item.job_id) is not None or state.level < LEVEL_10:
+    row = state.tables.functions.find(item.job_id)
+    if state.level < LEVEL_10 or (row is not None and (row.size or row.attempt or row.restarts)):
         return 0, False
-    if services.step_capacity.pause_seconds(item.job_id):
+    if view.attempts or services.step_capacity.pause_seconds(item.job_id):
         return 0, False
     return view.created_ms, holds_lock_or_limit(services, view)
 

@@ -63,5 +63,6 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "functions that are entitled to them; fencing tokens grow through restores; durable functions "
     "have mailboxes, clean-up steps and a larger limit for results on disk; AssignSubmitted: "
     "single jobs share their assignment",
-    LEVEL_13: "finished work is kept within byte budgets",
+    LEVEL_13: "every durable function that has begun is resumed for its cancellation; "
+    "finished work is kept within byte budgets",
 }

@@ -1,17 +1,21 @@
-"""Cancels a durable function that has clean-up steps, or a child job that has an undo.
+"""Cancels a durable function that has begun, or a child job that has an undo.
 
-Such a function has saved a record of the kind CLEAN_UP, which exists from feature level 12 on. Its
-job does not end when it is cancelled. Instead the cancellation becomes a record, which wakes the
-function like the end of a wait. The job ends when the function reports that it has stopped.
+The job of such a function does not end when it is cancelled. Instead the cancellation becomes a
+record, which wakes the function like the end of a wait. The job ends when the function reports that
+it has stopped. `Functions.cleans_up` decides which jobs are treated this way.
 """
 
 from __future__ import annotations
 
-from cluster.machine.base.feature_levels import LEVEL_12
-from cluster.machine.effects import Effects
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
+from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.create_cancel_expire import extra_of
-from cluster.machine.jobs.ending.failed_attempts import make_due_now
+from cluster.machine.jobs.create_cancel_expire import cancel_one, extra_of
+from cluster.machine.jobs.ending.failed_attempts import (
+    DEADLINE_TEXT,
+    cancellation_reason,
+    make_due_now,
+)
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.time.replicated_timers import STOP
@@ -23,21 +27,50 @@ FORCE_AFTER_MS = 30_000
 def would_clean_up(state: State, job_id: int) -> bool:
     """Return whether cancelling this job now would leave it alive for its clean-up."""
     row = state.tables.functions.find(job_id)
-    if row is None or not row.has_clean_up():
+    if row is None or not has_clean_up(state, job_id):
         return False
     cancellation = row.cancellation()
     return cancellation is None or state.now_ms - cancellation.at_ms < FORCE_AFTER_MS
 
 
 def has_clean_up(state: State, job_id: int) -> bool:
+    table = state.tables.functions
+    if (row := table.find(job_id)) is None:
+        return False
+    job = state.tables.jobs.get(job_id)
+    return row.has_clean_up() if job is None else table.cleans_up(job, state.level)
+
+
+def is_cleaning_up(state: State, job_id: int) -> bool:
+    """Return whether this job's function has been cancelled."""
     row = state.tables.functions.find(job_id)
-    return row is not None and row.has_clean_up()
+    return row is not None and row.cancellation() is not None
+
+
+def end_if_cancellation_ignored(state: State, job: Job, effects: Effects) -> bool:
+    """End a cancelled job whose function goes on working on a worker of an earlier release. Return
+    whether the job was ended."""
+    table = state.tables.functions
+    row = table.find(job.id)
+    if row is None or not table.may_ignore_cancellation(row, job.attempt):
+        return False
+    if (record := row.cancellation()) is None:
+        return False
+    if record.event_number:
+        effects.jobs_stopped.append((job.worker_id, job.id, job.attempt))
+        state.release_worker(job)
+        finished = Finished(job, state.now_ms, None, "deadline", DEADLINE_TEXT)
+        state.dead_letter(job, finished, effects)
+    else:
+        cancel_one(state, job, cancellation_reason(state, job) or "", effects)
+    return True
 
 
 def begin_clean_up(state: State, job: Job, reason: str, effects: Effects) -> bool:
     """Record a cancellation and wake the function for its clean-up. Return False, with nothing
     changed, if the job has to be cancelled at once instead."""
-    if not would_clean_up(state, job.id):
+    # From level 13 on, the end of a caller or workflow never cuts a running clean-up short.
+    if not (has_clean_up if state.level >= LEVEL_13 else would_clean_up)(state, job.id):
         return False
     table = state.tables.functions
     row = table.by_job[job.id]

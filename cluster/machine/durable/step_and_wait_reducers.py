@@ -9,12 +9,13 @@ from collections.abc import Container
 from msgspec import json
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.command_results import DONE, PerJobCodes, Rejected, Result
 from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.child_calls import call_child, cancel_calls, close_cancelled_wait
+from cluster.machine.durable.cleanup_on_cancel import end_if_cancellation_ignored
 from cluster.machine.durable.questions import (
     ANSWERED,
     AnswerQuestion,
@@ -24,6 +25,7 @@ from cluster.machine.durable.questions import (
 )
 from cluster.machine.durable.step_journal import (
     ANSWER,
+    CLEAN_UP,
     RECEIVED,
     SELF_SAVED_KINDS,
     AdvanceFunctions,
@@ -31,6 +33,7 @@ from cluster.machine.durable.step_journal import (
     Begin,
     Call,
     Close,
+    Declare,
     Function,
     GiveBack,
     JournalOperation,
@@ -109,6 +112,7 @@ def continue_as_new(
     table.by_job[job.id] = row
     table.close_all(job.id)
     table.put_records(row, _take_unclaimed(row, job.attempt))
+    table.declarations.restart(row)
     delivery.reset_for_restart(state, job)
     row.restarts, row.away = row.restarts + 1, 0
     job.payload, job.failures = payload, 0
@@ -191,17 +195,23 @@ def _apply_move(
     """Apply one move. Return 0 if it is applied now or was applied before, else the rejection."""
     job = state.tables.jobs.row(move.job_id)
     if job is None:
-        if state.level >= LEVEL_12 and move.job_id in state.tables.jobs:
-            return Rejected.STALE_ATTEMPT  # It is pending in a block.
-        return Rejected.FINISHED if 0 < move.job_id < state.next_job_id else Rejected.UNKNOWN_JOB
-    if job.state != lifecycle.RUNNING or job.attempt != move.attempt:
-        return Rejected.STALE_ATTEMPT
-    if worker_id != job.worker_id and worker_id:
+        return _why_no_row(state, move.job_id)
+    if (
+        job.state != lifecycle.RUNNING
+        or job.attempt != move.attempt
+        or (worker_id != job.worker_id and worker_id)
+    ):
         return Rejected.STALE_ATTEMPT
     table = state.tables.functions
     row = table.by_job.get(job.id) or table.new(job)
+    if isinstance(move, Declare):
+        return _declare(state, row, move)
     if row.attempt == move.attempt and move.number <= row.move_number:
         return 0
+    declaration = table.declarations.by_job.get(job.id)
+    is_undeclared = declaration is None or declaration.attempt != move.attempt
+    if is_undeclared and _goes_on(state, move) and end_if_cancellation_ignored(state, job, effects):
+        return Rejected.FINISHED
     if job.id in refused:
         return Rejected.AFTER_REFUSED
     if isinstance(move, Save):  # the most common move
@@ -217,6 +227,29 @@ def _apply_move(
     if not code:
         row.attempt, row.move_number = move.attempt, move.number
     return code
+
+
+def _why_no_row(state: State, job_id: int) -> Rejected:
+    if state.level >= LEVEL_12 and job_id in state.tables.jobs:
+        return Rejected.STALE_ATTEMPT  # It is pending in a block.
+    return Rejected.FINISHED if 0 < job_id < state.next_job_id else Rejected.UNKNOWN_JOB
+
+
+def _declare(state: State, row: Function, move: Declare) -> Rejected | int:
+    if state.level < LEVEL_13:
+        return Rejected.NOT_READY
+    state.tables.functions.by_job[row.job_id] = row
+    state.tables.functions.declarations.declare(row, move)
+    return 0
+
+
+def _goes_on(state: State, move: JournalOperation) -> bool:
+    """Return whether this move is work that a cancelled function may do only as clean-up."""
+    if state.level < LEVEL_13:
+        return False
+    if isinstance(move, Save):
+        return move.record.kind != CLEAN_UP
+    return isinstance(move, Await | Call | Leave)
 
 
 def _save(state: State, table: Functions, job: Job, row: Function, move: Save) -> Rejected | int:
@@ -241,9 +274,12 @@ def _apply_control_move(
     if isinstance(move, Leave):
         if sum(record.kind not in SELF_SAVED_KINDS for record in row.records) != move.known:
             return Rejected.NOT_READY
-        if row.job_id in table.by_job:
+        has_journal = row.attempt or row.records or state.level < LEVEL_13
+        if row.job_id in table.by_job and has_journal:
             row.away, row.left_ms = job.attempt, state.now_ms
             row.times_away += 1
+        else:
+            table.drop(job.id)  # It waits for room for its first step, and has not begun.
         suspend_attempt(state, job, move.run_at_ms, effects)
         return 0
     if isinstance(move, Await):

@@ -16,7 +16,7 @@ from cluster.machine.jobs.description_and_metadata import NoteText
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup
 from cluster.schedule_timing_types import Count, Id, Ms
-from quorate.wire.durable import CANCELLATION_NAME
+from quorate.wire.durable import CANCELLATION_NAME, RELEASE_CHARACTERS_MAX
 
 # Record kinds. SLEPT: a sleep that ends at `at_ms`, which may be in the future. RECEIVED: `event`
 # arrived. WAIT_TIMED_OUT: a wait timed out. ENDED: the awaited job completed. JOB_UNSUCCESSFUL: the
@@ -147,6 +147,12 @@ class Function(Struct, array_like=True, gc=False):
     def has_clean_up(self) -> bool:
         return any(record.kind == CLEAN_UP for record in self.records)
 
+    def is_waiting(self, since_ms: int) -> bool:
+        """Return whether a wait is open, or a sleep or retry delay ends after this time."""
+        return bool(self.waits) or any(
+            record.kind in (SLEPT, TRIED) and record.at_ms > since_ms for record in self.records
+        )
+
     def cancellation(self) -> Record | None:
         return next((record for record in self.records if record.kind == CANCELLED), None)
 
@@ -249,8 +255,16 @@ class GiveBack(_Move, array_like=True, frozen=True, gc=False, tag=244):
     record: Count = 0
 
 
+class Declare(_Move, array_like=True, frozen=True, gc=False, tag=7):
+    """Declare that this attempt runs a durable function (see `declarations.py`). It needs feature
+    level 13. The move does not count as progress, and its `number` is not used."""
+
+    cleans_up: bool
+    release: Annotated[str, Meta(max_length=RELEASE_CHARACTERS_MAX)]
+
+
 MailboxOperation = Reply | Publish | CloseMailbox | GiveBack
-JournalOperation = Save | Await | Leave | Close | Call | Renew | MailboxOperation
+JournalOperation = Save | Await | Leave | Close | Call | Renew | MailboxOperation | Declare
 
 
 class Begin(_Move, array_like=True, frozen=True, gc=False, tag=6):

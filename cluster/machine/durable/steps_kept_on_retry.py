@@ -124,6 +124,7 @@ def trim_for_retry(
     row.event_positions = _rewound_positions(row, keep_mask)
     state.tables.mailboxes.rewind(job_id, row.records, keep_mask)
     table.put_records(row, _filter_records(row.records, keep_mask))
+    table.declarations.restart(row)
     row.restarts, row.away = row.restarts + 1, 0
     return True
 

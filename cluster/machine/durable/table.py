@@ -14,11 +14,13 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
+from cluster.machine.durable.declarations import Declarations
 from cluster.machine.durable.questions import Questions
 from cluster.machine.durable.step_journal import (
+    COMPLETED,
     LARGE_VALUE_BYTES,
     ROW_BYTES,
     SELF_SAVED_KINDS,
@@ -27,6 +29,7 @@ from cluster.machine.durable.step_journal import (
     Record,
     Wait,
 )
+from cluster.machine.jobs import lifecycle
 
 if TYPE_CHECKING:
     from cluster.machine.jobs.storage.rows import Job
@@ -68,6 +71,7 @@ class Functions:
         self.new_large_bytes = self.freed_bytes = 0
         self._tenants: dict[str, str] = {}  # interned tenant names
         self.questions = Questions()  # shared with `Tables`; a question ends with its wait
+        self.declarations = Declarations()  # shared with `Tables`
 
     def __len__(self) -> int:
         return len(self.by_job)
@@ -88,7 +92,7 @@ class Functions:
         return self.by_job.get(job_id)
 
     def new(self, job: Job) -> Function:
-        """Return an empty row. It enters the table with its first record or wait."""
+        """Return an empty row. It enters the table with its first move."""
         tenant = tenant_of(job)
         return Function(job.id, tenant=self._tenants.setdefault(tenant, tenant))
 
@@ -131,6 +135,26 @@ class Functions:
         """Return whether this attempt has made any move."""
         row = self.by_job.get(job_id)
         return row is not None and row.attempt == attempt
+
+    def cleans_up(self, job: Job, level: int) -> bool:
+        """Return whether this job's function is resumed for a cancellation or deadline."""
+        row, declaration = self.by_job.get(job.id), self.declarations.by_job.get(job.id)
+        if row is None or (declaration is not None and not declaration.cleans_up):
+            return False
+        if level < LEVEL_13:
+            return row.has_clean_up()
+        has_moved = job.state == lifecycle.RUNNING and row.attempt == job.attempt
+        if has_moved and self.may_ignore_cancellation(row, job.attempt):
+            return False
+        if declaration is not None or row.times_away or row.waits:
+            return True
+        # Jobs on external engines save only completed steps, and are stopped by their worker.
+        return any(record.kind != COMPLETED for record in row.records)
+
+    def may_ignore_cancellation(self, row: Function, attempt: int) -> bool:
+        """Return whether this attempt has not promised to act on a cancellation record. That is
+        the case on the workers of earlier releases."""
+        return not (self.declarations.is_declared(row.job_id, attempt) or row.has_clean_up())
 
     def waiting_for(self, event: str) -> list[Function]:
         """Return the functions that wait for an event, ordered by job id for determinism."""
@@ -192,6 +216,7 @@ class Functions:
     def drop(self, job_id: int) -> Function | None:
         """Remove a finished job's row and return it, with its waits closed."""
         self.close_all(job_id)
+        self.declarations.drop(job_id)
         row = self.by_job.pop(job_id, None)
         if row is not None:
             self._count(row, -row.size)
@@ -227,6 +252,7 @@ class Functions:
             )  # fmt: skip
 
     def check(self) -> None:
+        assert self.declarations.by_job.keys() <= self.by_job.keys(), "a declaration was left over"
         sizes = Counter[str]()
         for row in self.by_job.values():
             size = sum([each.size for each in row.records]) + sum([each.size for each in row.waits])

@@ -82,6 +82,10 @@ class CancelJobs(Struct, array_like=True, frozen=True, gc=False, tag=6):
     only_pending: bool = False
 
 
+class CancelWithoutCleanUp(CancelJobs, array_like=True, frozen=True, gc=False, tag=141):
+    """Cancel jobs at once, without resuming their durable functions."""
+
+
 class AssignNew(Struct, array_like=True, frozen=True, gc=False, tag=25):
     """Assign the next `count` jobs of this batch's latest submission to a worker. Their ids are
     unknown until the batch is applied. A following `AssignNew` continues after them."""

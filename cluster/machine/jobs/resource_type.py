@@ -14,6 +14,7 @@ from cluster.machine.base.feature_levels import (
     LEVEL_9,
     LEVEL_10,
     LEVEL_12,
+    LEVEL_13,
 )
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
@@ -25,6 +26,7 @@ from cluster.machine.jobs.commands import (
     AssignRun,
     AssignSubmitted,
     CancelJobs,
+    CancelWithoutCleanUp,
     ChangeJob,
     CompleteJobs,
     CompleteMany,
@@ -110,6 +112,7 @@ RESOURCE_TYPE = ResourceType(
             *(Spending, MeasureJobs),
         ),
         LEVEL_12: (SubmitDated, RetryFunctions, AssignSubmitted),
+        LEVEL_13: (CancelWithoutCleanUp,),
     },
     tables=(
         *(DeadLetters, DependentTable, CallbackTable, JobKeys, LockQueues, StoppingJobs, Relays),
@@ -142,6 +145,7 @@ RESOURCE_TYPE = ResourceType(
     ),
     audited={
         CancelJobs: "cancel",
+        CancelWithoutCleanUp: "cancel",
         RetryJobs: "retry",
         RetryFunctions: "retry",
         ChangeJob: "change",

@@ -28,6 +28,7 @@ from cluster.machine.durable.cleanup_on_cancel import (
 )
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.commands import CancelWithoutCleanUp
 from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group, extra_of
 from cluster.machine.jobs.keys import unique_and_idempotency_keys
 from cluster.machine.jobs.keys.in_order_and_debounce import replace_waiting_job, submit_in_order
@@ -179,12 +180,21 @@ def cancel_jobs(state: State, command: CancelJobs, effects: Effects) -> Yielding
     return PerJobCodes(codes)
 
 
+@reduces(CancelWithoutCleanUp)
+def cancel_without_clean_up(
+    state: State, command: CancelWithoutCleanUp, effects: Effects
+) -> Yielding[Result]:
+    return cancel_jobs(state, command, effects)
+
+
 @bulk_fast_paths.cancel.with_fallback_in_steps
 def _cancel(state: State, command: CancelJobs, effects: Effects) -> Yielding[list[int]]:
     """Record jobs in the undo log and cancel them. Return a result code for each job."""
     ids, undo_log = command.job_ids, state.tables.undo_log
     jobs = state.mutable_jobs(ids)
-    cleaning_up = _cleaning_up(state, ids) | _calls_to_stop(state, ids)
+    cleaning_up = set[int]()
+    if not isinstance(command, CancelWithoutCleanUp):
+        cleaning_up = _cleaning_up(state, ids) | _calls_to_stop(state, ids)
     if command.undo_id:  # A cancellation that runs clean-up steps cannot be undone.
         running_ids = _running_ids(jobs) if command.only_pending else ()
         live = {job.id: job for job in jobs if job is not None and job.id not in running_ids}

@@ -6,10 +6,12 @@ from collections.abc import Callable
 from typing import Any
 
 from cluster.machine import locks
+from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.checkins import TIMER_PREFIX as CHECKIN
 from cluster.machine.checkins import on_due_timer
 from cluster.machine.durable import event_retention as retention
+from cluster.machine.durable.cleanup_on_cancel import is_cleaning_up
 from cluster.machine.durable.table import PAST_EVENT_PREFIX as PAST_EVENT
 from cluster.machine.durable.unconsumed_event_backlogs import BACKLOG_PREFIX as BACKLOG
 from cluster.machine.durable.wakeups import drop_expired_events
@@ -114,7 +116,9 @@ def _jobs_expired(state: State, due_ms: int, members: list[int], effects: Effect
         if job is None or job.extra is None or job.extra.expires_at_ms != due_ms:
             continue
         was_waiting, job.extra.expire_timer = job.extra.expire_timer is not None, None
-        if job.state in EXPIRED and was_waiting:
+        if state.level >= LEVEL_13 and was_waiting and is_cleaning_up(state, job.id):
+            job.extra.expires_at_ms = 0  # Its clean-up waits for a worker without a limit.
+        elif job.state in EXPIRED and was_waiting:
             fail_pending_job(state, job, "expired", "nobody started it before expires_at", effects)
 
 

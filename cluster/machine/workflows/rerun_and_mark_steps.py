@@ -138,8 +138,9 @@ def refusal_reason(state: State, flow: Workflow, step_indexes: Collection[int]) 
         for job_id in _job_ids(flow.steps[step_index]):
             if job_id in state.tables.jobs and has_clean_up(state, job_id):
                 return (
-                    f"Job {job_id} of step {flow.plans[step_index].id} is a durable function with "
-                    "clean-up steps. Cancel that job, and try again when it has ended."
+                    f"Job {job_id} of step {flow.plans[step_index].id} is a durable function that "
+                    "may have clean-up steps. Cancel that job, and try again when it has "
+                    "ended."
                 )
     return ""
 

@@ -876,8 +876,9 @@ class Function:
             with suppress(asyncio.CancelledError):  # The attempt is stopped, or leaves its worker.
                 await self._clean_up_branches()
         await self._finish_steps(has_failed=error is not None, gives_up=gives_up)
-        if (error is None or isinstance(error, BeginAgain)) and not gives_up():
-            await self._return_unconsumed(begins_again=error is not None)
+        is_last = error is None or isinstance(error, BeginAgain) or self._context.is_cleaning_up
+        if is_last and not gives_up():
+            await self._return_unconsumed(begins_again=isinstance(error, BeginAgain))
 
     async def _clean_up_branches(self) -> None:
         """Cancels the function's remaining concurrent asyncio tasks after its job was cancelled,

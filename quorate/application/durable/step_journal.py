@@ -83,6 +83,7 @@ class StepJournal:
         self._read_task.result()
 
     async def _read(self) -> None:
+        await self._store.begin("")
         after: int | None = 0
         while after is not None:
             asked_at = self._store.time()

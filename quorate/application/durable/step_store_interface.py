@@ -69,6 +69,8 @@ class Store(Protocol):
     # it.
     run_call: Callable[[Any], Awaitable[Any]] | None = None
     refusal: RetryLater | None = None  # set if the cluster cannot save steps yet
+    # If it is set, it is awaited with a step's key and kind before the step runs. It never returns.
+    on_new_work: Callable[[bytes, str], Awaitable[None]] | None = None
 
     def time(self) -> float:
         """Returns the monotonic time by which waits are measured."""
@@ -91,6 +93,12 @@ class Store(Protocol):
     def stays(self, tasks: Collection[asyncio.Task[Any]], seconds: float) -> None:
         """Notifies the store that asyncio timers in these tasks keep the function from being
         suspended for `seconds`. Only the test kit's store acts on it."""
+        return
+
+    async def begin(self, release: str) -> None:
+        """Declares that this attempt runs a durable function, with the code that `release`
+        identifies (by default, the worker's release). Call it before the first `read`. Once that
+        read has returned, a cancellation of the job arrives as a record."""
         return
 
     async def read(self, after: int, *, news: bool = False) -> StepsAnswer:

@@ -123,6 +123,11 @@ def add(verbs: Subparsers) -> None:
             "--description", help="instead of ids: all jobs whose description contains these words"
         )
         parser.add_argument("--dry-run", action="store_true", help="only count the matching jobs")
+    cancel.add_argument(
+        "--no-clean-up",
+        action="store_true",
+        help="end durable functions at once, without running their clean-up steps",
+    )
     add_yes_option(cancel)
     from_step_help = (
         "rerun from this step, and keep the steps that ended before it began; see `jobs steps`"
@@ -318,6 +323,13 @@ def run_retry(args: argparse.Namespace) -> int:
     return _cancel_or_retry(args, "retry", "retried")
 
 
+def _function_options(args: argparse.Namespace) -> dict[str, Any]:
+    """Returns the request fields for the flags that concern durable functions."""
+    if getattr(args, "no_clean_up", False):
+        return {"clean_up": False}
+    return saved_steps.failed_steps_of(args)
+
+
 def _cancel_or_retry(args: argparse.Namespace, verb: str, past_tense: str) -> int:
     """Cancels or retries the jobs with the given ids, or all jobs that match the filter."""
     flags = {
@@ -340,7 +352,7 @@ def _cancel_or_retry(args: argparse.Namespace, verb: str, past_tense: str) -> in
             raise UsageError(f"the value of --older-than is invalid: {error}") from None
     if args.dry_run or (verb == "cancel" and job_filter and is_interactive(args)):
         body: dict[str, Any] = {"filter": job_filter} if job_filter else {"ids": args.ids}
-        body |= {"dry_run": True, **saved_steps.failed_steps_of(args)}
+        body |= {"dry_run": True, **_function_options(args)}
         response = with_client(args, lambda c: c.transport.json("POST", f"/v1/jobs/{verb}", body))
         count, has_more = len(response["items"]), response["more"]
         jobs = f"{'more than ' * has_more}{format_count(count, 'job')}"
@@ -353,7 +365,7 @@ def _cancel_or_retry(args: argparse.Namespace, verb: str, past_tense: str) -> in
     if job_filter:
         result: dict[str, Any] = {"count": 0}
         with progress(lambda: undo_hint_after_interrupt(result.get("undo"))) as report_progress:
-            base_body = {"filter": job_filter, **saved_steps.failed_steps_of(args)}
+            base_body = {"filter": job_filter, **_function_options(args)}
             with_client(
                 args,
                 lambda client: _cancel_or_retry_matching(
@@ -368,8 +380,12 @@ def _cancel_or_retry(args: argparse.Namespace, verb: str, past_tense: str) -> in
         )
         return 0
 
+    return _cancel_or_retry_by_id(args, verb, past_tense)
+
+
+def _cancel_or_retry_by_id(args: argparse.Namespace, verb: str, past_tense: str) -> int:
     retry_fields = release_from_args(args) if verb == "retry" else None
-    retry_fields = {**(retry_fields or {}), **saved_steps.failed_steps_of(args)} or None
+    retry_fields = {**(retry_fields or {}), **_function_options(args)} or None
 
     async def act_on_each(client: Client) -> int:
         from ...clients import payloads
@@ -395,7 +411,9 @@ def _cancel_or_retry(args: argparse.Namespace, verb: str, past_tense: str) -> in
                 lambda job: job["status"] == "cancelled",
             )
             result = view if undo == "0" else view | {"undo": undo}
-            print_done(args, f"{past_tense} job {view.get('job_id', job_id)}", result)
+            is_ending = verb == "cancel" and view.get("status") in ("pending", "running")
+            note = "; it ends when a worker has run its clean-up" if is_ending else ""
+            print_done(args, f"{past_tense} job {view.get('job_id', job_id)}{note}", result)
 
         code = await run_for_each("job", args.ids, act)
         if undo != "0" and not wants_json(args):

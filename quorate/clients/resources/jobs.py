@@ -99,9 +99,15 @@ class Jobs(Resource[JobView]):
         async for item in paginate(lambda cursor: self.list(cursor=cursor, **filters)):
             yield item
 
-    async def cancel(self, job_id: str) -> JobView:
-        """Cancels a job. Raises Conflict if it has already finished."""
-        change = self._request(JobView, "POST", self._item_path(job_id, "cancel"))
+    async def cancel(self, job_id: str, *, clean_up: bool = True) -> JobView:
+        """Cancels a job. Raises Conflict if it has already finished.
+
+        A durable function that has begun ends only after a worker has run its clean-up steps, and
+        this method does not wait for that. With `clean_up=False`, the function ends at once.
+        """
+        change = self._request(
+            JobView, "POST", self._item_path(job_id, "cancel"), _clean_up(clean_up)
+        )
         return await ignore_own_conflict(
             change, lambda: self.get(job_id), lambda job: job.status == CANCELLED
         )
@@ -206,10 +212,11 @@ class Jobs(Resource[JobView]):
         return await self._transport.json("GET", self._item_path(job_id, "result"), params=params)
 
     async def cancel_many(
-        self, ids: Iterable[str] | None = None, **filters: Any
+        self, ids: Iterable[str] | None = None, *, clean_up: bool = True, **filters: Any
     ) -> Sequence[ItemResult]:
-        """Cancels by ids or by filter (status, queue, name, tag, metadata, description)."""
-        return await self._bulk("cancel", ids, filters)
+        """Cancels by ids or by filter (status, queue, name, tag, metadata, description). For
+        `clean_up` see `cancel`."""
+        return await self._bulk("cancel", ids, filters, more=_clean_up(clean_up))
 
     async def retry_many(
         self,
@@ -270,6 +277,11 @@ def _merge_sleep_records(steps: list[SavedStep]) -> list[SavedStep]:
         first = merged.pop(key, step)
         merged[key] = msgspec.structs.replace(step, seconds=first.seconds, result=first.result)
     return [*merged.values()]
+
+
+def _clean_up(choice: bool) -> dict[str, Any] | None:
+    """Returns the request field. The default is omitted, because older nodes refuse the field."""
+    return None if choice is True else {"clean_up": choice}
 
 
 def _failed_steps(choice: str) -> dict[str, Any]:

@@ -108,6 +108,6 @@ class SimulatedWorker(Worker):
             executor = (
                 Batched(task, tools) if task.batch is not None else executor_class(task, tools)
             )
-            executor.repeats = task.repeats
+            executor.repeats, executor.cleans_up = task.repeats, task.clean_up
             executors[task.name] = executor
         return executors

@@ -9,6 +9,7 @@ from typing import Annotated, get_args
 
 from msgspec import Meta, Raw, Struct, field
 
+from ..durable import RELEASE_CHARACTERS_MAX
 from ..parsing.size_limits import CHECKPOINT_BYTES_MAX
 
 JobNumber = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
@@ -239,11 +240,21 @@ class Pieces(Struct, array_like=True, tag="pieces"):
     items: Annotated[list[PiecesItem], ITEMS]
 
 
+class BeginItem(Struct, array_like=True, gc=False):
+    """An attempt that has reached its first step. With a `release`, the item is also the move
+    `begin` of POST /v1/steps."""
+
+    job_id: JobNumber
+    attempt: AttemptNumber
+    release: Annotated[str, Meta(max_length=RELEASE_CHARACTERS_MAX)] | None = None
+    clean_up: bool = True
+
+
 class Begin(Struct, array_like=True, tag="begin"):
     """Announces durable functions that have reached their first step. The reply is `begun`."""
 
     seq: int
-    items: Annotated[list[Held], Meta(max_length=STEPS_AT_ONCE)]
+    items: Annotated[list[BeginItem], Meta(max_length=STEPS_AT_ONCE)]
 
 
 class StepItem(Struct, array_like=True, gc=False):

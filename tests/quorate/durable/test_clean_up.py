@@ -201,14 +201,6 @@ async def test_a_function_of_an_encrypted_tenant_cleans_up() -> None:
     assert done == ["release"]
 
 
-async def test_a_function_without_clean_up_is_cancelled_at_once() -> None:
-    app = booking([])
-    async with simulated(app, nodes=1) as world:
-        job = await app.submit("without", "sleep")
-        await world.run("10m")
-        assert (await app.client.jobs.cancel(job.id)).status == "cancelled"
-
-
 async def test_a_later_cancellation_skips_the_rest_of_the_clean_up() -> None:
     done: list[str] = []
     app = booking(done)

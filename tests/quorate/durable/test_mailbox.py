@@ -469,7 +469,7 @@ async def test_the_command_line(live: Scheduler, capsys: pytest.CaptureFixture[s
         assert "balance" in await quorate("state", sent["job_id"])
         assert "has not published" in await quorate("state", *by_key, "--name", "x", code=1)
     await quorate("send", sent["job_id"], "--topic", "other")
-    await live.client.jobs.cancel(sent["job_id"])
+    await live.client.jobs.cancel(sent["job_id"], clean_up=False)
     assert "other" in await quorate("undelivered")
 
 

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import os
 import time
 from collections import defaultdict
-from collections.abc import Coroutine
-from contextlib import suppress
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import random_functions as functions
@@ -40,20 +42,40 @@ class SimulatedOutside(Outside):
         return "" if process is None else str(id(process))
 
 
+@contextmanager
+def false_alarms() -> Iterator[dict[str, list[str]]]:
+    """Collects the diverged replays of each job, which a later attempt could otherwise hide.
+    Workers get a release, because the replay is checked most strictly within one."""
+    alarms = defaultdict[str, list[str]](list)
+
+    class Collector(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            if "ReplayDiverged" in record.getMessage():
+                alarms[str(vars(record)["job_id"])].append(record.getMessage())
+
+    logger = logging.getLogger("quorate.task")
+    with (
+        patch.object(logger, "handlers", [Collector()]),
+        patch.dict(os.environ, QUORATE_RELEASE="1"),
+    ):
+        yield alarms
+
+
 class Storm:
     """Disturbs one world. `dead` are the workers that it has killed or stopped."""
 
-    def __init__(self, world: World, rng: Random) -> None:
+    def __init__(self, world: World, rng: Random, *, stalls: bool = True) -> None:
+        self._faults = [each for each in FAULTS if stalls or each != "stall"]
         self._world = world
         self._rng = rng
         self._processes: list[object] = []  # Their ids stay unique while they are kept.
         self.dead: set[str] = set()
 
-    async def rage(self) -> None:
-        until = time.monotonic() + STORM_SECONDS
+    async def rage(self, seconds: float = STORM_SECONDS) -> None:
+        until = time.monotonic() + seconds
         while time.monotonic() < until:
             await asyncio.sleep(self._rng.expovariate(1 / 2))
-            await getattr(self, self._rng.choice(FAULTS))()
+            await getattr(self, self._rng.choice(self._faults))()
 
     def _give_up(self, worker: Any) -> None:
         self._processes.append(worker.process)
@@ -77,6 +99,7 @@ class Storm:
             self._give_up(worker)
             cluster.kill_worker(worker)
         functions.outside.release = 2
+        os.environ["QUORATE_RELEASE"] = "2"
 
     async def stall(self) -> None:
         time.sleep(self._rng.choice((0.02, 0.6, 1.2)))  # noqa: ASYNC251 -- that is the fault
@@ -125,6 +148,12 @@ def judged(jobs: list[tuple[list[Node], str, Any]], entries: list[Entry], dead: 
 
 
 async def run_world(seed: int, monkeypatch: pytest.MonkeyPatch) -> str:
+    with false_alarms() as alarms:
+        report = await wrong_results(seed, monkeypatch)
+    return report + "".join(f"\nseed {seed}: {each[0]}" for each in alarms.values())
+
+
+async def wrong_results(seed: int, monkeypatch: pytest.MonkeyPatch) -> str:
     """Returns what went wrong. One world in five is undisturbed, which tests the rules."""
     rng, outside = Random(seed), SimulatedOutside()
     monkeypatch.setattr(functions, "outside", outside)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from itertools import repeat
 from typing import NamedTuple
 
@@ -24,7 +25,7 @@ from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.http.forwarding import SESSION
 from cluster.api.jobs.admission import reserve_job_quota
 from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError, statuses_from_peers
-from cluster.api.jobs.job_routes import retry_command, with_failed_steps
+from cluster.api.jobs.job_routes import cancel_command_type, retry_command, with_failed_steps
 from cluster.api.jobs.lookup_and_listing import (
     DEAD_STATUSES,
     build_job_filter,
@@ -41,6 +42,7 @@ from cluster.api.undo.begin_undoable_operation import open_undo
 from cluster.machine import views
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import CancelJobs, RetryJobs
+from cluster.machine.durable.cleanup_on_cancel import is_cleaning_up
 from cluster.machine.durable.steps_kept_on_retry import why_not_retryable
 from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle
@@ -49,6 +51,7 @@ from cluster.machine.views import JobFilter
 from quorate.wire.bulk_operations import (
     IDS_MAX,
     BulkAnswer,
+    BulkCancelRequest,
     BulkRequest,
     BulkRetryRequest,
     ItemResult,
@@ -131,15 +134,17 @@ async def cancel_in_parts(services: Services, command: CancelJobs, job_ids: list
     needs_idempotency=lambda body: body.filter is not None,
     forward_timeout_s=BULK_TIMEOUT_S,
 )
-async def cancel_jobs(call: ApiRequest[BulkRequest, Query]) -> BulkAnswer:
+async def cancel_jobs(call: ApiRequest[BulkCancelRequest, Query]) -> BulkAnswer:
     services = call.services
-    selection = await select_jobs(services, call.body, live_by_filter)
+    command_type = cancel_command_type(services, clean_up=call.body.clean_up)
+    by_filter = partial(live_by_filter, with_cancelled=not call.body.clean_up)
+    selection = await select_jobs(services, call.body, by_filter)
     if call.body.dry_run:
         return await _dry_run(services, selection, None)
     job_ids = selection.valid_ids()
     undo = await open_undo(services, "cancel jobs", len(job_ids), call.body.undo)
     is_pending = call.body.filter is not None and call.body.filter.status == "pending"
-    command = CancelJobs([], "cancelled by a client", undo.id, is_pending)
+    command = command_type([], "cancelled by a client", undo.id, is_pending)
     codes = await cancel_in_parts(services, command, job_ids)
     items = await per_job_results(services, selection, codes, "cancelled")
     return BulkAnswer(items, selection.more, undo.response_id(codes))
@@ -243,8 +248,14 @@ def visible_by_ids(services: Services, ids: Sequence[str | int]) -> BulkSelectio
     return selection._replace(ids=hide_invisible_ids(services, selection.ids))
 
 
-async def live_by_filter(services: Services, job_filter: JobFilter) -> BulkSelection:
-    """Selects the unfinished jobs that match a filter, in parts so as not to block the loop."""
+async def live_by_filter(
+    services: Services, job_filter: JobFilter, *, with_cancelled: bool = False
+) -> BulkSelection:
+    """Selects the unfinished jobs that match a filter, in parts so as not to block the loop.
+
+    Cancelled functions stay unfinished until a worker has run their clean-up. They are skipped by
+    default, because a client that repeats its request would otherwise never get past them.
+    """
     job_filter, last_id = restrict_to_visible(job_filter), 0
     kinds = await matching_specs(services, job_filter)
     ids: list[int] = []
@@ -252,6 +263,9 @@ async def live_by_filter(services: Services, job_filter: JobFilter) -> BulkSelec
         part = await live_ids(services, job_filter, kinds, last_id, IDS_MAX + 1)
         for start in range(0, len(part), PART_JOBS):
             batch = part[start : start + PART_JOBS]
+            state = services.raft.state
+            if state.tables.functions.by_job and not with_cancelled:
+                batch = [job_id for job_id in batch if not is_cleaning_up(state, job_id)]
             ids += views.still_matching(services.raft.state, batch, job_filter)
             await asyncio.sleep(0)
         if len(part) <= IDS_MAX:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
+from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import NONE_REFUSED, Result, Settled
@@ -25,6 +26,7 @@ from cluster.machine.shared_value_types import Attempt
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.time.replicated_timers import EXPIRE
+from quorate.wire.durable import REPLAY_DIVERGED
 
 ATTEMPTS_KEPT_MAX = 50
 LOG_CHARACTERS_KEPT_MAX = 65_536  # per job, over all attempts
@@ -105,6 +107,17 @@ def fail_attempt(state: State, job: Job, failure: JobFailure, effects: Effects) 
     if is_excused:
         _end_without_failure(state, job, state.now_ms, effects)
         return
+    declarations = state.tables.functions.declarations
+    if (
+        failure.error_type == REPLAY_DIVERGED
+        and declarations.is_declared(job.id, job.attempt)
+        and failure.retry_at_ms
+    ):
+        # A dead letter would undo the function's calls and close its waits.
+        declarations.mark_diverged(job.id)
+        run_at_ms = max(failure.retry_at_ms, state.now_ms)
+        _end_without_failure(state, job, run_at_ms, effects, latest_ms=state.now_ms)
+        return
     state.release_worker(job)
     if extra.stop_by_ms:
         _cancel_stopping_job(state, job, failure.error_message, failure.log, effects)
@@ -144,11 +157,16 @@ def cancellation_reason(state: State, job: Job) -> str | None:
 
 
 def clean_up_after_deadline(state: State, job: Job) -> bool:
-    """Handle the total timeout of a job that is not running. If its function has clean-up steps,
+    """Handle the total timeout of a job that is not running. If its function cleans up,
     cancel the function, remove the deadline and return True. The caller then lets the job run."""
     table, extra = state.tables.functions, job.extra
     row = table.find(job.id)
-    if row is None or extra is None or not extra.deadline_ms or not row.has_clean_up():
+    if (
+        row is None
+        or extra is None
+        or not extra.deadline_ms
+        or not table.cleans_up(job, state.level)
+    ):
         return False
     if row.cancellation() is None:
         record = row.new_cancellation(DEADLINE_TEXT, state.now_ms, job.attempt)
@@ -162,14 +180,24 @@ def clean_up_after_deadline(state: State, job: Job) -> bool:
 
 def _end_cleaned_up(state: State, job: Job, reason: str, log: str, effects: Effects) -> None:
     """End a job after its clean-up steps, with the outcome that it would have had without them."""
-    record = state.tables.functions.by_job[job.id].cancellation()
+    row = state.tables.functions.by_job[job.id]
+    record, text = row.cancellation(), CLEANED_UP_TEXT
     if record is None or not record.event_number:
         _cancel_stopping_job(state, job, reason or "cancelled", log, effects)
         return
     extra_of(job).deadline_ms = job.created_ms + record.event_number
-    state.dead_letter(
-        job, Finished(job, state.now_ms, None, "deadline", CLEANED_UP_TEXT, log), effects
-    )
+    if state.level >= LEVEL_13 and record is row.records[-1] and not _had_last_timeout(job):
+        # No clean-up step has run, so a retry can continue the function.
+        state.tables.functions.put_records(row, row.records[:-1])
+        text = DEADLINE_TEXT
+    state.dead_letter(job, Finished(job, state.now_ms, None, "deadline", text, log), effects)
+
+
+def _had_last_timeout(job: Job) -> bool:
+    """Return whether an attempt may have timed out with no retry left. Its worker then runs the
+    clean-up steps without waiting for a cancellation record."""
+    has_timed_out = any(each.outcome == "timeout" for each in extra_of(job).attempts or ())
+    return has_timed_out and job.failures >= job.spec_row.spec.max_retries
 
 
 def made_progress(state: State, job: Job) -> bool:
@@ -236,7 +264,9 @@ def _requeued_row(state: State, job: Job, run_at_ms: int) -> Job:
     """Return a new row for a requeued job and restart its queue timeout, which is the distance
     between its old due time and expiry. Below level 5 a requeued job does not expire."""
     job, extra = state.replace_with_copy(job), job.extra
-    if job.id in state.tables.functions.by_job and state.level >= LEVEL_10:
+    row = state.tables.functions.by_job.get(job.id)
+    has_journal = row is not None and (row.attempt or row.records or state.level < LEVEL_13)
+    if has_journal and state.level >= LEVEL_10:
         pin_release(state.tables.job_keys, job.id, "")  # any release may resume it
     timeout_ms = extra.expires_at_ms - job.run_at_ms if extra is not None else 0
     job.run_at_ms = run_at_ms

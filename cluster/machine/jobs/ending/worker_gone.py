@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
+from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Rejected, Result
@@ -19,6 +20,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.cancel_while_running import release_stopping_jobs
 from cluster.machine.jobs.ending.failed_attempts import (
     ATTEMPTS_PER_YIELD,
+    LOSSES_MAX,
     fail_attempt,
     made_progress,
     may_be_lost_again,
@@ -32,6 +34,7 @@ from cluster.machine.workers import remembered_pools
 from cluster.machine.workers.table import RemoveWorker
 
 INTERRUPTED = "interrupted"  # the error type of a lost attempt that had saved a step
+LOSSES_AFTER_WAKING_MAX = 2
 
 
 @reduces(RemoveWorker)
@@ -114,6 +117,22 @@ def _losses(job: Job, *, is_own: bool = False) -> Iterator[Attempt]:
             yield attempt
 
 
+def _was_only_waiting(state: State, job: Job) -> bool:
+    """Return whether a lost attempt that saved nothing is excused, because its durable function
+    was waiting, had just woken, or still has to clean up. The number of such losses in a row is
+    limited, because the replay itself may crash workers."""
+    row = state.tables.functions.find(job.id)
+    if row is None:
+        return False
+    losses = sum(1 for _ in _losses(job))
+    if row.is_waiting(job.started_ms) or row.cancellation() is not None:
+        return losses < LOSSES_MAX
+    has_woken = row.away == row.attempt > 0 or state.tables.functions.is_woken(
+        job.id, job.run_at_ms
+    )
+    return has_woken and losses < LOSSES_AFTER_WAKING_MAX
+
+
 def worker_lost_failure(
     state: State, job: Job, reason: str, log: str = "", *, is_shared: bool = False
 ) -> JobFailure:
@@ -130,6 +149,8 @@ def worker_lost_failure(
         is_final = False
         if state.tables.functions.was_advanced_by(job.id, job.attempt):
             error_type = INTERRUPTED
+    elif state.level >= LEVEL_13 and _was_only_waiting(state, job):
+        is_final, error_type = False, ""
     elif is_shared:
         message += "; that need not be the doing of this job"
         if state.level >= LEVEL_7 and max_retries and may_be_lost_again(job):
