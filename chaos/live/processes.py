@@ -171,6 +171,8 @@ class LocalCluster:
     """Nodes and workers under one folder. Use it as an async context manager, which kills all
     processes with SIGKILL on exit. To test a clean shutdown, call `stop` first."""
 
+    poll_s = 0.02
+
     def __init__(
         self,
         folder: Path,
@@ -363,4 +365,4 @@ class LocalCluster:
         while not await condition():
             if time.monotonic() > deadline:
                 raise TimeoutError(f"timed out after {timeout_s:g} s waiting for {what}")
-            await asyncio.sleep(0.02)
+            await asyncio.sleep(self.poll_s)

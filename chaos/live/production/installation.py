@@ -1,0 +1,22 @@
+"""Installs Quorate and the shop from wheels into a new environment without bytecode caches."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import venv
+from pathlib import Path
+
+SHOP = Path(__file__).with_name("shop_project")
+
+
+def install(checkout: Path, folder: Path) -> Path:
+    """Installs the release in `checkout`, and returns the environment's `bin` folder. pip builds
+    both wheels, and needs its package index for that."""
+    venv.create(folder, symlinks=True)
+    pip = [sys.executable, "-m", "pip", "--python", str(folder), "--disable-pip-version-check"]
+    argv = [*pip, "install", "--no-compile", f"{checkout.resolve()}[secrets]", str(SHOP)]
+    result = subprocess.run(argv, capture_output=True, text=True, check=False)
+    if result.returncode:
+        raise RuntimeError(f"pip could not install the rig:\n{result.stderr[-3000:]}")
+    return folder / "bin"

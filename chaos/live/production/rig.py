@@ -1,0 +1,187 @@
+"""Starts, operates and stops the processes of the production rig."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import mmap
+import os
+import secrets
+import shutil
+import sys
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+
+from chaos.live.judge.health import equal_digests
+from chaos.live.processes import Child, LocalCluster, free_ports
+from chaos.live.production.ledger import Ledger
+from chaos.live.testbed import NotPossibleError
+from quorate import Client
+from quorate.children import Process, stop_children
+from quorate.wire.tenants import Quotas
+
+TENANTS = ("red", "blue")  # The payloads of red are encrypted.
+NODE = Path(__file__).with_name("cloud_node.py")
+PATIENCE_S = 120.0
+NGINX_CONFIG = """
+daemon off; master_process off; pid nginx.pid;
+events {{}}
+http {{
+  access_log off; client_max_body_size 16m; client_body_buffer_size 2m;
+  client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp;
+  uwsgi_temp_path tmp; scgi_temp_path tmp;
+  upstream nodes {{ {servers} keepalive 16; }}
+  server {{
+    listen 127.0.0.1:{port};
+    location / {{
+      proxy_pass http://nodes; proxy_http_version 1.1;
+      proxy_set_header Connection ""; proxy_set_header Host $http_host;
+    }}
+  }}
+}}
+"""
+
+
+def find_nginx() -> str:
+    """Returns the path of nginx. Raises NotPossibleError if this machine cannot run the rig."""
+    nginx = shutil.which("nginx") or shutil.which("/usr/sbin/nginx")
+    if nginx is None or sys.platform != "linux":
+        raise NotPossibleError("the production rig needs Linux and nginx (apt install nginx-light)")
+    return nginx
+
+
+class Rig(LocalCluster):
+    """The cluster with its shop. `faults` collects everything that went wrong."""
+
+    poll_s = 0.2
+
+    def __init__(self, folder: Path, programs: Path, flags: Sequence[str] = ()) -> None:
+        self.programs = programs  # Each process starts from the release that this names.
+        self.ledger = Ledger(folder / "ledger")
+        self.faults: list[str] = []
+        self._key = f"qrt_0_{secrets.token_hex(32)}"
+        self._proxy_port, self._web_port = free_ports(2)
+        self._worker_numbers = itertools.count(1)
+        self._servers: list[Child] = []
+        (folder / "admin.key").write_text(self._key)
+        (folder / "data.key").write_text(f"{secrets.token_hex(32)}\nred={secrets.token_hex(32)}\n")
+        (folder / "clock").write_bytes(bytes(8))
+        keys = ["--access-key-file", "admin.key", "--encryption-key-file", "data.key"]
+        super().__init__(folder, 3, [*keys, *flags], program=NODE, launch=self._launch_installed)
+
+    async def _launch_installed(
+        self, argv: Sequence[str], log_path: Path, inherited: Mapping[str, str]
+    ) -> Process:
+        """Starts a process that sees nothing of this checkout or its environment."""
+        env = {
+            "PATH": f"{self.programs}{os.pathsep}{os.defpath}",
+            "PYTHONDONTWRITEBYTECODE": "1",
+            "PYTHONFAULTHANDLER": "1",
+            "PYTHONSAFEPATH": "1",
+            "HOME": str(self.folder),
+            "SHOP_FOLDER": str(self.folder),
+            "QUORATE_NODES": f"http://127.0.0.1:{self._proxy_port}",
+        }
+        argv = [str(self.programs / "python") if word == sys.executable else word for word in argv]
+        with log_path.open("ab") as log:
+            return await asyncio.create_subprocess_exec(
+                *argv, stdout=log, stderr=log, env=env, cwd=self.folder
+            )
+
+    async def request(self, *arguments: Any, **options: Any) -> tuple[int, Any]:
+        headers = {"Authorization": f"Bearer {self._key}"}
+        return await super().request(*arguments, headers=headers, **options)
+
+    async def start_process(self, name: str, *argv: str) -> Child:
+        """Starts a process that is stopped together with the rig."""
+        child = Child(name, argv, self.folder, {})
+        child.launch = self._launch_installed
+        self._servers.append(child)
+        await child.start()
+        return child
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Runs the nodes, the proxy and the web server."""
+        async with self, AsyncExitStack() as stack:
+            stack.push_async_callback(stop_children, self._servers)
+            await self._create_tenants()
+            servers = " ".join(f"server {node.http};" for node in self.nodes)
+            config = self.folder / "nginx.conf"
+            config.write_text(NGINX_CONFIG.format(servers=servers, port=self._proxy_port))
+            proxy = [find_nginx(), "-e", "stderr", "-p", str(self.folder), "-c", str(config)]
+            await self.start_process("nginx", *proxy)
+            web = f"gunicorn --preload --workers 2 --threads 4 --bind 127.0.0.1:{self._web_port}"
+            await self.start_process("web", *web.split(), "shop.web")
+            await self.until(self._is_web_listening, "gunicorn")
+            connector = aiohttp.TCPConnector(force_close=True)
+            self._customers = await stack.enter_async_context(
+                aiohttp.ClientSession(f"http://127.0.0.1:{self._web_port}", connector=connector)
+            )
+            yield
+
+    async def _is_web_listening(self) -> bool:
+        with suppress(OSError):
+            _, writer = await asyncio.open_connection("127.0.0.1", self._web_port)
+            writer.close()
+            return True
+        return False
+
+    async def _create_tenants(self) -> None:
+        async with Client(self.urls, key=self._key) as admin:
+            await admin.access.encrypt("red")
+            for tenant in TENANTS:
+                await admin.access.set_quotas(tenant, Quotas(submissions_per_minute=1_000_000))
+                created = await admin.access.create(tenant, role="submitter", tenant=tenant)
+                (self.folder / f"{tenant}.key").write_text(created.key)
+            created = await admin.access.create("workers", role="worker")
+            (self.folder / "worker.key").write_text(created.key)
+
+    async def visit(self, tenant: str, action: str, **arguments: Any) -> Any:
+        """Sends one request to the shop. A request that fails is a fault, and returns None."""
+        try:
+            async with self._customers.post(f"/{tenant}/{action}", json=arguments) as response:
+                response.raise_for_status()
+                return await response.json()
+        except (aiohttp.ClientError, TimeoutError) as error:
+            self.faults.append(f"the shop could not {action} (see web.log): {error}")
+            return None
+
+    async def start_worker(self, queue: str = "default", *flags: str, slots: int = 16) -> Child:
+        """Starts a worker that serves this queue for all tenants."""
+        queues = ",".join(f"{tenant}.{queue}" for tenant in TENANTS)
+        shared = ["--queues", queues, "--key-file", "worker.key", "--no-command"]
+        # The grace period is that of Kubernetes, and far longer than any task.
+        flags = (*shared, "--grace-seconds", "30", *flags)
+        name = f"w{next(self._worker_numbers)}"
+        return await self.worker(name, "shop.tasks:app", slots, flags)
+
+    async def stop_worker(self, worker: Child) -> None:
+        if not worker.is_running:
+            self.faults.append(f"worker {worker.name} exited by itself: {worker.last_words()}")
+        elif code := await worker.stop(PATIENCE_S):
+            self.faults.append(f"worker {worker.name} exited with {code} after SIGTERM")
+
+    def advance_clock(self, seconds: int) -> None:
+        with (self.folder / "clock").open("r+b") as file:
+            memoryview(mmap.mmap(file.fileno(), 0)).cast("q")[0] += seconds * 10**9
+
+    async def check(self, failed_jobs: int = 0) -> None:
+        """Waits until all jobs have finished, and then checks the cluster and the ledger."""
+        try:
+            counts = await self.finished(PATIENCE_S)
+            if counts["failed"] != failed_jobs:
+                self.faults.append(f"{counts['failed']} jobs failed instead of {failed_jobs}")
+            await equal_digests(self, PATIENCE_S)
+        except TimeoutError as error:
+            self.faults.append(f"{error}; the jobs are {await self.jobs()}")
+        self.faults += [
+            f"{child.name} exited: {child.last_words()}"
+            for child in (*self.nodes, *self._servers)
+            if not child.is_running
+        ]
+        self.faults += self.ledger.faults()

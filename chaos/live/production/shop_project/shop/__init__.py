@@ -1,0 +1,1 @@
+"""The application of the production rig. It also runs on earlier releases of Quorate."""

@@ -1,0 +1,81 @@
+"""Runs the scenarios of the production rig, and tests its checks."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator
+from math import inf
+from pathlib import Path
+
+import pytest
+
+from chaos.live.processes import ROOT
+from chaos.live.production import ledger
+from chaos.live.production.deploys import Deploys
+from chaos.live.production.installation import install
+from chaos.live.production.rig import find_nginx
+from chaos.live.production.year import Year, growth_faults
+from chaos.live.testbed import NotPossibleError
+
+
+async def faults_of(scenario: Deploys | Year, folder: Path) -> list[str]:
+    try:
+        find_nginx()
+        return await scenario.run(folder, install(ROOT, folder / "venv"))
+    except NotPossibleError as error:
+        pytest.skip(str(error))
+
+
+@pytest.fixture
+def folder() -> Iterator[Path]:
+    """A folder on disk, because `tmp_path` may be in memory, where programs may not run."""
+    with tempfile.TemporaryDirectory(prefix="quorate-production-") as path:
+        yield Path(path)
+
+
+@pytest.mark.e2e
+@pytest.mark.parametrize(
+    "seconds",
+    [
+        pytest.param(60, marks=[pytest.mark.slow, pytest.mark.timeout(600)]),
+        pytest.param(3600, marks=[pytest.mark.nightly, pytest.mark.timeout(4500)]),
+    ],
+)
+async def test_each_side_effect_happens_once_through_deploys(folder: Path, seconds: int) -> None:
+    assert await faults_of(Deploys(inf, seconds), folder) == []
+    seen = set(ledger.Ledger(folder / "ledger").effects().values())
+    assert seen >= {"begin end", "charge ship", "charge refund"}
+
+
+@pytest.mark.e2e
+@pytest.mark.nightly
+@pytest.mark.timeout(4 * 3600)
+async def test_small_nodes_run_for_a_year_without_an_operator(folder: Path) -> None:
+    assert await faults_of(Year(), folder) == []
+
+
+@pytest.mark.parametrize(
+    ("lines", "right", "faults"),
+    [
+        ("a begin\na end\n", ledger.RAN, 0),
+        ("", ledger.RAN, 1),
+        ("a begin\na begin\na end\n", ledger.RAN, 1),
+        ("a begin\na end\nb begin\n", ledger.RAN, 1),
+        ("a charge\n", ledger.REFUNDED, 1),
+        ("a charge\na refund\na refund\n", ledger.REFUNDED, 1),
+        ("a refund\na charge\n", ledger.REFUNDED, 1),
+    ],
+)
+def test_the_ledger_finds_missing_repeated_and_unexpected_effects(
+    tmp_path: Path, lines: str, right: tuple[str, ...], faults: int
+) -> None:
+    (tmp_path / "ledger").write_text(lines)
+    checked = ledger.Ledger(tmp_path / "ledger")
+    checked.expected["a"] = right
+    assert len(checked.faults()) == faults
+
+
+def test_late_growth_and_an_exceeded_limit_are_faults() -> None:
+    assert not growth_faults("disk", [10, 90, 80, 81], 100)
+    assert growth_faults("disk", [10, 20, 30, 40], 100)
+    assert growth_faults("disk", [10, 101, 80, 80], 100)
