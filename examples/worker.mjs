@@ -3,9 +3,11 @@
 //     node examples/worker.mjs http://127.0.0.1:8001 http://127.0.0.1:8002
 //     quorate submit shout --payload '"hello"' --wait
 //
-// Where the cluster asks for keys, QUORATE_KEY has that of a worker.
+// The default address is that of `make up`. With access control, set QUORATE_KEY to a worker's key.
 // A task gets the payload and the job: {signal, progress(fraction, message), ...fields of the poll}.
+// JavaScript cannot interrupt a task, so a task must end when `signal` is aborted.
 import { setTimeout as sleep } from "node:timers/promises";
+import { inspect } from "node:util";
 
 const tasks = {
   shout: async (text) => String(text).toUpperCase(),
@@ -20,40 +22,62 @@ const tasks = {
 
 const SLOTS = 8;
 const POLL_SECONDS = 5;
+const GRACE_MS = 5_000; // for running jobs after SIGTERM
+const LEAVE_MS = 3_500; // for the last reports after the grace period
 const nodes = process.argv.slice(2);
-if (!nodes.length) nodes.push("http://127.0.0.1:8000");
+if (!nodes.length) nodes.push("http://127.0.0.1:8001");
 
 const headers = { "content-type": "application/json" };
 if (process.env.QUORATE_KEY) headers.authorization = `Bearer ${process.env.QUORATE_KEY}`;
 
-const running = new Map(); // "job_id/attempt" -> {job, controller, forget}
+const running = new Map(); // "job_id/attempt" -> attempt, until its report is acknowledged
+const leaving = new AbortController();
 let workerId, ttlMs, registering;
-let leaving = false;
+let preferred = 0; // the index of the node that answered last
 
-// One answer of any node. Without one, or with a 5xx, the request goes to the next node after a pause:
-// every request here may be repeated, as `attempt` fences what is booked.
-async function ask(method, path, body, patienceMs = 10_000) {
-  for (let turn = 0; ; turn++) {
-    let pauseMs = Math.min(200 * 2 ** turn, 5_000);
+// Throws for a value that JSON cannot carry. JSON.stringify alone would turn NaN into null.
+function encode(body) {
+  return JSON.stringify(body, (_, value) => {
+    if (typeof value === "number" && !Number.isFinite(value)) throw new TypeError(`${value} is not JSON`);
+    return value;
+  });
+}
+
+// Sends a request until a node accepts or refuses it, or returns null once `signal` is aborted.
+// Every request here may be repeated, because `attempt` fences each report.
+async function ask(method, path, body, { timeoutMs = 10_000, signal } = {}) {
+  const encoded = encode(body); // outside the loop: a retry cannot fix a bad value
+  for (let turn = 0, node = preferred; !signal?.aborted; turn++, node = (node + 1) % nodes.length) {
+    let pauseMs = Math.min(100 * 2 ** turn, 1_000);
+    const request = new AbortController();
+    const abort = () => request.abort(new Error("no response in time"));
+    const timer = setTimeout(abort, timeoutMs);
+    signal?.addEventListener("abort", abort);
     try {
-      const response = await fetch(nodes[turn % nodes.length] + path, {
-        method,
-        headers,
-        body: body && JSON.stringify(body),
-        signal: AbortSignal.timeout(Math.ceil(patienceMs)),
-      });
+      const response = await fetch(nodes[node] + path, { method, headers, body: encoded, signal: request.signal });
+      const { status } = response;
       const text = await response.text();
-      if (response.status < 500) return { status: response.status, body: text && JSON.parse(text) };
-      pauseMs = 1000 * (response.headers.get("retry-after") ?? pauseMs / 1000);
+      if (status < 500 && status !== 429) {
+        preferred = node;
+        const isJson = text && response.headers.get("content-type")?.includes("json");
+        return { status, body: isJson ? JSON.parse(text) : { code: `http_${status}`, detail: text } };
+      }
+      pauseMs = 1000 * Number(response.headers.get("retry-after")) || pauseMs;
     } catch (error) {
+      if (signal?.aborted) break;
       console.error(`${method} ${path}: ${error.cause?.message ?? error.message}`);
+    } finally {
+      clearTimeout(timer);
+      signal?.removeEventListener("abort", abort);
     }
     await sleep(pauseMs);
   }
+  return null;
 }
 
+// Without "secrets" and "stored" in `speaks`, the cluster sends no job that needs them.
 async function register() {
-  const offer = { name: "js", slots: SLOTS, queues: ["default"], tasks: Object.keys(tasks) };
+  const offer = { name: "js", slots: SLOTS, queues: ["default"], tasks: Object.keys(tasks), speaks: ["all_reports"] };
   const { status, body } = await ask("POST", "/v1/workers", offer);
   if (status !== 201) throw new Error(`not registered: ${body.detail}`);
   workerId = body.worker_id;
@@ -61,72 +85,119 @@ async function register() {
   console.log(`worker ${workerId}`);
 }
 
-// A request about this worker. 404: the cluster has given it up, so it comes as a new one.
-async function asWorker(verb, body, patienceMs) {
+// Sends a poll or a heartbeat. After a 404 the jobs belong to others, and the worker registers again.
+async function asWorker(verb, body, options) {
   const id = workerId;
-  const answer = await ask("POST", `/v1/workers/${id}/${verb}`, body, patienceMs);
-  if (answer.status === 200) return answer.body;
+  const answer = await ask("POST", `/v1/workers/${id}/${verb}`, body, options);
+  if (!answer || answer.status === 200) return answer?.body;
   if (answer.status !== 404) throw new Error(answer.body.detail);
-  if (id === workerId) await (registering ??= register().finally(() => (registering = undefined)));
+  if (id !== workerId) return null;
+  for (const attempt of running.values()) stop(attempt, "lost");
+  if (!leaving.signal.aborted) await (registering ??= register().finally(() => (registering = undefined)));
   return null;
 }
 
-async function run(job) {
-  const controller = new AbortController();
-  const held = { job, controller, forget: false };
-  const key = `${job.job_id}/${job.attempt}`;
-  const say = (verb, body) =>
-    ask("PUT", `/v1/jobs/${job.job_id}/${verb}`, { attempt: job.attempt, ...body });
-  running.set(key, held);
-  let timer;
-  if (job.timeout_seconds) {
-    const stop = () => controller.abort(Object.assign(new Error("out of time"), { name: "timeout" }));
-    timer = setTimeout(stop, Math.min(job.timeout_seconds * 1000, 2 ** 31 - 1));
-  }
-  const fail = (error, retryable = true) =>
-    say("fail", { error: String(error.message ?? error), error_type: error.name ?? "Error", retryable });
+// Asks the task to end. The first reason decides the report, unless no report is wanted ("lost").
+function stop(attempt, reason) {
+  if (!attempt) return;
+  if (!attempt.stopReason || reason === "lost") attempt.stopReason = reason;
+  attempt.controller.abort(new Error(reason));
+}
+
+const report = ({ key }, verb, body) => ask("PUT", `/v1/jobs/${key.job_id}/${verb}`, { attempt: key.attempt, ...body });
+const isSettled = ({ status }) => [204, 404, 409].includes(status);
+
+async function fail(attempt, error, retryable) {
+  const text = (value) => (typeof value === "string" ? value : inspect(value)).slice(0, 10_000).toWellFormed();
+  const body = { error: text(error?.message ?? error), error_type: text(error?.name || "Error"), retryable };
+  const answer = await report(attempt, "fail", body);
+  // This ends the process. Otherwise the worker would break the promise of "all_reports".
+  if (!isSettled(answer)) throw new Error(`the failure of job ${attempt.key.job_id} was refused: ${answer.body.detail}`);
+}
+
+// An output that cannot be encoded or is refused fails the job for good: a retry would only repeat it.
+async function complete(attempt, output) {
+  let error;
   try {
-    const progress = (fraction, message) => say("progress", { fraction, message });
-    const output = await tasks[job.name](job.payload, { ...job, signal: controller.signal, progress });
-    if (!held.forget) {
-      const { status, body } = await say("complete", { output });
-      if (status === 413 || status === 422) await fail({ name: body.code, message: body.detail }, false);
-    }
-  } catch (error) {
-    if (!held.forget) await fail(controller.signal.aborted ? controller.signal.reason : error);
-  } finally {
-    clearTimeout(timer);
-    running.delete(key); // 204, or 404 and 409: somebody else has the job by now
+    const answer = await report(attempt, "complete", { output });
+    if (isSettled(answer)) return;
+    error = { name: answer.body.code, message: `the output was refused: ${answer.body.detail}` };
+  } catch (cause) {
+    error = { name: "payload_invalid", message: `the output is not JSON: ${cause?.message}` };
   }
+  await fail(attempt, error, false);
+}
+
+// This is the only place that starts a task. A stopping worker hands the job back instead.
+async function execute(attempt, job) {
+  if (leaving.signal.aborted) return report(attempt, "release");
+  const timeoutMs = Math.min(job.timeout_seconds * 1000, 2 ** 31 - 1);
+  const timer = timeoutMs ? setTimeout(stop, timeoutMs, attempt, "timeout") : undefined;
+  const progress = (fraction, message) => report(attempt, "progress", { fraction, message });
+  const call = async () => tasks[job.name](job.payload, { ...job, signal: attempt.controller.signal, progress });
+  attempt.isExecuting = true;
+  const [outcome] = await Promise.allSettled([call()]);
+  attempt.isExecuting = false;
+  clearTimeout(timer);
+  const reason = attempt.stopReason;
+  if (reason === "lost") return;
+  if (reason === "timeout")
+    return fail(attempt, { name: reason, message: `ran longer than its timeout of ${job.timeout_seconds} s` }, true);
+  if (outcome.status === "fulfilled") return complete(attempt, outcome.value);
+  if (reason === "shutdown") return report(attempt, "release");
+  if (reason === "cancelled") return fail(attempt, { name: reason, message: "stopped at the cluster's request" }, false);
+  return fail(attempt, outcome.reason, true);
+}
+
+const nameOf = ({ job_id, attempt }) => `${job_id}/${attempt}`;
+
+async function run(job) {
+  const attempt = { key: { job_id: job.job_id, attempt: job.attempt }, controller: new AbortController() };
+  running.set(nameOf(job), attempt);
+  await execute(attempt, job);
+  running.delete(nameOf(job));
 }
 
 async function heartbeats() {
   for (;;) {
-    await sleep(ttlMs / 3);
-    const attempts = [...running.values()].map(({ job }) => ({ job_id: job.job_id, attempt: job.attempt }));
-    const told = await asWorker("heartbeat", { running: attempts }, ttlMs / 3);
+    await sleep(Math.min(ttlMs / 3, 3_000));
+    const attempts = [...running.values()];
+    const body = {
+      running: attempts.map(({ key }) => key),
+      over: attempts.filter(({ stopReason }) => stopReason).map(({ key }) => key), // delays their retries
+    };
+    const told = await asWorker("heartbeat", body, { timeoutMs: 3_000 });
     if (!told) continue;
-    for (const [list, forget] of [[told.cancel, true], [told.stop, false]])
-      for (const { job_id, attempt } of list) {
-        const held = running.get(`${job_id}/${attempt}`);
-        if (!held) continue;
-        held.forget ||= forget;
-        held.controller.abort(new Error("cancelled"));
-      }
-    leaving ||= told.drain;
+    const mayFinish = new Set(told.may_finish?.map(nameOf));
+    for (const name of told.cancel.map(nameOf)) stop(running.get(name), "lost");
+    for (const name of told.stop.map(nameOf)) if (!mayFinish.has(name)) stop(running.get(name), "cancelled");
+    if (told.drain) leaving.abort();
   }
 }
 
-for (const name of ["SIGINT", "SIGTERM"]) process.on(name, () => (leaving = true));
+let abandonsTasks = false;
+async function shutDown() {
+  if (!workerId) process.exit(0);
+  leaving.abort();
+  await sleep(GRACE_MS);
+  for (const attempt of running.values()) stop(attempt, "shutdown");
+  await sleep(LEAVE_MS / 2);
+  abandonsTasks = true; // The deregistration hands back the jobs that ignore their signal.
+  await sleep(LEAVE_MS / 2);
+  console.error("the worker stopped before the cluster confirmed its last reports");
+  process.exit(1);
+}
+
+for (const name of ["SIGINT", "SIGTERM"]) process.on(name, shutDown);
 await register();
 heartbeats();
-while (!leaving) {
+while (!leaving.signal.aborted) {
   const free = SLOTS - running.size;
   if (free > 0) {
-    const told = await asWorker("poll", { max: free, wait: POLL_SECONDS }, (POLL_SECONDS + 10) * 1000);
-    told?.jobs.forEach(run);
+    const options = { timeoutMs: (POLL_SECONDS + 10) * 1000, signal: leaving.signal };
+    (await asWorker("poll", { max: free, wait: POLL_SECONDS }, options))?.jobs.forEach(run);
   } else await sleep(50);
 }
-while (running.size) await sleep(50);
-await ask("DELETE", `/v1/workers/${workerId}`);
+while ([...running.values()].some(({ isExecuting }) => !(abandonsTasks && isExecuting))) await sleep(50);
+await ask("DELETE", `/v1/workers/${workerId}`, undefined, { timeoutMs: 3_000 });
 process.exit(0);

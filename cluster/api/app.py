@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from functools import partial
 
 from aiohttp import web
 from aiohttp.typedefs import Handler
@@ -70,6 +71,7 @@ def build_app(services: Services) -> web.Application:
     app[stream_websocket.KEYRING] = keyring
     app[SUBMISSIONS] = submissions
     app[secrets_for_jobs.ENCRYPTION] = Encryption.of(services.settings)
+    services.registry.granted_secrets = partial(secrets_for_jobs.granted_secret_names, services)
     app.on_response_prepare.append(edge.add_common_headers)
     app[MEMBER_CHANGES] = MemberChangeWatcher(services.raft)
     app.on_shutdown.append(app[MEMBER_CHANGES].close)

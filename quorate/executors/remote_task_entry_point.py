@@ -15,6 +15,8 @@ import signal
 import socket
 import sys
 import threading
+from contextlib import suppress
+from queue import SimpleQueue
 from typing import Any
 
 from ..attached import Attached, attach
@@ -37,6 +39,7 @@ class InProcessWorker:
         self._link = link
         self._job = job
         self._lock = threading.Lock()
+        self._stops: SimpleQueue[None] = SimpleQueue()  # `put` is safe in a signal handler.
         self.exit_code = 1
 
     def send(self, message: wire.ToProcess) -> None:
@@ -113,9 +116,15 @@ class InProcessWorker:
         body = wire.receive(self._link)
         return None if body is None else wire.decode_to_worker(body)
 
+    def forward_stop(self) -> None:
+        """Waits in a thread for `stop`, and tells the function. Sending takes a lock."""
+        self._stops.get()
+        with suppress(OSError):  # The job has ended.
+            self.send(wire.Stop())
+
     def stop(self, *_: object) -> None:
         """Handles SIGTERM: tells the function to stop, and exits shortly afterwards."""
-        self.send(wire.Stop())
+        self._stops.put(None)
         signal.signal(signal.SIGALRM, lambda *_: os._exit(SIGTERM_EXIT_CODE))
         signal.alarm(STOP_SECONDS)
 
@@ -127,6 +136,7 @@ def main() -> int:
     signal.signal(signal.SIGTERM, worker.stop)
     thread = threading.Thread(target=worker.serve, args=(module, name), daemon=True)
     thread.start()
+    threading.Thread(target=worker.forward_stop, daemon=True).start()
     with process_end:
         Process(process_end).serve()
     thread.join()

@@ -41,6 +41,16 @@ class WorkerRequest(Request, kw_only=True):
         dict[str, str],
         Meta(max_length=1_000, description='A label like `resource.gpu: "2"` offers a resource.'),
     ] = {}
+    speaks: (
+        Annotated[
+            list[Label],
+            Meta(
+                max_length=100,
+                description="The worker's capabilities: `secrets`, `stored` and `all_reports`.",
+            ),
+        ]
+        | None
+    ) = None
 
 
 class PollRequest(Request):

@@ -15,7 +15,9 @@ from ..wire.frames import (
     NULLS,
     ORIGINS,
     PIECES,
+    SECRETS,
     STEPS,
+    STORED,
     WAKING,
     WHOLE_LOGS,
     Attempt,
@@ -25,7 +27,7 @@ from ..wire.parsing.trace_ids import TRACES
 
 CAPABILITIES = [
     COLUMNS, NULLS, MEMBERS, CHECKPOINTS, WHOLE_LOGS, TRACES, ORIGINS, WAKING, PIECES, MEASURES,
-    STEPS, CAP_USAGE,
+    STEPS, CAP_USAGE, SECRETS, STORED,
 ]  # fmt: skip
 
 AttemptKey = Attempt

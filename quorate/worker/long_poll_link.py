@@ -28,6 +28,7 @@ from ..errors import (
     ValidationError,
     WorkerRefused,
 )
+from ..wire.frames import ALL_REPORTS, SECRETS, STORED
 from ..wire.frames.from_node import Assignment
 from ..wire.parsing.flags_encoded_as_whitespace import mark_explicit_null
 from ..wire.parsing.trace_context_in_payload import with_traceparent
@@ -199,7 +200,7 @@ class PollLink:
                 return  # Another loop has registered already, or no registration is needed.
             body = WorkerRequest(
                 name=identity.name, slots=identity.slots, queues=identity.queues,
-                tasks=identity.tasks, labels=identity.labels,
+                tasks=identity.tasks, labels=identity.labels, speaks=[SECRETS, STORED, ALL_REPORTS],
             )  # fmt: skip
             while True:
                 try:
@@ -208,7 +209,9 @@ class PollLink:
                     )
                     break
                 except ValidationError as error:
-                    raise WorkerRefused(error.message, code=error.code) from error
+                    if body.speaks is None:
+                        raise WorkerRefused(error.message, code=error.code) from error
+                    body = replace(body, speaks=None)  # for a node of an earlier release
                 except AccessDenied as error:
                     if previous_id is None:
                         raise WorkerRefused(error.message, code=error.code) from error

@@ -394,3 +394,27 @@ async def test_whatever_a_task_raises_ends_its_job(
             ended = await slots.results()
         assert [(end, job) for end, job, _ in sorted(ended)] == [("failed", n) for n in (1, 2, 3)]
         assert slots.runner.free_slots == SLOTS
+
+
+@pytest.mark.parametrize("ends_in_time", [True, False])
+async def test_a_job_whose_payload_is_being_fetched_at_the_stop_never_starts(
+    app: Scheduler, ends_in_time: bool
+) -> None:
+    @app.task()
+    async def work(token: str) -> None: ...
+
+    fetching, fetched = asyncio.Event(), asyncio.Event()
+
+    async def fetch(key: tuple[int, int], payload: bytes) -> bytes:
+        fetching.set()
+        await fetched.wait()
+        return payload
+
+    slots = Slots(app)
+    slots.executors["work"].repeats = ()  # It would fail if it counted as started.
+    slots.runner.resolve_references = fetch
+    slots.runner.start([Assignment(1, 1, "work", payload=b'"secret://a"')])
+    await fetching.wait()
+    slots.runner.stop_accepting()
+    fetched.set() if ends_in_time else slots.runner.release_all()
+    assert await slots.results() == [("released", 1)]

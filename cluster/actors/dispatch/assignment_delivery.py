@@ -8,12 +8,19 @@ from contextlib import suppress
 from typing import Any
 
 from cluster.actors.dispatch.assignment_wire_format import AssignedColumns, AssignedJobs
+from cluster.actors.dispatch.unresolvable_payloads import (
+    labels_to_avoid,
+    may_have_references,
+    withholding_commands,
+)
 from cluster.actors.payloads.command_encryption import AWAITS_KEY
 from cluster.actors.payloads.tenant_key_cache import DataKeys
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services_for_api import AttemptError, NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.workers.long_polls import PollSink
 from cluster.actors.workers.registry import WorkerRegistry, cancelled_before_send
 from cluster.actors.workers.session import Session
+from cluster.machine.commands import Command
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.failed_attempts import is_stopping
 from cluster.machine.jobs.storage.waiting_job_ranges import id_ranges, ids_of, rows_of
@@ -23,6 +30,12 @@ from cluster.raft_state import RaftState
 KEY_WAIT_MS = 10_000  # The delay for jobs whose payloads this node cannot decrypt.
 RETRY_S = 0.01  # The pause after a rejected proposal, which prevents a busy loop.
 RUNNING = lifecycle.RUNNING
+
+
+def _may_have_references(jobs: AssignedJobs) -> bool:
+    groups, rows = jobs.columns()
+    columns = [*(group.payloads for group in groups), [row.payload for row in rows]]
+    return any(map(may_have_references, columns))
 
 
 class AssignmentSender:
@@ -81,6 +94,8 @@ class AssignmentSender:
             return False
         if session.sink is None or not is_current:
             return False
+        if session.unresolved and _may_have_references(AssignedColumns(started)):
+            return False
         self.sent_total += count
         session.sink.send_jobs(AssignedColumns(started))
         return True
@@ -98,7 +113,37 @@ class AssignmentSender:
         data_keys = self._proposer.sealer.data_keys
         if data_keys.is_on:
             sendable = self._decryptable(data_keys, session, sendable)
+        if session.unresolved:
+            sendable = self._resolvable(data_keys, session, sendable)
         return sendable, have_extras
+
+    def _resolvable(
+        self, data_keys: DataKeys, session: Session, jobs: Sequence[Job]
+    ) -> Sequence[Job]:
+        """Return the jobs whose payloads this worker can resolve. The others are requeued for
+        workers that can."""
+        assigned = AssignedJobs(jobs, None, data_keys if data_keys.is_on else None)
+        if not _may_have_references(assigned):
+            return jobs
+        resolvable, commands = list[Job](), list[Command]()
+        for job, row in zip(jobs, assigned.rows(), strict=True):
+            labels = labels_to_avoid(job.spec_row.spec, row.payload, self._registry.granted_secrets)
+            if any(label in session.unresolved for label in labels):
+                commands += withholding_commands(self._raft.state, job, labels)
+            else:
+                resolvable.append(job)
+        if commands:
+            self._spawn(self._withhold(session, commands))
+        return resolvable
+
+    async def _withhold(self, session: Session, commands: list[Command]) -> None:
+        if isinstance(session.sink, PollSink):
+            session.sink.wake()  # The waiting poll grants the unused credit again.
+        while self._raft.is_leader:
+            with suppress(NotLeader, OutcomeUnknown, Overloaded):
+                await self._proposer.propose_all(commands)
+                return
+            await asyncio.sleep(RETRY_S)
 
     def _decryptable(
         self, data_keys: DataKeys, session: Session, jobs: Sequence[Job]

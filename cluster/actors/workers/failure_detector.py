@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Awaitable, Iterable, Sequence
 from itertools import islice
 from typing import Any
@@ -16,6 +17,7 @@ from cluster.actors.actor import Actor
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.services_for_api import AttemptError, NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.time_slicing import TimeSlicer
+from cluster.actors.workers.long_polls import PollSink
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.clock import Clock
@@ -30,6 +32,7 @@ log = logging.getLogger("quorate.detector")
 
 CHECK_S = 0.25
 STALL_MS = 1_000  # If a round is later than this, the leader stalled, and workers are not blamed.
+STALLS_REMEMBERED = 100
 LOSSES_PER_BATCH = 200  # Lost workers per batch of proposals.
 OVERDUE_MAX = 500  # Overdue attempts per batch of proposals.
 DEFERRED_MAX_MS = 900_000  # An overdue attempt that keeps running is failed after this time anyway.
@@ -56,6 +59,8 @@ class FailureDetector(Actor):
         self._raft = raft
         self._proposer = proposer
         self._applied_index = 0
+        # The latest stalls of this process or its log: (start, end) in epoch milliseconds.
+        self._stalls: deque[tuple[int, int]] = deque(maxlen=STALLS_REMEMBERED)
         self._stalled_rounds = 0  # in a row, in which commands waited and no entry was applied
         self._registry = registry
         self._clock = clock
@@ -137,6 +142,11 @@ class FailureDetector(Actor):
     def _extend_deadlines(self, late_ms: int) -> None:
         """Extend all deadlines after this process or its log stalled, because workers' messages are
         still unread or uncommitted."""
+        end_ms = self._clock.now_ms()
+        start_ms = end_ms - late_ms - 2 * STALL_MS  # A stall is noticed only after it has begun.
+        if self._stalls and self._stalls[-1][1] >= start_ms:
+            start_ms = self._stalls.pop()[0]
+        self._stalls.append((start_ms, end_ms))
         for session in self._registry.sessions.values():
             session.seen_ms += late_ms
             session.disconnected_at_ms += late_ms
@@ -214,12 +224,16 @@ class FailureDetector(Actor):
 
     async def _remove_lost(self, sessions: Sequence[Session], log_each: bool) -> None:
         """Remove the lost workers that have not come back or left since."""
-        now_ms, losses = self._clock.monotonic_ms(), []
+        now_ms, losses = self._clock.monotonic_ms(), list[Awaitable[object]]()
         for session in sessions:
             reason = self._why_lost(session, now_ms)
             if reason and self._is_current(session):
                 if log_each:
                     log.warning("worker w%d is lost: %s", session.worker_id, reason)
+                if isinstance(session.sink, PollSink) and (unsent := session.sink.jobs):
+                    ids, attempts = [job.job_id for job in unsent], [job.attempt for job in unsent]
+                    session.sink.jobs = []
+                    losses.append(self._registry.release(session.worker_id, ids, attempts))
                 losses.append(self._registry.remove_lost(session.worker_id, reason))
         await self._all_committed(losses)
 
@@ -260,6 +274,7 @@ class FailureDetector(Actor):
                 or not (
                     (may_still_run := self._registry.may_still_run(job))
                     or (now_ms - since_ms < OVERDUE_GRACE_MS and self._is_at_deadline(job))
+                    or self._is_delayed_in_transit(job)
                 )
             ):
                 self._overdue.setdefault(attempt, worker_id)
@@ -275,6 +290,26 @@ class FailureDetector(Actor):
                 len(newly_deferred),
                 named,
             )
+
+    def _is_delayed_in_transit(self, job: Job) -> bool:
+        """Return whether the attempt only seems overdue. Its timer counts from the proposal of its
+        assignment, but its timeout counts from the delivery. A stall delays both the delivery and
+        the commit of the result, and a polling worker may fetch the job late."""
+        now_ms, timeout_ms, extra = self._now_ms(), job.spec_row.spec.timeout_ms, job.extra
+        is_ending = extra is not None and (extra.stop_by_ms or 0 < extra.deadline_ms <= now_ms)
+        if job.state != lifecycle.RUNNING or is_ending:
+            return False
+        for start_ms, end_ms in reversed(self._stalls):
+            if end_ms < job.started_ms:
+                break
+            left_ms = timeout_ms if start_ms <= job.started_ms else 0
+            if now_ms < end_ms + left_ms + OVERDUE_GRACE_MS:
+                return True
+        session = self._registry.sessions.get(job.worker_id)
+        if session is None or not isinstance(session.sink, PollSink):
+            return False
+        needed_at_ms = self._clock.monotonic_ms() - timeout_ms - OVERDUE_GRACE_MS
+        return session.sink.may_lack((job.id, job.attempt), needed_at_ms)
 
     def _is_at_deadline(self, job: Job) -> bool:
         """Return whether the job has passed its deadline on a connected worker, which is about to

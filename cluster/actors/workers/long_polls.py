@@ -11,14 +11,20 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
-from cluster.actors.services_for_api import NotLeader
+from cluster.actors.services_for_api import AttemptError, NotLeader
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.actors.workers.registry import Attempts, WorkerRegistry, asked_to_stop
 from cluster.actors.workers.session import Session
 from cluster.clock import Clock
 from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.workers.capability_labels import LACKS_ALL_REPORTS
 from cluster.raft_state import RaftState
 from quorate.wire.frames.from_node import Assignment
+
+DROPPED_TEXT = (
+    "the worker was given this attempt, but neither reported its end nor listed it in its "
+    "heartbeats: look for a refused report in the worker's log"
+)
 
 
 class HeartbeatResponse(NamedTuple):
@@ -37,7 +43,9 @@ class PollSink:
 
     def __init__(self) -> None:
         self.jobs: list[Assignment] = []
-        self.fetched_ms: dict[int, int] = {}  # job id -> when it was handed out
+        self.fetched_ms: dict[tuple[int, int], int] = {}  # when each attempt was handed out
+        # The attempts that the last heartbeat omitted, and since when they are missing.
+        self.missing_ms: dict[tuple[int, int], int] = {}
         # Cancelled in the last heartbeat response. The worker does not report these.
         self.cancelled: Attempts = []
         self.withdrawn: Attempts = []  # stopped before they were fetched, and not released yet
@@ -78,8 +86,19 @@ class PollSink:
     def fetch(self, maximum: int, now_ms: int) -> list[Assignment]:
         taken, self.jobs = self.jobs[:maximum], self.jobs[maximum:]
         for job in taken:
-            self.fetched_ms[job.job_id] = now_ms
+            key = job.job_id, job.attempt
+            self.fetched_ms[key] = now_ms
+            self.missing_ms.pop(key, None)
         return taken
+
+    def may_lack(self, attempt: tuple[int, int], at_ms: int) -> bool:
+        """Return whether the worker may not have had the attempt at this time. Its heartbeats
+        settle the attempts that it still lacks."""
+        if attempt in self.missing_ms:
+            return True
+        if attempt in self.fetched_ms:
+            return self.fetched_ms[attempt] > at_ms
+        return any((job.job_id, job.attempt) == attempt for job in self.jobs)
 
     def wake(self) -> None:
         """Wake the waiting poll, so that it checks its conditions again."""
@@ -176,13 +195,13 @@ class PollingWorkers:
             session.seen_ms = self._clock.monotonic_ms()
 
     async def heartbeat(self, worker_id: int, running: Attempts) -> HeartbeatResponse:
-        """Handle a heartbeat that lists the worker's `running` attempts. Jobs that were handed out
-        but are still not listed after one TTL are released."""
+        """Handle a heartbeat that lists the worker's `running` attempts. Attempts that are still
+        not listed after one TTL are taken back."""
         session, sink = self._session(worker_id)
         self._registry.note_alive(worker_id)
         now_ms = session.seen_ms
         held = self._registry.held_attempts(worker_id)
-        await self._release_missing(worker_id, sink, held, set(running), now_ms)
+        await self._take_back_missing(worker_id, sink, held, set(running), now_ms)
         await self._release_cancelled(worker_id, sink, set(running))
         await self._release_withdrawn(worker_id, sink)
         row = self._raft.state.tables.workers.get(worker_id)
@@ -213,21 +232,31 @@ class PollingWorkers:
         if ended:
             await self._registry.release(worker_id, [i for i, _ in ended], [a for _, a in ended])
 
-    async def _release_missing(
+    async def _take_back_missing(
         self, worker_id: int, sink: PollSink, held: dict[int, int], claimed: set[tuple[int, int]],
         now_ms: int,
     ) -> None:  # fmt: skip
-        waiting = {job.job_id for job in sink.jobs}
-        sink.fetched_ms = {
-            job_id: sink.fetched_ms.get(job_id, now_ms) for job_id in held if job_id not in waiting
+        """Take back the attempts that the worker does not list. An attempt fails if the worker may
+        have run it: it was handed out, and the worker has not promised to report every attempt."""
+        fetched = sink.fetched_ms = {
+            key: at_ms for key, at_ms in sink.fetched_ms.items() if held.get(key[0]) == key[1]
         }
-        missing = [
-            job_id
-            for job_id, at_ms in sink.fetched_ms.items()
-            if (job_id, held[job_id]) not in claimed and now_ms - at_ms >= self._ttl_ms
-        ]
-        if missing:
-            await self._registry.release(worker_id, missing, [held[job_id] for job_id in missing])
+        sink.missing_ms = {
+            key: sink.missing_ms.get(key, fetched.get(key, now_ms))
+            for key in held.items()
+            if key not in claimed
+        }
+        missing = [key for key, at_ms in sink.missing_ms.items() if now_ms - at_ms >= self._ttl_ms]
+        if not missing:
+            return
+        sink.send_cancel(missing)
+        may_drop = LACKS_ALL_REPORTS in self._raft.state.tables.workers[worker_id].spec.labels
+        dropped = dict(key for key in missing if may_drop and key in fetched)
+        if dropped:
+            errors = [AttemptError(*key, "dropped", DROPPED_TEXT) for key in dropped.items()]
+            await self._registry.fail(worker_id, errors)
+        if unstarted := dict(key for key in missing if key[0] not in dropped):
+            await self._registry.release(worker_id, [*unstarted], [*unstarted.values()])
 
     def _session(self, worker_id: int) -> tuple[Session, PollSink]:
         """Return the worker's session and sink, and recreate them after a failover."""

@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -29,6 +29,7 @@ from cluster.actors.services_for_api import (
 )
 from cluster.actors.workers.completion_merging import CompletionBatcher, CompletionReport
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
+from cluster.actors.workers.release_limit import excess_releases
 from cluster.actors.workers.retry_decisions import FailurePolicy
 from cluster.actors.workers.session import NO_USAGE, CpuAndMemory, Session
 from cluster.clock import Clock
@@ -45,9 +46,10 @@ from cluster.machine.commands import (
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
-from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
+from cluster.machine.workers.capability_labels import EXPLANATIONS
 from cluster.projections.lazy_prometheus_client import gauge
 from cluster.raft_state import RaftState
 
@@ -109,6 +111,8 @@ class WorkerRegistry:
         self.sessions: dict[int, Session] = {}
         self.capacity = DispatchPools(lambda: raft.state)
         self.completions = CompletionBatcher(raft, proposer)
+        # Returns the names of the secrets that a job's worker would get. The API sets it.
+        self.granted_secrets: Callable[[JobSpec, bytes], Collection[str]] = lambda *job: ()
         self._raft = raft
         self._proposer = proposer
         self._clock = clock
@@ -347,6 +351,8 @@ class WorkerRegistry:
 
     def connect(self, session: Session, sink: WorkerSink) -> None:
         """Attach the sink through which messages are sent to this worker."""
+        if (row := self._raft.state.tables.workers.get(session.worker_id)) is not None:
+            session.unresolved = tuple(label for label in EXPLANATIONS if label in row.spec.labels)
         session.sink = sink
         session.connected_ms = self._clock.monotonic_ms()
         self.update_eligibility(session)
@@ -439,8 +445,14 @@ class WorkerRegistry:
         )
 
     async def release(self, worker_id: int, job_ids: list[int], attempts: list[int]) -> list[int]:
-        """Requeue unfinished jobs without using up an attempt. Return the rejected ids."""
-        return await self._propose_for_refused_ids(ReleaseJobs(worker_id, job_ids, attempts))
+        """Requeue unfinished jobs without using up a retry. Return the rejected ids. An attempt
+        fails instead if its job keeps coming back (see `release_limit`)."""
+        errors = excess_releases(self._raft.state, job_ids, attempts)
+        failed = {error.job_id for error in errors}
+        if errors:
+            failed.difference_update(await self.fail(worker_id, errors))
+        refused = await self._propose_for_refused_ids(ReleaseJobs(worker_id, job_ids, attempts))
+        return [job_id for job_id in refused if job_id not in failed]
 
     async def _propose_for_refused_ids(self, command: Command) -> list[int]:
         result: Result = await outlast_stall(partial(self._proposer.propose, command))

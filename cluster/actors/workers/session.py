@@ -37,6 +37,7 @@ class Session:
         "pool",
         "seen_ms",
         "sink",
+        "unresolved",
         "usage",
         "worker_id",
     )
@@ -56,6 +57,7 @@ class Session:
         self.has_culprit = False  # The watchdog has identified the job that blocks this worker.
         self.polls = False  # Grants credit for one poll at a time.
         self.connected_ms = 0
+        self.unresolved: tuple[str, ...] = ()  # Its labels for references that it cannot resolve.
         self.key_id: str | None = None  # The API key that it has presented; None: not yet known.
         # Attempts that still run after their timeout.
         self.overrunning: frozenset[tuple[int, int]] = frozenset()

@@ -24,6 +24,7 @@ from cluster.api.shared_query_types import WorkersQuery
 from cluster.machine import views
 from cluster.machine.views import WorkerView
 from cluster.machine.workers import table
+from cluster.machine.workers.capability_labels import own_labels
 from cluster.machine.workers.job_requirements import release_of
 from cluster.schedule_timing_types import COUNT_MAX
 from quorate.wire import workers as wire
@@ -72,7 +73,7 @@ def render_worker(services: Services, view: WorkerView) -> wire.WorkerView:
         running_jobs=[*map(str, view.running[:RUNNING_SHOWN_MAX])],
         queues=[*map(without_tenant, spec.queues)],
         tasks=spec.tasks,  # type: ignore[arg-type]  # a tuple is written like a list
-        labels=spec.labels,
+        labels=own_labels(spec.labels),
         last_seen_at=time_field(seen_ms or 0),
         registered_at=time_field(view.registered_ms),
         address=spec.address or None,

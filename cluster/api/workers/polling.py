@@ -26,6 +26,7 @@ from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup_and_listing import parse_job_id, parse_worker_id, unknown_job
 from cluster.api.jobs.output_limits import TOO_LARGE, OutputChecker
 from cluster.api.jobs.request_to_job_groups import to_ms
+from cluster.api.workers.capabilities import polling_worker_labels
 from cluster.api.workers.frame_codec import MESSAGE_CHARACTERS_MAX, truncate_log
 from cluster.api.workers.list_and_drain_routes import unknown_worker, visible_worker_id
 from cluster.api.workers.record_cpu_and_memory import propose_final_measurement
@@ -86,7 +87,7 @@ async def register_worker(call: ApiRequest[WorkerRequest, Query]) -> web.Respons
         request.slots,
         served_queues(request.queues),
         tuple(request.tasks),
-        request.labels,
+        polling_worker_labels(request, call.request.headers.get("User-Agent", "")),
         round(ttl_s * 1000),
         call.request.remote or "",
         "poll",

@@ -29,6 +29,7 @@ from cluster.api.jobs.lookup_and_listing import parse_worker_id
 from cluster.api.jobs.output_limits import OutputChecker
 from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES
 from cluster.api.workers import frame_codec
+from cluster.api.workers.capabilities import stream_worker_labels
 from cluster.api.workers.frame_codec import BadFrame, ResultFrame
 from cluster.api.workers.record_cpu_and_memory import StreamMeasurements
 from cluster.api.workers.result_commits import ResultCommitter
@@ -307,7 +308,7 @@ class WorkerConnection:
             offer.slots,
             queues,
             tuple(offer.tasks),
-            offer.labels,
+            stream_worker_labels(offer),
             round(self._ttl_s * 1000),
             self._address,
         )

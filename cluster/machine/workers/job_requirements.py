@@ -17,6 +17,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.limits.table import Name, Value
+from cluster.machine.workers.capability_labels import EXPLANATIONS
 from cluster.schedule_timing_types import COUNT_MAX, Count
 from quorate.wire.parsing import size_limits as limits
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
@@ -237,7 +238,8 @@ class RequirementChecker:
                 return f"it requires a worker with {name}={value}, and {detail}"
         for name, value in wants.avoids:
             if all(row.spec.labels.get(name) == value for row in self._eligible_workers()):
-                return f"it avoids workers with {name}={value}, and there is no other worker"
+                text = f"it avoids workers with {name}={value}, and there is no other worker"
+                return EXPLANATIONS.get(name, text)
         for name, amount in wants.resources:
             max_amount = self._max_amount(name)
             if max_amount < amount:

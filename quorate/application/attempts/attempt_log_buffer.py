@@ -15,36 +15,38 @@ if TYPE_CHECKING:
     from ..context import Context
 
 LOG_BYTES_MAX = 16 * 1024  # per attempt: the durable log keeps the end, where the failure is
+CUT_LINE_CHARS_MAX = 256  # A shorter rest of a cut line is dropped too.
 
 
 class BoundedLog:
     """The log lines of one attempt. The oldest lines are dropped first. It is thread-safe."""
 
-    __slots__ = ("_bytes", "_dropped", "_lines", "_lock")
+    __slots__ = ("_bytes", "_lines", "_lock")
 
     def __init__(self) -> None:
         self._lines: deque[str] = deque()
         self._bytes = 0
-        self._dropped = False
         self._lock = threading.Lock()
 
     def append(self, text: str) -> None:
-        """Adds text as it is, keeping at most LOG_BYTES_MAX characters in all."""
-        text = text[-LOG_BYTES_MAX:]
+        """Adds text as it is. The last LOG_BYTES_MAX characters of the log are kept."""
+        text = text[-LOG_BYTES_MAX - 1 :]  # One character more tells `text` that it was cut.
         with self._lock:
             self._lines.append(text)
             self._bytes += len(text) + 1
-            while self._bytes > LOG_BYTES_MAX and len(self._lines) > 1:
+            # An entry may hold many lines, so it stays until the later ones fill the log.
+            while self._bytes - len(self._lines[0]) - 2 > LOG_BYTES_MAX:
                 self._bytes -= len(self._lines.popleft()) + 1
-                self._dropped = True
 
     def text(self) -> str:
-        """Returns the kept lines, preceded by a notice if any were dropped."""
+        """Returns the end of the log, preceded by a notice if anything was dropped."""
         with self._lock:
-            lines = list(self._lines)
-        if self._dropped:
-            lines.insert(0, TRUNCATION_NOTICE)
-        return "\n".join(lines)
+            text = "\n".join(self._lines)
+        if len(text) <= LOG_BYTES_MAX:
+            return text
+        tail = text[len(TRUNCATION_NOTICE) + 1 - LOG_BYTES_MAX :]
+        start = tail.find("\n", 0, CUT_LINE_CHARS_MAX) + 1
+        return f"{TRUNCATION_NOTICE}\n{tail[start:]}"
 
 
 class JobLogger(logging.LoggerAdapter[logging.Logger]):

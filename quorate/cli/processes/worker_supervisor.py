@@ -13,6 +13,7 @@ import logging
 import os
 import signal
 import time
+from contextlib import suppress
 from types import FrameType
 
 from .exit_with_parent import signal_on_parent_exit
@@ -112,7 +113,8 @@ class _Supervisor:
         if not self._child_pid:  # Between an exit and the restart.
             os._exit(128 + signum)
         if signum != signal.SIGINT or not _has_terminal():
-            os.kill(self._child_pid, signum)
+            with suppress(ProcessLookupError):  # The child has just been reaped.
+                os.kill(self._child_pid, signum)
 
     def _wait(self) -> int:
         """Reaps processes until the child exits. Returns its exit code, negative for a signal."""

@@ -12,7 +12,9 @@ import re
 import threading
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from datetime import datetime
+from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -146,14 +148,14 @@ class Beat:
 
     def __init__(self, app: Celery) -> None:
         self._app = app
-        self._stopped = threading.Event()
+        self._stops: SimpleQueue[None] = SimpleQueue()  # `put` is safe in a signal handler.
         self._last_runs: dict[str, datetime] = {}
 
     def start(self) -> None:
         threading.Thread(target=self.run, name="quorate-beat", daemon=True).start()
 
     def stop(self) -> None:
-        self._stopped.set()
+        self._stops.put(None)
 
     def run(self) -> None:
         """Checks the custom schedules and sends their due tasks, until `stop` is called."""
@@ -163,7 +165,8 @@ class Beat:
         check_at = dict.fromkeys(entries, 0.0)
         while check_at:
             name = min(check_at, key=check_at.__getitem__)
-            if self._stopped.wait(max(check_at[name] - time.monotonic(), 0)):
+            with suppress(Empty):
+                self._stops.get(timeout=max(check_at[name] - time.monotonic(), 0))
                 return
             try:
                 pause = self._send_if_due(name, entries[name])
@@ -176,7 +179,7 @@ class Beat:
             if extend.is_django_in_use():
                 extend.refresh_django_connections()
             check_at[name] = time.monotonic() + max(min(pause, max_interval), PAUSE_MIN_SECONDS)
-        self._stopped.wait()
+        self._stops.get()
 
     @property
     def app(self) -> Celery:

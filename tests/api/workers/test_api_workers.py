@@ -124,7 +124,8 @@ async def test_an_abandoned_poll_gets_no_job(api):
 
 
 async def test_a_fetched_job_that_never_arrived_is_taken_back_after_one_ttl(api, node):
-    registered = (await api("POST", "/v1/workers", {"name": "p", "slots": 2, "tasks": ["t"]})).json
+    offer = {"name": "p", "slots": 2, "tasks": ["t"], "speaks": ["all_reports"]}
+    registered = (await api("POST", "/v1/workers", offer)).json
     beat = f"/v1/workers/{registered['worker_id']}/heartbeat"
     job_id = await api.submit()
     [job] = await poll(api, registered["worker_id"], max=1, wait=5)

@@ -1,0 +1,63 @@
+"""Keeps a job from workers that cannot resolve the references in its payload.
+
+The leader looks at a payload only when it is about to send it to such a worker. That covers jobs of
+every origin, and costs other workers nothing. The leader then takes the assignment back, and makes
+the job avoid all such workers.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Iterable
+
+from msgspec.structs import replace
+
+from cluster.machine.commands import Command, FailJobs, JobFailure, ReleaseJobs
+from cluster.machine.feature_level_support import level_needed
+from cluster.machine.jobs.commands import ChangeJob
+from cluster.machine.jobs.keys.limit_key_table import KeySet
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.state import State
+from cluster.machine.tables import Job
+from cluster.machine.workers.capability_labels import (
+    EXPLANATIONS,
+    LACKS_SECRETS,
+    LACKS_STORED,
+    VALUE,
+)
+from cluster.machine.workers.job_requirements import WANTS_MAX, Wants
+from quorate.wire.parsing.fast_byte_search import any_contains
+from quorate.wire.parsing.stored_secret_references import MARK, explicit_secret_names
+
+STORED_MARK = b'"$stored"'
+# A user's own field of that name is no reference, unless it names a file of the store.
+_STORED_FILE = re.compile(rb'\{\s*"\$stored"\s*:\s*"[^"]*-[0-9a-f]{32}\.json"')
+
+
+def may_have_references(payloads: Iterable[bytes]) -> bool:
+    return any_contains(payloads, MARK, STORED_MARK)
+
+
+def labels_to_avoid(
+    spec: JobSpec, payload: bytes, granted_secrets: Callable[[JobSpec, bytes], Collection[str]]
+) -> list[str]:
+    """Return the labels of the workers that cannot resolve this decrypted payload."""
+    labels = []
+    if MARK in payload and (explicit_secret_names(payload) or granted_secrets(spec, payload)):
+        labels.append(LACKS_SECRETS)
+    if STORED_MARK in payload and _STORED_FILE.search(payload):
+        labels.append(LACKS_STORED)
+    return labels
+
+
+def withholding_commands(state: State, job: Job, labels: list[str]) -> list[Command]:
+    """Build the commands that requeue an assigned job for workers without these labels. A job that
+    cannot take another requirement fails instead."""
+    wants = state.tables.job_keys.wants(job.id) or Wants()
+    avoids = tuple(sorted((dict(wants.avoids) | dict.fromkeys(labels, VALUE)).items()))
+    keys = KeySet(state.tables.job_keys.of(job.id), replace(wants, avoids=avoids))
+    change = ChangeJob(job.id, keys=keys)
+    if len(avoids) <= WANTS_MAX and level_needed(change) <= state.level:
+        return [ReleaseJobs(job.worker_id, [job.id], [job.attempt]), change]
+    failure = JobFailure(job.id, job.attempt, "no_worker", EXPLANATIONS[labels[0]], 0, "", "failed")
+    return [FailJobs(job.worker_id, [failure])]
