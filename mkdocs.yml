@@ -121,6 +121,7 @@ nav:
       - run/dashboard.md
       - run/alerts.md
       - run/operate.md
+      - run/retention.md
       - run/backup.md
       - run/regions.md
       - run/cells.md

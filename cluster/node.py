@@ -23,6 +23,7 @@ from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.durable_step_backpressure import StepCapacity
 from cluster.actors.history.gap_fetcher import HistoryGapFetcher
 from cluster.actors.history.member_removal_check import RemovalCheck
+from cluster.actors.history.needed_results import is_result_needed
 from cluster.actors.history.recorder import HistoryRecorder
 from cluster.actors.leader_metrics import LeaderMetrics
 from cluster.actors.maintenance import backup_scheduler_of
@@ -63,6 +64,8 @@ from cluster.consensus.snapshots.new_cluster_from_member import adopt_successor
 from cluster.consensus_settings import budgets_of, consensus_config, release
 from cluster.feature_level_file import FeatureLevelError, FeatureLevelFile
 from cluster.history import History
+from cluster.history.retention.policy import Retention
+from cluster.history.retention.startup import prepare_file
 from cluster.machine.cells import identity
 from cluster.machine.feature_level_support import OWN_SUPPORT, LevelSupport
 from cluster.policy.timing import TIMING_VERSIONS
@@ -76,7 +79,7 @@ from cluster.vitals import Vitals
 
 log = logging.getLogger("quorate.node")
 
-DAY_MS = 86_400_000
+HISTORY_FILE = "history.sqlite"
 LEADER_RESTART_S = 1.0
 HANDOVER_S = 2.0
 
@@ -144,8 +147,7 @@ class Node:
     def _build(self) -> None:
         settings, clock = self.settings, self.clock
         self.budgets = budgets_of(settings)
-        retention_ms = round(settings.history_retention_days * DAY_MS)
-        self.history = self.open_history(settings.data / "history.sqlite", retention_ms, clock)
+        self._open_history()
         support = self._level_file.support(settings.feature_level_max)
         config = self._consensus_config(support)
         self.raft = self.make_raft(config, clock, settings.advertise_http, support=support)
@@ -238,6 +240,15 @@ class Node:
         )  # fmt: skip
         self.serving = ApiServers(self.services)
         self._watch_directory()
+
+    def _open_history(self) -> None:
+        def is_needed(tag: str) -> bool:
+            return not self._is_up or is_result_needed(self.raft, tag)
+
+        retention = Retention.of(self.settings, self.budgets, is_needed)
+        path = self.settings.data / HISTORY_FILE
+        self.history = self.open_history(path, retention.longest_ms, self.clock)
+        self.history.retain(retention)
 
     def _watch_regions(self, background_actors: list[Actor]) -> RegionMonitor:
         watch = RegionMonitor(self.raft, self.proposer, self.settings)
@@ -417,6 +428,9 @@ class Node:
         try:
             self._level_file.read(joins=self.settings.join)
             adopt_successor(self.settings.data)
+            # The state is not loaded yet, so any workflow may still need its results.
+            retention = Retention.of(self.settings, budgets_of(self.settings), lambda tag: True)
+            prepare_file(self.settings.data / HISTORY_FILE, retention, self.clock.now_ms())
             self._build()
             self.raft.on_split(self._restart_if_split_off)
             self.vitals.start()

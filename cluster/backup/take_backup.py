@@ -66,6 +66,12 @@ async def _take(source: BackupSource, state: State, now_ms: int, with_history: b
         parts = {STATE: part}
         missing_ranges = source.history.missing_ranges(index) if with_history else None
         if with_history:
+            if not exit_stack.enter_context(source.history.pruner.room_for_copy()):
+                raise BackupError(
+                    "the disk of the data folder has no room for a copy of the history: enlarge "
+                    "it, take the backup without history, or set backup_history, which keeps the "
+                    "history within half of its space"
+                )
             file = exit_stack.enter_context(tempfile.TemporaryFile(dir=source.scratch))
             # At this level, no earlier release will read the backup.
             as_stored = state.level >= LEVEL_10

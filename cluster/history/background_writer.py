@@ -17,6 +17,7 @@ import contextlib
 import functools
 import itertools
 import logging
+import math
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -68,7 +69,6 @@ class History:
 
     def __init__(self, path: Path, retention_ms: int, clock: Clock) -> None:
         self._path = path
-        self._retention_ms = retention_ms
         self._clock = clock
         self._writer_store = HistoryDatabase.open_or_replace(path, clock.now_ms())
         progress = self._writer_store.write_progress()
@@ -87,6 +87,7 @@ class History:
         self.ids = StoredIds(self._readers)
         self._maintenance = HistoryMaintenance(path, self._writer_store, retention_ms, clock)
         self.speed_up_maintenance = self._maintenance.speed_up
+        self.retain, self.pruner = self._maintenance.retain, self._maintenance.pruner
         self.exchange.readers = (*self._readers.stores, self._maintenance.reader)
         self._first_dropped_index: int | None = None  # first log index whose rows were dropped
         self._deleted_tenants: dict[
@@ -188,9 +189,30 @@ class History:
         return tuple((first, min(last, index)) for first, last in ranges if first <= index)
 
     def retention_cutoff_ms(self) -> int:
-        """Returns the retention cutoff, before which finished jobs are pruned; 0 if all are
-        kept."""
-        return self._clock.now_ms() - self._retention_ms if self._retention_ms else 0
+        """Returns the time before which this node keeps no finished jobs, because of their age or
+        for lack of space; 0 if all are kept. Such jobs are not fetched from peers."""
+        now_ms, dropped_ms = self._clock.now_ms(), min(self.pruner.dropped)
+        cutoff_ms = self.pruner.retention.cutoff_ms(now_ms)
+        return max(cutoff_ms, dropped_ms + 1) if 0 < dropped_ms < now_ms else cutoff_ms
+
+    def retention_reached_ms(self) -> tuple[int, int]:
+        """Returns how far back successes and failures are complete, if a lack of disk space has
+        made that shorter than configured, and otherwise 0."""
+        return self.pruner.retention.reached_ms(self.pruner.dropped, self._clock.now_ms())
+
+    def warnings(self) -> Sequence[str]:
+        """Returns a warning while the retention is shorter than configured."""
+        reached = self.retention_reached_ms()
+        if not any(reached):
+            return []
+        successes, failures = (
+            _age_text(each) if each else "the full retention" for each in reached
+        )
+        return [
+            f"for lack of disk space, this node's history reaches back {successes} for successful "
+            f"jobs and {failures} for failed jobs: enlarge the volume, or lower "
+            "history_retention_days"
+        ]
 
     def get(self, job_id: int) -> FinishedJob | None:
         """Returns the job's row if it is still in the write buffer. Does not read the file."""
@@ -395,8 +417,12 @@ class History:
 
     def stats(self) -> dict[str, int | bool]:
         """Returns the counters since the start, for metrics."""
+        successes_ms, failures_ms = self.retention_reached_ms()
         return {
             **self._counts,
+            "jobs_dropped": self.pruner.remover.jobs_dropped,
+            "retention_reached_successes_seconds": math.ceil(successes_ms / 1000),
+            "retention_reached_failures_seconds": math.ceil(failures_ms / 1000),
             **self._maintenance.stats(),
             **self.exchange.counts,
             "cached_bytes": self._readers.cached_bytes(),
@@ -438,6 +464,7 @@ class History:
         """Runs the writer thread: swaps the buffer, writes it and wakes `flushed` callers."""
         waiters: list[_Waiter] = []
         while True:
+            self._maintenance.wait_for_room()
             with self._changed:
                 self._wait_for_work(bool(waiters))
                 closing = self._closing
@@ -454,6 +481,7 @@ class History:
             except Exception as caught:
                 error = caught
                 self._requeue_failed_write(replaying, error)
+            self._maintenance.note_write()
             if error is None or closing:
                 for waiter in waiters:
                     _resolve_waiter(*waiter, error)
@@ -519,6 +547,13 @@ class History:
             missing = self._missing
             missing.unwritten, missing.writing = missing.pending(), []
             self._writing, self._events_writing = WriteBuffer(), []
+
+
+def _age_text(age_ms: int) -> str:
+    for unit, unit_ms in (("days", 86_400_000), ("hours", 3_600_000), ("minutes", 60_000)):
+        if age_ms >= 2 * unit_ms:
+            return f"{age_ms / unit_ms:.1f} {unit}"
+    return f"{age_ms / 1000:.1f} seconds"
 
 
 def _latest(row: FinishedJob | None, other: FinishedJob) -> FinishedJob:

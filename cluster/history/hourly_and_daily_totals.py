@@ -119,6 +119,7 @@ TASK_HOURS_KEPT = 15 * 24  # The totals of tasks stay longer, for scaling by the
 # Tags that are not aggregated, because each workflow run and each calling function has its own.
 PER_RUN_TAGS = ("workflow:", "\x1eby=job ")
 CHUNKS_PER_STEP = 16  # in one step
+BYTES_PER_STEP = 8 << 20  # of decoded chunks; such a step is written at once
 CHUNKS_PER_WRITE = 64  # chunks per write; each write rewrites the affected hour and day
 SAMPLES = 64  # durations sampled per group of similar jobs
 BUCKETS_PER_DOUBLING = 4  # histogram buckets per doubling, which gives durations to within 9 %
@@ -372,6 +373,9 @@ class TotalsAggregator:
         while batch := self._chunks_after(last_id):
             read: list[Chunk] = []
             for chunk_id, is_counted in batch:
+                if is_large := sum(each.data_bytes for each in read) >= BYTES_PER_STEP:
+                    break
+                last_id, chunk_count = chunk_id, chunk_count + 1
                 if not is_counted:
                     with suppress(HistoryDamagedError):  # a later lookup reports the damage
                         chunk = self._read_recent(chunk_id) or self._read(chunk_id)
@@ -382,8 +386,7 @@ class TotalsAggregator:
                             if signature
                         )
             aggregate(WeightedRows(read, self._find_previous_finishes), sums)
-            last_id, chunk_count = batch[-1][0], chunk_count + len(batch)
-            if chunk_count < CHUNKS_PER_WRITE:
+            if chunk_count < CHUNKS_PER_WRITE and not is_large:
                 yield None
                 continue
             yield start, last_id, sums, signatures

@@ -1,7 +1,8 @@
 """Background maintenance of the history: prunes old jobs, erases tenants and merges small chunks.
 
 The work runs in its own thread, in steps of a few milliseconds with a pause after each, so that it
-never delays the event loop or the writer for long.
+never delays the event loop or the writer for long. While the history exceeds its disk budget,
+pruning does not pause, so that it keeps pace with the writer.
 """
 
 from __future__ import annotations
@@ -23,14 +24,17 @@ from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.chunks.inserts import ChunkInserter
 from cluster.history.chunks.merging import SPAN_MS_MAX, ChunkMerger
 from cluster.history.record_types import HistoryDamagedError, HistoryError
+from cluster.history.retention.policy import Retention
+from cluster.history.retention.pruner import Pruner
 from cluster.history.schema import to_history_error, transaction
 from cluster.history.sqlite_store import HistoryDatabase
-from cluster.history.step_journals import RETENTION_MS
 
 IDLE_SECONDS = 20.0  # between checks for work
 PRUNE_INTERVAL_MS = 60_000  # between checks for expired jobs
-PRUNE_CHUNKS_MIN, PRUNE_CHUNKS_MAX = 16, 4096  # per step; adapts to PRUNE_STEP_SECONDS
-PRUNE_STEP_SECONDS = 0.02
+BUDGET_CHECK_SECONDS = 1.0
+NEAR_BUDGET_BYTES = 256 << 20  # from here on, the budget is also checked after each write
+WRITER_WAIT_SECONDS, WRITER_POLL_SECONDS = 3.0, 0.02
+FUTILE_RETRY_MS = 2_000  # after pruning has failed to reach the budget
 PRUNE_PAUSE_FACTOR = 1.0  # pause after a step, as a multiple of its duration
 MERGE_PAUSE_FACTOR = 9.0
 FAST_PAUSE_FACTOR = 3.0  # while a reader is waiting for totals
@@ -49,22 +53,54 @@ class HistoryMaintenance:
         self._path = path
         self._writer = writer
         self.reader = HistoryDatabase(path, cache_bytes=0)
-        self._retention_ms = retention_ms
         self._clock = clock
-        span_ms = min(SPAN_MS_MAX, retention_ms // SPANS_PER_RETENTION or SPAN_MS_MAX)
         self.eraser = TenantEraser(self.reader, writer)
-        self._merger = ChunkMerger(self.reader, writer, span_ms)
+        self._merger = ChunkMerger(self.reader, writer, SPAN_MS_MAX)
+        self.pruner = Pruner(path, self.reader, writer, Retention(), self._merger.update_totals)
+        self.retain(Retention(retention_ms))
+        self._pruning: Iterator[None] | None = None
+        self._wakeup = threading.Event()
         self._merging: Iterator[None] | None = None
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="history-upkeep", daemon=True)
         self._is_failing = False
         self._prune_due_ms = 0
-        self._prune_chunks = PRUNE_CHUNKS_MIN
-        self._pruned = 0
+        self._budget_retry_ms = 0
+        self._is_pressed = False  # The current pruning began or ran above the budget.
         self._sped_up_until_ms = 0
 
     def start(self) -> None:
         self._thread.start()
+
+    def retain(self, retention: Retention) -> None:
+        self.pruner.retention = retention
+        spans_ms = (each // SPANS_PER_RETENTION for each in retention.durations_ms)
+        self._merger.span_ms = min([SPAN_MS_MAX, *filter(None, spans_ms)])
+
+    def note_write(self) -> None:
+        """Has the budget checked now if the history is close to it. Safe from any thread."""
+        if self._is_near_budget():
+            self._wakeup.set()
+
+    def wait_for_room(self) -> None:
+        """Makes the writer wait while pruning is behind, so that the history neither outgrows its
+        budget nor takes the last space that pruning needs."""
+        end_s = time.monotonic() + WRITER_WAIT_SECONDS
+        while self._needs_room() and self._thread.is_alive() and self.pruner.is_far_behind():
+            self._wakeup.set()
+            if self._closing.wait(WRITER_POLL_SECONDS) or time.monotonic() > end_s:
+                return
+
+    def _is_near_budget(self) -> bool:
+        budgets = self.pruner.retention.budgets
+        return budgets.disk.history + NEAR_BUDGET_BYTES > budgets.history_bytes
+
+    def _needs_room(self) -> bool:
+        return (
+            self._is_near_budget()
+            and self._clock.monotonic_ms() >= self._budget_retry_ms
+            and self.pruner.is_over_budget()
+        )
 
     def speed_up(self) -> None:
         """Shortens the pauses for a minute because a reader needs totals. Safe from any thread."""
@@ -77,21 +113,21 @@ class HistoryMaintenance:
     def close(self) -> None:
         """Stops the thread after its current step and closes its connection."""
         self._closing.set()
+        self._wakeup.set()
         if self._thread.is_alive():
             self._thread.join()
         self.reader.close()
 
     def stats(self) -> dict[str, int | bool]:
         return {
-            "pruned_chunks": self._pruned,
+            "pruned_chunks": self.pruner.chunks_expired,
             "merged_chunks": self._merger.chunks_merged,
         }
 
     def step(self) -> float:
         """Does one step of pruning, erasing or merging. Returns the pause as a multiple of the
         step's duration, or 0 if no work is left. Raises HistoryError."""
-        if self._clock.monotonic_ms() >= self._prune_due_ms:
-            self._prune()
+        if self._prune():
             return PRUNE_PAUSE_FACTOR
         try:
             if self._merging is None:
@@ -105,23 +141,54 @@ class HistoryMaintenance:
             raise to_history_error(self._path, "merged", error) from error
         return FAST_PAUSE_FACTOR if self._is_sped_up else MERGE_PAUSE_FACTOR
 
-    def _prune(self) -> None:
-        start_s = time.monotonic()
-        chunks_max = self._prune_chunks
-        now_ms = self._clock.now_ms()
-        before_ms = now_ms - self._retention_ms if self._retention_ms else 0
-        chunks, events = self._writer.prune(before_ms, chunks_max, now_ms - RETENTION_MS)
-        self._pruned += chunks
-        if chunks < chunks_max and events < chunks_max:
+    def _prune(self) -> bool:
+        """Does one step of pruning, and returns False if none was due."""
+        self._is_pressed = self._is_pressed or self._needs_room()
+        if self._pruning is None:
+            if not self._is_pressed and self._clock.monotonic_ms() < self._prune_due_ms:
+                return False
+            self._pruning = self._prune_once()
+        is_over = True
+        try:
+            is_over = bool(next(self._pruning, True))
+        except sqlite3.Error as error:
+            raise to_history_error(self._path, "pruned", error) from error
+        except OSError as error:
+            raise HistoryError(
+                f"history {self._path} cannot be pruned ({error}): check its disk"
+            ) from error
+        finally:
+            if is_over:
+                self._pruning, self._is_pressed = None, False
+        return not is_over
+
+    def _prune_once(self) -> Iterator[None]:
+        remover, was_pressed = self.pruner.remover, self._is_pressed
+        dropped, uncounted = remover.jobs_dropped, remover.uncounted_rewrites
+        try:
+            yield from self.pruner.steps(self._clock.now_ms())
             self._prune_due_ms = self._clock.monotonic_ms() + PRUNE_INTERVAL_MS
-        elif time.monotonic() - start_s < PRUNE_STEP_SECONDS:
-            self._prune_chunks = min(2 * chunks_max, PRUNE_CHUNKS_MAX)
-        else:
-            self._prune_chunks = max(chunks_max // 2, PRUNE_CHUNKS_MIN)
+        finally:
+            if remover.uncounted_rewrites != uncounted:
+                self._merging = None  # It may hold unwritten totals of the replaced chunks.
+            if was_pressed and remover.jobs_dropped == dropped and self.pruner.is_over_budget():
+                self._budget_retry_ms = self._clock.monotonic_ms() + FUTILE_RETRY_MS
+
+    def _pause(self, seconds: float) -> bool:
+        """Waits, unless the history needs room. Returns False if the thread is to end."""
+        end_s = time.monotonic() + seconds
+        while not self._closing.is_set():
+            self.pruner.trim_kept_log()
+            left_s = end_s - time.monotonic()
+            if left_s <= 0 or self._is_pressed or self._needs_room():
+                return True
+            self._wakeup.wait(min(left_s, BUDGET_CHECK_SECONDS))
+            self._wakeup.clear()
+        return False
 
     def _run(self) -> None:
         pause_s = IDLE_SECONDS  # do not compete with the node's startup
-        while not self._closing.wait(pause_s):
+        while self._pause(pause_s):
             # When hurried, measure CPU time. On a busy machine, pauses based on wall time would
             # starve the waiting reader.
             clock = time.thread_time if self._is_sped_up else time.monotonic

@@ -147,15 +147,15 @@ def erase_tenant(db: sqlite3.Connection, schedules: tuple[str, str], until_ms: i
     )
 
 
-def prune_runs(db: sqlite3.Connection, finished_before_ms: int, chunks_max: int) -> None:
-    """Deletes expired runs within the id ranges of the chunks that will be pruned next."""
+def prune_runs(db: sqlite3.Connection, finished_before_ms: int, chunk_ids: str) -> None:
+    """Deletes expired runs within the id ranges of the chunks in the JSON array `chunk_ids`."""
     db.execute(
         "DELETE FROM run WHERE job_id IN (SELECT run.job_id FROM"
-        " (SELECT first_id, last_id FROM chunk WHERE finished_ms < ?"
-        " ORDER BY finished_ms, id LIMIT ?) AS old"
+        " (SELECT first_id, last_id FROM chunk WHERE id IN"
+        " (SELECT value FROM json_each(?))) AS old"
         " CROSS JOIN run ON run.job_id BETWEEN old.first_id AND old.last_id"
         " WHERE run.finished_ms < ?)",
-        (finished_before_ms, chunks_max, finished_before_ms),
+        (chunk_ids, finished_before_ms),
     )
 
 

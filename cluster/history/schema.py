@@ -19,6 +19,7 @@ from cluster.history.chunks import (
     metadata_search_index,
 )
 from cluster.history.record_types import HistoryDamagedError, HistoryError
+from cluster.history.retention import policy
 from cluster.history.transfer import gaps
 
 SCHEMA_VERSION = 3  # 2: runs and events of schedules; 3: chunks by columns
@@ -29,6 +30,7 @@ CHECKED_BYTES_MAX = 64 << 20  # a larger file takes seconds to read; damage show
 # * `complete_to`: all jobs finished up to this log entry are in the file, except for gaps.
 # * `index_known`: equals `index_last`. Earlier releases compare the two after a downgrade.
 # * `pruned_ms`: jobs that finished before this time may have been deleted.
+# * `successes_dropped_ms`, `failures_dropped_ms`: see `Dropped`.
 # * `chunk_last`: the last chunk id. Ids are never reused, because readers cache chunks by id.
 # * `syncs`: see `_commit_will_sync`.
 # * `merged_to`, `packed_to`: see `merging`. `counted_to`: see `hourly_and_daily_totals`.
@@ -64,7 +66,9 @@ CREATE TABLE IF NOT EXISTS progress (
   merged_to INTEGER NOT NULL DEFAULT 0,
   packed_to INTEGER NOT NULL DEFAULT 0,
   counted_to INTEGER NOT NULL DEFAULT 0,
-  posted_to INTEGER NOT NULL DEFAULT 0
+  posted_to INTEGER NOT NULL DEFAULT 0,
+  successes_dropped_ms INTEGER NOT NULL DEFAULT 0,
+  failures_dropped_ms INTEGER NOT NULL DEFAULT 0
 );
 """
 
@@ -80,6 +84,7 @@ MIGRATIONS = {
     ("progress", "packed_to"): MERGE_MIGRATION,
     ("progress", "counted_to"): hourly_and_daily_totals.MIGRATION,
     ("progress", "posted_to"): inverted_index.MIGRATION,
+    ("progress", "failures_dropped_ms"): policy.MIGRATION,
     ("signature", "said"): "",  # a table of its own
     ("noted", "said"): "",
     ("past_function", "said"): "",
@@ -102,30 +107,13 @@ def connect(path: Path) -> sqlite3.Connection:
             "permissions"
         ) from error
     try:
-        (application_id,) = db.execute("PRAGMA application_id").fetchone()
-        (version,) = db.execute("PRAGMA user_version").fetchone()
-        (table_count,) = db.execute("SELECT count(*) FROM sqlite_schema").fetchone()
-        if table_count and application_id != APPLICATION_ID:
-            raise HistoryError(
-                f"the job history {path} is another application's database: move it away"
-            )
-        if version > SCHEMA_VERSION:
-            raise HistoryError(
-                f"the job history {path} was written by a newer release (format {version}, this "
-                f"one knows {SCHEMA_VERSION}): upgrade this node or move the file away"
-            )
-        if table_count and _is_too_old(db, version):
-            raise HistoryError(
-                f"the job history {path} was written by a release before feature level 4, which "
-                "this one does not read: move it away"
-            )
+        if not require_own_format(db, path):
+            db.execute("PRAGMA auto_vacuum = INCREMENTAL")  # Only an empty file accepts this.
         db.execute("PRAGMA fullfsync = ON")  # Only macOS has this kind of sync.
         db.execute("PRAGMA journal_mode = WAL")
-        db.execute("PRAGMA journal_size_limit = 67108864")
+        db.execute("PRAGMA journal_size_limit = 6291456")
         db.execute("PRAGMA synchronous = NORMAL")
-        migrations = _needed_migrations(db) if table_count else []
-        if migrations or not table_count:
-            _migrate(db, migrations)
+        migrate_if_needed(db)
         _keep_private(path)
     except sqlite3.Error as error:
         db.close()
@@ -134,6 +122,35 @@ def connect(path: Path) -> sqlite3.Connection:
         db.close()
         raise
     return db
+
+
+def require_own_format(db: sqlite3.Connection, path: Path) -> bool:
+    """Returns whether the file has tables. Raises HistoryError if this release cannot use them."""
+    (application_id,) = db.execute("PRAGMA application_id").fetchone()
+    (version,) = db.execute("PRAGMA user_version").fetchone()
+    (table_count,) = db.execute("SELECT count(*) FROM sqlite_schema").fetchone()
+    if table_count and application_id != APPLICATION_ID:
+        raise HistoryError(
+            f"the job history {path} is another application's database: move it away"
+        )
+    if version > SCHEMA_VERSION:
+        raise HistoryError(
+            f"the job history {path} was written by a newer release (format {version}, this "
+            f"one knows {SCHEMA_VERSION}): upgrade this node or move the file away"
+        )
+    if table_count and _is_too_old(db, version):
+        raise HistoryError(
+            f"the job history {path} was written by a release before feature level 4, which "
+            "this one does not read: move it away"
+        )
+    return bool(table_count)
+
+
+def migrate_if_needed(db: sqlite3.Connection) -> None:
+    if not _columns(db, "progress"):
+        _migrate(db, [])
+    elif migrations := _needed_migrations(db):
+        _migrate(db, migrations)
 
 
 def _keep_private(path: Path) -> None:
@@ -171,6 +188,19 @@ def transaction(db: sqlite3.Connection, *, durable: bool = False) -> Iterator[No
     finally:
         if durable:
             db.execute("PRAGMA synchronous = NORMAL")
+
+
+@contextmanager
+def pruning_transaction(db: sqlite3.Connection) -> Iterator[None]:
+    """A transaction that does not overwrite the pages that it frees. Some builds of SQLite do so by
+    default, and then need as much free disk space as they delete."""
+    (default,) = db.execute("PRAGMA secure_delete").fetchone()
+    db.execute("PRAGMA secure_delete = FAST")
+    try:
+        with transaction(db):
+            yield
+    finally:
+        db.execute(f"PRAGMA secure_delete = {('OFF', 'ON', 'FAST')[default]}")
 
 
 def _commit_will_sync(db: sqlite3.Connection) -> None:

@@ -20,7 +20,9 @@ from __future__ import annotations
 import bisect
 import contextlib
 import heapq
+import json
 import logging
+import os
 import sqlite3
 import threading
 import time
@@ -59,6 +61,7 @@ from cluster.history.record_types import (
 from cluster.history.schema import (
     check_integrity,
     connect,
+    pruning_transaction,
     quarantine_file,
     to_history_error,
     transaction,
@@ -103,9 +106,12 @@ class HistoryDatabase:
     """One connection to the history file, with a chunk cache. Every method may raise
     HistoryError."""
 
-    def __init__(self, path: Path, cache_bytes: int = CACHE_BYTES) -> None:
+    def __init__(
+        self, path: Path, cache_bytes: int = CACHE_BYTES, db: sqlite3.Connection | None = None
+    ) -> None:
         self._path = path
-        self._db = connect(path)
+        self._db = db or connect(path)
+        self._descriptor: int | None = None
         self.lock = threading.RLock()
         self._chunks = ChunkCache(cache_bytes)
         self.recent_chunks = RecentChunks()
@@ -347,19 +353,27 @@ class HistoryDatabase:
             raise to_history_error(self._path, "read", error) from error
 
     def prune(
-        self, finished_before_ms: int, chunks_max: int, functions_before_ms: int = 0
+        self,
+        finished_before_ms: int,
+        chunks_max: int,
+        functions_before_ms: int = 0,
+        held: Iterable[int] = (),
     ) -> tuple[int, int]:
         """Deletes up to `chunks_max` chunks whose jobs all finished before the cutoff, and as
         many expired schedule events and step journals. Returns the number of chunks and of other
-        rows."""
+        rows. The chunks `held` stay."""
         try:
-            with self.lock, transaction(self._db):
+            with self.lock, pruning_transaction(self._db):
                 hourly_and_daily_totals.prune(self._db, finished_before_ms)
-                schedule_runs.prune_runs(self._db, finished_before_ms, chunks_max)
-                chunks = self._db.execute(
-                    "DELETE FROM chunk WHERE id IN (SELECT id FROM chunk WHERE finished_ms < ?"
+                (chunk_ids,) = self._db.execute(
+                    "SELECT json_group_array(id) FROM (SELECT id FROM chunk WHERE finished_ms < ?"
+                    " AND id NOT IN (SELECT value FROM json_each(?))"
                     " ORDER BY finished_ms, id LIMIT ?)",
-                    (finished_before_ms, chunks_max),
+                    (finished_before_ms, json.dumps([*held]), chunks_max),
+                ).fetchone()
+                schedule_runs.prune_runs(self._db, finished_before_ms, chunk_ids)
+                chunks = self._db.execute(
+                    "DELETE FROM chunk WHERE id IN (SELECT value FROM json_each(?))", (chunk_ids,)
                 ).rowcount
                 events = schedule_runs.prune_events(self._db, finished_before_ms, chunks_max)
                 functions_before_ms = max(functions_before_ms, finished_before_ms)
@@ -380,8 +394,18 @@ class HistoryDatabase:
         """Clears the chunk cache, which may hold chunks of a transaction that was rolled back."""
         self._chunks.clear()
 
+    def descriptor(self) -> int:
+        """Returns a descriptor of the file. Closing it drops all of this process's locks on the
+        file, so only the connection that is closed last may have one."""
+        if self._descriptor is None:
+            self._descriptor = os.open(self._path, os.O_RDWR)
+        return self._descriptor
+
     def close(self) -> None:
         self._db.close()
+        if self._descriptor is not None:
+            os.close(self._descriptor)
+            self._descriptor = None
 
     def reopen(self) -> None:
         """Reconnects after `close`, to the file that is now at the path."""

@@ -352,6 +352,13 @@ GAUGE_HELP = {
     "quorate_history_complete": "1 if this node's history has no gaps",
     "quorate_history_failing": "1 if writing the history is failing",
     "quorate_history_index_written": "Log index up to which the history is written",
+    "quorate_history_jobs_dropped": "Finished jobs dropped early for lack of disk space",
+    "quorate_history_retention_reached_successes_seconds": (
+        "How far back successful jobs are kept if disk space shortens their retention, else 0"
+    ),
+    "quorate_history_retention_reached_failures_seconds": (
+        "How far back failed jobs are kept if disk space shortens their retention, else 0"
+    ),
     "quorate_history_merged_chunks": "History chunks that were merged",
     "quorate_history_pruned_chunks": "History chunks deleted after the retention period",
     "quorate_history_reads_damaged": "History reads that found damaged data",

@@ -29,6 +29,7 @@ from .addresses import (
     require_one_spelling,
 )
 from .file_env_and_flags import SettingsReader, env_var_of, flag_of, secret_names
+from .retention_rules import parse_rule
 
 __all__ = [
     "HIDDEN",
@@ -284,6 +285,17 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     history_retention_days: Annotated[
         float, Meta(ge=0, le=36_500), _help("how long finished jobs are kept; 0: forever")
     ] = 30.0
+    history_retention_rules: Annotated[
+        tuple[str, ...],
+        _help(
+            "comma-separated exceptions from history_retention_days, such as "
+            "emails:completed=2h,*:failed=90d; the first match applies"
+        ),
+    ] = ()
+    history_when_full: Annotated[
+        Literal["drop", "refuse"],
+        _help("when the disk runs low: drop the oldest finished jobs early, or refuse new work"),
+    ] = "drop"
     history_fetch_mb_per_second: Annotated[
         float,
         Meta(ge=0, le=10_000),
@@ -380,6 +392,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         _check_store(self)
         _check_reachability(self)
         _check_numbers(self)
+        for rule in self.history_retention_rules:
+            parse_rule(rule)
         check_outgoing(self.alerts_to, self.dashboard_url, self.traces_to)
 
     @classmethod

@@ -40,7 +40,7 @@ _TYPE_DESCRIPTIONS = {
     float: "a number",
     bool: "true or false",
     Path: "a path",
-    tuple[str, ...]: "addresses like 127.0.0.1:7001",
+    tuple[str, ...]: "a list of texts: addresses like 127.0.0.1:7001, or rules like *:failed=90d",
 }
 _UNEXPANDED_VARIABLE = re.compile(r"\$[\w{(]|%\w+%")
 

@@ -35,6 +35,7 @@ def node_warnings(services: Services) -> list[str]:
         *services.proposer.overload.warnings(),
         *services.step_capacity.warnings(),
         *services.fetcher.warnings(),
+        *services.history.warnings(),
         *channel_warnings(services),
         *(services.cells.warnings() if services.cells is not None else ()),
         *(services.region_watch.warnings() if services.region_watch is not None else ()),

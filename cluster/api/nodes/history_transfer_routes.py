@@ -39,7 +39,8 @@ class HistoryAnswer(Struct):
     """The state of this node's job history. It is complete up to the log entry `complete_to`,
     except for the gaps in `lacks`. Jobs that finished before `kept_from` may have been pruned.
     `activity` is complete, waiting (for the next try), fetching (from `source`), or unavailable (no
-    member has the missing jobs)."""
+    member has the missing jobs). If a lack of disk space has shortened the retention,
+    `successes_kept_seconds` and `failures_kept_seconds` say how far back the history is whole."""
 
     node_id: str
     cluster_id: str
@@ -54,6 +55,8 @@ class HistoryAnswer(Struct):
     pieces_fetched: int
     pieces_refused: int
     last_error: str | None
+    successes_kept_seconds: float | None = None
+    failures_kept_seconds: float | None = None
 
 
 class PieceQuery(Query, forbid_unknown_fields=True, frozen=True, kw_only=True):
@@ -82,6 +85,7 @@ async def _status(services: Services) -> HistoryAnswer:
     history, fetcher = services.history, services.fetcher
     stored_range = await durable_range(history, services.raft.applied_index)
     counts = history.exchange.counts
+    successes_ms, failures_ms = history.retention_reached_ms()
     return HistoryAnswer(
         node_id=services.raft.node_id,
         cluster_id=fetcher.cluster_id,
@@ -99,6 +103,8 @@ async def _status(services: Services) -> HistoryAnswer:
         pieces_fetched=fetcher.counts["pieces_fetched"],
         pieces_refused=fetcher.counts["pieces_refused"],
         last_error=fetcher.last_error or None,
+        successes_kept_seconds=successes_ms / 1000 or None,
+        failures_kept_seconds=failures_ms / 1000 or None,
     )
 
 

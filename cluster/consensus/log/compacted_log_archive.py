@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import os
 import re
 import shutil
@@ -83,11 +84,12 @@ def list_archive(folder: Path) -> ArchiveContents:
 class LogArchive:
     """Maintains the archive folder. It is thread-safe, and no method raises."""
 
+    _lock = threading.Lock()  # Shared, because `shrink_archive` uses an instance of its own.
+
     def __init__(self, data: Path, bytes_max: int, age_max_s: float) -> None:
         self._folder = data / ARCHIVE_FOLDER
         self._bytes_max = bytes_max
         self._age_max_s = age_max_s
-        self._lock = threading.Lock()
         self._checked_at = time.monotonic()
 
     def archive_segment(self, path: Path, base_index: int) -> None:
@@ -197,6 +199,11 @@ def _superfluous_snapshots(contents: ArchiveContents, sizes: dict[Path, int]) ->
 def _is_before(segments: list[ArchivedSegment], index: int) -> bool:
     """Return whether the first segment lies entirely before `index`."""
     return len(segments) > 1 and segments[1].base_index <= index
+
+
+def shrink_archive(data: Path, bytes_max: int) -> None:
+    """Remove the oldest files of a data folder's archive until it fits into `bytes_max`."""
+    LogArchive(data, bytes_max, math.inf).prune()
 
 
 def open_archive(config: ConsensusConfig) -> LogArchive | None:

@@ -35,6 +35,10 @@ class ChunkInserter:
             "SELECT max(chunk_last, (SELECT ifnull(max(id), 0) FROM chunk)) FROM progress"
         ).fetchone()
 
+    @property
+    def last_chunk_id(self) -> int:
+        return int(self._last_chunk_id)
+
     def ended(self, batch: FinishedBatch, start: int, stop: int) -> None:
         """Encodes and inserts the jobs from `start` to `stop`, which must be in one band."""
         values = batch.values(start, stop)

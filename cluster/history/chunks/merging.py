@@ -70,8 +70,7 @@ class ChunkMerger:
         chunk."""
         self._reader = reader
         self._writer = writer
-        # a pass measures from the last finish time in a range's first chunk
-        self._span_ms = span_ms // 2
+        self.span_ms = span_ms
         self._totals = hourly_and_daily_totals.TotalsAggregator(
             reader.db, reader.chunk, writer.recent_chunks.take
         )
@@ -80,12 +79,12 @@ class ChunkMerger:
     def steps(self) -> Iterator[None]:
         """Yields after each step until no work is left. May raise HistoryError and
         sqlite3.Error."""
-        yield from self._update_totals()
+        yield from self.update_totals()
         yield from self._update_index()
         for merge_pass in (FIRST_PASS, SECOND_PASS):
             while log_range := self._next_range(merge_pass):
                 yield
-                yield from self._update_totals()  # count the chunks before merging replaces them
+                yield from self.update_totals()  # count the chunks before merging replaces them
                 for group in self._groups(merge_pass, *log_range):
                     yield from self._merge(group)
                 with self._writer.lock, transaction(self._writer.db):
@@ -93,7 +92,7 @@ class ChunkMerger:
                         f"UPDATE progress SET {merge_pass.column} = ?", log_range[1:]
                     )
 
-    def _update_totals(self) -> Iterator[None]:
+    def update_totals(self) -> Iterator[None]:
         for batch in self._totals.steps():
             if batch is not None:
                 with self._writer.lock, transaction(self._writer.db):
@@ -124,7 +123,8 @@ class ChunkMerger:
         end_index, too_late_index = db.execute(
             "SELECT min(CASE WHEN jobs >= ? OR chunks >= ? THEN last_index END),"
             f" min(CASE WHEN finished_ms > first_ms + ? THEN last_index END) FROM {window_sql}",
-            (STRETCH_ROWS, merge_pass.chunks_max, self._span_ms, *arguments),
+            # a pass measures from the last finish time in a range's first chunk
+            (STRETCH_ROWS, merge_pass.chunks_max, self.span_ms // 2, *arguments),
         ).fetchone()
         if too_late_index is not None and (end_index is None or too_late_index <= end_index):
             (previous_index,) = db.execute(

@@ -26,6 +26,7 @@ from cluster.history.chunks.chunk_codec import Chunk, gather_columns
 from cluster.history.chunks.inserts import BAND_BITS, ChunkInserter
 from cluster.history.corruption_recovery import is_file_corrupt, reopen_or_replace
 from cluster.history.record_types import HistoryDamagedError, HistoryError
+from cluster.history.retention.policy import Dropped
 from cluster.history.schema import to_history_error, transaction
 from cluster.history.sqlite_store import HistoryDatabase, WriteProgress
 from cluster.history.transfer import gaps, transfer_message
@@ -301,6 +302,15 @@ def _write(store: HistoryDatabase, message: TransferMessage, chunks: CheckedChun
             inserts.done()
             kept_from_ms = (message.kept_from_ms,)
             store.db.execute("UPDATE progress SET pruned_ms = max(pruned_ms, ?)", kept_from_ms)
+            # The sender's losses are in this range unless they are older than what precedes it.
+            (before_ms,) = store.db.execute(
+                "SELECT finished_ms FROM chunk WHERE last_index < ? ORDER BY last_index DESC"
+                " LIMIT 1",
+                (start.entry,),
+            ).fetchone() or (0,)
+            Dropped(*(each if each >= before_ms else 0 for each in message.dropped)).record(
+                store.db
+            )
             if is_last:
                 merging.restart_passes(store.db)
             remaining_gaps = gaps.read(store.db)

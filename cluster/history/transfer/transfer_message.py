@@ -19,6 +19,7 @@ from cluster.history.chunks import chunk_codec
 from cluster.history.chunks.chunk_codec import Chunk, gather_columns
 from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.record_types import HistoryError, ScheduleEventRecord
+from cluster.history.retention.policy import Dropped
 from cluster.history.step_journals import StoredSteps
 from cluster.history.transfer.gaps import LogCursor
 
@@ -37,7 +38,8 @@ class TransferMessage(msgspec.Struct, array_like=True, frozen=True):
 
     `chunks` are (format, blob). The sender may have pruned jobs that finished before
     `kept_from_ms`. `steps` are the step journals of the rows' durable functions, which earlier
-    releases neither send nor read.
+    releases neither send nor read. Nor do they know `dropped`, which is what the sender dropped for
+    space.
     """
 
     index: int
@@ -49,6 +51,7 @@ class TransferMessage(msgspec.Struct, array_like=True, frozen=True):
     chunks: list[tuple[int, bytes]]
     events: list[ScheduleEventRecord]
     steps: list[StoredSteps] = []
+    dropped: tuple[int, int] = (0, 0)
 
     @property
     def start(self) -> LogCursor:
@@ -138,6 +141,7 @@ def build_message(
         *end,
         rows=len(selected),
         kept_from_ms=pruned_ms,
+        dropped=Dropped.read(db),
         chunks=list(_encode_chunks(chunks, selected)),
         events=[each for each in events if covers_all or schedule_runs.index_of(each) <= end.entry],
         steps=step_journals.read_stored(

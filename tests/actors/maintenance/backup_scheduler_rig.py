@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 from cluster.actors.maintenance.backup_scheduler import BackupPolicy, BackupScheduler
@@ -84,6 +86,7 @@ class FakeHistory:
 
     def __init__(self, *lacks: tuple[int, int]) -> None:
         self.lacks = lacks
+        self.pruner = SimpleNamespace(room_for_copy=lambda: nullcontext(True))
 
     def missing_ranges(self, index: int) -> tuple[tuple[int, int], ...]:
         return self.lacks

@@ -1,0 +1,30 @@
+"""Tells the history which results it must keep, because a workflow has yet to read them."""
+
+from __future__ import annotations
+
+import re
+
+from cluster.machine.workflows.job_tags import results_tag
+from cluster.machine.workflows.table import RUNNING
+from cluster.raft_state import RaftState
+
+_STEP_TAG = re.compile(r"workflow:([0-9]{1,18})/")
+
+
+def is_result_needed(raft: RaftState, tag: str) -> bool:
+    """Return whether jobs with this tag are items of a map step whose results a step may still
+    receive. The history's thread calls this, so it only makes single reads of the state."""
+    match = _STEP_TAG.match(tag)
+    if match is None:
+        return False
+    workflow = raft.state.tables.workflows.by_id.get(int(match[1]))
+    if workflow is None:
+        return not raft.caught_up  # The log that is being replayed may create it.
+    if workflow.state != RUNNING:
+        return False
+    sources = {source for plan in workflow.plans for source in plan.sources()}
+    plans = [workflow.plans[source] for source in sources]
+    try:
+        return any(plan.is_group and results_tag(workflow, plan) == tag for plan in plans)
+    except RuntimeError:  # A rerun changed the workflow meanwhile. The history asks again.
+        return True

@@ -1,0 +1,285 @@
+"""Decides which finished jobs leave the history, and in which order.
+
+Expired jobs always go. If the history is still larger than its budget, the kept log goes, then the
+oldest successes, and then the oldest failures. The newest jobs of any outcome go last, because
+callers have yet to read their results.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from itertools import accumulate, chain, product
+from pathlib import Path
+from typing import NamedTuple
+
+from cluster.consensus.log.compacted_log_archive import shrink_archive
+from cluster.history import schedule_runs, step_journals
+from cluster.history.chunks.inserts import STATUS_BITS
+from cluster.history.retention.file_space import FileSpace
+from cluster.history.retention.policy import Dropped, Retention
+from cluster.history.retention.row_removal import WORKFLOW_TAG, RowRemover
+from cluster.history.schema import pruning_transaction
+from cluster.history.sqlite_store import HistoryDatabase
+from cluster.vitals.budgets import MIB
+
+EXPIRED_CHUNKS_MIN, EXPIRED_CHUNKS_MAX = 16, 4096  # per step; adapts to STEP_SECONDS
+STEP_SECONDS = 0.02
+CHUNKS_PER_STEP = 64  # that are read
+SLACK_DIVISOR, SLACK_BYTES_MAX = 16, 64 * MIB  # free pages that the file keeps for reuse
+NEWEST_DIVISOR, NEWEST_BYTES_MAX = 10, 256 * MIB  # the part of the budget that goes last
+NEWEST_CHUNKS_MAX = 20_000
+EVENTS_PER_STEP = 1_000
+END_MS = 1 << 62
+
+SIZE_SQL = (
+    "length(rows) + (SELECT ifnull(sum(length(said)), 0) FROM past_function"
+    " WHERE job_id BETWEEN first_id AND last_id)"
+)
+
+log = logging.getLogger("quorate.history")
+
+
+class Candidate(NamedTuple):
+    finished_ms: int
+    id: int
+    size: int
+    statuses: int
+    labels: str | None
+
+
+class Pruner:
+    """Enforces a `Retention` in steps. `count_new_chunks` brings the totals up to date."""
+
+    def __init__(
+        self,
+        path: Path,
+        reader: HistoryDatabase,
+        writer: HistoryDatabase,
+        retention: Retention,
+        count_new_chunks: Callable[[], Iterator[None]],
+    ) -> None:
+        self.retention = retention
+        self.space = FileSpace(path, writer)
+        self.remover = RowRemover(reader, writer)
+        self.dropped = Dropped.read(reader.db)
+        self.chunks_expired = 0
+        self._folder = path.parent
+        self._reader = reader
+        self._writer = writer
+        self._count_new_chunks = count_new_chunks
+        self._chunks_max = EXPIRED_CHUNKS_MIN
+        self._quarantined_bytes = 0
+        self._has_warned = False
+        self._copies_bytes = 0
+        self._swept: dict[int, tuple[int, int]] = {}  # by duration: the last cutoff and chunk id
+
+    @property
+    def budget_bytes(self) -> int:
+        retention = self.retention
+        budget = retention.budgets.history_bytes - self._quarantined_bytes + self._copies_bytes
+        return max(budget, retention.floor_bytes)
+
+    @contextmanager
+    def room_for_copy(self) -> Iterator[bool]:
+        """Yield whether a temporary copy of the history fits beside the journal's reserve. While
+        the copy exists, no jobs are dropped on its account."""
+        disk, size = self.retention.budgets.disk, self.space.total_bytes()
+        room = max(disk.spare - disk.history + 2 * _slack(size), self.retention.floor_bytes)
+        self._copies_bytes += size
+        try:
+            yield not disk.volume or size <= room
+        finally:
+            self._copies_bytes -= size
+
+    def is_over_budget(self) -> bool:
+        return self.space.total_bytes() > self.budget_bytes
+
+    def is_far_behind(self) -> bool:
+        """Return whether the history has taken a quarter of the room that the journal needs."""
+        excess = self.space.total_bytes() - self.budget_bytes
+        return self.retention.drops_for_space and excess > self.retention.budgets.disk.reserve // 4
+
+    def trim_kept_log(self) -> None:
+        budgets = self.retention.budgets
+        if budgets.disk.kept_log > budgets.kept_log_bytes:
+            shrink_archive(self._folder, budgets.kept_log_bytes)
+
+    def steps(self, now_ms: int) -> Iterator[None]:
+        """Prune once, and yield after each step. Raises HistoryError, sqlite3.Error and OSError."""
+        self._quarantined_bytes = self.space.quarantined_bytes()
+        self.retention.budgets.measure()
+        self.space.adjust_ballast()
+        if is_over_budget := self.is_over_budget():
+            shrink_archive(self._folder, 0)
+        yield from self._release()
+        must_drop = is_over_budget and self.retention.drops_for_space
+        for _ in chain(self._expire(now_ms), self._drop_for_space() if must_drop else ()):
+            yield
+            yield from self._release()
+        self.space.adjust_ballast()
+        self.dropped = Dropped.read(self._reader.db)
+
+    def _release(self) -> Iterator[None]:
+        """Return space beyond the budget or the slack. New jobs reuse the other free pages, which
+        is cheaper than shrinking and growing the file."""
+        while True:
+            live, unused = self.space.use()
+            wanted = self.space.total_bytes() - self.budget_bytes
+            if unused > max(2 * _slack(live), MIB):
+                wanted = max(wanted, unused)
+            if wanted <= 0 or not self.space.release(wanted):
+                return
+            yield
+
+    # -- by age ----------------------------------------------------------------------------------
+
+    def _expire(self, now_ms: int) -> Iterator[None]:
+        retention, held = self.retention, self.remover.held
+        released = [each for each, tags in held.items() if not all(map(retention.is_needed, tags))]
+        for chunk_id in released:
+            del held[chunk_id]
+        cutoff_ms = retention.cutoff_ms(now_ms)
+        # Only chunks with jobs of workflows must be read before they expire.
+        has_workflows = f"(labels IS NULL OR instr(labels, 't={WORKFLOW_TAG}'))"
+        yield from self._expire_rows(now_ms, retention.longest_ms, cutoff_ms, has_workflows)
+        yield from self._expire_chunks(cutoff_ms, now_ms - step_journals.RETENTION_MS)
+        for duration_ms in {*retention.durations_ms} - {0, retention.longest_ms}:
+            (last_id,) = self._reader.db.execute("SELECT chunk_last FROM progress").fetchone()
+            swept_ms, swept_id = self._swept.get(duration_ms, (0, 0))
+            is_new = (
+                f"(finished_ms >= {swept_ms} OR id > {swept_id}"
+                f" OR id IN ({', '.join(map(str, released))}))"
+            )
+            yield from self._expire_rows(now_ms, duration_ms, now_ms - duration_ms, is_new)
+            self._swept[duration_ms] = now_ms - duration_ms, last_id
+
+    def _expire_chunks(self, cutoff_ms: int, steps_cutoff_ms: int) -> Iterator[None]:
+        while True:
+            start_s, limit = time.monotonic(), self._chunks_max
+            chunks, rows = self._writer.prune(cutoff_ms, limit, steps_cutoff_ms, self.remover.held)
+            self.chunks_expired += chunks
+            is_quick = time.monotonic() - start_s < STEP_SECONDS
+            yield
+            if chunks < limit and rows < limit:
+                return
+            limit = 2 * limit if is_quick else limit // 2
+            self._chunks_max = min(max(limit, EXPIRED_CHUNKS_MIN), EXPIRED_CHUNKS_MAX)
+
+    def _expire_rows(
+        self, now_ms: int, duration_ms: int, before_ms: int, condition: str
+    ) -> Iterator[None]:
+        duration_of = cache(self.retention.duration_ms)
+
+        def is_expired(queue: str, status: str, finished_ms: int) -> bool:
+            return 0 < duration_of(queue, status) < now_ms - finished_ms
+
+        def may_have_expired(chunk: Candidate) -> bool:
+            if chunk.labels is None:
+                return True
+            queues = [label[2:] for label in chunk.labels.split("\n") if label.startswith("q=")]
+            statuses = [status for status, bit in STATUS_BITS.items() if chunk.statuses & bit]
+            return any(0 < duration_of(*each) <= duration_ms for each in product(queues, statuses))
+
+        for chunks in self._oldest_first(before_ms, condition):
+            ids = [chunk.id for chunk in chunks if may_have_expired(chunk)]
+            while ids:
+                yield from self._count_up_to(max(ids))
+                is_needed = self.retention.is_needed
+                del ids[: self.remover.remove(ids, is_expired, is_needed, for_space=False)]
+                yield
+
+    # -- for space -------------------------------------------------------------------------------
+
+    def _drop_for_space(self) -> Iterator[None]:
+        if self._excess_bytes() <= 0:
+            return
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "the job history has reached its disk budget of %d MiB, so the oldest finished "
+                "jobs are dropped before their retention ends: enlarge the volume to keep more",
+                self.budget_bytes // MIB,
+            )
+        for before_ms, with_failures in product((self._newest_from_ms(), END_MS), (False, True)):
+            condition = "1" if with_failures else f"statuses != {STATUS_BITS['failed']}"
+            selects = _any_job if with_failures else _is_success
+            for chunks in self._oldest_first(before_ms, condition):
+                while chunks:
+                    if (excess := self._excess_bytes()) <= 0:
+                        return
+                    # What remains of these chunks is written again, which needs free space.
+                    limit = min(excess, self.space.writable_bytes())
+                    sizes = accumulate((chunk.size for chunk in chunks), initial=0)
+                    ids = [c.id for c, size in zip(chunks, sizes, strict=False) if size <= limit]
+                    yield from self._count_up_to(max(ids))
+                    is_needed = self.retention.is_needed
+                    del chunks[: self.remover.remove(ids, selects, is_needed, for_space=True)]
+                    self.dropped = Dropped.read(self._reader.db)
+                    yield
+            yield from self._drop_schedule_events(before_ms)
+
+    def _drop_schedule_events(self, before_ms: int) -> Iterator[None]:
+        while self._excess_bytes() > 0:
+            with self._writer.lock, pruning_transaction(self._writer.db):
+                if not schedule_runs.prune_events(self._writer.db, before_ms, EVENTS_PER_STEP):
+                    return
+            yield
+
+    def _excess_bytes(self) -> int:
+        """Return how much data must go. The budget may have recovered since the last step."""
+        budget = self.budget_bytes
+        return self.space.use().live + self.space.ballast_bytes() - budget + _slack(budget)
+
+    def _newest_from_ms(self) -> int:
+        """Return the finish time from which on the jobs fill the part that goes last."""
+        (from_ms,) = self._reader.db.execute(
+            "SELECT min(finished_ms) FROM (SELECT finished_ms, sum(size) OVER"
+            " (ORDER BY finished_ms DESC ROWS UNBOUNDED PRECEDING) - size AS newer FROM"
+            f" (SELECT finished_ms, {SIZE_SQL} AS size FROM chunk ORDER BY finished_ms DESC"
+            " LIMIT ?)) WHERE newer < ?",
+            (NEWEST_CHUNKS_MAX, min(self.budget_bytes // NEWEST_DIVISOR, NEWEST_BYTES_MAX)),
+        ).fetchone()
+        return int(from_ms or 0)
+
+    # -- both ------------------------------------------------------------------------------------
+
+    def _oldest_first(self, before_ms: int, condition: str) -> Iterator[list[Candidate]]:
+        """Yield the chunks that meet a SQL condition and ended before `before_ms`, in batches."""
+        after = (-1, 0)
+        while True:
+            (rows,) = self._reader.db.execute(
+                "SELECT json_group_array(json_array(finished_ms, id, size, statuses, labels)) FROM"
+                f" (SELECT finished_ms, id, {SIZE_SQL} AS size, statuses, labels FROM chunk"
+                " INDEXED BY chunk_finished WHERE (finished_ms, id) > (?, ?) AND finished_ms < ?"
+                f" AND {condition} ORDER BY finished_ms, id LIMIT ?)",
+                (*after, before_ms, CHUNKS_PER_STEP),
+            ).fetchone()
+            chunks = sorted(Candidate(*row) for row in json.loads(rows))
+            if not chunks:
+                return
+            after = chunks[-1][:2]
+            yield [chunk for chunk in chunks if chunk.id not in self.remover.held]
+
+    def _count_up_to(self, chunk_id: int) -> Iterator[None]:
+        counting = self._count_new_chunks()
+        while self._reader.db.execute("SELECT counted_to FROM progress").fetchone()[0] < chunk_id:
+            if next(counting, True):
+                return
+            yield
+
+
+def _slack(size: int) -> int:
+    return min(size // SLACK_DIVISOR, SLACK_BYTES_MAX)
+
+
+def _is_success(queue: str, status: str, finished_ms: int) -> bool:
+    return status != "failed"
+
+
+def _any_job(queue: str, status: str, finished_ms: int) -> bool:
+    return True

@@ -1,0 +1,282 @@
+"""Retention by queue and outcome, the disk budget, and pruning on a disk that is really full."""
+
+from __future__ import annotations
+
+import random
+import shutil
+import sqlite3
+from collections.abc import AsyncIterator, Iterator
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from history_rig import job, lot, tidy
+
+from chaos.live.testbed import NotPossibleError, _small_disk
+from cluster.clock import ManualClock
+from cluster.history import History, pruning_and_merging
+from cluster.history.retention.file_space import allocated_bytes
+from cluster.history.retention.policy import DAY_MS, Retention
+from cluster.history.retention.startup import prepare_file
+from cluster.history.transfer.gaps import LogCursor
+from cluster.history.transfer.transfer_message import TransferCodec
+from cluster.settings import Settings, SettingsError
+from cluster.settings.retention_rules import parse_rule
+from cluster.vitals.budgets import MIB, Budgets, DiskUse
+
+NOW_MS, MINUTE_MS = 1_000 * DAY_MS, 60_000
+
+
+class Site:
+    """A history whose maintenance runs only in `prune`."""
+
+    def __init__(self, folder: Path) -> None:
+        self.path, self.clock = folder / "history.sqlite", ManualClock(NOW_MS)
+        self.retention, self.index, self.last_id = Retention(30 * DAY_MS), 0, 0
+        self.open()
+
+    def open(self) -> None:
+        self.history = History.open(self.path, 0, self.clock)
+        self.history.retain(self.retention)
+
+    async def finish(self, *rows: tuple[int, str], **fields: Any) -> None:
+        self.index += 1
+        self.clock.advance(MINUTE_MS)
+        noise, fields["finished_ms"] = random.Random(self.index).randbytes, self.clock.now_ms()
+        jobs = [job(i, self.index, status, payload=noise(16_384), **fields) for i, status in rows]
+        self.history.add(self.index, lot(jobs))
+        await self.history.flushed(self.index)
+
+    async def fill(self, mib: int, failing: int = 8, **fields: Any) -> None:
+        """Finish jobs in chunks of 16. Those whose id is a multiple of `failing` fail."""
+        for _ in range(4 * mib):
+            ids, self.last_id = range(self.last_id + 1, self.last_id + 17), self.last_id + 16
+            await self.finish(
+                *[(i, "completed" if i % failing else "failed") for i in ids], **fields
+            )
+
+    def prune(self, budget_mib: int = 0, **changes: Any) -> None:
+        self.retention = replace(self.retention, **changes)
+        if budget_mib:
+            self.retention.budgets.disk = DiskUse(volume=1, free=budget_mib * MIB)
+        self.history.retain(self.retention)
+        self.clock.advance(MINUTE_MS)
+        tidy(self.history)
+
+    async def ids(self, status: str | None = None, **filters: Any) -> list[int]:
+        return sorted(row.job_id for row in await self.history.list(status, limit=9_999, **filters))
+
+    def mib(self) -> float:
+        return self.history.pruner.space.total_bytes() / MIB
+
+    def sql(self, statement: str) -> Any:
+        with closing(sqlite3.connect(self.path)) as db:
+            return db.execute(statement).fetchone()[0]
+
+    async def close_as_earlier_release(self) -> None:
+        await self.history.close()
+        with closing(sqlite3.connect(self.path)) as db:
+            db.executescript(
+                "ALTER TABLE progress DROP COLUMN successes_dropped_ms;"
+                "ALTER TABLE progress DROP COLUMN failures_dropped_ms; DROP TABLE past_crew;"
+                "PRAGMA auto_vacuum = NONE; VACUUM"
+            )
+
+
+@pytest.fixture(autouse=True)
+def no_maintenance_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pruning_and_merging.HistoryMaintenance, "start", lambda self: None)
+
+
+@pytest.fixture
+async def site(tmp_path: Path) -> AsyncIterator[Site]:
+    yield (opened := Site(tmp_path))
+    await opened.history.close()
+
+
+@pytest.fixture
+def volume(tmp_path: Path) -> Iterator[Path]:
+    with ExitStack() as stack:
+        try:
+            stack.enter_context(_small_disk(tmp_path / "volume", 64))
+        except NotPossibleError as error:
+            pytest.skip(str(error))
+        yield tmp_path / "volume"
+
+
+def fill_up(folder: Path) -> None:
+    with suppress(OSError), (folder / "other").open("ab", buffering=0) as file:
+        for _ in range(100):
+            file.write(bytes(MIB))
+    assert shutil.disk_usage(folder).free == 0
+
+
+async def test_within_the_budget_nothing_goes_early(site: Site) -> None:
+    await site.fill(4)
+    site.prune(16)
+    assert await site.ids() == [*range(1, 257)]
+    assert not site.history.warnings()
+
+
+async def test_the_kept_log_goes_first_then_old_successes_then_failures(site: Site) -> None:
+    kept_log = site.path.parent / "past" / f"{1:016d}-{1:020d}.seg"
+    kept_log.parent.mkdir()
+    kept_log.write_bytes(b"log")
+    await site.fill(16, failing=4)
+    site.prune(8)
+    completed = await site.ids("completed")
+    assert not kept_log.exists()
+    assert 7 < site.mib() <= 8
+    assert await site.ids("failed") == [*range(4, 1025, 4)]
+    assert completed == [i for i in range(completed[0], 1025) if i % 4]
+    assert site.history.retention_reached_ms() == ((65 - completed[0] // 16) * MINUTE_MS, 0)
+    assert "minutes for successful jobs and the full retention" in site.history.warnings()[0]
+
+    site.prune(3)
+    failed = await site.ids("failed")
+    assert site.mib() <= 3
+    assert failed[0] > 4
+    assert failed == [*range(failed[0], 1025, 4)]
+    assert 1023 in await site.ids("completed"), "callers can still read the newest results"
+    totals = await site.history.totals(DAY_MS, 0, "task")
+    assert sum(each.jobs for each in totals.values()) == 1024
+
+    await site.history.close()
+    site.open()
+    assert site.history.is_complete
+    assert all(site.history.retention_reached_ms())
+    site.clock.advance(30 * DAY_MS)
+    assert not site.history.warnings()
+
+
+async def test_a_node_that_refuses_instead_drops_nothing(site: Site) -> None:
+    await site.fill(4)
+    site.prune(1, drops_for_space=False)
+    assert len(await site.ids()) == 256
+
+
+async def test_the_copy_for_a_backup_displaces_no_jobs(site: Site) -> None:
+    await site.fill(4)
+    site.prune(16)
+    with site.history.pruner.room_for_copy() as fits:
+        assert fits
+        site.prune(2)
+    assert len(await site.ids()) == 256
+    with site.history.pruner.room_for_copy() as fits:
+        assert not fits
+
+
+async def test_a_dropped_success_does_not_uncover_an_earlier_failure(site: Site) -> None:
+    await site.finish((9_000, "failed"), (9_001, "failed"))
+    await site.finish((9_000, "completed"))
+    await site.fill(4)
+    site.prune(2)
+    assert await site.history.lookup(9_000) is None
+    assert await site.history.lookup(9_001) is not None
+
+
+@pytest.mark.parametrize("cause", ["space", "rule", "age"])
+async def test_results_stay_while_a_workflow_needs_them(site: Site, cause: str) -> None:
+    needed = {"workflow:1/each"}
+    await site.finish((9_000, "completed"), tags=("workflow:1/each",))
+    await site.finish((9_001, "completed"), tags=("workflow:2/each",))
+    rules = (parse_rule("*:completed=1m"),) if cause == "rule" else ()
+    for expected in ([9_000], []):
+        await site.fill(3)
+        site.clock.advance(31 * DAY_MS * (cause == "age"))
+        site.prune(2 * (cause == "space"), rules=rules, is_needed=needed.__contains__)
+        assert [each for each in await site.ids() if each >= 9_000] == expected
+        needed.clear()
+
+
+async def test_retention_differs_by_queue_and_outcome(site: Site) -> None:
+    rules = ("audit:*=forever", "mail-*:completed=2h", "*:failed=90d")
+    for first, queue in ((1, "audit"), (3, "mail-eu"), (5, "other")):
+        await site.finish((first, "completed"), (first + 1, "failed"), queue=queue)
+    for days, kept in ((0, "123456"), (1, "12456"), (30, "1246"), (60, "12")):
+        site.clock.advance(days * DAY_MS)
+        site.prune(rules=tuple(map(parse_rule, rules)))
+        assert await site.ids() == [*map(int, kept)]
+    assert not site.history.warnings()
+
+
+@pytest.mark.parametrize(
+    "rule", ["a=1d", "a:done=1d", "a:*=7", "a:*=0s", "a:*=nan", "a:*=", ":*=1d"]
+)
+def test_a_bad_rule_is_refused(rule: str) -> None:
+    with pytest.raises(SettingsError, match="history_retention_rules has"):
+        Settings.load(["--history-retention-rules", f"*:failed=9d,{rule}"], {})
+
+
+async def test_a_new_member_learns_what_its_source_dropped(site: Site, tmp_path: Path) -> None:
+    await site.fill(4, failing=2)
+    site.prune(1)
+    assert site.history.retention_cutoff_ms() > NOW_MS, "these jobs would not be fetched again"
+    new, codec, start = Site(tmp_path / "new"), TransferCodec("c", None), LogCursor(1)
+    new.history.skip_to(site.index, site.clock.now_ms())
+    await new.history.flushed(site.index)
+    while new.history.gaps:
+        message = await site.history.exchange.next_message(codec, start, site.index, 0)
+        start = (await new.history.exchange.store_message(codec, start, message)).end
+    new.prune()
+    assert new.history.pruner.dropped == site.history.pruner.dropped
+    await new.history.close()
+
+
+@pytest.mark.parametrize("file", ["new", "old", "converted"])
+async def test_expired_jobs_return_their_space(site: Site, file: str) -> None:
+    await site.fill(8)
+    site.clock.advance(20 * DAY_MS)
+    await site.fill(1)
+    if file != "new":
+        await site.close_as_earlier_release()
+        if file == "converted":
+            prepare_file(site.path, site.retention, NOW_MS)
+        site.open()
+    assert len(await site.ids()) == 576
+    site.prune(default_ms=2 * DAY_MS)
+    assert allocated_bytes(site.path) < 2.5 * MIB
+    assert (site.path.stat().st_size < 2.5 * MIB) == (file != "old")
+    await site.fill(2)
+    assert await site.ids() == [*range(513, 705)]
+    assert (site.sql("PRAGMA integrity_check"), site.sql("PRAGMA user_version")) == ("ok", 3)
+
+
+async def test_a_running_history_frees_a_full_disk(volume: Path) -> None:
+    site = Site(volume)
+    await site.fill(22)
+    site.prune()
+    await site.fill(3)
+    fill_up(volume)
+    site.retention = replace(site.retention, budgets=Budgets(folder=volume))
+    site.prune()
+    assert shutil.disk_usage(volume).free > 25 * MIB
+    assert site.last_id - 1 in await site.ids()
+    assert site.sql("PRAGMA integrity_check") == "ok"
+    await site.history.close()
+
+
+@pytest.mark.parametrize("was_killed", [False, True])
+async def test_the_file_of_an_earlier_release_starts_on_a_full_disk(
+    site: Site, volume: Path, was_killed: bool
+) -> None:
+    await site.fill(24, failing=16)
+    await site.close_as_earlier_release()
+    if was_killed:  # Its write-ahead log has pages for which the file has no room.
+        site.open()
+        await site.fill(2, failing=16)
+    for file in site.path.parent.glob("history.*"):
+        shutil.copy(file, volume)
+    await site.history.close()
+    fill_up(volume)
+    site.path = volume / site.path.name
+    budgets = Budgets()
+    budgets.disk = DiskUse(volume=1, free=8 * MIB)
+    prepare_file(site.path, Retention(budgets=budgets), site.clock.now_ms())
+    site.open()
+    assert shutil.disk_usage(volume).free > 8 * MIB
+    assert {*range(32, site.last_id + 1, 16)} <= {*await site.ids("failed")}
+    assert site.sql("PRAGMA integrity_check") == "ok"
+    assert site.history.warnings()
