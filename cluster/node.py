@@ -151,6 +151,7 @@ class Node:
         support = self._level_file.support(settings.feature_level_max)
         config = self._consensus_config(support)
         self.raft = self.make_raft(config, clock, settings.advertise_http, support=support)
+        self.raft.spiller.set_budget(self.budgets.cold_memory_bytes)
         self.raft.on_level(self._level_file.record_level)
         self.ready_queues = ReadyQueues()
         self.metrics = Metrics(lambda: self.raft.state, self._gauges, clock.now_ms())
@@ -167,7 +168,6 @@ class Node:
             self.raft, self.vitals.loop.stall_seconds, settings.election_min_ms
         )
         self.metrics.add_gauges(self.vitals.gauges)
-        self.metrics.add_gauges(self.raft.step_store.gauges)
         self._measure()
         self.raft.before_restored(self.ready_queues.prepare)
         self.peer_clocks = PeerClockClient(peer_ssl_context(settings))
@@ -275,6 +275,7 @@ class Node:
         )  # fmt: skip
         self._subscribe_projection(leader_metrics)
         self.metrics.add_source(leader_metrics.take)
+        self.metrics.add_gauges(self.raft.spiller.gauges)
 
     def _leader_duties(self, ttl_ms: int) -> Supervisor:
         """Build the supervisor of the actors that run only on the leader."""
@@ -588,7 +589,7 @@ class Node:
         await self.raft.consensus.stop()
 
     async def _close_files(self) -> None:
-        self.raft.step_store.close()
+        self.raft.spiller.close()
         await self.history.close()
 
     def _restart_if_split_off(self) -> None:

@@ -52,14 +52,14 @@ from cluster.machine.feature_level_support import (
 )
 from cluster.machine.ids_after_restore import failover_command, initial_commands
 from cluster.machine.state import State
-from cluster.step_result_spilling import StepResultSpiller
+from cluster.spilling import Spiller
 
 log = logging.getLogger("quorate.raft")
 
 JOIN_POLL_S = 0.01
 EPOCH_RETRY_S = 0.02
 FOUNDING_POLL_S = 0.1
-# With more step results than this, old log entries also spill to disk.
+# With more of the state in scratch files than this, old log entries also spill to disk.
 LARGE_STATE_BYTES = 16 << 20
 
 EntryListener = Callable[[int, int, bytes], None]
@@ -78,6 +78,8 @@ def _report_bug(bug: Exception) -> None:
 def _dispose(state: State) -> None:
     """Free a replaced state in small steps, so that other threads can take the GIL."""
     state.tables.jobs.clear_slowly()
+    while state.tables.dead:
+        state.tables.dead.popitem()
     functions = state.tables.functions.by_job
     while functions:
         functions.popitem()  # Its scratch files are closed with the last reference.
@@ -117,7 +119,7 @@ class RaftState:
         if not self._fast_paths:
             self.state.switch_off_fast_paths()
         self._on_fatal = config.on_fatal
-        self.step_store = StepResultSpiller(config.data_dir, self._on_disk_broken)
+        self.spiller = Spiller(config.data_dir, self._on_disk_broken)
         self._has_stopped_applying = self._is_broken = False
         self.node_id = config.node_id
         self._applied_index = 0
@@ -237,9 +239,10 @@ class RaftState:
             self._adopt_level()
         if self._has_stopped_applying:
             return None
-        functions = self.state.tables.functions
-        if functions.new_large_bytes or functions.freed_bytes:
-            self.step_store.after_entry(functions)
+        warm = self.state.tables.warm
+        warm.size += len(entry)
+        if warm.size >= self.spiller.generation_bytes:
+            self.spiller.end_generation(self.state)
         self._applied_index = index
         for delivery in self._listeners.deliveries(effects, at_once=self._entry_boundary.is_set()):
             if delivery is None:
@@ -358,7 +361,7 @@ class RaftState:
         return () if split is None else split.members
 
     def has_state_on_disk(self) -> bool:
-        return self.state.tables.functions.large_usage.total > LARGE_STATE_BYTES
+        return self.spiller.disk_bytes > LARGE_STATE_BYTES
 
     def _on_disk_broken(self, reason: str) -> None:
         """Stop after a scratch file failed; any thread may call this. If a reducer was reading the
@@ -378,7 +381,7 @@ class RaftState:
     def load(self, chunks: Iterable[bytes]) -> Callable[[], Callable[[], None]]:
         """Load a snapshot into a new state, in any thread. The returned function installs that
         state on the event loop, and in turn returns a function that frees the old state."""
-        state = machine_snapshot.load(chunks, self.support.highest, self.step_store.spill_now)
+        state = machine_snapshot.load(chunks, self.support.highest, self.spiller.spill_now)
         state.data_folder = self._own_folder
         if not self._fast_paths:
             state.switch_off_fast_paths()
@@ -386,6 +389,8 @@ class RaftState:
 
         def adopt() -> Callable[[], None]:
             old, self.state = self.state, state
+            old.tables.warm.generations.clear()
+            self.spiller.watch(state)
             self._setbacks = state.setbacks
             for install in installers:
                 install()

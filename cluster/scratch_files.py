@@ -13,44 +13,70 @@ file is gone.
 from __future__ import annotations
 
 import _thread
+import ctypes
 import os
-import struct
 import tempfile
 import threading
 import weakref
+from array import array
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from itertools import accumulate, chain, repeat
+from itertools import accumulate, pairwise, repeat
 from pathlib import Path
-from typing import SupportsBytes
+from typing import Any, SupportsBytes
 
 from cluster.fast_zlib import crc32
 
 FILE_BYTES = 64 << 20  # A file takes no further values once it has this size.
 WRITE_BYTES = 1 << 20
-_CHECKSUM = struct.Struct("<I")  # precedes each value
+PAGE_BYTES = 4096  # Each page has a checksum, so that a part of a value can be read alone.
 _LENGTH_BITS = 32
 _LENGTH_MASK = (1 << _LENGTH_BITS) - 1
 
 # The descriptors of all scratch files of this process. A forked child must keep them open.
 DESCRIPTORS: set[int] = set()
 
+# Removes an object that is in no reference cycle from the cyclic garbage collector, which would
+# otherwise stop the process to walk millions of handles. Rows do the same with `gc=False`, but a
+# handle cannot be a `Struct`, because msgspec would encode its fields instead of its value.
+hide_from_collector = ctypes.PYFUNCTYPE(None, ctypes.py_object)(
+    ("PyObject_GC_UnTrack", ctypes.pythonapi)
+)
+
 
 class ScratchError(OSError):
     """A scratch file does not return what was written to it."""
 
 
+def _checksums(pages: bytes) -> list[int]:
+    return [crc32(pages[start : start + PAGE_BYTES]) for start in range(0, len(pages), PAGE_BYTES)]
+
+
 class _File:
     """One open scratch file. `live_bytes` is the part of `size` that a `SpilledBytes` still refers
-    to."""
+    to. A slice counts in addition to its whole."""
 
-    __slots__ = ("__weakref__", "descriptor", "live_bytes", "scratch", "size")
+    __slots__ = ("__weakref__", "checksums", "descriptor", "live_bytes", "scratch", "size")
 
     def __init__(self, scratch: ScratchFiles, descriptor: int) -> None:
         self.scratch = scratch
         self.descriptor = descriptor
         self.size = self.live_bytes = 0
+        self.checksums = array("I")  # of its pages
         DESCRIPTORS.add(descriptor)
+
+    def read(self, offset: int, length: int) -> bytes:
+        first, end = offset // PAGE_BYTES, -(-(offset + length) // PAGE_BYTES)
+        try:
+            pages = os.pread(self.descriptor, (end - first) * PAGE_BYTES, first * PAGE_BYTES)
+        except OSError as error:
+            raise self.scratch.broken(error.strerror or str(error)) from error
+        if _checksums(pages) != self.checksums[first:end].tolist():
+            raise self.scratch.broken(
+                "a value that was read back from the scratch file has a wrong checksum"
+            )
+        start = offset % PAGE_BYTES
+        return pages[start : start + length]
 
     def __del__(self) -> None:
         # Closing frees the file's blocks, which takes too long for the event loop. A finalizer may
@@ -61,7 +87,7 @@ class _File:
 
 
 class SpilledBytes:
-    """Bytes that are in a scratch file. `len()` needs no disk; `bytes()` reads them."""
+    """Bytes that are in a scratch file. `len()` and slicing need no disk; `bytes()` reads them."""
 
     __slots__ = ("_file", "_offset_and_length")
 
@@ -70,28 +96,27 @@ class SpilledBytes:
         self._offset_and_length = (
             offset << _LENGTH_BITS | length
         )  # One number, as there may be millions.
-        file.live_bytes += _CHECKSUM.size + length
+        file.live_bytes += length
+        hide_from_collector(self)
 
     def __del__(self) -> None:
         # Without a call in this line, no other thread can run in the middle of it.
-        self._file.live_bytes -= (self._offset_and_length & _LENGTH_MASK) + _CHECKSUM.size
+        self._file.live_bytes -= self._offset_and_length & _LENGTH_MASK
 
     def __len__(self) -> int:
         return self._offset_and_length & _LENGTH_MASK
 
     def __bytes__(self) -> bytes:
         """Read the value from disk. Raises ScratchError."""
-        file, size = self._file, len(self) + _CHECKSUM.size
-        try:
-            stored = os.pread(file.descriptor, size, self._offset_and_length >> _LENGTH_BITS)
-        except OSError as error:
-            raise file.scratch.broken(error.strerror or str(error)) from error
-        value = stored[_CHECKSUM.size :]
-        if len(stored) != size or _CHECKSUM.unpack_from(stored)[0] != crc32(value):
-            raise file.scratch.broken(
-                "a value that was read back from the scratch file has a wrong checksum"
-            )
-        return value
+        place = self._offset_and_length
+        return self._file.read(place >> _LENGTH_BITS, place & _LENGTH_MASK)
+
+    read_for_encoding = __bytes__
+
+    def __getitem__(self, part: slice) -> SpilledBytes:
+        start, stop, _ = part.indices(len(self))
+        offset = self._offset_and_length >> _LENGTH_BITS
+        return SpilledBytes(self._file, offset + start, max(stop - start, 0))
 
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, bytes | SpilledBytes):
@@ -114,6 +139,33 @@ class SpilledBytes:
         return self._file.live_bytes * 2 < self._file.size
 
 
+def read_all(values: list[Any]) -> list[bytes]:
+    """Return a list of `bytes` and `SpilledBytes` as `bytes`. Values that follow each other in a
+    file take one system call together. Raises ScratchError."""
+    if SpilledBytes not in map(type, values):
+        return values
+    found: list[bytes] = []
+    while len(found) < len(values):
+        first = values[len(found)]
+        if not isinstance(first, SpilledBytes):
+            found.append(first)
+            continue
+        offset, ends = first._offset_and_length >> _LENGTH_BITS, [0]
+        for index in range(len(found), len(values)):
+            value = values[index]
+            if (
+                not isinstance(value, SpilledBytes)
+                or value._file is not first._file
+                or value._offset_and_length >> _LENGTH_BITS != offset + ends[-1]
+                or ends[-1] >= WRITE_BYTES
+            ):
+                break
+            ends.append(ends[-1] + len(value))
+        data = first._file.read(offset, ends[-1])
+        found += [data[start:end] for start, end in pairwise(ends)]
+    return found
+
+
 class ScratchFiles:
     """Writes values to a set of scratch files, in `folder` or else in the system's temporary
     folder. Nothing is created before the first write. `on_broken(why)` is called when a read fails,
@@ -127,7 +179,8 @@ class ScratchFiles:
         self._on_broken = on_broken
         self._owner_pid = os.getpid()
         self._write_lock = threading.Lock()
-        self._files: list[weakref.ref[_File]] = []  # The last one is being filled.
+        self._files: list[weakref.ref[_File]] = []
+        self._filling: weakref.ref[_File] | None = None
 
     def write(self, values: Sequence[SupportsBytes]) -> list[SpilledBytes]:
         """Write the values; any thread may call this. On OSError, nothing changes for the
@@ -146,18 +199,18 @@ class ScratchFiles:
         return written
 
     def _append(self, values: list[bytes]) -> list[SpilledBytes]:
-        file = self._files[-1]() if self._files else None
+        file = filling() if (filling := self._filling) else None
         if file is None or file.size >= FILE_BYTES:
             file = self._new_file()
-        checksums = map(_CHECKSUM.pack, map(crc32, values))
-        data = b"".join(chain.from_iterable(zip(checksums, values, strict=True)))
+        lengths = [*map(len, values)]
+        data = b"".join([*values, bytes(-sum(lengths) % PAGE_BYTES)])
         written_bytes = 0
         while written_bytes < len(data):
             written_bytes += os.pwrite(
                 file.descriptor, memoryview(data)[written_bytes:], file.size + written_bytes
             )
-        lengths = [*map(len, values)]
-        offsets = accumulate(map(_CHECKSUM.size.__add__, lengths), initial=file.size)
+        offsets = accumulate(lengths, initial=file.size)
+        file.checksums.extend(_checksums(data))
         file.size += len(data)
         return [*map(SpilledBytes, repeat(file), offsets, lengths)]
 
@@ -165,13 +218,18 @@ class ScratchFiles:
         with tempfile.TemporaryFile(dir=self.folder, buffering=0) as opened:
             file = _File(self, os.dup(opened.fileno()))
         self._files = [*(each for each in self._files if each() is not None), weakref.ref(file)]
+        self._filling = self._files[-1]
         return file
+
+    def begin_new_file(self) -> None:
+        """Add no further values to the current file, so that a compaction can empty it."""
+        self._filling = None
 
     def usage(self) -> tuple[int, int]:
         """Return the total size of all files and the size of their garbage, in bytes."""
         files = [file for each in self._files if (file := each()) is not None]
         size = sum([file.size for file in files])
-        return size, size - sum([file.live_bytes for file in files])
+        return size, sum([max(file.size - file.live_bytes, 0) for file in files])
 
     def broken(self, cause: str) -> ScratchError:
         """Reports a failed read, and returns the error to raise."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import gc
 import os
 import random
 from pathlib import Path
@@ -28,13 +29,26 @@ def test_values_come_back_and_a_file_goes_with_its_last_value(
     assert copy.deepcopy(written) == values
     assert [*tmp_path.iterdir()] == [], "nothing is left behind after a kill"
     size, garbage = files.usage()
-    assert (size > sum(map(len, values)), garbage) == (True, 0)
+    assert size - garbage == sum(map(len, values))
     del written[1:]
     assert files.usage()[0] < size / 5
     assert written[0].is_in_sparse_file
     written.clear()
     assert files.usage() == (0, 0)
     assert before >= scratch_files.DESCRIPTORS
+
+
+def test_parts_of_values_are_read_alone_or_together(tmp_path: Path) -> None:
+    rng = random.Random(2)
+    data = rng.randbytes(20_000)
+    (whole,) = ScratchFiles(tmp_path).write([data])
+    cuts = sorted([0, 4_096, 4_096, 20_000, *rng.sample(range(20_000), 30)])
+    parts = [*map(slice, cuts, cuts[1:]), slice(5, -1), slice(9, 3), slice(None)]
+    expected = [data[part] for part in parts]
+    assert [bytes(whole[part]) for part in parts] == expected
+    mixed = [whole[part] if index % 7 else data[part] for index, part in enumerate(parts)]
+    assert b"|".join(scratch_files.read_all(mixed)) == b"|".join(expected)
+    assert not gc.is_tracked(whole)
 
 
 @pytest.mark.parametrize("damage", ["changed", "cut"])

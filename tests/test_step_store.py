@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster import scratch_files, step_result_spilling
+from cluster import scratch_files, spilling
 from cluster.actors.durable_step_backpressure import StepCapacity
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
@@ -30,16 +30,15 @@ from cluster.machine.undo import log as undo_log
 from cluster.machine.undo.log import BeginUndo, Undo
 from cluster.scratch_files import SpilledBytes
 from cluster.settings import Settings
-from cluster.step_result_spilling import StepResultSpiller
+from cluster.spilling import Spiller
 
 JOBS = range(1, 41)
 
 
 @pytest.fixture(autouse=True)
 def small(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(step_result_spilling, "RESIDENT_BYTES", 1)
-    monkeypatch.setattr(step_result_spilling, "RETRY_SECONDS", 0)
-    monkeypatch.setattr(step_result_spilling, "GARBAGE_BYTES_MIN", 1_000)
+    monkeypatch.setattr(spilling, "RESIDENT_BYTES", 1)
+    monkeypatch.setattr(spilling, "GARBAGE_BYTES_MIN", 1_000)
     monkeypatch.setattr(scratch_files, "FILE_BYTES", 20_000)
 
 
@@ -47,7 +46,7 @@ class Replicas:
     """`state` has a store, and `plain` has none."""
 
     def __init__(self, folder: Path, level: int = HIGHEST_LEVEL) -> None:
-        self.state, self.plain, self.store = State(), State(), StepResultSpiller(folder)
+        self.state, self.plain, self.store = State(), State(), Spiller(folder)
         self.rng, self.number = random.Random(1), 0
         self.tell(c.RaiseLevel(level))
         self.tell(c.RegisterWorker(WorkerSpec("w", 100, ("*",), ())))
@@ -58,7 +57,8 @@ class Replicas:
         entry = c.encode_batch(c.Batch(1, 1_000, [command]))
         (result,), _ = apply(self.state, c.decode_batch(entry))
         assert apply(self.plain, c.decode_batch(entry))[0] == [result]
-        self.store.after_entry(self.state.tables.functions)
+        self.store.end_generation(self.state)
+        self.store.end_generation(self.state)  # The values of this command are now due.
         return result
 
     def save(self, size: int = 1_000) -> object:
@@ -94,9 +94,7 @@ async def test_large_values_leave_memory_and_a_snapshot_has_them(tmp_path: Path)
     replicas.save()
     await replicas.settle()
     assert kinds(replicas.state) == {SpilledBytes}
-    loaded = snapshot.load(
-        snapshot.dump(replicas.state), spill=StepResultSpiller(tmp_path).spill_now
-    )
+    loaded = snapshot.load(snapshot.dump(replicas.state), spill=Spiller(tmp_path).spill_now)
     assert kinds(loaded) == {SpilledBytes}
     assert [*snapshot.dump(loaded)] == [*snapshot.dump(replicas.plain)]
 
@@ -115,6 +113,7 @@ async def test_a_row_that_is_rewritten_during_a_write_keeps_its_new_records(tmp_
     for state in (replicas.state, replicas.plain):
         functions = state.tables.functions
         functions.put_records(functions.by_job[1], (Record(b"0", 0, b"n" * 500),))
+    replicas.tell(AdvanceFunctions(1, []))
     await replicas.settle()
     assert kinds(replicas.state) == {SpilledBytes}
 
@@ -186,11 +185,9 @@ async def test_a_full_disk_is_reported_once_and_loses_nothing(
         for _ in range(3):
             replicas.save()
             await replicas.settle()
-        patch.setattr(step_result_spilling, "UNWRITTEN_BYTES_MAX", 1_000)
+        patch.setattr(spilling, "UNWRITTEN_BYTES_MAX", 1_000)
         with pytest.raises(OSError, match="Free space"):
-            snapshot.load(
-                snapshot.dump(replicas.state), spill=StepResultSpiller(tmp_path).spill_now
-            )
+            snapshot.load(snapshot.dump(replicas.state), spill=Spiller(tmp_path).spill_now)
     assert kinds(replicas.state) == {bytes}
     assert caplog.text.count("No space left") == 1
     replicas.save()
@@ -198,13 +195,12 @@ async def test_a_full_disk_is_reported_once_and_loses_nothing(
     assert kinds(replicas.state) == {SpilledBytes}
 
 
-async def test_a_replay_that_outruns_the_disk_waits_for_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(step_result_spilling, "BACKLOG_BYTES_MAX", 50_000)
+async def test_a_replay_that_outruns_the_disk_waits_for_it(tmp_path: Path) -> None:
     replicas = Replicas(tmp_path)
     replicas.save()
-    replicas.save()
+    assert kinds(replicas.state) == {bytes}
+    replicas.store.end_generation(replicas.state)
+    replicas.store.end_generation(replicas.state)
     assert kinds(replicas.state) == {SpilledBytes}
     await replicas.settle()
 

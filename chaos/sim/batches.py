@@ -192,7 +192,7 @@ class Batches(Checker):
             job, name = finished.job, finished.job.spec_row.spec.name
             if name not in self._items or finished.error_type == "worker_lost":
                 continue
-            item = self._items[name][job.id] = job.payload.decode().strip('"')
+            item = self._items[name][job.id] = bytes(job.payload).decode().strip('"')
             if job.state != lifecycle.COMPLETED:
                 self._world.fail(f"job {job.id} of a batch ended as {lifecycle.STATUS[job.state]}")
             if self.done[item] > job.attempt:

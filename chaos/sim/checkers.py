@@ -75,7 +75,7 @@ class Submissions(Checker):
     def _see(self, job: Job) -> None:
         if (job.extra is not None and job.extra.schedule_id) or "flow" in job.spec_row.spec.tags:
             return
-        first = self._by_payload.setdefault(job.payload, job.id)
+        first = self._by_payload.setdefault(bytes(job.payload), job.id)
         if first != job.id:
             self._world.fail(f"{job.payload!r} was created twice: jobs {first} and {job.id}")
         self._seen[job.id] = None

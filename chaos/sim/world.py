@@ -43,6 +43,7 @@ from chaos.sim.operator import Operator, Reaper
 from chaos.sim.rollout import Rollout
 from chaos.sim.schedules import CALENDAR, LEAD_MS, Scene, few
 from chaos.sim.snapshot_storage import SETTINGS, SimNode, SnapshotStorage
+from chaos.sim.spilling import different_budgets
 from chaos.sim.undo import UndoChecker, UndoClient
 from chaos.sim.worker import SimWorker
 from chaos.sim.workflows import FlowClient, Flows
@@ -448,6 +449,7 @@ def run_seed(
         )  # fmt: skip
         with (
             low_thresholds(),
+            different_budgets(),
             world.checking_pushes(),
             patch.object(items, "READ_AT_ONCE", 2),
             patch.object(evaluator, "REST", 0),  # Its pauses would depend on real CPU time.

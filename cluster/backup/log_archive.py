@@ -216,11 +216,12 @@ def last_archived(folder: Path) -> tuple[int, int]:
 
 
 class ReplayedEntry(NamedTuple):
-    """One replayed entry: its log index (`position`), epoch and effects."""
+    """One replayed entry: its log index (`position`), epoch, effects and size in bytes."""
 
     position: int
     epoch: int
     effects: Effects
+    size: int
 
 
 def check_target(target: ReplayTarget, index: int, now_ms: int) -> None:
@@ -270,7 +271,7 @@ def replay(state: State, index: int, target: ReplayTarget) -> Iterator[ReplayedE
                 f"is missing, or another release wrote it; restore to index {index} or earlier"
             )
         index = position
-        yield ReplayedEntry(position, batch.epoch, effects)
+        yield ReplayedEntry(position, batch.epoch, effects, len(entry))
     if target.index > index or target.at_ms:
         target_text = f"index {target.index}" if target.index else "that time"
         raise BackupError(

@@ -26,7 +26,7 @@ from cluster.machine.ids_after_restore import mark_restored
 from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE, SetControl
 from cluster.machine.state import State
 from cluster.settings import Settings
-from cluster.step_result_spilling import StepResultSpiller
+from cluster.spilling import Spiller
 
 from .archived_log_coverage import replay_to_the_end
 from .errors import BackupError
@@ -62,12 +62,10 @@ class RestoreSummary:
     quiet: bool
 
 
-def load_state(
-    bundle: BackupReader, steps: StepResultSpiller | None = None
-) -> tuple[State, int, int]:
-    """Load a backup's snapshot and return (state, index, term). Large step results spill to
-    `steps`, or else to the system's temporary folder. Raises BackupError."""
-    spill = (steps or StepResultSpiller()).spill_now
+def load_state(bundle: BackupReader, spiller: Spiller | None = None) -> tuple[State, int, int]:
+    """Load a backup's snapshot and return (state, index, term). Cold values spill to
+    `spiller`, or else to the system's temporary folder. Raises BackupError."""
+    spill = (spiller or Spiller()).spill_now
     with bundle.open(STATE) as file:
         try:
             _, index, term, chunks = read_snapshot_copy(file)
@@ -108,8 +106,8 @@ def restore(
     than `fence_above`. Raises BackupError and then leaves the folder as it was.
     """
     bundle.check()
-    steps = StepResultSpiller(_scratch_folder(settings.data))
-    state, index, term = load_state(bundle, steps)
+    spiller = Spiller(_scratch_folder(settings.data))
+    state, index, term = load_state(bundle, spiller)
     if target is not None:
         check_target(target, index, state.now_ms)
     try:
@@ -117,7 +115,7 @@ def restore(
             history = HistoryRestorer(settings.data / HISTORY_FILE)
             rolled = _roll_forward(
                 state, index, term, history, bundle, target, ids_skipped,
-                settings.feature_level_max, steps,
+                settings.feature_level_max, spiller,
             )  # fmt: skip
             if fence_above:
                 state.next_token = max(state.next_token, fence_above + 1)
@@ -161,7 +159,7 @@ def _roll_forward(
     target: ReplayTarget | None,
     ids_skipped: int,
     level_max: int,
-    step_store: StepResultSpiller,
+    spiller: Spiller,
 ) -> _RolledForward:
     """Restore the history, replay the archived log, and detach the state from its old cluster."""
     entries = 0
@@ -176,7 +174,7 @@ def _roll_forward(
         steps = replay_to_the_end(state, position, cluster_id, target) if target is not None else ()
         for step in steps:
             history.add_effects(step.position, step.effects, state.now_ms)
-            step_store.spill_now(state.tables.functions)
+            spiller.spill_now(state, step.size)
             position, term, entries = step.position, max(term, step.epoch), entries + 1
         running, dead = prepare_restored_state(state, ids_skipped, level_max)
         history.add(position, dead)

@@ -25,6 +25,7 @@ from cluster.machine.jobs.links.commands import Needs
 from cluster.machine.shared_value_types import Attempt, JobSpec
 from cluster.machine.tables import Job, JobExtra, QueueRow, SpecRow
 from cluster.machine.workers.attempt_cost import Spent
+from cluster.scratch_files import read_all
 
 NO_EXTRA = JobExtra()
 UNKNOWN_COST = Spent(-1)
@@ -134,7 +135,7 @@ class FinishedBatch:
             "attempt": [job.attempt for job in jobs],
             "failures": [job.failures for job in jobs],
             "worker_id": [job.worker_id for job in jobs],
-            "payload": [job.payload for job in jobs],
+            "payload": read_all([job.payload for job in jobs]),
             "output": [each.output for each in finished],
         }
         if _have_rare_fields(finished):
@@ -171,7 +172,7 @@ class BatchPart(msgspec.Struct, gc=False):
     def payloads(self) -> tuple[bytes, Sequence[int]]:
         if self.together is not None:
             return self.together.payloads()
-        payloads = [each.job.payload for each in self.rows]
+        payloads = read_all([each.job.payload for each in self.rows])
         return b"".join(payloads), [*map(len, payloads)]
 
     def outputs(self) -> Sequence[bytes | None]:
@@ -289,7 +290,7 @@ def to_history_record(finished: Finished, index: int) -> FinishedJob:
         attempt=job.attempt,
         failures=job.failures,
         worker_id=job.worker_id,
-        payload=job.payload,
+        payload=bytes(job.payload),
         output=finished.output,
         error_type=finished.error_type,
         error_message=finished.error_message,

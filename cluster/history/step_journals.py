@@ -18,7 +18,8 @@ import msgspec
 from msgspec.structs import astuple
 
 from cluster.fast_zlib import compress
-from cluster.machine.durable.step_journal import Function, encode_with_values
+from cluster.machine.base.cold_values import encode_with_values
+from cluster.machine.durable.step_journal import Function
 from cluster.machine.tables import Job
 
 if TYPE_CHECKING:

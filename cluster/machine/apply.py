@@ -335,7 +335,7 @@ def _start_waiting_work(state: State, row: Stopping, effects: Effects) -> Yieldi
     to stop."""
     letter, tables = row.letter, state.tables
     if tables.watched:
-        error = letter.error_type, letter.error_message
+        error = letter.error_type, str(letter.error_message)
         finished = Finished(letter.job, letter.finished_ms, None, *error)
         yield from notify_dependents_of_job_end.notify_stopped(state, row, finished, effects)
     workflow = tables.workflows.by_id.get(row.workflow_id)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from cluster.machine.base.cold_values import ColdBytes, WarmRows
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.named_resources import tenant_row_deleter
 from cluster.machine.base.reducer_registry import KeyedTable
@@ -35,7 +36,7 @@ Name = Annotated[str, Meta(min_length=1, max_length=NAME_CHARACTERS_MAX)]
 
 class Event(Struct, array_like=True, frozen=True, gc=False):
     name: Name
-    payload: bytes
+    payload: ColdBytes
     sent_ms: Ms
     expires_ms: Ms
 
@@ -80,6 +81,7 @@ class Events(KeyedTable[str, Event]):
         super().__init__()
         self.by_name = self._rows
         self._names, self._bytes = TenantUsage(), TenantUsage()
+        self.warm = WarmRows()  # shared with `Tables`
 
     def has_room(self, state: State, name: str, size: int) -> bool:
         if not self.has_room_for_name(state, name):
@@ -99,6 +101,7 @@ class Events(KeyedTable[str, Event]):
         self.drop(row.name)
         self.by_name[row.name] = row
         self._count(row, +1)
+        self.warm.events.add(row.name)
 
     def drop(self, name: str) -> None:
         old = self.by_name.pop(name, None)

@@ -6,6 +6,7 @@ appended with defaults and never reordered, because old logs must replay.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Annotated
 
 from msgspec import Meta, Struct
@@ -72,6 +73,12 @@ class Attempt(Struct, array_like=True, frozen=True, gc=False):
     error_type: str = ""
     error_message: str = ""
     log: str = ""
+
+
+def text_length(attempts: Sequence[Attempt]) -> int:
+    """Return the length of the attempts' logs and messages, without reading them from disk."""
+    known: int | None = getattr(attempts, "text_length", None)
+    return sum([len(a.log) + len(a.error_message) for a in attempts]) if known is None else known
 
 
 class WorkerSpec(Struct, array_like=True, frozen=True, gc=False):

@@ -13,10 +13,9 @@ from typing import Any, cast
 import msgspec
 from msgspec import Struct
 
+from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.base.reducer_registry import RecordTable, Table
 from cluster.machine.base.snapshot_record_splitting import batch_rows, chunks_by_weight
-from cluster.machine.durable.step_journal import encode_with_values
-from cluster.machine.durable.table import Functions
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
     HIGHEST_LEVEL,
@@ -194,25 +193,26 @@ def _header(state: State) -> tuple[object, ...]:
 def load(
     chunks: Iterable[bytes],
     highest_level: int = HIGHEST_LEVEL,
-    spill: Callable[[Functions], None] | None = None,
+    spill: Callable[[State, int], None] | None = None,
 ) -> State:
     """Rebuild a state from a snapshot. Raises ValueError if a section is malformed or the feature
-    level is too high. `spill` may move the step results that were loaded so far out of memory."""
+    level is too high. `spill(state, size)` is called after each record with its size, and may
+    move the values that were loaded so far out of memory."""
     loader = SnapshotLoader(highest_level)
-    for section, body in _sections(chunks):
+    for section, body, size in _sections(chunks):
         try:
             loader.load_record(section, body)
         except (ValueError, TypeError, KeyError, IndexError, OverflowError) as error:
             raise ValueError(f"snapshot section {section!r} is malformed: {error}") from error
-        if spill is not None and section == Functions.section:
-            spill(loader.functions)
+        if spill is not None:
+            spill(loader.partial_state, size)
     return loader.finish()
 
 
 def map_records(chunks: Iterable[bytes], change: Callable[[Any, str], Any]) -> Iterator[bytes]:
     """Yield the snapshot with each record replaced by `change(record, section)`. Raises
     ValueError."""
-    for section, body in _sections(chunks):
+    for section, body, _ in _sections(chunks):
         yield _record(section, change(body, section))
 
 
@@ -223,7 +223,7 @@ def read_digest(chunks: Iterable[bytes]) -> int:
 
 def read_header(chunks: Iterable[bytes]) -> Header:
     """Decode only the snapshot's header. Raises ValueError."""
-    for section, body in _sections(chunks):
+    for section, body, _ in _sections(chunks):
         if section == "header":
             header: Header = body
             return header
@@ -231,7 +231,7 @@ def read_header(chunks: Iterable[bytes]) -> Header:
     raise ValueError("snapshot does not begin with its header")
 
 
-def _sections(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
+def _sections(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any, int]]:
     for record in _complete_records(chunks):
         section = "?"
         try:
@@ -244,7 +244,7 @@ def _sections(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any]]:
             body = decoder.decode(raw)
         except (msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise ValueError(f"snapshot section {section!r} is malformed: {error}") from error
-        yield section, body
+        yield section, body, len(record)
 
 
 def _complete_records(chunks: Iterable[bytes]) -> Iterator[bytes]:
@@ -281,8 +281,7 @@ class SnapshotLoader:
 
     def __init__(self, highest_level: int) -> None:
         self._highest_level = highest_level
-        self._state = State()
-        self.functions = self._state.tables.functions
+        self._state = self.partial_state = State()
         self._specs: list[SpecRow] = []
         self._jobs = JobLoader(self._state, self._specs)
         self._section = -1
@@ -341,7 +340,7 @@ class SnapshotLoader:
             raise ValueError(f"the snapshot's time is {header.now_ms}, but it must not be negative")
         state = self._state
         state.now_ms, state.epoch, state.digest = header.now_ms, header.epoch, header.digest
-        state.next_job_id = header.next_job_id
+        state.next_job_id = state.tables.warm.first_new_job = header.next_job_id
         state.next_worker_id = header.next_worker_id
         state.next_schedule_id = header.next_schedule_id
         state.totals = header.totals

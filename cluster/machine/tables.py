@@ -316,6 +316,8 @@ class Tables:
         self.breakers, self.payload_keys = self[Breakers], self[PayloadKeys]
         self.alerts, self.channels, self.incidents = self[Alerts], self[Channels], self[Incidents]
         self.undo_log = self[UndoLog]
+        self.warm = self.dead.warm = self.functions.warm = self.jobs.warm
+        self.events.warm = self[Backlogs].warm = self.undo_log.warm = self.warm
         self.audit, self.schedule_links = self[Audit], self[ScheduleLinkTable]
         self.schedule_workflows, self.run_index = self[ScheduleWorkflowTable], self[RunIndex]
         # A table enters the digest only from its own level on, so that a release with more tables

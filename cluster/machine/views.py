@@ -163,7 +163,7 @@ def _live_view(job: Job) -> JobView:
     view = JobView(
         job.id,
         job.spec_row.spec,
-        job.payload,
+        bytes(job.payload),
         job.state,
         job.created_ms,
         job.run_at_ms,
@@ -178,10 +178,10 @@ def _live_view(job: Job) -> JobView:
         view.nominal_ms, view.expires_at_ms = extra.nominal_ms, extra.expires_at_ms
         view.deadline_ms = extra.deadline_ms
         if extra.attempts:
-            view.attempts = list(extra.attempts)  # copied, because the row's list grows
+            view.attempts = list(extra.attempts)
             # Show the last attempt that has an error. Released attempts have none, and a worker may
             # leave the type empty.
-            failed = (a for a in reversed(extra.attempts) if a.error_type or a.error_message)
+            failed = (a for a in reversed(view.attempts) if a.error_type or a.error_message)
             last_failure = next(failed, None)
             if last_failure is not None:
                 view.error_type, view.error_message = (
@@ -194,8 +194,8 @@ def _live_view(job: Job) -> JobView:
 def _dead_view(dead: DeadJob) -> JobView:
     view = _live_view(dead.job)
     view.finished_ms = dead.finished_ms
-    view.error_type, view.error_message = dead.error_type, dead.error_message
-    view.log = dead.log
+    view.error_type, view.error_message = dead.error_type, str(dead.error_message)
+    view.log = str(dead.log)
     return view
 
 

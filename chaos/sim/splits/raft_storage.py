@@ -254,7 +254,7 @@ class RaftStorage(Storage):
     def close(self) -> None:
         if self.history is not None:
             self.node.vitals.stop()
-            self.node.raft.step_store.close()
+            self.node.raft.spiller.close()
             self.history.abandon()
         self._host.storage.close_all()
         if self._crashed is not None:

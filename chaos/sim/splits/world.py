@@ -21,6 +21,7 @@ from importlib.util import find_spec
 from random import Random
 
 from chaos.sim.harness import Simulation, run_simulation, shut_down, simulated_cluster
+from chaos.sim.spilling import different_budgets
 from chaos.sim.splits.raft_storage import RaftNode, RaftStorage, patch_nodes
 from chaos.sim.splits.tenants import PATIENCE_S, Tenant
 from cluster.cells.node_integration import departed_tenants
@@ -432,5 +433,6 @@ def run_seed(seed: int, echo: bool = False, fast_paths: bool = True) -> Report:
     with simulated_cluster(START_MS, patch_running_loop.BEGIN_S) as cluster, ExitStack() as stack:
         world = World(cluster, seed, echo, fast_paths)
         stack.enter_context(simulated_environment(cluster.clock, cluster.turns, seed))
+        stack.enter_context(different_budgets())
         patch_nodes(stack, world)
         return run_simulation(world, world.run(), world.report, world.stop, ("quorate", "aiohttp"))

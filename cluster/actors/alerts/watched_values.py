@@ -124,7 +124,7 @@ class AlertMeasurements:
     def _describe_failure(self, job_id: int) -> str:
         """Describe a job's failure. The error is left out if the dead letter no longer exists."""
         dead_letter = self._state.tables.dead.get(job_id)
-        error_text = " ".join(dead_letter.error_message.split()) if dead_letter else ""
+        error_text = " ".join(str(dead_letter.error_message).split()) if dead_letter else ""
         return (
             f": {error_text[:ERROR_CHARACTERS_MAX]} (job {job_id})"
             if error_text

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from cluster.scratch_files import read_all
 from quorate.wire.frames.from_node import Assignment, HomogeneousJobs
 
 if TYPE_CHECKING:
@@ -154,7 +155,7 @@ def _columns(spec_row: SpecRow, jobs: Sequence[Job]) -> HomogeneousJobs:
         spec.max_retries,
         [job.id for job in jobs],
         [job.attempt for job in jobs],
-        [job.payload for job in jobs],
+        read_all([job.payload for job in jobs]),
         failures if any(failures) else None,
     )
 
@@ -172,7 +173,7 @@ def _row(job: Job, checkpoint: bytes, *, has_steps: bool) -> Assignment:
         job.attempt,
         spec.name,
         spec.queue,
-        job.payload,
+        bytes(job.payload),
         timeout_ms,
         deadline_ms,
         job.failures,

@@ -283,7 +283,7 @@ async def _start_for_retained_event(services: Services, row: Rule, event: Event)
         f"{IDEMPOTENCY_PREFIX} {row.name} {event.name} {event.sent_ms}", ttl_ms=ttl_ms
     )
     return await start_jobs(
-        services, [row], event.name, decrypt_payload(services, event.payload), key
+        services, [row], event.name, decrypt_payload(services, bytes(event.payload)), key
     )
 
 

@@ -22,10 +22,11 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.secrets_for_jobs import granted_secret_names
 from cluster.api.jobs.lookup_and_listing import parse_job_id
+from cluster.machine.base.cold_values import ColdBytes
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.durable.step_journal import Record
 from cluster.machine.shared_value_types import JobSpec
-from cluster.step_result_spilling import load_spilled
+from cluster.spilling import load_spilled
 from quorate.wire import durable as wire
 from quorate.wire.parsing import stored_secret_references as references
 from quorate.wire.schedule_logical_time import quote_placeholders
@@ -49,7 +50,7 @@ _scans: OrderedDict[int, _Scan] = OrderedDict()
 
 
 async def with_data_quoted(
-    services: Services, spec: JobSpec, payload: bytes, move: wire.Move
+    services: Services, spec: JobSpec, payload: ColdBytes, move: wire.Move
 ) -> wire.Move:
     """Escapes outside data in a durable function's request to call a job or to begin again: the
     `secret://` texts that came from data that the function received, and all placeholders of a
@@ -61,7 +62,7 @@ async def with_data_quoted(
         move = msgspec.structs.replace(move, value=Raw(text))
     if not references.has_text_reference(text):
         return move
-    names = _secret_names_in_payload(services, spec, decrypt_payload(services, payload))
+    names = _secret_names_in_payload(services, spec, decrypt_payload(services, bytes(payload)))
     names |= await _secret_names_in_records(services, parse_job_id(move.job_id))
     return msgspec.structs.replace(move, value=Raw(references.escape_refs_by_name(text, names)))
 

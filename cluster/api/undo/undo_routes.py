@@ -77,7 +77,9 @@ def _undo_log(services: Services) -> UndoLog:
 def _view(log: UndoLog, entry: UndoEntry) -> UndoableView:
     pages = log.pages.get(entry.id, {}).values() if entry.action == "delete schedule" else ()
     names = (
-        without_tenant(decode_schedule(page.data).id) for page in pages if page.kind == "schedule"
+        without_tenant(decode_schedule(bytes(page.data)).id)
+        for page in pages
+        if page.kind == "schedule"
     )
     return UndoableView(
         str(entry.id), time_field(entry.at_ms), entry.action, entry.by, entry.jobs, entry.undone,
@@ -206,7 +208,7 @@ def _answer(
                 is_stopping = job_id in stopping
                 codes_by_job[job_id] = Rejected.IN_USE if is_stopping else Rejected.JOB_OVER
         elif len(codes_by_job) < REPORTED_JOBS_MAX and page.kind == "replayed":
-            codes_by_job |= dict.fromkeys(ids_in(page.data), int(Rejected.FINISHED))
+            codes_by_job |= dict.fromkeys(ids_in(bytes(page.data)), int(Rejected.FINISHED))
     for page in unrestorable_pages:
         if len(codes_by_job) < REPORTED_JOBS_MAX:
             codes_by_job |= page.codes()

@@ -339,7 +339,7 @@ def _restored_resources(state: State, command: Undo) -> Iterator[NamedResource]:
     if page is None or page.kind in LIST_ONLY_KINDS:
         return
     if page.kind == "schedule":
-        schedule = decode_schedule(page.data)
+        schedule = decode_schedule(bytes(page.data))
         yield NamedResource("schedule", schedule.id)
         specs = [schedule.spec]
     else:

@@ -30,7 +30,7 @@ from cluster.machine import snapshot
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, decode_batch, encode_batch
 from cluster.machine.state import State
-from cluster.step_result_spilling import StepResultSpiller
+from cluster.spilling import Spiller
 
 RecordedEntry = tuple[int, int | None, bytes]
 
@@ -169,7 +169,7 @@ def _readers(file: SnapshotFile) -> tuple[Callable[[], State], Callable[[], int]
 
 
 def _load(file: SnapshotFile) -> State:
-    return _read(file, partial(snapshot.load, spill=StepResultSpiller().spill_now))
+    return _read(file, partial(snapshot.load, spill=Spiller().spill_now))
 
 
 def _digest(file: SnapshotFile) -> int:

@@ -24,6 +24,7 @@ from cluster.machine.commands import Batch, Unreadable, decode_batch, decode_com
 from cluster.machine.jobs.storage.rows import Job
 from cluster.machine.schedules.snapshot_format import schedule_entry
 from cluster.machine.state import State
+from cluster.spilling import in_memory
 from cluster.timerwheel import Timer
 
 from .recorded_log import AppliedEntry, RecordedLog, StartingState, replay
@@ -316,6 +317,7 @@ def value_at(state: State, location: StateLocation) -> str | None:
             row = row[int(segment)] if int(segment) < len(row) else None
         else:
             row = row.get(segment) if isinstance(row, dict) else getattr(row, segment, None)
+        row = in_memory(row)
     return _as_text(row)
 
 
@@ -345,6 +347,7 @@ def _differences_of_kind(kind: str, replayed: State, recorded: State) -> Iterato
 
 def _differing_fields(replayed: Any, recorded: Any, path: str) -> Iterator[tuple[str, Any, Any]]:
     """Recursively yields the path and both values of each field that differs."""
+    replayed, recorded = in_memory(replayed), in_memory(recorded)
     if type(replayed) is not type(recorded):
         yield path, replayed, recorded
     elif isinstance(replayed, Struct):

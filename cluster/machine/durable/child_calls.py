@@ -80,7 +80,7 @@ def call_child(
     letter = tables.dead.get(child_id)
     if letter is not None:  # A dead letter still holds the unique key.
         durable_functions(state).open(row, wait)
-        error = letter.error_type, letter.error_message
+        error = letter.error_type, str(letter.error_message)
         outcome = outcome_json(Finished(letter.job, letter.finished_ms, None, *error))
         end_wait(state, row, wait, JOB_UNSUCCESSFUL, outcome, effects)
         return 0

@@ -7,10 +7,11 @@ them.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated, Protocol, SupportsBytes
+from typing import TYPE_CHECKING, Annotated
 
-from msgspec import Meta, Struct, json, msgpack
+from msgspec import Meta, Struct, json
 
+from cluster.machine.base.cold_values import ColdBytes
 from cluster.machine.durable.questions import Question
 from cluster.machine.jobs.description_and_metadata import NoteText
 from cluster.machine.jobs.keys.limit_key_table import KeySet
@@ -50,34 +51,17 @@ ROW_BYTES = 200  # overhead of a record or wait, in addition to its texts
 StepValueBytes = Annotated[bytes, Meta(max_length=100 << 20)]
 EventName = Annotated[str, Meta(min_length=1, max_length=250)]
 
-if TYPE_CHECKING:  # Lets the type checker find code that mistakes a file handle for bytes.
-
-    class Value(Protocol):
-        def __len__(self) -> int: ...
-        def __bytes__(self) -> bytes: ...
-
+if TYPE_CHECKING:
+    Value = ColdBytes
 else:
     Value = StepValueBytes
-
-
-def _read_value(value: object) -> bytes:
-    if not isinstance(value, SupportsBytes):
-        raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
-    return bytes(value)
-
-
-# MessagePack that is the same whether the values of records are in memory or on disk.
-encode_with_values = msgpack.Encoder(enc_hook=_read_value).encode
 
 
 class Record(Struct, array_like=True, frozen=True, gc=False):
     """A journal entry for a step, sleep, call or wait. `began` is the number of records that
     existed when the operation began. `event_number` is the sequence number of the received `event`.
 
-    In a node's state, a large `value` may be a handle to a file (see
-    `cluster.step_result_spilling`). Its `len()` is free. `bytes()` may read from disk, so the
-    machine does that only in rare cases, and the API reads through
-    `step_result_spilling.load_spilled`. Encode records with `encode_with_values`.
+    In a node's state, `value` may be on disk. The API reads it through `spilling.load_spilled`.
     """
 
     name: StepValueBytes

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster.machine.base.cold_values import ColdBytes, WarmRows
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
@@ -64,11 +65,7 @@ class Functions:
         self.size_bytes = 0
         self.bytes_by_tenant = Counter[str]()  # by tenant
         self.large_usage = TenantUsage()  # the part of those bytes that is in large values
-        # Hints for the node's step store, which resets them. They are not replicated state.
-        # `new_large_values` maps each job with new large values to the index of its first such
-        # record. The counters are the bytes of those values, and the bytes of deleted values.
-        self.new_large_values: dict[int, int] = {}
-        self.new_large_bytes = self.freed_bytes = 0
+        self.warm = WarmRows()  # shared with `Tables`
         self._tenants: dict[str, str] = {}  # interned tenant names
         self.questions = Questions()  # shared with `Tables`; a question ends with its wait
         self.declarations = Declarations()  # shared with `Tables`
@@ -109,14 +106,12 @@ class Functions:
     def _add_large(self, row: Function, size: int, record_index: int = 0) -> None:
         if size:
             self.large_usage.add(row.tenant, size)
-            self.new_large_values.setdefault(row.job_id, record_index)
-            self.new_large_bytes += size
+            self.warm.functions.setdefault(row.job_id, record_index)
 
     def _remove_large(self, row: Function) -> None:
         if self.large_usage.total and (size := _large_bytes(row.records)):
             self.large_usage.add(row.tenant, -size)
-            self.new_large_values.pop(row.job_id, None)
-            self.freed_bytes += size
+            self.warm.functions.pop(row.job_id, None)
 
     def has_room(self, row: Function, size: int, level: int) -> bool:
         """Return whether the row may grow by this size at this feature level."""
@@ -311,7 +306,7 @@ class PastEvent(Struct, array_like=True, frozen=True, gc=False):
 
     name: str
     number: int
-    payload: bytes
+    payload: ColdBytes
     before_job: int
     expires_ms: int
 

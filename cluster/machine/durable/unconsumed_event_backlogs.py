@@ -17,6 +17,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedList
 
+from cluster.machine.base.cold_values import WarmRows
 from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.base.tenant_row_quotas import TenantUsage
@@ -82,6 +83,7 @@ class Backlogs:
     def __init__(self) -> None:
         self.by_name: dict[str, Backlog] = {}
         self.usage = TenantUsage()  # bytes, by tenant
+        self.warm = WarmRows()  # shared with `Tables`
         self._evictable = SortedList()  # (tenant, topic, rank, name) of the spare backlogs
         self._topic_bytes: dict[tuple[str, str], int] = {}  # of the spare backlogs
         self._topics_by_size = SortedList()  # (tenant, -bytes, topic)
@@ -114,6 +116,7 @@ class Backlogs:
 
     def index(self, row: Backlog) -> None:
         self.usage.add(row.tenant, row.size)
+        self.warm.events.add(row.name)
         if row.is_spare:
             entry = _eviction_key(row)
             self._evictable.add(entry)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from cluster.machine.base.cold_values import ColdBytes
 from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.durable import event_retention as retention
@@ -26,7 +27,7 @@ def end_wait(
     row: Function,
     wait: Wait,
     kind: int,
-    value: bytes,
+    value: ColdBytes,
     effects: Effects,
     event: str = "",
     event_number: int = 0,

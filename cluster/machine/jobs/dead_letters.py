@@ -14,6 +14,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedDict
 
+from cluster.machine.base.cold_values import ColdBytes, ColdText, WarmRows
 from cluster.machine.base.feature_levels import LEVEL_10
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
@@ -65,8 +66,8 @@ class DeadJob(Struct, gc=False):
     job: Job
     finished_ms: int
     error_type: str
-    error_message: str
-    log: str = ""
+    error_message: ColdText
+    log: ColdText = ""
 
 
 class DeadColumns(Struct, array_like=True, gc=False):
@@ -77,8 +78,8 @@ class DeadColumns(Struct, array_like=True, gc=False):
     jobs: JobColumns
     finished_ms: list[int]
     error_types: list[str]
-    error_messages: list[str]
-    logs: list[str]
+    error_messages: list[ColdText]
+    logs: list[ColdText]
 
 
 class RetryJobs(Struct, array_like=True, frozen=True, gc=False, tag=7):
@@ -119,23 +120,30 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
     def __init__(self) -> None:
         super().__init__()
         self.by_queue: dict[str, dict[int, None]] = {}  # job ids in order of failure
-        self._by_key: dict[str, set[int]] = {}  # job ids by unique key
+        self._by_key: dict[str, int | set[int]] = {}  # job ids by unique key; usually just one
         self.changes = 0  # counted by this replica alone, to invalidate its caches
+        self.warm = WarmRows()  # shared with `Tables`
 
     def add(self, letter: DeadJob) -> None:
         self.changes += 1
         self[letter.job.id] = letter
+        self.warm.jobs.add(letter.job.id)
         self._queue(letter)
 
     def _queue(self, letter: DeadJob) -> None:
         job = letter.job
         self.by_queue.setdefault(job.spec_row.spec.queue, {})[job.id] = None
         if job.extra is not None and job.extra.unique_key:
-            self._by_key.setdefault(job.extra.unique_key, set()).add(job.id)
+            known = self._by_key.setdefault(job.extra.unique_key, job.id)
+            if isinstance(known, set):
+                known.add(job.id)
+            elif known != job.id:
+                self._by_key[job.extra.unique_key] = {known, job.id}
 
     def last_of_key(self, key: str, before: int) -> int:
         """Return the newest dead letter with this unique key and an id below `before`, or 0."""
-        return max((i for i in self._by_key.get(key, ()) if i < before), default=0)
+        ids = self._by_key.get(key, 0)
+        return max((i for i in (ids if isinstance(ids, set) else (ids,)) if i < before), default=0)
 
     def drop(self, job_id: int) -> DeadJob | None:
         """Remove and return a dead letter, or return None if there is none with this id."""
@@ -150,8 +158,9 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
             extra = letter.job.extra
             if extra is not None and extra.unique_key:
                 key_ids = self._by_key[extra.unique_key]
-                key_ids.remove(job_id)
-                if not key_ids:
+                if isinstance(key_ids, set) and len(key_ids) > 1:
+                    key_ids.remove(job_id)
+                else:
                     del self._by_key[extra.unique_key]
         return letter
 
@@ -160,6 +169,7 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
 
     def load(self, columns: DeadColumns) -> None:
         self.update(zip(columns.jobs.ids, decode_dead_letters(columns), strict=True))
+        self.warm.jobs.update(columns.jobs.ids)
 
     def loaded(self) -> None:
         """Rebuild the indexes after loading a snapshot, in order of failure instead of by id."""
@@ -171,6 +181,7 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
         for job_id, letter in self.items():
             if letter.finished_ms > shift.to_ms:
                 self[job_id] = set_letter_back(letter, shift)
+                self.warm.jobs.add(job_id)
 
     def check(self) -> None:
         for job_id, letter in self.items():
@@ -226,7 +237,7 @@ def encode_dead_letters(letters: Sequence[DeadJob]) -> DeadColumns:
 
 
 def expand_dead_columns(
-    representatives: DeadColumns, counts: list[int], ids: list[int], payloads: list[bytes]
+    representatives: DeadColumns, counts: list[int], ids: list[int], payloads: list[ColdBytes]
 ) -> DeadColumns:
     """Build the columns of many dead letters from a few representative ones. Entry i of
     `representatives` stands for `counts[i]` jobs, which differ only in id and payload."""
@@ -403,7 +414,6 @@ def _extra_without_limits(extra: JobExtra) -> JobExtra:
         expires_at_ms=0,
         deadline_ms=0,
         stop_by_ms=0,
-        attempts=list(extra.attempts) if extra.attempts is not None else None,
         expire_timer=None,
         deadline_timer=None,
         stop_timer=None,
@@ -485,8 +495,8 @@ def scan_dead_letters(
             if cached[1]:
                 found.append(
                     Failure(
-                        letter.job.id, spec_row.spec, letter.error_type, letter.error_message,
-                        letter.finished_ms,
+                        letter.job.id, spec_row.spec, letter.error_type,
+                        str(letter.error_message), letter.finished_ms,
                     )
                 )  # fmt: skip
         yield found

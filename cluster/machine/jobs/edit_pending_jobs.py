@@ -54,7 +54,7 @@ def job_version(state: State, job: Job) -> int:
     notes = filter(None, (state.tables.job_notes.of(job.id),))
     key_set = keys.keys if keys is not None else None
     fields = (job.spec_row.spec, job.run_at_ms, job.attempt, key_set, *notes)
-    return (zlib.crc32(_encode(fields), zlib.crc32(job.payload)) >> 1) or 1
+    return (zlib.crc32(_encode(fields), zlib.crc32(bytes(job.payload))) >> 1) or 1
 
 
 @reduces(ChangeJob)
@@ -82,6 +82,7 @@ def replace_payload(state: State, job: Job, payload: bytes, effects: Effects) ->
     """Replace a pending job's payload and reset its durable function's step journal. Returns
     whether the function was suspended."""
     job.payload = payload
+    state.tables.warm.jobs.add(job.id)
     drop_cache_key(state, job.extra, job.id)
     run_to_end(cancel_calls(state, job.id, "has got another payload", effects))
     is_suspended = state.tables.functions.is_suspended(job.id, job.attempt)
@@ -151,7 +152,7 @@ def current_definition(state: State, job_id: int) -> CurrentDefinition | None:
     unique_key = row.extra.unique_key if row.extra is not None else ""
     notes, version = state.tables.job_notes.of(job_id), job_version(state, row)
     return CurrentDefinition(
-        row.spec_row.spec, row.payload, keys, wants, notes, unique_key, version
+        row.spec_row.spec, bytes(row.payload), keys, wants, notes, unique_key, version
     )
 
 

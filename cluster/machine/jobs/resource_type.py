@@ -70,7 +70,7 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
         "queue": job.spec_row.spec.queue,
         "priority": job.spec_row.spec.priority,
         "run_at_ms": job.run_at_ms,
-        "payload_crc32": zlib.crc32(job.payload),
+        "payload_crc32": zlib.crc32(bytes(job.payload)),
     }
     return jobs_audit_target([command.job_id]), details
 

@@ -13,9 +13,10 @@ from zlib import crc32
 import msgspec
 from msgspec import Struct
 
+from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.base.feature_levels import LEVEL_11
 from cluster.machine.durable.child_call_table import CALLS, Caller
-from cluster.machine.durable.step_journal import Function, encode_with_values
+from cluster.machine.durable.step_journal import Function
 from cluster.machine.jobs.checkpoints import Checkpoint
 from cluster.machine.jobs.dead_letters import (
     DeadColumns,
@@ -147,7 +148,7 @@ def as_dead_letters(jobs: Iterable[Job], now_ms: int, error_type: str) -> list[D
 
 def job_checksum(job: Job) -> int:
     """Return a checksum of a job's spec and payload, to detect later changes."""
-    return crc32(_encode(job.spec_row.spec), crc32(job.payload))
+    return crc32(_encode(job.spec_row.spec), crc32(bytes(job.payload)))
 
 
 def before_image_of(

@@ -76,6 +76,6 @@ def _remove_from_entry(log: UndoLog, undo_id: int, prefixes: tuple[str, ...]) ->
 
 def _matches_prefix(page: UndoPage, prefixes: tuple[str, ...]) -> bool:
     if page.kind != "schedule":
-        return any(queue.startswith(prefixes) for queue in queues_in(page.data))
-    schedule = _decode_schedule(page.data).entry
+        return any(queue.startswith(prefixes) for queue in queues_in(bytes(page.data)))
+    schedule = _decode_schedule(bytes(page.data)).entry
     return schedule.id.startswith(prefixes) or schedule.spec.queue.startswith(prefixes)

@@ -78,7 +78,7 @@ def undo(state: State, command: Undo, effects: Effects) -> Yielding[Result]:
             log.restore(page)
         return Rejected.UNKNOWN
     if page.kind == "schedule":
-        rejection = restore_schedule(state, page.data, effects)
+        rejection = restore_schedule(state, bytes(page.data), effects)
         if rejection:
             log.restore(page)
         log.count_undone(page.undo_id, not rejection)
@@ -87,6 +87,7 @@ def undo(state: State, command: Undo, effects: Effects) -> Yielding[Result]:
         codes = yield from _cancel_follow_ups(state, page.named(), effects)
         return _result_of(log, page, codes)
     before_image = page.before_image()
+    state.tables.warm.size += len(page.data)
     if page.kind == "cancelled":
         effects.jobs_returning = effects.jobs_returning.union(before_image.letters.jobs.ids)
     return (yield from _restore_page(state, command, page, before_image, effects))
@@ -383,7 +384,8 @@ def _report_dead_again(state: State, letter: DeadJob, effects: Effects) -> None:
     row again, because readers see that row once the dead letter is purged.
     """
     failure = Finished(
-        letter.job, letter.finished_ms, None, letter.error_type, letter.error_message, letter.log,
+        letter.job, letter.finished_ms, None, letter.error_type,
+        str(letter.error_message), str(letter.log),
         is_repeat=True,
     )  # fmt: skip
     failure = with_cost(state.tables, with_side_data(state.tables, failure), is_dead=True)
@@ -678,7 +680,7 @@ def _abort_compensation(state: State, flow: Workflow) -> list[int]:
             assert plan.undo is not None
             prefix_length = len(plan.undo.opening) + len(b'"job":')
             ids = range(first + count - 1, first - 1, -1)  # the latest was to be undone first
-            step.done += [state.tables.jobs[i].payload[prefix_length:-1] for i in ids]
+            step.done += [bytes(state.tables.jobs[i].payload[prefix_length:-1]) for i in ids]
         step.undo, step.undo_id, step.undo_open, step.undo_runs = WAITING, 0, 0, {}
     flow.undoes = False
     return to_cancel

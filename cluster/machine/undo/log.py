@@ -15,11 +15,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.audit.trail import Label
-from cluster.machine.base.feature_levels import LEVEL_12
+from cluster.machine.base.cold_values import ColdBytes, WarmRows
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.base.tenant_row_quotas import TenantUsage
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import dead_letter_bytes
+from cluster.machine.shared_value_types import text_length
 from cluster.machine.undo.before_image import (
     SKIPPED,
     BeforeImage,
@@ -106,7 +108,7 @@ class UndoPage(Struct, array_like=True, frozen=True, gc=False):
     number: int
     kind: UndoKind
     jobs: int
-    data: bytes
+    data: ColdBytes
     ran: tuple[int, ...] = ()
     first: int = 0
     tried: int = -1
@@ -131,16 +133,17 @@ class UndoPage(Struct, array_like=True, frozen=True, gc=False):
         return self.tried, 1, self.first
 
     def before_image(self) -> BeforeImage:
-        return decode_before_image(self.data)
+        return decode_before_image(bytes(self.data))
 
     def named(self) -> list[int]:
         """Return the job ids of a page that only lists jobs: follow-up jobs (kind "followed") or
         jobs that cannot be restored (kind "left")."""
-        return [int.from_bytes(self.data[at : at + 8], "big") for at in range(0, 8 * self.jobs, 8)]
+        data = bytes(self.data)
+        return [int.from_bytes(data[at : at + 8], "big") for at in range(0, 8 * self.jobs, 8)]
 
     def codes(self) -> dict[int, int]:
         """Return the rejection code of each job in a page of unrestorable jobs (kind "left")."""
-        return dict(zip(self.named(), self.data[8 * self.jobs :], strict=True))
+        return dict(zip(self.named(), bytes(self.data[8 * self.jobs :]), strict=True))
 
 
 def _split_into_pages(state: State, letters: Sequence[DeadJob]) -> Iterator[list[DeadJob]]:
@@ -183,6 +186,7 @@ class UndoLog:
         self._entry_by_stopping_job: dict[int, int] = {}  # id of a stopping job -> entry id
         self._bytes = Counter[str]()  # by tenant
         self._counts = TenantUsage()  # of entries
+        self.warm = WarmRows()  # shared with `Tables`
 
     def __len__(self) -> int:
         return len(self.entries) + sum(map(len, self.pages.values()))
@@ -246,14 +250,19 @@ class UndoLog:
                 self.write(kind, before_image, running_ids)
 
     def _drop_if_too_large(self, state: State, before_image: BeforeImage) -> bool:
-        """Return whether a before-image must be dropped because its step journals alone cannot fit
+        """Return whether a before-image must be dropped because its cold values alone cannot fit
         into the undo log, and count its jobs as lost if so. Encoding it first would read gigabytes
-        from disk when thousands of functions are cancelled."""
+        from disk when thousands of functions are cancelled or dead letters replayed."""
         entry = self.entries.get(self.current_entry_id)
-        if state.level < LEVEL_12 or not before_image.functions:
+        if state.level < (LEVEL_12 if before_image.functions else LEVEL_13):
             return False
         if entry is not None:
             size = sum([len(each.value) for row in before_image.functions for each in row.records])
+            if state.level >= LEVEL_13:
+                extras = before_image.letters.jobs.extras
+                size += sum([text_length(each.attempts) for each in extras if each.attempts])
+            if not size and not before_image.functions:
+                return False
             tenant_bytes = self._bytes[entry.tenant] + size
             is_largest = tenant_bytes > max(self._bytes.values(), default=0)
             if not is_largest or self._bytes.total() + size <= BYTES_MAX:
@@ -311,6 +320,8 @@ class UndoLog:
 
     def _put(self, page: UndoPage) -> None:
         self.pages.setdefault(page.undo_id, {})[page.number] = page
+        self.warm.undo_pages.add((page.undo_id, page.number))
+        self.warm.size += len(page.data)
         self._bytes[self.entries[page.undo_id].tenant] += page.size
         self._entry_by_stopping_job.update(dict.fromkeys(page.ran, page.undo_id))
         self._compensations.update((job_id, range(a, b + 1)) for job_id, a, b in page.undos)
@@ -358,7 +369,7 @@ class UndoLog:
         found = set[int]()
         for page in [page for pages in self.pages.values() for page in pages.values()]:
             if page.kind == "cancelled":
-                found |= job_ids.intersection(ids_in(page.data))
+                found |= job_ids.intersection(ids_in(bytes(page.data)))
                 yield
         return found
 

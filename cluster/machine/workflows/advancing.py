@@ -363,7 +363,7 @@ def _item_ended(
         step.completed += 1
         keep_for_undo(flow.plans[step_index], step, finished)
     else:
-        step.bad[job.id] = b"" if job.state == FAILED else job.payload
+        step.bad[job.id] = b"" if job.state == FAILED else bytes(job.payload)
         if job.state == FAILED:
             watched.add(job.id, JobWatcher(WORKFLOWS, flow.id, step_index))
         if len(step.errors) < ERRORS_KEPT:

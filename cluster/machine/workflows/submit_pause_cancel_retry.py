@@ -197,7 +197,7 @@ def _retry_items(state: State, flow: Workflow, step_index: int, effects: Effects
             tables.watched.add(job_id, JobWatcher(WORKFLOWS, flow.id, step_index))
             continue
         dead = delete_dead_letter(state, job_id)
-        step.items.append(payload if dead is None else dead.job.payload)
+        step.items.append(payload if dead is None else bytes(dead.job.payload))
     step.bad, step.errors = retried, []
     step.state, step.reason, step.ended_ms = RUNNING, "", 0
     yield from create_item_jobs(state, flow, step_index, effects)

@@ -18,7 +18,7 @@ def begin_waiting(state: State, flow: Workflow, step_index: int) -> None:
     if event is not None and event.expires_ms > state.now_ms:
         if wait.takes:
             state.tables.events.drop(event.name)
-        complete_step(state, flow, step_index, event.payload)
+        complete_step(state, flow, step_index, bytes(event.payload))
         return
     due_ms = wait.until_ms or (state.now_ms + wait.limit_ms if wait.limit_ms else 0)
     step.due_ms = min(due_ms or flow.deadline_ms, flow.deadline_ms or due_ms)

@@ -206,7 +206,7 @@ FAULTS = ("kill_worker", "kill_leader", "cut_leader")
 
 def _to_past_job(finished: Finished) -> PastJob:
     job, extra = finished.job, finished.job.extra
-    raw, _ = split_traceparent(job.payload)
+    raw, _ = split_traceparent(bytes(job.payload))
     return PastJob(
         id=str(job.id),
         name=job.spec_row.spec.name,

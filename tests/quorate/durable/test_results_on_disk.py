@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from cluster import scratch_files, step_result_spilling
+from cluster import scratch_files
 from cluster.backup.__main__ import main
 from cluster.history import pruning_and_merging as upkeep
 from quorate import Client, Context, NotFound, QuorateError, Scheduler, Worker
@@ -26,7 +26,7 @@ KEY = {"encryption_key": f"red={'ab' * 32}"}
 
 @pytest.fixture(autouse=True)
 def spills_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(step_result_spilling, "RESIDENT_BYTES", 1)
+    monkeypatch.setattr("cluster.vitals.budgets.COLD_MEMORY_BYTES_MAX", 0)
     monkeypatch.setattr(Store, "suspend_timeouts", SuspendTimeouts(0.01, 0.01, 0.0))
 
 
@@ -86,6 +86,49 @@ async def test_results_are_encrypted_on_disk_and_survive_a_restart_and_a_restore
             assert [step["result"] for step in steps[:3]] == [SECRET] * 3
             await talks.app.close()
     assert len(paid) == 3
+
+
+async def test_jobs_and_dead_letters_are_encrypted_on_disk_and_survive_a_restore(
+    tmp_path: Path,
+) -> None:
+    gc.collect()  # Files of earlier tests go now, and not while their numbers are remembered.
+    others, listen = {*scratch_files.DESCRIPTORS}, f"127.0.0.1:{free_port()}"
+
+    def echoing(url: str, *, fails: bool) -> Talks:
+        talks = Talks(url, [])
+
+        @talks.app.task(queue="red.echo", name="echo", max_retries=0)
+        async def echo(text: str) -> str:
+            if fails:
+                raise ValueError(text)
+            return text
+
+        return talks
+
+    async with local_node(tmp_path / "data", listen=listen, **KEY) as url:
+        talks = echoing(url, fails=True)
+        await talks.app.client.upgrade()
+        await talks.ask("PUT", "/v1/tenants/red/encryption", {})
+        async with Worker(talks.app, queues=["red.echo"]):
+            dead = await talks.app.submit("echo", SECRET, queue="red.echo")
+            assert (await dead.wait(30)).status == "failed"
+        waiting = [await talks.app.submit("echo", SECRET, queue="red.echo") for _ in range(10)]
+        (tmp_path / "b.tar").write_bytes(await talks.ask("POST", "/v1/cluster/backup"))
+        assert len(on_disk(others)) > 5 * len(SECRET)
+        assert b"business" not in on_disk(others)
+        await talks.app.close()
+    flags = ["--", "--data", str(tmp_path / "restored"), "--listen", listen]
+    assert await asyncio.to_thread(main, ["restore", str(tmp_path / "b.tar"), *flags]) == 0
+    for folder in ("data", "restored"):
+        async with local_node(tmp_path / folder, listen=listen, **KEY) as url:
+            talks = echoing(url, fails=False)
+            for path in ("/v1/dlq", f"/v1/jobs/{dead.id}", f"/v1/jobs/{dead.id}/logs"):
+                assert SECRET.strip().encode() in await talks.ask("GET", path)
+            await talks.ask("POST", f"/v1/jobs/{dead.id}/retry", {})
+            async with Worker(talks.app, queues=["red.echo"]):
+                for job in (dead, *waiting):
+                    assert await talks.app.handle(job.id).result(30) == SECRET
+            await talks.app.close()
 
 
 async def test_a_clone_from_a_step_gets_the_results_before_it() -> None:

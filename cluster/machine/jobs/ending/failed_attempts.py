@@ -22,7 +22,7 @@ from cluster.machine.jobs.per_job_cost_totals import WASTED_OUTCOMES, charge_fai
 from cluster.machine.jobs.storage.rows import JobExtra
 from cluster.machine.limits import circuit_breakers
 from cluster.machine.limits.table import LimitSubject
-from cluster.machine.shared_value_types import Attempt
+from cluster.machine.shared_value_types import Attempt, text_length
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.time.replicated_timers import EXPIRE
@@ -306,24 +306,24 @@ def record_attempt(
         is_wasted = outcome in WASTED_OUTCOMES or bool(error_type)
         charge_failed_attempt(state, job, is_wasted=is_wasted, is_reported=outcome != "lost")
     extra = extra_of(job)
-    if extra.attempts is None:
-        extra.attempts = []
-    extra.attempts.append(
+    if extra.attempts and not isinstance(extra.attempts, list):  # They return from disk.
+        state.tables.warm.size += text_length(extra.attempts)
+    attempts = extra.attempts = [*(extra.attempts or ())]
+    attempts.append(
         Attempt(
             job.attempt, job.worker_id, job.started_ms, state.now_ms,
             outcome, error_type, error_message, log,
         )
     )  # fmt: skip
-    if len(extra.attempts) > ATTEMPTS_KEPT_MAX:
-        del extra.attempts[1]  # the first attempt is always kept
+    if len(attempts) > ATTEMPTS_KEPT_MAX:
+        del attempts[1]  # the first attempt is always kept
     if log:
-        _bound_logs(extra.attempts)
+        _bound_logs(attempts)
     return extra
 
 
 def _bound_logs(attempts: list[Attempt]) -> None:
-    """Clear the logs of older attempts beyond the size limit, because every node keeps them in
-    memory."""
+    """Clear the logs of older attempts beyond the size limit, because every node keeps them."""
     room = LOG_CHARACTERS_KEPT_MAX
     for position in range(len(attempts) - 1, -1, -1):
         attempt = attempts[position]

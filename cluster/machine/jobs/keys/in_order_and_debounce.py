@@ -51,6 +51,7 @@ def submit_in_order(
         job = state.mutable_job(holder.id)
         assert job is not None
         job.payload = payload
+        state.tables.warm.jobs.add(job.id)
         _defer(state, job, group, effects)
         return job.id
     holder_id = holder.id if holder is not None else 0

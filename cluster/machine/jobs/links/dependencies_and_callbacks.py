@@ -265,6 +265,7 @@ def create_follow_ups(
     if needs is not None and needs.locks:
         group = replace(group, run_at_ms=lifecycle.BLOCKED_DUE_MS)
     ids = create_group(state, group, effects)
+    state.tables.warm.size += sum(map(len, group.payloads))
     if logical is not None:
         attach_logical_time(state, ids, logical)
     if needs is None:

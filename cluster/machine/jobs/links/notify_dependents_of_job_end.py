@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from sortedcontainers import SortedDict
 
 if TYPE_CHECKING:
+    from cluster.machine.base.cold_values import ColdBytes
     from cluster.machine.base.yielding_generators import Yielding
     from cluster.machine.effects import Effects, Finished
     from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
@@ -155,11 +156,11 @@ def _is_notified_at_once(watcher: JobWatcher, stopping: Stopping) -> bool:
     return watcher.kind in IMMEDIATE_WATCHER_KINDS or watcher.id == stopping.workflow_id
 
 
-def notify_purged(state: State, job_id: int, payload: bytes) -> None:
+def notify_purged(state: State, job_id: int, payload: ColdBytes) -> None:
     """Notify the watchers of a dead letter that it was purged."""
     for watcher in state.tables.watched.of(job_id):
         if watcher.kind in PURGE_HANDLERS:
-            PURGE_HANDLERS[watcher.kind](state, watcher, job_id, payload)
+            PURGE_HANDLERS[watcher.kind](state, watcher, job_id, bytes(payload))
 
 
 def is_retry_vetoed(state: State, job_id: int) -> bool:

@@ -14,6 +14,7 @@ The modules `blocks`, `slices` and `sharded_id_dict` are private to this package
 * `waiting_job_ranges` to queue and take waiting jobs, `listing` to search them, and `snapshot` to
   store them. `snapshot_columns` has the types of the stored records.
 * `running_jobs` to list a worker's jobs, and to send it those that have just started.
+* `cold_fields` to find the values that may move to disk.
 * `invariants` to check the table in tests.
 
 Invariant: the form of a job never changes the result of a command.

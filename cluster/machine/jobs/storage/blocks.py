@@ -14,6 +14,7 @@ from typing import ClassVar, cast
 
 from msgspec import Struct
 
+from cluster.machine.base.cold_values import ColdBytes
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.rows import Job, JobExtra, SpecRow
 from cluster.machine.jobs.storage.slices import (
@@ -39,7 +40,7 @@ class Block(Struct, gc=False):
 
     id: int
     spec_row: SpecRow
-    payloads: bytes
+    payloads: ColdBytes
     ends: PayloadOffsets
     state: int
     created_ms: int
@@ -118,7 +119,7 @@ class Block(Struct, gc=False):
             del found[next(n for n in range(count) if found[n] != expected[n]) :]
         return found
 
-    def payloads_of(self, ids: Sequence[int]) -> Iterable[bytes]:
+    def payloads_of(self, ids: Sequence[int]) -> Iterable[ColdBytes]:
         """Return the payloads of consecutive jobs."""
         index = ids[0] - self.id
         return split_blob(self.payloads, self.ends[index : index + len(ids) + 1])
@@ -263,7 +264,7 @@ class Block(Struct, gc=False):
         self.payloads, self.ends = self.packed_columns()
         self.packed = self.live
 
-    def packed_columns(self) -> tuple[bytes, PayloadOffsets]:
+    def packed_columns(self) -> tuple[ColdBytes, PayloadOffsets]:
         """Return the blob and offsets with empty payloads for the jobs that have left."""
         if self.removed is None or self.live == self.packed:
             return self.payloads, self.ends

@@ -22,6 +22,7 @@ from itertools import chain, groupby, pairwise, repeat
 from operator import sub
 from typing import TYPE_CHECKING, Generic, NamedTuple, ParamSpec, TypeVar
 
+from cluster.machine.base.cold_values import ColdBytes
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import UndoResult
@@ -376,7 +377,7 @@ class _CancelledRun(NamedTuple):
     """Jobs with consecutive ids that differ only in their payloads and keys."""
 
     ids: range
-    payloads: list[bytes]
+    payloads: list[ColdBytes]
     spec: JobSpec
     created_ms: int
     run_at_ms: int
@@ -427,7 +428,8 @@ def _restore_block(state: State, run: _CancelledRun, lengths: list[int], effects
     spec_row.jobs += count
     tables.count_by_spec(spec_row, job_state, count)
     block = Block(
-        run.ids.start, spec_row, b"".join(run.payloads), slices.offsets_of(lengths), job_state,
+        run.ids.start, spec_row, b"".join(map(bytes, run.payloads)),
+        slices.offsets_of(lengths), job_state,
         run.created_ms, due_ms, count, count,
     )  # fmt: skip
     tables.jobs.add_block(block)
@@ -495,6 +497,7 @@ def restore_rows(
         if timer is None:
             effects.jobs_ready += run_jobs
     tables.jobs.unordered.put_run(ids, jobs)
+    tables.warm.jobs.update(ids)
     state.totals.submitted += len(jobs)
     state.totals.uncancelled += len(jobs)
     return dict.fromkeys(ids, 0)

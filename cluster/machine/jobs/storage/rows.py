@@ -12,6 +12,7 @@ from typing import ClassVar, TypeVar
 
 from msgspec import Struct, field
 
+from cluster.machine.base.cold_values import ColdBytes
 from cluster.machine.jobs.lifecycle import READY
 from cluster.machine.shared_value_types import Attempt, JobSpec
 from cluster.timerwheel import Timer
@@ -62,7 +63,7 @@ class JobExtra(Struct, gc=False):
     nominal_ms: int = 0
     expires_at_ms: int = 0
     deadline_ms: int = 0
-    attempts: list[Attempt] | None = None
+    attempts: Sequence[Attempt] | None = None  # may be on disk; never changed in place
     expire_timer: Timer | None = None
     deadline_timer: Timer | None = None
     stop_by_ms: int = 0  # it was asked to stop, and is ended at this time even without a report
@@ -80,7 +81,7 @@ class Job(Struct, gc=False):
 
     id: int
     spec_row: SpecRow
-    payload: bytes
+    payload: ColdBytes
     state: int
     created_ms: int
     run_at_ms: int

@@ -85,5 +85,5 @@ def _columns(same_spec: Sequence[Slice]) -> Columns:
     for job_slice in same_spec:
         job_ids += job_slice.ids
         attempts += repeat(job_slice.template.attempt, len(job_slice.ids))
-        payloads += job_slice.payloads_of(job_slice.ids)
+        payloads += job_slice.read_payloads()
     return same_spec[0].template.spec_row, job_ids, attempts, payloads

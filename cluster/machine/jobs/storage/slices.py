@@ -11,10 +11,11 @@ from array import array
 from collections.abc import Iterable, Sequence
 from itertools import accumulate, pairwise, repeat
 from operator import is_, sub
-from typing import Union
+from typing import Union, cast
 
 from msgspec import Struct
 
+from cluster.machine.base.cold_values import ColdBytes
 from cluster.machine.jobs.lifecycle import RUNNING
 from cluster.machine.jobs.storage.rows import Job
 
@@ -34,7 +35,7 @@ class Slice(Struct, gc=False):
     payload. The payload of job i is `payloads[ends[i] - skipped:ends[i + 1] - skipped]`."""
 
     template: Job
-    payloads: bytes
+    payloads: ColdBytes
     ends: PayloadOffsets
     skipped: int
     left: int  # the number of unfinished jobs
@@ -51,7 +52,7 @@ class Slice(Struct, gc=False):
         """The slice's job ids, without the first `ended_first` jobs, which have already ended."""
         return self.ids[self.ended_first :]
 
-    def payloads_of(self, ids: Sequence[int]) -> Iterable[bytes]:
+    def payloads_of(self, ids: Sequence[int]) -> Iterable[ColdBytes]:
         first, blob, ends, skipped = self.template.id, self.payloads, self.ends, self.skipped
         start, count = ids[0] - first, len(ids)
         if are_consecutive(ids):
@@ -59,14 +60,19 @@ class Slice(Struct, gc=False):
         indexes = [job_id - first for job_id in ids]
         return [blob[ends[index] - skipped : ends[index + 1] - skipped] for index in indexes]
 
+    def read_payloads(self) -> Iterable[bytes]:
+        """Return the payloads of all jobs, in memory."""
+        return cast("Iterable[bytes]", split_blob(bytes(self.payloads), self.ends, self.skipped))
+
     def blob_of(self, ids: Sequence[int]) -> tuple[bytes, Sequence[int]]:
         """Return the concatenated payloads of these jobs and the length of each."""
         if not are_consecutive(ids):
             payloads = [*self.payloads_of(ids)]
-            return b"".join(payloads), [*map(len, payloads)]
+            return b"".join(map(bytes, payloads)), [*map(len, payloads)]
         start = ids[0] - self.template.id
         ends = self.ends[start : start + len(ids) + 1]
-        return self.payloads[ends[0] - self.skipped : ends[-1] - self.skipped], lengths_of(ends)
+        blob = self.payloads[ends[0] - self.skipped : ends[-1] - self.skipped]
+        return bytes(blob), lengths_of(ends)
 
     def row(self, job_id: int, state: int) -> Job:
         """Build a new row for one job."""
@@ -150,20 +156,20 @@ def lengths_of(ends: PayloadOffsets) -> list[int]:
 
 
 def compact_payloads(
-    blob: bytes, ends: PayloadOffsets, runs: Iterable[tuple[int, int]], skipped: int = 0
+    blob: ColdBytes, ends: PayloadOffsets, runs: Iterable[tuple[int, int]], skipped: int = 0
 ) -> tuple[bytes, PayloadOffsets]:
     """Return a blob and offsets with only the payloads in these index ranges. All others become
     empty."""
     lengths, chunks = [0] * (len(ends) - 1), list[bytes]()
     for start, end in runs:
-        chunks.append(blob[ends[start] - skipped : ends[end] - skipped])
+        chunks.append(bytes(blob[ends[start] - skipped : ends[end] - skipped]))
         lengths[start:end] = lengths_of(ends[start : end + 1])
     return b"".join(chunks), offsets_of(lengths)
 
 
-def split_blob(blob: bytes, ends: PayloadOffsets, skipped: int = 0) -> Iterable[bytes]:
+def split_blob(blob: ColdBytes, ends: PayloadOffsets, skipped: int = 0) -> Iterable[ColdBytes]:
     """Split a blob into the payloads between these offsets."""
-    if isinstance(ends, range) and len(ends) > 2:  # equal lengths: four times faster
+    if isinstance(ends, range) and len(ends) > 2 and isinstance(blob, bytes):  # four times faster
         lengths = struct.Struct(f"{ends.step}s" * (len(ends) - 1))
         return lengths.unpack_from(blob, ends.start - skipped)
     return [blob[start - skipped : end - skipped] for start, end in pairwise(ends)]
@@ -172,7 +178,7 @@ def split_blob(blob: bytes, ends: PayloadOffsets, skipped: int = 0) -> Iterable[
 def rows_from_template(
     template: Job,
     ids: Iterable[int],
-    payloads: Iterable[bytes],
+    payloads: Iterable[ColdBytes],
     state: int,
     worker_ids: Iterable[int],
 ) -> list[Job]:

@@ -172,6 +172,7 @@ class JobLoader:
         spec_rows = self._spec_rows(columns.specs, len(columns.ids))
         rows = decode_job_rows(columns, spec_rows)
         self._put(columns, rows)
+        table.warm.jobs.update(columns.ids)
         if len(table) != expected or max(columns.ids, default=0) >= self._state.next_job_id:
             raise ValueError("the snapshot has a job twice or one that was never created")
         self._count(columns)

@@ -13,8 +13,9 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import asdict, replace
 
+from cluster.machine.base.cold_values import ColdBytes
 from cluster.machine.jobs.storage.rows import Job, JobExtra, SpecRow
-from cluster.machine.shared_value_types import Attempt
+from cluster.machine.shared_value_types import Attempt, text_length
 from quorate.wire.schedule_logical_time import LogicalTime
 
 Column = int | list[int]
@@ -30,7 +31,7 @@ class ShortExtraRow(Struct, array_like=True, gc=False):
     nominal_ms: int
     expires_at_ms: int
     deadline_ms: int
-    attempts: list[Attempt] | None
+    attempts: Sequence[Attempt] | None
     expire_timer: bool
     deadline_timer: bool
     stop_by_ms: int = 0
@@ -48,7 +49,7 @@ class JobColumns(Struct, array_like=True, gc=False):
 
     ids: list[int]
     specs: Column
-    payloads: list[bytes]
+    payloads: list[ColdBytes]
     states: Column
     created_ms: Column
     run_at_ms: Column
@@ -68,10 +69,9 @@ class JobColumns(Struct, array_like=True, gc=False):
 def estimated_bytes(jobs: Sequence[Job]) -> int:
     """Estimate the encoded size of these jobs in bytes."""
     return sum([len(job.payload) for job in jobs]) + sum(
-        len(attempt.log) + len(attempt.error_message)
+        text_length(job.extra.attempts)
         for job in jobs
         if job.extra is not None and job.extra.attempts is not None
-        for attempt in job.extra.attempts
     )
 
 
@@ -96,7 +96,7 @@ def job_columns(jobs: Sequence[Job], specs: list[int], is_unordered: bool = Fals
 
 
 def expand_job_columns(
-    representatives: JobColumns, counts: list[int], ids: list[int], payloads: list[bytes]
+    representatives: JobColumns, counts: list[int], ids: list[int], payloads: list[ColdBytes]
 ) -> JobColumns:
     """Build the columns of many jobs without extras from a few representative ones. Entry i of
     `representatives` stands for `counts[i]` jobs, which differ only in id and payload."""
@@ -194,7 +194,7 @@ class BlockEntry(Struct, array_like=True, gc=False):
 
     id: int
     spec: int
-    payloads: bytes
+    payloads: ColdBytes
     ends: int | bytes
     gone: bytes
     state: int
@@ -216,7 +216,7 @@ def split_payloads(record: object) -> Iterator[bytes] | None:
     by one. Return None for any other record."""
     if not isinstance(record, BlockEntry):
         return None
-    payloads, ends = record.payloads, record.ends
+    payloads, ends = bytes(record.payloads), record.ends
     if isinstance(ends, int):
         return (payloads[at : at + ends] for at in range(0, len(payloads), ends or 1))
     offsets = [int.from_bytes(ends[at : at + 4], "little") for at in range(0, len(ends), 4)]

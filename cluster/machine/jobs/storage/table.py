@@ -11,6 +11,7 @@ from typing import cast
 
 from sortedcontainers import SortedDict
 
+from cluster.machine.base.cold_values import WarmRows
 from cluster.machine.jobs.lifecycle import RUNNING, SCHEDULED
 from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.rows import Job
@@ -31,13 +32,14 @@ class JobTable(Mapping[int, Job]):
     `rows` has the jobs that were created as rows, in ascending id order. `unordered` has the jobs
     that left a block or were replayed, in no order. `in_blocks` counts the rest."""
 
-    __slots__ = ("blocks", "in_blocks", "rows", "unordered")
+    __slots__ = ("blocks", "in_blocks", "rows", "unordered", "warm")
 
     def __init__(self) -> None:
         self.rows = PagedJobMap()
         self.unordered = UnorderedJobs()
         self.blocks: SortedDict = SortedDict()  # id of the first job -> Block
         self.in_blocks = 0
+        self.warm = WarmRows()  # shared with `Tables`
 
     # -- looking ---------------------------------------------------------------------------------
 
@@ -179,14 +181,17 @@ class JobTable(Mapping[int, Job]):
     def add_block(self, block: Block) -> None:
         self.blocks[block.id] = block
         self.in_blocks += block.live
+        self.warm.jobs.add(block.id)
 
     def add_restored(self, job: Job) -> None:
         """Add the row of a replayed or restored job."""
         self.unordered.put(job)
+        self.warm.jobs.add(job.id)
 
     def replace(self, job: Job) -> None:
         """Replace a job's row with a new one."""
         self.part_holding(job.id).put(job)
+        self.warm.jobs.add(job.id)
 
     def take_out(
         self, block: Block, ids: Sequence[int], rows: list[Job] | Slice | None, timers: Timers
@@ -197,6 +202,9 @@ class JobTable(Mapping[int, Job]):
         if not block.live:
             del self.blocks[block.id]
             timers.release(block)
+        elif block.live == block.packed:  # Packing has built a new blob.
+            self.warm.jobs.add(block.id)
+            self.warm.size += len(block.payloads)
         if isinstance(rows, Slice):
             self.unordered.put_slice(rows)
         elif rows is not None:
@@ -222,6 +230,7 @@ class JobTable(Mapping[int, Job]):
                 for row in new_rows:
                     row.timer = timer
             rows += new_rows
+            self.warm.jobs.update(ids)
         return rows
 
     def remove(self, job_id: int) -> None:

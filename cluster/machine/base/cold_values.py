@@ -1,0 +1,64 @@
+"""The types of values that a node may move from memory to its scratch files.
+
+A field with one of these types holds either the value or a handle to it, and `cluster.spilling` may
+exchange them whenever the event loop runs. Each node decides for itself, so no result may depend on
+the form. `len()` and slicing need no disk. `bytes()` and `str()` may read from it, so reducers pass
+values on without reading them where they can. Encode rows with `encode_with_values`.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Protocol
+
+from msgspec import Struct, msgpack
+
+if TYPE_CHECKING:  # Lets the type checker find code that mistakes a handle for its value.
+
+    class ColdBytes(Protocol):
+        def __len__(self) -> int: ...
+        def __bytes__(self) -> bytes: ...
+        def __getitem__(self, part: slice, /) -> ColdBytes: ...
+
+    class ColdText(Protocol):
+        def __len__(self) -> int: ...
+
+else:
+    ColdBytes, ColdText = bytes, str
+
+# A row and the name of a field whose value may be on disk. None stands for a row that was examined
+# in vain, so that a long search can be interrupted.
+ColdField = tuple[Struct, str] | None
+
+
+def read_for_encoding(handle: object) -> object:
+    """The `enc_hook` for MessagePack encoders of rows."""
+    read = getattr(handle, "read_for_encoding", None)
+    if read is None:
+        raise TypeError(f"Encoding objects of type {type(handle).__name__} is unsupported")
+    return read()
+
+
+# MessagePack that is the same whether values are in memory or on disk.
+encode_with_values = msgpack.Encoder(enc_hook=read_for_encoding).encode
+
+
+class WarmRows:
+    """The rows that have recently got values in memory. These are hints for the node's spiller,
+    which resets them, and not replicated state. A missing hint only keeps a value in memory.
+
+    New jobs need no hint, because their ids ascend. A job that runs at once therefore pays nothing.
+    """
+
+    def __init__(self) -> None:
+        # An upper estimate of the new values' bytes. The node adds the size of each log entry. A
+        # reducer adds the size of values that it builds or reads back.
+        self.size = 0
+        self.first_new_job = 0
+        self.jobs: set[int] = set()  # live jobs and dead letters
+        self.functions: dict[int, int] = {}  # job id -> index of its first new large record
+        self.events: set[str] = set()
+        self.undo_pages: set[tuple[int, int]] = set()
+        # Earlier hints that the spiller has yet to follow, the oldest first, each with its size.
+        self.generations = deque[tuple[int, Iterator[ColdField]]]()

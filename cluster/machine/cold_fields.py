@@ -1,0 +1,70 @@
+"""Lists the fields of the state whose values a node may keep on disk.
+
+The iterators look each row up when they reach it, so the state may change between their steps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain, repeat
+
+from cluster.machine.base.cold_values import ColdField
+from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
+from cluster.machine.jobs.storage.cold_fields import fields_of_job, fields_of_row, ids_between
+from cluster.machine.state import State
+from cluster.machine.tables import Tables
+
+
+def take_warm_fields(state: State) -> Iterator[ColdField]:
+    """Return the fields that have got values since the last call, and reset the hints."""
+    tables, warm = state.tables, state.tables.warm
+    new_jobs = ids_between(tables.jobs, range(warm.first_new_job, state.next_job_id))
+    fields = chain(
+        _of_jobs(tables, chain(new_jobs, sorted(warm.jobs))),
+        _of_functions(tables, warm.functions),
+        _of_events(tables, warm.events),
+        _of_undo_pages(tables, warm.undo_pages),
+    )
+    warm.size, warm.first_new_job = 0, state.next_job_id
+    warm.jobs, warm.functions, warm.events, warm.undo_pages = set(), {}, set(), set()
+    return fields
+
+
+def all_fields(state: State) -> Iterator[ColdField]:
+    tables = state.tables
+    yield from _of_jobs(tables, ids_between(tables.jobs, range(state.next_job_id)))
+    yield from _of_jobs(tables, [*tables.dead])
+    yield from _of_functions(tables, dict.fromkeys(tables.functions.by_job, 0))
+    yield from _of_events(tables, {*tables.events.by_name, *tables[Backlogs].by_name})
+    pages = tables.undo_log.pages
+    yield from _of_undo_pages(tables, [(each, number) for each in pages for number in pages[each]])
+
+
+def _of_jobs(tables: Tables, job_ids: Iterable[int]) -> Iterator[ColdField]:
+    for job_id in job_ids:
+        letter = tables.dead.get(job_id)
+        if letter is not None:
+            yield from (*fields_of_row(letter.job), (letter, "log"), (letter, "error_message"))
+        # A block keeps the id of its first job, even if that job is a dead letter by now.
+        yield from fields_of_job(tables.jobs, job_id) or (None,)
+
+
+def _of_functions(tables: Tables, first_index_by_job: Mapping[int, int]) -> Iterator[ColdField]:
+    for job_id, first in first_index_by_job.items():
+        yield None
+        if (row := tables.functions.find(job_id)) is not None:
+            yield from zip(row.records[first:], repeat("value"))
+
+
+def _of_events(tables: Tables, names: Iterable[str]) -> Iterator[ColdField]:
+    for name in names:
+        event = tables.events.by_name.get(name)
+        yield None if event is None else (event, "payload")
+        if (backlog := tables[Backlogs].by_name.get(name)) is not None:
+            yield from zip([*backlog.events], repeat("payload"))
+
+
+def _of_undo_pages(tables: Tables, keys: Iterable[tuple[int, int]]) -> Iterator[ColdField]:
+    for undo_id, number in keys:
+        page = tables.undo_log.pages.get(undo_id, {}).get(number)
+        yield None if page is None else (page, "data")

@@ -1,0 +1,42 @@
+"""Lists the fields of live jobs whose values a node may keep on disk. It builds no rows."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from cluster.machine.base.cold_values import ColdField
+from cluster.machine.jobs.storage.rows import Job
+from cluster.machine.jobs.storage.sharded_id_dict import NO_PAGE, PAGE_BITS
+from cluster.machine.jobs.storage.table import JobTable
+
+# A job that leaves a spilled block gets a handle, which would be larger than a shorter payload.
+BLOCK_BYTES_PER_JOB_MIN = 64
+
+
+def ids_between(jobs: JobTable, ids: range) -> Iterator[int]:
+    """Yield the ids of the blocks and rows in this range. The table may change meanwhile."""
+    yield from [*jobs.blocks.irange(ids.start, ids.stop - 1)]
+    numbers = range(ids.start >> PAGE_BITS, (ids.stop >> PAGE_BITS) + 1)
+    for part in (jobs.rows, jobs.unordered):
+        for number in sorted(filter(numbers.__contains__, part.pages)):
+            yield from sorted(filter(ids.__contains__, part.pages.get(number, NO_PAGE)))
+
+
+def fields_of_job(jobs: JobTable, job_id: int) -> list[ColdField]:
+    """Return the fields of the row with this id, and of the block that begins at it."""
+    number = job_id >> PAGE_BITS
+    row = jobs.rows.pages.get(number, NO_PAGE).get(job_id)
+    row = row or jobs.unordered.pages.get(number, NO_PAGE).get(job_id)
+    fields = fields_of_row(row) if type(row) is Job else []
+    block = jobs.blocks.get(job_id)
+    if block is not None and len(block.payloads) >= BLOCK_BYTES_PER_JOB_MIN * block.packed:
+        fields.append((block, "payloads"))
+        for rows in filter(None, (block.materialised, block.left)):
+            fields += [(each, "payload") for each in rows.values()]
+    return fields
+
+
+def fields_of_row(job: Job) -> list[ColdField]:
+    if job.extra is None or job.extra.attempts is None:
+        return [(job, "payload")]
+    return [(job, "payload"), (job.extra, "attempts")]

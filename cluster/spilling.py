@@ -1,0 +1,346 @@
+"""Keeps the cold values of the state on disk instead of in memory: payloads, past attempts with
+their logs, step results, event bodies and undo pages.
+
+The state machine stores each value as it appears in the log. The spiller later writes the value to
+a scratch file and puts a handle with the same content into its field. The state machine and
+snapshots see the same length and bytes either way. Replicas therefore stay equal whichever values
+each has spilled, and snapshot and journal remain the only durable copies. An encrypted tenant's
+values stay encrypted.
+
+Values age in *generations*. A generation ends when half of the memory budget has been allocated,
+and its surviving values are written when the next one ends. Jobs that finish before then never
+reach a scratch file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
+from pathlib import Path
+from typing import Any
+
+from msgspec import Raw, Struct, msgpack
+from msgspec.structs import force_setattr, replace
+
+from cluster.fast_zlib import compress, decompress
+from cluster.machine.base.cold_values import ColdField, WarmRows
+from cluster.machine.cold_fields import all_fields, take_warm_fields
+from cluster.machine.durable.step_journal import Record
+from cluster.machine.shared_value_types import Attempt, text_length
+from cluster.machine.state import State
+from cluster.scratch_files import ScratchFiles, SpilledBytes, hide_from_collector
+
+log = logging.getLogger("quorate.spilling")
+
+RESIDENT_BYTES = 16 << 20  # The memory budget, unless the node sets one.
+VALUE_BYTES_MIN = 128  # A shorter value takes little more memory than its handle.
+TEXT_CHARACTERS_MIN = 256
+UNWRITTEN_BYTES_MAX = 1 << 30  # Memory limit while a snapshot is loaded and disk writes fail.
+GARBAGE_BYTES_MIN = 64 << 20  # Files are compacted only above this much garbage.
+FIELDS_PER_BATCH = 2_000
+BYTES_PER_BATCH = 2 << 20
+CHECK_SECONDS = 10.0  # between checks for garbage, and between attempts to write to a full disk
+
+_decode_attempts: Callable[[Raw], list[Attempt]] = msgpack.Decoder(list[Attempt]).decode
+
+
+class _SpilledObject:
+    """A value that is in a scratch file as compressed MessagePack. Tracebacks repeat themselves."""
+
+    __slots__ = ("_length", "stored")
+
+    def __init__(self, stored: SpilledBytes, length: int) -> None:
+        self.stored, self._length = stored, length
+        hide_from_collector(self)
+
+    def __len__(self) -> int:
+        return self._length
+
+    def read_for_encoding(self) -> Raw:
+        return Raw(decompress(bytes(self.stored)))
+
+
+class SpilledText(_SpilledObject):
+    __slots__ = ()
+
+    def __str__(self) -> str:
+        return msgpack.decode(self.read_for_encoding(), type=str)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, str | SpilledText) and str(self) == str(other)
+
+    def __hash__(self) -> int:
+        return hash(str(self))
+
+
+class SpilledAttempts(_SpilledObject, Sequence[Attempt]):
+    """All past attempts of a job. They are spilled together, because an attempt takes 300 bytes of
+    memory even without its texts. Each access to an item reads them all."""
+
+    __slots__ = ("text_length",)
+
+    def __init__(self, stored: SpilledBytes, attempts: list[Attempt]) -> None:
+        super().__init__(stored, len(attempts))
+        self.text_length = text_length(attempts)
+
+    def __iter__(self) -> Iterator[Attempt]:
+        yield from _decode_attempts(self.read_for_encoding())
+
+    def __reversed__(self) -> Iterator[Attempt]:
+        return reversed([*self])
+
+    def __getitem__(self, index: Any) -> Any:
+        return [*self][index]
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, list | SpilledAttempts) and [*self] == [*other]
+
+    def __hash__(self) -> int:
+        return hash((*self,))
+
+
+def in_memory(value: Any) -> Any:
+    """Return the value that a handle stands for. Any other value is returned unchanged."""
+    if isinstance(value, SpilledBytes):
+        return bytes(value)
+    if isinstance(value, SpilledText):
+        return str(value)
+    return [*value] if isinstance(value, SpilledAttempts) else value
+
+
+async def load_spilled(records: Sequence[Record]) -> list[Record]:
+    """Return copies of step records with their values in memory. Spilled values are read in a
+    thread. Raises ScratchError."""
+
+    def load() -> list[Record]:
+        return [replace(record, value=bytes(record.value)) for record in records]
+
+    if any(isinstance(record.value, SpilledBytes) for record in records):
+        return await asyncio.to_thread(load)
+    return load()
+
+
+def _data_to_write(value: object) -> bytes | SpilledBytes | None:
+    """Return what a scratch file should hold for this value, or None if it stays where it is."""
+    if isinstance(value, bytes):
+        return value if len(value) >= VALUE_BYTES_MIN else None
+    if isinstance(value, list) or (isinstance(value, str) and len(value) >= TEXT_CHARACTERS_MIN):
+        return compress(msgpack.encode(value), 1)
+    return None
+
+
+def _data_to_move(value: object) -> bytes | SpilledBytes | None:
+    """Like `_data_to_write`, but selects the values in files that are mostly garbage."""
+    stored = value.stored if isinstance(value, _SpilledObject) else value
+    return stored if isinstance(stored, SpilledBytes) and stored.is_in_sparse_file else None
+
+
+class _Batch:
+    """The next few values of `fields` that `select` chooses. Write `data`, then call `swap_in`."""
+
+    def __init__(
+        self, fields: Iterator[ColdField], select: Callable[[object], bytes | SpilledBytes | None]
+    ) -> None:
+        self.is_end = True  # `fields` had nothing left
+        self._spills: list[tuple[Struct, str, Any]] = []
+        data_by_value: dict[int, bytes | SpilledBytes] = {}  # Rows may share a value.
+        size = 0
+        for field in islice(fields, FIELDS_PER_BATCH):
+            self.is_end = False
+            if field is None:
+                continue
+            value = getattr(*field)
+            if (data := select(value)) is not None:
+                self._spills.append((*field, value))
+                data_by_value[id(value)] = data
+                size += text_length(value) if isinstance(value, list) else len(value)
+                if size >= BYTES_PER_BATCH:
+                    break
+        # A reader wants one field of many rows, so those values go next to each other.
+        self._spills.sort(key=lambda spill: spill[1])
+        self._value_ids = dict.fromkeys([id(value) for _, _, value in self._spills])
+        self.data = [*map(data_by_value.__getitem__, self._value_ids)]
+
+    def fields(self) -> list[ColdField]:
+        return [(row, name) for row, name, _ in self._spills]
+
+    def swap_in(self, written: list[SpilledBytes]) -> None:
+        """Put the handles into their fields, except where the state machine has stored another
+        value meanwhile. Even a frozen row may take a handle, because its content stays the same."""
+        handles = dict(zip(self._value_ids, written, strict=True))
+        for row, name, value in self._spills:
+            stored = handles[id(value)]
+            if getattr(row, name) is not value:
+                continue
+            if isinstance(value, _SpilledObject):
+                value.stored = stored
+            elif isinstance(value, str):
+                force_setattr(row, name, SpilledText(stored, len(value)))
+            elif isinstance(value, list):
+                force_setattr(row, name, SpilledAttempts(stored, value))
+            else:
+                force_setattr(row, name, stored)
+        # A thread may still hold these lists, and their values would count as live disk space.
+        for values in (self._spills, self.data, written):
+            values.clear()
+
+
+def _unwritten_bytes(warm: WarmRows) -> int:
+    return sum([size for size, _ in warm.generations])
+
+
+def _batches(warm: WarmRows, kept: int) -> Iterator[_Batch]:
+    """Yield the values of all generations except the `kept` youngest."""
+    while len(warm.generations) > kept:
+        batch = _Batch(warm.generations[0][1], _data_to_write)
+        if batch.is_end:
+            warm.generations.popleft()
+        else:
+            yield batch
+
+
+class Spiller:
+    """Spills cold values to scratch files and compacts those files. `on_broken(why)` is called,
+    from any thread, when a value cannot be read back."""
+
+    def __init__(
+        self, folder: Path | None = None, on_broken: Callable[[str], object] = lambda why: None
+    ) -> None:
+        self._scratch = ScratchFiles(folder, on_broken)
+        self._state: State | None = None  # of the running node
+        self._task: asyncio.Task[None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_failing = False
+        self._garbage_left = 0  # Garbage bytes that the last compaction left.
+        self.set_budget(RESIDENT_BYTES)
+
+    def set_budget(self, resident_bytes: int, *, uses_threads: bool = True) -> None:
+        """Set the memory that values may keep. As much again may wait for the disk; beyond that,
+        the log waits too."""
+        self.generation_bytes = resident_bytes // 2
+        self._generations_max = 3 if uses_threads else 1
+
+    def _write_now(self, warm: WarmRows, kept: int) -> None:
+        for batch in _batches(warm, kept):
+            try:
+                batch.swap_in(self._scratch.write(batch.data))
+            except OSError:
+                warm.generations.appendleft((0, iter(batch.fields())))
+                raise
+
+    # -- a state that no event loop uses ---------------------------------------------------------
+
+    def spill_now(self, state: State, added_bytes: int) -> None:
+        """Count a snapshot record or log entry of this size, and spill in the calling thread if
+        enough has accumulated. If the write fails, the values stay in memory; above
+        UNWRITTEN_BYTES_MAX, this raises OSError."""
+        warm = state.tables.warm
+        warm.size += added_bytes
+        if warm.size < self.generation_bytes:
+            return
+        warm.generations.append((warm.size, take_warm_fields(state)))
+        try:
+            self._write_now(warm, kept=0)
+        except OSError as error:
+            if _unwritten_bytes(warm) > UNWRITTEN_BYTES_MAX:
+                raise OSError(self._write_error_text(error)) from error
+            self._note_failure(error)
+
+    # -- the state of a running node -------------------------------------------------------------
+
+    def end_generation(self, state: State) -> None:
+        """Call this on the event loop when `WarmRows.size` has reached `generation_bytes`."""
+        warm = state.tables.warm
+        warm.generations.append((warm.size, take_warm_fields(state)))
+        if not self._is_failing:
+            try:  # A replay can be faster than the disk.
+                self._write_now(warm, self._generations_max)
+            except OSError as error:
+                self._note_failure(error)
+        self.watch(state)
+
+    def watch(self, state: State) -> None:
+        """Start spilling or compaction for the node's current state if it is due, and check again
+        at intervals for as long as there are scratch files."""
+        self._state = state
+        if self._task is None and (len(state.tables.warm.generations) > 1 or self._has_garbage()):
+            self._task = asyncio.get_running_loop().create_task(self._spill_and_compact(state))
+        if self._timer is None and (self._task is not None or self.disk_bytes):
+            self._timer = asyncio.get_running_loop().call_later(CHECK_SECONDS, self._check)
+
+    def _check(self) -> None:
+        self._timer = None
+        if self._state is not None:
+            self.watch(self._state)
+
+    def _has_garbage(self) -> bool:
+        size, garbage = self._scratch.usage()
+        self._garbage_left = min(self._garbage_left, garbage)
+        return garbage * 2 > size and garbage - self._garbage_left >= GARBAGE_BYTES_MIN
+
+    async def _spill_and_compact(self, state: State) -> None:
+        try:
+            await self._spill(state.tables.warm)
+            if self._has_garbage():
+                self._scratch.begin_new_file()
+                fields = all_fields(state)
+                while self._state is state and not (batch := _Batch(fields, _data_to_move)).is_end:
+                    await self._write(batch)
+                    await self._spill(state.tables.warm)
+                self._garbage_left = self._scratch.usage()[1]
+        except OSError as error:
+            self._note_failure(error)
+        finally:
+            self._task = None
+
+    async def _spill(self, warm: WarmRows) -> None:
+        for batch in _batches(warm, kept=1):
+            try:
+                await self._write(batch)
+            except OSError:
+                warm.generations.appendleft((0, iter(batch.fields())))
+                raise
+
+    async def _write(self, batch: _Batch) -> None:
+        if not batch.data:
+            await asyncio.sleep(0)
+            return
+        batch.swap_in(await asyncio.to_thread(self._scratch.write, batch.data))
+        if self._is_failing:
+            self._is_failing = False
+            log.info("Scratch files can be written again")
+
+    async def idle(self) -> None:
+        """Returns when no write is under way."""
+        while self._task is not None:
+            await asyncio.wait([self._task])
+
+    def close(self) -> None:
+        for pending in (self._task, self._timer):
+            if pending is not None:
+                pending.cancel()
+
+    # -- reports ---------------------------------------------------------------------------------
+
+    def _note_failure(self, error: OSError) -> None:
+        if not self._is_failing:
+            log.error(
+                "%s. Payloads, logs and step results stay in memory meanwhile, and none is lost",
+                self._write_error_text(error),
+            )
+        self._is_failing = True
+
+    def _write_error_text(self, error: OSError) -> str:
+        where = self._scratch.folder or "the temporary folder"
+        return (
+            f"Scratch files cannot be written to {where} ({error}). Free space or check that disk"
+        )
+
+    @property
+    def disk_bytes(self) -> int:
+        return self._scratch.usage()[0]
+
+    def gauges(self) -> dict[str, float]:
+        return {"quorate_step_results_disk_bytes": self.disk_bytes}
