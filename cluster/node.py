@@ -286,7 +286,7 @@ class Node:
             raft, proposer, registry, ready, self.dispatcher, is_on=settings.fast_paths
         )
         prompt_launcher = FastPathLauncher(raft, proposer, clock, self.immediate)
-        self.pruner = DeadLetterPruner(raft, proposer, settings.dead_letters_max)
+        self.pruner = DeadLetterPruner(raft, proposer, settings.dead_letters_max or 0)
         self.step_pruner = DeadStepPruner(
             raft, proposer, StepCapacity(lambda: raft.state, settings)
         )
@@ -298,8 +298,7 @@ class Node:
                 *(duty(raft, proposer, clock) for duty in (Scheduler, Replanner)),
                 TaskDefaultsSyncer(lambda: self.services),
                 FailureDetector(raft, proposer, registry, clock, ttl_ms),
-                self.pruner,
-                self.step_pruner,
+                *(() if settings.dead_letters_max is None else (self.pruner, self.step_pruner)),
                 MissingReleaseMonitor(raft, proposer, clock, ready, settings.release_wait_seconds),
                 self.upgrades,
                 *build_alert_actors(

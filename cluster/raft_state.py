@@ -31,6 +31,7 @@ from cluster.machine import cell_split_table
 from cluster.machine import snapshot as machine_snapshot
 from cluster.machine.apply import Strictness, apply_batch_in_steps
 from cluster.machine.audit.trail import NoteAct
+from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.base.incremental_entry_decoding import LARGE_BYTES, decode_in_steps
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.command_results import DONE, Rejected
@@ -371,6 +372,10 @@ class RaftState:
             self.consensus.fail_soon(reason)
 
     def snapshot(self) -> Iterator[bytes]:
+        records = self.uncompressed_snapshot()
+        return machine_snapshot.compressed(records) if self.state.level >= LEVEL_13 else records
+
+    def uncompressed_snapshot(self) -> Iterator[bytes]:
         if self._is_broken:
             raise OSError("a scratch file of this node cannot be read")
         return machine_snapshot.dump(self.state)

@@ -197,6 +197,18 @@ async def test_a_snapshot_loads_without_holding_its_payloads(tmp_path: Path) -> 
         tracemalloc.stop()
 
 
+async def test_a_compressed_snapshot_is_smaller_and_loads_the_same_state(tmp_path: Path) -> None:
+    replicas = Replicas(tmp_path)
+    replicas.fail(replicas.submit(40, as_rows=True), retries=False)
+    await replicas.settle()
+    plain = b"".join(snapshot.dump(replicas.plain))
+    packed = b"".join(snapshot.compressed(snapshot.dump(replicas.state)))
+    assert len(packed) < 0.7 * len(plain)
+    assert b"".join(snapshot.dump(snapshot.load([packed]))) == plain
+    with pytest.raises(ValueError, match="malformed"):
+        snapshot.load([packed[:9_000] + bytes(8) + packed[9_008:]])
+
+
 async def test_a_rehearsal_sees_no_difference_in_where_values_are(tmp_path: Path) -> None:
     replicas = Replicas(tmp_path)
     replicas.fail(replicas.submit(20, as_rows=True)[:10], retries=False)

@@ -7,12 +7,14 @@ rebuilt from the rows, so a restored replica behaves like one that replayed the 
 from __future__ import annotations
 
 import struct
+import zlib
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, cast
 
 import msgspec
 from msgspec import Struct
 
+from cluster.fast_zlib import compress, decompress
 from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.base.reducer_registry import RecordTable, Table
 from cluster.machine.base.snapshot_record_splitting import batch_rows, chunks_by_weight
@@ -125,6 +127,8 @@ RECORD_TYPES: dict[str, type] = {
 # -- writing and reading ---------------------------------------------------------------------------
 
 RECORD_BYTES_MAX = 1 << 30
+COMPRESSED = "compressed"  # From level 13 on, the body of such a record is another record.
+COMPRESSED_BYTES_MIN = 64 << 10
 _LENGTH = struct.Struct("<I")
 _envelope = msgspec.msgpack.Decoder(tuple[str, msgspec.Raw])
 _record_decoders: dict[str, msgspec.msgpack.Decoder[Any]] = {
@@ -175,6 +179,16 @@ def _sections_of(state: State) -> dict[str, Iterable[object]]:
 def _record(section: str, body: object) -> bytes:
     encoded = encode_with_values((section, body))
     return _LENGTH.pack(len(encoded)) + encoded
+
+
+def compressed(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Yield the snapshot with its large records compressed. A node keeps several snapshots, and the
+    tracebacks of dead letters shrink to a small part of their size."""
+    for record in _complete_records(chunks):
+        if len(record) >= COMPRESSED_BYTES_MIN:
+            yield _record(COMPRESSED, compress(record, 1))
+        else:
+            yield _LENGTH.pack(len(record)) + record
 
 
 def _header(state: State) -> tuple[object, ...]:
@@ -236,15 +250,17 @@ def _sections(chunks: Iterable[bytes]) -> Iterator[tuple[str, Any, int]]:
         section = "?"
         try:
             section, raw = _envelope.decode(record)
+            if section == COMPRESSED:
+                section, raw = _envelope.decode(decompress(msgspec.msgpack.decode(raw, type=bytes)))
             decoder = _record_decoders.get(section)
             if decoder is None:
                 raise ValueError(
                     "the snapshot has an unknown section, probably written by a newer release"
                 )
             body = decoder.decode(raw)
-        except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        except (msgspec.MsgspecError, ValueError, RecursionError, zlib.error) as error:
             raise ValueError(f"snapshot section {section!r} is malformed: {error}") from error
-        yield section, body, len(record)
+        yield section, body, len(raw)
 
 
 def _complete_records(chunks: Iterable[bytes]) -> Iterator[bytes]:

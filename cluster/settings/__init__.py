@@ -220,13 +220,12 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         float, Meta(ge=1, le=LONG_SECONDS), _help("how long an Idempotency-Key is remembered")
     ] = 86_400.0
     dead_letters_max: Annotated[
-        int,
-        Meta(ge=0),
+        Annotated[int, Meta(ge=0)] | None,
         _help(
             "most dead letters kept per queue, and ten times this in total; the oldest are "
-            "dropped first"
+            "dropped first; default: none is ever dropped"
         ),
-    ] = 100_000
+    ] = None
     step_results_max_mb: Annotated[
         int,
         Meta(ge=1, le=65_536),

@@ -50,7 +50,6 @@ Pending jobs in one queue | | queue_jobs_max
 
 ## Retention
 Finished jobs | days | history_retention_days
-Dead letters in one queue (ten times as many in the cluster) | | dead_letters_max
 Idempotency keys | seconds | idempotency_ttl_seconds
 Recorded attempts of a job | | machine.jobs.ending.failed_attempts.ATTEMPTS_KEPT_MAX
 Logs of all attempts | characters | machine.jobs.ending.failed_attempts.LOG_CHARACTERS_KEPT_MAX

@@ -1,5 +1,6 @@
 """Two leader duties that purge old dead letters: one limits their number per queue, and the other
-limits the storage that their saved steps use.
+limits the storage that their saved steps use. Both run only if the operator has allowed dropping
+dead letters, by setting `dead_letters_max`.
 
 The limit is the leader's own setting. So each purge is a command in the log rather than a rule of
 the state machine, and nodes with different settings keep the same state.

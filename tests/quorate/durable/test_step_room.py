@@ -23,11 +23,13 @@ TEXT = "x" * 200  # With its record it takes a hundredth of the limit.
 
 
 @pytest.fixture
-async def app(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scheduler]:
+async def app(
+    monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> AsyncIterator[Scheduler]:
     monkeypatch.setattr(table, "BYTES_MAX", LIMIT_BYTES)
     monkeypatch.setattr(step_room, "PAUSE_SECONDS_MIN", 0.2)
     monkeypatch.setattr(dead_letter_pruner, "CHECK_EVERY_MS", 0)
-    async with local_node() as url:
+    async with local_node(**getattr(request, "param", {})) as url:
         scheduler = Scheduler(url, retry_seconds=10)
         await scheduler.client.upgrade()
         yield scheduler
@@ -139,6 +141,21 @@ async def test_a_result_that_does_not_fit_waits_without_its_slot(
     assert paid == [1]
 
 
+async def test_no_dead_letter_is_dropped_unless_a_limit_is_set(app: Scheduler) -> None:
+    @app.task(max_retries=0)
+    async def work(ctx: Context) -> None:
+        await ctx.run("turn", lambda: TEXT)
+        raise RuntimeError("for good")
+
+    failed = 0
+    async with Worker(app, slots=1):
+        while await metric(app, "quorate_step_results_fill_ratio") < 0.95:
+            assert (await (await work.submit()).wait(30)).status == "failed"
+            failed += 1
+            assert await metric(app, "dead_letters_total") == failed
+
+
+@pytest.mark.parametrize("app", [{"dead_letters_max": 1_000}], indirect=True)
 async def test_the_oldest_dead_letters_make_room_for_live_functions(app: Scheduler) -> None:
     @app.task(max_retries=0)
     async def work(fails: bool, ctx: Context) -> str:
