@@ -260,3 +260,29 @@ async def test_a_drained_worker_obeys_a_signal(observed: ObservedNode, start: St
     await ended(process)
     assert process.returncode == 0
     assert (observed.status(job_id), observed.releases(job_id)) == ("pending", 1)
+
+
+async def test_a_job_that_waits_for_a_process_at_the_stop_never_starts(
+    observed: ObservedNode, start_process: StartProcess, tmp_path: Path
+) -> None:
+    source = f"""
+import os, time
+from quorate import Scheduler
+app = Scheduler()
+
+@app.task(kind="process")
+def work() -> None: ...
+
+is_pool_process = os.path.exists("{tmp_path}/loaded")
+open("{tmp_path}/loaded", "w").close()
+while is_pool_process and not os.path.exists("{tmp_path}/ready"):
+    time.sleep(0.01)
+"""
+    process = await start_process(source, "--grace-seconds", "60")
+    job_id = await observed.add("work", max_retries=0)
+    await observed.finished(await observed.add("simulate", {"execution_time_ms": 1}))
+    process.terminate()
+    await observed.until(lambda: observed.streams[0].sent("drain"))
+    (tmp_path / "ready").touch()
+    await ended(process)
+    assert (observed.status(job_id), observed.releases(job_id)) == ("pending", 1)
