@@ -15,6 +15,9 @@ import signal
 import sys
 from collections.abc import Sequence
 
+from quorate.wire import lazy_ca_loading  # noqa: F401
+
+# isort: split
 from cluster.consensus.public_types import exit_process
 from cluster.history import HistoryError
 from cluster.node import Node

@@ -137,7 +137,9 @@ def __getattr__(name: str) -> Any:
             return importlib.import_module(aliases.current_name(path))
         raise AttributeError(f"module 'quorate' has no attribute {name!r}")
     module_name = _DEFINING_MODULES.get(name, "quorate.errors")
-    value = getattr(importlib.import_module(module_name), name)
+    from .wire.fork_safety import import_module
+
+    value = getattr(import_module(module_name), name)
     globals()[name] = value
     return value
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import inspect
 import sys
-import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast, overload
 from weakref import WeakSet
@@ -16,6 +15,7 @@ from weakref import WeakSet
 from msgspec import UNSET
 
 from ..clients.client import Client
+from ..clients.connection.tls import TlsPath
 from ..clients.durations import Duration, to_seconds
 from ..clients.handle import Handle
 from ..clients.job_request_builder import (
@@ -32,6 +32,7 @@ from ..clients.schedule_options import ScheduleOptions, schedule_fields
 from ..clients.sync import BlockingRunner, LoopThread, SyncHandle, blocking_proxy
 from ..clients.transport import parse_node_urls
 from ..errors import TaskDefinitionError
+from ..wire.fork_safety import ProcessLock, late_import
 from ..wire.schedules import ScheduleView
 from . import declaration_sync
 from .computed_limit_keys import is_computed
@@ -83,6 +84,11 @@ class Scheduler:
             of the file QUORATE_KEY_FILE.
         large_outputs: The store in which workers put large outputs. Defaults to
             QUORATE_LARGE_OUTPUTS.
+        tls_ca: A PEM file with the certificate authorities that Quorate's connections trust,
+            instead of the system's. Defaults to QUORATE_TLS_CA.
+        tls_cert: A PEM file with a client certificate. Defaults to QUORATE_TLS_CERT.
+        tls_key: The certificate's private key, unless `tls_cert` contains it. Defaults to
+            QUORATE_TLS_KEY.
     """
 
     def __init__(
@@ -92,9 +98,13 @@ class Scheduler:
         retry_seconds: float | None = None,
         key: str | None = None,
         large_outputs: str | None = None,
+        tls_ca: TlsPath = None,
+        tls_cert: TlsPath = None,
+        tls_key: TlsPath = None,
     ) -> None:
         self.nodes = parse_node_urls(nodes)
         self.key = key
+        self._tls_ca, self._tls_cert, self._tls_key = tls_ca, tls_cert, tls_key
         self._retry_seconds = retry_seconds
         self._large_outputs = large_outputs
         self.client = self._new_client()
@@ -110,7 +120,7 @@ class Scheduler:
         # The module that created the application.
         self.module: str = sys._getframe(1).f_globals.get("__name__", "")
         self._sync: tuple[Client, LoopThread] | None = None
-        self._sync_lock = threading.Lock()
+        self._sync_lock = ProcessLock()
         MADE.add(self)
         for callback in ON_MADE:
             callback(self)
@@ -121,6 +131,9 @@ class Scheduler:
             retry_seconds=self._retry_seconds,
             key=self.key,
             large_outputs=self._large_outputs,
+            tls_ca=self._tls_ca,
+            tls_cert=self._tls_cert,
+            tls_key=self._tls_key,
         )
 
     def use_nodes(self, nodes: str | Sequence[str]) -> None:
@@ -130,7 +143,7 @@ class Scheduler:
         """
         self.nodes = parse_node_urls(nodes)
         self.client = self._new_client()
-        with self._sync_lock:
+        with self._sync_lock():
             sync, self._sync = self._sync, None
         if sync is not None:
             sync[1].stop()
@@ -276,7 +289,8 @@ class Scheduler:
             ttl: The lease, which is renewed while the block runs.
             wait: How long to wait for the lock. None waits without a limit.
         """
-        from ..clients.resources.locks import Lock
+        with late_import():
+            from ..clients.resources.locks import Lock
 
         return Lock(self.client.locks, name, ttl, wait, self.sync_parts)
 
@@ -293,14 +307,16 @@ class Scheduler:
         Example: `await app.chain(find.job("/photos"), shrink, report).submit()`. A task receives
         the result of the previous link. A `task.job(...)` keeps its own arguments.
         """
-        from .chains import Chain
+        with late_import():
+            from .chains import Chain
 
         return Chain(self, links)
 
     def group(self, *links: Link) -> Group:
         """Returns a workflow that runs the links in parallel. In a chain, the next link receives
         the list of their results."""
-        from .chains import Group
+        with late_import():
+            from .chains import Group
 
         return Group(self, links)
 
@@ -531,7 +547,7 @@ class Scheduler:
         parts = self._sync
         if parts is not None and parts[1].is_alive:
             return parts
-        with self._sync_lock:  # the first calls may come from many threads of a web server
+        with self._sync_lock():  # the first calls may come from many threads of a web server
             if self._sync is None or not self._sync[1].is_alive:
                 client = self._new_client()
                 self._sync = client, BlockingRunner(client)

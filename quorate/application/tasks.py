@@ -30,7 +30,7 @@ from ..clients.job_request_builder import (
 )
 from ..clients.large_outputs import MARK as OUTPUT_MARK
 from ..clients.sync import SyncHandle
-from ..errors import PayloadInvalid, QuorateError
+from ..errors import PayloadInvalid, QuorateError, ValidationError
 from ..utils.lazy_annotations import header_of
 from ..wire.parsing.fast_byte_search import any_contains
 from ..wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD, mark_explicit_null
@@ -353,6 +353,17 @@ class Task(Undoable, Generic[R]):
         requests = task._homogeneous_batch(items) or [
             task._request_from_arguments((payload,), {}) for payload in items
         ]
+        key = task.options.get("key")
+        if (
+            isinstance(key, str)
+            and task.options.get("on_conflict") in (None, "return")
+            and any(request.payload != requests[0].payload for request in requests)
+        ):
+            raise ValidationError(
+                f"submit_many got the one key {key!r} for different items, so only the first would "
+                "run. Nothing was submitted. Give each job its own key: "
+                "app.submit_many([task.job(item, key=...) for item in items])"
+            )
         return requests, task._take_outbox({})
 
     def _homogeneous_batch(self, items: Sequence[Any]) -> Sequence[JobRequest]:

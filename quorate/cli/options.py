@@ -7,6 +7,7 @@ import os
 import sys
 from collections.abc import Callable, Container, Coroutine
 from functools import partial
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from ..wire.parsing.booleans import parse_boolean
@@ -60,6 +61,12 @@ COMMON: dict[str, dict[str, Any]] = {
             "in QUORATE_KEY [QUORATE_KEY_FILE]"
         )
     },
+    "--tls-ca": {
+        "metavar": "FILE",
+        "help": "certificate authority to trust instead of the system's [QUORATE_TLS_CA]",
+    },
+    "--tls-cert": {"metavar": "FILE", "help": "client certificate [QUORATE_TLS_CERT]"},
+    "--tls-key": {"metavar": "FILE", "help": "private key of --tls-cert [QUORATE_TLS_KEY]"},
     "--json": {
         "action": argparse.BooleanOptionalAction,
         "help": "print JSON lines, or with --no-json tables and text; without either, JSON is "
@@ -183,14 +190,18 @@ def add_global_options(parser: argparse.ArgumentParser, heeded: Container[str] =
     only the options in `heeded`."""
     group = parser.add_argument_group("anywhere")
     for flag, spec in COMMON.items():
-        effective_spec = spec if flag in heeded else {**spec, "help": argparse.SUPPRESS}
+        is_heeded = ("--key-file" if flag.startswith("--tls-") else flag) in heeded
+        effective_spec = spec if is_heeded else {**spec, "help": argparse.SUPPRESS}
         # A subparser's default must not overwrite a value given before the subcommand.
         group.add_argument(flag, default=argparse.SUPPRESS, **effective_spec)
 
 
 def use_key_file(args: argparse.Namespace) -> None:
-    """Exports --key-file to the environment, so that it overrides QUORATE_KEY in this process and
-    its children."""
+    """Exports --key-file and the TLS files to the environment, so that they override it in this
+    process and its children."""
+    for name in ("tls_ca", "tls_cert", "tls_key"):
+        if (path := getattr(args, name, None)) is not None:
+            os.environ[f"QUORATE_{name.upper()}"] = path and str(Path(path).expanduser().absolute())
     file = getattr(args, "key_file", None)
     if file is not None:
         os.environ.pop("QUORATE_KEY", None)

@@ -6,17 +6,18 @@ The client adds failover, idempotency keys and batching of submissions to the pl
 from __future__ import annotations
 
 from collections.abc import Sequence
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, Self, Unpack
 
 from msgspec import UNSET
 
 from ..errors import BatchRefused
 from ..wire.cluster import TransferRequest, UpgradeRequest
+from ..wire.fork_safety import import_module
 from .child_jobs import register_child_jobs
 from .connection.credentials import Credentials
 from .connection.event_loop_local import LoopLocal
 from .connection.sync_async_bridge import is_blocking, switch_to_loop
+from .connection.tls import TlsFiles, TlsPath
 from .handle import Handle
 from .job_request_builder import JobRequest, SubmitOptions, job_request
 from .large_outputs import LargeOutputStore
@@ -89,6 +90,11 @@ class Client:
         key: The API key. Defaults to QUORATE_KEY, then to the file named by QUORATE_KEY_FILE.
         large_outputs: The URL of the store for large outputs and payloads. Defaults to
             QUORATE_LARGE_OUTPUTS.
+        tls_ca: A PEM file with the certificate authorities that Quorate's connections trust,
+            instead of the system's. Defaults to QUORATE_TLS_CA.
+        tls_cert: A PEM file with a client certificate. Defaults to QUORATE_TLS_CERT.
+        tls_key: The certificate's private key, unless `tls_cert` contains it. Defaults to
+            QUORATE_TLS_KEY.
     """
 
     # These resources are created on first use, to save memory and import time.
@@ -131,13 +137,16 @@ class Client:
         follow_members: bool = True,
         key: str | None = None,
         large_outputs: str | None = None,
+        tls_ca: TlsPath = None,
+        tls_cert: TlsPath = None,
+        tls_key: TlsPath = None,
     ) -> None:
         self.transport = Transport(
             nodes,
             retry_seconds=retry_seconds,
             consistency=consistency,
             follow_members=follow_members,
-            credentials=Credentials(key),
+            credentials=Credentials(key, TlsFiles(tls_ca, tls_cert, tls_key)),
         )
         self.jobs = Jobs(self.transport)
         self.large_outputs = LargeOutputStore(large_outputs)

@@ -89,7 +89,7 @@ class LargeOutputStore:
         self._public_address = strip_credentials(address).rstrip("/")
         self._connection: tuple[Any, str] | None = None
         self._verified_connection: tuple[Any, str] | None = None  # the last one that has worked
-        self._opening = threading.Lock()
+        self._opening: dict[int, threading.Lock] = {}  # By process id: a fork may copy a held lock.
 
     async def load(self, output: Any, *, is_needed: bool = False) -> Any:
         """Returns a job's output with each reference replaced by the stored value. If no store is
@@ -292,7 +292,7 @@ class LargeOutputStore:
             except Exception:
                 is_broken = True
         # Connecting and the first call take half a second of CPU, so only one thread does them.
-        with self._opening:
+        with self._opening.setdefault(os.getpid(), threading.Lock()):
             # Another thread may have tested it.
             is_verified = (
                 cached is not None and cached is self._verified_connection and not is_broken

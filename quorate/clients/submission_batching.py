@@ -75,8 +75,6 @@ async def post_batch(
             return ids, errors
         return await _repost_without_trace(transport, jobs, (ids, errors), waited_seconds)
     except ValidationError as error:
-        if error.is_repeated:
-            raise  # An earlier response was lost, so all jobs may have been accepted.
         refusal = error
     return await _repost_valid_jobs(transport, jobs, refusal, waited_seconds)
 
@@ -97,8 +95,8 @@ async def _post(transport: Transport, jobs: Sequence[bytes], waited_seconds: flo
             answer_seconds=Transport.answer_seconds_for(body),
             waited_seconds=waited_seconds,
         )
-    except ValidationError as error:
-        if compact_body is None or error.is_repeated:
+    except ValidationError:
+        if compact_body is None:
             raise
         # Send the jobs separately encoded, so that the node names the invalid one.
         transport.accepts_compact_batch = False

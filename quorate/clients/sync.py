@@ -24,7 +24,9 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, Self, TypeVar, overload
 from msgspec import UNSET
 
 from ..errors import ClientClosed, ClosedMeanwhile
+from ..wire.fork_safety import ProcessLock, late_import
 from .connection.sync_async_bridge import RUNNER, sleep
+from .connection.tls import TlsPath
 from .durations import Duration
 from .handle import Handle
 from .response_types import JobView, Why
@@ -56,7 +58,7 @@ class LoopThread:
 
     def __init__(self, closing: Callable[[], Coroutine[Any, Any, None]]) -> None:
         self._closing = closing
-        self._lock = threading.RLock()  # Prevents a call from starting once `stop` has begun.
+        self._lock = ProcessLock()  # Prevents a call from starting once `stop` has begun.
         self._is_stopped = False
         self._pid = os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -71,12 +73,12 @@ class LoopThread:
     def loop(self) -> asyncio.AbstractEventLoop:
         """The thread's event loop, which is started on first use. Raises ClientClosed if the first
         use comes after `stop` or in a forked child."""
-        with self._lock:
+        with self._lock():
             if self._loop is None:
                 if not self.is_alive:
                     raise ClientClosed
                 self._loop = _start_loop(self._ended)
-                atexit.register(self.stop)
+                atexit.register(self._at_exit)
             return self._loop
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
@@ -84,7 +86,7 @@ class LoopThread:
 
         Raises ClientClosed after `stop`, and ClosedMeanwhile when that comes while it waits."""
         warn_inside_loop(work)
-        with self._lock:
+        with self._lock():
             if not self.is_alive or self._ended.done():
                 work.close()
                 raise ClientClosed
@@ -92,7 +94,7 @@ class LoopThread:
             context.run(RUNNER.set, None)  # A callback of a blocking call may have come here.
             future = context.run(asyncio.run_coroutine_threadsafe, work, self.loop)
         try:
-            return future.result()
+            return _result_of(future)
         except concurrent.futures.CancelledError:
             raise ClosedMeanwhile from None
         except BaseException:
@@ -112,15 +114,18 @@ class LoopThread:
 
     def stop(self) -> None:
         """Ends the calls under way, then the thread; idempotent."""
-        atexit.unregister(self.stop)
+        atexit.unregister(self._at_exit)
         if not self.is_alive:
             return
-        with self._lock:
+        with self._lock():
             was_alive, self._is_stopped = self.is_alive, True
         if was_alive and self._loop is not None and not self._ended.done():
-            asyncio.run_coroutine_threadsafe(self._shut_down(), self._loop).result()
+            _result_of(asyncio.run_coroutine_threadsafe(self._shut_down(), self._loop))
             self._loop.call_soon_threadsafe(self._loop.stop)
-            self._ended.result()
+            _result_of(self._ended)
+
+    def _at_exit(self) -> None:
+        self.stop()
 
     async def _shut_down(self) -> None:
         calls = asyncio.all_tasks() - {asyncio.current_task()}
@@ -130,12 +135,26 @@ class LoopThread:
         await self._closing()
 
 
+def _gevent_monkey() -> Any:
+    """Returns `gevent.monkey` if it has replaced threads with greenlets, and otherwise None."""
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey if monkey is not None and monkey.is_module_patched("threading") else None
+
+
+def _result_of(future: concurrent.futures.Future[T]) -> T:
+    """Waits for the loop's thread. gevent does not know that thread, and raises LoopExit if all
+    greenlets wait, so its hub gets a timer to wait for."""
+    if _gevent_monkey() is None:
+        return future.result()
+    with sys.modules["gevent"].get_hub().loop.timer(1.0, 1.0) as timer:
+        timer.start(lambda: None)
+        return future.result()
+
+
 def _start_loop(ended: concurrent.futures.Future[None]) -> asyncio.AbstractEventLoop:
     """Starts a loop in a thread of the operating system, even under gevent. In a greenlet, the loop
     would count as running in all other greenlets, and Django would refuse their queries."""
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey is not None and not monkey.is_module_patched("threading"):
-        monkey = None
+    monkey = _gevent_monkey()
     started = monkey.get_original("_thread", "allocate_lock")() if monkey else threading.Lock()
     loop_or_error: list[asyncio.AbstractEventLoop | Exception] = []
 
@@ -170,6 +189,20 @@ class BlockingRunner(LoopThread):
     def __init__(self, client: Client) -> None:
         super().__init__(client.close)
         self._client = client
+        self._in_children: dict[int, BlockingRunner] = {}
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Runs `work` on the loop. A handle that a forked child has inherited gets a new loop."""
+        if self._is_stopped or self._pid == os.getpid():
+            return super().run(work)
+        return self._in_children.setdefault(os.getpid(), BlockingRunner(self._client)).run(work)
+
+    def _at_exit(self) -> None:
+        """Closes the loop's connections, but stays usable for exit handlers that run later."""
+        if self.is_alive and not self._ended.done():
+            self.run(self._client.transport.close_loop_connections())
+            # Connections of later handlers end with the process, which aiohttp would report.
+            self.loop.set_exception_handler(lambda *_: None)
 
     def call(self, work: Coroutine[Any, Any, T]) -> T:
         """Runs `work` in the calling thread. It must follow the rule of
@@ -217,16 +250,22 @@ def weak_call(method: Callable[[], None]) -> Callable[[], None]:
 
 class _OwnedClient:
     """Holds the async client that a `SyncClient` owns, and the `BlockingRunner` for its coroutines.
-    Both are created anew in a forked child."""
+    Each process has its own. They are found by process id, because uWSGI runs no fork hooks."""
 
     def __init__(self, make: Callable[[], Client]) -> None:
         self._make = make
-        self._create_client()
-        os.register_at_fork(after_in_child=weak_call(self._create_client))
+        self._by_process: dict[int, BlockingRunner] = {os.getpid(): BlockingRunner(make())}
 
-    def _create_client(self) -> None:
-        self.client = self._make()
-        self.thread = BlockingRunner(self.client)
+    @property
+    def client(self) -> Client:
+        return self.thread._client
+
+    @property
+    def thread(self) -> BlockingRunner:
+        pid = os.getpid()
+        return self._by_process.get(pid) or self._by_process.setdefault(
+            pid, BlockingRunner(self._make())
+        )
 
 
 class _BorrowedClient:
@@ -517,8 +556,12 @@ class SyncClient(_SyncView, _Calls):
         follow_members: bool = True,
         key: str | None = None,
         large_outputs: str | None = None,
+        tls_ca: TlsPath = None,
+        tls_cert: TlsPath = None,
+        tls_key: TlsPath = None,
     ) -> None:
-        from .client import Client
+        with late_import():
+            from .client import Client
 
         super().__init__(
             _OwnedClient(
@@ -529,6 +572,9 @@ class SyncClient(_SyncView, _Calls):
                     follow_members=follow_members,
                     key=key,
                     large_outputs=large_outputs,
+                    tls_ca=tls_ca,
+                    tls_cert=tls_cert,
+                    tls_key=tls_key,
                 )
             )
         )

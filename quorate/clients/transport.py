@@ -22,9 +22,6 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, Literal, NamedTuple
 
-from ..wire import lazy_ca_loading  # noqa: F401
-
-# isort: split
 import aiohttp
 import msgspec
 from yarl import URL
@@ -32,6 +29,7 @@ from yarl import URL
 from ..errors import (
     ClientClosed,
     ClosedMeanwhile,
+    Conflict,
     OutcomeUnknown,
     QuorateError,
     Unavailable,
@@ -48,9 +46,15 @@ from .connection.blocking_sockets import SocketPool
 from .connection.credentials import Credentials
 from .connection.default_retry_duration import default_seconds
 from .connection.event_loop_local import LoopLocal
+from .connection.host_rotation import UNAVAILABLE, RotatingConnector
 from .connection.http1 import NOT_SENT, Timeout, target_of
 from .connection.member_discovery import LEADER_HEADER, DiscoveryTask, DiscoveryThread
-from .connection.per_loop_connections import LoopConnections, no_resend_middleware
+from .connection.per_loop_connections import (
+    LoopConnections,
+    no_resend_middleware,
+    same_method_middleware,
+)
+from .connection.signal_exceptions import reraise_if_from_signal_handler
 from .connection.sync_async_bridge import is_blocking
 from .connection.url_paths import path_of
 from .texts.secret_masking import mask_urls
@@ -86,6 +90,8 @@ NOT_APPLIED_CODES = frozenset(
 _decode_json = msgspec.json.Decoder().decode
 
 TLS_PROBE_SECONDS = 1.0
+POLL_MIN_SECONDS = 0.4
+POLL_LIMIT_KEPT_SECONDS = 600.0  # After this time, long polls return to their full length.
 
 
 def parse_node_urls(nodes: str | Sequence[str] | None) -> list[str]:
@@ -134,6 +140,12 @@ class _Failure(NamedTuple):
     error: QuorateError
     may_have_applied: bool
     wait_seconds: float | None = None
+    is_timeout: bool = False
+    is_from_node: bool = False
+
+
+class _ClosedDuringWrite(ClosedMeanwhile, OutcomeUnknown):
+    """The client was closed while the outcome of a write was unknown."""
 
 
 class Transport:
@@ -174,6 +186,7 @@ class Transport:
         self.accepts_compact_batch = False  # Whether the nodes accept the compact batch format.
         # Whether a response hid payloads because the key may not read them.
         self.hides_payloads = False
+        self._poll_limit: tuple[float, float] | None = None  # Its seconds, and when it expires.
 
     def session(self) -> aiohttp.ClientSession:
         """Returns the aiohttp session of the running loop. Raises ClientClosed after `close`,
@@ -197,15 +210,19 @@ class Transport:
         return self._sockets
 
     def _connect(self) -> LoopConnections:
-        # No connection limit: a caller that waits for many results holds many connections,
-        # and must not starve its own submissions.
+        connector = RotatingConnector(self._sockets.rotation)
         session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=0),
-            middlewares=(self.credentials.show, no_resend_middleware),
+            connector=connector,
+            middlewares=(
+                same_method_middleware,
+                self.credentials.show,
+                no_resend_middleware,
+                connector.track_failures,
+            ),
         )
         needs_discovery = self._follow_members and self._discovery_thread is None
         discovery = DiscoveryTask(self, session, self._addresses) if needs_discovery else None
-        return LoopConnections(session, self.credentials, discovery)
+        return LoopConnections(session, self.credentials, discovery, self._sockets.rotation)
 
     def close_sockets(self) -> None:
         """Permanently closes a transport that only blocking calls have used. This is idempotent."""
@@ -217,6 +234,10 @@ class Transport:
     async def close(self) -> None:
         """Permanently closes the connections. This is idempotent."""
         self.close_sockets()
+        await self.close_loop_connections()
+
+    async def close_loop_connections(self) -> None:
+        """Closes the connections of all event loops. A later request opens new ones."""
         current_loop = asyncio.get_running_loop()
         for loop, connections in self._connections_by_loop.take_all():
             if loop is current_loop or loop.is_closed():
@@ -273,10 +294,12 @@ class Transport:
         replayable: bool = True,
         answer_seconds: float = ATTEMPT_TIMEOUT_SECONDS,
         waited_seconds: float = 0.0,
+        poll_body: Callable[[], bytes] | None = None,
     ) -> Response:
         """Sends a request, retrying across nodes, and returns the first successful response.
 
-        The first try gets at least ten seconds, however short `retry_seconds` is.
+        If `retry_seconds` was set, the first try gets at least ten seconds. The default retry time
+        also limits the first try.
 
         Args:
             replayable: Whether the request is idempotent, by nature or by its key. If False, a lost
@@ -284,6 +307,8 @@ class Transport:
             answer_seconds: The timeout of one try. Time beyond ten seconds, as for a long poll,
                 does not count towards `retry_seconds`.
             waited_seconds: The part of `retry_seconds` that the caller has already used.
+            poll_body: For a long poll whose length is in its body, builds the body of each retry
+                with `poll_seconds`. The query parameter `wait` is shortened automatically.
 
         Raises:
             Unavailable: No node handled the request within `retry_seconds`.
@@ -295,73 +320,50 @@ class Transport:
         query = _query_of(params) if params else {}
         if method == "GET" and self.consistency is not None:
             query.setdefault("consistency", self.consistency)
-        retry_seconds, connect_seconds = self.retry_seconds, CONNECT_TIMEOUT_SECONDS
-        if retry_seconds is None:
-            retry_seconds = default_seconds()
-            # A machine that is off never refuses a connection, so leave time to try every node.
-            connect_seconds = min(connect_seconds, retry_seconds / (len(self.nodes) + 1))
+        retries = _Retries(self, method, replayable, answer_seconds, waited_seconds)
         if method == "POST" and "Idempotency-Key" not in request_headers:
-            request_headers |= _idempotency_headers(path, retry_seconds + answer_seconds)
-        deadline = sync_async_bridge.now() + retry_seconds - waited_seconds
-        poll_seconds = max(0.0, answer_seconds - ATTEMPT_TIMEOUT_SECONDS)
-        remaining_seconds = max(retry_seconds, ATTEMPT_TIMEOUT_SECONDS) - waited_seconds
-        # A non-idempotent request must not start so late that a timeout leaves its outcome unknown.
-        reserve_seconds = 0.0 if replayable else min(2.0, retry_seconds / 5)
-        unknown_outcome: OutcomeUnknown | None = None  # A later refusal does not resolve this.
-        refusal: QuorateError | None = None  # More informative than a later timeout.
-        error_by_node: dict[str, str] = {}  # The last error of each node that failed.
-        tries, poll_left_seconds = 0, poll_seconds
+            request_headers |= _idempotency_headers(path, retries.seconds + answer_seconds)
         while True:
-            timeout = Timeout(
-                min(answer_seconds, remaining_seconds + poll_seconds), connect_seconds
-            )
-            node, sent_at = self.node, sync_async_bridge.now() if poll_left_seconds else 0.0
+            if self._poll_limit is not None and "wait" in query:
+                query["wait"] = str(self.poll_seconds(float(query["wait"])))
+            node, sent_at = self.node, sync_async_bridge.now()
             outcome = await self._send_and_track_node(
-                node, method, path, body=body, query=query, head=request_headers, timeout=timeout,
-                is_repeated=unknown_outcome is not None,
+                node, method, path, body=body, query=query, head=request_headers,
+                timeout=retries.timeout, is_repeated=retries.unknown_outcome is not None,
             )  # fmt: skip
             if isinstance(outcome, Response):
                 return outcome
-            # The try failed. The rest of the loop decides whether and when to try again.
+            took_seconds = sync_async_bridge.now() - sent_at
+            if poll_body is not None or "wait" in query:
+                self._shorten_polls(outcome, took_seconds, retries.poll_seconds)
+                body = body if poll_body is None else poll_body()
             if outcome.may_have_applied and method != "GET":
-                unknown_outcome = OutcomeUnknown(str(outcome.error), status=outcome.error.status)
+                retries.unknown_outcome = OutcomeUnknown(
+                    str(outcome.error), status=outcome.error.status
+                )
                 if not replayable:
-                    raise unknown_outcome
+                    raise retries.unknown_outcome
             if self._on_trouble is not None:
                 self._on_trouble(str(outcome.error))
-            tries += 1
-            long_poll_elapsed = min(
-                _polled_seconds(outcome, sync_async_bridge.now() - sent_at, timeout),
-                poll_left_seconds,
-            )
-            deadline, poll_left_seconds = (
-                deadline + long_poll_elapsed,
-                poll_left_seconds - long_poll_elapsed,
-            )
-            backoff = _pause_seconds(tries, len(self.nodes), outcome.wait_seconds)
-            remaining_seconds = deadline - sync_async_bridge.now() - backoff
-            # Keep the earlier error if the last try had hardly any time.
-            was_cut_short = timeout.total < connect_seconds
-            error_by_node[node] = (was_cut_short and error_by_node.get(node)) or str(outcome.error)
-            if outcome.error.status:
-                refusal = outcome.error
-            may_give_up = self.retry_seconds is not None or len(error_by_node) >= len(self.nodes)
-            if remaining_seconds <= reserve_seconds and (
-                may_give_up or tries >= 2 * len(self.nodes)
-            ):
-                if unknown_outcome is not None and refusal is not None:
-                    reason = str(refusal).partition(";")[
-                        0
-                    ]  # the rest says that nothing was applied
-                    raise OutcomeUnknown(
-                        f"{reason}; the cluster did not confirm an earlier try of the request, "
-                        f"which may have been applied: {unknown_outcome}",
-                        status=refusal.status,
-                    )
-                raise unknown_outcome or refusal or Unavailable("; ".join(error_by_node.values()))
-            if self.retry_seconds is None:
-                remaining_seconds = max(remaining_seconds, connect_seconds)
-            await self.pause(backoff, outcome.error)
+            backoff = retries.after_failure(node, outcome, took_seconds)
+            try:
+                await self.pause(backoff, outcome.error)
+            except ClosedMeanwhile:
+                if retries.unknown_outcome is None:
+                    raise
+                raise _ClosedDuringWrite(outcome.error) from None
+
+    def poll_seconds(self, wanted: float) -> float:
+        """Returns how long a long poll may wait without being cut off by a proxy."""
+        limit = self._poll_limit
+        return wanted if limit is None or time.monotonic() > limit[1] else min(wanted, limit[0])
+
+    def _shorten_polls(self, failure: _Failure, held_seconds: float, wanted_seconds: float) -> None:
+        """If a long poll was cut off, limits the next ones to half the time that it lasted."""
+        was_cut_off = failure.may_have_applied and not (failure.is_from_node or failure.is_timeout)
+        if was_cut_off and POLL_MIN_SECONDS <= held_seconds / 2 < wanted_seconds:
+            expires_at = time.monotonic() + POLL_LIMIT_KEPT_SECONDS
+            self._poll_limit = round(held_seconds / 2, 3), expires_at
 
     @property
     def effective_retry_seconds(self) -> float:
@@ -391,11 +393,19 @@ class Transport:
             outcome = await self._send_once(
                 node, method, path, body=body, query=query, head=head, timeout=timeout
             )
+        except ClientClosed as error:
+            if is_repeated or (method != "GET" and isinstance(error, ClosedMeanwhile)):
+                raise _ClosedDuringWrite from None
+            raise
         except QuorateError as error:
             error.is_repeated = is_repeated
             if is_repeated and method == "DELETE" and error.code.startswith("unknown_"):
                 return Response(204, {}, b"", True)  # An earlier try has deleted it.
-            raise
+            if not is_repeated or _describes_state(error, path):
+                raise
+            if error.status not in (404, 408, 429):  # These may pass, as when a proxy reloads.
+                raise _still_unknown(error, "its answer was lost") from error
+            outcome = _Failure(error, False, getattr(error, "retry_after", None))
         if isinstance(outcome, _Failure):
             self._switch_from(node, is_silent=not outcome.error.status)
         else:
@@ -456,16 +466,118 @@ class Transport:
             response = Response(*raw_response)
             self.hides_payloads |= response.headers.get(PAYLOADS_HEADER) == "hidden"
         except NOT_SENT as error:
-            return _Failure(Unavailable(f"cannot reach {node}: {error}"), may_have_applied=False)
+            message = f"cannot reach {node}: {error}"
+            if "CERTIFICATE_VERIFY_FAILED" in message and not self.credentials.tls.ca:
+                message += ". For a private authority, set tls_ca, --tls-ca or QUORATE_TLS_CA"
+            return _Failure(Unavailable(message), may_have_applied=False)
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            if not self._has_responded and await speaks_tls(node):
+            if is_blocking() and not isinstance(error, aiohttp.ClientError):
+                raise  # The pool wraps its own errors, so a signal handler has raised this one.
+            is_timeout = isinstance(error, TimeoutError) or isinstance(
+                error.__cause__, TimeoutError
+            )
+            if not (self._has_responded or is_timeout) and await speaks_tls(node):
                 message = f"{node} speaks https: write https://{node.partition('://')[2]}"
                 return _Failure(Unavailable(message), may_have_applied=False)
             text = str(error) or type(error).__name__
-            return _Failure(Unavailable(f"{node} gave no answer: {text}"), may_have_applied=True)
-        if response.status < 400:
+            return _Failure(
+                Unavailable(f"{node} gave no answer: {text}"),
+                may_have_applied=True,
+                is_timeout=is_timeout,
+            )
+        if response.status < 300 or response.status == 304:
             return response
-        return _classify_error(response)
+        return _classify_error(response, path)
+
+
+class _Retries:
+    """The time budget and the failures of one request. `timeout` is that of the next try."""
+
+    unknown_outcome: OutcomeUnknown | None = None  # A later refusal does not resolve this.
+    _refusal: QuorateError | None = None  # More informative than a later timeout.
+    _tries = 0
+
+    def __init__(
+        self,
+        transport: Transport,
+        method: str,
+        replayable: bool,
+        answer_seconds: float,
+        waited_seconds: float,
+    ) -> None:
+        seconds, connect_seconds = transport.retry_seconds, CONNECT_TIMEOUT_SECONDS
+        self._nodes, self._is_default = transport.nodes, seconds is None
+        if seconds is None:
+            seconds = default_seconds()
+            # A machine that is off never refuses a connection, so leave time to try every node.
+            connect_seconds = min(connect_seconds, seconds / (len(self._nodes) + 1))
+            first_seconds = seconds - waited_seconds
+            if replayable and method != "GET" and len(self._nodes) > 1:
+                first_seconds -= connect_seconds  # If this node is frozen, another can answer.
+            first_seconds = max(first_seconds, connect_seconds)
+        else:
+            first_seconds = max(seconds, ATTEMPT_TIMEOUT_SECONDS) - waited_seconds
+        self.seconds, self._answer_seconds, self._replayable = seconds, answer_seconds, replayable
+        self._deadline = sync_async_bridge.now() + seconds - waited_seconds
+        self.poll_seconds = max(0.0, answer_seconds - ATTEMPT_TIMEOUT_SECONDS)
+        self._poll_left_seconds = self.poll_seconds
+        self._error_by_node: dict[str, str] = {}  # The last error of each node that failed.
+        self.timeout = Timeout(
+            min(answer_seconds, first_seconds + self.poll_seconds), connect_seconds
+        )
+
+    def after_failure(self, node: str, failure: _Failure, took_seconds: float) -> float:
+        """Returns the pause before the next try, or raises the request's error if time is up."""
+        timeout, errors, node_count = self.timeout, self._error_by_node, len(self._nodes)
+        self._tries += 1
+        polled = min(_polled_seconds(failure, took_seconds, timeout), self._poll_left_seconds)
+        self._deadline += polled
+        self._poll_left_seconds -= polled
+        backoff = _pause_seconds(self._tries, node_count, failure.wait_seconds)
+        remaining_seconds = self._deadline - sync_async_bridge.now() - backoff
+        # Keep the earlier error if the last try had hardly any time.
+        errors[node] = (timeout.total < timeout.connect and errors.get(node)) or str(failure.error)
+        if failure.error.status:
+            self._refusal = failure.error
+        has_tried_all = len(errors) >= node_count or self._tries >= 2 * node_count
+        may_give_up = has_tried_all or failure.is_timeout or not self._is_default
+        # A non-idempotent request must not start so late that a timeout leaves its outcome unknown.
+        reserve_seconds = 0.0 if self._replayable else min(2.0, self.seconds / 5)
+        if remaining_seconds <= reserve_seconds and may_give_up:
+            if self.unknown_outcome is not None and self._refusal is not None:
+                raise _still_unknown(self._refusal, self.unknown_outcome)
+            raise self.unknown_outcome or self._refusal or Unavailable("; ".join(errors.values()))
+        if self._is_default:
+            remaining_seconds = max(remaining_seconds, timeout.connect)
+        total_seconds = min(self._answer_seconds, remaining_seconds + self.poll_seconds)
+        self.timeout = Timeout(total_seconds, timeout.connect)
+        return backoff
+
+
+def _describes_state(refusal: QuorateError, path: str) -> bool:
+    """Returns whether a node refused a retry because of the cluster's state, which includes the
+    effect of an earlier try. Proxies, quotas and access checks refuse without looking at it."""
+    if path in SUBMISSION_PATHS or refusal.code.startswith("http_"):
+        return False
+    return (
+        isinstance(refusal, Conflict)
+        or refusal.status in (409, 410)
+        or refusal.code.startswith("unknown_")
+    )
+
+
+def _still_unknown(refusal: QuorateError, earlier: object) -> OutcomeUnknown:
+    """Returns the error for a write whose answer was lost, and whose retry was refused."""
+    reason = str(refusal).partition(";")[0]  # The rest says that nothing was applied.
+    if refusal.status == 429:
+        reason = "a rate limit or quota refused the retry"
+    error = OutcomeUnknown(
+        f"{reason}; the cluster did not confirm an earlier try of the request, which may have been "
+        f"applied: {earlier}",
+        status=refusal.status,
+    )
+    error.is_repeated = True
+    return error
 
 
 def _polled_seconds(failure: _Failure, took_seconds: float, timeout: Timeout) -> float:
@@ -499,7 +611,7 @@ def error_from_response(response: Response) -> Exception:
         return error
 
 
-def _classify_error(response: Response) -> _Failure:
+def _classify_error(response: Response, path: str = "") -> _Failure:
     """Raises the error of a response if it is final, and returns it as a failure if retryable."""
     try:
         problem = response.json()
@@ -509,12 +621,23 @@ def _classify_error(response: Response) -> _Failure:
         problem = {"detail": response.body[:200].decode(errors="replace")}
     retry_after = retry_after_seconds(response.headers.get("Retry-After"))
     error = error_from_problem(response.status, problem, retry_after)
-    if response.status not in (502, 503, 504):
+    if "%2F" in path and error.code in ("not_found", "method_not_allowed"):
+        raise type(error)(
+            f"the node found nothing at {path}. The name contains a slash, and a proxy may have "
+            "decoded its %2F, as nginx does if proxy_pass has a path: let the proxy forward the "
+            "URL unchanged, or use a name without a slash",
+            code=error.code,
+            status=error.status,
+        )
+    is_from_node = "code" in problem
+    # A proxy may fail after it has forwarded the request. Cloudflare then answers 520 or above.
+    has_proxy_failed = not is_from_node and (response.status == 500 or response.status >= 520)
+    if response.status not in UNAVAILABLE and not has_proxy_failed:
         raise error
     if not isinstance(error, Unavailable):
         error = Unavailable(str(error), status=response.status)
     may_have_applied = problem.get("code") not in NOT_APPLIED_CODES
-    return _Failure(error, may_have_applied, retry_after)
+    return _Failure(error, may_have_applied, retry_after, is_from_node=is_from_node)
 
 
 def _pause_seconds(tries: int, node_count: int, retry_after: float | None) -> float:
@@ -562,7 +685,8 @@ async def speaks_tls(node: str) -> bool:
             return True
         async with asyncio.timeout(TLS_PROBE_SECONDS):
             _, writer = await asyncio.open_connection(url.host, url.port, ssl=context)
-    except (OSError, TimeoutError):  # A plain HTTP server fails the handshake.
+    except OSError as error:  # A plain HTTP server fails the handshake.
+        reraise_if_from_signal_handler(error)
         return False
     writer.close()
     return True

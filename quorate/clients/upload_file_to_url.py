@@ -70,8 +70,9 @@ async def _put(session: aiohttp.ClientSession, path: Path, url: str) -> None:
     """Uploads a file with a Content-Length, because object stores refuse chunked bodies."""
     timeout = aiohttp.ClientTimeout(total=None, sock_read=ANSWER_SECONDS)
     with path.open("rb") as file:
+        # The middlewares would add the cluster's API key and certificates.
         async with session.put(
-            url, data=file, timeout=timeout, skip_auto_headers=["Content-Type"]
+            url, data=file, timeout=timeout, skip_auto_headers=["Content-Type"], middlewares=()
         ) as response:
             if response.status >= 400:
                 message = (

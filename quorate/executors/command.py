@@ -231,7 +231,10 @@ def _confinement_prefix(limits: dict[str, int], policy: Policy | None) -> list[s
 
 
 def require_limits(
-    limits: JobLimits, sandbox: bool | Sandbox, key_file: Path | None = None
+    limits: JobLimits,
+    sandbox: bool | Sandbox,
+    key_file: Path | None = None,
+    tls_key: str | None = None,
 ) -> SandboxSetup | None:
     """Tests the limits and the sandbox with a trial command, and returns the sandbox if one is
     wanted. Raises ValueError if this system cannot apply them."""
@@ -240,7 +243,7 @@ def require_limits(
         from .sandbox_folders_and_cgroups import SandboxSetup
 
         options = sandbox if isinstance(sandbox, Sandbox) else Sandbox()
-        setup = SandboxSetup(options, limits.memory_bytes, key_file)
+        setup = SandboxSetup(options, limits.memory_bytes, key_file, tls_key)
 
     def trial(policy: Policy | None) -> str:
         prefix = _confinement_prefix(confinement_of(limits, setup), policy)

@@ -38,7 +38,7 @@ SYSTEM_SECRETS = (
 )
 # Environment variables. The last two are set if a node shares the environment.
 CREDENTIAL_VARIABLES = (
-    *("QUORATE_KEY", "QUORATE_KEY_FILE", "QUORATE_ID_TOKEN"),
+    *("QUORATE_KEY", "QUORATE_KEY_FILE", "QUORATE_ID_TOKEN", "QUORATE_TLS_CERT", "QUORATE_TLS_KEY"),
     *("QUORATE_CLUSTER_SECRET", "QUORATE_ENCRYPTION_KEY"),
 )
 CONTROLLERS = ("memory", "pids")
@@ -90,17 +90,24 @@ class SandboxSetup:
         options: The user's settings.
         memory_bytes: The memory limit of a job, or 0. A cgroup enforces it if there is one.
         key_file: The worker's key file, if it has one.
+        tls_key: The file with the private key of the worker's client certificate, if it has one.
 
     Raises:
         ValueError: An option is invalid, or the system has no Landlock.
     """
 
-    def __init__(self, options: Sandbox, memory_bytes: int, key_file: Path | None) -> None:
+    def __init__(
+        self, options: Sandbox, memory_bytes: int, key_file: Path | None, tls_key: str | None = None
+    ) -> None:
         read, write = (
             _require_existing_paths(options.read, "read"),
             _require_existing_paths(options.write, "write"),
         )
-        key_files = (key_file or "", strip_quotes(os.environ.get("QUORATE_KEY_FILE", "")))
+        key_files = (
+            key_file or "",
+            tls_key or "",
+            strip_quotes(os.environ.get("QUORATE_KEY_FILE", "")),
+        )
         _require_existing_paths(options.hide, "hide")
         hide = [str(Path(p).expanduser().absolute()) for p in (*key_files, *options.hide) if p]
         for path in map(os.path.realpath, hide):

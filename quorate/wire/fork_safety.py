@@ -9,6 +9,8 @@ from __future__ import annotations
 import _thread
 import importlib
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from types import ModuleType
 
 FORK_WAIT_SECONDS = 10.0  # The limit prevents a deadlock if an import waits for the forking thread.
@@ -36,16 +38,23 @@ class ProcessLock:
 fork_lock = ProcessLock()
 
 
-def import_module(name: str, package: str | None = None) -> ModuleType:
-    """Imports a module like `importlib.import_module`. A fork in another thread waits for it."""
+@contextmanager
+def late_import() -> Iterator[None]:
+    """Makes a fork in another thread wait for the import statements in the block."""
     in_progress = _thread.RLock()
     with in_progress:
         try:
             with fork_lock():
                 _imports.add(in_progress)
-            return importlib.import_module(name, package)
+            yield
         finally:
             _imports.discard(in_progress)
+
+
+def import_module(name: str, package: str | None = None) -> ModuleType:
+    """Calls `importlib.import_module` inside `late_import`."""
+    with late_import():
+        return importlib.import_module(name, package)
 
 
 def _before_fork() -> None:

@@ -2,6 +2,9 @@
 
 aiohttp loads them twice on import, which costs every process 60 ms and 2.5 MiB. Import this module
 before aiohttp. It has no effect if aiohttp is already imported.
+
+Only a node's own program imports this module. It changes the context that all users of aiohttp
+share, so a process that runs an application's code must not import it.
 """
 
 from __future__ import annotations
@@ -59,4 +62,5 @@ def _load_aiohttp() -> None:
         del ssl.SSLContext.set_default_verify_paths  # This restores the inherited method.
 
 
-_load_aiohttp()
+if ssl.SSLContext.__module__ == "ssl":  # truststore and gevent replace the class.
+    _load_aiohttp()

@@ -33,6 +33,7 @@ from ..application.task_kind_validation import Kind
 from ..clients.client import Client
 from ..clients.connection.credentials import Credentials
 from ..clients.connection.default_retry_duration import RETRY_SECONDS
+from ..clients.connection.tls import TlsFiles, TlsPath
 from ..clients.durations import Duration, to_seconds
 from ..clients.large_outputs import LargeOutputStore
 from ..clients.transport import parse_node_urls
@@ -104,6 +105,18 @@ class ResultsUndelivered(QuorateError):
     code = "results_undelivered"
 
 
+def _credentials_of(
+    app: Scheduler | None, key: str | None, ca: TlsPath, cert: TlsPath, tls_key: TlsPath
+) -> Credentials:
+    """Returns the application's credentials, with the worker's own options taking precedence."""
+    if app is None:
+        return Credentials(key, TlsFiles(ca, cert, tls_key))
+    inherited = app.client.transport.credentials
+    if key is None and not (ca or cert or tls_key):
+        return inherited
+    return Credentials(app.key if key is None else key, inherited.tls.replace(ca, cert, tls_key))
+
+
 class Worker:
     """Runs the jobs of an application, or only built-in tasks if there is none.
 
@@ -140,6 +153,9 @@ class Worker:
         grace: How long jobs may keep running after `stop`, SIGTERM or SIGINT. The worker exits a
             few seconds later in any case.
         key: The API key. Defaults to that of the application, then to a client's default.
+        tls_ca: The certificate authority, as for `Scheduler`. Defaults to the application's.
+        tls_cert: The client certificate. Defaults to the application's.
+        tls_key: The private key of `tls_cert`.
         large_outputs: The fsspec URL of the store for large outputs. Defaults to that of the
             application, then to QUORATE_LARGE_OUTPUTS.
 
@@ -183,6 +199,9 @@ class Worker:
         grace: Duration = DEFAULT_GRACE_SECONDS,
         key: str | None = None,
         large_outputs: str | None = None,
+        tls_ca: TlsPath = None,
+        tls_cert: TlsPath = None,
+        tls_key: TlsPath = None,
     ) -> None:
         app = application_of(app)
         slots = slots if slots is not None else processes or DEFAULT_SLOTS
@@ -211,12 +230,10 @@ class Worker:
         self._http_to = AddressRules.parse(http_to)
         self.app = app
         self.nodes = parse_node_urls(app.nodes if nodes is None and app is not None else nodes)
-        self._credentials = (
-            app.client.transport.credentials
-            if key is None and app is not None
-            else Credentials(key)
+        self._credentials = _credentials_of(app, key, tls_ca, tls_cert, tls_key)
+        self._sandbox = require_limits(
+            self.limits, sandbox, self._credentials.file, self._credentials.tls.key
         )
-        self._sandbox = require_limits(self.limits, sandbox, self._credentials.file)
         self._large_outputs = (
             app.client.large_outputs
             if large_outputs is None and app is not None
@@ -446,7 +463,12 @@ class Worker:
 
     def _client(self) -> Client:
         """Returns a client for this worker's nodes, which may differ from the application's."""
-        return Client(self.nodes, key=self._credentials.key(), retry_seconds=RETRY_SECONDS)
+        return Client(
+            self.nodes,
+            key=self._credentials.key(),
+            retry_seconds=RETRY_SECONDS,
+            **self._credentials.tls.options(),
+        )
 
     def _on_registered(self) -> None:
         """Handles the worker's registration with the cluster. It sets the event `registered`,

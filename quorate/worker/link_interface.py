@@ -57,6 +57,9 @@ class LinkParts:
     credentials: Credentials
     usage: UsageMeter | None = None  # None if this worker does not report its CPU and memory use
 
+    def __post_init__(self) -> None:
+        self.watchdog.tls_files = self.credentials.tls.options()
+
 
 class Link(Protocol):
     """The interface of the worker's connection to the cluster, by WebSocket or by long polling."""

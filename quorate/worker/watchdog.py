@@ -44,6 +44,7 @@ class Watchdog:
     def __init__(self) -> None:
         self.mark = f"QUORATE_WORKER={os.getpid()}-{secrets.token_hex(8)}"
         self.calls = ThreadCalls()
+        self.tls_files: dict[str, str | None] = {}  # See `TlsFiles.options`.
         self._process: subprocess.Popen[bytes] | None = None
         self._registration: dict[str, Any] = {"ttl_seconds": TTL_SECONDS}
         self._groups: set[int] = set()
@@ -98,6 +99,8 @@ class Watchdog:
         message: dict[str, Any] = {
             "worker_id": worker_id, "nodes": list(nodes), "ttl_seconds": ttl_seconds
         }  # fmt: skip
+        if any(self.tls_files.values()):
+            message["tls"] = self.tls_files
         if key is not None:
             message["key"] = key
         if message != self._registration:

@@ -68,6 +68,7 @@ class WatchedWorker:
         self.worker_id = ""
         self.nodes: list[str] = []
         self._key = ""  # the worker's API key
+        self._tls: dict[str, str | None] = {}  # the files of its authority and certificate
         self.ttl_seconds = TTL_SECONDS
         self.groups: list[int] = []
         self.turned_at = time.monotonic()  # when its loop was last responsive
@@ -95,6 +96,7 @@ class WatchedWorker:
         self.worker_id = message.get("worker_id", self.worker_id)
         self.nodes = message.get("nodes", self.nodes)
         self._key = message.get("key", self._key)
+        self._tls = message.get("tls", self._tls)
         self.ttl_seconds = message.get("ttl_seconds", self.ttl_seconds)
         self.groups = message.get("groups", self.groups)
         self._kill_deadline = message.get("useful_until", self._kill_deadline)
@@ -150,7 +152,8 @@ class WatchedWorker:
             "retryable": failures == 0,  # Each attempt kills a worker.
         }
         any(
-            _send("PUT", f"{node}/v1/jobs/{job_id}/fail", message, self._key) for node in self.nodes
+            _send("PUT", f"{node}/v1/jobs/{job_id}/fail", message, self._key, self._tls)
+            for node in self.nodes
         )
 
     def _call_of(self, thread: int) -> tuple[int, int, int, float, bytes]:
@@ -172,7 +175,13 @@ class WatchedWorker:
         self.heartbeat_at = now
         message = {"blocked_seconds": round(blocked_seconds, 1)}
         for node in self.nodes:
-            if _send("POST", f"{node}/v1/workers/{self.worker_id}/heartbeat", message, self._key):
+            if _send(
+                "POST",
+                f"{node}/v1/workers/{self.worker_id}/heartbeat",
+                message,
+                self._key,
+                self._tls,
+            ):
                 return
 
     def hand_over(self) -> None:
@@ -183,7 +192,9 @@ class WatchedWorker:
             job_id, attempt = self._to_hand_back.pop(0)
             message = {"worker_id": self.worker_id, "attempt": attempt}
             path = f"/v1/jobs/{job_id}/release"
-            if not any(_send("PUT", f"{node}{path}", message, self._key) for node in self.nodes):
+            if not any(
+                _send("PUT", f"{node}{path}", message, self._key, self._tls) for node in self.nodes
+            ):
                 self._to_hand_back.clear()
 
     def end_commands(self) -> None:
@@ -243,16 +254,25 @@ def _read_file(path: str) -> bytes:
         return b""
 
 
-def _send(method: str, url: str, message: dict[str, Any], key: str) -> bool:
+def _send(
+    method: str, url: str, message: dict[str, Any], key: str, tls: dict[str, str | None]
+) -> bool:
     """Sends one request, and returns whether the node accepted it."""
     import json
+    import ssl
     from http.client import HTTPConnection, HTTPException, HTTPSConnection
     from urllib.parse import urlsplit
 
     parts = urlsplit(url)
-    connection_class = HTTPSConnection if parts.scheme == "https" else HTTPConnection
     try:
-        connection = connection_class(parts.hostname or "", parts.port, timeout=ANSWER_SECONDS)
+        host = parts.hostname or ""
+        if parts.scheme != "https":
+            connection = HTTPConnection(host, parts.port, timeout=ANSWER_SECONDS)
+        else:
+            context = ssl.create_default_context(cafile=tls.get("tls_ca"))
+            if certificate := tls.get("tls_cert"):
+                context.load_cert_chain(certificate, tls.get("tls_key"))
+            connection = HTTPSConnection(host, parts.port, timeout=ANSWER_SECONDS, context=context)
         try:
             headers = {"Content-Type": "application/json"}
             if key:

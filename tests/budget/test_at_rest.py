@@ -46,8 +46,8 @@ from _abc import _get_dump
 from pathlib import Path
 
 def tell():
-    late = sys.modules["quorate.wire.lazy_ca_loading"]
-    read = [] if late._unloaded_contexts else [{certificates!r}]
+    late = sys.modules.get("quorate.wire.lazy_ca_loading")
+    read = [] if late and late._unloaded_contexts else [{certificates!r}]
     errors = getattr(sys.modules.get("aiohttp.web"), "HTTPException", object)
     if errors is not object and len(_get_dump(errors)[2]) > {most}:
         read.append({asked!r})
@@ -82,7 +82,7 @@ async def test_a_cluster_at_rest_loads_nothing_that_it_does_not_use(tmp_path: Pa
     assert {"cluster.node", "aiohttp"} <= in_node
     assert {"quorate.worker", "aiohttp"} <= in_worker
     assert in_node & {*LAZY_IN_NODES, CERTIFICATES, ASKED} == set()
-    assert in_worker & {*LAZY_IN_WORKERS, CERTIFICATES} == set()
+    assert in_worker & {*LAZY_IN_WORKERS, "quorate.wire.lazy_ca_loading"} == set()
     assert len(ours(in_node)) <= NODE_MODULES_MAX
     assert len(ours(in_worker)) <= WORKER_MODULES_MAX
 

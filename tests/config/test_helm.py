@@ -131,6 +131,22 @@ def test_the_nodes_found_one_cluster_with_the_generated_keys(count: int, tmp_pat
         assert read_first_key(settings.access_key_file).role == "admin"
 
 
+def test_certificates_apply_only_to_connections_to_the_cluster() -> None:
+    resources = render(
+        "tls: {api: {existingSecret: api}}\nworkers: {clientCertificate: {existingSecret: own}}"
+    )
+    assert "SSL_CERT_FILE" not in json.dumps(resources)
+    (pod,) = (pod_of(each) for each in resources.values() if each["kind"] == "Deployment")
+    files = {
+        f"/etc/quorate/{item['path']}": (source["secret"]["name"], item["key"])
+        for source in pod["volumes"][0]["projected"]["sources"]
+        for item in source["secret"]["items"]
+    }
+    variables = {each["name"]: each.get("value") for each in pod["containers"][0]["env"]}
+    found = [files[variables[f"QUORATE_TLS_{name}"]] for name in ("CA", "CERT", "KEY")]
+    assert found == [("api", "ca.crt"), ("own", "tls.crt"), ("own", "tls.key")]
+
+
 def test_settings_tls_and_existing_secrets_reach_the_node(tmp_path: Path) -> None:
     resources = render(EVERYTHING)
     settings = settings_of(resources, 0, tmp_path)

@@ -1,4 +1,4 @@
-"""Tests that the system's CA certificates are loaded only when a connection first needs them."""
+"""Tests that a node loads the system's CA certificates only when a connection needs them."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ async def ask(url):
         return await answer.text()
 """
 THROUGH_THE_DOOR = """
-from quorate.wire.outgoing import Outgoing
 async def ask(url):
+    from quorate.wire.outgoing import Outgoing
     door = Outgoing()
     try:
         return (await door.send("GET", url)).body.decode()
@@ -31,7 +31,8 @@ async def ask(url):
 """
 PROGRAM = """
 import asyncio, sys
-from quorate.transport import aiohttp
+import cluster.main
+import aiohttp
 from quorate.wire import late_certificates
 
 (context,) = late_certificates._unloaded_contexts

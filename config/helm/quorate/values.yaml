@@ -98,6 +98,8 @@ workers:
   graceSeconds: 25
   # A key with the role worker. Without it, workers use the first admin key.
   key: {existingSecret: "", key: key}
+  # A Secret with tls.crt and tls.key, for a proxy or mesh that requires a client certificate.
+  clientCertificate: {existingSecret: ""}
   resources:
     requests: {cpu: 100m, memory: 256Mi}
   # Allow a drain to evict only one worker of the pool at a time.

@@ -10,11 +10,12 @@ from __future__ import annotations
 import ipaddress
 import random
 import re
-import threading
 from collections.abc import Callable, Iterable, Sequence
 from functools import wraps
 from typing import Concatenate, ParamSpec, TypeVar
 from urllib.parse import urlsplit
+
+from ...wire.fork_safety import ProcessLock
 
 # A node that did not respond is avoided for this long. The time doubles with each failure.
 AVOID_SECONDS = 10.0
@@ -59,7 +60,7 @@ def _synchronized(
 
     @wraps(method)
     def locked(self: NodeAddresses, /, *args: P.args, **kwargs: P.kwargs) -> R:
-        with self._lock:
+        with self._lock():
             return method(self, *args, **kwargs)
 
     return locked
@@ -69,7 +70,7 @@ class NodeAddresses:
     """The base URLs that one client or worker knows. This class is thread-safe."""
 
     def __init__(self, configured: Sequence[str]) -> None:
-        self._lock = threading.RLock()
+        self._lock = ProcessLock()
         self.nodes = list(configured)  # The usable URLs. Other code may append to this list.
         self._configured = frozenset(configured)
         self._member_urls: dict[str, str] = {}  # Member id -> base URL, as last reported.
@@ -181,7 +182,7 @@ class NodeAddresses:
 
     def answered(self, node: str) -> None:
         if node in self._avoided:
-            with self._lock:
+            with self._lock():
                 self._avoided.pop(node, None)
 
     @_synchronized

@@ -21,7 +21,9 @@ from time import monotonic
 from yarl import URL
 
 from ...errors import ClosedMeanwhile
+from ...wire.fork_safety import import_module
 from .credentials import Credentials, require_same_host
+from .host_rotation import UNAVAILABLE, HostRotation
 from .http1 import (
     IDLE_SECONDS,
     REDIRECTS,
@@ -32,7 +34,9 @@ from .http1 import (
     ResponseParser,
     Timeout,
     origin_of,
+    require_same_method,
 )
+from .signal_exceptions import reraise_if_from_signal_handler
 
 IDLE_MAX = 64  # Connections that are kept for one node.
 REDIRECTS_MAX = 10
@@ -44,9 +48,10 @@ EARLY_ANSWER_SECONDS = 0.5
 class Connection:
     """A blocking HTTP/1.1 connection to a node, which sends one request at a time."""
 
-    __slots__ = ("_poll", "_timeout_seconds", "parser", "socket", "used_at")
+    __slots__ = ("_poll", "_timeout_seconds", "address", "parser", "socket", "used_at")
 
-    def __init__(self, opened: socket.socket) -> None:
+    def __init__(self, opened: socket.socket, address: str | None = None) -> None:
+        self.address = address  # Set if the host name has several addresses.
         self.socket = opened
         self.parser = ResponseParser()
         self.used_at = 0.0
@@ -70,7 +75,8 @@ class Connection:
             self._set_timeout(seconds)
         try:
             self.socket.sendall(request)
-        except (ConnectionError, ssl.SSLError):
+        except (ConnectionError, ssl.SSLError) as error:
+            reraise_if_from_signal_handler(error)
             # A server may refuse a large body and close the connection before it has read it all.
             self.parser.is_reusable = False
             self._set_timeout(EARLY_ANSWER_SECONDS)
@@ -100,7 +106,7 @@ class SocketPool:
         self._idle: dict[str, deque[Connection]] = {}  # By node, the most recently used last.
         self.busy: set[Connection] = set()
         self._pid = os.getpid()
-        self._tls: ssl.SSLContext | None = None
+        self.rotation = HostRotation()
         self._is_closed = False
         weakref.finalize(self, _close_idle, self._idle)
 
@@ -126,8 +132,7 @@ class SocketPool:
             redirect_url = _redirect_url(current_url, response.headers["Location"])
             if key is not None:
                 require_same_host(current_url, redirect_url)
-            if response.status == 303 or (response.status < 303 and method == "POST"):
-                method, body = "GET", None
+            require_same_method(method, response.status, str(redirect_url))
             if redirect_url.origin() == current_url.origin():
                 redirect_url = redirect_url.with_user(current_url.user).with_password(
                     current_url.password
@@ -146,9 +151,9 @@ class SocketPool:
         idle = self._idle.get(node)
         if idle is None:
             idle = self._idle.setdefault(node, deque())
-        connection = _take_usable(idle, now)
+        connection = self._take_usable(origin, idle, now)
         if connection is None:
-            connection = self._open(origin, min(timeout.connect, seconds))
+            connection = self._open(origin, timeout.connect, deadline)
             seconds = deadline - monotonic()
         self.busy.add(connection)
         is_reusable = False
@@ -157,10 +162,14 @@ class SocketPool:
                 raise ClosedMeanwhile
             response = connection.exchange(request, seconds, deadline, self._response_bytes_max)
             is_reusable = connection.parser.is_reusable and len(idle) < IDLE_MAX
+            if response.status in UNAVAILABLE:
+                self.rotation.failed(origin.host_and_port, connection.address)
             return response
         except (OSError, ValueError) as error:
+            reraise_if_from_signal_handler(error)
             if self._is_closed:
                 raise ClosedMeanwhile from None
+            self.rotation.failed(origin.host_and_port, connection.address)
             raise AnswerLostError(str(error) or type(error).__name__) from error
         finally:
             self.busy.discard(connection)
@@ -170,27 +179,68 @@ class SocketPool:
             else:  # Also after an interrupt: the next request must not read this one's response.
                 connection.socket.close()
 
-    def _open(self, origin: Origin, seconds: float) -> Connection:
-        _close_idle(self._idle, monotonic() - IDLE_SECONDS)
-        try:
-            if origin.is_tls and self._tls is None:
-                self._tls = ssl.create_default_context()
-            sock = socket.create_connection((origin.host, origin.port), max(seconds, 0.001))
+    def _take_usable(
+        self, origin: Origin, idle: deque[Connection], now: float
+    ) -> Connection | None:
+        while True:
             try:
-                sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                if origin.is_tls and self._tls is not None:
-                    sock = self._tls.wrap_socket(sock, server_hostname=origin.host.rstrip("."))
-            except BaseException:
-                sock.close()
-                raise
+                connection = idle.pop()
+            except IndexError:
+                return None
+            if connection.is_usable(now) and (
+                connection.address is None
+                or connection.address == self.rotation.current(origin.host_and_port)
+            ):
+                return connection
+            connection.socket.close()
+
+    def _open(self, origin: Origin, seconds: float, deadline: float) -> Connection:
+        """Connects to the best address of the host that accepts within `seconds`."""
+        _close_idle(self._idle, monotonic() - IDLE_SECONDS)
+        import_module("encodings.idna")  # The lookup would import it without regard to forks.
+        host = origin.host_and_port
+        try:
+            found = socket.getaddrinfo(*host, type=socket.SOCK_STREAM)
+            by_address = {str(info[4][0]): info for info in found}
+            addresses = self.rotation.in_turn(host, by_address)
+            for address in addresses:
+                family, *_, target = by_address[address]
+                try:
+                    sock = self._connect(
+                        origin, family, target, min(seconds, deadline - monotonic())
+                    )
+                except OSError as error:
+                    reraise_if_from_signal_handler(error)
+                    self.rotation.failed(host, address)
+                    if address == addresses[-1] or monotonic() >= deadline:
+                        raise
+                else:
+                    return Connection(sock, address if len(addresses) > 1 else None)
         except (OSError, UnicodeError) as error:
+            reraise_if_from_signal_handler(error)
             raise NotConnectedError(str(error) or type(error).__name__) from error
-        return Connection(sock)
+        raise NotConnectedError("the host name has no address")
+
+    def _connect(
+        self, origin: Origin, family: int, target: tuple[object, ...], seconds: float
+    ) -> socket.socket:
+        sock = socket.socket(family, socket.SOCK_STREAM)
+        try:
+            sock.settimeout(max(seconds, 0.001))
+            sock.connect(target)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if not origin.is_tls:
+                return sock
+            context = self._credentials.tls.context()
+            return context.wrap_socket(sock, server_hostname=origin.host.rstrip("."))
+        except BaseException:
+            sock.close()
+            raise
 
     def _forget_parent(self) -> None:
         """Drops the connections inherited through a fork. They stay open in the parent."""
         _close_idle(self._idle)
-        self.busy, self._tls, self._pid = set(), None, os.getpid()
+        self.busy, self._pid = set(), os.getpid()
 
     def close(self) -> None:
         """Closes the connections. Calls in progress raise ClosedMeanwhile in their threads."""
@@ -202,17 +252,6 @@ class SocketPool:
             with suppress(OSError):
                 # `SSLSocket.shutdown` would let a concurrent send go out unencrypted.
                 socket.socket.shutdown(connection.socket, socket.SHUT_RDWR)
-
-
-def _take_usable(idle: deque[Connection], now: float) -> Connection | None:
-    while True:
-        try:
-            connection = idle.pop()
-        except IndexError:
-            return None
-        if connection.is_usable(now):
-            return connection
-        connection.socket.close()
 
 
 def _close_idle(pools: dict[str, deque[Connection]], used_before: float = float("inf")) -> None:

@@ -19,6 +19,7 @@ from yarl import URL
 
 from ...wire.parsing.env_value_cleanup import strip_quotes
 from ...wire.parsing.text_encodings import decode_secret
+from .tls import TlsFiles
 
 KEY_HEADER = "X-Quorate-Key"
 POLL_SECONDS = 1.0  # The minimum time between two checks of the key file.
@@ -27,7 +28,8 @@ POLL_SECONDS = 1.0  # The minimum time between two checks of the key file.
 class Credentials:
     """Supplies the API key for requests. Raises ValueError for a malformed or unreadable key."""
 
-    def __init__(self, key: str | None = None) -> None:
+    def __init__(self, key: str | None = None, tls: TlsFiles | None = None) -> None:
+        self.tls = tls or TlsFiles()
         self._key = key or strip_quotes(os.environ.get("QUORATE_KEY", "")) or None
         file = strip_quotes(os.environ.get("QUORATE_KEY_FILE", ""))
         self._file = Path(file).expanduser() if file and not self._key else None
@@ -94,8 +96,10 @@ class Credentials:
     async def show(
         self, request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
     ) -> aiohttp.ClientResponse:
-        """Adds the key to a request, as aiohttp middleware. If `Authorization` already holds a
-        proxy's password, the key goes into `X-Quorate-Key`."""
+        """Adds the key and the TLS context to a request, as aiohttp middleware. If `Authorization`
+        already holds a proxy's password, the key goes into `X-Quorate-Key`."""
+        if self.tls.is_configured and request.is_ssl():
+            request._ssl = self.tls.context()  # A connector's context could never be renewed.
         key = self.key()
         if key is None:
             return await handler(request)

@@ -6,9 +6,10 @@ Connections, tasks and futures belong to a loop, so each loop gets its own.
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import Callable
 from typing import Generic, TypeVar
+
+from ...wire.fork_safety import ProcessLock
 
 T = TypeVar("T")
 
@@ -21,14 +22,14 @@ class LoopLocal(Generic[T]):
         self._make = make
         self._retire = retire
         self._by_loop: dict[asyncio.AbstractEventLoop, T] = {}
-        self._lock = threading.Lock()
+        self._lock = ProcessLock()
 
     def get(self) -> T:
         """Returns the running loop's value, and creates it if necessary."""
         loop = asyncio.get_running_loop()
         value = self._by_loop.get(loop)
         if value is None:
-            with self._lock:
+            with self._lock():
                 closed_loops = [other for other in self._by_loop if other.is_closed()]
                 retired = [self._by_loop.pop(other) for other in closed_loops]
                 value = self._by_loop[loop] = self._make()
@@ -38,6 +39,6 @@ class LoopLocal(Generic[T]):
 
     def take_all(self) -> list[tuple[asyncio.AbstractEventLoop, T]]:
         """Removes and returns all (loop, value) pairs."""
-        with self._lock:
+        with self._lock():
             by_loop, self._by_loop = self._by_loop, {}
         return list(by_loop.items())

@@ -8,12 +8,12 @@ malformed response, the response counts as lost, and the session sends the next 
 from __future__ import annotations
 
 import asyncio
-import ssl
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import cast
 
 from .credentials import Credentials
+from .host_rotation import UNAVAILABLE, HostRotation
 from .http1 import IDLE_SECONDS, REDIRECTS, Answer, AnswerLostError, ResponseParser, origin_of
 
 BODY_BYTES_MAX = 256 << 10  # The limit of a node's fast connections.
@@ -34,6 +34,7 @@ class FastClientConnection(asyncio.Protocol):
         self._parser = ResponseParser()
         self._response_future: asyncio.Future[Answer] | None = None  # to the request under way
         self.used_at = 0.0
+        self.address: str | None = None  # Set if the host name has several addresses.
         self._deadline = 0.0
         # The timeout timer outlives its request, so that the next request can reuse it.
         self._timer: asyncio.TimerHandle | None = None
@@ -127,10 +128,10 @@ class FastClientConnection(asyncio.Protocol):
 class FastConnectionPool:
     """One event loop's pool of fast connections to the node that receives submissions."""
 
-    def __init__(self, credentials: Credentials) -> None:
+    def __init__(self, credentials: Credentials, rotation: HostRotation | None = None) -> None:
+        self._rotation = rotation or HostRotation()
         self._credentials = credentials
         self._node = ""  # The node that last accepted a submission through aiohttp.
-        self._tls: ssl.SSLContext | None = None
         self._avoided_until: dict[str, float] = {}  # Node -> end of the time to avoid it.
         self._idle: list[FastClientConnection] = []  # the one used last at the end
         self._busy: set[FastClientConnection] = set()
@@ -170,12 +171,18 @@ class FastConnectionPool:
             self._avoid(node)
             raise
         except (AnswerLostError, TimeoutError):
-            self._stop_using(node)
+            self._leave(node, connection)
             raise
         finally:
             self._busy.discard(connection)
+        if connection.address and response.status in UNAVAILABLE:
+            self._leave(node, connection)
         self._release(connection, node)
         return response
+
+    def _leave(self, node: str, failed: FastClientConnection) -> None:
+        self._rotation.failed(origin_of(node).host_and_port, failed.address)
+        self._stop_using(node)
 
     def _take_idle(self) -> FastClientConnection | None:
         while self._idle:
@@ -197,12 +204,18 @@ class FastConnectionPool:
     async def _open(self, connection: FastClientConnection, node: str) -> bool:
         loop = asyncio.get_running_loop()
         origin = origin_of(node)
-        if origin.is_tls and self._tls is None:  # Reading the certificates would stall the loop.
-            self._tls = await asyncio.to_thread(ssl.create_default_context)
-        tls = self._tls if origin.is_tls else None
+        # Reading the certificates would stall the loop.
+        tls = await asyncio.to_thread(self._credentials.tls.context) if origin.is_tls else None
+        connection.address = self._rotation.current(origin.host_and_port)
         try:
             async with asyncio.timeout(OPEN_SECONDS):
-                await loop.create_connection(lambda: connection, origin.host, origin.port, ssl=tls)
+                await loop.create_connection(
+                    lambda: connection,
+                    connection.address or origin.host,
+                    origin.port,
+                    ssl=tls,
+                    server_hostname=origin.host.rstrip(".") if tls else None,
+                )
         except OSError:
             self._avoid(node)  # aiohttp will report the cause, or succeed.
             return False

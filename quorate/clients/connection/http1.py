@@ -19,6 +19,7 @@ from aiohttp.http import SERVER_SOFTWARE
 from multidict import CIMultiDict
 from yarl import URL
 
+from ...errors import QuorateError
 from .credentials import KEY_HEADER
 
 HEAD_BYTES_MAX = 64 << 10
@@ -62,13 +63,22 @@ class Answer(NamedTuple):
 class Origin:
     """A node's base URL, with the parts that every request to it repeats."""
 
-    __slots__ = ("_fields", "_key_header_prefix", "_prefix", "host", "is_tls", "port")
+    __slots__ = (
+        "_fields",
+        "_key_header_prefix",
+        "_prefix",
+        "host",
+        "host_and_port",
+        "is_tls",
+        "port",
+    )
 
     def __init__(self, node: str) -> None:
         url = URL(node)
         self.is_tls = url.scheme in ("https", "wss")
         self.host = url.raw_host or ""
         self.port = url.port or 80
+        self.host_and_port = self.host, self.port
         self._prefix = url.raw_path.rstrip("/")
         # Some firewalls refuse a request without Accept and User-Agent.
         self._fields = (
@@ -114,6 +124,19 @@ def target_of(path: str, query: Mapping[str, Any]) -> str:
     if len(query) == 1 and "?" not in path and _is_number(str(wait := query.get("wait"))):
         return f"{path}?wait={wait}"  # Every `result()` sends this, and urlencode is slow.
     return f"{path}{'&' if '?' in path else '?'}{urlencode(query, doseq=True)}"
+
+
+def require_same_method(method: str, status: int, location: str) -> None:
+    """Refuses a redirect that would turn a write into a GET, whose answer looks like success."""
+    if (status == 303 and method != "GET") or (status in (301, 302) and method == "POST"):
+        address = location.partition("?")[0].partition("/v1/")[0] or location
+        raise QuorateError(
+            f"the request was redirected to {address[:200]} with status {status}. The redirect was "
+            f"not followed, because it would turn {method} into GET: configure that address if it "
+            "is the cluster's, or let the proxy redirect with status 308",
+            code="redirected",
+            status=status,
+        )
 
 
 class ResponseParser:

@@ -7,9 +7,11 @@ from collections.abc import Mapping
 
 import aiohttp
 
+from ...errors import QuorateError
 from .credentials import Credentials
 from .fast_connection import FastConnectionPool
-from .http1 import Answer, AnswerLostError, Timeout
+from .host_rotation import HostRotation
+from .http1 import REDIRECTS, Answer, AnswerLostError, Timeout, require_same_method
 from .member_discovery import DiscoveryTask
 
 SUBMIT_PATH = "/v1/jobs/batch"
@@ -25,11 +27,12 @@ class LoopConnections:
         session: aiohttp.ClientSession,
         credentials: Credentials,
         following: DiscoveryTask | None,
+        rotation: HostRotation | None = None,
     ) -> None:
         """Sets up the connections. `session` must already have the middleware that adds the
         credentials."""
         self.session = session
-        self._fast_pool = FastConnectionPool(credentials)
+        self._fast_pool = FastConnectionPool(credentials, rotation)
         self._discovery = following
 
     async def ask(
@@ -72,6 +75,20 @@ class LoopConnections:
         task = asyncio.get_running_loop().create_task(self.close())
         _closing.add(task)
         task.add_done_callback(_closing.discard)
+
+
+async def same_method_middleware(
+    request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
+) -> aiohttp.ClientResponse:
+    """Stops aiohttp from following a redirect that turns a write into a GET."""
+    response = await handler(request)
+    if response.status in REDIRECTS and "Location" in response.headers:
+        try:
+            require_same_method(request.method, response.status, response.headers["Location"])
+        except QuorateError:
+            response.close()
+            raise
+    return response
 
 
 async def no_resend_middleware(

@@ -18,6 +18,8 @@ from collections.abc import Callable, Generator
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, TypeVar
 
+from ...wire.fork_safety import late_import
+
 if TYPE_CHECKING:
     from ..sync import BlockingRunner
 
@@ -53,7 +55,8 @@ async def call_blocking(function: Callable[[], T]) -> T:
     """Calls a function that blocks. On an event loop, the function gets a thread of its own."""
     if is_blocking():
         return function()
-    from ...utils.minimal_thread_pool import run_in_thread
+    with late_import():
+        from ...utils.minimal_thread_pool import run_in_thread
 
     return await run_in_thread(function)
 

@@ -6,15 +6,18 @@ import asyncio
 import os
 import secrets
 import socket
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from types import TracebackType
-from typing import TYPE_CHECKING, Self
+from typing import TYPE_CHECKING, Any, Self
 
-from ...errors import Conflict, LockLost, QuorateError
+from ...errors import ClientClosed, Conflict, LockLost, OutcomeUnknown, QuorateError
 from ...wire.locks import LockHolder, LockRenewal, LockRequest, LockSize, LockView
+from ..connection.sync_async_bridge import now
 from ..current_job import CURRENT
 from ..durations import Duration, to_seconds
+from ..payloads import encode_payload
+from ..response_types import read
 from ..wait_reports_for_deadlocks import LOCK_OWNERS, detecting_deadlock
 from .base import Pageable, Readable
 
@@ -26,6 +29,9 @@ __all__ = ["Lock", "LockHolder", "LockView", "Locks"]
 
 RENEWALS = 3  # The number of renewals per lease.
 WAIT_SECONDS = 20.0  # The length of one long poll.
+CLEANUP_SECONDS = 1.0  # A cancelled caller waits this long for the release, which then continues.
+
+_releases: set[asyncio.Task[None]] = set()  # The event loop holds only weak references to tasks.
 
 
 class Locks(Pageable[LockView], Readable[LockView]):
@@ -39,12 +45,30 @@ class Locks(Pageable[LockView], Readable[LockView]):
     ) -> LockView:
         """Acquires a lock for `ttl`. Raises Conflict if it is still held after waiting for
         `wait`."""
-        wait_seconds = to_seconds(wait)
-        body = LockRequest(owner, ttl_seconds=to_seconds(ttl), wait_seconds=wait_seconds)
-        answer_seconds = 10.0 + wait_seconds
-        return await self._request(
-            LockView, "POST", self._item_path(name), body, answer_seconds=answer_seconds
-        )
+        remaining_seconds, poll_seconds = to_seconds(wait), 0.0
+        deadline = now() + remaining_seconds
+
+        def body() -> bytes:
+            nonlocal poll_seconds
+            poll_seconds = self._transport.poll_seconds(remaining_seconds)
+            request = LockRequest(owner, ttl_seconds=to_seconds(ttl), wait_seconds=poll_seconds)
+            return encode_payload(request)
+
+        while True:
+            try:
+                response = await self._transport.request(
+                    "POST",
+                    self._item_path(name),
+                    body(),
+                    answer_seconds=10.0 + remaining_seconds,
+                    poll_body=body,
+                )
+                return read(response.body, LockView)
+            except Conflict as conflict:
+                was_shortened = poll_seconds < remaining_seconds
+                remaining_seconds = deadline - now()
+                if conflict.code != "locked" or not was_shortened or remaining_seconds <= 0:
+                    raise
 
     async def renew(self, name: str, owner: str, *, ttl: Duration = 30) -> LockView:
         """Extends the lease to `ttl` from now. Raises Conflict if `owner` has lost the lock."""
@@ -90,13 +114,21 @@ class Lock:
         self._sync_parts = sync_parts
         self._ttl_seconds = to_seconds(ttl)
         self._wait_seconds = None if wait is None else to_seconds(wait)
-        self._owner = f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(6)}"
+        self._owner = _new_owner()
+        self._entering_task: asyncio.Task[object] | None = None
         self._renew_task: asyncio.Task[None] | None = None
 
     def __enter__(self) -> Self:
         client, thread = self._sync_parts()
         self._locks = client.locks
-        thread.run(self._acquire_and_renew(None))
+        try:
+            thread.run(self._acquire_and_renew(None))
+        except QuorateError:
+            raise
+        except BaseException:  # For example Ctrl-C, or the exception of a signal handler.
+            with suppress(ClientClosed):
+                thread.run(self._undo_enter())
+            raise
         return self._register_owner()
 
     def __exit__(
@@ -119,12 +151,51 @@ class Lock:
         lost."""
         if get_context := CURRENT.get(None):
             self._owner = f"job {get_context().job_id} at {self._owner.rpartition(' ')[2]}"
-        async with detecting_deadlock(self._locks._transport, self._wait_seconds, lock=self.name):
-            view = await self._acquire()
-        self.fence = view.fence
+        self._entering_task, attempt = asyncio.current_task(), None
+        try:
+            async with detecting_deadlock(
+                self._locks._transport, self._wait_seconds, lock=self.name
+            ):
+                # Cancelling the request would hide whether the cluster has granted the lock.
+                attempt = asyncio.create_task(self._acquire(self._owner))
+                await asyncio.wait([attempt])
+                view = attempt.result()
+        except (asyncio.CancelledError, Exception) as error:
+            if attempt is not None and _may_be_granted(attempt):
+                release = _in_background(self._withdraw(attempt, self._owner))
+                self._owner = _new_owner()  # The release must not affect a later use.
+                if not isinstance(error, OutcomeUnknown):
+                    await asyncio.wait([release], timeout=CLEANUP_SECONDS)
+            raise
+        self.fence, self.is_lost = view.fence, False
         self._renew_task = asyncio.create_task(self._renew_loop(holder_task))
 
-    async def _acquire(self) -> LockView:
+    async def _withdraw(self, attempt: asyncio.Task[LockView], owner: str) -> None:
+        """Releases the lock, or leaves its queue, for a caller that has given up. A release may
+        overtake the request that acquires the lock, and is then repeated."""
+        pause_seconds = 0.05
+        try:
+            with suppress(QuorateError):  # On failure, the lease expires by itself.
+                while _may_be_granted(attempt):
+                    was_answered = attempt.done()
+                    with suppress(Conflict):
+                        await self._locks.release(self.name, owner)
+                        return
+                    if was_answered:
+                        return
+                    await asyncio.wait([attempt], timeout=pause_seconds)
+                    pause_seconds *= 2
+        finally:
+            attempt.cancel()
+
+    async def _undo_enter(self) -> None:
+        """Cleans up after an interrupted `__enter__`, whose cancellation may have come too late."""
+        if self._entering_task is not None:
+            await asyncio.wait([self._entering_task])
+        if self._renew_task is not None and not self._renew_task.done():
+            await self._release()
+
+    async def _acquire(self, owner: str) -> LockView:
         loop = asyncio.get_running_loop()
         deadline = None if self._wait_seconds is None else loop.time() + self._wait_seconds
         while True:
@@ -134,12 +205,13 @@ class Lock:
             try:
                 return await self._locks.acquire(
                     self.name,
-                    self._owner,
+                    owner,
                     ttl=self._ttl_seconds,
                     wait=min(remaining_seconds, WAIT_SECONDS),
                 )
             except Conflict as conflict:
-                if conflict.code != "locked" or (deadline and loop.time() >= deadline):
+                is_over = owner != self._owner or (deadline and loop.time() >= deadline)
+                if conflict.code != "locked" or is_over:
                     raise
 
     async def _renew_loop(self, holder_task: asyncio.Task[object] | None) -> None:
@@ -189,6 +261,33 @@ class Lock:
     async def _release(self) -> None:
         if self._renew_task is not None:
             self._renew_task.cancel()
-        if not self.is_lost:
-            with suppress(QuorateError):  # On failure, the lease expires by itself.
-                await self._locks.release(self.name, self._owner)
+        if self.is_lost:
+            return
+        release = _in_background(self._release_as(self._owner))
+        try:
+            await asyncio.shield(release)
+        except asyncio.CancelledError:
+            self._owner = _new_owner()
+            await asyncio.wait([release], timeout=CLEANUP_SECONDS)
+            raise
+
+    async def _release_as(self, owner: str) -> None:
+        with suppress(QuorateError):  # On failure, the lease expires by itself.
+            await self._locks.release(self.name, owner)
+
+
+def _new_owner() -> str:
+    return f"{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(6)}"
+
+
+def _may_be_granted(attempt: asyncio.Task[LockView]) -> bool:
+    if not attempt.done() or attempt.cancelled():
+        return True
+    return attempt.exception() is None or isinstance(attempt.exception(), OutcomeUnknown)
+
+
+def _in_background(release: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    task = asyncio.create_task(release)
+    _releases.add(task)
+    task.add_done_callback(_releases.discard)
+    return task

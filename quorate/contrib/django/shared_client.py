@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Sequence
 
 from ...application.app import Scheduler
+from ...wire.fork_safety import ProcessLock
 from .options import Options
 
 _schedulers: dict[tuple[object, ...], Scheduler] = {}
-_lock = threading.Lock()
+_lock = ProcessLock()
 
 
 def scheduler_for(options: Options) -> Scheduler:
@@ -17,7 +17,7 @@ def scheduler_for(options: Options) -> Scheduler:
     nodes = options.nodes
     names = tuple(nodes) if isinstance(nodes, (list, tuple)) else nodes
     cache_key = (names, options.key, options.retry_seconds, options.large_outputs)
-    with _lock:
+    with _lock():
         scheduler = _schedulers.get(cache_key)
         if scheduler is None:
             scheduler = _schedulers[cache_key] = Scheduler(
@@ -44,6 +44,5 @@ def clusters() -> dict[str, Scheduler]:
 
 def use_nodes(nodes: str | Sequence[str]) -> None:
     """Points every backend at the worker's nodes, overriding the settings."""
-    with _lock:
-        for scheduler in _schedulers.values():
-            scheduler.use_nodes(nodes)
+    for scheduler in list(_schedulers.values()):
+        scheduler.use_nodes(nodes)

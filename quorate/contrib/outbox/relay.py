@@ -97,7 +97,8 @@ class Relay:
         nodes, key = self._nodes, self._key
         if self._app is not None:
             nodes, key = nodes or self._app.nodes, key or self._app.key
-        return Client(nodes, key=key, retry_seconds=RETRY_SECONDS)
+        tls = {} if self._app is None else self._app.client.transport.credentials.tls.options()
+        return Client(nodes, key=key, retry_seconds=RETRY_SECONDS, **tls)
 
     async def run(self) -> None:
         """Relays jobs until `stop` is called."""

@@ -12,15 +12,13 @@ from __future__ import annotations
 
 import logging
 import socket
+import sys
 from collections.abc import Mapping
 from contextvars import ContextVar
 from ipaddress import ip_address
 from typing import Any, NamedTuple
 from urllib.request import getproxies_environment, proxy_bypass
 
-from ..lazy_ca_loading import read_certificates
-
-# isort: split
 import aiohttp
 from aiohttp.abc import AbstractResolver
 from aiohttp.http_exceptions import ContentEncodingError
@@ -141,8 +139,10 @@ class Outgoing:
         self, request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
     ) -> aiohttp.ClientResponse:
         """Applies the proxy and address rules to the request and each redirect, as middleware."""
-        if request.url.scheme == "https":
-            await read_certificates()
+        if request.url.scheme == "https" and (
+            lazy := sys.modules.get("quorate.wire.lazy_ca_loading")
+        ):
+            await lazy.read_certificates()
         proxy = self._proxies.of(request.url)
         if proxy is not None:
             address = parse_ip_literal(request.url.host or "")  # The proxy resolves host names.

@@ -30,7 +30,7 @@ spec:
             - {name: QUORATE_NODES, value: "{{ include "quorate.scheme" $ }}://{{ $.Values.cell.home }}.{{ $.Release.Namespace }}.svc:8000"}
             - {name: QUORATE_KEY_FILE, value: /etc/quorate/key}
             {{- if $.Values.tls.api.existingSecret }}
-            - {name: SSL_CERT_FILE, value: /etc/quorate/ca.crt}
+            - {name: QUORATE_TLS_CA, value: /etc/quorate/ca.crt}
             {{- end }}
           volumeMounts:
             - {name: quorate, mountPath: /etc/quorate, readOnly: true}

@@ -87,7 +87,7 @@ spec:
             - {name: QUORATE_NODES, value: "{{ lower $scheme }}://$(POD).{{ $domain }}:8000"}
             - {name: QUORATE_KEY_FILE, value: /etc/quorate/keys/admin_key}
             {{- if .Values.tls.api.existingSecret }}
-            - {name: SSL_CERT_FILE, value: /etc/quorate/tls-api/ca.crt}
+            - {name: QUORATE_TLS_CA, value: /etc/quorate/tls-api/ca.crt}
             {{- end }}
             {{- with $nodes.env }}{{ toYaml . | nindent 12 }}{{ end }}
           ports:

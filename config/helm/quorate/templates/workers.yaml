@@ -57,7 +57,11 @@ spec:
             - {name: QUORATE_CELL, value: {{ quote . }}}
             {{- end }}
             {{- if $.Values.tls.api.existingSecret }}
-            - {name: SSL_CERT_FILE, value: /etc/quorate/ca.crt}
+            - {name: QUORATE_TLS_CA, value: /etc/quorate/ca.crt}
+            {{- end }}
+            {{- if ($values.clientCertificate).existingSecret }}
+            - {name: QUORATE_TLS_CERT, value: /etc/quorate/client.crt}
+            - {name: QUORATE_TLS_KEY, value: /etc/quorate/client.key}
             {{- end }}
             {{- with $values.env }}{{ toYaml . | nindent 12 }}{{ end }}
           ports:
@@ -79,6 +83,11 @@ spec:
               - secret:
                   name: {{ quote . }}
                   items: [{key: ca.crt, path: ca.crt}]
+              {{- end }}
+              {{- with ($values.clientCertificate).existingSecret }}
+              - secret:
+                  name: {{ quote . }}
+                  items: [{key: tls.crt, path: client.crt}, {key: tls.key, path: client.key}]
               {{- end }}
         {{- with $values.volumes }}{{ toYaml . | nindent 8 }}{{ end }}
 {{- if $values.disruptionBudget }}

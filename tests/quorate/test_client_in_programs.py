@@ -1,0 +1,212 @@
+"""The blocking client in new processes: threads, forks, uWSGI, gevent and exit."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import urllib.request
+from importlib.util import find_spec
+from pathlib import Path
+from socket import create_server
+
+import pytest
+
+from tests import nightly
+
+
+def run(program: str, node: str = "http://127.0.0.1:1") -> str:
+    done = subprocess.run(
+        [sys.executable, "-X", "faulthandler", "-W", "ignore::DeprecationWarning", "-c", program],
+        env={**os.environ, "QUORATE_NODES": node},
+        capture_output=True, text=True, timeout=120, check=False,
+    )  # fmt: skip
+    assert (done.returncode, done.stderr) == (0, ""), done.stderr
+    return done.stdout.strip()
+
+
+def needs(package: str) -> pytest.MarkDecorator:
+    return pytest.mark.skipif(find_spec(package) is None, reason=f"{package} is not installed")
+
+
+FIRST_CALLS = """
+import sys, threading
+from quorate import Scheduler, SyncClient
+
+sys.setswitchinterval(1e-5)
+client, app, together = SyncClient(), Scheduler(), threading.Barrier(8, timeout=60)
+
+def call(number):
+    together.wait()
+    job = client.submit("echo", number, queue="cold")
+    together.wait()
+    assert job.job().payload == number
+    job.cancel()
+    assert job.wait().status == "cancelled"
+    for resource in ("workflows", "schedules", "locks"):
+        together.wait()
+        getattr(client, resource).list()
+    with app.lock(job.id):
+        assert list(job.events())
+
+for number in range(8):
+    threading.Thread(target=call, args=(number,)).start()
+"""
+
+
+@pytest.mark.parametrize("_process", range(nightly.size(2, 1000)))
+def test_threads_of_a_cold_process_make_their_first_calls_together(
+    quorate_node: str, _process: int
+) -> None:
+    run(FIRST_CALLS, quorate_node)
+
+
+PAUSED = """
+import os, signal, threading
+
+entered, resume = threading.Event(), threading.Event()
+
+def pause():
+    entered.set()
+    resume.wait()
+    return int
+
+def in_child(call):
+    os.register_at_fork(before=resume.set)
+    if (pid := os.fork()) == 0:
+        signal.alarm(60)
+        call()
+        os._exit(0)
+    assert os.waitpid(pid, 0)[1] == 0
+"""
+HALF_PREPARED = """
+import msgspec
+from quorate.clients.response_types import read
+
+class Inner(msgspec.Struct):
+    number: "pause()"
+
+class Outer(msgspec.Struct):
+    inner: Inner
+
+def decode():
+    assert read(b'{"inner": {"number": 1}}', Outer) == Outer(Inner(1))
+
+threading.Thread(target=decode).start()
+entered.wait()
+threading.Thread(target=decode).start()
+in_child(decode)
+"""
+HALF_IMPORTED = """
+from quorate import SyncClient
+
+client = SyncClient()
+
+def pause_in_module(frame, event, _):
+    if frame.f_code.co_filename.endswith("resources/locks.py"):
+        pause()
+
+threading.settrace(pause_in_module)
+threading.Thread(target=lambda: client.locks).start()
+entered.wait()
+in_child(lambda: client.locks.list())
+"""
+LOCKS_HELD = """
+from quorate import Scheduler
+
+app = Scheduler()
+job = app.submit_sync("echo", queue="cold")
+job.cancel()
+list(job.events())
+client, runner = app.sync_parts()
+
+def hold():
+    with app._sync_lock(), runner._lock(), client.transport._connections_by_loop._lock():
+        entered.set()
+        forked.wait()
+
+forked = threading.Event()
+threading.Thread(target=hold).start()
+entered.wait()
+try:
+    in_child(lambda: (list(job.events()), app.submit_sync("echo", queue="cold").cancel()))
+finally:
+    forked.set()
+"""
+
+
+@pytest.mark.parametrize(
+    "program", [HALF_PREPARED, HALF_IMPORTED, LOCKS_HELD], ids=["decoder", "import", "locks"]
+)
+def test_a_fork_while_another_thread_is_inside_the_client(quorate_node: str, program: str) -> None:
+    run(PAUSED + program, quorate_node)
+
+
+def test_an_exit_handler_can_use_the_client(quorate_node: str) -> None:
+    program = """
+import atexit
+
+@atexit.register
+def use():
+    job = client.submit("echo", queue="cold")
+    job.cancel()
+    print(list(job.events())[-1].kind)
+
+from quorate import SyncClient
+client = SyncClient()
+use()
+"""
+    assert run(program, quorate_node).split() == ["end", "end"]
+
+
+@needs("gevent")
+def test_locks_and_streams_in_a_gevent_script(quorate_node: str) -> None:
+    program = """
+from gevent import monkey
+monkey.patch_all()
+import gevent
+from quorate import Scheduler
+
+app = Scheduler()
+
+def use():
+    with app.lock("greenlets") as lock:
+        job = app.submit_sync("echo", queue="cold")
+        gevent.spawn(job.cancel)
+        assert list(job.events())
+        return lock.fence
+
+print(len({use(), *(each.get() for each in [gevent.spawn(use) for _ in range(5)])}))
+app.use_nodes(app.nodes)
+with app.lock("greenlets"):
+    pass
+"""
+    assert run(program, quorate_node.replace("127.0.0.1", "localhost")) == "6"
+
+
+@needs("pyuwsgi")
+def test_a_client_from_the_master_works_in_uwsgi_workers(quorate_node: str, tmp_path: Path) -> None:
+    (tmp_path / "web.py").write_text(f"""
+from quorate import SyncClient
+client = SyncClient({quorate_node!r}, retry_seconds=30)
+
+def application(environ, start):
+    job = client.submit("echo", queue="cold")
+    job.cancel()
+    start("200 OK", [])
+    return [list(job.events())[-1].kind.encode()]
+""", encoding="utf-8")  # fmt: skip
+    with create_server(("127.0.0.1", 0)) as listener:
+        command = [
+            *(sys.executable, "-c", "import pyuwsgi; pyuwsgi.run()", "--master", "--die-on-term"),
+            *("--processes", "2", "--http-socket", f"fd://{listener.fileno()}"),
+            *("--wsgi-file", str(tmp_path / "web.py")),
+        ]
+        url = f"http://127.0.0.1:{listener.getsockname()[1]}"
+        with subprocess.Popen(command, pass_fds=[listener.fileno()]) as server:
+            try:
+                for _ in range(4):
+                    with urllib.request.urlopen(url, timeout=60) as response:
+                        assert response.read() == b"end"
+            finally:
+                server.terminate()
