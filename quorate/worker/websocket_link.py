@@ -16,6 +16,7 @@ import msgspec
 
 from ..clients.connection.addresses import NodeAddresses
 from ..clients.connection.credentials import is_auth_failure
+from ..clients.connection.host_rotation import HostRotation, RotatingConnector
 from ..clients.connection.member_discovery import read_cluster_body
 from ..clients.texts.secret_masking import mask_urls
 from ..errors import WorkerRefused
@@ -50,7 +51,7 @@ class WebSocketLink:
 
     def __init__(self, parts: LinkParts) -> None:
         self._parts = parts
-        self._finder = LeaderFinder(parts.nodes)
+        self._finder = LeaderFinder(parts.nodes, has_tls_files=parts.credentials.tls.is_configured)
         self._session: aiohttp.ClientSession | None = None
         self._ttl_seconds = 10.0
         self._received_at = 0.0
@@ -75,8 +76,10 @@ class WebSocketLink:
     async def run(self) -> None:
         """Connects to the leader, and reconnects with backoff until the worker has left."""
         tries = 0
+        connector = RotatingConnector(HostRotation())
         async with aiohttp.ClientSession(
-            middlewares=(self._parts.credentials.show,)
+            connector=connector,
+            middlewares=(self._parts.credentials.show, connector.track_failures),
         ) as self._session:
             self._finder.session = self._session
             while True:
@@ -414,7 +417,8 @@ class LeaderFinder:
     If a node has redirected the worker, that `hint` is used once instead of asking.
     """
 
-    def __init__(self, nodes: list[str]) -> None:
+    def __init__(self, nodes: list[str], *, has_tls_files: bool = False) -> None:
+        self._requires_tls = has_tls_files and all(node.startswith("https:") for node in nodes)
         self.addresses = NodeAddresses(nodes)
         self.hint: str | None = None
         self.session: aiohttp.ClientSession | None = None
@@ -451,6 +455,8 @@ class LeaderFinder:
         self._unreachable_until[leader] = time.monotonic() + OUT_OF_REACH_SECONDS
 
     def _is_unreachable(self, leader: str) -> bool:
+        if self._requires_tls and not leader.startswith("https:"):
+            return True  # A proxy ends TLS, and the worker must not go around it.
         return time.monotonic() < self._unreachable_until.get(leader, 0.0)
 
     async def is_within_reach(self, leader: str) -> bool:

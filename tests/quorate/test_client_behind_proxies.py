@@ -137,7 +137,7 @@ async def test_an_application_and_its_worker_present_a_certificate(
         assert await asyncio.to_thread(lambda: double.submit_sync(4).result(60)) == 8
         heartbeat = f"{nginx.secure}/v1/workers/{told['worker_id']}/heartbeat"
         assert told["nodes"][0] == nginx.secure
-        assert watchdog_process._send("POST", heartbeat, {}, "", told["tls"])
+        assert watchdog_process._send("POST", heartbeat, {"blocked_seconds": 1}, "", told["tls"])
     await app.close()
 
 

@@ -6,6 +6,7 @@ address works. An address at which a request has failed therefore moves to the e
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
@@ -69,7 +70,12 @@ class RotatingConnector(aiohttp.TCPConnector):
         """Returns a connection. Idle connections to other addresses than the current are closed."""
         host = _host_of(req)
         while True:
-            connection = await super().connect(req, traces, timeout)
+            first = self._rotation.current(host)
+            try:
+                connection = await super().connect(req, traces, timeout)
+            except asyncio.CancelledError:  # The request timed out, as in a frozen TLS handshake.
+                self._rotation.failed(host, first or self._rotation.current(host))
+                raise
             current, transport = self._rotation.current(host), connection.transport
             if not (current and transport and (peer := transport.get_extra_info("peername"))):
                 return connection
