@@ -32,6 +32,7 @@ from cluster.machine.feature_level_support import (
 )
 from cluster.machine.jobs import lock_handover, same_entry_assignment
 from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import expire_packed_keys
 from cluster.machine.jobs.links import notify_dependents_of_job_end
 from cluster.machine.locks import extend_all_leases
 from cluster.machine.resource_types import RESOURCE_TYPES
@@ -148,6 +149,8 @@ def _end_batch(state: State, effects: Effects) -> None:
 
 
 def _fire_due(state: State, effects: Effects) -> Yielding[None]:
+    if 0 < state.timers.packed_keys_due_ms <= state.now_ms:
+        yield from expire_packed_keys(state)
     due = yield from state.timers.take_due(state.now_ms)
     ended, fired = effects.jobs_finished, 0
     for due_ms, kind, members in in_firing_order(due):
@@ -292,8 +295,8 @@ def _roll_digest(state: State, results: list[Result]) -> None:
         len(tables.specs),
         len(tables.workers),
         len(tables.schedules),
-        len(tables.requests),
-        len(tables.uniques),
+        len(tables.requests.plain) + tables.requests.packed_count,  # `len` without a Python call
+        len(tables.uniques.plain) + tables.uniques.packed_count,
         totals.completed,
         totals.failed,
         totals.cancelled,

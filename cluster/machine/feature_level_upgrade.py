@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Result
 from cluster.machine.commands import RaiseLevel
 from cluster.machine.durable import event_retention as retention
@@ -14,14 +15,16 @@ from cluster.machine.feature_level_support import (
     LEVEL_8,
     LEVEL_9,
     LEVEL_12,
+    LEVEL_13,
 )
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import pack_plain_keys
 from cluster.machine.state import State
 from cluster.machine.workflows.unique_keys import migrate_workflow_keys
 from cluster.machine.workflows.wait_steps import arm_pause_deadline
 
 
 @reduces(RaiseLevel)
-def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Result:
+def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Yielding[Result]:
     """Raise the level without checking that this release supports it, because all members must
     apply the same change. A member that does not support the level stops before its next entry."""
     if state.level < LEVEL_5 <= command.level:
@@ -44,4 +47,6 @@ def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Result:
         migrate_workflow_keys(state)
     if old_level < LEVEL_12 <= state.level:
         retention.migrate_past_events(state)
+    if old_level < LEVEL_13 <= state.level:
+        yield from pack_plain_keys(state)
     return DONE

@@ -24,6 +24,7 @@ from cluster.machine.time.replicated_timers import (
 )
 from cluster.machine.workers.job_requirements import reservations_of
 from cluster.machine.workflows.unique_keys import stored_key
+from cluster.schedule_timing_types import key_bucket
 from cluster.timerwheel import Timer
 
 
@@ -199,7 +200,7 @@ def _check_notes(state: State) -> None:
 def _check_keys(state: State) -> None:
     tables = state.tables
     waiting = state.timers.keys_waiting()
-    for key, unique in tables.uniques.items():
+    for key, unique in tables.uniques.plain.items():
         job = tables.jobs.get(unique.job_id)
         workflow = tables.workflows.by_id.get(unique.job_id)
         if unique.expires_ms == 0 and workflow is not None:
@@ -210,7 +211,11 @@ def _check_keys(state: State) -> None:
             assert job.extra.unique_key == key, f"unique key {key}: its job has another"
         else:
             assert UNIQUE + key in waiting, f"unique key {key}: never expires"
-    for key in tables.requests:
+    for table in tables.key_tables.values():
+        table.check()
+        if due_ms := key_bucket(table.next_expiry_ms()):
+            assert 0 < state.timers.packed_keys_due_ms <= due_ms, "packed keys expire late"
+    for key in tables.requests.plain:
         assert REQUEST + key in waiting, f"request key {key}: never expires"
 
 

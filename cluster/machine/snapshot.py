@@ -26,11 +26,11 @@ from cluster.machine.feature_level_support import (
     unsupported_level_reason,
 )
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.keys.key_table import KeyRecord, PageEntry, UniqueRecord
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     REQUEST,
     UNIQUE,
-    KeyRecord,
-    UniqueRecord,
+    arm_packed_keys,
 )
 from cluster.machine.jobs.storage.snapshot import JobLoader, job_sections
 from cluster.machine.jobs.storage.snapshot_columns import JOB_SECTIONS
@@ -62,7 +62,7 @@ STANDALONE: dict[str, Any] = {
 }
 _FIRST = (
     "header", "queues", "specs", *JOB_SECTIONS, "dead", "workers", "calendars", "schedules",
-    "requests", "uniques",
+    "requests", "uniques", "key_pages",
 )  # fmt: skip
 SECTIONS = (*_FIRST, *(section for section in STANDALONE if section not in _FIRST), "end")
 
@@ -119,6 +119,7 @@ RECORD_TYPES: dict[str, type] = {
     "schedules": list[ScheduleEntry],
     "requests": list[RequestEntry],
     "uniques": list[UniqueEntry],
+    "key_pages": tuple[bool, PageEntry],  # True for unique keys, False for idempotency keys
     **STANDALONE,
     "end": int,
 }
@@ -166,11 +167,16 @@ def _sections_of(state: State) -> dict[str, Iterable[object]]:
         ),
         "requests": batch_rows(
             RequestEntry(k, r.fingerprint, r.first, r.count, r.ids, r.expires_ms)
-            for k, r in tables.requests.items()
+            for k, r in tables.requests.plain.items()
         ),
         "uniques": batch_rows(
             UniqueEntry(k, u.job_id, u.expires_ms, u.end, u.results)
-            for k, u in tables.uniques.items()
+            for k, u in tables.uniques.plain.items()
+        ),
+        "key_pages": (
+            (table is tables.uniques, entry)
+            for table in tables.key_tables.values()
+            for entry in table.page_entries()
         ),
         "end": [FORMAT],
     }
@@ -309,6 +315,7 @@ class SnapshotLoader:
             "schedules": self._schedules,
             "requests": self._requests,
             "uniques": self._uniques,
+            "key_pages": self._key_page,
             **{name: table.load for name, table in self._state.tables.standalone.items()},
             "end": self._end,
         }
@@ -409,6 +416,10 @@ class SnapshotLoader:
             if u.expires_ms:
                 self._state.timers.expire_key(UNIQUE + u.key, u.expires_ms)
 
+    def _key_page(self, record: tuple[bool, PageEntry]) -> None:
+        is_unique, entry = record
+        self._state.tables.key_tables[UNIQUE if is_unique else REQUEST].load_page(entry)
+
     def _end(self, version: int) -> None:
         pass
 
@@ -435,4 +446,5 @@ class SnapshotLoader:
         fire."""
         for key, expires_ms in self._state.tables.expiries():
             self._state.timers.expire_key(key, expires_ms)
+        arm_packed_keys(self._state)
         self._jobs.arm_timers()

@@ -41,8 +41,9 @@ from cluster.machine.jobs.checkpoints import Checkpoints
 from cluster.machine.jobs.dead_letters import DeadLetters
 from cluster.machine.jobs.description_and_metadata import JobNotes
 from cluster.machine.jobs.ending.stopping_jobs_table import StoppingJobs
+from cluster.machine.jobs.keys.key_table import KeyRecord, KeyTable, UniqueRecord
 from cluster.machine.jobs.keys.limit_key_table import JobKeys
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import KeyRecord, UniqueRecord
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import REQUEST, UNIQUE
 from cluster.machine.jobs.links.notify_dependents_of_job_end import WatcherIndex
 from cluster.machine.jobs.links.tables import CallbackTable, DependentTable
 from cluster.machine.jobs.lock_queues import LockQueues
@@ -276,8 +277,9 @@ class Tables:
         # The queues without jobs, longest idle first. None below level 5.
         self.idle_queues: OrderedDict[str, None] | None = None
         self.schedules: SortedDict = SortedDict()  # schedule id -> ScheduleRow
-        self.requests: dict[str, KeyRecord] = {}
-        self.uniques: dict[str, UniqueRecord] = {}
+        self.requests = KeyTable(KeyRecord)
+        self.uniques = KeyTable(UniqueRecord)
+        self.key_tables: dict[str, KeyTable[Any]] = {REQUEST: self.requests, UNIQUE: self.uniques}
         # The active runs of each schedule, kept after its deletion because it may be recreated.
         # Readers must sort the ids, because a replayed dead letter is added out of order.
         self.runs: dict[str, dict[int, None]] = {}

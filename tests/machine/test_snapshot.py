@@ -22,6 +22,8 @@ from cluster.machine.audit.trail import AuditShares, Entry
 from cluster.machine.base.snapshot_record_splitting import RECORD_BYTES_TARGET
 from cluster.machine.cell_split_table import Split, Splits
 from cluster.machine.commands import encode_batch
+from cluster.machine.jobs.keys.key_table import UniqueRecord
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import UNIQUE, keep_until_expiry
 from cluster.machine.jobs.storage.snapshot_columns import JobColumns
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.snapshot import FORMAT, SECTIONS
@@ -68,6 +70,7 @@ def busy() -> bytes:
     state.tables[AuditShares].keep(Entry(0, 0, "ann (red.k)", "act", ""))  # an evicted entry
     state.tables[AuditDefinitions].keep(Definition(1, b"{}"))
     state.tables[Splits].put(Split(1, "c2", ("red",), ("n:1",), stage="done", cut_ms=1))
+    keep_until_expiry(state, UNIQUE, "packed", UniqueRecord(1, state.now_ms + 10**12))
     data = dump(state)
     filled = {name for name, _ in records(data)}
     for _ in range(TRIES):

@@ -115,7 +115,7 @@ class ChildWaitModel:
         """Live jobs and workflows, by the parent job id that their keys start with."""
         tables, children = self._state.tables, defaultdict[int, list[int]](list)
         workflows = tables.workflows.by_id
-        for key, record in tables.uniques.items():
+        for key, record in tables.uniques.plain.items():
             if (
                 not record.expires_ms
                 and record.job_id not in workflows

@@ -25,6 +25,7 @@ from cluster.machine.cells import CopyDirectory
 from cluster.machine.commands import Batch, Unreadable, decode_command
 from cluster.machine.jobs.commands import ChangeJob, Remade
 from cluster.machine.jobs.created_by_tag import CREATOR_TAG_PREFIX
+from cluster.machine.jobs.keys.key_table import PageEntry
 from cluster.machine.jobs.storage.snapshot_columns import NUMBER_FIELDS, split_payloads
 
 T = TypeVar("T")
@@ -214,6 +215,8 @@ class Pseudonymizer:
                 "a command in the Raft log cannot be decoded, so its private data cannot be "
                 f"masked for the export: {row.why}"
             )
+        if isinstance(row, PageEntry):
+            return row.mapped(self.of)
         kind = type(row).__name__
         changed: dict[str, Any] = {}
         for name in row.__struct_fields__:

@@ -85,10 +85,9 @@ def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator
     for name in [name for name in tables.idle_queues if name.startswith(prefix)]:
         del tables.idle_queues[name], tables.queues[name]
         yield
-    for key in [*tables.uniques]:
-        if key.startswith(prefix) and tables.uniques[key].expires_ms:
-            del tables.uniques[key]
-        yield
+    yield from tables.uniques.erase(
+        lambda key, record: key.startswith(prefix) and record.expires_ms > 0
+    )
 
 
 RESOURCE_TYPE = ResourceType(

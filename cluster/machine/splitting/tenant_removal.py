@@ -28,6 +28,7 @@ from cluster.machine.event_rules import Rules
 from cluster.machine.incoming_webhooks import Hooks
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.has_side_table_entries import have_side_data
+from cluster.machine.jobs.keys.key_table import UniqueRecord
 from cluster.machine.jobs.keys.outbox_deduplication import Relays
 from cluster.machine.jobs.storage import create_delay_discard
 from cluster.machine.limits.table import Limit, LimitSubject
@@ -72,20 +73,15 @@ class TenantRemoval:
     # -- rows that are found by their jobs, and therefore go first --------------------------------
 
     def unique_keys(self) -> Iterator[None]:
+        return self._tables.uniques.erase(self._removes_key)
+
+    def _removes_key(self, key: str, record: UniqueRecord) -> bool:
         tables = self._tables
-        for key, record in [*tables.uniques.items()]:
-            workflow = tables.workflows.by_id.get(record.job_id)
-            queue = (
-                f"{workflow.owner}." if workflow is not None else queue_of(tables, record.job_id)
-            )
-            # An operator's key has no prefix. Once its job has ended, both sides keep it.
-            if (
-                self._removes_setting(prefix_owner(key))
-                if queue is None
-                else self._is_removed(queue)
-            ):
-                del tables.uniques[key]
-            yield
+        workflow = tables.workflows.by_id.get(record.job_id)
+        queue = f"{workflow.owner}." if workflow is not None else queue_of(tables, record.job_id)
+        if queue is None:  # An operator's key has no prefix. Once its job has ended, both keep it.
+            return self._removes_setting(prefix_owner(key))
+        return self._is_removed(queue)
 
     def links(self) -> Iterator[None]:
         tables = self._tables

@@ -8,7 +8,7 @@ blocks, identified by their first job id.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING, Any
 
@@ -49,6 +49,7 @@ class Timers:
         self.wheel = TimerWheel(now_ms)
         self._key_buckets: dict[int, list[str]] = {}
         self._last_due_timer: Timer | None = None
+        self.packed_keys_due_ms = 0  # No packed key expires before this time. 0: there is none.
 
     def add(self, due_ms: int, kind: int, members: Sequence[int] | Sequence[str]) -> Timer:
         return self.wheel.insert(due_ms, TimerGroup(kind, members, len(members)))
@@ -121,6 +122,24 @@ class Timers:
             bucket = self._key_buckets[bucket_ms] = []
             self.add(bucket_ms, KEYS, [""])
         bucket.append(key)
+
+    def expire_packed_keys(self, expires_ms: int) -> None:
+        """Make sure that a timer is due when a packed key expires, or earlier."""
+        if not 0 < self.packed_keys_due_ms <= expires_ms:
+            bucket_ms = self.packed_keys_due_ms = key_bucket(expires_ms)
+            if bucket_ms not in self._key_buckets:
+                self._key_buckets[bucket_ms] = []
+                self.add(bucket_ms, KEYS, [""])
+
+    def retain_keys(self, is_needed: Callable[[str], bool]) -> Yielding[None]:
+        """Free the memory of the prefixed keys that no longer need their timer."""
+        count = 0
+        for bucket in self._key_buckets.values():
+            count += len(bucket)
+            bucket[:] = filter(is_needed, bucket)
+            if count >= TIMERS_PER_YIELD:
+                count = 0
+                yield
 
     def take_keys(self, bucket_ms: int) -> list[str]:
         return self._key_buckets.pop(bucket_ms, [])

@@ -25,7 +25,7 @@ from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.commands import SetTimeBack
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import REQUEST, UNIQUE
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import arm_packed_keys
 from cluster.machine.jobs.storage import create_delay_discard
 from cluster.machine.schedules.launching import EXHAUSTED
 from cluster.machine.schedules.recent_history import OUTCOMES_MAX, outcomes, shift_outcomes
@@ -159,10 +159,8 @@ def _set_tables_back(state: State, shift: ClockCorrection) -> None:
     tables = state.tables
     for table in tables.standalone.values():
         table.set_back(shift)
-    for request in tables.requests.values():
-        request.expires_ms = shift.correct_due(request.expires_ms, shift.from_ms)
-    for unique in tables.uniques.values():
-        unique.expires_ms = shift.correct_due(unique.expires_ms, shift.from_ms)
+    for keys in tables.key_tables.values():
+        keys.set_back(max(shift.from_ms - shift.to_ms, 0))
 
 
 class TimerWheelBuilder:
@@ -228,11 +226,11 @@ class TimerWheelBuilder:
                 else:
                     job.timer = timer
         tables = self._state.tables
-        for key, request in tables.requests.items():
-            self._timers.expire_key(REQUEST + key, request.expires_ms)
-        for key, unique in tables.uniques.items():
-            if unique.expires_ms:
-                self._timers.expire_key(UNIQUE + key, unique.expires_ms)
+        for prefix, keys in tables.key_tables.items():
+            for key, record in keys.plain.items():
+                if record.expires_ms:
+                    self._timers.expire_key(prefix + key, record.expires_ms)
+        arm_packed_keys(self._state)
         for key, expires_ms in tables.expiries():
             self._timers.expire_key(key, expires_ms)
 

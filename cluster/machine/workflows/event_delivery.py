@@ -17,7 +17,8 @@ from cluster.machine.durable import event_retention as retention
 from cluster.machine.durable.wakeups import deliver_event
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_9, LEVEL_10, LEVEL_12
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import REQUEST, KeyRecord
+from cluster.machine.jobs.keys.key_table import KeyRecord
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import REQUEST, keep_until_expiry
 from cluster.machine.published_event_table import PREFIX as EVENT
 from cluster.machine.published_event_table import Event, MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.state import State
@@ -55,14 +56,14 @@ def publish_event(state: State, command: PublishEvent, effects: Effects) -> Yiel
     result = yield from (_deliver if command.job_ids else send_event)(state, command, effects)
     if key and isinstance(result, EventDelivered):
         expires_ms = max(state.now_ms + command.request_ttl_ms, 1)
-        state.tables.requests[RECEIPT_PREFIX + key] = KeyRecord(
+        receipt = KeyRecord(
             command.fingerprint,
             result.expires_ms,
             result.count,
             command.job_ids or None,
             expires_ms,
         )
-        state.timers.expire_key(REQUEST + RECEIPT_PREFIX + key, expires_ms)
+        keep_until_expiry(state, REQUEST, RECEIPT_PREFIX + key, receipt)
     return result
 
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 
 from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.keys.key_table import UniqueRecord
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
-    UniqueRecord,
+    UNIQUE,
     acquire_unique,
-    expire_unique,
+    keep_until_expiry,
 )
 from cluster.machine.state import State
 from cluster.machine.workflows.table import RUNNING, Workflow
@@ -42,10 +43,9 @@ def hold_key(state: State, flow: Workflow) -> None:
 def start_key_ttl(state: State, flow: Workflow) -> None:
     """Record a finished workflow's result under its key, and start the key's ttl."""
     if flow.key and state.level >= LEVEL_9 and holder(state, flow.key) == flow.id:
-        key = stored_key(flow.key)
-        record = UniqueRecord(flow.id, 0, flow.state, _results(state, flow))
-        state.tables.uniques[key] = record
-        expire_unique(state, key, record, flow.ended_ms + (flow.key_ttl_ms or TTL_MS))
+        expires_ms = flow.ended_ms + (flow.key_ttl_ms or TTL_MS)
+        record = UniqueRecord(flow.id, expires_ms, flow.state, _results(state, flow))
+        keep_until_expiry(state, UNIQUE, stored_key(flow.key), record)
 
 
 def _results(state: State, flow: Workflow) -> tuple[tuple[str, int], ...]:

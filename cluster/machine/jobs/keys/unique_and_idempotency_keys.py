@@ -11,11 +11,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from msgspec import Struct
-
-from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12, LEVEL_13
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import Rejected, Submitted
+from cluster.machine.jobs.keys.key_table import KeyRecord, UniqueRecord
 from cluster.machine.jobs.keys.outbox_deduplication import NUMBERED_PREFIX, Relays
+from cluster.schedule_timing_types import KEY_BUCKET_MS
 
 if TYPE_CHECKING:
     from cluster.machine.commands import SubmitJobs
@@ -25,28 +26,9 @@ if TYPE_CHECKING:
 
 REQUEST, UNIQUE = "r:", "u:"
 CACHE_KEY_SUFFIX = "\n\ncache"  # Neither a key nor a task name can contain a newline.
-
-
-class KeyRecord(Struct, gc=False):
-    """The stored result of a request with an idempotency key: `count` ids from `first` on, or
-    `ids`."""
-
-    fingerprint: int
-    first: int
-    count: int
-    ids: list[int] | None
-    expires_ms: int
-
-
-class UniqueRecord(Struct, gc=False):
-    """The job or workflow that holds a unique key. `expires_ms` is 0 while the holder is live. A
-    finished workflow may be pruned before its key expires, so `end` keeps its outcome, and
-    `results` the job id of each result step."""
-
-    job_id: int
-    expires_ms: int
-    end: int = 0
-    results: tuple[tuple[str, int], ...] = ()
+# Keys with a shorter lifetime are not worth packing. The SDK's own idempotency keys are among them.
+PACKED_LIFETIME_MS = {REQUEST: 900_000, UNIQUE: 60_000}
+KEYS_PER_YIELD = 500
 
 
 def find_prior_result(state: State, command: SubmitJobs) -> Submitted | Rejected | None:
@@ -73,10 +55,8 @@ def remember_request(state: State, command: SubmitJobs, result: Submitted) -> No
     if not (command.request_ttl_ms or command.groups) and state.level >= LEVEL_12:
         return  # The client only asked whether the key is known. A retry must find it unused.
     expires_ms = max(state.now_ms + command.request_ttl_ms, 1)  # 0 would mean never
-    state.tables.requests[command.request_key] = KeyRecord(
-        command.fingerprint, result.first, result.count, result.ids, expires_ms
-    )
-    state.timers.expire_key(REQUEST + command.request_key, expires_ms)
+    record = KeyRecord(command.fingerprint, result.first, result.count, result.ids, expires_ms)
+    keep_until_expiry(state, REQUEST, command.request_key, record)
 
 
 def acquire_unique(state: State, key: str, job_id: int) -> None:
@@ -121,12 +101,54 @@ def release_unique(state: State, extra: JobExtra, job_id: int, has_completed: bo
     ):
         del state.tables.uniques[extra.unique_key]
     else:
-        expire_unique(state, extra.unique_key, record, state.now_ms + extra.unique_ttl_ms)
+        record = UniqueRecord(job_id, state.now_ms + extra.unique_ttl_ms)
+        keep_until_expiry(state, UNIQUE, extra.unique_key, record)
 
 
-def expire_unique(state: State, key: str, record: UniqueRecord, expires_ms: int) -> None:
-    record.expires_ms = expires_ms
-    state.timers.expire_key(UNIQUE + key, expires_ms)
+def keep_until_expiry(
+    state: State, prefix: str, key: str, record: KeyRecord | UniqueRecord
+) -> None:
+    """Store a key in the table with this prefix, and arrange for its expiry."""
+    table = state.tables.key_tables[prefix]
+    if state.level >= LEVEL_13 and _is_worth_packing(state, prefix, record):
+        table.pack(key, record)
+        state.timers.expire_packed_keys(record.expires_ms)
+    else:
+        table[key] = record
+        state.timers.expire_key(prefix + key, record.expires_ms)
+
+
+def _is_worth_packing(state: State, prefix: str, record: KeyRecord | UniqueRecord) -> bool:
+    lifetime_ms = record.expires_ms - state.now_ms
+    return lifetime_ms >= PACKED_LIFETIME_MS[prefix] or (lifetime_ms > 0 and record.weight > 1)
+
+
+def pack_plain_keys(state: State) -> Yielding[None]:
+    """Pack the keys that were stored below level 13."""
+    for prefix, table in state.tables.key_tables.items():
+        for count, key in enumerate([*table.plain], 1):
+            if _is_worth_packing(state, prefix, record := table.plain[key]):
+                keep_until_expiry(state, prefix, key, record)
+            if not count % KEYS_PER_YIELD:
+                yield
+    tables = state.tables.key_tables
+    yield from state.timers.retain_keys(
+        lambda key: key[:2] not in tables or key[2:] in tables[key[:2]].plain
+    )
+
+
+def expire_packed_keys(state: State) -> Yielding[None]:
+    """Delete the packed keys that are due. Like plain keys, they expire on whole seconds."""
+    for table in state.tables.key_tables.values():
+        yield from table.expire(state.now_ms - state.now_ms % KEY_BUCKET_MS)
+    arm_packed_keys(state)
+
+
+def arm_packed_keys(state: State) -> None:
+    state.timers.packed_keys_due_ms = 0
+    for table in state.tables.key_tables.values():
+        if expires_ms := table.next_expiry_ms():
+            state.timers.expire_packed_keys(expires_ms)
 
 
 def expire_keys(state: State, bucket_ms: int) -> list[str]:
@@ -139,9 +161,7 @@ def expire_keys(state: State, bucket_ms: int) -> list[str]:
         if prefix not in (REQUEST, UNIQUE):
             other_keys.add(prefixed)
             continue
-        table: dict[str, KeyRecord] | dict[str, UniqueRecord] = (
-            state.tables.requests if prefix == REQUEST else state.tables.uniques
-        )
+        table = state.tables.key_tables[prefix].plain
         record = table.get(key)
         if record is not None and 0 < record.expires_ms <= bucket_ms:
             del table[key]
