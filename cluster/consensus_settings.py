@@ -20,6 +20,7 @@ from quorate.wire.installed_package_version import package_version
 LOG_MEMORY_DIVISOR = (
     8  # The log since the last snapshot stays in memory, and may use 1/8 of the limit.
 )
+LOG_GROWTH_DIVISOR = 12  # A leader waits 1.5 times as long for a snapshot, which gives that 1/8.
 LOG_VOLUME_DIVISOR = 32
 
 
@@ -118,6 +119,8 @@ def consensus_config(
         election_min_ms=settings.election_min_ms,
         election_max_ms=settings.election_max_ms,
         snapshot_journal_bytes=min(settings.snapshot_journal_mb << 20, log_max),
+        log_memory_bytes=memory.effective_limit(settings.memory_limit_mb).limit
+        // LOG_GROWTH_DIVISOR,
         trailing_bytes=min(ConsensusConfig.trailing_bytes, log_max // 2),
         past_bytes=settings.past_mb << 20,
         past_age_s=settings.past_hours * 3600,

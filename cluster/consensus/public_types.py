@@ -211,6 +211,7 @@ class ConsensusConfig:
     reads_max: int = 10_000  # The most linearizable reads that may wait on this node.
     segment_bytes: int = 16 * MIB
     snapshot_journal_bytes: int = 64 * MIB
+    log_memory_bytes: int = 0  # A snapshot is also due when new entries take this much memory.
     snapshot_chunk_bytes: int = 512 * 1024
     trailing_entries: int = 10_000
     trailing_bytes: int = 32 * MIB

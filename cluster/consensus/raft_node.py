@@ -154,6 +154,7 @@ def core_status(core: RaftCore) -> dict[str, object]:
         "durable_index": journal.durable_index,
         "first_index": journal.first_index,
         "log_bytes": journal.log_bytes,
+        "log_memory_bytes": journal.memory_bytes,
         "disk_silent_seconds": round(core.disk_watch.pending_write_s(), 3),
         "proposals_waiting": len(core.proposals),
         "members_epoch": members.epoch,

@@ -31,11 +31,16 @@ if TYPE_CHECKING:
 
 
 NO_OP = b"\x01"  # the library's command type 1: applied by skipping
+ENTRY_OVERHEAD_BYTES = 160  # The memory of an entry in addition to its command.
 
 
 def _kind_of(command: bytes | SpilledBytes) -> bytes:
     """Return bytes that start with the entry's type. Spilled entries are always of type COMMAND."""
     return b"\x00" if isinstance(command, SpilledBytes) else command
+
+
+def _spilled_bytes(entries: list[RaftEntry]) -> int:
+    return sum([len(entry[0]) for entry in entries if type(entry[0]) is not bytes])
 
 
 class Journal(LibraryJournal):  # type: ignore[misc]
@@ -74,6 +79,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         self.durable_index = self.last_index
         self.hard_state_generation = 0
         self.log_bytes = sum(len(entry[0]) for entry in self._log)
+        self._spilled_bytes = _spilled_bytes(self._log)
         self.added_bytes = 0  # Total since this node started.
         self.grown_bytes = sum(len(e[0]) for e in self._log if e[1] > applied_index)
 
@@ -173,6 +179,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
             binary_format.encode_record(binary_format.TRUNCATE, first, self._log[entryFrom - 1][2])
         )
         self.log_bytes -= sum(len(entry[0]) for entry in self._log[entryFrom:])
+        self._spilled_bytes -= _spilled_bytes(self._log[entryFrom:])
         del self._log[entryFrom:]
         self._spilled_index = min(self._spilled_index, first - 1)
         self.last_index, self.last_term = self._log[-1][1:]
@@ -199,7 +206,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         self._record(binary_format.encode_record(binary_format.RESET, index, term))
         self._log = [(NO_OP, index, term)]
         self.last_index, self.last_term = index, term
-        self.log_bytes = self.grown_bytes = self._spilled_index = 0
+        self.log_bytes = self.grown_bytes = self._spilled_index = self._spilled_bytes = 0
         self._forget_durable_from(0)
         self.durable_index = index  # the snapshot file itself is durable before this is called
 
@@ -208,6 +215,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
         count = index - self._log[0][1]
         if count > 0:
             self.log_bytes -= sum(len(entry[0]) for entry in self._log[:count])
+            self._spilled_bytes -= _spilled_bytes(self._log[:count])
             del self._log[:count]
             if self.read_ahead is not None:
                 self.read_ahead.clear()
@@ -226,6 +234,15 @@ class Journal(LibraryJournal):  # type: ignore[misc]
     @property
     def first_index(self) -> int:
         return self._log[0][1]
+
+    @property
+    def memory_bytes(self) -> int:
+        return len(self._log) * ENTRY_OVERHEAD_BYTES + self.log_bytes - self._spilled_bytes
+
+    def grown_memory_bytes(self, snapshot_index: int) -> int:
+        """Return an upper bound for the memory of the entries after the newest snapshot."""
+        commands = min(self.grown_bytes, self.log_bytes - self._spilled_bytes)
+        return (self.last_index - snapshot_index) * ENTRY_OVERHEAD_BYTES + commands
 
     def term_at(self, index: int) -> int | None:
         """Return the term of an entry, or None if the index is outside the in-memory log."""
@@ -320,6 +337,7 @@ class Journal(LibraryJournal):  # type: ignore[misc]
             if 0 <= position < len(self._log) and self._log[position] is entry:
                 self._log[position] = (command, *entry[1:])  # type: ignore[assignment]
                 self._spilled_index = entry[1]
+                self._spilled_bytes += len(command)
 
     # Durability ----------------------------------------------------------------------------
 

@@ -12,6 +12,7 @@ import os
 import signal
 from collections.abc import Callable
 from itertools import pairwise
+from pathlib import Path
 
 from cluster.consensus.public_types import SnapshotError
 from cluster.scratch_files import DESCRIPTORS
@@ -75,6 +76,8 @@ def run_child(work: Callable[[], None], error_pipe: int) -> None:
             os.closerange(max(before + 1, 3), after)
         with contextlib.suppress(OSError):
             os.nice(10)
+        with contextlib.suppress(OSError):  # If memory runs out, the kernel should spare the node.
+            Path("/proc/self/oom_score_adj").write_text("1000", encoding="ascii")
         work()
         status = 0
     except BaseException as error:

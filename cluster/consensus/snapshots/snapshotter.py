@@ -28,6 +28,8 @@ from .store import TEMP_SUFFIX, SnapshotStore
 logger = logging.getLogger("quorate.consensus.snapshotter")
 
 RETRY_AFTER_S = 10.0
+LOG_MEMORY_BYTES = 64 << 20  # on a node without a memory limit
+TRIM_ENTRIES = 10_000  # Freeing this many entries takes about 2 ms.
 LEADER_INTERVAL_FACTOR = (
     1.5  # the leader waits longer, so that followers snapshot first and not all at once
 )
@@ -79,10 +81,15 @@ class Snapshotter:
         """Starts a snapshot when the journal has grown enough since the last one."""
         if self._task is not None or self._closing or now() < self._not_before:
             return
-        limit: float = self._interval_bytes()
-        if self._core.engine.is_leader:
-            limit *= LEADER_INTERVAL_FACTOR
-        if self._core.journal.grown_bytes >= limit and self._has_replayed():
+        core, interval = self._core, self._interval_bytes()
+        # Small entries take several times their size in memory, and are never spilled.
+        memory = core.journal.grown_memory_bytes(self.newest.index if self.newest else 0)
+        memory_max = core.config.log_memory_bytes or max(interval, LOG_MEMORY_BYTES)
+        growth = max(core.journal.grown_bytes / interval, memory / memory_max)
+        if (
+            growth >= (LEADER_INTERVAL_FACTOR if core.engine.is_leader else 1)
+            and self._has_replayed()
+        ):
             self._start()
 
     def _interval_bytes(self) -> int:
@@ -177,8 +184,8 @@ class Snapshotter:
             raise
         core.counters.snapshots_taken += 1
         self.record_newest(snapshot)
-        if not self._closing and not core.halted:
-            self._compact()
+        while not self._closing and not core.halted and self._compact():  # noqa: ASYNC110
+            await asyncio.sleep(0)
         return index
 
     async def _run_child(self, path: Path, work: BackgroundWork) -> None:
@@ -296,11 +303,12 @@ class Snapshotter:
         self._store.validate_as(temporary, index, term)
         return self._store.publish(temporary, index, term)
 
-    def _compact(self) -> None:
+    def _compact(self) -> bool:
         """Compact the log. Keep a tail in memory for slow followers, and keep the segments on disk
-        that the older snapshot needs."""
+        that the older snapshot needs. Return True if only a slice was dropped, and more is left."""
         core = self._core
-        assert self.newest is not None
+        if self.newest is None:  # It was found damaged between two slices.
+            return False
         journal, config = core.journal, core.config
         keep_from = journal.trailing_index(
             self.newest.index, config.trailing_entries, config.trailing_bytes
@@ -313,7 +321,10 @@ class Snapshotter:
         needed = core.replicator.lowest_needed_index()
         if needed is not None and journal.log_bytes < limit:
             keep_from = min(keep_from, needed)
-        journal.trim(keep_from)
+        journal.trim(min(keep_from, journal.first_index + TRIM_ENTRIES))
+        if journal.first_index < keep_from:
+            return True
         snapshots = self._store.all()
         if snapshots:
             self._disk.delete_before(min(snapshot.index for snapshot in snapshots))
+        return False

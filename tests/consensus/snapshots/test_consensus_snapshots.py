@@ -414,3 +414,28 @@ def test_a_transfer_resumes_at_its_offset_after_a_reconnect(tmp_path: Path) -> N
     stream.deliver(question, nothing)
     chunk, _ = stream.pump()[0]
     assert chunk.offset > 0
+
+
+async def test_small_entries_cause_a_snapshot_by_their_memory(tmp_path: Path) -> None:
+    async with running(tmp_path, 1, log_memory_bytes=20_000, trailing_entries=5) as cluster:
+        node = await cluster.leader()
+        await cluster.commit(*[b"x"] * 200)
+        await until(lambda: node.consensus.status()["log_memory_bytes"] < 20_000)
+        assert snapshots_of(node)
+
+
+async def test_the_log_is_trimmed_in_slices(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("cluster.consensus.snapshots.snapshotter.TRIM_ENTRIES", 10)
+    async with running(tmp_path, 1, trailing_entries=5) as cluster:
+        node = await cluster.leader()
+        await cluster.commit(*entries(0, 100))
+        journal = node.consensus._journal
+        assert journal is not None
+        taking = asyncio.create_task(node.consensus.snapshot_now())
+        while not taking.done():
+            before = journal.first_index
+            await asyncio.sleep(0)
+            assert journal.first_index - before <= 10
+        assert journal.first_index == taking.result() - 5
