@@ -90,6 +90,7 @@ def budgets_of(settings: Settings) -> Budgets:
         settings.data,
         min(settings.snapshot_journal_mb << 20, _log_bytes_max(settings)),
         backs_up_history=settings.backup_history,
+        history_yields=settings.history_when_full == "drop",
     )
 
 

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Self
 
+from cluster import scratch_files
 from cluster.actors.actor import Actor
 from cluster.actors.alerts.actor_setup import build_alert_actors
 from cluster.actors.dispatch.dispatcher import Dispatcher
@@ -41,6 +42,7 @@ from cluster.actors.schedules.launch_fast_path import FastPathLauncher
 from cluster.actors.schedules.replanner import Replanner
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.services_for_api import CellHooks, Services
+from cluster.actors.storage.account import StorageAccount
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.clock_skew_monitor import ClockSkewMonitor
 from cluster.actors.time.time_corrector import TimeCorrector
@@ -163,7 +165,7 @@ class Node:
             settings.memory_limit_mb,
             self.budgets,
         )
-        self.vitals.queues = self._queue_sizes
+        self._keep_account()
         self.leader_watch = LeaderMonitor(
             self.raft, self.vitals.loop.stall_seconds, settings.election_min_ms
         )
@@ -189,6 +191,7 @@ class Node:
         background_actors: list[Actor] = [
             self.clocks,
             self.fetcher,
+            self.account,
             *_trace_exporters(self.raft, settings),
         ]
         backup_scheduler = backup_scheduler_of(self.raft, source, settings, clock)
@@ -235,8 +238,8 @@ class Node:
             FireTimeCalculator(self.raft, clock),
             SubmissionBatcher(self.proposer, self.immediate), source, self.upgrades, self.vitals,
             self.fetcher, RemovalCheck(self.raft, self.history, self.fetcher), self.corrector,
-            self.ready_queues, self.series, self.pause_intervals, backup_scheduler=backup_scheduler,
-            region_watch=region_watch,
+            self.ready_queues, self.series, self.pause_intervals, self.account,
+            backup_scheduler=backup_scheduler, region_watch=region_watch,
         )  # fmt: skip
         self.serving = ApiServers(self.services)
         self._watch_directory()
@@ -249,6 +252,13 @@ class Node:
         path = self.settings.data / HISTORY_FILE
         self.history = self.open_history(path, retention.longest_ms, self.clock)
         self.history.retain(retention)
+
+    def _keep_account(self) -> None:
+        self.vitals.queues = self._queue_sizes
+        self.budgets.scratch_bytes = scratch_files.total_bytes
+        self.raft.copy_allowance = self.vitals.copy_allowance
+        self.account = StorageAccount(self.raft, self.vitals, self.clock)
+        self.account.add_metrics(self.metrics)
 
     def _watch_regions(self, background_actors: list[Actor]) -> RegionMonitor:
         watch = RegionMonitor(self.raft, self.proposer, self.settings)

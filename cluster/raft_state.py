@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from datetime import UTC, datetime
 from functools import partial
@@ -15,6 +16,7 @@ from typing import Any
 
 import msgspec
 
+from cluster.bounded_copying import encode_in_readers
 from cluster.clock import Clock
 from cluster.consensus import Consensus, ConsensusConfig, ProposalOutcome, Role
 from cluster.consensus.members.member_list import VoterStatus
@@ -120,6 +122,8 @@ class RaftState:
         if not self._fast_paths:
             self.state.switch_off_fast_paths()
         self._on_fatal = config.on_fatal
+        self._pid = os.getpid()
+        self.copy_allowance: Callable[[], int] = int  # for a fork that reads the state; 0: no bound
         self.spiller = Spiller(config.data_dir, self._on_disk_broken)
         self._has_stopped_applying = self._is_broken = False
         self.node_id = config.node_id
@@ -378,6 +382,8 @@ class RaftState:
     def uncompressed_snapshot(self) -> Iterator[bytes]:
         if self._is_broken:
             raise OSError("a scratch file of this node cannot be read")
+        if os.getpid() != self._pid and (allowance := self.copy_allowance()):
+            return machine_snapshot.dump(self.state, partial(encode_in_readers, allowance))
         return machine_snapshot.dump(self.state)
 
     def restore(self, chunks: Iterable[bytes]) -> None:

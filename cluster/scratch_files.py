@@ -44,6 +44,15 @@ hide_from_collector = ctypes.PYFUNCTYPE(None, ctypes.py_object)(
 )
 
 
+def total_bytes() -> int:
+    """Return the size of all scratch files of this process. Any thread may call this."""
+    total = 0
+    for descriptor in DESCRIPTORS.copy():
+        with suppress(OSError):  # It has just been closed.
+            total += os.fstat(descriptor).st_size
+    return total
+
+
 class ScratchError(OSError):
     """A scratch file does not return what was written to it."""
 

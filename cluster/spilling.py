@@ -342,5 +342,10 @@ class Spiller:
     def disk_bytes(self) -> int:
         return self._scratch.usage()[0]
 
+    @property
+    def live_bytes(self) -> int:
+        size, garbage = self._scratch.usage()
+        return size - garbage
+
     def gauges(self) -> dict[str, float]:
         return {"quorate_step_results_disk_bytes": self.disk_bytes}

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from cluster.actors.proposals.result_waiters import ResultWaiters
     from cluster.actors.proposals.submission_merging import SubmissionBatcher
     from cluster.actors.schedules.fire_time_calculator import FireTimeCalculator
+    from cluster.actors.storage.account import StorageAccount
     from cluster.actors.time.clock_skew_monitor import ClockSkewMonitor
     from cluster.actors.time.time_corrector import TimeCorrector
     from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
@@ -200,6 +201,7 @@ class Services:
     ready: ReadyQueues
     series: TimeSeries
     pause_intervals: PauseIntervals
+    storage: StorageAccount
     quota_reservations: QuotaReservations = field(default_factory=QuotaReservations)
     backlogs: QueueMemoryEstimate = field(default_factory=QueueMemoryEstimate)
     # Held during a full scan of the state.

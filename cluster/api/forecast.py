@@ -82,8 +82,13 @@ async def _compute(
     call: ApiRequest[None, ForecastQuery], parameters: ForecastParameters
 ) -> ForecastResult:
     services = call.services
-    if services.vitals.memory.is_warned:
-        raise ProblemError("overloaded", services.vitals.memory.describe(), retry_after_s=RETRY_S)
+    memory = services.vitals.memory  # The forecast's fork may copy the whole state.
+    if memory.is_warned or 0 < memory.limit < memory.used + services.storage.state_memory:
+        raise ProblemError(
+            "overloaded",
+            f"too little memory is free for a forecast: {memory.describe()}",
+            retry_after_s=RETRY_S,
+        )
     computation = call.singleton(ForecastService).ask(parameters, services.raft, services.history)
     task = asyncio.ensure_future(computation)
     try:

@@ -189,6 +189,7 @@ def calendars(state: State, after: str, limit: int) -> YieldingSearch[list[Calen
 RESOURCE_TYPE = ResourceType(
     name="calendar",
     level=BASE_LEVEL,
+    counts_as="definitions",
     tables=(Calendars,),
     audited={PutCalendar: "store", DeleteCalendar: "delete"},
     shown=lambda row: {"version": row.version, "days": len(row.days)},

@@ -135,6 +135,7 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
 RESOURCE_TYPE = ResourceType(
     name="split",
     level=LEVEL_12,
+    counts_as="definitions",
     tables=(Splits,),
     commands=(SplitOff, EndSplit, DropMoved),
     audited={BeginSplit: "split", CancelSplit: "cancel split"},

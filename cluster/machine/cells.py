@@ -365,6 +365,7 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
 RESOURCE_TYPE = ResourceType(
     name="cell",
     level=LEVEL_12,
+    counts_as="definitions",
     tables=(Identities, Cells, Placements),
     commands=(JoinCells, CopyDirectory),
     audited={PutCell: "change", PlaceTenant: "change", ConfirmDirectory: "confirm"},

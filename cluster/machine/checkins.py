@@ -197,6 +197,7 @@ def record_checkin(state: State, command: HearCheckin, effects: Effects) -> Resu
 RESOURCE_TYPE = ResourceType(
     name="checkin",
     level=LEVEL_10,
+    counts_as="definitions",
     tables=(Checkins,),
     commands=(HearCheckin,),
     audited={PutCheckin: "store", DeleteCheckin: "delete"},

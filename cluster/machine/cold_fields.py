@@ -10,6 +10,7 @@ from itertools import chain, repeat
 
 from cluster.machine.base.cold_values import ColdField
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
+from cluster.machine.jobs.keys.key_table import Page
 from cluster.machine.jobs.storage.cold_fields import fields_of_job, fields_of_row, ids_between
 from cluster.machine.state import State
 from cluster.machine.tables import Tables
@@ -24,6 +25,7 @@ def take_warm_fields(state: State) -> Iterator[ColdField]:
         _of_functions(tables, warm.functions),
         _of_events(tables, warm.events),
         _of_undo_pages(tables, warm.undo_pages),
+        *[_of_key_pages(keys.pages, keys.take_new_pages()) for keys in tables.key_tables.values()],
     )
     warm.size, warm.first_new_job = 0, state.next_job_id
     warm.jobs, warm.functions, warm.events, warm.undo_pages = set(), {}, set(), set()
@@ -36,6 +38,8 @@ def all_fields(state: State) -> Iterator[ColdField]:
     yield from _of_jobs(tables, [*tables.dead])
     yield from _of_functions(tables, dict.fromkeys(tables.functions.by_job, 0))
     yield from _of_events(tables, {*tables.events.by_name, *tables[Backlogs].by_name})
+    for keys in tables.key_tables.values():
+        yield from _of_key_pages(keys.pages, [*keys.pages])
     pages = tables.undo_log.pages
     yield from _of_undo_pages(tables, [(each, number) for each in pages for number in pages[each]])
 
@@ -62,6 +66,10 @@ def _of_events(tables: Tables, names: Iterable[str]) -> Iterator[ColdField]:
         yield None if event is None else (event, "payload")
         if (backlog := tables[Backlogs].by_name.get(name)) is not None:
             yield from zip([*backlog.events], repeat("payload"))
+
+
+def _of_key_pages(pages: Mapping[int, Page], numbers: Iterable[int]) -> Iterator[ColdField]:
+    return ((pages[number], "data") if number in pages else None for number in numbers)
 
 
 def _of_undo_pages(tables: Tables, keys: Iterable[tuple[int, int]]) -> Iterator[ColdField]:

@@ -458,6 +458,7 @@ def lock_circle(state: State, name: str, owner: str) -> list[str]:
 RESOURCE_TYPE = ResourceType(
     name="lock",
     level=LEVEL_6,
+    counts_as="locks",
     tables=(Locks,),
     commands=(AcquireLock, RenewLock, ReleaseLock),
     audited={SizeLock: "change"},

@@ -132,6 +132,7 @@ class Events(KeyedTable[str, Event]):
 RESOURCE_TYPE = ResourceType(
     name="event",
     level=LEVEL_6,
+    counts_as="events",
     tables=(Events,),
     later={LEVEL_12: (PublishEvent, MakeRoomForEvent)},
     commands=(SendEvent, PublishEvent, MakeRoomForEvent),

@@ -198,6 +198,7 @@ def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator
 RESOURCE_TYPE = ResourceType(
     name="queue",
     level=LEVEL_5,
+    counts_as="definitions",
     tables=(Controls,),
     audited={SetControl: "change"},
     audit_view=_audit_view,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import struct
 import zlib
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import Any, cast
 
 import msgspec
@@ -16,8 +17,8 @@ from msgspec import Struct
 
 from cluster.fast_zlib import compress, decompress
 from cluster.machine.base.cold_values import encode_with_values
-from cluster.machine.base.reducer_registry import RecordTable, Table
-from cluster.machine.base.snapshot_record_splitting import batch_rows, chunks_by_weight
+from cluster.machine.base.reducer_registry import AnyTable, RecordTable, Table
+from cluster.machine.base.snapshot_record_splitting import DictRecords, batch_rows, chunks_by_weight
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
     HIGHEST_LEVEL,
@@ -137,49 +138,75 @@ _record_decoders: dict[str, msgspec.msgpack.Decoder[Any]] = {
 }
 
 
-def dump(state: State) -> Iterator[bytes]:
-    """Yield the encoded state, one record at a time."""
+RecordEncoder = Callable[[Iterable[object], Callable[[object], bytes]], Iterable[bytes]]
+
+
+def dump(state: State, encode_all: RecordEncoder | None = None) -> Iterator[bytes]:
+    """Yield the encoded state, one record at a time. `encode_all(records, encode)` may do the
+    reading of each section."""
     sections = _sections_of(state)
     for section, table in state.tables.standalone.items():
-        if not len(table):
-            continue
-        if section in RECORD_TABLE_SECTIONS:  # faster than checking the table's type
-            sections[section] = cast(RecordTable, table).records()
-        else:
-            sections[section] = batch_rows(cast(Table, table).rows())
+        if len(table):
+            sections[section] = [_in_parts(table) if is_read_in_parts(table) else _records(table)]
     for section in SECTIONS:
-        for record in sections.get(section, ()):
-            yield _record(section, record)
+        for records in sections.get(section, ()):
+            encode = partial(_record, section)
+            yield from map(encode, records) if encode_all is None else encode_all(records, encode)
 
 
-def _sections_of(state: State) -> dict[str, Iterable[object]]:
-    """Return the records of the sections that are not standalone tables."""
+def is_read_in_parts(table: AnyTable) -> bool:
+    """Return whether the table offers its records as `DictRecords`. A table that can have a row for
+    every job should, or else a snapshot needs as much memory again as the table."""
+    return hasattr(table, "records_in_parts")
+
+
+def _in_parts(table: Any) -> DictRecords:
+    records: DictRecords = table.records_in_parts()
+    return records
+
+
+def _records(table: AnyTable) -> Iterator[object]:
+    if table.section in RECORD_TABLE_SECTIONS:  # faster than checking the table's type
+        yield from cast(RecordTable, table).records()
+    else:
+        yield from batch_rows(cast(Table, table).rows())
+
+
+def _sections_of(state: State) -> dict[str, list[Iterable[object]]]:
+    """Return the runs of records of the sections that are not standalone tables."""
     tables = state.tables
     specs = {id(row): position for position, row in enumerate(tables.specs.values())}
+    schedules = (
+        [schedule_entry(row, row.id in state.needs_replan) for row in schedules]
+        for schedules in chunks_by_weight(tables.schedules.values(), schedules_weight)
+    )
+    key_pages = (
+        (table is tables.uniques, entry)
+        for table in tables.key_tables.values()
+        for entry in table.page_entries()
+    )
     return {
-        "header": [_header(state)],
-        "queues": batch_rows(tables.queues),
-        "specs": batch_rows(row.spec for row in tables.specs.values()),
+        "header": [[_header(state)]],
+        "queues": [batch_rows(tables.queues)],
+        "specs": [batch_rows(row.spec for row in tables.specs.values())],
         **job_sections(tables.jobs, specs),
-        "schedules": (
-            [schedule_entry(row, row.id in state.needs_replan) for row in schedules]
-            for schedules in chunks_by_weight(tables.schedules.values(), schedules_weight)
-        ),
-        "requests": batch_rows(
-            RequestEntry(k, r.fingerprint, r.first, r.count, r.ids, r.expires_ms)
-            for k, r in tables.requests.plain.items()
-        ),
-        "uniques": batch_rows(
-            UniqueEntry(k, u.job_id, u.expires_ms, u.end, u.results)
-            for k, u in tables.uniques.plain.items()
-        ),
-        "key_pages": (
-            (table is tables.uniques, entry)
-            for table in tables.key_tables.values()
-            for entry in table.page_entries()
-        ),
-        "end": [FORMAT],
+        "schedules": [schedules],
+        "requests": [DictRecords([tables.requests.plain], _request_records)],
+        "uniques": [DictRecords([tables.uniques.plain], _unique_records)],
+        "key_pages": [key_pages],
+        "end": [[FORMAT]],
     }
+
+
+def _request_records(rows: dict[str, KeyRecord]) -> Iterator[list[RequestEntry]]:
+    yield [
+        RequestEntry(k, r.fingerprint, r.first, r.count, r.ids, r.expires_ms)
+        for k, r in rows.items()
+    ]
+
+
+def _unique_records(rows: dict[str, UniqueRecord]) -> Iterator[list[UniqueEntry]]:
+    yield [UniqueEntry(k, u.job_id, u.expires_ms, u.end, u.results) for k, u in rows.items()]
 
 
 def _record(section: str, body: object) -> bytes:

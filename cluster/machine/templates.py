@@ -312,6 +312,7 @@ def _audit_fields(row: Template) -> dict[str, object]:
 RESOURCE_TYPE = ResourceType(
     name="template",
     level=LEVEL_10,
+    counts_as="definitions",
     tables=(Templates,),
     audited={
         StoreTemplate: "store",

@@ -391,6 +391,7 @@ GAUGE_HELP = {
     "quorate_raft_journal_bytes_written": "Bytes written to the journal",
     "quorate_raft_last_index": "Index of the last entry in this node's log",
     "quorate_raft_leaderships": "How often this node became the leader",
+    "quorate_raft_log_memory_bytes": "Memory of the entries in this node's log",
     "quorate_raft_log_bytes": "Size of the entries in this node's log",
     "quorate_raft_member_changes": "Membership changes that this node has counted",
     "quorate_raft_prevotes_started": "Pre-vote rounds that this node has started",

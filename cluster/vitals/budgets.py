@@ -27,6 +27,11 @@ JOURNAL_INTERVALS_AT_PEAK = 3
 SPARE_JOURNAL_BYTES = 32 * MIB  # The journal is allocated and deleted in whole segments.
 MARGIN_DIVISOR = 20  # This part of the volume absorbs the writes between two measurements.
 MARGIN_BYTES_MAX = 1024 * MIB
+# The state needs three snapshots and the journal between them. An interval is half a snapshot.
+STATE_COPIES = SNAPSHOTS_AT_PEAK - 1 + JOURNAL_INTERVALS_AT_PEAK / 2
+SPILLED_LOG_COPIES = 0.75  # One interval of the leader's log can be in scratch files too.
+COPY_DIVISOR = 32  # A fork that reads the state may copy this part of the memory limit.
+FORK_BYTES = 8 * MIB  # A fork's own objects and buffers.
 
 
 @dataclass(frozen=True)
@@ -41,6 +46,12 @@ class DiskUse:
     history: int = 0
     kept_log: int = 0
     reserve: int = 0  # The free space that the journal, the next snapshot and a backup need.
+
+    @property
+    def available(self) -> int:
+        """The part of the volume that other programs' files leave to this node."""
+        own = self.journal + self.snapshots + self.scratch + self.history + self.kept_log
+        return self.free + own
 
     @property
     def spare(self) -> int:
@@ -61,9 +72,12 @@ class Budgets:
         snapshot_journal_bytes: int = 0,
         *,
         backs_up_history: bool = False,
+        history_yields: bool = True,
     ) -> None:
         self.memory_limit = memory_limit
         self.disk = DiskUse()
+        self.history_yields = history_yields
+        self.next_snapshot_bytes = 0  # An estimate, which the node's account keeps up to date.
         self.scratch_bytes: Callable[[], int] = int
         self._folder = folder
         self._snapshot_journal_bytes = snapshot_journal_bytes
@@ -87,6 +101,35 @@ class Budgets:
         left = disk.spare - disk.history * self._history_copies
         return max(left, 0) if disk.volume else UNLIMITED
 
+    @property
+    def work_bytes(self) -> int:
+        """The disk space for everything that is never dropped: see `disk_demand`. The rest is for
+        the journal of an empty state, the margin, and the newest part of the history."""
+        disk = self.disk
+        journal = JOURNAL_INTERVALS_AT_PEAK * self._snapshot_journal_bytes + SPARE_JOURNAL_BYTES
+        rest = journal + min(disk.available // MARGIN_DIVISOR, MARGIN_BYTES_MAX)
+        return max(disk.available - rest, disk.available // 2) if disk.volume else UNLIMITED
+
+    @staticmethod
+    def disk_demand(snapshot: float, scratch: float) -> int:
+        """Return the peak disk space of rows with these sizes in a snapshot and in scratch files.
+
+        Admission uses this instead of the files' sizes. Files shrink only with later snapshots,
+        which a node that refuses all work would never take.
+        """
+        return round(snapshot * (STATE_COPIES + SPILLED_LOG_COPIES) + scratch)
+
+    @property
+    def copy_bytes(self) -> int:
+        """The memory that a fork may copy while it reads a large table."""
+        return self.memory_limit // COPY_DIVISOR
+
+    def snapshot_memory_bytes(self, state_bytes: int, copied_whole: int) -> int:
+        """Return the memory to keep free for the forks of a snapshot or backup. The node copies
+        pages too, when it changes rows in the meantime."""
+        copied = max(self.copy_bytes, copied_whole) + self.copy_bytes
+        return FORK_BYTES + min(copied, state_bytes) if self.memory_limit else 0
+
     def measure(self) -> DiskUse:
         """Measure the data folder and its volume. This blocks, so call it in a thread."""
         if self._folder is not None:
@@ -98,11 +141,12 @@ class Budgets:
         _, used, free = shutil.disk_usage(folder)
         journal, snapshots = sum(_sizes(folder / "journal")), _sizes(folder / "snapshots")
         scratch = self.scratch_bytes()
-        snapshot = max(snapshots, default=0)
+        snapshot = max([self.next_snapshot_bytes, *snapshots])
         interval = max(self._snapshot_journal_bytes, snapshot // 2)
         reserve = (
-            max(SNAPSHOTS_AT_PEAK * snapshot - sum(snapshots), 0)
-            + max(JOURNAL_INTERVALS_AT_PEAK * interval + SPARE_JOURNAL_BYTES - journal, 0)
+            max(SNAPSHOTS_AT_PEAK * snapshot - sum(snapshots), snapshot)
+            + max(JOURNAL_INTERVALS_AT_PEAK * interval - journal, interval)
+            + SPARE_JOURNAL_BYTES
             + min((used + free) // MARGIN_DIVISOR, MARGIN_BYTES_MAX)
         )
         history, kept_log = sum(_sizes(folder, "history")), sum(_sizes(folder / "past"))

@@ -9,7 +9,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from . import file_descriptors, malloc_tuning, memory
 from .budgets import Budgets
@@ -51,10 +51,14 @@ class Vitals:
         self.budgets = budgets or Budgets()
         self.recent = RecentLogHandler()
         self.queues: Callable[[], dict[str, int]] = dict  # Returns the sizes of internal queues.
-        self._jobs_at_exhaustion: int | None = None
+        self.on_measured: Callable[[], object] | None = None  # Called in the watchdog's thread.
+        self._at_exhaustion: tuple[int, int] | None = None  # live jobs, and bytes of the state
         self._memory_limit = memory.effective_limit(memory_limit_mb)
         self.memory = ResourceUsage(
-            "MiB of memory", 1 << 20, self._memory_limit.limit, "add memory or submit fewer jobs"
+            "MiB of memory",
+            1 << 20,
+            self._memory_limit.limit,
+            "`quorate cluster status` shows what holds it",
         )
         self._free_heap_bytes, self._next_heap_walk_s = (
             0,
@@ -92,6 +96,13 @@ class Vitals:
     def _check_all(self) -> None:
         self.check()
         self.budgets.measure()
+        if (on_measured := self.on_measured) is not None:
+            with suppress(RuntimeError):  # The event loop was closed without stopping the node.
+                on_measured()
+
+    def copy_allowance(self) -> int:
+        """Return how much a fork may copy at a time, or 0 if a copy of the whole node fits."""
+        return self.budgets.copy_bytes if 2 * self.memory.share >= WARN_SHARE else 0
 
     def check(self) -> None:
         """Measure memory and descriptor use. Called about once a second, from any thread."""
@@ -142,22 +153,27 @@ class Vitals:
             if self._bytes_since_check * RETAINED_FACTOR > self.memory.limit * CHECK_SHARE:
                 self.check()
 
-    def refusal(self, live_jobs: int) -> str | None:
-        """Return the reason to refuse new work, or None. The process keeps the memory of finished
-        jobs for reuse, so work is accepted again once a fifth of the live jobs have finished."""
+    def refusal(self, live_jobs: int, state_bytes: int = 0) -> str | None:
+        """Return the reason to refuse new work, or None. The process keeps freed memory for reuse,
+        so work is accepted again once the live jobs or the state have shrunk by a fifth."""
         if not self.memory.is_exhausted:
-            self._jobs_at_exhaustion = None
+            self._at_exhaustion = None
             return None
-        if self._jobs_at_exhaustion is None:
-            self._jobs_at_exhaustion = live_jobs
-        has_room = live_jobs < self._jobs_at_exhaustion * RESUME_JOBS_SHARE
+        if self._at_exhaustion is None:
+            self._at_exhaustion = live_jobs, state_bytes
+        jobs_then, bytes_then = self._at_exhaustion
+        has_room = (
+            live_jobs < jobs_then * RESUME_JOBS_SHARE
+            or state_bytes < bytes_then * RESUME_JOBS_SHARE
+        )
         if has_room and self.memory.share < HARD_LIMIT_SHARE:
             return None
         return self.memory.describe()
 
-    def warnings(self) -> list[str]:
+    def warnings(self, memory_holders: str = "") -> list[str]:
         """Return one sentence for each resource that is running low."""
-        return [usage.describe() for usage in (self.memory, self.files) if usage.is_warned]
+        usages = (self.memory, memory_holders), (self.files, "")
+        return [usage.describe() + holders for usage, holders in usages if usage.is_warned]
 
     def gauges(self) -> dict[str, float]:
         """Return gauges for `/metrics`. The standard process metrics cover descriptors and RSS."""
@@ -194,6 +210,7 @@ class ResourceUsage:
     def __init__(self, description: str, divisor: int, limit: int, advice: str) -> None:
         self.limit = limit
         self.used = 0
+        self.reserved = 0  # Kept free, so it counts towards the thresholds.
         self.is_warned = False
         self.is_exhausted = False
         self._description = description
@@ -222,13 +239,14 @@ class ResourceUsage:
 
     @property
     def share(self) -> float:
-        """The fraction of the limit that is in use, or 0.0 without a limit."""
-        return self.used / self.limit if self.limit else 0.0
+        """The fraction of the limit that is in use or reserved, or 0.0 without a limit."""
+        return (self.used + self.reserved) / self.limit if self.limit else 0.0
 
     def describe(self) -> str:
         """Describe the current use and the limit in one sentence."""
         used, limit = self.used // self._divisor, self.limit // self._divisor
-        return f"{used:,} of {limit:,} {self._description} are in use"
+        reserved = f" and {self.reserved // self._divisor:,} are reserved" if self.reserved else ""
+        return f"{used:,} of {limit:,} {self._description} are in use{reserved}"
 
 
 class RecentLogHandler(logging.Handler):

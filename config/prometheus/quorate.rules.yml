@@ -69,8 +69,27 @@ groups:
           summary: "No run of schedule {{ $labels.schedule }} has succeeded for 25 hours"
           description: If the schedule runs less often than daily, exclude it from this rule or raise the threshold.
 
+      - alert: QuorateStorageNearlyFull
+        expr: quorate_storage_fill_ratio > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.resource }} of {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
+          description: At 100%, the node refuses new jobs. Run `quorate cluster status` to see what holds the space.
+
+      - alert: QuorateStorageFillingUp
+        expr: quorate_storage_full_in_seconds < 6 * 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.resource }} of {{ $labels.instance }} will be full in {{ $value | humanizeDuration }}"
+          description: Run `quorate cluster status` to see what holds the space.
+
+      # The history may fill the volume up to the node's reserve, so that alone is no reason to alert.
       - alert: QuorateDiskNearlyFull
-        expr: quorate_disk_free_bytes < 2 * 1024 * 1024 * 1024
+        expr: >-
+          quorate_disk_free_bytes < 2 * 1024 * 1024 * 1024
+          unless quorate_disk_free_bytes > ignoring (resource) quorate_storage_reserved_bytes{resource="disk"} / 2
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -136,6 +136,24 @@ class FeatureLevelAnswer(Answer):
     raises_in_seconds: float | None
 
 
+class SpaceView(Answer):
+    """A node's memory or disk. `kinds` has the estimated bytes of everything that uses it.
+    `reserved_bytes` are kept free for a snapshot and a backup. The node refuses new jobs when
+    `fill_ratio` reaches 1, which at the current growth takes `full_in_seconds`."""
+
+    limit_bytes: int | None
+    used_bytes: int
+    reserved_bytes: int
+    fill_ratio: float | None
+    full_in_seconds: int | None
+    kinds: dict[str, int]
+
+
+class StorageView(Answer):
+    memory: SpaceView
+    disk: SpaceView
+
+
 class ClusterAnswer(Answer):
     node_id: str
     leader_id: str | None
@@ -156,6 +174,7 @@ class ClusterAnswer(Answer):
     consensus: dict[str, Any]
     generation: int = 0  # The number of failovers that led to this node's cluster.
     regions: RegionsView | None = None
+    storage: StorageView | None = None  # None for tenants, and right after the node's start.
 
 
 class TransferRequest(Request):

@@ -226,3 +226,29 @@ tests:
             exp_annotations:
               summary: The standby lease has expired, so the cluster accepts and starts no jobs
               description: Repair the standby or fail over to it. If it is down, run `quorate cluster lease off`.
+
+  - name: a backlog fills the memory, while the history uses a small volume as intended
+    interval: 1m
+    input_series:
+      - {series: 'quorate_storage_fill_ratio{instance="a",resource="memory"}', values: "0.4x20 0.85x10"}
+      - {series: 'quorate_storage_full_in_seconds{instance="a",resource="memory"}', values: "90000x5 7200x25"}
+      - {series: 'quorate_storage_reserved_bytes{instance="a",resource="disk"}', values: "3e8x30"}
+      - {series: 'quorate_disk_free_bytes{instance="a"}', values: "2.9e8x30"}
+    alert_rule_test:
+      - {alertname: QuorateDiskNearlyFull, eval_time: 28m}
+      - {alertname: QuorateStorageFillingUp, eval_time: 8m}
+      - alertname: QuorateStorageFillingUp
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, resource: memory}
+            exp_annotations:
+              summary: The memory of a will be full in 2h 0m 0s
+              description: Run `quorate cluster status` to see what holds the space.
+      - {alertname: QuorateStorageNearlyFull, eval_time: 20m}
+      - alertname: QuorateStorageNearlyFull
+        eval_time: 28m
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, resource: memory}
+            exp_annotations:
+              summary: The memory of a is 85% full
+              description: At 100%, the node refuses new jobs. Run `quorate cluster status` to see what holds the space.

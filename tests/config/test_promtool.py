@@ -42,8 +42,8 @@ def alerts() -> list[dict[str, str]]:
 
 def named_metrics(expression: str) -> set[str]:
     """Returns the metric names in a PromQL expression, except `up`, which Prometheus adds."""
-    bare = re.sub(r"by \([^)]*\)|\{[^}]*\}|\[[^]]*\]", "", expression)
-    return set(re.findall(r"[a-z_]+\b(?!\s*\()", bare)) - {"up", "by", "or", "and"}
+    bare = re.sub(r"(?:by|ignoring) \([^)]*\)|\{[^}]*\}|\[[^]]*\]", "", expression)
+    return set(re.findall(r"[a-z_]+\b(?!\s*\()", bare)) - {"up", "by", "or", "and", "unless"}
 
 
 def promtool(*words: str, text: bytes = b"") -> subprocess.CompletedProcess[bytes]:

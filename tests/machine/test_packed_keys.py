@@ -46,7 +46,7 @@ def test_packed_keys_give_the_results_of_plain_keys(
     monkeypatch.setattr(key_table, "PAGE_WEIGHT", 16)
     monkeypatch.setattr(key_table, "BUFFER_WEIGHT", 32)
     if hashes_collide:
-        monkeypatch.setattr(key_table, "hash", len, raising=False)
+        monkeypatch.setattr(key_table, "_hash", len)
     rng, most_pages = random.Random(hashes_collide), 0
     plain, packed, restored = at_level(LEVEL_12), at_level(LEVEL_13), at_level(LEVEL_13)
     for step in range(250):
@@ -73,7 +73,7 @@ def test_packed_keys_give_the_results_of_plain_keys(
         most_pages = max(most_pages, len(packed.tables.uniques.pages))
     assert most_pages > 10 and packed.setbacks == 4
     run(packed, after_ms=2 * DAY_MS)
-    assert not any(t.packed_count or t.page_bytes for t in packed.tables.key_tables.values())
+    assert not any(t.packed_count or t.pages for t in packed.tables.key_tables.values())
 
 
 def test_the_upgrade_packs_existing_keys() -> None:

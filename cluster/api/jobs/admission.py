@@ -18,10 +18,11 @@ from cluster.machine import views
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.commands import JobGroup
 from cluster.settings import Settings
-from cluster.vitals.vitals import HARD_LIMIT_SHARE
+from cluster.vitals.vitals import HARD_LIMIT_SHARE, WARN_SHARE
 from quorate.wire.load_shedding import STAGE_MAX
 
 QUEUE_JOBS_MAX = Settings().queue_jobs_max  # the default value of the setting
+DISK_HARD_SHARE = 1.1  # Small queues may use the margin of the volume.
 QUEUES_AT_ONCE = 64  # Queues checked between yields. A batch may name thousands.
 
 
@@ -105,7 +106,7 @@ def _remaining_capacity(services: Services, queue: str, count: int) -> int:
 
 
 def admission_error(services: Services, queue: str, count: int) -> ProblemError | None:
-    """Returns an error if the API key may not use the queue, memory is short, or the queue is full.
+    """Returns an error if the API key may not use the queue, space is short, or the queue is full.
     Raises too_busy at the highest overload stage."""
     problem: ProblemError | None = queue_access_error(queue)
     if problem is None and services.cells is not None:
@@ -120,12 +121,9 @@ def admission_error(services: Services, queue: str, count: int) -> ProblemError 
         views.pending_in_queue(services.raft.state, queue),
         _queue_jobs_max(services, queue),
     )
-    if services.vitals.memory.is_warned and (
-        reason := _memory_shortage(services, queue, pending + count)
-    ):
-        return ProblemError(
-            "memory_full", f"the jobs were refused, because {reason}; nothing was applied"
-        )
+    is_short = services.vitals.memory.is_warned or services.storage.disk_share >= WARN_SHARE
+    if is_short and (problem := _shortage(services, queue, pending + count)) is not None:
+        return problem
     return None if pending + count <= maximum else _queue_full_error(queue, pending, count, maximum)
 
 
@@ -145,18 +143,21 @@ def _queue_full_error(queue: str, pending: int, count: int, maximum: int) -> Pro
     )
 
 
-def _memory_shortage(services: Services, queue: str, jobs: int) -> str | None:
-    """Returns the reason why the leader has no memory for `jobs` jobs in this queue, or None. The
-    last free memory is reserved for queues with a small backlog."""
-    vitals, state = services.vitals, services.raft.state
+def _shortage(services: Services, queue: str, jobs: int) -> ProblemError | None:
+    """Returns an error if the leader has no memory or disk for `jobs` jobs in this queue. The last
+    free space is reserved for queues with a small backlog."""
+    vitals, storage, state = services.vitals, services.storage, services.raft.state
     services.backlogs.refresh(state, services.clock)
-    if not vitals.memory.is_exhausted or (reason := vitals.refusal(views.job_count(state))) is None:
+    is_large = services.backlogs.is_large(queue, jobs)
+    reason = vitals.refusal(views.job_count(state), storage.state_memory)
+    if reason is not None and (is_large or vitals.memory.share >= HARD_LIMIT_SHARE):
+        code, reason = "memory_full", reason + storage.memory_holders()
+    elif storage.disk_share >= (1 if is_large else DISK_HARD_SHARE):
+        code, reason = "disk_full", storage.describe_disk()
+    else:
         return None
-    if vitals.memory.share >= HARD_LIMIT_SHARE:
-        return f"{reason} on the leader"
-    if services.backlogs.is_large(queue, jobs):
-        return (
-            f"{reason} on the leader, and queue {without_tenant(queue)!r} has a large part of the "
-            "pending jobs"
-        )
-    return None
+    if is_large and storage.is_mostly_jobs:
+        reason += f". Queue {without_tenant(queue)!r} has a large part of the jobs"
+    return ProblemError(
+        code, f"the jobs were refused and nothing was applied, because on the leader {reason}"
+    )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from cluster.actors.maintenance.feature_level_upgrader import UpgradeRefused
 from cluster.actors.services_for_api import Services
 from cluster.api.access.auth_middleware import access_state
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import ADMIN, READ_QUEUE, RequiredPermission
 from cluster.api.endpoint_framework import ApiRequest, Consistency, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
@@ -64,6 +65,7 @@ async def get_cluster(call: ApiRequest[None, ClusterQuery]) -> ClusterAnswer:
         consensus={name: value for name, value in status.items() if name not in _TOP_LEVEL_FIELDS},
         generation=current_generation(call.services),
         regions=regions_view(call.services),
+        storage=None if PRINCIPAL.get().tenant else call.services.storage.view(),
     )
 
 

@@ -294,6 +294,7 @@ def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator
 RESOURCE_TYPE = ResourceType(
     name="key",
     level=LEVEL_6,
+    counts_as="definitions",
     tables=(Openings, Keys),
     audited={
         OpenAccess: "ask for keys",

@@ -106,6 +106,7 @@ def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator
 RESOURCE_TYPE = ResourceType(
     name="payload key",
     level=LEVEL_6,
+    counts_as="definitions",
     tables=(PayloadKeys,),
     audited={SetPayloadKey: "encrypt"},
     audit_view=_audit_view,

@@ -149,6 +149,7 @@ RESOURCE_TYPE = ResourceType(
     name="secret",
     level=LEVEL_6,
     later={LEVEL_12: (SecretBindings, BindSecret)},
+    counts_as="definitions",
     tables=(Secrets, SecretBindings),
     audited={SetSecret: "store", BindSecret: "store"},
     audit_view=_audit_view,

@@ -113,6 +113,7 @@ def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator
 RESOURCE_TYPE = ResourceType(
     name="tenant",
     level=LEVEL_6,
+    counts_as="definitions",
     tables=(Tenants,),
     audited={SetQuotas: "change", DropTenant: "delete"},
     reducers=("access.tenant_deletion",),

@@ -114,6 +114,7 @@ def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator
 RESOURCE_TYPE = ResourceType(
     name="sign-on",
     level=LEVEL_6,
+    counts_as="definitions",
     tables=(SignOns,),
     audited={SetSignOn: "change"},
     audit_view=_audit_view,

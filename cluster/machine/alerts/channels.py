@@ -105,6 +105,7 @@ RESOURCE_TYPE = ResourceType(
     name="channel",
     level=LEVEL_6,
     later={LEVEL_9: (NoteDelivery,)},
+    counts_as="definitions",
     tables=(Channels,),
     commands=(NoteDelivery,),
     audited={SetChannel: "change"},

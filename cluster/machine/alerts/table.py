@@ -379,6 +379,7 @@ RESOURCE_TYPE = ResourceType(
             EscalateIncident,
         ),
     },
+    counts_as="definitions",
     tables=(Alerts, Incidents, Escalations, IncidentResponses),
     commands=(MoveIncident, NoteSuccess, EscalateIncident),
     audited={SetAlert: "change", SetEscalatingAlert: "change", AcknowledgeIncident: "acknowledge"},

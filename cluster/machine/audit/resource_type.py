@@ -9,6 +9,7 @@ RESOURCE_TYPE = ResourceType(
     name="audit",
     level=LEVEL_6,
     later={LEVEL_9: (AuditShares, AuditDefinitions)},
+    counts_as="audit",
     tables=(Audit, AuditShares, AuditDefinitions),
     commands=(Signed, NoteAct),
     reducers=("audit.apply_and_audit",),

@@ -126,6 +126,7 @@ def named_resource_type(
         state.forget_version(old.version)
         return DONE
 
+    more.setdefault("counts_as", "definitions")
     return ResourceType(
         name=name,
         level=level,

@@ -8,7 +8,7 @@ its clean-up when a tenant is deleted, and its error messages.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, TypeAlias
 
 from msgspec import Struct
 
@@ -22,6 +22,12 @@ if TYPE_CHECKING:
 # Returns the name of a command's target in the audit trail, and the values to show for it.
 AuditView: TypeAlias = "Callable[[State, Any], tuple[str, Any]]"
 DeleteTenantRows: TypeAlias = "Callable[[State, str, Effects], Iterator[None]]"
+
+# The lines of a node's account of memory and disk.
+StorageKind: TypeAlias = Literal[
+    "jobs", "dead_letters", "keys", "events", "workflows", "steps", "mailboxes", "undo",
+    "schedules", "timers", "workers", "locks", "audit", "definitions",
+]  # fmt: skip
 
 # A sealed text is at most this many times as long as the limit of its plain text. JSON takes up to
 # six bytes for a character, base64 adds a third, and the envelope has a header.
@@ -39,6 +45,8 @@ class ResourceType(Struct, frozen=True, kw_only=True):
         level: The feature level from which its commands may be proposed and its tables are part
             of the digest.
         later: Tables, commands and fields (as `Command.field`) that were added at later levels.
+        counts_as: The kind under which the account of memory and disk lists its tables.
+        counted_apart: The tables that are of another kind.
         commands: The commands that are not audited.
         audited: The commands that users issue, each with its verb in the audit trail.
         reducers: The modules with reducers that are not defined next to their commands.
@@ -60,6 +68,8 @@ class ResourceType(Struct, frozen=True, kw_only=True):
     level: int
     later: Mapping[int, tuple[type[Any] | str, ...]] = {}
     tables: tuple[type[AnyTable], ...] = ()
+    counts_as: StorageKind | None = None
+    counted_apart: Mapping[type[AnyTable], StorageKind] = {}
     commands: tuple[type[Struct], ...] = ()
     audited: Mapping[type[Struct], str] = {}
     reducers: tuple[str, ...] = ()
@@ -78,6 +88,11 @@ class ResourceType(Struct, frozen=True, kw_only=True):
         table: Any = state.tables[self.tables[0]]
         row = table.find(command.name)
         return f"{self.name} {command.name}", None if row is None else self.shown(row)
+
+    def kind_of(self, table: type[AnyTable]) -> StorageKind:
+        if (kind := self.counted_apart.get(table, self.counts_as)) is None:
+            raise KeyError(f"the resource type {self.name!r} has tables, so it needs `counts_as`")
+        return kind
 
     def level_of(self, kind: type[Any]) -> int:
         """Return the feature level that introduced this table or command."""

@@ -5,14 +5,29 @@ A record is built and read whole, by a child process or a peer that may be short
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
-from typing import TypeVar
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import chain, islice
+from typing import Any, TypeVar
 
 Row = TypeVar("Row")
 
 ROWS_PER_RECORD = 1_000
 RECORD_BYTES_TARGET = 4 << 20
+
+
+@dataclass(frozen=True)
+class DictRecords:
+    """The records of the rows in `dicts`. `records_of` encodes any run of rows, so a node that
+    is short of memory can read them in parts: see `cluster.bounded_copying`."""
+
+    dicts: Sequence[dict[Any, Any]]
+    records_of: Callable[[dict[Any, Any]], Iterable[object]]
+
+    def __iter__(self) -> Iterator[object]:
+        items = chain.from_iterable(map(dict.items, self.dicts))
+        while rows := dict(islice(items, ROWS_PER_RECORD)):
+            yield from self.records_of(rows)
 
 
 def batch_rows(rows: Iterable[Row]) -> Iterator[list[Row]]:

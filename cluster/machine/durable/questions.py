@@ -197,6 +197,7 @@ def _forget(state: State, tenant: str, effects: Effects) -> Iterator[None]:
 RESOURCE_TYPE = ResourceType(
     name="question",
     level=LEVEL_10,
+    counts_as="mailboxes",
     tables=(Questions,),
     commands=(TellQuestion,),
     audited={AnswerQuestion: "answer"},

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
-from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
+from cluster.machine.base.snapshot_record_splitting import DictRecords, chunks_by_weight
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from cluster.machine.durable.declarations import Declarations
 from cluster.machine.durable.questions import Questions
@@ -72,6 +72,9 @@ class Functions:
 
     def __len__(self) -> int:
         return len(self.by_job)
+
+    def records_in_parts(self) -> DictRecords:
+        return DictRecords([self.by_job], lambda rows: chunks_by_weight(rows.values(), _weight))
 
     def records(self) -> Iterator[list[Function]]:
         return chunks_by_weight(self.by_job.values(), _weight)

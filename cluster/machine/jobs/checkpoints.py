@@ -142,5 +142,9 @@ def save_checkpoints(state: State, command: SaveCheckpoints, effects: Effects) -
 
 
 RESOURCE_TYPE = ResourceType(
-    name="checkpoint", level=LEVEL_6, tables=(Checkpoints,), commands=(SaveCheckpoints,)
+    name="checkpoint",
+    level=LEVEL_6,
+    counts_as="steps",
+    tables=(Checkpoints,),
+    commands=(SaveCheckpoints,),
 )

@@ -17,7 +17,7 @@ from sortedcontainers import SortedDict
 from cluster.machine.base.cold_values import ColdBytes, ColdText, WarmRows
 from cluster.machine.base.feature_levels import LEVEL_10
 from cluster.machine.base.reducer_registry import reduces
-from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
+from cluster.machine.base.snapshot_record_splitting import DictRecords, chunks_by_weight
 from cluster.machine.base.yielding_generators import as_yielding
 from cluster.machine.command_results import PerJobCodes, Rejected, Result
 from cluster.machine.durable.steps_kept_on_retry import REFUSE, trim_for_retry, why_not_retryable
@@ -164,8 +164,18 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
                     del self._by_key[extra.unique_key]
         return letter
 
-    def records(self) -> Iterator[DeadColumns]:
-        return map(encode_dead_letters, chunks_by_weight(self.values(), dead_letter_bytes))
+    def records_in_parts(self) -> DictRecords:
+        # The dict's own order is that of the failures, and differs after a restore.
+        by_id = dict.fromkeys(self)
+        return DictRecords(
+            [by_id],
+            lambda ids: map(
+                encode_dead_letters, chunks_by_weight(map(self.__getitem__, ids), dead_letter_bytes)
+            ),
+        )
+
+    def records(self) -> Iterator[object]:
+        return iter(self.records_in_parts())
 
     def load(self, columns: DeadColumns) -> None:
         self.update(zip(columns.jobs.ids, decode_dead_letters(columns), strict=True))

@@ -17,6 +17,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.snapshot_record_splitting import DictRecords
 from cluster.machine.command_results import DONE, Result
 from cluster.schedule_timing_types import Count
 
@@ -134,6 +135,9 @@ class JobNotes:
 
     def __len__(self) -> int:
         return len(self.by_job)
+
+    def records_in_parts(self) -> DictRecords:
+        return DictRecords([self.by_job], lambda rows: [[*map(NotedJob, rows, rows.values())]])
 
     def rows(self) -> Iterator[NotedJob]:
         return (NotedJob(job_id, text) for job_id, text in self.by_job.items())

@@ -113,6 +113,8 @@ RESOURCE_TYPE = ResourceType(
         LEVEL_12: (SubmitDated, RetryFunctions, AssignSubmitted),
         LEVEL_13: (CancelWithoutCleanUp,),
     },
+    counts_as="jobs",
+    counted_apart={DeadLetters: "dead_letters", Relays: "keys"},
     tables=(
         *(DeadLetters, DependentTable, CallbackTable, JobKeys, LockQueues, StoppingJobs, Relays),
         *(JobNotes, Spending),

@@ -279,6 +279,7 @@ def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator
 RESOURCE_TYPE = ResourceType(
     name="breaker",
     level=LEVEL_6,
+    counts_as="definitions",
     tables=(Breakers,),
     audited={SetBreaker: "change"},
     audit_view=_audit_view,

@@ -411,6 +411,7 @@ def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator
 RESOURCE_TYPE = ResourceType(
     name="limit",
     level=LEVEL_6,
+    counts_as="definitions",
     tables=(Limits,),
     audited={SetLimit: "change"},
     audit_view=_audit_view,

@@ -55,6 +55,7 @@ def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator
 RESOURCE_TYPE = ResourceType(
     name="mailbox",
     level=LEVEL_12,
+    counts_as="mailboxes",
     tables=(Mailboxes,),
     commands=(SendMessage,),
     reducers=("mailboxes.delivery",),

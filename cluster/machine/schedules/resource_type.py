@@ -77,6 +77,7 @@ RESOURCE_TYPE = ResourceType(
             *(TriggerDatedSchedule, StartDatedBackfill, CancelBackfill),
         ),
     },
+    counts_as="schedules",
     tables=(ScheduleLinkTable, ScheduleOmissionTable, ScheduleWorkflowTable, RunIndex),
     commands=(FireSchedule, FireDatedSchedule, ReplanSchedule, SetReleases, NoteOmissions),
     audited={

@@ -26,6 +26,7 @@ def _audit_view(state: State, command: Undo) -> tuple[str, Any]:
 RESOURCE_TYPE = ResourceType(
     name="undo",
     level=LEVEL_10,
+    counts_as="undo",
     tables=(UndoLog,),
     commands=(BeginUndo,),
     audited={Undo: "undo"},

@@ -343,6 +343,7 @@ RESOURCE_TYPE = ResourceType(
     name="worker",
     level=BASE_LEVEL,
     later={LEVEL_7: ("RemoveWorker.is_shared",), LEVEL_10: (PastPools,)},
+    counts_as="workers",
     tables=(Workers, PastPools),
     commands=(RegisterWorker, UpdateWorker),
     audited={DrainWorker: "drain", RemoveWorker: "remove"},

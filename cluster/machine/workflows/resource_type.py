@@ -67,6 +67,7 @@ RESOURCE_TYPE = ResourceType(
     name="workflow",
     level=LEVEL_6,
     later={LEVEL_12: (SubmitDatedWorkflow, RerunSteps, MarkStep)},
+    counts_as="workflows",
     tables=(WorkflowTable,),
     commands=(SubmitWorkflow, SubmitDatedWorkflow),
     audited={

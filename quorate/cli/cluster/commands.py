@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from argparse import Namespace
+from collections import Counter
 from collections.abc import Awaitable, Mapping
 from contextlib import suppress
 from functools import partial
@@ -162,6 +163,8 @@ def _add_lag(view: dict[str, Any], leader_view: Mapping[str, Any]) -> None:
 
 
 def _print_status(view: Mapping[str, Any], args: Namespace) -> None:
+    if storage := view.get("storage"):
+        view = {**view, **_storage_tables(storage)}
     tables = {name: value for name, value in view.items() if _is_table(value)}
     sections = {name: value for name, value in view.items() if isinstance(value, Mapping)}
     print_item(args, {k: v for k, v in view.items() if k not in tables and k not in sections})
@@ -171,6 +174,32 @@ def _print_status(view: Mapping[str, Any], args: Namespace) -> None:
     for name, items in tables.items():
         print(f"\n{name}:")
         print_records(items)
+
+
+def _storage_tables(storage: Mapping[str, Any]) -> dict[str, list[dict[str, str]]]:
+    """Formats the node's account of memory and disk as a summary and a table of kinds."""
+    summary = [
+        {
+            "resource": name,
+            **{column: _mib(space[f"{column}_bytes"]) for column in ("used", "reserved", "limit")},
+            "fill": "-" if space["fill_ratio"] is None else f"{space['fill_ratio']:.0%}",
+            "full_in": "-"
+            if (left := space["full_in_seconds"]) is None
+            else f"{left / 3600:,.1f} h",
+        }
+        for name, space in storage.items()
+    ]
+    totals = sum((Counter(space["kinds"]) for space in storage.values()), Counter[str]())
+    kinds = [
+        {"kind": kind, **{name: _mib(space["kinds"].get(kind)) for name, space in storage.items()}}
+        for kind, size in totals.most_common()
+        if size >= 100_000
+    ]
+    return {"storage": summary, "storage by kind": kinds}
+
+
+def _mib(size: int | None) -> str:
+    return f"{size / (1 << 20):,.1f} MiB" if size else "-"
 
 
 def _is_table(value: Any) -> bool:

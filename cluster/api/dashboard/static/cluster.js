@@ -43,6 +43,30 @@ function Nodes({ cluster }) {
   </section>`;
 }
 
+const MIB = 2 ** 20;
+const size = (bytes) => (bytes >= 1024 * MIB ? `${(bytes / 1024 / MIB).toFixed(1)} GiB` : `${(bytes / MIB).toFixed(1)} MiB`);
+
+function Space({ name, space }) {
+  const { fill_ratio: fill, full_in_seconds: seconds } = space;
+  const outlook = fill >= 1 ? "New jobs are refused." : seconds == null ? "" : `Full in ${duration(seconds)} at the current growth.`;
+  return html`<p class=${fill >= 0.8 ? "trouble" : "soft"}>${name}: ${size(space.used_bytes)} ${space.limit_bytes
+    ? `of ${size(space.limit_bytes)} used, ${size(space.reserved_bytes)} reserved. ${Math.round(fill * 100)} % of the room for work is taken. ${outlook}`
+    : "used, no limit."}</p>`;
+}
+
+/** Shows what holds this node's memory and disk. */
+function Storage({ storage }) {
+  if (!storage) return null;
+  const spaces = [storage.memory.kinds, storage.disk.kinds];
+  const total = (kind) => spaces.reduce((sum, kinds) => sum + (kinds[kind] || 0), 0);
+  const kinds = [...new Set(spaces.flatMap(Object.keys))].filter((kind) => total(kind) >= MIB / 10).sort((a, b) => total(b) - total(a));
+  return html`<section class="block"><header><h2>Storage</h2><span class="soft">of this node</span></header>
+    <${Space} name="Memory" space=${storage.memory} /><${Space} name="Disk" space=${storage.disk} />
+    <table class="list"><thead><tr><th>Kind</th><th class="right">Memory</th><th class="right">Disk</th></tr></thead>
+      <tbody>${kinds.map((kind) => html`<tr key=${kind}><td class="text name">${kind.replaceAll("_", " ")}</td>
+        ${spaces.map((sizes) => html`<td class="right">${sizes[kind] ? size(sizes[kind]) : "–"}</td>`)}</tr>`)}</tbody></table></section>`;
+}
+
 function Slots({ worker }) {
   const used = Math.min(worker.running / worker.slots, 1) * 64;
   return html`<svg class="slots" width="64" height="6" role="img" aria-label=${`${worker.running} of ${worker.slots} slots`}>
@@ -118,4 +142,4 @@ function Workers({ fields }) {
   </section>`;
 }
 
-export const Cluster = ({ cluster, fields, live }) => html`${live.hasCells && html`<${Cells} />`}<${Nodes} cluster=${cluster} /><${Releases} /><${Pools} /><${Workers} fields=${fields} />`;
+export const Cluster = ({ cluster, fields, live }) => html`${live.hasCells && html`<${Cells} />`}<${Nodes} cluster=${cluster} /><${Releases} /><${Pools} /><${Workers} fields=${fields} /><${Storage} storage=${cluster?.storage} />`;

@@ -18,6 +18,7 @@ from bisect import bisect_left, insort
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache, partial
+from hashlib import blake2s
 from itertools import chain
 from typing import Any, Generic, TypeVar
 
@@ -27,8 +28,8 @@ from msgspec.structs import replace
 from sortedcontainers import SortedList
 
 from cluster.fast_zlib import compress, decompress
+from cluster.machine.base.cold_values import ColdBytes
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.durable.step_journal import Value
 
 PAGE_WEIGHT = 128
 BUFFER_WEIGHT = 4 * PAGE_WEIGHT
@@ -70,7 +71,7 @@ class UniqueRecord(Struct, array_like=True, gc=False):
         return 1 + len(self.results) // ITEMS_PER_WEIGHT
 
 
-R = TypeVar("R", KeyRecord, UniqueRecord)
+R = TypeVar("R", bound=KeyRecord | UniqueRecord)
 
 
 class PageEntry(Struct, array_like=True, gc=False):
@@ -89,10 +90,14 @@ class Page(Struct, gc=False):
     """Keys and their records, sorted by expiry. Bit i of `live` is set while key i is in the table.
     The records expire `set_back_ms` earlier than `data` says, and the first at `expires_ms`."""
 
-    data: Value
+    data: ColdBytes
     live: int
     expires_ms: int
     set_back_ms: int = 0
+
+
+def _hash(key: str) -> int:
+    return int.from_bytes(blake2s(key.encode(errors="replace"), digest_size=8).digest())
 
 
 def _encode(content: object) -> bytes:
@@ -115,13 +120,12 @@ class KeyTable(Generic[R]):
         self.plain: dict[str, R] = {}
         self.packed_count = 0
         self.pages: dict[int, Page] = {}
-        self.page_bytes = 0
         self._record: type[R] = record
         self._buffer: dict[str, R] = {}
         self._buffer_weight = 0
         self._index: dict[int, array[int]] = defaultdict(partial(array, "Q"))
         self._by_expiry: Any = ()  # a SortedList of (expires_ms, number), from the first page on
-        self._next_number = 0
+        self._next_number = self._first_new_page = 0
 
     # -- reading ---------------------------------------------------------------------------------
 
@@ -156,6 +160,14 @@ class KeyTable(Generic[R]):
     def values(self) -> Iterator[R]:
         return (record for _, record in self.items())
 
+    def take_new_pages(self) -> range:
+        """Return the numbers of the pages that were added since the last call."""
+        numbers, self._first_new_page = (
+            range(self._first_new_page, self._next_number),
+            self._next_number,
+        )
+        return numbers
+
     def next_expiry_ms(self) -> int:
         """Return when the first packed key expires, or 0 if there is none."""
         times = [record.expires_ms for record in self._buffer.values()]
@@ -163,7 +175,7 @@ class KeyTable(Generic[R]):
 
     def _find(self, key: str) -> tuple[int, int, R] | None:
         """Return the number of the key's page, its position there, and its record."""
-        hashed = hash(key)
+        hashed = _hash(key)
         shard, tag = self._index.get(hashed & _SHARD_MASK, ()), hashed & _TAG_MASK
         at = bisect_left(shard, tag)
         while at < len(shard) and (number := shard[at] - tag) <= _PAGE_MASK:
@@ -270,10 +282,9 @@ class KeyTable(Generic[R]):
         number, index = self._next_number, self._index
         self._next_number += 1
         self.pages[number] = page
-        self.page_bytes += len(page.data)
         self.packed_count += page.live.bit_count()
         self._by_expiry.add((page.expires_ms, number))
-        for hashed in map(hash, live_keys):
+        for hashed in map(_hash, live_keys):
             insort(index[hashed & _SHARD_MASK], hashed & _TAG_MASK | number)
 
     def _remove_from(
@@ -286,7 +297,7 @@ class KeyTable(Generic[R]):
         kept = [at for at in live if not is_removed(keys[at], records[at])]
         dissolves = dissolves or len(kept) * SPARSE_DIVISOR <= len(keys)
         for at in live if dissolves else {*live}.difference(kept):
-            hashed = hash(keys[at])
+            hashed = _hash(keys[at])
             shard = self._index[hashed & _SHARD_MASK]
             del shard[bisect_left(shard, hashed & _TAG_MASK | number)]
             if not shard:
@@ -295,7 +306,7 @@ class KeyTable(Generic[R]):
             self.packed_count -= 1
         self._by_expiry.remove((page.expires_ms, number))
         if dissolves:
-            self.page_bytes -= len(self.pages.pop(number).data)
+            del self.pages[number]
             for at in kept:
                 self._add_to_buffer(keys[at], records[at])
         else:

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.machine.base.column_validation import check_same_length
+from cluster.machine.base.snapshot_record_splitting import DictRecords
 from cluster.machine.limits.table import LimitSubject, Name, SubjectKind
 from cluster.machine.workers.job_requirements import (
     ResourceReservations,
@@ -210,6 +211,11 @@ class JobKeys:
 
     def __len__(self) -> int:
         return len(self.jobs)
+
+    def records_in_parts(self) -> DictRecords:
+        return DictRecords(
+            [self.jobs], lambda rows: [[KeyedJob(i, row.keys) for i, row in rows.items()]]
+        )
 
     def rows(self) -> Iterator[KeyedJob]:
         return (KeyedJob(job_id, row.keys) for job_id, row in self.jobs.items())

@@ -174,6 +174,12 @@ class UnorderedJobs(PagedJobMap):
             self.make_rows([*page])
         return super().values()
 
+    def as_rows(self, entries: dict[int, Job]) -> dict[int, Job]:
+        """Return these entries of the pages with a row in place of each slice."""
+        if Slice not in map(type, entries.values()):
+            return entries
+        return {job_id: self[job_id] for job_id in entries}
+
     def put_slice(self, job_slice: Slice) -> None:
         """Add a slice of jobs that have just started. It is *closed*: its jobs get no individual
         entries in the pages yet."""

@@ -6,12 +6,13 @@ import struct
 from array import array
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from itertools import islice
 from operator import le, lt
 from typing import Any
 
-from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
+from cluster.machine.base.snapshot_record_splitting import DictRecords, chunks_by_weight
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.rows import Job, JobExtra, SpecRow
@@ -43,19 +44,27 @@ LIVE_STATES = frozenset(state for state in lifecycle.STATUS if not lifecycle.is_
 IS_NATIVE = struct.pack("=I", 1) == struct.pack("<I", 1) and array("I").itemsize == 4
 
 
-def job_sections(jobs: JobTable, specs: dict[int, int]) -> dict[str, Iterable[object]]:
-    """Return the snapshot records of the live jobs, for the sections `blocks` and `jobs`. `specs`
-    maps the `id()` of a spec to its position."""
+def job_sections(jobs: JobTable, specs: dict[int, int]) -> dict[str, list[Iterable[object]]]:
+    """Return the runs of snapshot records of the live jobs, for the sections `blocks` and `jobs`.
+    `specs` maps the `id()` of a spec to its position."""
+
+    def records_of(is_unordered: bool, rows: dict[int, Job]) -> Iterator[object]:
+        for chunk in chunks_by_weight(rows.values(), estimated_bytes):
+            yield job_columns(chunk, [specs[id(job.spec_row)] for job in chunk], is_unordered)
+
+    blocks = (
+        [block_entry(block, specs[id(block.spec_row)]) for block in chunk]
+        for chunk in chunks_by_weight(jobs.blocks.values(), _block_weight)
+    )
     return {
-        "blocks": (
-            [block_entry(block, specs[id(block.spec_row)]) for block in chunk]
-            for chunk in chunks_by_weight(jobs.blocks.values(), _block_weight)
-        ),
-        "jobs": (
-            job_columns(chunk, [specs[id(job.spec_row)] for job in chunk], rows is jobs.unordered)
-            for rows in (jobs.rows, jobs.unordered)
-            for chunk in chunks_by_weight(rows.values(), estimated_bytes)
-        ),
+        "blocks": [blocks],
+        "jobs": [
+            DictRecords([*jobs.rows.by_number.values()], partial(records_of, False)),
+            DictRecords(
+                [*jobs.unordered.by_number.values()],
+                lambda entries: records_of(True, jobs.unordered.as_rows(entries)),
+            ),
+        ],
     }
 
 

@@ -1,0 +1,245 @@
+"""The actor that keeps a node's account of memory and disk."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Mapping
+from functools import partial
+from typing import cast
+
+from cluster.actors.actor import Actor
+from cluster.actors.alerts.watched_values import format_duration
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.clock import Clock
+from cluster.projections.metrics import Metrics
+from cluster.raft_state import RaftState
+from cluster.vitals import Vitals
+from cluster.vitals.budgets import MIB
+from cluster.vitals.vitals import REFUSE_SHARE, WARN_SHARE
+from quorate.wire.cluster import SpaceView, StorageView
+
+from .state_sizes import StateSizes, measure_state
+
+PAUSE_MS_MIN, PAUSE_MS_MAX = 2_000, 30_000
+IDLE_FACTOR = 200  # Within those bounds, measuring takes at most this part of the time.
+URGENT_SHARE = 0.01  # A change of the volume's free space by this much ends the pause.
+TREND_STEP_MS = 60_000
+TREND_STEPS_MIN, TREND_STEPS_MAX = 6, 60
+GROWTH_SHARE_MIN = 0.02  # Less growth than this may be an error of the sample.
+WARN_AHEAD_S = 6 * 3600
+HOLDERS_SHOWN = 3
+NAMES = {
+    "jobs": "unfinished jobs",
+    "keys": "unique and idempotency keys",
+    "steps": "steps of durable functions",
+    "undo": "the undo log",
+    "log": "the Raft log",
+    "process": "the process itself",
+}
+REMEDIES = {
+    "jobs": "start more workers or cancel jobs",
+    "dead_letters": "replay or purge dead letters",
+    "keys": "shorten key_ttl",
+    "events": "shorten the ttl of events",
+    "history": "shorten the history's retention",
+}
+
+
+class Trend:
+    """The growth of a size over the last hour."""
+
+    def __init__(self) -> None:
+        self._points = deque[tuple[int, float]](maxlen=TREND_STEPS_MAX + 1)
+
+    def note(self, now_ms: int, size: float) -> None:
+        if not self._points or now_ms - self._points[-1][0] >= TREND_STEP_MS:
+            self._points.append((now_ms, size))
+
+    def seconds_until_used(self, room: float) -> int | None:
+        """Return when `room` will be used up, or None if the size does not grow. It must have grown
+        in each of the two last quarters of the period, so a single burst predicts nothing."""
+        if room <= 0:
+            return 0
+        if len(self._points) <= TREND_STEPS_MIN:
+            return None
+        steps = max(len(self._points) // 4, TREND_STEPS_MIN // 2)
+        first, middle, last = (self._points[-1 - n * steps] for n in (2, 1, 0))
+        rate = min((b[1] - a[1]) / (b[0] - a[0]) for a, b in ((first, middle), (middle, last)))
+        if rate <= 0 or last[1] - self._points[0][1] < GROWTH_SHARE_MIN * last[1]:
+            return None
+        return round(room / rate / 1000)
+
+
+class StorageAccount(Actor):
+    """Measures the state from time to time. The node's vitals wake it once a second."""
+
+    name = "storage_account"
+
+    def __init__(self, raft: RaftState, vitals: Vitals, clock: Clock) -> None:
+        super().__init__()
+        self._raft, self._vitals, self._budgets, self._clock = raft, vitals, vitals.budgets, clock
+        self._sizes = StateSizes({})
+        self._measured_index = -1
+        self._due_ms = self._free_when_measured = 0
+        self._memory_trend, self._disk_trend = Trend(), Trend()
+        self.state_memory = 0
+        self.disk_share = 0.0  # At 1, the volume has no room for a larger state.
+
+    async def on_start(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._vitals.on_measured = partial(loop.call_soon_threadsafe, self.tell, None)
+
+    async def on_stop(self) -> None:
+        self._vitals.on_measured = None
+
+    async def receive(self, message: None) -> None:
+        disk, now_ms = self._budgets.disk, self._clock.monotonic_ms()
+        is_urgent = abs(disk.free - self._free_when_measured) > disk.volume * URGENT_SHARE
+        is_due = is_urgent or now_ms >= self._due_ms
+        if is_due and self._raft.applied_index != self._measured_index:
+            await self.measure()
+        self._update_disk_share()
+        if self._raft.caught_up:
+            self._memory_trend.note(now_ms, self.state_memory)
+            self._disk_trend.note(now_ms, sum(self._disk_demands().values()))
+
+    async def measure(self) -> None:
+        self._measured_index = self._raft.applied_index
+        self._free_when_measured = self._budgets.disk.free
+        slicer = TimeSlicer(self._clock)
+        self._sizes = await slicer.run(measure_state(self._raft.state))
+        self._sizes.correct_scratch(self._raft.spiller.live_bytes)
+        sizes = self._sizes.by_kind.values()
+        self.state_memory = round(sum(size.memory for size in sizes))
+        self._budgets.next_snapshot_bytes = round(sum(size.snapshot for size in sizes))
+        self._vitals.memory.reserved = self._budgets.snapshot_memory_bytes(
+            self.state_memory, self._sizes.copied_whole
+        )
+        self._update_disk_share()
+        is_short = self._vitals.memory.is_warned or self.disk_share >= WARN_SHARE
+        pause_ms = 0 if is_short else min(slicer.worked_ms * IDLE_FACTOR, PAUSE_MS_MAX)
+        self._due_ms = self._clock.monotonic_ms() + max(pause_ms, PAUSE_MS_MIN)
+
+    # -- figures ---------------------------------------------------------------------------------
+
+    def _disk_demands(self) -> dict[str, int]:
+        """Return the disk space that each kind needs, with its copies in snapshots and journal."""
+        budgets = self._budgets
+        demands = {
+            kind: budgets.disk_demand(size.snapshot, size.scratch)
+            for kind, size in self._sizes.by_kind.items()
+        }
+        return demands if budgets.history_yields else demands | {"history": budgets.disk.history}
+
+    def _update_disk_share(self) -> None:
+        self.disk_share = sum(self._disk_demands().values()) / max(self._budgets.work_bytes, 1)
+
+    @property
+    def is_mostly_jobs(self) -> bool:
+        """Whether unfinished jobs and dead letters are at least half of the state."""
+        sizes = {kind: size.memory + size.scratch for kind, size in self._sizes.by_kind.items()}
+        return 2 * (sizes.get("jobs", 0) + sizes.get("dead_letters", 0)) >= sum(sizes.values())
+
+    def _memory_by_kind(self) -> dict[str, int]:
+        kinds = {kind: round(size.memory) for kind, size in self._sizes.by_kind.items()}
+        kinds["log"] = cast(int, self._raft.consensus.status().get("log_memory_bytes", 0))
+        return kinds | {"process": max(self._vitals.memory.used - sum(kinds.values()), 0)}
+
+    def _memory_view(self) -> SpaceView:
+        memory = self._vitals.memory
+        budget, demand = memory.limit * REFUSE_SHARE, memory.used + memory.reserved
+        return SpaceView(
+            limit_bytes=memory.limit or None,
+            used_bytes=memory.used,
+            reserved_bytes=memory.reserved,
+            fill_ratio=round(demand / budget, 3) if budget else None,
+            full_in_seconds=self._memory_trend.seconds_until_used(budget - demand)
+            if budget
+            else None,
+            kinds=self._memory_by_kind(),
+        )
+
+    def _disk_view(self) -> SpaceView:
+        disk = self._budgets.disk
+        kinds = {kind: round(size.scratch) for kind, size in self._sizes.by_kind.items()}
+        kinds |= {
+            "other_scratch": max(disk.scratch - sum(kinds.values()), 0),
+            "journal": disk.journal,
+            "snapshots": disk.snapshots,
+            "history": disk.history,
+            "kept_log": disk.kept_log,
+            "other_files": max(disk.volume - disk.available, 0),
+        }
+        room = self._budgets.work_bytes * (1 - self.disk_share)
+        return SpaceView(
+            limit_bytes=disk.volume or None,
+            used_bytes=disk.volume - disk.free,
+            reserved_bytes=disk.reserve,
+            fill_ratio=round(self.disk_share, 3) if disk.volume else None,
+            full_in_seconds=self._disk_trend.seconds_until_used(room) if disk.volume else None,
+            kinds=kinds,
+        )
+
+    def view(self) -> StorageView | None:
+        """Return the account, or None before the first measurement."""
+        return StorageView(self._memory_view(), self._disk_view()) if self._sizes.by_kind else None
+
+    def _spaces(self) -> dict[str, SpaceView]:
+        view = self.view()
+        return {} if view is None else {"memory": view.memory, "disk": view.disk}
+
+    # -- reports ---------------------------------------------------------------------------------
+
+    def memory_holders(self) -> str:
+        """Name what holds the memory, and the remedy, as the end of a message."""
+        return _holders(self._memory_by_kind(), "add memory") if self._sizes.by_kind else ""
+
+    def describe_disk(self) -> str:
+        demands = self._disk_demands()
+        return (
+            f"{sum(demands.values()) // MIB:,} of the {self._budgets.work_bytes // MIB:,} MiB of "
+            "disk that are available for the state and its snapshots are needed"
+            + _holders(demands, "enlarge the volume")
+        )
+
+    def warnings(self) -> list[str]:
+        warnings = [self.describe_disk()] if self.disk_share >= WARN_SHARE else []
+        for name, space in self._spaces().items():
+            if 0 < (seconds := space.full_in_seconds or 0) < WARN_AHEAD_S:
+                holders = self.memory_holders() if name == "memory" else f": {self.describe_disk()}"
+                warnings.append(
+                    f"at the current growth, the {name} will be full in "
+                    f"{format_duration(seconds)}{holders}"
+                )
+        return warnings
+
+    def add_metrics(self, metrics: Metrics) -> None:
+        for name in ("memory", "disk"):
+            text = f"Estimated use of this node's {name}, by what holds it"
+            samples = partial(self._kind_samples, name)
+            metrics.add_gauge(f"quorate_storage_{name}_bytes", text, "kind", samples)
+        for field, text in {
+            "limit_bytes": "The memory limit, and the size of the volume",
+            "reserved_bytes": "Space that is kept free for a snapshot and a backup",
+            "fill_ratio": "How full the node is; it refuses new jobs at 1",
+            "full_in_seconds": "Time until the node refuses new jobs; absent without growth",
+        }.items():
+            samples = partial(self._field_samples, field)
+            metrics.add_gauge(f"quorate_storage_{field}", text, "resource", samples)
+
+    def _kind_samples(self, name: str) -> dict[str, float]:
+        space = self._spaces().get(name)
+        return {} if space is None else {**space.kinds}
+
+    def _field_samples(self, field: str) -> dict[str, float]:
+        values = {name: getattr(space, field) for name, space in self._spaces().items()}
+        return {name: value for name, value in values.items() if value is not None}
+
+
+def _holders(sizes: Mapping[str, int], last_remedy: str) -> str:
+    largest = sorted(sizes, key=sizes.__getitem__, reverse=True)[:HOLDERS_SHOWN]
+    largest = [kind for kind in largest if sizes[kind] >= MIB] or largest[:1]
+    shares = [f"{NAMES.get(k, k.replace('_', ' '))}: {sizes[k] // MIB:,} MiB" for k in largest]
+    remedies = [REMEDIES[kind] for kind in largest if kind in REMEDIES][:1]
+    return f" ({', '.join(shares)}); {', or '.join([*remedies, last_remedy])}"

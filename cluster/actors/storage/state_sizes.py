@@ -1,0 +1,56 @@
+"""Estimates the bytes of the replicated state by kind."""
+
+from __future__ import annotations
+
+from typing import NamedTuple, get_args
+
+from cluster.machine.base.resource_type import StorageKind
+from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.resource_types import RESOURCE_TYPES
+from cluster.machine.snapshot import is_read_in_parts
+from cluster.machine.state import State
+
+from .object_sizes import Size, SizeEstimator
+
+# The attributes of `Tables` that are not tables of a resource type.
+CORE_TABLES: dict[StorageKind, tuple[str, ...]] = {
+    "jobs": ("jobs", "specs", "queues", "task_names", "idle_queues", "tenants_running", "watched"),
+    "keys": ("requests", "uniques"),
+    "schedules": ("schedules", "runs"),
+}
+
+
+class StateSizes(NamedTuple):
+    by_kind: dict[str, Size]
+    # The memory of the largest table that a snapshot copies whole: see `bounded_copying`.
+    copied_whole: int = 0
+
+    def correct_scratch(self, total: int) -> None:
+        """Scale the estimates to the known total, because a sample can miss a few large values."""
+        estimated = sum(size.scratch for size in self.by_kind.values())
+        for kind, size in self.by_kind.items():
+            share = size.scratch / estimated if estimated else kind == "jobs"
+            size.add(Size(0, 1, 1), share * (total - estimated))
+
+
+def parts_of(state: State) -> list[tuple[StorageKind, object]]:
+    """Return each part of the state with its kind. Raises KeyError for an undeclared table."""
+    tables = state.tables
+    return [
+        *((kind, getattr(tables, name)) for kind, names in CORE_TABLES.items() for name in names),
+        *((each.kind_of(table), tables[table]) for each in RESOURCE_TYPES for table in each.tables),
+        ("timers", state.timers),
+    ]
+
+
+def measure_state(state: State) -> Yielding[StateSizes]:
+    tables, parts = state.tables, parts_of(state)
+    estimator = SizeEstimator([state, tables, tables.warm, *(part for _, part in parts)])
+    whole = {id(table) for table in tables.standalone.values() if not is_read_in_parts(table)}
+    by_kind, copied_whole = {kind: Size() for kind in get_args(StorageKind)}, 0.0
+    for kind, part in parts:
+        size = yield from estimator.size_of(part)
+        by_kind[kind].add(size)
+        if id(part) in whole or part is tables.schedules:
+            copied_whole = max(copied_whole, size.memory)
+    return StateSizes(by_kind, round(copied_whole))

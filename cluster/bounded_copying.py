@@ -1,0 +1,104 @@
+"""Lets a forked child read the whole state while it copies only a few of the node's pages.
+
+Reading a Python object changes its reference count, so the kernel copies its page. A child that
+reads every row thus doubles the node's memory. Here the child reads no rows itself. It forks a
+*reader*, which encodes rows until it has copied its allowance, reports its position and exits. That
+frees the copies, and the next reader continues from the child's untouched pages.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from functools import partial
+from itertools import islice
+from typing import Any, BinaryIO
+
+from msgspec import DecodeError, msgpack
+
+from cluster.dict_cursor import DictCursor
+from cluster.machine.base.snapshot_record_splitting import ROWS_PER_RECORD, DictRecords
+
+_Place = tuple[int, int]  # the number of a dict, and a position in it
+_Send = Callable[[object], None]
+
+
+def encode_in_readers(
+    allowance: int, records: Iterable[Any], encode: Callable[[Any], bytes]
+) -> Iterator[bytes]:
+    """Yield the same as `map(encode, records)`. Call this only in a process without threads.
+
+    Each reader of `DictRecords` copies about `allowance` bytes. Other records get a single reader.
+    Raises OSError if a reader fails.
+    """
+    if not isinstance(records, DictRecords):
+        yield from _run_reader(partial(_send_all, records, encode))
+        return
+    place: _Place | None = (0, 0) if any(records.dicts) else None
+    while place is not None:
+        place = yield from _run_reader(partial(_send_part, records, encode, place, allowance))
+
+
+def _send_all(records: Iterable[Any], encode: Callable[[Any], bytes], send: _Send) -> None:
+    for record in records:
+        send(encode(record))
+
+
+def _send_part(
+    records: DictRecords, encode: Callable[[Any], bytes], start: _Place, allowance: int, send: _Send
+) -> _Place | None:
+    number, cursor = start[0], DictCursor(start[1])
+
+    def remaining(dicts: Sequence[dict[Any, Any]]) -> Iterator[tuple[Any, Any]]:
+        nonlocal number, cursor
+        while number < len(dicts):
+            yield from cursor.items(dicts[number])
+            number, cursor = number + 1, DictCursor()
+
+    items = remaining(records.dicts)
+    while rows := dict(islice(items, ROWS_PER_RECORD)):
+        _send_all(records.records_of(rows), encode, send)
+        # Each copy is a page fault. Other faults only end the reader earlier.
+        if resource.getrusage(resource.RUSAGE_SELF).ru_minflt * resource.getpagesize() >= allowance:
+            return number, cursor.position
+    return None
+
+
+def _run_reader(read: Callable[[_Send], _Place | None]) -> Generator[bytes, None, _Place | None]:
+    """Run `read` in a fork. Yield the bytes that it sends, and return its result."""
+    source, sink = os.pipe()
+    with os.fdopen(source, "rb") as incoming, os.fdopen(sink, "wb") as outgoing:
+        if not (reader := os.fork()):
+            try:
+                incoming.close()  # If the child dies, the next write fails and ends the reader.
+                send = partial(_write_message, outgoing)
+                try:
+                    send(read(send))
+                except Exception as error:
+                    send(str(error) if isinstance(error, OSError) else repr(error))
+                outgoing.flush()
+            finally:
+                os._exit(0)
+        try:
+            outgoing.close()
+            while isinstance(message := _read_message(incoming), bytes):
+                yield message
+        except DecodeError:
+            message = "the process that reads the state was killed, probably for lack of memory"
+        finally:
+            incoming.close()
+            os.waitpid(reader, 0)
+    if isinstance(message, str):
+        raise OSError(message)
+    return None if message is None else (message[0], message[1])
+
+
+def _write_message(pipe: BinaryIO, message: object) -> None:
+    encoded = msgpack.encode(message)
+    pipe.writelines((len(encoded).to_bytes(4), encoded))
+
+
+def _read_message(pipe: BinaryIO) -> Any:
+    """Raises DecodeError if the pipe ends early."""
+    return msgpack.decode(pipe.read(int.from_bytes(pipe.read(4))))

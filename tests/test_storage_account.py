@@ -1,0 +1,138 @@
+"""Tests the estimates of a state's size, the disk budgets, and snapshots that copy few pages."""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import tracemalloc
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from cluster.actors.storage.account import Trend
+from cluster.actors.storage.state_sizes import measure_state
+from cluster.bounded_copying import encode_in_readers
+from cluster.dict_cursor import DictCursor, positions_of
+from cluster.machine import commands as c
+from cluster.machine import snapshot
+from cluster.machine.apply import apply
+from cluster.machine.base.snapshot_record_splitting import DictRecords
+from cluster.machine.base.yielding_generators import run_to_end
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
+from cluster.machine.jobs.keys.limit_key_table import KeyColumns
+from cluster.machine.shared_value_types import JobSpec, WorkerSpec
+from cluster.machine.state import State
+from cluster.spilling import Spiller
+from cluster.vitals.budgets import MIB, UNLIMITED, Budgets
+
+
+def run(state: State, *commands: c.Command) -> None:
+    apply(state, c.decode_batch(c.encode_batch(c.Batch(1, 1_000, [*commands]))))
+
+
+def backlog(jobs: int) -> State:
+    state, rng = State(), random.Random(1)
+    payloads = [rng.randbytes(rng.randrange(100, 900)) for _ in range(jobs)]
+    keys = [rng.randbytes(19).hex() for _ in range(jobs)]
+    group = c.JobGroup(JobSpec("t"), payloads, unique_keys=keys, unique_ttl_ms=86_400_000)
+    customers = KeyColumns(("customer",), [[f"c{n % 50}" for n in range(jobs)]])
+    run(state, c.RaiseLevel(HIGHEST_LEVEL), c.SubmitJobs([group]), customers)
+    return state
+
+
+@pytest.mark.parametrize("spills", [False, True])
+def test_the_estimates_are_within_a_fifth_of_the_real_sizes(spills: bool, tmp_path: Path) -> None:
+    spiller = Spiller(tmp_path)
+    backlog(1)  # fills the caches of the codecs
+    tracemalloc.start()
+    try:
+        state = backlog(8_000)
+        spiller.spill_now(state, spills << 30)
+        allocated = tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+    sizes = run_to_end(measure_state(state)).by_kind.values()
+    assert sum(size.memory for size in sizes) == pytest.approx(allocated, rel=0.2)
+    assert sum(size.scratch for size in sizes) == pytest.approx(spiller.live_bytes, rel=0.2)
+    written = sum(map(len, snapshot.dump(state)))
+    assert sum(size.snapshot for size in sizes) == pytest.approx(written, rel=0.2)
+
+
+def test_pages_of_keys_leave_memory_and_are_still_found(tmp_path: Path) -> None:
+    state = backlog(1_024)
+    holders = {key: record.job_id for key, record in state.tables.uniques.items()}
+    run(state, c.CancelJobs([*holders.values()]))
+    Spiller(tmp_path).spill_now(state, 1 << 30)
+    assert run_to_end(measure_state(state)).by_kind["keys"].scratch > 19 * len(holders)
+    assert {key: state.tables.uniques[key].job_id for key in holders} == holders
+
+
+def test_a_cursor_skips_deleted_items() -> None:
+    rows = {n: str(n) for n in range(1_000)}
+    for n in (*range(300), *range(400, 900, 2), 999):
+        del rows[n]
+    assert positions_of(rows) == range(300, 999) and not positions_of({})
+    assert [*DictCursor(500).items(rows)] == [item for item in rows.items() if item[0] >= 500]
+
+
+def test_readers_write_the_same_snapshot() -> None:
+    state = backlog(2_500)
+    run(state, c.RegisterWorker(WorkerSpec("host", 2_000, ("*",), ())))
+    run(state, c.SubmitJobs([c.JobGroup(JobSpec("t"), [b"{}"] * 2_000)]))
+    run(state, c.AssignJobs(1, [*range(2_501, 4_001)]))
+    assert [*snapshot.dump(state, partial(encode_in_readers, 1))] == [*snapshot.dump(state)]
+
+
+@pytest.mark.parametrize(("allowance", "readers"), [(1, 3), (1 << 40, 1)])
+def test_a_reader_ends_when_it_has_copied_its_allowance(allowance: int, readers: int) -> None:
+    records = DictRecords(
+        [dict.fromkeys(range(n, n + 1_500)) for n in (0, 1_500)], lambda rows: [rows]
+    )
+    pids = [*encode_in_readers(allowance, records, lambda _: b"%d" % os.getpid())]
+    assert (len(pids), len({*pids})) == (3, readers)
+
+
+@pytest.mark.parametrize("fault", ["killed", "bad sector"])
+def test_a_reader_that_fails_fails_the_snapshot(fault: str) -> None:
+    def records() -> Iterator[bytes]:
+        yield b"first"
+        if fault == "killed":
+            os.kill(os.getpid(), signal.SIGKILL)
+        raise OSError(fault)
+
+    with pytest.raises(OSError, match=fault):
+        [*encode_in_readers(1, records(), bytes)]
+
+
+@pytest.mark.parametrize(
+    ("sizes", "seconds"),
+    [
+        ([60 * n for n in range(30)], 5_000),
+        ([60 * n for n in range(4)], None),
+        ([0] * 25 + [900] * 5, None),
+        ([10_000 + n % 17 for n in range(34)], None),
+    ],
+    ids=["steady", "too short", "one burst", "noise"],
+)
+def test_only_steady_growth_predicts_a_full_node(sizes: list[int], seconds: int | None) -> None:
+    trend = Trend()
+    for minute, size in enumerate(sizes):
+        trend.note(minute * 60_000, size)
+    assert trend.seconds_until_used(5_000) == seconds
+
+
+def test_the_kept_log_yields_before_the_history_as_the_state_grows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("shutil.disk_usage", lambda _: (100 * MIB, 8 * MIB, 92 * MIB))
+    (tmp_path / "history.sqlite").write_bytes(os.urandom(8 * MIB))
+    budgets, found = Budgets(0, tmp_path, MIB), []
+    assert budgets.history_bytes == budgets.kept_log_bytes == UNLIMITED
+    for state_mib in (0, 10, 20):
+        budgets.next_snapshot_bytes = state_mib * MIB
+        budgets.measure()
+        found.append((round(budgets.kept_log_bytes / MIB), round(budgets.history_bytes / MIB)))
+    assert found == [(52, 60), (0, 8), (0, 0)]
