@@ -216,3 +216,6 @@ class StepsAnswer(Answer):
     release: str | None = None
     release_since: int | None = None
     was_interrupted: bool = False
+    logical_time: Annotated[
+        dict[str, str] | None, Meta(description="The occurrence that an unfinished job works for.")
+    ] = None

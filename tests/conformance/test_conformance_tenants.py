@@ -124,6 +124,7 @@ FILLED_BY: dict[str, list[Filling]] = {
 OF_JOBS = "It has no limit of its own: a row belongs to a live job, and those have a quota."
 OF_ADMINS = "Only keys of no tenant can write to it."
 NOT_FILLED: dict[str, str] = {
+    "function_declarations": OF_JOBS,
     **dict.fromkeys(
         ("dependents", "callbacks", "job_keys", "turns", "stopping", "job_notes", "spending"),
         OF_JOBS,
@@ -267,7 +268,7 @@ async def _end_all_work(site: Site, tenant: str) -> None:
         await admin.must("DELETE", f"/v1/workers/{worker['id']}")
     jobs = site.node.raft.state.tables.jobs
     while ids := [str(i) for i in [*jobs] if jobs[i].spec_row.spec.queue.startswith(prefix)]:
-        await admin.must("POST", "/v1/jobs/cancel", {"ids": ids})  # then the follow-up jobs
+        await admin.must("POST", "/v1/jobs/cancel", {"ids": ids, "clean_up": False})
     await until(lambda: not jobs)  # messages to its channels are delivered
 
 

@@ -21,6 +21,7 @@ from cluster.machine.command_results import Rejected
 from cluster.machine.durable.step_journal import TRIED
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.commands import CancelWithoutCleanUp
 from cluster.machine.jobs.links.commands import Callback, Dependency, LinkedGroup
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
@@ -85,7 +86,7 @@ def test_undoing_a_cancellation_restores_the_jobs() -> None:
         state = random_state(seed)
         undo_id = opened(state)
         before = facts(state)
-        tell(state, c.CancelJobs([*before], "oops", undo_id), later_ms=0)
+        tell(state, CancelWithoutCleanUp([*before], "oops", undo_id), later_ms=0)
         assert before.keys().isdisjoint(state.tables.jobs)
         codes = undo_all(state, undo_id)
         after = facts(state)

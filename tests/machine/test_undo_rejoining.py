@@ -18,6 +18,7 @@ from cluster.machine.durable.step_journal import (
     Wait,
 )
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.commands import CancelWithoutCleanUp
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
@@ -42,7 +43,7 @@ def names(state: State) -> list[str]:
 
 def cancelled(state: State) -> tuple[int, list[int]]:
     undo_id, job_ids = opened(state), [*state.tables.jobs]
-    tell(state, c.CancelJobs(job_ids, "oops", undo_id))
+    tell(state, CancelWithoutCleanUp(job_ids, "oops", undo_id))
     return undo_id, job_ids
 
 
@@ -135,7 +136,7 @@ def test_a_restored_function_keeps_its_completed_calls() -> None:
         run(state, max(state.tables.jobs))
     for _ in range(2):
         undo_id = opened(state)
-        tell(state, c.CancelJobs([1], "oops", undo_id))
+        tell(state, CancelWithoutCleanUp([1], "oops", undo_id))
         if state.tables.stopping.by_job:
             tell(state, c.ReleaseJobs(1, [1], [1]))
         assert names(state) == ["undo", "undo"]
@@ -173,7 +174,7 @@ def test_a_function_that_was_cancelled_with_its_call_makes_it_once_more(in_parts
     state, call = calling()
     undo_id = opened(state)
     for part in [[call], [1]] if in_parts else [[call, 1]]:
-        tell(state, c.CancelJobs(part, "oops", undo_id))
+        tell(state, CancelWithoutCleanUp(part, "oops", undo_id))
     assert undo_all(state, undo_id) == {1: 0, call: Rejected.CALLED}
     assert names(state) == ["ship"] and state.tables.jobs[1].state == lifecycle.READY
     assert not state.tables.functions.find(1).records

@@ -171,7 +171,8 @@ async def delete_tenant(call: ApiRequest[None, Query]) -> None:
             f"the tenant {name} has {jobs} jobs that wait or "
             f"run{_busy_queues_text(services, name)}, "
             f"{flows} workflows and {schedules} schedules{_schedules_text(services, name)}: delete "
-            "the schedules and cancel the jobs and workflows first",
+            "the schedules and cancel the jobs and workflows first. If no worker is left to run "
+            "the clean-up of durable functions, cancel them with `--no-clean-up`",
         )
     await _purge_dead_letters(services, name)
     # The nodes learn from the audit log whose history to erase, so this is always recorded.

@@ -9,7 +9,6 @@ Invariant: a job has a declaration only while it has a row in `Functions`.
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
@@ -49,6 +48,7 @@ class Declarations:
     def __init__(self) -> None:
         self.by_job: dict[int, Declaration] = {}
         self.diverged: set[int] = set()
+        self._last_release = ""
 
     def __len__(self) -> int:
         return len(self.by_job)
@@ -58,7 +58,7 @@ class Declarations:
 
     def load(self, record: list[Declaration]) -> None:
         for row in record:
-            row.release = sys.intern(row.release)
+            row.release = self._shared(row.release)
             self.by_job[row.job_id] = row
             if row.has_diverged:
                 self.diverged.add(row.job_id)
@@ -71,8 +71,14 @@ class Declarations:
             since = old.release_since
         self.diverged.discard(move.job_id)
         self.by_job[move.job_id] = Declaration(
-            move.job_id, move.attempt, move.cleans_up, sys.intern(move.release), since
+            move.job_id, move.attempt, move.cleans_up, self._shared(move.release), since
         )
+
+    def _shared(self, release: str) -> str:
+        """Return an equal string. Consecutive rows usually have one release, and share its text."""
+        if release != self._last_release:
+            self._last_release = release
+        return self._last_release
 
     def is_declared(self, job_id: int, attempt: int) -> bool:
         row = self.by_job.get(job_id)

@@ -269,6 +269,7 @@ REMOVAL_STEPS: dict[Callable[[TenantRemoval], Iterator[None]], tuple[str, ...]] 
     TenantRemoval.workflows: ("workflows",),
     TenantRemoval.jobs: (
         *("dead", "stopping", "job_keys", "job_notes", "spending", "checkpoints", "functions"),
+        "function_declarations",
         "turns",
     ),
     TenantRemoval.workers: ("workers", "past_pools"),

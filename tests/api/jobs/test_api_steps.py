@@ -110,7 +110,7 @@ async def test_a_waiting_function_keeps_its_unique_key_but_frees_its_locks(api: 
     assert (await api.get(f"/v1/jobs/{steps.job_id}"))["status"] == "pending"
     assert (await api.get(f"/v1/jobs/{following}"))["status"] == "pending"
     assert (await api("PATCH", f"/v1/jobs/{steps.job_id}", {"priority": 1})).status == 200
-    assert (await api("POST", f"/v1/jobs/{steps.job_id}/cancel")).status == 200
+    assert (await api("POST", f"/v1/jobs/{steps.job_id}/cancel", {"clean_up": False})).status == 200
     sent = await api("POST", "/v1/events/paid", {"payload": 1})
     assert sent.json["delivered"] == 0, "it waits no more"
 
