@@ -89,6 +89,8 @@ class Scheduler:
         tls_cert: A PEM file with a client certificate. Defaults to QUORATE_TLS_CERT.
         tls_key: The certificate's private key, unless `tls_cert` contains it. Defaults to
             QUORATE_TLS_KEY.
+        strict: Raises an error where Quorate would otherwise warn once, for example when a value
+            would not arrive as it was sent. Recommended for new applications.
     """
 
     def __init__(
@@ -101,7 +103,9 @@ class Scheduler:
         tls_ca: TlsPath = None,
         tls_cert: TlsPath = None,
         tls_key: TlsPath = None,
+        strict: bool = False,
     ) -> None:
+        self.strict = strict
         self.nodes = parse_node_urls(nodes)
         self.key = key
         self._tls_ca, self._tls_cert, self._tls_key = tls_ca, tls_cert, tls_key

@@ -1,0 +1,24 @@
+"""The one switch for risky behaviour: it warns once, and `Scheduler(strict=True)` refuses it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Hashable
+
+logger = logging.getLogger("quorate")
+
+WARNINGS_MAX = 1_000
+
+_warned: set[Hashable] = set()
+
+
+def warn_or_raise(strict: bool, error: Exception, *, once_per: Hashable) -> None:
+    """Raises `error` if `strict`. Otherwise logs its message, once per process and `once_per`.
+
+    `once_per` names a place in the program, such as a task. It must not contain a job's data.
+    """
+    if strict:
+        raise error
+    if once_per not in _warned and len(_warned) < WARNINGS_MAX:
+        _warned.add(once_per)
+        logger.warning("%s (Scheduler(strict=True) makes this an error)", error)
