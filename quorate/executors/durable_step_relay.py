@@ -24,6 +24,7 @@ from ..application.durable.step_store_interface import (
 )
 from ..application.durable.stream_chunks import wait_for_acks
 from ..errors import QuorateError, RetryLater
+from ..wire import decoders
 from ..wire.durable import MoveAnswer, StepsAnswer
 from . import process_messages as wire
 from .pool_process_handle import PoolProcess
@@ -78,7 +79,7 @@ class PipeStepStore(Store):
         if response.error:
             raise QuorateError(response.error)
         self._ownership_confirmed_at = sent_at
-        return msgspec.json.decode(response.answer, type=response_type)
+        return decoders.decode(response.answer, type=response_type)
 
     # -- from the thread that listens ------------------------------------------------------------
 
@@ -144,7 +145,7 @@ class ProcessStepRelay:
         try:
             if message.move:
                 answer = await self._pass_on(
-                    store, msgspec.json.decode(message.move, type=DurableRequest)
+                    store, decoders.decode(message.move, type=DurableRequest)
                 )
             else:
                 answer = await store.read(message.after, news=message.news)

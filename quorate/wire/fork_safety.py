@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import _thread
 import importlib
+import logging  # noqa: F401
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -67,6 +68,7 @@ def _before_fork() -> None:
         awaited |= pending
 
 
+# Hooks run in reverse order. This one must run before that of `logging`, whose lock imports need.
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
         before=_before_fork,

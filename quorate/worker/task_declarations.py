@@ -14,6 +14,7 @@ from ..application.computed_limit_keys import COMPUTED
 from ..clients import payloads
 from ..clients.job_request_builder import option_fields
 from ..errors import QuorateError, Unavailable
+from ..wire import decoders
 from ..wire.parsing.app_release_label import RELEASE_LABEL
 from ..wire.parsing.job_fields import TaskOptions
 
@@ -40,7 +41,7 @@ def declarable_options(task: Task[Any]) -> TaskOptions:
         options[name] = fixed or None
     if options.get("queue") == "default":
         del options["queue"]
-    fields = msgspec.json.decode(payloads.encode_payload(option_fields(options)), type=TaskOptions)
+    fields = decoders.decode(payloads.encode_payload(option_fields(options)), type=TaskOptions)
     _drop_releases(fields)
     return fields
 

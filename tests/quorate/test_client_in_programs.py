@@ -105,6 +105,7 @@ client = SyncClient()
 def pause_in_module(frame, event, _):
     if frame.f_code.co_filename.endswith("resources/locks.py"):
         pause()
+        __import__("logging").getLogger("as many modules do")
 
 threading.settrace(pause_in_module)
 threading.Thread(target=lambda: client.locks).start()

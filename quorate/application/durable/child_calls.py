@@ -16,6 +16,7 @@ from ...clients import payloads, secret_reference
 from ...clients.job_request_builder import JobRequest, encode_requests, job_request
 from ...clients.large_outputs import MARK, LargeOutputStore
 from ...errors import JobCancelled, JobFailed, JobSkipped, NonRetryable, QuorateError
+from ...wire import decoders
 from . import step_names as names
 from .calls_from_sync_functions import in_thread
 from .function_attempt import Function
@@ -95,7 +96,7 @@ async def call(function: Function, name: Name, asked: PreparedCall) -> Any:
     key = names.key_of(name)
     record = await function.wait(name, DurableRequest("call"), partial(_encode_call, asked))
     assert record is not None, "a call has no timeout"
-    outcome = msgspec.json.decode(record.result, type=Outcome)
+    outcome = decoders.decode(record.result, type=Outcome)
     if outcome.status != "completed":
         function.fail_for_good(_error_of(outcome))
     output = bytes(outcome.output)

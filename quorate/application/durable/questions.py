@@ -13,6 +13,7 @@ from ...clients import payloads
 from ...clients.custom_codecs import has_pydantic_model
 from ...clients.durations import Duration, to_seconds
 from ...errors import TaskDefinitionError
+from ...wire import decoders
 from ...wire.question_answer_validation import unsupported_feature
 from ...wire.questions import Asked
 from . import step_names as names
@@ -52,7 +53,7 @@ async def ask(
         remind_seconds = 0.0 if remind is None else to_seconds(remind)
         asked = Asked(question, schema, to, text, remind_seconds)
         # Decoding validates the limits.
-        asked = msgspec.json.decode(msgspec.json.encode(asked), type=Asked)
+        asked = decoders.decode(msgspec.json.encode(asked), type=Asked)
     except (TypeError, msgspec.ValidationError, TaskDefinitionError) as error:
         if "schema_hook" in str(error):  # msgspec's advice would not help the user.
             error = TypeError(

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from ...errors import QuorateError
+from ...wire import decoders
 from ..attempts.exception_reports import MESSAGE_CHARS_MAX, exception_message, type_name
 from .exception_field_encoding import FieldDecoder, FieldEncoder, lookup_class, place_of
 from .unsaved_error_fields import Place, Unsavable, UnsavedField, make_subclass, unsaved_argument
@@ -196,7 +197,7 @@ def _is_pydantic_error(kind: type[BaseException]) -> bool:
 
 def restore_error(encoded: msgspec.Raw | bytes) -> BaseException:
     """Restores a saved exception, with its class if that is loaded. Its `__init__` does not run."""
-    saved_error = msgspec.json.decode(encoded, type=SavedError)
+    saved_error = decoders.decode(encoded, type=SavedError)
     return _from_saved_error(saved_error, Place(saved_error.step, saved_error.type))
 
 
@@ -210,7 +211,7 @@ def _from_saved_error(saved_error: SavedError, at: Place) -> Exception:
 
 
 _restore = FieldDecoder(
-    lambda saved, at: _from_saved_error(msgspec.convert(saved, SavedError), at)
+    lambda saved, at: _from_saved_error(decoders.convert(saved, SavedError), at)
 ).restore
 
 
