@@ -52,6 +52,7 @@ from cluster.machine.durable.step_journal import (
 )
 from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle, wait_reasons
+from cluster.machine.jobs.create_cancel_expire import logical_time_of
 from cluster.machine.mailboxes.delivery import is_receive
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.shared_value_types import RetrySpec
@@ -364,6 +365,8 @@ def _steps_answer(
     ]
     last = after + len(steps)
     is_last = last >= len(row.records)
+    job = tables.jobs.get(view.id)
+    logical = None if job is None else logical_time_of(job)
     declaration = tables.functions.declarations.by_job.get(view.id)
     # An older worker that ignores the cancellation then suspends at once, which ends the job.
     should_leave = (
@@ -384,6 +387,7 @@ def _steps_answer(
         release=None if declaration is None else declaration.release,
         release_since=None if declaration is None else declaration.release_since,
         was_interrupted=was_interrupted(view, row),
+        logical_time=None if logical is None else logical.request(),
     )
 
 
