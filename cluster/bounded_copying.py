@@ -8,6 +8,7 @@ frees the copies, and the next reader continues from the child's untouched pages
 
 from __future__ import annotations
 
+import fcntl
 import os
 import resource
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
@@ -19,6 +20,8 @@ from msgspec import DecodeError, msgpack
 
 from cluster.dict_cursor import DictCursor
 from cluster.machine.base.snapshot_record_splitting import ROWS_PER_RECORD, DictRecords
+
+DESCRIPTOR_MAX = 8_192
 
 _Place = tuple[int, int]  # the number of a dict, and a position in it
 _Send = Callable[[object], None]
@@ -67,7 +70,7 @@ def _send_part(
 
 def _run_reader(read: Callable[[_Send], _Place | None]) -> Generator[bytes, None, _Place | None]:
     """Run `read` in a fork. Yield the bytes that it sends, and return its result."""
-    source, sink = os.pipe()
+    source, sink = map(_with_high_number, os.pipe())
     with os.fdopen(source, "rb") as incoming, os.fdopen(sink, "wb") as outgoing:
         if not (reader := os.fork()):
             try:
@@ -92,6 +95,17 @@ def _run_reader(read: Callable[[_Send], _Place | None]) -> Generator[bytes, None
     if isinstance(message, str):
         raise OSError(message)
     return None if message is None else (message[0], message[1])
+
+
+def _with_high_number(descriptor: int) -> int:
+    """Move a descriptor away from the numbers that the child has closed. Libraries still take those
+    for theirs: libuv closes two of them in every fork."""
+    limit = os.sysconf("SC_OPEN_MAX")
+    lowest = (limit if 0 < limit < DESCRIPTOR_MAX else DESCRIPTOR_MAX) - 16
+    try:
+        return fcntl.fcntl(descriptor, fcntl.F_DUPFD, lowest)
+    finally:
+        os.close(descriptor)
 
 
 def _write_message(pipe: BinaryIO, message: object) -> None:

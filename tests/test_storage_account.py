@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.actors.storage.account import Trend
+from cluster.actors.storage.account import SnapshotForecast, Trend
 from cluster.actors.storage.state_sizes import measure_state
 from cluster.bounded_copying import encode_in_readers
 from cluster.dict_cursor import DictCursor, positions_of
@@ -122,6 +122,13 @@ def test_only_steady_growth_predicts_a_full_node(sizes: list[int], seconds: int 
     for minute, size in enumerate(sizes):
         trend.note(minute * 60_000, size)
     assert trend.seconds_until_used(5_000) == seconds
+
+
+def test_only_what_a_snapshot_has_compressed_counts_as_compressible() -> None:
+    forecast = SnapshotForecast()
+    assert forecast.size(10, 1_000, snapshot_index=0, snapshot_bytes=0) == 1_000
+    assert forecast.size(20, 1_300, snapshot_index=11, snapshot_bytes=100) == 400
+    assert forecast.size(30, 50, snapshot_index=11, snapshot_bytes=100) == 50
 
 
 def test_the_kept_log_yields_before_the_history_as_the_state_grows(

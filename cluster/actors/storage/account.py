@@ -71,6 +71,23 @@ class Trend:
         return round(room / rate / 1000)
 
 
+class SnapshotForecast:
+    """Corrects the estimated size of the next snapshot by how well the last one was compressed."""
+
+    def __init__(self) -> None:
+        self._estimates = deque[tuple[int, float]](maxlen=1_000)  # with their log indexes
+        self._snapshot_index = 0
+        self._estimate_then = 0.0
+
+    def size(self, index: int, estimate: float, snapshot_index: int, snapshot_bytes: int) -> float:
+        """Return the last snapshot's size plus the growth since, which may not compress."""
+        self._estimates.append((index, estimate))
+        if snapshot_index != self._snapshot_index:
+            earlier = [size for at, size in self._estimates if at <= snapshot_index]
+            self._snapshot_index, self._estimate_then = snapshot_index, [estimate, *earlier][-1]
+        return min(estimate, snapshot_bytes + max(estimate - self._estimate_then, 0))
+
+
 class StorageAccount(Actor):
     """Measures the state from time to time. The node's vitals wake it once a second."""
 
@@ -80,9 +97,10 @@ class StorageAccount(Actor):
         super().__init__()
         self._raft, self._vitals, self._budgets, self._clock = raft, vitals, vitals.budgets, clock
         self._sizes = StateSizes({})
-        self._measured_index = -1
+        self._measured_at = -1, 0
         self._due_ms = self._free_when_measured = 0
         self._memory_trend, self._disk_trend = Trend(), Trend()
+        self._snapshot_forecast = SnapshotForecast()
         self.state_memory = 0
         self.disk_share = 0.0  # At 1, the volume has no room for a larger state.
 
@@ -97,7 +115,7 @@ class StorageAccount(Actor):
         disk, now_ms = self._budgets.disk, self._clock.monotonic_ms()
         is_urgent = abs(disk.free - self._free_when_measured) > disk.volume * URGENT_SHARE
         is_due = is_urgent or now_ms >= self._due_ms
-        if is_due and self._raft.applied_index != self._measured_index:
+        if is_due and self._position() != self._measured_at:
             await self.measure()
         self._update_disk_share()
         if self._raft.caught_up:
@@ -105,14 +123,23 @@ class StorageAccount(Actor):
             self._disk_trend.note(now_ms, sum(self._disk_demands().values()))
 
     async def measure(self) -> None:
-        self._measured_index = self._raft.applied_index
+        self._measured_at = self._position()
         self._free_when_measured = self._budgets.disk.free
         slicer = TimeSlicer(self._clock)
         self._sizes = await slicer.run(measure_state(self._raft.state))
         self._sizes.correct_scratch(self._raft.spiller.live_bytes)
         sizes = self._sizes.by_kind.values()
         self.state_memory = round(sum(size.memory for size in sizes))
-        self._budgets.next_snapshot_bytes = round(sum(size.snapshot for size in sizes))
+        estimate = sum(size.snapshot for size in sizes)
+        expected = self._snapshot_forecast.size(
+            self._measured_at[0],
+            estimate,
+            self._raft_figure("snapshot_index"),
+            self._raft_figure("snapshot_bytes"),
+        )
+        for size in sizes:
+            size.snapshot *= expected / max(estimate, 1)
+        self._budgets.next_snapshot_bytes = round(expected)
         self._vitals.memory.reserved = self._budgets.snapshot_memory_bytes(
             self.state_memory, self._sizes.copied_whole
         )
@@ -122,6 +149,14 @@ class StorageAccount(Actor):
         self._due_ms = self._clock.monotonic_ms() + max(pause_ms, PAUSE_MS_MIN)
 
     # -- figures ---------------------------------------------------------------------------------
+
+    def _position(self) -> tuple[int, int]:
+        """Return two numbers that stay the same for as long as a measurement stays right."""
+        disk = self._budgets.disk
+        return self._raft.applied_index, disk.snapshots + disk.scratch
+
+    def _raft_figure(self, name: str) -> int:
+        return cast(int, self._raft.consensus.status().get(name, 0))
 
     def _disk_demands(self) -> dict[str, int]:
         """Return the disk space that each kind needs, with its copies in snapshots and journal."""
@@ -143,7 +178,7 @@ class StorageAccount(Actor):
 
     def _memory_by_kind(self) -> dict[str, int]:
         kinds = {kind: round(size.memory) for kind, size in self._sizes.by_kind.items()}
-        kinds["log"] = cast(int, self._raft.consensus.status().get("log_memory_bytes", 0))
+        kinds["log"] = self._raft_figure("log_memory_bytes")
         return kinds | {"process": max(self._vitals.memory.used - sum(kinds.values()), 0)}
 
     def _memory_view(self) -> SpaceView:

@@ -67,7 +67,7 @@ class Snapshotter:
         self._verify_task: asyncio.Task[None] | None = None
         self._closing = False
         self._not_before = 0.0
-        self._newest_bytes = 0
+        self.newest_bytes = 0
         self.newest: SnapshotFile | None = None
 
     def record_newest(self, snapshot: SnapshotFile) -> None:
@@ -75,7 +75,7 @@ class Snapshotter:
             return  # a newer one was installed while this one was written
         self.newest = snapshot
         with contextlib.suppress(OSError):
-            self._newest_bytes = self._store.size(snapshot)
+            self.newest_bytes = self._store.size(snapshot)
 
     def snapshot_if_due(self) -> None:
         """Starts a snapshot when the journal has grown enough since the last one."""
@@ -95,7 +95,7 @@ class Snapshotter:
     def _interval_bytes(self) -> int:
         """Return how much the journal grows between two snapshots. Writing much more snapshot than
         journal would be worse than a longer replay."""
-        return max(self._core.config.snapshot_journal_bytes, self._newest_bytes // 2)
+        return max(self._core.config.snapshot_journal_bytes, self.newest_bytes // 2)
 
     def _has_replayed(self) -> bool:
         """Return whether most of the log since the last snapshot is applied. A snapshot taken early
@@ -271,11 +271,11 @@ class Snapshotter:
     def _check_space(self) -> None:
         """Fail early if the snapshot cannot fit, so that it does not use up the journal's space."""
         folder = self._store.folder
-        free = self._store.free_bytes(self._newest_bytes)
-        if free < self._newest_bytes:
+        free = self._store.free_bytes(self.newest_bytes)
+        if free < self.newest_bytes:
             raise SnapshotError(
                 f"there is no room for a new snapshot: {folder} has {free} bytes left, the last "
-                f"one took {self._newest_bytes}; free space on this disk"
+                f"one took {self.newest_bytes}; free space on this disk"
             )
 
     def _write(
