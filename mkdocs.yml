@@ -83,6 +83,7 @@ nav:
       - Changelog: changelog.md
   - Use:
       - use/tasks.md
+      - use/values.md
       - use/applications.md
       - use/jobs.md
       - use/queues.md

@@ -13,7 +13,7 @@ from quorate import Scheduler, Worker
 
 SITES = ("news.example", "shop.example", "wiki.example")
 
-app = Scheduler()
+app = Scheduler(strict=True)
 busy: Counter[str] = Counter()
 
 

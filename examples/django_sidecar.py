@@ -20,7 +20,7 @@ from quorate import Context, NotFound, Scheduler, Unavailable, embedded
 
 settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], SECRET_KEY="for trying out only")
 django.setup()
-app = Scheduler()
+app = Scheduler(strict=True)
 
 
 @app.task(queue="orders")

@@ -45,7 +45,7 @@ from django.urls import path  # noqa: E402
 
 from quorate import Conflict, Context, NotFound, Scheduler  # noqa: E402
 
-app = Scheduler()
+app = Scheduler(strict=True)
 
 
 @app.task(timeout="30s")

@@ -18,7 +18,7 @@ from pydantic import BaseModel
 
 from quorate import Context, NotFound, Scheduler
 
-app = Scheduler()
+app = Scheduler(strict=True)
 
 
 class Report(BaseModel):

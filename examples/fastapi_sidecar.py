@@ -17,7 +17,7 @@ from fastapi.responses import JSONResponse
 
 from quorate import Context, Scheduler, Unavailable, embedded
 
-app = Scheduler()
+app = Scheduler(strict=True)
 
 
 @app.task(queue="orders")

@@ -10,7 +10,7 @@ import asyncio
 
 from quorate import EndedJob, Scheduler, Worker
 
-app = Scheduler()
+app = Scheduler(strict=True)
 order = app.workflow("order")
 
 

@@ -14,7 +14,7 @@ import msgspec
 
 from quorate import Context, NonRetryable, Scheduler
 
-app = Scheduler()
+app = Scheduler(strict=True)
 
 
 class Mail(msgspec.Struct):

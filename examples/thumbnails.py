@@ -12,7 +12,7 @@ from quorate import EndedJob, Scheduler, Worker
 
 PICTURES = 1_000
 
-app = Scheduler()
+app = Scheduler(strict=True)
 thumbnails = app.workflow("thumbnails")
 
 

@@ -130,7 +130,7 @@ class Scheduler:
             callback(self)
 
     def _new_client(self) -> Client:
-        return Client(
+        client = Client(
             self.nodes,
             retry_seconds=self._retry_seconds,
             key=self.key,
@@ -139,6 +139,8 @@ class Scheduler:
             tls_cert=self._tls_cert,
             tls_key=self._tls_key,
         )
+        client._strict = self.strict
+        return client
 
     def use_nodes(self, nodes: str | Sequence[str]) -> None:
         """Points the application at another cluster. Call it before the first request.

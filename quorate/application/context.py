@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from .durable.step_store_interface import Store
     from .durable.stream_chunks import ChunkBuffer
     from .durable.unawaited_calls import UnawaitedCalls
+    from .tasks import Task
 
 __all__ = [
     "LOG_BYTES_MAX",
@@ -374,6 +375,16 @@ class Context(DurableMethods):
     @property
     def has_steps(self) -> bool:
         return self._function is not None
+
+    @property
+    def _task(self) -> Task[Any] | None:
+        find_task = getattr(self._port, "declared_task_of", None)
+        return None if find_task is None else find_task(self)
+
+    @property
+    def strict(self) -> bool:
+        """Whether the task belongs to a `Scheduler(strict=True)`."""
+        return self._task is not None and self._task.app.strict
 
     @property
     def non_retryable(self) -> tuple[type[BaseException], ...]:

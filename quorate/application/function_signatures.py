@@ -20,6 +20,7 @@ from msgspec import UNSET
 
 from ..clients import payloads
 from ..clients.job_request_builder import SubmitOptions
+from ..clients.values.codec import Codec
 from ..errors import TaskDefinitionError
 from ..utils.lazy_annotations import ANNOTATION_ATTRIBUTES, header_of
 from ..wire.parsing.flags_encoded_as_whitespace import (
@@ -47,6 +48,8 @@ class Signature(msgspec.Struct, frozen=True):
         bind: Decodes a payload at a worker.
         check: Validates a payload at submission.
         check_early: Like `check`, but without the `job: EndedJob` that the cluster adds later.
+        arguments: The codec of the payload.
+        result: The codec of the result.
         names: The parameters, without the context.
         positional: How many of `names` may be passed by position.
         is_named: The payload holds the arguments by name.
@@ -75,6 +78,8 @@ class Signature(msgspec.Struct, frozen=True):
     asks_for_nothing: bool = False
     read_all: payloads.Decoder | None = None
     read_one: payloads.Decoder | None = None
+    arguments: Codec = Codec(Any)
+    result: Codec = Codec(Any)
 
     def marked(self, payload: bytes) -> bytes:
         """Marks the payload as one argument or as named arguments, for workers of other
@@ -232,13 +237,17 @@ def read_signature(function: Callable[..., Any], name: str) -> Signature:
         binding.takes_object and not is_named
     )
     returns = hints.get("return", Any)
+    returns = returns if payloads.is_decodable(returns) else Any
+    kinds = {p.name: hints.get(p.name, Any) for p in payload_parameters}
+    typed_dict: Any = typing.TypedDict
+    payload = typed_dict("Payload", kinds, total=False) if is_named else (*kinds.values(), Any)[0]
     positional = sum(p.kind is p.POSITIONAL_OR_KEYWORD for p in payload_parameters)
     return Signature(
         context,
         binding.read,
         binding.check,
         early_binding.check,
-        returns if payloads.is_decodable(returns) else Any,
+        returns,
         names=tuple(p.name for p in payload_parameters),
         positional=positional,
         is_named=is_named,
@@ -249,6 +258,8 @@ def read_signature(function: Callable[..., Any], name: str) -> Signature:
         asks_for_nothing=not (required or ended_jobs or takes_any),
         read_all=binding.read_all,
         read_one=binding.read_one,
+        arguments=Codec(payload),
+        result=Codec(returns, is_public=True),
     )
 
 
@@ -277,6 +288,7 @@ def read_batch_signature(function: Callable[..., Any], name: str) -> Signature:
     return Signature(
         None, binding.read, binding.check, binding.check, returns, signature.names, positional=1,
         is_ambiguous_alone=binding.takes_object, read_all=binding.read_all,
+        arguments=Codec(hints[parameter.name]), result=Codec(returns, is_public=True),
     )  # fmt: skip
 
 

@@ -216,7 +216,7 @@ def _bind_fields(parameters: Parameters, hints: Hints, owner: str) -> ArgumentDe
         if parameter.default is parameter.empty:
             fields.append((parameter.name, kind))
         else:  # If the payload lacks the field, the function's default applies.
-            kind = kind if kind is Any else kind | msgspec.UnsetType
+            kind = kind if kind in (Any, msgspec.Raw) else kind | msgspec.UnsetType
             fields.append((parameter.name, kind, msgspec.UNSET))
     payload_struct = msgspec.defstruct("Payload", fields, kw_only=True, forbid_unknown_fields=True)
     decode = payloads.decoder_for(payload_struct, owner)

@@ -30,6 +30,7 @@ from ..clients.job_request_builder import (
 )
 from ..clients.large_outputs import MARK as OUTPUT_MARK
 from ..clients.sync import SyncHandle
+from ..clients.values.comparison import SCALARS, is_plain
 from ..errors import PayloadInvalid, QuorateError, ValidationError
 from ..utils.lazy_annotations import header_of
 from ..wire.parsing.fast_byte_search import any_contains
@@ -234,6 +235,10 @@ class Task(Undoable, Generic[R]):
         )
         request = job_request(self.name, payload, fixed_options)
         raw = NO_PAYLOAD if request.payload is UNSET else mark_explicit_null(bytes(request.payload))
+        lost = None
+        if type(payload) not in SCALARS and payload is not UNSET and not is_plain(payload):
+            raw, lost = self.signature().arguments.preserve(payload, raw, self.app.strict)
+            request = job_request(self.name, msgspec.Raw(raw), fixed_options)
         try:
             arguments = check(raw)
         except PayloadInvalid as error:
@@ -242,6 +247,9 @@ class Task(Undoable, Generic[R]):
             raise PayloadInvalid(
                 f"the arguments of task {self.name} are invalid: {error}"
             ) from None
+        if lost is not None:
+            what = f"the argument of {self._title}"
+            self.signature().arguments.report(payload, raw, lost, what, strict=self.app.strict)
         if raw[:1] == b"{":
             request.payload = msgspec.Raw(self.signature().marked(raw))
         if has_computed:
@@ -375,6 +383,10 @@ class Task(Undoable, Generic[R]):
         texts = payloads.encode_homogeneous(items, signature.read_all)
         if texts is None:
             return ()
+        if not is_plain(items):
+            codec, what = signature.arguments, f"the argument of {self._title}"
+            pairs = zip(items, texts, strict=True)
+            texts = [codec.checked(item, text, what, self.app.strict) for item, text in pairs]
         if any_contains(texts, b"{"):
             texts = [signature.marked(text) for text in texts]
         return HomogeneousBatch(job_request(self.name, UNSET, self.options), texts)
@@ -383,6 +395,30 @@ class Task(Undoable, Generic[R]):
         self, client: Client, requests: Sequence[JobRequest]
     ) -> list[Handle[R]]:
         return set_converter(self._result_converter(), await client.submit_many(requests))
+
+    def _checked_payload(self, payload: Any) -> Any:
+        """Returns a workflow step's payload with the markers that it needs. The cluster may still
+        complete that payload, so it need not fit the function yet."""
+        text, codec = payloads.encode_payload(payload), self.signature().arguments
+        if is_plain(payload):
+            return payload
+        marked, lost = codec.preserve(payload, text, self.app.strict)
+        if lost is not None and lost.is_readable:
+            what = f"the argument of {self._title}"
+            codec.report(payload, marked, lost, what, strict=self.app.strict)
+        if marked == text:
+            return payload
+        return msgspec.json.decode(marked) if isinstance(payload, Mapping) else msgspec.Raw(marked)
+
+    def _checked_result(self, value: Any, text: bytes) -> bytes:
+        """Returns a result's JSON, `text`, with the markers that it needs, and reports a loss."""
+        if is_plain(value):
+            return text
+        what = f"the result of {self._title}"
+        return self.signature().result.checked(value, text, what, self.app.strict)
+
+    def _encode_result(self, value: Any) -> bytes:
+        return self._checked_result(value, payloads.encode_result(value))
 
     def _result_converter(self) -> Callable[[Any], R]:
         if self._converter is not None:

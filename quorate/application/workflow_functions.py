@@ -385,6 +385,7 @@ class Flow:
             step.payload if step.payload is not UNSET else self._payload_for(step, payload)
         )
         if step_payload is not UNSET:
+            step_payload = step.task._checked_payload(step_payload)
             has_dependencies = step.fields["after"] or step.fields["each"] is not None
             wire["payload"] = (
                 step_payload if has_dependencies else step.task.signature().given(step_payload)

@@ -148,6 +148,7 @@ class Client:
             follow_members=follow_members,
             credentials=Credentials(key, TlsFiles(tls_ca, tls_cert, tls_key)),
         )
+        self._strict = False  # Whether the client belongs to a `Scheduler(strict=True)`.
         self.jobs = Jobs(self.transport)
         self.large_outputs = LargeOutputStore(large_outputs)
         self._large_payloads = LargePayloads(self.transport, self.large_outputs)

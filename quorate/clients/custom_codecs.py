@@ -22,6 +22,8 @@ from uuid import UUID
 
 import msgspec
 
+from ..wire.fork_safety import late_import
+
 logger = logging.getLogger("quorate")
 
 STARS = b'"**********"'
@@ -129,21 +131,25 @@ class ModelError(ValueError):
 
 
 @cache
-def pydantic_reader(annotation: Any) -> Callable[[bytes], Any]:
+def pydantic_reader(annotation: Any, from_json: bool = True) -> Callable[[Any], Any]:
     """Returns a function that validates JSON with pydantic and raises ModelError. Models are
-    encoded by field name, so the function accepts field names as well as aliases."""
-    import pydantic
+    encoded by field name, so the function accepts field names as well as aliases. Without
+    `from_json`, it takes parsed JSON in which some parts are already decoded."""
+    with late_import():
+        from pydantic import TypeAdapter, ValidationError
 
-    adapter = pydantic.TypeAdapter[Any](annotation)
+    adapter = TypeAdapter[Any](annotation)
     supports_by_name = (
         "by_name" in inspect.signature(adapter.validate_json).parameters
     )  # from 2.11 on
     options: dict[str, Any] = {"by_alias": True, "by_name": True} if supports_by_name else {}
 
-    def read(raw: bytes) -> Any:
+    def read(raw: Any) -> Any:
         try:
+            if not from_json:
+                return adapter.validate_python(raw, strict=False, **options)
             return adapter.validate_json(raw, **options)
-        except pydantic.ValidationError as error:
+        except ValidationError as error:
             raise ModelError(error) from error
 
     return read

@@ -16,17 +16,18 @@ from typing import Any, Self
 import msgspec
 
 from ..errors import PayloadInvalid, TaskDefinitionError
+from ..wire import decoders
 from ..wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
 from .custom_codecs import (
     ModelError,
     decoding_error_text,
     from_plain,
     has_pydantic_model,
-    is_pydantic_model,
-    pydantic_reader,
     to_plain,
 )
 from .texts import escape_surrogates_deep
+from .values import markers
+from .values.type_structure import has_record
 
 Decoder = Callable[[bytes], Any]
 
@@ -157,15 +158,9 @@ def list_decoder_for(annotation: Any, owner: str) -> Decoder | None:
 def plain_decoder_for(annotation: Any, owner: str) -> Decoder:
     """Returns the underlying msgspec or pydantic decoder, without the handling of errors and large
     inputs that `decoder_for` adds."""
-    if is_pydantic_model(annotation):
-        return pydantic_reader(annotation)
-    kind = Any if annotation is None else annotation
     try:
-        return msgspec.json.Decoder(kind, dec_hook=from_plain).decode
+        return markers.decoder(Any if annotation is None else annotation)
     except TypeError as error:
-        if has_pydantic_model(annotation):  # msgspec does not support unions of models.
-            with suppress(Exception):  # pydantic may not support the type either.
-                return pydantic_reader(annotation)
         raise TaskDefinitionError(
             f"{owner}: values of the type {annotation!r} cannot be decoded from JSON: {error}"
         ) from error
@@ -182,7 +177,7 @@ def is_natively_decodable(annotation: Any) -> bool:
     """Returns whether msgspec can decode the type by itself, without this package's custom codecs.
     If so, it can also decode containers of the type."""
     with suppress(TypeError):
-        return msgspec.json.Decoder(annotation) is not None
+        return decoders.decoder(annotation) is not None
     return False
 
 
@@ -198,7 +193,7 @@ def takes_object(decode: Decoder) -> bool:
 def converter_for(annotation: Any) -> Callable[[Any], Any]:
     """Returns a function that converts parsed JSON to a value of `annotation`, or raises
     ValueError."""
-    if is_natively_decodable(annotation):
+    if is_natively_decodable(annotation) and not has_record(annotation):
         return partial(msgspec.convert, type=annotation, str_keys=True, dec_hook=from_plain)
     decode = plain_decoder_for(annotation, "")
     return lambda value: decode(encode_payload(value))

@@ -19,6 +19,10 @@ def warn_or_raise(strict: bool, error: Exception, *, once_per: Hashable) -> None
     """
     if strict:
         raise error
+    warn_once(f"{error} (Scheduler(strict=True) makes this an error)", once_per=once_per)
+
+
+def warn_once(message: str, *, once_per: Hashable) -> None:
     if once_per not in _warned and len(_warned) < WARNINGS_MAX:
         _warned.add(once_per)
-        logger.warning("%s (Scheduler(strict=True) makes this an error)", error)
+        logger.warning("%s", message)

@@ -120,8 +120,11 @@ def added_tasks() -> list[Task[Any]]:
 
 def executor_of(task: Task[Any], tools: Tools, plain: Kind = "thread") -> Executor:
     if task.batch is not None:
-        return Batched(task, tools)
+        batched = Batched(task, tools)
+        batched.task = task
+        return batched
     executor = KINDS[plain if task.is_plain else task.kind](task, tools)
+    executor.task = task
     executor.repeats, executor.cleans_up = task.repeats, task.clean_up
     executor.fallback_timeout_ms = round(task.fallback_timeout * 1000)
     return executor

@@ -16,7 +16,7 @@ import msgspec
 
 from .. import extend
 from ..application.context import Context, GetContext
-from ..application.tasks import INTERRUPTIONS
+from ..application.tasks import INTERRUPTIONS, Task
 from ..errors import PayloadInvalid
 from ..utils.minimal_thread_pool import ThreadPool
 from .engine_settings import ContainerRules, Engines, configured_engines
@@ -220,6 +220,7 @@ class Executor(ABC):
     waits = True
     non_retryable: tuple[type[BaseException], ...] = ()
     repeats: Collection[str] = INTERRUPTIONS
+    task: Task[Any] | None = None  # None for a built-in task.
     cleans_up = True  # Its durable functions are resumed for a cancellation or deadline.
     fallback_timeout_ms = 0  # For jobs that leave their time limit to the worker.
     # The class of the context that its functions receive.

@@ -45,7 +45,7 @@ from ..application.find_scheduler_in_app import scheduler_of
 from ..application.tasks import Task
 from ..application.telemetry_observers import notify_failed
 from ..application.workflow_functions import TaskStep
-from ..clients.payloads import encode_payload, encode_result
+from ..clients.payloads import encode_payload
 from ..clients.texts import escape_surrogates, make_stdout_lenient
 from ..clients.texts.log_masking import register_log_mask
 from ..clients.texts.logging_setup import configure_logging
@@ -67,6 +67,7 @@ class Port:
         self.worker_id = self.trace_seed = ""
         self.trace_below = 0
         self.shutdown_requested = False
+        self.task: Task[Any] | None = None
         self.non_retryable: tuple[type[BaseException], ...] = ()  # of the running task
         self.repeats: Collection[str] = ()
         self.store: PipeStepStore | None = None  # of the job that runs, if it has steps
@@ -95,6 +96,9 @@ class Port:
         full."""
         self.send(wire.StreamChunk(text, step))
         return DONE
+
+    def declared_task_of(self, context: Context) -> Task[Any] | None:
+        return self.task
 
     def non_retryable_of(self, context: Context) -> tuple[type[BaseException], ...]:
         return self.non_retryable
@@ -236,7 +240,7 @@ class Process:
         if self._cpu_seconds:
             limit_cpu(self._cpu_seconds)
         self._port.worker_id, self._port.non_retryable = job.worker_id, task.non_retryable
-        self._port.repeats = task.repeats
+        self._port.repeats, self._port.task = task.repeats, task
         self._port.trace_seed, self._port.trace_below = job.trace_seed, job.trace_below
         context = self._context = ProcessContext(
             job.job_number,
@@ -268,7 +272,7 @@ class Process:
                 return (
                     wire.Halted()
                     if context.is_cleaning_up
-                    else wire.Restarted(encode_payload(again.payload))
+                    else wire.Restarted(encode_payload(task._checked_payload(again.payload)))
                 )
             finally:
                 exit_if_forked(sys.exception())
@@ -276,7 +280,7 @@ class Process:
                 finish_from_thread(context, sys.exception())
             if context.is_cleaning_up:
                 return wire.Halted()
-            return wire.Done(None if value is None else encode_result(value))
+            return wire.Done(None if value is None else task._encode_result(value))
         except ThreadStopped:
             return wire.Halted()
         except BaseException as error:  # sys.exit() in a task ends the job, not the process

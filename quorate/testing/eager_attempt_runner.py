@@ -182,14 +182,15 @@ class Run:
     async def _outcome(self, context: ContextStub) -> EagerOutcome:
         try:
             return CompletedAttempt(
-                payloads.encode_result(await self._call(context)), context.log_text()
+                self._task._encode_result(await self._call(context)), context.log_text()
             )
         except HasLeft:
             self.is_away = True
             after_ms = math.ceil(self._store.away_seconds * 1000)
             return FailedAttempt("retry_later", "waits", True, context.log_text(), after_ms, True)
         except BeginAgain as again:
-            self._payload = mark_explicit_null(payloads.encode_payload(again.payload))
+            payload = self._task._checked_payload(again.payload)
+            self._payload = mark_explicit_null(payloads.encode_payload(payload))
             self._store, self.undos = EagerStepStore.after(self._store), []
             self._mailbox.begin_again()
             return self._postpone(context, again)
@@ -235,6 +236,7 @@ class Run:
         )
         context.logical_time = job.logical
         context.stop_at = time.monotonic() + job.timeout_ms / 1000 if job.timeout_ms else 0.0
+        context.recorder.running_task = self._task
         context.recorder.non_retryable = self._task.non_retryable
         self._store.mailbox = self._mailbox
         context.recorder.store, self._store.run_call = self._store, self._run_call

@@ -28,6 +28,7 @@ async def run_attempt(task: Task[Any], raw: bytes, stub: ContextStub) -> Any:
     """Runs one attempt of the task, and returns its result. Raises HasLeft if the durable function
     was suspended."""
     stub.recorder.event_loop = asyncio.get_running_loop()
+    stub.recorder.running_task = task
     stub.recorder.non_retryable = task.non_retryable
     return await run_in_own_task(_run(task, raw, stub), stub)
 

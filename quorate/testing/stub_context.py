@@ -44,6 +44,7 @@ class RecordingPort:
 
     def __init__(self, worker_id: str) -> None:
         self.worker_id = worker_id
+        self.running_task: object = None
         self.non_retryable: tuple[type[BaseException], ...] = ()
         self.shutdown_requested = False
         self.progress: list[tuple[float | None, str | None]] = []
@@ -84,6 +85,9 @@ class RecordingPort:
 
     def report_used(self, context: Context, name: str, amount: int) -> None:
         self.used[name] = amount
+
+    def declared_task_of(self, context: Context) -> object:
+        return self.running_task
 
     def non_retryable_of(self, context: Context) -> tuple[type[BaseException], ...]:
         return self.non_retryable

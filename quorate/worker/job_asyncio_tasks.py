@@ -21,6 +21,7 @@ from ..application.attempts import forked_child_exit
 from ..application.context import CURRENT, GetContext
 from ..application.telemetry_observers import WATCHERS
 from ..clients import payloads
+from ..clients.values.comparison import SCALARS
 from ..executors.async_function import AsyncFunction
 from ..executors.base import NeverStarted
 from ..wire.parsing.trace_context_in_payload import split_traceparent
@@ -164,9 +165,13 @@ class AttemptTasks(JobPort):
             value = await definition.executor.start(payload, get_context)
             if run.created_context is not None and run.created_context.unawaited is not None:
                 run.created_context.unawaited.check()
-            output = None if value is None else payloads.encode_result(value)
-            if output is not None and len(output) > SMALL_OUTPUT_BYTES:
-                output = await self._store_or_check_size(run.key, output)
+            if value is not None:
+                text = payloads.encode_result(value)
+                if type(value) not in SCALARS and definition.executor.task is not None:
+                    text = definition.executor.task._checked_result(value, text)
+                output = text
+                if len(output) > SMALL_OUTPUT_BYTES:
+                    output = await self._store_or_check_size(run.key, output)
         except BaseException as caught:  # sys.exit() in a task must not end the worker
             if self._is_garbage_collected(caught, run.task):
                 raise

@@ -22,6 +22,7 @@ from ..application.durable.step_store_interface import (
 )
 from ..application.durable.stream_chunks import DONE, ChunkBuffer
 from ..application.durable.sync_context import SyncContext
+from ..application.tasks import Task
 from ..errors import BeginAgain, QuorateError
 from ..executors import Executor
 from .actual_cost_reporting import CostReporter
@@ -141,6 +142,9 @@ class JobPort:
         if isinstance(context, SyncContext):
             store.suspend_timeouts = IN_THREAD
         return store
+
+    def declared_task_of(self, context: Context) -> Task[Any] | None:
+        return self._executors[context.name].task
 
     def non_retryable_of(self, context: Context) -> tuple[type[BaseException], ...]:
         """Returns the task's `non_retryable` exception classes."""

@@ -7,7 +7,12 @@ from functools import lru_cache
 from typing import Any
 
 from ...clients import payloads
+from ...clients.strict_mode import warn_or_raise
+from ...clients.values.codec import Codec
+from ...clients.values.comparison import SCALARS, is_plain
+from ...clients.values.markers import AmbiguousMember
 from ...errors import NonRetryable, PayloadInvalid, QuorateError
+from ..context import CURRENT
 from . import step_names as names
 
 
@@ -18,27 +23,39 @@ class StepRefused(NonRetryable):
     code = "step_refused"
 
 
-def result_decoder(returns: Any) -> payloads.Decoder:
+def result_decoder(returns: Any) -> Codec:
     try:
-        return _cached_decoder(returns)
+        return _cached_codec(returns)
     except TypeError:  # an annotation that cannot be hashed
-        return payloads.decoder_for(returns, "what a step returns")
+        return Codec(returns)
 
 
-@lru_cache(maxsize=1_000)
-def _cached_decoder(returns: Any) -> payloads.Decoder:
-    """Caches decoders, because building one takes longer than many steps."""
-    return payloads.decoder_for(returns, "what a step returns")
+_cached_codec = lru_cache(maxsize=1_000)(Codec)  # Building a decoder takes longer than many steps.
 
 
-def encode_step_result(value: Any, key: bytes) -> bytes:
+def current_task() -> tuple[str, bool]:
+    """Returns the name of the running task, and whether its application is strict."""
+    get_context = CURRENT.get(None)
+    return ("", False) if get_context is None else (get_context().name, get_context().strict)
+
+
+def encode_step_result(value: Any, key: bytes, codec: Codec | None = None) -> bytes:
+    """Returns the JSON to save. With a codec, it reports a value that would come back changed."""
     try:
-        return payloads.encode_result(value)
+        text = payloads.encode_result(value)
     except (TypeError, ValueError, QuorateError) as error:
         raise StepRefused(
             f"step {names.format_key(key)!r} returned {type(value).__name__}, which cannot be "
             f"saved as JSON ({error}): return only the data that later steps need"
         ) from error
+    if type(value) in SCALARS or codec is None or is_plain(value):
+        return text
+    task, strict = current_task()
+    what = f"the result of step {names.format_key(key)!r} of task {task}"
+    try:
+        return codec.checked(value, text, what, strict, place=(task, type(value).__name__))
+    except PayloadInvalid as error:
+        raise StepRefused(str(error)) from None
 
 
 def decode_step_result(decode: payloads.Decoder, text: bytes, key: bytes) -> Any:
@@ -49,6 +66,15 @@ def decode_step_result(decode: payloads.Decoder, text: bytes, key: bytes) -> Any
             names.format_key(key),
             str(error).removeprefix("the payload does not match its declared type: "),
         )
+        if isinstance(error.__cause__, AmbiguousMember):  # Earlier releases returned the JSON.
+            task, strict = current_task()
+            refusal = StepRefused(
+                f"the result of {name!r} was saved without its class and fits several members of "
+                f"its union, so task {task} can only get it as plain JSON. To run the step again, "
+                f"use `quorate jobs retry ID --from {shlex.quote(name)}`"
+            )
+            warn_or_raise(strict, refusal, once_per=("saved without its class", task))
+            return _cached_codec(Any).decode(text)
         raise StepRefused(
             f"the saved result of {name!r} does not fit its current type: {message}. Make "
             "the type accept it, with a default for example, and resume with `quorate "

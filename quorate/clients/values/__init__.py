@@ -1,0 +1,13 @@
+"""The codec for arguments, results, step results and messages: a value arrives as it was sent, or
+the sender is told.
+
+The sender encodes the value, decodes the JSON as the receiver will, and compares the two
+(codec.py, comparison.py). If they differ, it adds markers for the member of a union and for unset
+pydantic fields (markers.py), and compares again. A remaining difference is a warning or an error.
+
+Invariants:
+
+* A value whose JSON has only one reading gets no marker.
+* Classes come only from the receiver's annotation (type_structure.py), never from the JSON.
+* Markers are read only where the annotation names a class with fields, so never in a dict.
+"""

@@ -1,0 +1,109 @@
+"""Encodes a value for a receiver's annotation, and tells the sender if it would arrive changed."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from contextlib import suppress
+from functools import cached_property, lru_cache
+from typing import Any
+
+from ...errors import PayloadInvalid
+from .. import payloads
+from ..strict_mode import warn_once, warn_or_raise
+from . import markers
+from .comparison import Comparison, Difference, is_plain
+from .type_structure import is_record
+
+_EXACT, _IGNORING_UNSET = Comparison(checks_unset=True), Comparison(checks_unset=False)
+
+
+class Codec:
+    """Sends the values of one annotation. Callers skip it for values that pass `is_plain`.
+
+    Args:
+        kind: The receiver's annotation.
+        is_public: Programs without that annotation read the JSON too, as they do for results. Only
+            a strict application then marks unset fields.
+    """
+
+    def __init__(self, kind: Any, *, is_public: bool = False) -> None:
+        self.kind = kind
+        self._is_public = is_public
+
+    @cached_property
+    def decode(self) -> payloads.Decoder:
+        return payloads.decoder_for(self.kind, "the annotation")
+
+    @cached_property
+    def _has_choice(self) -> bool:
+        return markers.has_choice(self.kind)
+
+    def __call__(self, text: bytes) -> Any:
+        """Decodes JSON, so that a codec can stand in for its decoder."""
+        return self.decode(text)
+
+    def difference(
+        self, value: Any, text: bytes, comparison: Comparison = _EXACT
+    ) -> Difference | None:
+        """Returns how the value that is decoded from `text` differs from `value`."""
+        try:
+            return comparison.difference(value, self.decode(text), self.kind)
+        except Exception as error:  # Users' validators and `__eq__` methods may raise anything.
+            problem = f"cannot be read back ({error})"
+            return Difference(problem, "Make it fit its annotation", is_readable=False)
+
+    def preserve(self, value: Any, text: bytes, strict: bool) -> tuple[bytes, Difference | None]:
+        """Returns the value's JSON, `text`, with the markers that it needs, and what is lost."""
+        lost = self.difference(value, text)
+        if lost is not None or self._has_choice:  # The receiver may order a union differently.
+            writer = markers.Writer(strict or not self._is_public, strict)
+            with suppress(Exception):  # A custom serializer or validator defeats the markers.
+                marked = bytes(writer.mark(value, self.kind, text))
+                if marked != text:
+                    return marked, _EXACT.difference(value, self.decode(marked), self.kind)
+        return text, lost
+
+    def checked(
+        self, value: Any, text: bytes, what: str, strict: bool, place: Hashable = None
+    ) -> bytes:
+        """Like `preserve`, but reports the loss. `place` replaces a `what` that contains data."""
+        text, lost = self.preserve(value, text, strict)
+        if lost is not None:
+            self.report(value, text, lost, what, strict=strict, place=place)
+        return text
+
+    def report(
+        self,
+        value: Any,
+        text: bytes,
+        lost: Difference,
+        what: str,
+        *,
+        strict: bool,
+        place: Hashable = None,
+    ) -> None:
+        """Warns once for each place and kind of loss, or raises PayloadInvalid if `strict`."""
+        worse = self.difference(value, text, _IGNORING_UNSET)
+        problem, fix, path, _ = worse or lost
+        message = f"{what}{f' at `${path}`' if path else ''} {problem}. {fix}"
+        if worse or strict:
+            warn_or_raise(strict, PayloadInvalid(message), once_per=(place or what, fix))
+        else:
+            warn_once(f"{message}, or use Scheduler(strict=True)", once_per=(place or what, fix))
+
+
+@lru_cache(maxsize=1_000)
+def _message_codec(kind: Any) -> Codec | None:
+    with suppress(NameError):  # The class has annotations that cannot be resolved.
+        return Codec(kind, is_public=True) if payloads.is_decodable(kind) else None
+    return None
+
+
+def checked_message(value: Any, text: bytes, strict: bool) -> bytes:
+    """Checks the JSON of a message or reply. The receiver's annotation is unknown, so a record is
+    checked against its own class, and a strict application always names that class."""
+    kind: Any = type(value)
+    if is_plain(value) or not is_record(kind) or (codec := _message_codec(kind)) is None:
+        return text
+    text = codec.checked(value, text, f"the message {kind.__name__}", strict)
+    return markers.with_type(value, text) if strict else text

@@ -1,0 +1,178 @@
+"""Finds the first difference between a value and the copy that its receiver will get.
+
+`==` is not enough: it ignores the class of an enum, time zones, and fields with `compare=False`.
+Descriptions name types and places but no values, which may be confidential.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Mapping
+from datetime import datetime
+from types import NoneType
+from typing import Any, NamedTuple
+
+from msgspec import UNSET, Raw
+
+from ..custom_codecs import is_pydantic_model
+from ..secret_reference import Secret
+from .type_structure import (
+    fields_of,
+    is_record,
+    item_type,
+    key_type,
+    member_for,
+    members_of,
+    origin_of,
+)
+
+SCALARS = frozenset((str, int, float, bool, NoneType))
+_COLLECTIONS = (list, tuple, set, frozenset, deque)
+
+
+class Difference(NamedTuple):
+    problem: str
+    fix: str
+    path: str = ""
+    is_readable: bool = True
+
+
+def is_plain(value: Any) -> bool:
+    """Returns whether the value has only JSON's own types. It must not contain itself."""
+    kind = type(value)
+    if kind is dict:
+        for key, item in value.items():
+            if type(key) is not str or not (type(item) in SCALARS or is_plain(item)):
+                return False
+        return True
+    if kind is list:
+        return SCALARS.issuperset(map(type, value)) or all(map(is_plain, value))
+    return kind in SCALARS or kind is Raw or kind is Secret
+
+
+class Comparison:
+    """Compares values. With `checks_unset`, it matters which fields of a model are set."""
+
+    def __init__(self, *, checks_unset: bool) -> None:
+        self._checks_unset = checks_unset
+
+    def difference(
+        self, sent: Any, got: Any, kind: Any, in_record: bool = False
+    ) -> Difference | None:
+        """Returns the first difference. A conversion that the annotation asks for, such as from a
+        dict to a dataclass, is none."""
+        if is_plain(sent) and (
+            not in_record or type(sent) is Raw or sent == got or not is_plain(got)
+        ):
+            return None
+        member = member_for(kind, got)
+        if type(sent) is not type(got) and not _is_conversion(sent, got, kind, member):
+            name = type(sent).__name__
+            return Difference(
+                f"is sent as {name} but arrives as {type(got).__name__}",
+                f"Name {name} in the type annotation (a lambda has none), or convert the value "
+                "before you send it",
+            )
+        if is_record(type(sent)):
+            return self._of_records(sent, got, member)
+        if isinstance(sent, Mapping):
+            return self._of_mappings(sent, got, member, in_record)
+        if isinstance(sent, _COLLECTIONS) and isinstance(got, _COLLECTIONS):
+            return self._of_collections(sent, got, member, in_record)
+        return _of_scalars(sent, got)
+
+    def _first(
+        self, parts: Iterable[tuple[Any, Any, Any]], container: Any, in_record: bool
+    ) -> Difference | None:
+        for key, sent, got in parts:
+            if type(sent) in SCALARS and sent == got:
+                continue
+            if found := self.difference(sent, got, item_type(container, key), in_record):
+                step = f".{key:.40}" if type(key) is str else f"[{key!r:.40}]"
+                return found._replace(path=step + found.path)
+        return None
+
+    def _of_records(self, sent: Any, got: Any, member: Any) -> Difference | None:
+        cls: Any = type(sent)
+        if not is_record(type(got)):  # The annotation asks for a dict.
+            fields = {each.key: getattr(sent, each.name, UNSET) for each in fields_of(cls).values()}
+            shared = [key for key in fields if isinstance(got, dict) and key in got]
+            return self._first(((key, fields[key], got[key]) for key in shared), member, False)
+        parts = [(n, getattr(sent, n, UNSET), getattr(got, n, UNSET)) for n in fields_of(cls)]
+        if is_model := is_pydantic_model(cls):
+            extra, private = got.model_extra or {}, sent.__pydantic_private__ or {}
+            parts += [(n, v, extra.get(n, UNSET)) for n, v in (sent.model_extra or {}).items()]
+            parts += [(n, v, getattr(got, n, UNSET)) for n, v in private.items() if is_plain(v)]
+        if lost := [name for name, before, after in parts if after is UNSET is not before]:
+            return _CHANGED._replace(path=f".{lost[0]}")
+        if found := self._first(parts, member if is_record(member) else cls, True):
+            return found
+        if is_model and self._checks_unset and got.model_fields_set - sent.model_fields_set:
+            return Difference(
+                "is unset but arrives as set, which changes model_dump(exclude_unset=True)",
+                "Set the field explicitly",
+                f".{min(got.model_fields_set - sent.model_fields_set)}",
+            )
+        return None
+
+    def _of_mappings(
+        self, sent: Mapping[Any, Any], got: Any, member: Any, in_record: bool
+    ) -> Difference | None:
+        if not isinstance(got, Mapping):  # The annotation asks for a record.
+            return None
+        if all(type(key) is str and key in got for key in sent):
+            return self._first(((key, sent[key], got[key]) for key in sent), member, in_record)
+        if len(sent) != len(got):
+            return Difference("arrives with other keys", "Make the annotation cover all keys")
+        for before, after in zip(sent, got, strict=True):
+            if type(before) not in (str, Secret, type(after)) and key_type(member) is Any:
+                name = type(before).__name__
+                return Difference(
+                    f"has {name} keys, which arrive as {type(after).__name__}",
+                    f"Annotate it as dict[{name}, ...], or use str keys",
+                )
+        return self._first(zip(sent, sent.values(), got.values(), strict=True), member, in_record)
+
+    def _of_collections(
+        self, sent: Any, got: Any, member: Any, in_record: bool
+    ) -> Difference | None:
+        if isinstance(got, (set, frozenset)):
+            if not isinstance(sent, (set, frozenset)):
+                return None
+            if sent != got:
+                return Difference("arrives with other items", "Annotate the type of the items")
+            equal = {item: item for item in got}
+            got = [equal[item] for item in sent]
+        if len(sent) != len(got):
+            return _CHANGED
+        return self._first(zip(range(len(sent)), sent, got, strict=True), member, in_record)
+
+
+_CHANGED = Difference(
+    "arrives with another value",
+    "Validators and __post_init__ run again at the receiver, so make them idempotent. Excluded, "
+    "private and SecretStr fields are not sent, so pass them separately",
+)
+
+
+def _is_conversion(sent: Any, got: Any, kind: Any, member: Any) -> bool:
+    """Returns whether the annotation asks for the other type with which a value arrives."""
+    if member is Any or any(origin_of(each) is type(sent) for each in members_of(kind)):
+        return False
+    if is_record(type(sent)) and is_record(type(got)):  # Only `Page` may become `Page[int]`.
+        return getattr(got, "__pydantic_generic_metadata__", {}).get("origin") is type(sent)
+    return True
+
+
+def _of_scalars(sent: Any, got: Any) -> Difference | None:
+    if isinstance(sent, datetime) and isinstance(got, datetime):
+        zone = sent.tzinfo
+        if zone is not None and zone.utcoffset(None) is None and zone != got.tzinfo:
+            return Difference(
+                "arrives with a fixed UTC offset instead of its time zone",
+                "Send value.astimezone(UTC), and the name of the zone if the receiver needs it",
+            )
+    is_comparable = isinstance(sent, type(got)) or type(sent) in SCALARS
+    # A Decimal NaN differs from itself.
+    is_same = not is_comparable or sent == got or (sent != sent and got != got)  # noqa: PLR0124
+    return None if is_same else _CHANGED

@@ -1,0 +1,278 @@
+"""A value arrives as it was sent, or the sender is told."""
+
+import json
+import operator
+from dataclasses import dataclass, make_dataclass
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from enum import IntEnum, StrEnum
+from functools import reduce
+from typing import Any, Literal
+from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
+
+import msgspec
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from quorate import Context, Scheduler, Secret
+from quorate.clients import payloads, strict_mode
+from quorate.clients.values.codec import Codec
+from quorate.errors import JobFailed, NonRetryable, PayloadInvalid
+from quorate.testing import eager
+
+pytest.importorskip("pydantic")
+from pydantic import BaseModel, Field, RootModel, SecretStr, create_model, field_validator
+
+
+class Colour(StrEnum):
+    RED = "red"
+
+
+class Size(IntEnum):
+    SMALL = 1
+
+
+class Approved(BaseModel):
+    order: int
+
+
+class Declined(BaseModel):
+    order: int
+
+
+class Audited(Approved):
+    by: str
+
+
+@dataclass
+class Paid:
+    amount: Decimal
+
+
+@dataclass
+class Refused:
+    amount: Decimal
+
+
+class Patch(BaseModel):
+    name: str
+    email: str | None = None
+    id: UUID = Field(default_factory=uuid4)
+
+
+class Closed(BaseModel, extra="forbid"):
+    name: str = Field(alias="Name")
+    email: str | None = None
+
+
+class Cat(BaseModel):
+    kind: Literal["cat"] = "cat"
+
+
+class Dog(BaseModel):
+    kind: Literal["dog"] = "dog"
+
+
+class Owner(BaseModel, strict=True):
+    pet: Cat | Dog = Field(discriminator="kind")
+    born: date
+
+
+class Cents(BaseModel):
+    amount: int
+
+    @field_validator("amount")
+    @classmethod
+    def to_cents(cls, amount: int) -> int:
+        return amount * 100
+
+
+class Purge(BaseModel):
+    dry_run: bool = Field(default=False, exclude=True)
+
+
+class Account(BaseModel):
+    password: SecretStr
+
+
+@pytest.fixture(autouse=True)
+def _forget_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(strict_mode, "_warned", set())
+
+
+def exact(value: Any) -> Any:
+    """Describes a value with all its types, independently of the codec's own comparison."""
+    if isinstance(value, BaseModel):
+        return type(value), exact(vars(value)), value.model_fields_set
+    if isinstance(value, msgspec.Struct):
+        return type(value), exact(msgspec.structs.asdict(value))
+    if hasattr(value, "__dataclass_fields__"):
+        return type(value), exact(vars(value))
+    if isinstance(value, dict):
+        return {exact(key): exact(item) for key, item in value.items()}
+    if isinstance(value, (list, tuple)):
+        return type(value), [exact(item) for item in value]
+    return type(value), value
+
+
+def send(route: str, kind: Any, value: Any, *, strict: bool) -> Any:
+    """Sends the value along one route, and returns what arrives."""
+    app, arrived = Scheduler(strict=strict), []
+
+    @app.task()
+    async def one(item: kind) -> None:
+        arrived.append(item)
+
+    @app.task()
+    async def two(number: int, item: kind = None) -> None:
+        arrived.append(item)
+
+    @app.task()
+    async def make() -> kind:
+        return value
+
+    @app.task()
+    async def durable(ctx: Context) -> None:
+        arrived.append(await ctx.run("make", make.function))
+
+    with eager(app):
+        if route == "result":
+            return make.submit_sync().result()
+        routes: dict[str, Any] = {
+            "argument": lambda: one.submit_sync(value),
+            "named": lambda: two.submit_sync(1, item=value),
+            "many": lambda: one.submit_many_sync([value])[0],
+            "step": durable.submit_sync,
+        }
+        routes[route]().result()
+    return arrived[0]
+
+
+ROUTES = ["argument", "named", "many", "result"]
+PRESERVED = [
+    (Approved | Declined, Declined(order=1)),
+    (Approved | Audited, Audited(order=1, by="Ann")),
+    (list[Paid | Refused | None], [Refused(Decimal(2)), None, Paid(Decimal(2))]),
+    (Patch, Patch(name="Ann")),
+    (RootModel[list[Patch]], RootModel[list[Patch]]([Patch(name="Ann")])),
+    (Closed, Closed(Name="Ann")),
+    (Owner, Owner(pet=Dog(), born=date(2020, 1, 2))),
+    (tuple[Patch, dict[str, Any]], (Patch(name="A"), {"$quorate_type": "Patch"})),
+]
+CHANGED = [
+    (Cents, Cents(amount=5), "`$.*amount` arrives with another value"),
+    (Purge, Purge(dry_run=True), "dry_run` arrives with another value"),
+    (Account, Account(password=SecretStr("hunter2")), "password` arrives with another value"),
+    (Approved, Audited(order=1, by="Ann"), "sent as Audited but arrives as Approved"),
+    (Any, Decimal(15), "sent as Decimal but arrives as str"),
+    (dict[str, Any], {"a": [Colour.RED]}, "sent as Colour but arrives as str"),
+    (Any, {1: 2}, "has int keys"),
+    (datetime, datetime(2026, 1, 1, tzinfo=ZoneInfo("Europe/Paris")), "fixed UTC offset"),
+]
+
+
+@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize(("kind", "value"), PRESERVED)
+def test_a_value_arrives_as_it_was_sent(route: str, kind: Any, value: Any) -> None:
+    assert exact(send(route, kind, value, strict=True)) == exact(value)
+    if route != "result":
+        assert exact(send(route, kind, value, strict=False)) == exact(value)
+
+
+@pytest.mark.parametrize("route", ROUTES)
+@pytest.mark.parametrize(("kind", "value", "message"), CHANGED)
+def test_a_change_warns_once_and_is_refused_when_strict(
+    route: str, kind: Any, value: Any, message: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    for _ in range(2):
+        send(route, kind, value, strict=False)
+    assert caplog.text.count("makes this an error") == 1
+    assert "hunter2" not in caplog.text
+    with pytest.raises((NonRetryable, JobFailed), match=message.replace("$", r"\$")):
+        send(route, kind, value, strict=True)
+
+
+def test_a_result_keeps_its_json_unless_strict(caplog: pytest.LogCaptureFixture) -> None:
+    assert "email" in send("result", Patch, Patch(name="Ann"), strict=False).model_fields_set
+    assert "is unset but arrives as set" in caplog.text
+
+
+def test_a_conversion_that_the_annotation_asks_for_is_no_loss() -> None:
+    assert send("argument", Paid, {"amount": Decimal(1)}, strict=True) == Paid(Decimal(1))
+    assert send("argument", list[str], (Colour.RED,), strict=True) == ["red"]
+
+
+def test_payloads_stay_readable_without_markers_and_keep_secrets_and_cache_keys() -> None:
+    app = Scheduler()
+
+    @app.task(cache="1h")
+    def task(patch: Patch, closed: Closed, answer: Approved | Declined) -> None: ...
+
+    patch, closed = Patch(name=Secret("name")), Closed(Name="Ann")
+    jobs: list[Any] = [task.job(patch, closed, kind(order=1)) for kind in (Approved, Declined)]
+    assert jobs[0].unique_key != jobs[1].unique_key
+    sent = json.loads(bytes(jobs[0].payload))
+    assert vars(Patch.model_validate(sent["patch"])) == vars(patch)
+    assert sent["closed"] == {"name": "Ann"}
+
+
+@pytest.mark.parametrize("name", ["Audited", "os.system", 7])
+def test_a_marker_selects_only_a_member_of_the_annotation(name: object) -> None:
+    text = json.dumps({"order": 1, "by": "Ann", "$quorate_type": name}).encode()
+    with pytest.raises(PayloadInvalid):
+        Codec(Approved | Declined).decode(text)
+
+
+LEAVES: list[tuple[Any, Any]] = [
+    (int, st.integers(-(2**63), 2**63 - 1)),
+    (str, st.sampled_from(["", "é", '"$quorate_type"'])),
+    (float, st.floats(allow_nan=False, allow_infinity=False)),
+    (Decimal, st.decimals(-99, 99, places=2)),
+    (datetime, st.datetimes(timezones=st.sampled_from([None, UTC]))),
+    (UUID, st.uuids()),
+    (Colour, st.just(Colour.RED)),
+    (Size, st.just(Size.SMALL)),
+    (frozenset[date], st.frozensets(st.dates(), max_size=2)),
+]
+
+
+def draw_type(draw: Any, depth: int, erases: bool, in_model: bool = False) -> tuple[Any, Any]:
+    """Returns an annotation and a strategy for its values. With `erases`, parts may be Any."""
+    if depth == 0:
+        leaf: tuple[Any, Any] = draw(st.sampled_from(LEAVES))
+        return leaf
+    shapes = ["model", "dataclass", "list", "dict", "tuple", "optional"]
+    shape = draw(st.sampled_from(shapes + ["struct"] * (not in_model) + ["any"] * 2 * erases))
+    kind, values = draw_type(draw, depth - 1, erases, in_model or shape == "model")
+    keys = st.sampled_from(["a", "$quorate_type", "$quorate_unset"])
+    containers = {
+        "list": (list[kind], st.lists(values, max_size=2)),
+        "dict": (dict[str, kind], st.dictionaries(keys, values, max_size=2)),
+        "tuple": (tuple[kind, bool], st.tuples(values, st.booleans())),
+        "optional": (kind if kind is Any else kind | None, values | st.none()),
+        "any": (Any, values),
+    }
+    if shape in containers:
+        return containers[shape]
+    makers: dict[str, Any] = {
+        "model": lambda name: create_model(name, x=(kind, ...), y=(int, 0)),
+        "dataclass": lambda name: make_dataclass(name, [("x", kind), ("y", int, 0)]),
+        "struct": lambda name: msgspec.defstruct(name, [("x", kind), ("y", int, 0)]),
+    }
+    classes = [makers[shape](f"C{depth}{n}") for n in range(draw(st.integers(1, 2)))]
+    fields = st.fixed_dictionaries({"x": values}, optional={"y": st.integers(0, 1)})
+    records = st.builds(lambda cls, given: cls(**given), st.sampled_from(classes), fields)
+    return reduce(operator.or_, classes), records
+
+
+@pytest.mark.parametrize("erases", [False, True])
+@settings(max_examples=150, derandomize=True, deadline=None)
+@given(data=st.data())
+def test_a_loss_is_reported_exactly_if_the_value_changes(erases: bool, data: st.DataObject) -> None:
+    kind, values = draw_type(data.draw, data.draw(st.integers(1, 4)), erases)
+    value = data.draw(values)
+    text, lost = Codec(kind).preserve(value, payloads.encode_payload(value), strict=True)
+    assert (exact(Codec(kind).decode(text)) == exact(value)) == (lost is None)
+    assert erases or lost is None
