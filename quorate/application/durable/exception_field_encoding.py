@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import base64
 import dataclasses
+import json
 import math
 import sys
 from collections.abc import Callable, Mapping
@@ -187,9 +188,11 @@ class FieldEncoder:
 
 
 def _fields_of(value: Any) -> dict[str, Any] | None:
-    """Returns the fields of a dataclass, named tuple, msgspec struct, pydantic model or
-    namespace."""
+    """Returns the fields of a dataclass, named tuple, msgspec struct, pydantic model, Stripe object
+    or namespace."""
     kind = type(value)
+    if _is_stripe_object(kind):
+        return dict(json.loads(str(value)))  # This has nested objects as JSON, and no API key.
     if dataclasses.is_dataclass(kind):
         if not all(each.repr for each in dataclasses.fields(kind)):
             raise Unsavable(
@@ -204,6 +207,10 @@ def _fields_of(value: Any) -> dict[str, Any] | None:
     if hasattr(kind, "model_construct"):
         return dict(value)
     return dict(vars(value)) if kind is SimpleNamespace else None
+
+
+def _is_stripe_object(kind: type) -> bool:
+    return kind.__module__.startswith("stripe.") and hasattr(kind, "construct_from")
 
 
 class FieldDecoder:
@@ -260,6 +267,8 @@ def _instance(class_path: str, value: Any, *, is_enum: bool) -> Any:
         return value_class(value)
     if issubclass(value_class, tuple) and hasattr(value_class, "_fields"):
         return tuple.__new__(value_class, [value[name] for name in value_class._fields])
+    if _is_stripe_object(value_class):
+        return value_class.construct_from(value, None)
     if hasattr(value_class, "model_construct"):
         return value_class.model_construct(**value)
     if issubclass(value_class, msgspec.Struct) or value_class is SimpleNamespace:

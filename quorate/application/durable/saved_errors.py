@@ -17,6 +17,7 @@ from ...errors import QuorateError
 from ...wire import decoders
 from ..attempts.exception_reports import MESSAGE_CHARS_MAX, exception_message, type_name
 from .exception_field_encoding import FieldDecoder, FieldEncoder, lookup_class, place_of
+from .generated_error_classes import inherit_generated
 from .unsaved_error_fields import Place, Unsavable, UnsavedField, make_subclass, unsaved_argument
 
 DEPTH_MAX = 5  # of groups and causes
@@ -339,6 +340,8 @@ def _stand_in(saved_error: SavedError, parts: _RestoredFields) -> Exception:
         if not issubclass(kind, base):
             with suppress(Exception):
                 kind = make_subclass(kind, {}, base)
+                if "<locals>" not in saved_error.place:
+                    inherit_generated(kind, saved_error.place, base)
     text = f"{saved_error.type}: {saved_error.message}"
     parts.attributes["error_type"] = saved_error.type
     with suppress(Exception):

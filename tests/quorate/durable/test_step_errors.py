@@ -291,3 +291,36 @@ def test_errors_that_earlier_releases_saved_still_load() -> None:
     assert (type(error), error.filename, error.__notes__) == (FileNotFoundError, "/x", ["n"])
     assert error.data == {"$": "set", "v": []}
     assert isinstance(error.__cause__, KeyError) and str(error.__cause__) == "<lock>"
+
+
+def test_an_error_of_botocore_matches_the_classes_of_old_and_new_clients() -> None:
+    session = pytest.importorskip("botocore.session")
+
+    def exceptions() -> Any:
+        keys = {"aws_access_key_id": "test", "aws_secret_access_key": "test"}
+        return (
+            session.Session()
+            .create_client("dynamodb", "eu-west-1", endpoint_url="http://127.0.0.1:1", **keys)
+            .exceptions
+        )
+
+    first, response = exceptions(), {"Error": {"Code": "ConditionalCheckFailedException"}}
+    saved = raised.encode_error(first.ConditionalCheckFailedException(response, "PutItem"), "put")
+    restored = raised.restore_error(saved)
+    assert isinstance(restored, first.ConditionalCheckFailedException)
+    assert not isinstance(restored, first.ResourceNotFoundException)
+    try:
+        raise restored
+    except exceptions().ConditionalCheckFailedException as error:  # as in a new process
+        assert (error.response, error.operation_name) == (response, "PutItem")
+
+
+def test_an_error_of_stripe_keeps_its_error_object(monkeypatch: pytest.MonkeyPatch) -> None:
+    stripe = pytest.importorskip("stripe")
+    monkeypatch.setattr(stripe, "api_key", SECRET)
+    intent = {"object": "payment_intent", "id": "pi_1"}
+    body = {"error": {"decline_code": "lost_card", "payment_intent": intent}}
+    saved = raised.encode_error(stripe.CardError("no", None, "declined", json_body=body), "charge")
+    restored: Any = raised.restore_error(saved)
+    assert type(restored) is stripe.CardError and SECRET.encode() not in bytes(saved)
+    assert (restored.error.decline_code, restored.error.payment_intent.id) == ("lost_card", "pi_1")
