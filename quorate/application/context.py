@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from datetime import UTC, date, datetime
 from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
@@ -19,6 +19,7 @@ from ..wire.parsing.size_limits import PROGRESS_CHARS_MAX
 from ..wire.parsing.trace_ids import traceparent
 from .attempts.attempt_log_buffer import LOG_BYTES_MAX, BoundedLog, JobLogger
 from .durable.context_methods import DurableMethods
+from .durable.task_scope import TaskScope
 
 if TYPE_CHECKING:
     from ..clients.child_jobs import ChildJobs
@@ -103,6 +104,7 @@ class Context(DurableMethods):
         "_log",
         "_logger",
         "_port",
+        "_scope",
         "_store",
         "_waiters",
         "attempt",
@@ -117,6 +119,7 @@ class Context(DurableMethods):
         "offspring",
         "origin",
         "queue",
+        "shields",
         "stop_at",
         "stop_reason",
         "threads",
@@ -159,6 +162,8 @@ class Context(DurableMethods):
         self._checkpoint_state: AttemptCheckpoint | None = None
         self._function: Function | None = None
         self._store: Store | None = None
+        self._scope: TaskScope | None = None
+        self.shields = 0  # How many blocks of `uninterrupted` are open.
         self.threads: WaitingThreads | None = None  # threads that wait for durable calls
         self.unawaited: UnawaitedCalls | None = None  # calls that may lack an `await`
         self.in_process: ProcessWaker | None = None  # The steps of a function in a pool process.
@@ -357,6 +362,12 @@ class Context(DurableMethods):
             self._function = Function(self, self.step_store())
         return self._function
 
+    def task_scope(self) -> TaskScope:
+        """Returns the tracker of this attempt's asyncio tasks and timers."""
+        if self._scope is None:
+            self._scope = TaskScope()
+        return self._scope
+
     def step_store(self) -> Store:
         """Returns the store in which the job's steps are saved."""
         if self._store is None:
@@ -408,12 +419,6 @@ class Context(DurableMethods):
         wait."""
         if (leave := getattr(self._port, "leave", None)) is not None:
             leave(self, tasks)
-
-    def joined(self) -> Collection[asyncio.Future[Any]] | None:
-        """Tells idle detection whether a plain function's thread only waits for a durable call.
-        Returns the futures that complete when such threads end, or None if the thread is busy. An
-        async function has no thread, so the result is empty."""
-        return ()
 
     @property
     def event_loop(self) -> asyncio.AbstractEventLoop | None:

@@ -10,6 +10,7 @@ from typing import Any
 
 from ..application.attempts.forked_child_exit import exit_if_forked
 from ..application.context import GetContext
+from ..application.durable.asyncio_hooks import observed
 from ..application.payload_binding import AMBIGUOUS_FIRST_BYTES
 from ..application.tasks import Task
 from ..clients.payloads import LARGE_BYTES
@@ -52,7 +53,8 @@ class AsyncFunction(Executor):
     def _start_with_keywords(self, payload: bytes, get_context: GetContext) -> Awaitable[Any]:
         arguments = self._bind(payload)
         if self._context is not None:
-            arguments[self._context] = get_context()
+            context = arguments[self._context] = get_context()
+            return observed(context, self._function(**arguments))
         coroutine: Awaitable[Any] = self._function(**arguments)
         return coroutine
 

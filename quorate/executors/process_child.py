@@ -36,7 +36,8 @@ from ..application.attempts.log_and_print_capture import (
     flush_partial_line,
 )
 from ..application.context import CURRENT, Context
-from ..application.durable.calls_from_sync_functions import finish_from_thread
+from ..application.durable.asyncio_hooks import observed
+from ..application.durable.calls_from_sync_functions import finish_from_thread, run_to_end
 from ..application.durable.interruptible_thread_call import ThreadStopped
 from ..application.durable.step_store_interface import Store
 from ..application.durable.stream_chunks import DONE
@@ -139,10 +140,6 @@ class ProcessContext(SyncContext):
     function."""
 
     __slots__ = ()
-
-    def joined(self) -> Collection[asyncio.Future[Any]] | None:
-        is_busy = self.threads is not None and not self.threads.has_own
-        return None if is_busy else super().joined()
 
     def keep_log(self, text: str) -> None:
         for line in self.function().held() if self.has_steps else ():
@@ -264,20 +261,11 @@ class Process:
             if signature.context is not None:
                 arguments[signature.context] = context
             try:
-                value = self._function(task)(**arguments)
-                if inspect.iscoroutine(value):  # A decorator has wrapped an `async def`.
-                    value = asyncio.run(value)
+                value = _call_and_finish(partial(self._function(task), **arguments), context)
             except BeginAgain as again:
-                finish_from_thread(context, again)
-                return (
-                    wire.Halted()
-                    if context.is_cleaning_up
-                    else wire.Restarted(encode_payload(task._checked_payload(again.payload)))
-                )
-            finally:
-                exit_if_forked(sys.exception())
-                _stop_alarm()
-                finish_from_thread(context, sys.exception())
+                if context.is_cleaning_up:
+                    return wire.Halted()
+                return wire.Restarted(encode_payload(task._checked_payload(again.payload)))
             if context.is_cleaning_up:
                 return wire.Halted()
             return wire.Done(None if value is None else task._encode_result(value))
@@ -294,6 +282,18 @@ class Process:
             CURRENT.reset(token)
 
 
+def _call_and_finish(function: Callable[[], Any], context: Context) -> Any:
+    try:
+        value = function()
+        if inspect.iscoroutine(value):  # A decorator has wrapped an `async def`.
+            return asyncio.run(run_to_end(context, observed(context, value)))
+        return value
+    finally:
+        exit_if_forked(sys.exception())
+        _stop_alarm()
+        finish_from_thread(context, sys.exception())
+
+
 def _stop_alarm() -> None:
     """Cancels an alarm that the function has left, which would fire during the next job."""
     if hasattr(signal, "setitimer"):
@@ -307,7 +307,7 @@ def _failure_message(
         escape_surrogates(type_name(error)),
         escape_surrogates(exception_message(error)),
     )
-    if is_retry_later(error):
+    if is_retry_later(error) and not (context.has_steps and context.function().has_raised(error)):
         return wire.Failed(error_type, message, True, "", retry_after_ms(error), True)
     key = (context.job_number, context.attempt)
     log_failure(key, task.name, error_type, message, error, mask)

@@ -14,7 +14,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from ..application.context import GetContext
+from ..application.context import CURRENT, GetContext
+from ..application.durable.asyncio_hooks import observed
 from ..application.durable.interruptible_thread_call import ThreadCall, ThreadStopped
 from ..application.durable.sync_context import SyncContext
 from ..application.tasks import Task
@@ -61,6 +62,8 @@ class ThreadFunction(Executor):
             # A decorator around an `async def` is a plain function that returns a coroutine.
             if not inspect.iscoroutine(value):
                 return value
+            if (get_context := CURRENT.get(None)) is not None:
+                value = observed(get_context(), value)
             return await (MeteredAwaitable(value, LoopMeter()) if self._tools.measures else value)
         except asyncio.CancelledError as cancelled:
             await self._interrupt_and_wait(call, result_future)

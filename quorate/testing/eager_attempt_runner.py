@@ -22,6 +22,8 @@ from ..application.attempts.exception_reports import (
     type_name,
 )
 from ..application.context import CURRENT
+from ..application.durable.asyncio_hooks import observed
+from ..application.durable.calls_from_sync_functions import finish_from_thread, run_to_end
 from ..application.durable.child_calls import INHERITED, INHERITED_BY_DEFAULT
 from ..application.durable.step_names import _PARTS
 from ..application.durable.step_threads import STEP
@@ -315,13 +317,9 @@ async def _run_and_finish(work: Coroutine[Any, Any, Any], context: ContextStub) 
     """Awaits the function. If it returns or raises BeginAgain, messages that went to cancelled
     receives are put back into the mailbox, as on a worker."""
     try:
-        return await work
+        return await run_to_end(context, observed(context, work))
     except SystemExit as exiting:
         raise Exited(exiting) from None
-    finally:
-        error = sys.exception()
-        if context.has_steps and (error is None or isinstance(error, BeginAgain)):
-            await context.function().finish(error)
 
 
 def _call_function(function: Any, arguments: dict[str, Any], context: ContextStub) -> Any:
@@ -332,7 +330,10 @@ def _call_function(function: Any, arguments: dict[str, Any], context: ContextStu
         if inspect.iscoroutinefunction(function):
             return function(**arguments)
         with without_loop():
-            return function(**arguments)
+            try:
+                return function(**arguments)
+            finally:
+                finish_from_thread(context, sys.exception())
     finally:
         CURRENT.reset(token)
         context.recorder.raise_if_ended()

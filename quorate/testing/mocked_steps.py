@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from itertools import islice
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
@@ -12,7 +13,6 @@ from msgspec import Raw
 from ..application.durable import step_names as names
 from ..application.durable.function_attempt import Function
 from ..application.durable.recorded_cancels_and_timeouts import interruption_of
-from ..application.durable.replay_order import ReplayQueue
 from ..application.durable.step_names import Name
 from ..application.durable.step_retries import NO_OPTIONS, Options
 from ..application.durable.step_threads import STEP
@@ -27,6 +27,8 @@ if TYPE_CHECKING:
     from ..application.durable.step_store_interface import DurableRequest
     from ..wire.questions import Asked as Question
     from .memory_step_store import MemoryStepStore
+
+ITERATIONS_MAX = 60
 
 Call = Callable[[], Awaitable[Any]]
 
@@ -136,7 +138,7 @@ class ReplayScript(StepScript):
             if item.kind == "step" and item.status != "retrying" and item.number > saved
             if interruption_of(item) is None
         }
-        self._replay_queue = ReplayQueue(self._recorded_steps)
+        self._running: set[int] = set()  # The numbers of the steps that await their turn.
 
     def _place(self, key: bytes) -> str:
         reference_step = self._reference_script.asked.get(key)
@@ -155,12 +157,26 @@ class ReplayScript(StepScript):
                 if key not in self._reference_script.asked:
                     raise Diverged
                 return await asyncio.Future()  # The step was cancelled in the uninterrupted run.
-            await self._replay_queue.turn(recorded.number)
+            await self._turn(recorded.number)
             if recorded.status == "failed":
                 raise self._reference_script.raised[key]
             return recorded.result
 
         return replay_result
+
+    async def _turn(self, number: int) -> None:
+        """Returns after the steps that had ended earlier. It waits only briefly for one that the
+        code has not started."""
+        self._running.add(number)
+        try:
+            for _ in range(ITERATIONS_MAX):
+                await asyncio.sleep(0)
+                while min(self._running) < number:  # noqa: ASYNC110  (a few iterations)
+                    await asyncio.sleep(0)
+                if all(each.number > number for each in islice(self._recorded_steps.values(), 1)):
+                    return
+        finally:
+            self._running.discard(number)
 
 
 class ScriptedFunction(Function):

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import sys
 from collections.abc import Coroutine
 from contextvars import copy_context
 from typing import TYPE_CHECKING, Any
 
 from ..application.context import CURRENT
+from ..application.durable.asyncio_hooks import observed
+from ..application.durable.calls_from_sync_functions import run_to_end
 from ..application.durable.unawaited_calls import cause_of
 from ..application.task_kind_validation import ENGINE_KINDS
 from ..errors import PayloadInvalid, RetryLater
@@ -34,11 +35,10 @@ async def run_attempt(task: Task[Any], raw: bytes, stub: ContextStub) -> Any:
 
 
 async def run_in_own_task(work: Coroutine[Any, Any, Any], stub: ContextStub) -> Any:
-    """Runs `work` in its own asyncio task, so that idle detection sees what the function waits for,
-    and not what the test waits for."""
+    """Runs `work` in its own asyncio task, so that a suspension does not cancel the test."""
     recorder, variables = stub.recorder, copy_context()
     variables.run(CURRENT.set, lambda: stub)
-    running = asyncio.get_running_loop().create_task(_awaited(work), context=variables)
+    running = asyncio.get_running_loop().create_task(work, context=variables)
     try:
         return await running
     finally:
@@ -48,12 +48,6 @@ async def run_in_own_task(work: Coroutine[Any, Any, Any], stub: ContextStub) -> 
         if recorder.ending:
             await asyncio.wait(recorder.ending, timeout=END_SECONDS)
         recorder.raise_if_ended()
-
-
-async def _awaited(work: Coroutine[Any, Any, Any]) -> Any:
-    """Awaits `work`, so that the asyncio task's outermost coroutine belongs to Quorate. Otherwise
-    `durable.idle_detection.attempt_tasks` could mistake the task for a library's task."""
-    return await work
 
 
 async def _run(task: Task[Any], payload: bytes, stub: ContextStub) -> Any:
@@ -68,10 +62,7 @@ async def _run(task: Task[Any], payload: bytes, stub: ContextStub) -> Any:
     else:
         executor = executor_of(task, tools, task.kind)
     try:
-        value = await executor.start(payload, lambda: stub)
-        if stub.unawaited is not None:
-            stub.unawaited.check()
-        return value
+        return await run_to_end(stub, _call(executor, payload, stub))
     except RetryLater as error:  # No other worker exists that might accept the unknown argument.
         if isinstance(error.__cause__, PayloadInvalid):
             raise error.__cause__ from None
@@ -79,6 +70,12 @@ async def _run(task: Task[Any], payload: bytes, stub: ContextStub) -> Any:
     except (TypeError, AttributeError) as error:
         raise cause_of(stub, error) from error.__cause__
     finally:
-        if stub.has_steps:
-            await stub.function().finish(sys.exception())
         await tools.close()
+
+
+async def _call(executor: Executor, payload: bytes, stub: ContextStub) -> Any:
+    work = executor.start(payload, lambda: stub)
+    value = await (observed(stub, work) if isinstance(executor, AsyncFunction) else work)
+    if stub.unawaited is not None:
+        stub.unawaited.check()
+    return value

@@ -7,18 +7,16 @@ import math
 from collections.abc import Iterable
 from datetime import datetime, timedelta
 from functools import partial
-from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import msgspec
 
 from ..application.context import Context, StopReason
-from ..application.durable import idle_detection as idle
 from ..application.durable.stream_chunks import DONE
 from ..wire.schedule_logical_time import LogicalTime
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Collection, Iterable
+    from collections.abc import Awaitable, Iterable
 
     from ..application.durable.function_attempt import Function
     from .memory_mailbox import MemoryMailbox
@@ -104,7 +102,7 @@ class RecordingPort:
         the attempt ends with NotDurable, unless the timer is short enough to wait for in real time.
         """
         assert self.store is not None
-        timer = first_timer(tasks)
+        timer = first_timer(context)
         if seconds <= min(timer.seconds, self.stays_seconds_max):
             self.store.jump(seconds)
         elif timer.seconds > SHORT_TIMER_SECONDS:
@@ -213,9 +211,6 @@ class ContextStub(Context):
         """The actual costs that the job has reported, by key."""
         return self.recorder.used
 
-    def joined(self) -> Collection[asyncio.Future[Any]]:
-        return () if self.threads is None else self.threads.joined() or ()
-
     @property
     def store(self) -> MemoryStepStore:
         """The store of saved steps. Its clock skips the function's waits."""
@@ -265,33 +260,11 @@ class Timer(NamedTuple):
     place: str
 
 
-def first_timer(tasks: Iterable[asyncio.Task[Any]]) -> Timer:
-    """Returns the timer of these tasks that ends first. An unknown end counts as infinity."""
-    now = asyncio.get_running_loop().time()
-    earliest = Timer(math.inf, "")
-    for task in tasks:
-        for step in idle.coroutine_chain(task):
-            if step is None:
-                continue
-            timers = [variable for variable in idle.variables_of(step) if idle.has_timer(variable)]
-            if timers:
-                earliest = min(
-                    earliest, Timer(min(map(_timer_deadline, timers)) - now, _source_location(step))
-                )
-    return earliest
+def first_timer(context: Context) -> Timer:
+    """Returns the function's timer that ends first."""
+    from .user_code_locations import awaiting_location
 
-
-def _timer_deadline(timer: Any) -> float:
-    owner = getattr(timer, "__self__", timer)
-    when = getattr(owner, "when", None)
-    return float(when()) if callable(when) else math.inf
-
-
-def _source_location(coroutine: Any) -> str:
-    frame = (
-        getattr(coroutine, "cr_frame", None)
-        or getattr(coroutine, "ag_frame", None)
-        or coroutine.gi_frame
-    )
-    code = frame.f_code
-    return f"{Path(code.co_filename).name}:{frame.f_lineno} in {code.co_name}"
+    scope = context.task_scope()
+    timer = min(scope.timers, key=lambda each: each.when())
+    places = (awaiting_location(branch.work) for branch in timer.branch.lineage())
+    return Timer(timer.when() - scope.loop.time(), next(filter(None, places), context.name))

@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import random
 import sys
+import sysconfig
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -16,9 +17,10 @@ from typing import Any
 
 from ..application.context import CURRENT
 from ..application.durable.calls_from_sync_functions import waiting_thread
-from ..application.durable.idle_detection import LIBRARIES, PACKAGE
 from ..application.durable.step_threads import STEP
 
+PACKAGE = str(Path(__file__).parents[1])
+LIBRARIES = tuple({sysconfig.get_paths()[name] for name in ("stdlib", "purelib", "platlib")})
 ORIGIN_FRAMES = 12
 COROUTINE = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 MAKERS = ("random.py", "uuid.py", "secrets.py")
@@ -59,6 +61,17 @@ def user_code_location() -> str:
         (place_of(*origin_frame) for origin_frame in origin or () if is_of_user(origin_frame[0])),
         "",
     )
+
+
+def awaiting_location(coroutine: Any) -> str:
+    """Returns the innermost line of user code at which a coroutine waits, or an empty string."""
+    place = ""
+    while coroutine is not None:
+        frame = getattr(coroutine, "cr_frame", None)
+        if frame is not None and is_of_user(frame.f_code.co_filename):
+            place = place_of(frame.f_code.co_filename, frame.f_lineno, frame.f_code.co_name)
+        coroutine = getattr(coroutine, "cr_await", None)
+    return place
 
 
 def record_unkeyed_submit(name: str) -> None:

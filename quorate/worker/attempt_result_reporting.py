@@ -90,7 +90,7 @@ class OutcomeReporter:
 
     def _fail(self, run: RunningAttempt, error: BaseException) -> None:
         error = cause_of(run.created_context, error)
-        if is_retry_later(error):
+        if is_retry_later(error) and not run.is_failed_step(error):
             self._postpone(run, error)
             return
         if type_name(error) == REPLAY_DIVERGED:

@@ -19,6 +19,7 @@ from typing import Any, cast
 
 from ..application.attempts import forked_child_exit
 from ..application.context import CURRENT, GetContext
+from ..application.durable.asyncio_hooks import observed
 from ..application.telemetry_observers import WATCHERS
 from ..clients import payloads
 from ..clients.values.comparison import SCALARS
@@ -159,10 +160,11 @@ class AttemptTasks(JobPort):
         try:
             if run.stop_reason is not None or not self.accepting:  # saves other jobs the call
                 self.admit(run.key)
-            must_fetch = definition.has_references or run.has_steps
-            payload = await self._prepare(run) if must_fetch else run.payload
             # This calls the user's function. For an `async def`, see `AsyncFunction.start`.
-            value = await definition.executor.start(payload, get_context)
+            if definition.has_references or run.has_steps:
+                value = await self._start_prepared(run, await self._prepare(run))
+            else:
+                value = await definition.executor.start(run.payload, get_context)
             if run.created_context is not None and run.created_context.unawaited is not None:
                 run.created_context.unawaited.check()
             if value is not None:
@@ -213,6 +215,13 @@ class AttemptTasks(JobPort):
             self._reports.ended(run.key)
         if self.accepting:
             self._reports.credit(1)
+
+    def _start_prepared(self, run: RunningAttempt, payload: bytes) -> Awaitable[Any]:
+        executor = run.definition.executor
+        work = executor.start(payload, run.context)
+        if run.has_steps and isinstance(executor, AsyncFunction):
+            return observed(run.context(), work)  # It may get its context from `current()`.
+        return work
 
     async def _prepare(self, run: RunningAttempt) -> bytes:
         """Fetches what the job needs before it starts, and returns its payload."""

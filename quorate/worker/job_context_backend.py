@@ -22,6 +22,7 @@ from ..application.durable.step_store_interface import (
 )
 from ..application.durable.stream_chunks import DONE, ChunkBuffer
 from ..application.durable.sync_context import SyncContext
+from ..application.durable.task_scope import call_unowned
 from ..application.tasks import Task
 from ..errors import BeginAgain, QuorateError
 from ..executors import Executor
@@ -127,7 +128,7 @@ class JobPort:
 
     def _on_loop(self, call: Callable[[], None]) -> None:
         if threading.get_ident() == self._thread_id:
-            call()
+            call_unowned(call)
         elif not self._loop.is_closed():
             self._loop.call_soon_threadsafe(call)
 
@@ -168,9 +169,7 @@ class JobPort:
         error = context.refusal or error
         if not context.has_steps:
             return error
-        function = context.function()
-        if function.needs_finish or context.unawaited is not None:
-            await function.finish(error, gives_up=lambda: run.is_reported)
+        error = await context.function().finish(error, gives_up=lambda: run.is_reported)
         if context.is_cleaning_up and (error is None or isinstance(error, BeginAgain)):
             return asyncio.CancelledError()
         return error

@@ -1,15 +1,35 @@
 """Durable functions: tasks whose steps are saved, and which can wait without occupying a worker.
 
 `DurableMethods` (context_methods.py) is the API on `Context`. It delegates to one `Function`
-(function_attempt.py) per attempt, which reads the step journal (`StepJournal`) and writes to a
-`Store`. `OpenWaits` suspends a function that only waits: the function *leaves* its worker,
-and a later attempt replays it. A *move* is one request to the store, such as saving a result or
-opening a wait.
+(function_attempt.py) per attempt, which reads the `StepJournal` and writes to a `Store`. A *move*
+is one request to the store. A `TaskScope` tracks the function's asyncio tasks (its *branches*) and
+timers. The `Sequencer` (replay_order.py) delivers its *inputs*: results, expired timers and the
+job's cancellation. `OpenWaits` suspends a function that only waits, and a later attempt replays it.
+
+The states of a call (`OpenCall.state`):
+
+    held ---> running ---> ready ---> returns or raises
+      |        ^   |         ^
+      |        |   v         |
+      +-----> waiting -------+        A call with a saved result goes from held to ready.
+
+* **held**: the call has had no effect. New work waits here until the sequencer admits it. A call
+  that an earlier attempt cut off waits here until the code cancels it again.
+* **running**: a step runs, or its result is being saved.
+* **waiting**: the call waits for a time or for the cluster. All that it needs is in the journal.
+* **ready**: its result is saved, and waits for its turn.
+
+The code can cancel a call in any state. That is saved as a *decision*, as is an expired timer.
 
 Invariants:
 
-* Steps are identified by name, never by position.
+* Calls are identified by name, never by position.
 * A result is saved before the code receives it, and the code always receives the decoded copy.
-* A replay delivers results in their saved order, so a race has the same winner in every attempt.
+* The code gets one input at a time and in journal order, so a race always has the same winner.
+* New work starts only when no saved input can be delivered and all decisions are saved. It never
+  takes the place of work that the same release has saved (expected_work.py).
+* The job's cancellation is raised after the saved work has been replayed (job_cancellation.py).
+* A function is suspended only while all its calls are waiting.
+* An interrupted attempt starts no call and has no outcome.
 * A step never runs concurrently with itself within an attempt.
 """

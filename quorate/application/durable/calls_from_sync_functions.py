@@ -15,7 +15,6 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from functools import partial, wraps
 from queue import Empty, SimpleQueue
-from types import FrameType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ...errors import NonRetryable
@@ -106,7 +105,6 @@ class ThreadWait:
         thread = threading.current_thread()
         # Whether this is the job's own thread, rather than one that the job has started.
         self.is_own = hasattr(thread, "ended") or thread is threading.main_thread()
-        self.thread_ended: asyncio.Future[Any] | None = getattr(thread, "ended", None)
         self.thread_id = threading.get_ident()
         self._is_called_directly = _CALLED_DIRECTLY.get()
         self._context = context
@@ -118,8 +116,7 @@ class ThreadWait:
         self._is_running_step = False
         self._is_stopped = False
         self._is_abandoned = False  # The thread has stopped waiting.
-        self.frame: FrameType | None = None  # The top of the thread's stack while it waits.
-        self.handled: BaseException | None = None  # The exception that the thread handles then.
+        self.handled: BaseException | None = None  # The exception that the thread is handling.
 
     # -- in the thread ---------------------------------------------------------------------------
 
@@ -130,7 +127,7 @@ class ThreadWait:
         from .interruptible_thread_call import ThreadStopped
 
         try:
-            self.frame, self.handled = sys._getframe(), sys.exception()
+            self.handled = sys.exception()
             self._loop.call_soon_threadsafe(self._begin, context=copy_context())
             while (work_item := self._next_work_item()) is not None:
                 work_item()
@@ -142,7 +139,7 @@ class ThreadWait:
                 raise ThreadStopped from None
             raise
         finally:
-            self.frame = self.handled = None
+            self.handled = None
         if self._outcome is None:
             raise ThreadStopped
         value, raised = self._outcome
@@ -284,10 +281,6 @@ class WaitingThreads:
         """Whether the job's own thread is among the waiting threads, and is therefore idle."""
         return any(wait.is_own for wait in self.waits)
 
-    def joined(self) -> list[asyncio.Future[Any]]:
-        """Returns the futures that complete when the waiting threads end; see `Context.joined`."""
-        return [wait.thread_ended for wait in self.waits if wait.thread_ended is not None]
-
 
 def current_thread_wait() -> ThreadWait | None:
     """Returns the thread's call that the current task carries out, if any."""
@@ -296,13 +289,27 @@ def current_thread_wait() -> ThreadWait | None:
 
 
 def finish_from_thread(context: Context, error: BaseException | None) -> None:
-    """Runs `Function.finish` for a function in a pool process, which has no event loop of its
-    own."""
-    if context.has_steps and context.function().needs_finish:
-        finishing = context.function().finish(error)
-        asyncio.run_coroutine_threadsafe(
-            finishing, context.event_loop or _background_loop()
-        ).result()
+    """Runs `Function.finish` for a function in a pool process, which has no event loop of its own.
+    Raises the attempt's error if that is not `error`."""
+    from .interruptible_thread_call import ThreadStopped
+
+    if context.has_steps and not context.function().is_finishing:
+        loop = context.event_loop or _background_loop()
+        outcome = asyncio.run_coroutine_threadsafe(context.function().finish(error), loop).result()
+        if outcome is not None and outcome is not error:
+            raise ThreadStopped if isinstance(outcome, asyncio.CancelledError) else outcome
+
+
+async def run_to_end(context: Context, work: Awaitable[T]) -> T:
+    """Awaits a function, and then `Function.finish`, where no worker does that."""
+    try:
+        return await work
+    finally:
+        error = sys.exception()
+        if context.has_steps and not isinstance(error, GeneratorExit):
+            outcome = await context.function().finish(error)
+            if outcome is not None and outcome is not error:
+                raise outcome
 
 
 def waiting_thread() -> int:

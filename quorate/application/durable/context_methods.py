@@ -5,8 +5,9 @@ from __future__ import annotations
 import asyncio
 import inspect
 import typing
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
 from types import FunctionType, MethodType
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 R = TypeVar("R")
+
+SHIELDED: ContextVar[bool] = ContextVar("quorate_shielded", default=False)
 
 
 @blocks_in_threads
@@ -78,18 +81,33 @@ class DurableMethods:
         return await self.function().run(name, call, returns)
 
     def with_options(
-        self, *, max_retries: int | None = None, timeout: Duration | None = None
+        self,
+        *,
+        max_retries: int | None = None,
+        timeout: Duration | None = None,
+        undo: Callable[[Any], Any] | None = None,
     ) -> StepCaller:
         """Sets options for one step: `await ctx.with_options(max_retries=0).run(...)`.
 
         Args:
             max_retries: How often the step is retried. Defaults to the job's `max_retries`.
             timeout: The time limit of each try. By default only the job's timeout applies.
+            undo: A function that compensates for the step. It is called with the step's result, as
+                a step of its own, if the job is cancelled or fails permanently.
         """
         from .step_retries import Options
 
         seconds = None if timeout is None else to_seconds(timeout)
-        return StepCaller(self, Options(max_retries, seconds))
+        if undo is None:
+            return StepCaller(self, Options(max_retries, seconds))
+        _require_undo(undo)
+        options = Options(max_retries, seconds, lambda value: _prepare_step(undo, (value,), {})[0])
+        return StepCaller(self, options)
+
+    def uninterrupted(self) -> AbstractContextManager[None]:
+        """Makes the job's cancellation or deadline wait for the end of a block, as in
+        `with ctx.uninterrupted():`."""
+        return _uninterrupted(typing.cast("Context", self))
 
     async def sleep(
         self, name: Name, duration: Duration | None = None, *, until: datetime | None = None
@@ -369,6 +387,31 @@ class StepCaller:
         """Runs a step like `Context.run`, with the options given to `with_options`."""
         step = _prepare_step(function, args, kwargs)
         return await self._calls.function().run(name, *step, self._options)
+
+
+@contextmanager
+def _uninterrupted(context: Context) -> Iterator[None]:
+    was_shielded = SHIELDED.get()
+    SHIELDED.set(True)
+    context.shields += 1
+    try:
+        yield
+    finally:
+        context.shields -= 1
+        SHIELDED.set(was_shielded)
+
+
+def _require_undo(undo: Any) -> None:
+    """Checks an undo before its step runs, rather than on the day when it is needed."""
+    try:
+        inspect.signature(undo).bind(None)
+    except ValueError:  # Some built-in functions have no signature.
+        return
+    except TypeError as error:
+        raise WrongCall(
+            f"undo must be a function with one argument, the result of its step ({error}). Write "
+            "undo=refund, or undo=lambda receipt: refund(order)."
+        ) from None
 
 
 def _prepare_step(

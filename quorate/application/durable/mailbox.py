@@ -20,7 +20,7 @@ from ...errors import PayloadInvalid
 from ...wire.durable import Kind
 from ...wire.mailboxes import NAME_PATTERN, NAME_RULE, TOPICS_MAX, VALUE_BYTES_MAX
 from . import step_names as names
-from .function_attempt import SECONDS_MIN, wait_timeout_seconds
+from .sleeps_and_waits import SECONDS_MIN, wait_timeout_seconds
 from .step_result_encoding import (
     StepRefused,
     decode_step_result,
@@ -58,7 +58,7 @@ async def receive(
         _require_name(each, "A topic")
     decode, seconds = result_decoder(kind), wait_timeout_seconds(timeout)
     parts, key = name if isinstance(name, tuple) else (name,), names.key_of(name)
-    wait_name = function.next_receives.get(key, name)
+    wait_name = function.cancelled_waits.next_receives.get(key, name)
     while record := await function.wait(
         wait_name, DurableRequest("receive", seconds=seconds, events=topics)
     ):
@@ -72,7 +72,7 @@ async def receive(
         if is_answered or function.has_continued_without(rejection, wait_name, record):
             # An earlier release accepted the message, so skipping it would change the replay.
             decode_step_result(decode, text, names.key_of(wait_name))
-        wait_name = function.next_receives[key] = (*parts, "after", message_id)
+        wait_name = function.cancelled_waits.next_receives[key] = (*parts, "after", message_id)
         try:
             await _answer(function, rejection, "reject", message_id, reason)
         except asyncio.CancelledError:  # The sender gets the rejection all the same.
@@ -125,7 +125,7 @@ async def _send_in_step(function: Function, name: Name, move: DurableRequest) ->
     move = msgspec.structs.replace(move, name=names.key_of(name), is_shown=True)
 
     async def send_value(value: object) -> None:
-        await function.send_move(move, is_result=False)
+        await function.send_move(move)
 
     await function.run(name, partial(send_value, None if move.value is UNSET else move.value), None)
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 import asyncio
 import inspect
 import typing
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
 from types import FunctionType, MethodType
@@ -37,12 +38,19 @@ class PlainDurableMethods:
     def run(self, name: Name, function: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         ...
 
-    def with_options(self, *, max_retries: int | None=None, timeout: Duration | None=None) -> PlainStepCaller:
+    def with_options(self, *, max_retries: int | None=None, timeout: Duration | None=None, undo: Callable[[Any], Any] | None=None) -> PlainStepCaller:
         """Sets options for one step: `await ctx.with_options(max_retries=0).run(...)`.
 
 Args:
     max_retries: How often the step is retried. Defaults to the job's `max_retries`.
-    timeout: The time limit of each try. By default only the job's timeout applies."""
+    timeout: The time limit of each try. By default only the job's timeout applies.
+    undo: A function that compensates for the step. It is called with the step's result, as
+        a step of its own, if the job is cancelled or fails permanently."""
+        ...
+
+    def uninterrupted(self) -> AbstractContextManager[None]:
+        """Makes the job's cancellation or deadline wait for the end of a block, as in
+`with ctx.uninterrupted():`."""
         ...
 
     def sleep(self, name: Name, duration: Duration | None=None, *, until: datetime | None=None) -> None:

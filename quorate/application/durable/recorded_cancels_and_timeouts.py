@@ -6,40 +6,56 @@ result reached the code, or a timer may have let the code go on without it. Each
 saved as an ordinary completed step with a reserved name, so every cluster stores decisions, and
 workers of earlier releases ignore them.
 
-A decision is saved only when the function builds on it, that is, before it starts anything new or
-leaves its worker. So if the `TimeoutError` of an `asyncio.timeout` fails the attempt at once, the
-retry of the job runs the step again, as one expects of a retry.
+A decision is saved only when the function builds on it, that is, before it starts anything new,
+saves a result or leaves its worker. So if the `TimeoutError` of an `asyncio.timeout` fails the
+attempt at once, the retry of the job runs the step again, as one expects of a retry.
 """
 
 from __future__ import annotations
 
-from typing import Any
+import asyncio
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from msgspec import Raw
 from msgspec.structs import replace
 
+from ...wire import decoders
 from ...wire.durable import CUT_OFF, StepView, decision_name
 from .step_store_interface import DurableRequest
+from .task_scope import TIMERS_MAX, TimerId
 
-TIMED_OUT = "(still waiting)"  # A timer expired, but the call went on.
+if TYPE_CHECKING:
+    from .function_attempt import Function
+    from .open_call import OpenCall
+
+TIMERS = "(timers)"  # asyncio timers have expired.
+NOT_PATCHED = "(not patched)"  # `ctx.patched` has returned False.
+CLEANED_UP = "(was clean-up)"  # The step has run in the handler of `ERROR_OUTSIDE_STEPS`.
 JOB_CANCELLED = "(job cancelled)"  # The function learnt here that its job was cancelled.
 TOOK_OVER = "(took over)"  # The wait got the event that a cancelled wait had received.
-# The call began although no result had just arrived, so a timer or I/O of the code has caused it.
-BEGAN_AFTER_TIMER = "(began after a timer)"
-KINDS = (CUT_OFF, TIMED_OUT, JOB_CANCELLED, TOOK_OVER, BEGAN_AFTER_TIMER)
-# The name of a failed step that stands for an error which no replay would raise again. It is saved
-# before clean-up steps run for that error, so that the cluster refuses a retry that skips them.
-ERROR_OUTSIDE_STEPS = "(error outside steps)"
+# Only earlier releases save these two, in place of TIMERS.
+TIMED_OUT = "(still waiting)"  # A timer expired, but the call went on.
+BEGAN_AFTER_TIMER = "(began after a timer)"  # An unknown timer or I/O has caused the call.
+KINDS = (
+    CUT_OFF, TIMERS, NOT_PATCHED, CLEANED_UP, JOB_CANCELLED, TOOK_OVER, TIMED_OUT, BEGAN_AFTER_TIMER
+)  # fmt: skip
+# The names of failed steps that stand for an error which a replay may not raise again.
+ERROR_OUTSIDE_STEPS = "(error outside steps)"  # Steps have run in its handler.
+UNDOING = "(undoing)"  # The undos of steps run because of it.
+UNDO = "(undo)"  # The last part of the name of such an undo.
 
 
 class SavedInterruption(msgspec.Struct, omit_defaults=True):
     """A saved cancellation, timeout or takeover of one durable call.
 
-    `of` is the name of the call. `timers` are the positions of the expired timers among those of
-    the call's task, from the innermost, and `outer_timers` among those of the tasks that await that
-    task. `is_late` means that the call had just ended. `source` is the name of the wait whose event
-    was taken over. `after` is the number of the last result that the code had received.
+    `of` is the name of the call, and `after` the number of the last result that the code had
+    received. `source` is the name of the wait whose event was taken over. `fired` are the timers
+    that have expired. With a `deadline` (Unix time), they have yet to expire at that time.
+
+    Earlier releases saved positions instead: `timers` among the timers of the call's task, from the
+    innermost, and `outer_timers` among those of the tasks that await that task. `is_late` means
+    that the call had just ended.
 
     `seconds` is set if a timer that is not recorded may have led to the decision. It is the age of
     the attempt, so a replay waits at most that long for the same timer.
@@ -47,6 +63,8 @@ class SavedInterruption(msgspec.Struct, omit_defaults=True):
 
     kind: str
     of: Any
+    fired: list[TimerId] = []
+    deadline: float = 0.0
     timers: list[int] = []
     outer_timers: list[int] = []
     is_late: bool = False
@@ -60,6 +78,10 @@ class SavedInterruption(msgspec.Struct, omit_defaults=True):
         """The sort key that says when a replay applies this decision: after the result with the
         number `after`, and after the sleeps that ended just after that result."""
         return self.after + 0.6 + self.number / 1e6
+
+    @property
+    def has_timers(self) -> bool:
+        return bool(self.fired or self.timers or self.outer_timers)
 
     @property
     def wait_seconds(self) -> float:
@@ -80,8 +102,83 @@ def interruption_of(item: StepView) -> SavedInterruption | None:
     if item.kind != "step" or not isinstance(name, list) or not name or name[-1] not in KINDS:
         return None
     try:
-        decision = msgspec.json.decode(item.result, type=SavedInterruption)
+        decision = decoders.decode(item.result, type=SavedInterruption)
     except msgspec.DecodeError:  # A user's step happens to have such a name.
         return None
     decision.after, decision.number = item.began, item.number
     return decision
+
+
+class Decisions:
+    """Records, saves and replays the decisions of one attempt."""
+
+    def __init__(self, function: Function) -> None:
+        self._function = function
+        self._unsaved: list[SavedInterruption] = []
+        self._saver: asyncio.Task[None] | None = None
+        self.are_unsaved = False
+        self.inputs = 0  # How many inputs the code has received.
+        self.received = 0  # The highest number among those that are results.
+
+    def note_input(self, place: float) -> None:
+        self.inputs += 1
+        if place > self.received:
+            self.received = int(place)
+
+    def add(self, kind: str, key: bytes) -> SavedInterruption:
+        decision = SavedInterruption(kind, msgspec.json.decode(key), after=self.received)
+        self._unsaved.append(decision)
+        self.are_unsaved = True
+        return decision
+
+    def add_timer(self, key: bytes, timer: TimerId) -> None:
+        """Timers that expire without a result between them share a record."""
+        last = self._unsaved[-1] if self._unsaved else None
+        if not (last and last.after == self.received and 0 < len(last.fired) < TIMERS_MAX):
+            last = self.add(TIMERS, key)
+        last.fired.append(timer)
+
+    async def save(self) -> None:
+        """Returns when the decisions that were made so far are saved."""
+        for _ in range(2):  # A request that is in flight may lack the latest ones.
+            if self.are_unsaved:
+                saver = self._saver = self._saver or self._function.spawn(self._save())
+                await asyncio.wait((saver,))
+                saver.result()
+
+    async def _save(self) -> None:
+        await asyncio.sleep(0)  # `_saver` is set, even if the task has started eagerly.
+        decisions, self._unsaved = self._unsaved, []
+        try:
+            await asyncio.gather(*(self._function.send_move(each.as_move()) for each in decisions))
+        except BaseException:
+            self._unsaved[:0] = decisions  # Nothing may go on without them.
+            raise
+        finally:
+            self._saver, self.are_unsaved = None, bool(self._unsaved)
+
+    async def replay(self, call: OpenCall) -> None:
+        """Holds a call that an earlier attempt has cut off until the code cancels it again. The
+        decisions after that belong to the next call with the same name."""
+        expected, sequencer = self._function.expected, self._function.sequencer
+        recorded, cut_off = self._function.journal.decisions[call.key], None
+        while recorded and (cut_off is None or recorded[0].is_late):
+            decision = recorded.popleft()
+            if (entry := expected.find(decision)) is not None:
+                entry.branch, entry.is_reached = call.branch, True
+            if decision.kind == CUT_OFF:
+                cut_off = decision
+            elif decision.kind == BEGAN_AFTER_TIMER:
+                expected.reach(decision)
+        if cut_off is None:
+            return
+        call.is_cut_off_again = True
+        try:
+            await sequencer.reprieve(call)
+            call.is_cut_off_again = False
+        except asyncio.CancelledError:
+            if call.kind == "step" and self.received < cut_off.after:
+                await sequencer.turn(call, cut_off.place)  # The step took a while to stop.
+            raise
+        finally:
+            expected.reach(cut_off)

@@ -1,155 +1,325 @@
-"""Delivers the results of concurrent durable calls in the order in which they ended.
+"""Gives a function its inputs one at a time, in the same order in every attempt.
 
-A race therefore has the same winner in every attempt. Before a result is delivered, the code gets a
-few loop iterations (turns) to make every call that had begun before that result. New work starts
-after the replay.
-
-A call that a timer of the code has caused needs more than a few turns, because that timer runs
-again in real time. Later results wait until the code has made that call.
+An input is the result of a call, the expiry of an asyncio timer, or the cancellation of the job.
+After each input the code runs until it has *settled*: none of its callbacks is left on the event
+loop. Saved inputs come first, in journal order. New work is admitted when none can be delivered.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Iterator
 from contextlib import contextmanager
-from contextvars import Context
-from heapq import heapify, heappop, heappush
+from contextvars import Context as Variables
+from heapq import heappop, heappush
+from typing import TYPE_CHECKING, NamedTuple
 
-from ...wire.durable import StepView
-from .recorded_cancels_and_timeouts import SavedInterruption
+from ...errors import ReplayDiverged
+from .asyncio_hooks import LoopHooks, hooks_of
+from .task_scope import TIMERS_MAX, Timer
 
-ITERATIONS = 3  # loop iterations that code needs to act on one result
-ITERATIONS_MAX = 30  # for code that has changed, or does other things first
+if TYPE_CHECKING:
+    from .expected_work import Expected
+    from .function_attempt import Function
+    from .open_call import OpenCall
+
+ITERATIONS_MAX = 300  # Code that polls with `sleep(0)` never settles.
+UNTRACKED_ITERATIONS = 6  # For code whose callbacks are not tracked.
+# How long a replay waits for code that is busy outside steps to make a saved call.
+ORDER_SECONDS = 5.0  # Then it delivers later results first.
+REACH_SECONDS = 60.0  # Then the call counts as skipped.
+THREAD_SECONDS = 1.0  # The same for threads that a plain function may have started.
+
+Signal = asyncio.Future[None]
 
 
-class ReplayQueue:
-    """Delivers the results of durable calls one at a time, in journal order, so that a race has the
-    same winner in every attempt.
+class Turn(NamedTuple):
+    place: float
+    sequence: int
+    call: OpenCall
+    signal: Signal
 
-    `saved` holds the records that the code has not asked for yet. `unprompted` holds the calls that
-    the code will make only after one of its own timers expires. Both are indexed by step key.
-    """
 
-    def __init__(
-        self,
-        saved: dict[bytes, StepView],
-        unprompted: dict[bytes, SavedInterruption] | None = None,
-        on_idle: Callable[[], None] = lambda: None,
-    ) -> None:
-        self._unprompted = {} if unprompted is None else unprompted
-        self._awaited_key: bytes | None = None  # the call in `_unprompted` that holds results back
-        self._changed: asyncio.Future[None] | None = None  # ends one wait for that call
-        self._on_idle = on_idle
-        self._saved = saved
-        self._start_positions: list[tuple[int, bytes]] | None = None  # built on first use
-        self._requests: list[tuple[float, int, asyncio.Future[None]]] = []
-        # positions that `keeping` has reserved
-        self._reserved: dict[float, asyncio.Future[None]] = {}
+class Sequencer:
+    """Decides what the function's code receives or starts next."""
+
+    def __init__(self, function: Function) -> None:
+        self._function = function
+        self._scope, self._expected = function.scope, function.expected
+        self.decisions = function.decisions
+        self._turns: list[Turn] = []  # A heap of the calls that are ready.
+        self._new: dict[OpenCall, Signal] = {}  # Calls that wait to be admitted.
+        self._cut_off: dict[OpenCall, Signal] = {}  # Calls that wait to be cancelled again.
+        self._holds: list[float] = []
+        self._deadlines: dict[object, float] = {}  # By what the replay waits for.
+        self._alarm: asyncio.TimerHandle | None = None
+        self._hooks: LoopHooks | None = None
         self._sequence = 0
-        self._delivery_task: asyncio.Task[None] | None = None
-        self.is_giving = (
-            False  # Results are being delivered. Invariant: `_delivery_task` is not None.
-        )
+        self._keeps_order = self._checks_release = True
+        self.is_settling = False
+        self.is_reacting = False  # It is settling after an input.
+        self.is_active = False  # It is settling, or holds something back.
 
-    def turn(self, place: float) -> asyncio.Future[None]:
-        """Returns a future that is done when the result at this position may be delivered."""
-        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    # -- for calls -------------------------------------------------------------------------------
+
+    def turn(self, call: OpenCall, place: float) -> Signal:
+        """Returns a future that is done when the code may receive the result at this place."""
+        call.state = "ready"
         self._sequence += 1
-        heappush(self._requests, (place, self._sequence, future))
-        self._start_delivery()
-        self._wake()
-        return future
+        signal = self._signal()
+        heappush(self._turns, Turn(place, self._sequence, call, signal))
+        return signal
 
-    def began(self, key: bytes, *, is_new: bool) -> bool:
-        """Notes that the code has made the call `key`, and returns whether the replay expected it
-        as a call that follows a timer. If the journal lacks the call (`is_new`), it takes the place
-        of the call that the replay is waiting for, which a deploy may have removed."""
-        if key not in self._unprompted and is_new and self._awaited_key is not None:
-            key = self._awaited_key
-        self._wake()
-        return self._unprompted.pop(key, None) is not None
+    def admission(self, call: OpenCall) -> Signal:
+        """Returns a future that is done when the call may start new work."""
+        signal = self._new[call] = self._signal()
+        return signal
 
-    def _wake(self) -> None:
-        if self._changed is not None and not self._changed.done():
-            self._changed.set_result(None)
+    def reprieve(self, call: OpenCall) -> Signal:
+        """Returns a future that is done if nothing is left that could cancel the call again, as
+        after a deploy that has removed its timeout."""
+        signal = self._cut_off[call] = self._signal()
+        return signal
+
+    def forget(self, call: OpenCall) -> None:
+        self._new.pop(call, None)
+        self._cut_off.pop(call, None)
+        self.wake()
+
+    def _signal(self) -> Signal:
+        self.wake()
+        return self._scope.loop.create_future()
 
     @contextmanager
-    def keeping(self, place: float) -> Iterator[None]:
-        """Reserves the journal position `place` during the block, so that no later result is
-        delivered first. The caller must call `turn` right after the block."""
-        released = self._reserved[place] = asyncio.get_running_loop().create_future()
+    def holding(self, place: float = -math.inf) -> Iterator[None]:
+        """Holds back the results from `place` on. By default it holds back everything."""
+        self._holds.append(place)
+        self.is_active = True
         try:
             yield
         finally:
-            del self._reserved[place]
-            released.set_result(None)
+            self._holds.remove(place)
+            self.wake()
 
-    async def over(self) -> None:
-        """Waits until the delivery of results has ended, which means that no call has asked for a
-        result for a few event loop iterations."""
-        if self._delivery_task is None and not self._saved:
+    # -- settling --------------------------------------------------------------------------------
+
+    def wake(self) -> None:
+        """Takes the next action as soon as the code has settled."""
+        scope = self._scope
+        if self.is_settling or scope.loop.is_closed():
             return
-        await yield_to_loop(ITERATIONS)
-        while self._delivery_task is not None:
-            await asyncio.wait((self._delivery_task,))
+        self.is_settling = self.is_active = True
+        self._hooks = None if scope.root is None else hooks_of(scope.loop)
+        if self._hooks is not None:
+            self._hooks.watch_callbacks(+1)
+        self._check_soon(1)
 
-    def _start_delivery(self) -> None:
-        if self._delivery_task is None:
-            loop = asyncio.get_running_loop()
-            self._delivery_task = loop.create_task(self._deliver_in_order(), context=Context())
-            self.is_giving = True
+    def _check_soon(self, iteration: int) -> None:
+        self._scope.is_stirred = False
+        self._scope.loop.call_soon(self._check, iteration, context=Variables())
 
-    async def _deliver_in_order(self) -> None:
-        try:
-            while self._requests:
-                await yield_to_loop(ITERATIONS)
-                for _ in range(ITERATIONS_MAX):
-                    if not self._expects_earlier_call(self._requests[0][0]):
-                        break
-                    await asyncio.sleep(0)
-                if self._unprompted:
-                    await self._await_unprompted()
-                while (first := min(self._reserved, default=math.inf)) < self._requests[0][0]:
-                    await asyncio.wait((self._reserved[first],))
-                future = heappop(self._requests)[2]
-                if not future.done():
-                    future.set_result(None)
-            await yield_to_loop(ITERATIONS)
-        finally:
-            self._delivery_task, self.is_giving = None, False
-            if self._requests:  # A request came during the last iterations.
-                self._start_delivery()
-            else:
-                self._on_idle()
+    def _check(self, iteration: int) -> None:
+        """The loop runs callbacks in order. So if those before this check have scheduled no others,
+        none is left."""
+        scope = self._scope
+        is_moving = scope.is_stirred if self._hooks else iteration < UNTRACKED_ITERATIONS
+        if is_moving and iteration < ITERATIONS_MAX:
+            self._check_soon(iteration + 1)
+            return
+        scope.firing = None
+        if self._alarm is not None:
+            self._alarm.cancel()
+            self._alarm = None
+        self.is_reacting = self._advance()
+        if self.is_reacting:
+            self._check_soon(1)
+            return
+        if self._hooks is not None:
+            self._hooks.watch_callbacks(-1)
+        self.is_settling = False
+        scope.is_blocked = self._has_backlog or bool(self._expected.entries)
+        self.is_active = self._has_backlog or bool(self._holds)
 
-    async def _await_unprompted(self) -> None:
-        """Waits until the code has repeated the calls that, in an earlier attempt, followed one of
-        its own timers and began before the next result. The wait for each call is limited."""
-        loop, due = asyncio.get_running_loop(), 0.0
-        while self._unprompted:
-            key = min(self._unprompted, key=lambda each: self._unprompted[each].place)
-            if self._unprompted[key].place > self._requests[0][0]:
-                break
-            if key != self._awaited_key:
-                self._awaited_key, due = key, loop.time() + self._unprompted[key].wait_seconds
-            self._changed = loop.create_future()
-            if not (await asyncio.wait((self._changed,), timeout=due - loop.time()))[0]:
-                self._unprompted.pop(key, None)
-            await yield_to_loop(ITERATIONS)  # The call asks for its own result.
-        self._awaited_key = None
+    @property
+    def _has_backlog(self) -> bool:
+        calls = self._turns or self._new or self._cut_off
+        return bool(calls or self._scope.due or self._function.cancellation.is_pending)
 
-    def _expects_earlier_call(self, position: float) -> bool:
-        """Returns whether the code has yet to make a saved call that began before this position."""
-        if self._start_positions is None:
-            self._start_positions = [(item.began, key) for key, item in self._saved.items()]
-            heapify(self._start_positions)
-        while self._start_positions and self._start_positions[0][1] not in self._saved:
-            heappop(self._start_positions)
-        return bool(self._start_positions) and self._start_positions[0][0] < position
+    def has_time(self, reason: object, seconds: float) -> bool:
+        """Returns whether less than `seconds` have passed since the first call for this reason. If
+        so, the sequencer wakes when they have."""
+        loop = self._scope.loop
+        left = self._deadlines.setdefault(reason, loop.time() + seconds) - loop.time()
+        if left < 0.002:
+            return False
+        if self._alarm is None or self._alarm.when() > loop.time() + left:
+            self._alarm = loop.call_later(left, self.wake, context=Variables())
+        return True
 
+    # -- the next action -------------------------------------------------------------------------
 
-async def yield_to_loop(count: int) -> None:
-    for _ in range(count):
-        await asyncio.sleep(0)
+    def _advance(self) -> bool:
+        """Delivers one input or admits new work. Returns False if it has to wait."""
+        function, expected, turns = self._function, self._expected, self._turns
+        held_from = min(self._holds, default=math.inf)
+        if held_from == -math.inf:
+            return False
+        while turns and turns[0].signal.done():
+            heappop(turns)
+        turn = turns[0] if turns and turns[0].place < held_from else None
+        cancel_at = function.cancellation.place if function.cancellation.is_pending else math.inf
+        place = min(turn.place if turn else math.inf, cancel_at)
+        if turn and turn.place < expected.position:
+            expected.position = 0.0  # The last result was that of a step which a release has added.
+        if expected.entries and (has_acted := self._replay_until(place)) is not None:
+            return has_acted
+        if turn and turn.place < min(expected.end, cancel_at):
+            return self._deliver(turn)
+        if cancel_at < math.inf:
+            if turn and turn.place < cancel_at:
+                return self._deliver(turn)
+            return self._approach_cancellation(held_from)
+        if self._new and self._admit([*self._new]):
+            return True
+        return self._deliver(turn) if turn else self._fire_due() or self._reprieve()
+
+    def _replay_until(self, place: float) -> bool | None:
+        """Fires a recorded timer (True), or waits for the code to reach a saved call (False).
+        Returns None if nothing before `place` is left to do."""
+        expected, scope = self._expected, self._scope
+        found = None if self._has_lone_timer else expected.next_timers(scope, place)
+        missing = next(expected.ahead(), None)
+        if missing is None or missing.place >= place or (found and found[0] is missing):
+            return found and self._fire_recorded(*found)
+        if found and found[0].place < missing.place:
+            return self._fire_recorded(*found)
+        if missing.seconds and (scope.timers or self._function.is_busy):
+            if self.has_time(missing, missing.seconds):
+                return self._fire_due()
+        elif self._keeps_order and self._function.is_busy:
+            if not (found or self._turns or self._new or self._function.cancellation.is_pending):
+                return self._fire_due() or self._reprieve()
+            if scope.root is not None and self.has_time(missing, ORDER_SECONDS):
+                return self._fire_due(only_busy=True)
+            self._keeps_order = False
+        found = expected.moved_timer(scope, place if self._turns else missing.place) or found
+        return found and self._fire_recorded(*found)
+
+    def _deliver(self, turn: Turn) -> bool:
+        if turn.place < self._expected.end:
+            self._expected.position = turn.place
+        self.decisions.note_input(turn.place)
+        turn.signal.set_result(None)
+        return True
+
+    def _approach_cancellation(self, held_from: float) -> bool:
+        """Raises the job's cancellation, or advances the calls that must come before it."""
+        first = self._function.cancellation.calls_before()
+        if first is None:
+            self._function.cancellation.deliver()
+            return True
+        ready = (each for each in self._turns if each.call in first and not each.signal.done())
+        if (turn := min(ready, default=None)) and turn.place < held_from:
+            return self._deliver(turn)
+        new = [call for call in self._new if call in first]
+        return (bool(new) and self._admit(new)) or self._fire_due() or self._reprieve()
+
+    # -- timers ----------------------------------------------------------------------------------
+
+    @property
+    def _has_lone_timer(self) -> bool:
+        """Whether a timer can race with nothing. It is not recorded, and runs again in a replay."""
+        scope = self._scope
+        return len(scope.timers) == len(scope.branches) == 1 and not self._function.open
+
+    def _fire_due(self, *, only_busy: bool = False) -> bool:
+        timer = next((t for t in self._scope.due if not only_busy or t.branch.is_busy), None)
+        if timer is None:
+            return False
+        branch = self._scope.firing = timer.branch
+        if not self._has_lone_timer:
+            branch.unrecorded = branch.unrecorded or deque(maxlen=TIMERS_MAX)
+            branch.unrecorded.append(timer.identity())
+            if branch.is_durable:  # The timers of a mere heartbeat must not fill the journal.
+                branch.record_timers()
+        self.decisions.note_input(0)
+        timer.fire()
+        return True
+
+    def _fire_recorded(self, entry: Expected, timers: list[Timer]) -> bool:
+        assert entry.decision is not None
+        self._expected.note_fired(entry)
+        self._expected.position = entry.place
+        self.decisions.note_input(entry.place)
+        for timer in timers:
+            if deadline := entry.decision.deadline:
+                timer.has_saved_deadline = True
+                timer.restart(deadline - self._function.store.now().timestamp())
+            elif timer in self._scope.timers:
+                self._scope.firing = timer.branch
+                timer.fire()
+        return True
+
+    # -- new work --------------------------------------------------------------------------------
+
+    def _admit(self, calls: list[OpenCall]) -> bool:
+        function = self._function
+        if function.sleeps.overtaken():
+            return False
+        effect = next((call for call in calls if call.kind not in ("sleep", "value")), None)
+        if effect is not None and not function.is_refused and not function.undos.is_running:
+            problem = self._problem_of(effect) if self._expected.entries else ""
+            if problem is None:
+                return False
+            if error := function.undos.interrupted_failure() or (
+                problem and ReplayDiverged(problem)
+            ):
+                function.halt(error)
+                return True
+        self._expected.new_calls += 1
+        for call in calls:
+            if not (signal := self._new.pop(call)).done():
+                signal.set_result(None)
+        return True
+
+    def _problem_of(self, call: OpenCall) -> str | None:
+        """Returns why the call must not start, "" if it may, or None if that is not known yet."""
+        expected, scope = self._expected, self._scope
+        patch = expected.unknown_patch(call.key)
+        problem = patch or (expected.skipped_work(call.key) if self._checks_release else "")
+        if not problem or self._function.undos.interrupted_failure():
+            return ""
+        reason = "check", len(expected.entries)
+        if scope.root is None:
+            if self.has_time(reason, THREAD_SECONDS):
+                return None
+            is_unknown = self._function.is_busy
+        else:
+            is_moving = self._function.is_busy or self._cut_off or self._turns
+            if is_moving and self.has_time(reason, REACH_SECONDS):
+                return None
+            # Saved work may be behind slow I/O, or in the queue of a lock that this call holds.
+            others = scope.branches.keys() - (call.branch.lineage() if call.branch else ())
+            is_unknown = any(
+                (each.is_busy and not each.unrecorded)
+                or (scope.has_concurrent_io and each.primitive is not None)
+                for each in others
+            )
+        if is_unknown and not patch:
+            self._checks_release = False
+            return ""
+        return problem
+
+    def _reprieve(self) -> bool:
+        function = self._function
+        if not self._cut_off or any(call.state == "running" for call in function.open):
+            return False
+        for call, signal in self._cut_off.items():
+            if signal.done() or (call.branch and any(b.timers for b in call.branch.lineage())):
+                continue
+            if not (function.is_busy and self.has_time(call, REACH_SECONDS)):
+                self._cut_off.pop(call).set_result(None)
+                return True
+        return False

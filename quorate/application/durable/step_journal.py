@@ -12,18 +12,23 @@ from functools import cached_property
 
 from msgspec.structs import replace
 
-from ...wire.durable import UNCLAIMED_EVENT, StepView
+from ...wire.durable import UNCLAIMED_EVENT, StepView, decision_name
 from . import step_names as names
 from .recorded_cancels_and_timeouts import (
-    BEGAN_AFTER_TIMER,
     ERROR_OUTSIDE_STEPS,
+    JOB_CANCELLED,
+    NOT_PATCHED,
+    TIMERS,
     TOOK_OVER,
+    UNDO,
+    UNDOING,
     SavedInterruption,
     interruption_of,
 )
 from .step_names import Name
 from .step_store_interface import Store
 
+PATCHED = "patched"  # The part of a name that marks the record of `ctx.patched`.
 SLEEP_RESULT = b"true"  # The result of a sleep whose end was saved, because other calls were open.
 
 # The first part of the name of a receive that only looks for an older message than a cancelled
@@ -38,16 +43,23 @@ class StepJournal:
     def __init__(self, store: Store) -> None:
         self._store = store
         self.saved: dict[bytes, StepView] = {}  # records that were not replayed yet
-        self.opened: dict[bytes, tuple[int, float]] = {}  # open waits: number and deadline
+        self.opened: dict[bytes, StepView] = {}  # open waits that were not reached yet
         self.decisions: dict[
             bytes, deque[SavedInterruption]
         ] = {}  # by call, those not replayed yet
-        self.unprompted: dict[bytes, SavedInterruption] = {}  # by call, those not made again yet
+        self.timers: list[SavedInterruption] = []
+        self.cancelled_at: SavedInterruption | None = None  # Where the code got the cancellation.
+        self.patches: list[StepView] = []  # Those that `ctx.patched` has answered with True.
+        self.not_patched: set[bytes] = set()
+        self.undoing: StepView | None = None  # See `UNDOING`.
         self.has_outside_error = False  # See `ERROR_OUTSIDE_STEPS`.
         self.unclaimed: list[bytes] = []  # See `OLDER_MESSAGE` and `UNCLAIMED_EVENT`.
         self.inherited = 0  # So many records are events from before `BeginAgain`.
         self.origins: dict[int, int] = {}  # For an event that was taken over: its first number.
-        self.has_clean_up = False  # The cluster knows that the function has clean-up steps.
+        self.first_seen = 0  # The number of the last record from before this attempt.
+        self.last_began = 0  # How many records existed when an earlier attempt last began a call.
+        self.release_since: int | None = None  # See `StepsAnswer`, also for the next field.
+        self.was_interrupted = False
         self.cancellation = 0  # The number of the record that says that the job is cancelled.
         self.last_step = 0  # The number of the last step that an earlier attempt has saved.
         self._renamed: dict[bytes, bytes] = {}  # old names to new ones
@@ -92,41 +104,68 @@ class StepJournal:
             self.read_seconds += self._read_at - asked_at
             after = int(answer.next_cursor) if answer.next_cursor is not None else None
             for item in answer.items:
-                key = self._key_of(item.name)
+                key = self.key_of(item.name)
+                if item.kind not in ("cancellation", "clean_up"):
+                    self.last_began = max(self.last_began, item.began)
                 if _is_open(item):
-                    self.opened[key] = item.number, self.due_of(item)
+                    self.opened[key] = item
                     continue
                 self._update_counters(item)
                 self._add_record(key, item)
-                if item.kind != "sleep" and item.ended_at is not None:
+                if item.ended_at is not None and not _is_sleep_start(item):
                     self._end_times.append(item.ended_at)
                     self._numbers.append(item.number)
         self.created_at = "" if answer.created_at is None else answer.created_at.isoformat()
+        self.first_seen, self.release_since = self.seen, answer.release_since
+        self.was_interrupted = answer.was_interrupted
+        if answer.restarts:
+            self._drop_undone_steps()
         self.restarts, self.holds = answer.restarts, answer.holds
         self.room_pause_seconds = answer.room_pause_seconds
 
+    def _drop_undone_steps(self) -> None:
+        """Makes a retried job repeat the steps that were undone, unless it continues its undos."""
+        undoing_from = self.undoing.number if self.undoing else self.cancellation or math.inf
+        for key, step in [*self.saved.items()]:
+            undo = self.saved.get(undo_key := decision_name(key, UNDO))
+            if undo is not None and undo.number < undoing_from:
+                del self.saved[undo_key]
+                if step.number < undo.number and undo.status == "completed":
+                    del self.saved[key]
+
     def _add_record(self, key: bytes, item: StepView) -> None:
-        if item.kind == "clean_up":
-            self.has_clean_up = True
+        if item.name == UNDOING:
+            self.undoing = item
         elif item.name == ERROR_OUTSIDE_STEPS:
             self.has_outside_error = True
         elif (decision := interruption_of(item)) is None:
-            if item.kind != "cancellation":
+            if item.kind not in ("cancellation", "clean_up"):
                 self.saved[key] = item
             if item.kind == "step":
                 self.last_step = item.number
+                is_patch = isinstance(item.name, list) and PATCHED in item.name[:-1]
+                if is_patch and bytes(item.result) == b"true":
+                    self.patches.append(item)
             elif isinstance(item.name, list) and item.name[:1] == [OLDER_MESSAGE]:
                 self.unclaimed.append(key)
             elif isinstance(item.name, list) and item.name[:1] == [UNCLAIMED_EVENT]:
                 self.unclaimed.append(key)
                 self.inherited += 1
-        elif decision.kind == BEGAN_AFTER_TIMER:
-            self.unprompted[self._key_of(decision.of)] = decision
+        else:
+            self._add_decision(decision, item)
+
+    def _add_decision(self, decision: SavedInterruption, item: StepView) -> None:
+        if decision.kind == TIMERS:
+            self.timers.append(decision)
+        elif decision.kind == JOB_CANCELLED:
+            self.cancelled_at = decision
+        elif decision.kind == NOT_PATCHED:
+            self.not_patched.add(self.key_of(decision.of))
         elif decision.kind != TOOK_OVER:
-            self.decisions.setdefault(self._key_of(decision.of), deque()).append(decision)
-        elif (event := self.saved.pop(self._key_of(decision.source), None)) is not None:
+            self.decisions.setdefault(self.key_of(decision.of), deque()).append(decision)
+        elif (event := self.saved.pop(self.key_of(decision.source), None)) is not None:
             taken_over = replace(event, number=item.number, began=item.began)
-            self.saved[self._key_of(decision.of)] = taken_over
+            self.saved[self.key_of(decision.of)] = taken_over
             self.origins[item.number] = self.origins.get(event.number, event.number)
 
     def note_saved(self, number: int) -> bool:
@@ -154,7 +193,7 @@ class StepJournal:
                     if _is_open(item):
                         continue
                     self._update_counters(item)
-                    key, is_external = self._key_of(item.name), _is_external(item)
+                    key, is_external = self.key_of(item.name), _is_external(item)
                     ended.append((key, is_external))
                     if is_external and item.kind != "cancellation":
                         self.saved[key] = item
@@ -172,13 +211,14 @@ class StepJournal:
         infinity."""
         return math.inf if item.due_seconds is None else self._read_at + item.due_seconds
 
-    def place_of(self, slept: StepView) -> float:
-        """Returns the position in the journal at which a replay ends this sleep. If only the
-        sleep's start was saved, the position is derived from the time of its end."""
-        if bytes(slept.result) == SLEEP_RESULT or slept.ended_at is None:
-            return slept.number
-        index = bisect_right(self._end_times, slept.ended_at)
-        return self._numbers[index - 1] + 0.5 if index else 0.5
+    def place_of(self, record: StepView) -> float:
+        """Returns the position in the journal at which a replay delivers this result. If only the
+        start of a sleep was saved, the position is derived from the time of its end."""
+        if not _is_sleep_start(record) or record.ended_at is None:
+            return record.number
+        index = bisect_right(self._end_times, record.ended_at)
+        after = max(self._numbers[index - 1] if index else 0, record.began)
+        return after + record.ended_at.timestamp() / 1e10  # Sleeps come before decisions.
 
     # -- names -----------------------------------------------------------------------------------
 
@@ -190,12 +230,10 @@ class StepJournal:
             self.saved[new_key] = self.saved.pop(old_key)
         if old_key in self.opened and new_key not in self.opened:
             self.opened[new_key] = self.opened.pop(old_key)
-        if old_key in self.unprompted:
-            self.unprompted[new_key] = self.unprompted.pop(old_key)
         if old_key in self.decisions and new_key not in self.decisions:
             self.decisions[new_key] = self.decisions.pop(old_key)
 
-    def _key_of(self, name: object) -> bytes:
+    def key_of(self, name: object) -> bytes:
         key = names.read(name)
         return self._renamed.get(key, key)
 
@@ -209,6 +247,10 @@ class StepJournal:
     def first_name(self, key: bytes) -> bytes:
         """Returns the key that this step had before `ctx.renamed`, or the key itself."""
         return self.first_names.get(key, key)
+
+
+def _is_sleep_start(item: StepView) -> bool:
+    return item.kind == "sleep" and bytes(item.result) != SLEEP_RESULT
 
 
 def _is_open(item: StepView) -> bool:

@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Raw
 
 from ...errors import NonRetryable
+from ...wire import decoders
 from ..attempts.exception_reports import (
     exception_message,
     is_retry_later,
@@ -30,6 +31,8 @@ class Options(NamedTuple):
 
     max_retries: int | None = None
     timeout_seconds: float | None = None
+    undo: Callable[[Any], Callable[[], Awaitable[Any]]] | None = None  # It binds the result.
+    kind: str = "step"  # "value" for a step without an effect, such as `ctx.now`
 
 
 NO_OPTIONS = Options()
@@ -55,7 +58,7 @@ class StepRetries(msgspec.Struct):
 
     def resume_from(self, saved: Raw) -> None:
         """Restores the number of tries that earlier attempts have saved."""
-        self._count = msgspec.json.decode(saved, type=RetryState).tries
+        self._count = decoders.decode(saved, type=RetryState).tries
 
     @property
     def seconds(self) -> float:

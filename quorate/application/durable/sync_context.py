@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
 
 from ..context import Context
@@ -21,6 +19,3 @@ class SyncContext(_Plain):
     """`Context` in a plain function: the same calls return values instead of awaitables."""
 
     __slots__ = ()
-
-    def joined(self) -> Collection[asyncio.Future[Any]] | None:
-        return () if self.threads is None else self.threads.joined()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import sys
 from collections.abc import Coroutine
 from inspect import CORO_CREATED
 from typing import TYPE_CHECKING, Any
@@ -27,11 +28,13 @@ class NeverAwaited(NonRetryable):
 class UnawaitedCalls:
     """Tracks the durable calls of one attempt that may not have started."""
 
-    __slots__ = ("_calls", "_prune_at")
+    __slots__ = ("_calls", "_mistake", "_prune_at", "unchecked")
 
     def __init__(self) -> None:
         self._calls: list[Call] = []
         self._prune_at = PRUNE_AT
+        self._mistake = ""  # The first call that was found to lack its `await`.
+        self.unchecked = 0  # How many calls were added since `check_dropped`.
 
     def add(self, call: Call) -> None:
         calls: list[Any] = self._calls
@@ -39,6 +42,7 @@ class UnawaitedCalls:
             calls[-1] = call  # The previous call has ended, as is usual.
             return
         calls.append(call)
+        self.unchecked += 1
         if len(calls) > self._prune_at:
             self._calls = self._not_started()
             self._prune_at = 2 * len(self._calls) + PRUNE_AT
@@ -54,20 +58,36 @@ class UnawaitedCalls:
         created."""
         return bool(self._not_started())
 
+    def check_dropped(self) -> None:
+        """Raises NeverAwaited if a recent call can never start, because only this list refers to
+        it. It keeps raising, so that a handler cannot let the next step run."""
+        calls: list[Any] = self._calls
+        unshared = [object()]
+        for index in range(max(len(calls) - self.unchecked - 1, 0), len(calls)):
+            is_dropped = sys.getrefcount(calls[index]) == sys.getrefcount(unshared[0])
+            if is_dropped and inspect.getcoroutinestate(calls[index]) == CORO_CREATED:
+                self._mistake = self._mistake or _format_call(calls[index])
+                calls[index].close()  # Avoids Python's own warning.
+        self._raise_mistake()
+        self.unchecked = 0
+
+    def _raise_mistake(self) -> None:
+        if self._mistake:
+            raise NeverAwaited(
+                f"{self._mistake} did nothing, as it was never awaited: write `await` before it. "
+                "Then `quorate jobs retry ID` resumes from the saved steps"
+            )
+
     def check(self) -> None:
         """Raises NeverAwaited if the function has returned without awaiting a call."""
-        if not (unstarted := self._not_started()):
-            return
-        scheduled = {task.get_coro() for task in asyncio.all_tasks()}
-        if not (unstarted := [call for call in unstarted if call not in scheduled]):
-            return
-        call_text = _format_call(unstarted[0])
-        for call in unstarted:
-            call.close()  # Avoids Python's own warning.
-        raise NeverAwaited(
-            f"{call_text} did nothing, as it was never awaited: write `await` before it. Then "
-            "`quorate jobs retry ID` resumes from the saved steps"
-        )
+        if unstarted := self._not_started():
+            coroutines = (task.get_coro() for task in asyncio.all_tasks())
+            scheduled = {getattr(each, "work", each) for each in coroutines}  # See `Branch`.
+            for call in unstarted:
+                if call not in scheduled:
+                    self._mistake = self._mistake or _format_call(call)
+                    call.close()
+        self._raise_mistake()
 
 
 def cause_of(context: Context | None, error: BaseException) -> BaseException:

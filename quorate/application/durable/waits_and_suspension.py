@@ -3,6 +3,9 @@
 A waiting function frees its slot. When it has been idle for a while, it leaves its worker: the
 cluster first records when to resume it, and only then is the coroutine dropped. A later attempt
 replays the saved steps.
+
+A function that waits beside asyncio timers or I/O is not idle. It stays until its timeout nears or
+its worker stops, and then leaves for a short time, which uses no retry.
 """
 
 from __future__ import annotations
@@ -11,32 +14,24 @@ import asyncio
 import math
 import random
 import time
-from collections.abc import Iterable
-from contextlib import suppress
 from contextvars import Context as Variables
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING
 
 from ...errors import QuorateError
-from .idle_detection import BUSY, SEEN_SECONDS, TIMED, WAITING, attempt_tasks, idle_state
+from .recorded_cancels_and_timeouts import TIMERS
 from .step_store_interface import JOB_LOST_CODES, DurableRequest, Store
 
 if TYPE_CHECKING:
     from ..context import Context
     from .function_attempt import Function
+    from .open_call import OpenCall
 
 SUSPEND_SECONDS_MAX = 10 * 365 * 86_400.0
 PAUSES_MAX = 10  # the longest interval between idle checks, as a multiple of `stay_seconds`
-
-IDLE_ITERATIONS = 5
+RECHECK_SECONDS_MAX = 600.0
+LEAVE_SECONDS = 5.0  # before its timeout, at which a waiting function leaves even if it is not idle
 
 Waited = asyncio.Future[None]
-
-
-class Suspension(NamedTuple):
-    """A possible suspension: how long it lasts, and which asyncio tasks it ends."""
-
-    away_seconds: float
-    tasks: list[asyncio.Task[Any]]
 
 
 class OpenWaits:
@@ -53,16 +48,15 @@ class OpenWaits:
         ] = []  # waits that ended while the function was leaving
         self._is_suspending = False
         self._timer: asyncio.TimerHandle | None = None
-        self._task: asyncio.Task[None] | None = None
-        # when half of the job's timeout has passed, on the monotonic clock
-        self._half_timeout_at = math.inf
-        if context.stop_at:
-            now = time.monotonic()
-            self._half_timeout_at = now + (context.stop_at - now) / 2
+        self._waiting_since = 0.0  # when the latest wait began
+        stop_at = context.stop_at or math.inf  # on the monotonic clock
+        self._half_timeout = (stop_at - time.monotonic()) / 2
+        self._half_timeout_at = time.monotonic() + self._half_timeout
+        self._leave_by = stop_at - min(LEAVE_SECONDS, self._half_timeout / 3)
         self.has_left = False
         self.holds = False
 
-    async def until(self, due: float, key: bytes | None = None) -> None:
+    async def until(self, call: OpenCall | None, due: float, key: bytes | None = None) -> None:
         """Returns at the time `due`, or when `wake` is called with `key`."""
         loop = asyncio.get_running_loop()
         future: Waited = loop.create_future()
@@ -76,10 +70,15 @@ class OpenWaits:
         if key is not None:
             self._by_key[key] = future
         self._context.waits(+1)
+        self._waiting_since = self._store.time()
         self._schedule_idle_check()
+        if call is not None:
+            state, call.state = call.state, "waiting"
         try:
             await future
         finally:
+            if call is not None:
+                call.state = state
             del self._due_times[future]
             self._by_key.pop(key or b"", None)
             self._context.waits(-1)
@@ -105,17 +104,6 @@ class OpenWaits:
         elif not future.done():
             future.set_result(None)
 
-    def is_all_waiting(self, others: Iterable[Waited]) -> bool:
-        """Returns whether the function is idle: all its asyncio tasks wait only for durable waits,
-        for each other or for the futures in `others`."""
-        thread_futures = self._context.joined()
-        if thread_futures is None or self._function.timers.are_hidden:
-            return False
-        return (
-            idle_state(attempt_tasks(self._context), [*self._due_times, *thread_futures, *others])
-            == WAITING
-        )
-
     # -- leaving ---------------------------------------------------------------------------------
 
     @property
@@ -135,85 +123,105 @@ class OpenWaits:
         until_half = max(self._half_timeout_at - time.monotonic(), timeouts.held_seconds)
         # Jitter spreads the checks of functions that began to wait together.
         seconds = max(min(stay_seconds, until_half), pause) * random.uniform(1.0, 1.1)
+        seconds = min(seconds, max(self._leave_by - time.monotonic(), timeouts.held_seconds))
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(seconds, self.consider, pause, context=Variables())
 
     def consider(self, paused: float = 0.0) -> None:
-        """Starts the suspension if the function is idle, and otherwise schedules another check."""
+        """Starts the suspension if it is possible, and otherwise schedules another check."""
         if self._is_suspending or self.has_left or not self._due_times:
             return
-        if self._possible_suspension(asyncio.get_running_loop().time() - SEEN_SECONDS) is None:
+        if self._function.sequencer.is_settling or self._away_seconds() is None:
             stay_seconds, held_seconds, _ = self._store.suspend_timeouts
             max_pause = 0.0 if self._context.shutdown_requested else stay_seconds * PAUSES_MAX
             self._schedule_idle_check(min(max(paused * 2, held_seconds), max_pause))
             return
         self._is_suspending = True
-        self._task = asyncio.get_running_loop().create_task(self._suspend(), context=Variables())
+        self._function.spawn(self._suspend())
 
-    def _possible_suspension(self, since: float) -> Suspension | None:
-        """Checks whether the function can be suspended now, and returns the `Suspension`. Returns
-        None if the function is busy or its wait is short.
+    def _away_seconds(self) -> float | None:
+        """Returns for how long the function can be suspended now, or None if it has to stay."""
+        context, function, scope = self._context, self._function, self._function.scope
+        if context.is_stopped or function.is_refused or function.background or not self._due_times:
+            return None
+        if any(call.state != "waiting" for call in function.open):
+            return None
+        if function.cancellation.is_pending and not function.cancellation.calls_before():
+            return None
+        seconds = min(
+            max(min(self._due_times.values()) - self._store.time(), 0.0), SUSPEND_SECONDS_MAX
+        )
+        must_leave = context.shutdown_requested or time.monotonic() >= self._leave_by
+        if seconds < self._store.suspend_timeouts.away_seconds_min and not must_leave:
+            return None
+        is_busy = bool(function.calls) and function.is_busy
+        if scope.root is None:
+            if is_busy:
+                return None  # Nothing but a call can stop a thread safely.
+            if function.calls and function.main_task is not None:
+                seconds = 0.0  # The task has no `ctx` parameter. Its next attempt is tracked.
+        elif is_busy or scope.timers or self._may_get_signal():
+            if not must_leave:
+                if scope.timers and not is_busy:
+                    self._store.stays(function.tasks(), seconds)
+                return None
+            seconds = min(seconds, self._seconds_until_recheck())
+        return seconds
 
-        The tasks come from a snapshot taken after `since`. During a shutdown, a function that waits
-        under its own timers is also released, and resumes at once on another worker.
-        """
-        context, is_stopping = self._context, self._context.shutdown_requested
-        away_seconds = max(min(self._due_times.values(), default=0.0) - self._store.time(), 0.0)
-        thread_futures = context.joined()
-        if (
-            context.is_stopped
-            or not self._due_times
-            or thread_futures is None
-            or self._function.is_busy
-        ):
-            return None
-        if away_seconds < self._store.suspend_timeouts.away_seconds_min and not is_stopping:
-            return None
-        tasks = attempt_tasks(context, since)
-        state = idle_state(tasks, [*self._due_times, *thread_futures])
-        if self._function.timers.are_hidden:
-            state = min(state, TIMED)
-        if state == TIMED and not is_stopping:
-            self._store.stays(tasks, away_seconds)
-        if state == BUSY or (state == TIMED and not is_stopping):
-            return None
-        return Suspension(0.0 if state == TIMED else min(away_seconds, SUSPEND_SECONDS_MAX), tasks)
+    def _may_get_signal(self) -> bool:
+        """A callback or thread may feed an event or queue of the function. So a function that waits
+        for one is not suspended early just because others need its resources."""
+        stay_seconds = min(self._store.suspend_timeouts.stay_seconds, self._half_timeout)
+        if self._store.time() - self._waiting_since >= stay_seconds:
+            return False
+        primitives = (branch.primitive for branch in self._function.scope.branches)
+        return any(isinstance(each, asyncio.Event | asyncio.Queue) for each in primitives)
+
+    def _seconds_until_recheck(self) -> float:
+        """Returns how long a function stays away that has to leave before it is known to be idle.
+        The longer nothing has happened, the longer that is."""
+        scope, quiet_seconds = self._function.scope, self._store.time() - self._waiting_since
+        if self._context.shutdown_requested or quiet_seconds < self._half_timeout:
+            return 0.0
+        seconds = [max(timer.when() - scope.loop.time(), 0.0) for timer in scope.timers]
+        return min(quiet_seconds * PAUSES_MAX, RECHECK_SECONDS_MAX, *seconds)
+
+    def _save_long_timers(self) -> None:
+        """Saves the deadlines of timers that might never expire if each attempt restarted them."""
+        scope, now = self._function.scope, self._store.now().timestamp()
+        for timer in scope.timers:
+            if self._half_timeout <= timer.seconds < math.inf and not timer.has_saved_deadline:
+                timer.has_saved_deadline = True
+                decision = self._function.decisions.add(TIMERS, timer.branch.last_call)
+                decision.fired = [timer.identity()]
+                decision.deadline = now + timer.when() - scope.loop.time()
 
     async def _suspend(self) -> None:
-        """Suspends the function. No wait ends meanwhile, or the code after it would run twice."""
-        considered_at, pause = (
-            asyncio.get_running_loop().time(),
-            self._store.suspend_timeouts.held_seconds,
-        )
-        with suppress(QuorateError):  # The next call of the function gets this error, too.
-            await self._function.save_decisions()
-        await asyncio.sleep(pause)  # Functions that leave together share one task snapshot.
-        for _ in range(IDLE_ITERATIONS):  # A task that has just ended may be about to wake others.
-            await asyncio.sleep(0)
-        suspension = self._possible_suspension(considered_at)
-        # The cluster would not know about waits that have ended meanwhile.
-        if (
-            suspension is not None
-            and not self._ended_while_suspending
-            and not self._function.has_unsaved_decisions
-        ):
-            move = DurableRequest(
-                "leave", known=self._function.ended_waits, seconds=suspension.away_seconds
-            )
+        """Suspends the function. Meanwhile it gets no input and starts nothing, or that work could
+        run on two workers."""
+        function, code = self._function, "news"
+        with function.sequencer.holding():
             try:
-                code = (await self._store.send_move(move)).code
+                self._save_long_timers()
+                await function.decisions.save()
+                seconds = self._away_seconds()
+                # The cluster would not know about waits that have ended meanwhile.
+                if seconds is not None and not self._ended_while_suspending:
+                    known = function.journal.ended_waits
+                    move = DurableRequest("leave", known=known, seconds=seconds)
+                    code = (await self._store.send_move(move)).code
             except QuorateError as error:
                 code = error.code
             if code in ("", *JOB_LOST_CODES):
                 self.has_left = True
-                self._context.leave(suspension.tasks)
+                self._context.leave(function.tasks())
                 return
-            if code != "news":
-                pause = self._store.suspend_timeouts.stay_seconds
-        self._is_suspending = False
-        ended_waits, self._ended_while_suspending = self._ended_while_suspending, []
-        for future in ended_waits:
-            self._end(future)
-        await self._function.poll()
+            self._is_suspending = False
+            ended_waits, self._ended_while_suspending = self._ended_while_suspending, []
+            for future in ended_waits:
+                self._end(future)
+        await function.poll()
         if self._due_times:
-            self._schedule_idle_check(pause)
+            self._schedule_idle_check(
+                0 if code == "news" else self._store.suspend_timeouts.stay_seconds
+            )

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
+from contextvars import Context as Variables
 from typing import cast
 
 from .credentials import Credentials
@@ -63,7 +64,9 @@ class FastClientConnection(asyncio.Protocol):
 
     def _set_timer(self, deadline: float) -> None:
         self._cancel_timer()
-        self._timer = asyncio.get_running_loop().call_at(deadline, self._check_deadline)
+        self._timer = asyncio.get_running_loop().call_at(
+            deadline, self._check_deadline, context=Variables()
+        )
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
@@ -199,7 +202,7 @@ class FastConnectionPool:
         connection.used_at = loop.time()
         self._idle.append(connection)
         if self._timer is None:
-            self._timer = loop.call_later(IDLE_SECONDS, self._close_idle)
+            self._timer = loop.call_later(IDLE_SECONDS, self._close_idle, context=Variables())
 
     async def _open(self, connection: FastClientConnection, node: str) -> bool:
         loop = asyncio.get_running_loop()
@@ -245,7 +248,9 @@ class FastConnectionPool:
         while self._idle and self._idle[0].used_at + IDLE_SECONDS <= now:
             self._idle.pop(0).close()
         if self._idle:
-            self._timer = loop.call_at(self._idle[0].used_at + IDLE_SECONDS, self._close_idle)
+            self._timer = loop.call_at(
+                self._idle[0].used_at + IDLE_SECONDS, self._close_idle, context=Variables()
+            )
 
     def close(self) -> None:
         self._stop_using(self._node)

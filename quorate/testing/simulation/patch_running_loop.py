@@ -19,6 +19,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 from weakref import WeakKeyDictionary, WeakSet
 
+from ...application.durable.task_scope import Timer
 from .network import Network
 from .process_task_tracking import (
     PROCESS,
@@ -153,6 +154,8 @@ class SimulatedLoop(asyncio.SelectorEventLoop):
 
 def _is_aiohttp_callback(callback: Any) -> bool:
     owner = getattr(callback, "__self__", callback)
+    if isinstance(owner, Timer):
+        return _is_aiohttp_callback(owner.callback)
     return str(getattr(owner, "__module__", "")).startswith("aiohttp")
 
 

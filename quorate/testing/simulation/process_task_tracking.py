@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import inspect
 import logging
 import sys
 from collections.abc import Callable, Coroutine, Iterator
@@ -74,7 +73,7 @@ def _close_coroutine(work: Any) -> None:
     collector would close that coroutine later, and report its errors in an unrelated test.
     """
     for _ in range(CLOSES_MAX):
-        if inspect.iscoroutine(inner := getattr(work, "cr_await", None)):
+        if isinstance(inner := getattr(work, "cr_await", None), Coroutine):
             _close_coroutine(inner)
         with suppress(BaseException):
             work.close()

@@ -247,9 +247,10 @@ class AsyncRun:
             await self.step(f"{name} reserve")
             return await self.block(block)
         finally:
-            await self.step(f"{name} release", 0.01)
-            await self.ctx.sleep((name, "settle"), 0.01 if len(block) > 1 else 3)
-            await self.thread(f"{name} refund", 0.01)
+            with self.ctx.uninterrupted():
+                await self.step(f"{name} release", 0.01)
+                await self.ctx.sleep((name, "settle"), 0.01 if len(block) > 1 else 3)
+                await self.thread(f"{name} refund", 0.01)
 
     async def race(self, name: str, how: str, seconds: float, block: list[Node]) -> Any:
         try:
@@ -423,8 +424,9 @@ class PlainRun:
             self.step(f"{name} reserve")
             return self.block(block)
         finally:
-            self.ctx.run(f"{name} release", outside.work, self.job, f"{name} release", 0.01)
-            self.thread(f"{name} refund", 0.01)
+            with self.ctx.uninterrupted():
+                self.ctx.run(f"{name} release", outside.work, self.job, f"{name} release", 0.01)
+                self.thread(f"{name} refund", 0.01)
 
     def listen(self, name: str, how: str, count: int, seconds: float) -> list[int]:
         heard, turn = list[int](), 0

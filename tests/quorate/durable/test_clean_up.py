@@ -22,7 +22,6 @@ from quorate import (
     SyncContext,
     Worker,
 )
-from quorate.application.durable import cancel_handler_detection as clean_up
 from quorate.errors import Conflict
 from quorate.testing import local_node, simulated
 
@@ -358,27 +357,6 @@ async def test_clean_up_needs_the_feature_level_and_decisions_do_not(level: int)
     assert ("release" in names) == (level == LEVEL_12)
 
 
-def test_only_blocks_that_may_make_calls_count_as_clean_up() -> None:
-    async def closes(ctx: Any, file: Any) -> None:
-        try:
-            await ctx.sleep("nap", 1)
-        except ValueError:
-            await ctx.run("other", int)
-        finally:
-            file.close()
-
-    def passes_on(ctx: Any, undo: Any) -> None:
-        try:
-            ctx.sleep("nap", 1)
-        except BaseException:
-            undo(ctx)
-
-    without_source: dict[str, Any] = {}
-    exec("def f(ctx):\n try: ctx.a()\n finally: ctx.b()", without_source)
-    functions = closes, passes_on, without_source["f"]
-    assert [clean_up.of_code(each.__code__).exists for each in functions] == [False, True, True]
-
-
 STOP = (Exception, asyncio.CancelledError)
 
 
@@ -482,7 +460,7 @@ async def test_locks_and_timeouts_are_no_clean_up() -> None:
         assert [step.kind for step in await app.client.jobs.steps(job.id)] == ["step", "sleep"]
 
 
-@pytest.mark.parametrize("how", ["gather", "group", "wait_for", "except"])
+@pytest.mark.parametrize("how", ["gather", "group", "wait_for", "except", "uninterrupted"])
 async def test_a_cancellation_lets_running_clean_up_finish(how: str) -> None:
     app, done = Scheduler(), list[str]()
 
@@ -499,11 +477,18 @@ async def test_a_cancellation_lets_running_clean_up_finish(how: str) -> None:
                 await ctx.run("release", slowly, "release")
                 await ctx.run("refund", slowly, "refund")
                 raise
+        if how == "uninterrupted":
+            with ctx.uninterrupted():
+                await ctx.run("release", slowly, "release")
+                await asyncio.sleep(10)
+                await ctx.run("refund", slowly, "refund")
+            await ctx.run("ship", slowly, "ship")
         await undo(ctx)
 
     async def undo(ctx: Context) -> None:
         try:
             await ctx.run("reserve", int)
+            raise NonRetryable("no room")
         finally:
             if how == "gather":
                 await asyncio.gather(ctx.run("release", slowly, "release"))
@@ -559,7 +544,7 @@ async def test_a_retry_is_refused_after_compensation_for_an_error_outside_steps(
     assert done == ["flight", "cancel flight", "fixed", "flight"]
 
 
-async def test_an_automatic_retry_after_clean_up_is_explained_in_the_log() -> None:
+async def test_an_automatic_retry_after_clean_up_is_refused() -> None:
     app = Scheduler()
 
     @app.task(max_retries=1)
@@ -572,6 +557,7 @@ async def test_an_automatic_retry_after_clean_up_is_explained_in_the_log() -> No
 
     async with simulated(app, nodes=1) as world:
         job = await order.submit()
-        await world.run("0.1s")
+        await world.settle("1d")
         (log,) = await app.client.jobs.logs(job.id)
-    assert "the retry will skip it" in log.text
+    assert "not retried, because the step 'release' has run" in log.text
+    assert [(each.status, each.attempt) for each in world.jobs] == [("failed", 1)]

@@ -121,7 +121,7 @@ async def test_a_call_goes_on_when_a_deploy_has_removed_its_timeout() -> None:
 
     job = Attempts(function)
     await job.attempt()
-    assert job.store.names == [["fetch", "(cut off)"], "note"]
+    assert job.store.names == [["fetch", "(timers)"], ["fetch", "(cut off)"], "note"]
     assert await job.attempt() == ("done", 7)
 
 

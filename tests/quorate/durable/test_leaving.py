@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import sysconfig
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -128,26 +127,24 @@ async def test_a_function_is_suspended_early_if_its_timeout_nears_or_it_holds_re
     assert await job.attempt() is None
 
 
-async def test_library_tasks_neither_prevent_a_suspension_nor_end_with_it() -> None:
-    path = f"{sysconfig.get_paths()['purelib']}/pool.py"
-    source = "async def clean(gate):\n    await gate.wait()"
-    library: dict[str, Any] = {}
-    exec(compile(source, path, "exec"), library)
-    gate, begun = asyncio.Event(), list[asyncio.Task[None]]()
+@pytest.mark.parametrize("in_step", [True, False])
+async def test_the_task_of_a_pool_neither_prevents_a_suspension_nor_ends_with_it(
+    in_step: bool,
+) -> None:
+    queues, begun = list[asyncio.Queue[None]](), list[asyncio.Task[None]]()
 
-    class Pool:
-        def open(self) -> None:
-            begun.append(asyncio.create_task(library["clean"](gate)))
+    async def open_pool() -> None:
+        queues.append(asyncio.Queue())
+        begun.append(asyncio.create_task(queues[0].get()))
 
     async def function(ctx: Context) -> None:
-        pool = Pool()
-        pool.open()
+        await (ctx.run("open", open_pool) if in_step else open_pool())
         await ctx.sleep("nap", "1d")
 
     job = leaving(function)
     assert await job.attempt() is None
     assert not begun[0].done()
-    gate.set()
+    queues[0].put_nowait(None)
     await begun[0]
 
 

@@ -180,7 +180,7 @@ async def test_the_oldest_dead_letters_make_room_for_live_functions(app: Schedul
 async def test_a_step_beyond_the_last_one_allowed_does_not_run(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorate.application.durable.function_attempt.STEPS_MAX", 3)
+    monkeypatch.setattr("quorate.application.durable.step_runner.STEPS_MAX", 3)
     paid: list[int] = []
 
     @app.task(max_retries=0)

@@ -1,0 +1,145 @@
+"""Raises the cancellation of a job in its function, after the saved work has been replayed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from typing import TYPE_CHECKING
+
+from .calls_from_sync_functions import STOP_SECONDS
+from .recorded_cancels_and_timeouts import JOB_CANCELLED
+from .replay_order import ORDER_SECONDS, REACH_SECONDS
+from .task_scope import START
+
+if TYPE_CHECKING:
+    from .function_attempt import Function
+    from .open_call import OpenCall
+
+POLL_SECONDS = 0.1
+POLL_SECONDS_MAX = 5.0
+
+
+class JobCancellation:
+    """The cancellation is a journal record. Where the code received it is a decision."""
+
+    def __init__(self, function: Function) -> None:
+        self._function = function
+        self._context, self._journal = function.context, function.journal
+        self._cancelled_task: asyncio.Task[object] | None = None
+        self._is_recorded = False
+        self._is_owed = False  # A plain function was between calls, so its next call raises it.
+
+    @property
+    def is_pending(self) -> bool:
+        if not self._journal.cancellation or not self._function.calls:
+            return False
+        function = self._function
+        return not (self._context.cancelled or function.is_refused or function.undos.is_running)
+
+    @property
+    def place(self) -> float:
+        """It follows every result on which an earlier attempt has built."""
+        journal = self._journal
+        if journal.cancelled_at is not None:
+            return journal.cancelled_at.place
+        return max(journal.cancellation, journal.last_began + 0.7)
+
+    def calls_before(self) -> Collection[OpenCall] | None:
+        """Returns the calls that may continue while the cancellation has to wait, or None if it
+        must be raised now."""
+        function, recorded = self._function, self._journal.cancelled_at
+        calls, has_time = function.open, function.sequencer.has_time
+        if recorded is None:
+            is_early = function.expected.has_calls_ahead and not self._journal.has_outside_error
+        elif (key := self._journal.key_of(recorded.of)) == START:
+            return () if not calls and has_time(self, recorded.seconds) else None
+        else:
+            is_early = all(call.key != key for call in calls)
+        if is_early:  # A new release has added calls before the saved ones, or the code does I/O.
+            if calls and function.is_busy and has_time(self, ORDER_SECONDS):
+                return {call for call in calls if call.is_brief and call.state != "held"}
+            if added := {call for call in calls if call.is_brief and not call.is_cut_off_again}:
+                return added
+            reason = self, function.calls
+            if function.is_busy and (not calls or has_time(reason, REACH_SECONDS)):
+                return ()
+        if recorded is not None:
+            return None
+        deferring = {call for call in calls if call.defers_cancellation}
+        if deferring or self._context.shields:
+            return deferring
+        seconds = self._grace_seconds()
+        return () if seconds and has_time((self, "grace"), seconds) else None
+
+    def _grace_seconds(self) -> float:
+        function = self._function
+        if function.main_task is None:  # A thread can be stopped only in a call.
+            return 0.0 if function.open else STOP_SECONDS
+        if self._journal.was_interrupted and not function.is_live and function.is_busy:
+            return ORDER_SECONDS  # The code may be on its way to the step that was interrupted.
+        return STOP_SECONDS if any(call.state == "running" for call in function.open) else 0.0
+
+    def deliver(self) -> None:
+        function, threads = self._function, self._context.threads
+        if (recorded := self._journal.cancelled_at) is None:
+            key = next((call.key for call in function.open), START)
+            decision, self._is_recorded = function.decisions.add(JOB_CANCELLED, key), True
+            decision.seconds = function.age if key == START else 0.0
+        else:
+            function.expected.position = recorded.place
+        function.decisions.note_input(0)
+        self._context.begin_clean_up()
+        self._cancelled_task = function.main_task
+        if self._cancelled_task is not None:
+            self._cancelled_task.cancel()
+        else:
+            self._is_owed = not (threads and threads.waits)
+
+    def note_last_timeout(self, key: bytes) -> None:
+        """The timeout of the last attempt runs the clean-up too. If it was the job's deadline, a
+        cancellation follows, which a replay must raise in the same call."""
+        if not (self._is_recorded or self._journal.cancelled_at):
+            self._is_recorded = True
+            self._function.decisions.add(JOB_CANCELLED, key)
+
+    def on_call(self, call: OpenCall) -> None:
+        """Prepares a call of the clean-up."""
+        if call.task is self._cancelled_task:
+            self._cancelled_task = None
+            call.task.uncancel()  # Timeouts and task groups in the clean-up work as usual.
+        is_owed, self._is_owed = self._is_owed, False
+        if is_owed and not call.defers_cancellation:
+            raise asyncio.CancelledError
+
+    async def await_stopped_work(self, call: OpenCall) -> None:
+        """Waits for cancelled threads and child jobs, because clean-up must not undo running work.
+        Nothing reports the end of a job whose wait is closed, so this method polls."""
+        function, pause = self._function, POLL_SECONDS
+        await function.steps.stop_threads()
+        if not function.cancelled_waits.keys:
+            return
+        await function.cancelled_waits.await_closed()
+        await function.poll()
+        while self._journal.has_stopping_calls and self._context.is_cleaning_up:
+            await function.waits.until(call, function.store.time() + pause)
+            pause = min(2 * pause, POLL_SECONDS_MAX)
+            await function.poll()
+
+    async def clean_up_branches(self) -> None:
+        """Cancels the tasks that the function has left behind, and waits for their clean-up.
+        `gather` raises when its first task has ended, and `asyncio.wait` cancels none."""
+        function = self._function
+        while self._context.is_cleaning_up and not function.is_refused:
+            tasks = {
+                branch.task: branch.handled is not None
+                for branch in function.scope.tasks.values()
+                if branch.task is not None
+                if branch.is_durable or branch.task.cancelling()
+            }
+            tasks |= {call.task: call.defers_cancellation for call in function.open}
+            if not tasks:
+                return
+            for task, is_clean_up in tasks.items():
+                if not (is_clean_up or task.cancelling()):
+                    task.cancel()
+            await asyncio.wait(tasks)

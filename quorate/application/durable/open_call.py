@@ -1,0 +1,47 @@
+"""One durable call, from its start until it returns or raises. The package describes its states."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import TYPE_CHECKING, Any, Literal
+
+from msgspec import Struct
+
+if TYPE_CHECKING:
+    from ...wire.durable import StepView
+    from .task_scope import Branch
+
+
+class OpenCall(Struct, eq=False):
+    """A step, sleep or wait. The name of a cancelled call can be used again."""
+
+    key: bytes
+    kind: str
+    task: asyncio.Task[Any]
+    branch: Branch | None  # None for a call from a thread, or from a task that is not tracked.
+    handled: BaseException | None  # The exception in whose handler the call was made.
+    state: Literal["held", "running", "waiting", "ready"] = "held"
+    is_brief: bool = True  # It ends soon by itself, unlike a long sleep or a wait for an event.
+    is_shielded: bool = False  # See `Context.uninterrupted`.
+    has_undo: bool = False
+    is_cut_off_again: bool = False  # Its cancellation is recorded already.
+    result: StepView | None = None  # Saved, but not received by the code yet.
+    wait: int = 0  # The number of the wait that is open for it at the cluster.
+    ended: asyncio.Future[None] | None = None
+    _is_cancelled: bool = False
+
+    @property
+    def defers_cancellation(self) -> bool:
+        if self.has_undo and self.state == "running":
+            return True  # Only a step that has completed can be undone.
+        return self.is_shielded or (self.handled is not None and self.is_brief)
+
+    def end(self) -> asyncio.Future[None]:
+        if self.ended is None:
+            self.ended = asyncio.get_running_loop().create_future()
+        return self.ended
+
+    def cancel_once(self) -> None:
+        if not self._is_cancelled:
+            self._is_cancelled = True
+            self.task.cancel()

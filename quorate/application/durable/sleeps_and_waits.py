@@ -1,0 +1,196 @@
+"""Starts and replays durable sleeps, and waits for events, messages, answers and child jobs."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from msgspec import Raw
+from msgspec.structs import replace
+
+from ...clients.durations import Duration, signed_seconds, to_seconds
+from . import step_names as names
+from .step_journal import SLEEP_RESULT
+from .step_names import Name, StepNameError
+from .step_result_encoding import StepRefused
+from .step_store_interface import DurableRequest
+from .step_threads import STEP
+
+if TYPE_CHECKING:
+    from ...wire.durable import StepView
+    from .function_attempt import Function
+    from .open_call import OpenCall
+
+SECONDS_MIN = 0.001  # the shortest timeout of a wait
+NUMBERS = 1_000_000  # the range of wait numbers that each attempt has
+CLOCK_SECONDS = 0.005  # by which the clocks of node and worker may disagree about a sleep
+EARLY_SECONDS = 1e-5  # by which rounding may make a timer fire early
+BRIEF_SECONDS = 3_600.0  # A cancellation waits for a sleep of this length in a handler.
+
+
+class Event(NamedTuple):
+    """A named event that `ctx.event` has received."""
+
+    name: str
+    payload: Any
+
+
+class SleepsAndWaits:
+    """The sleeps and waits of one attempt."""
+
+    def __init__(self, function: Function) -> None:
+        self._function, self._journal, self._store = function, function.journal, function.store
+        # For each sleep: its earliest end, and the count of inputs when it began.
+        self.open: dict[OpenCall, tuple[float, int]] = {}
+        self._last_number = function.context.attempt * NUMBERS
+
+    @contextmanager
+    def _call(self, name: Name, kind: str) -> Iterator[OpenCall]:
+        if STEP.get() is not None:
+            raise StepNameError(
+                f"{name!r} waits within a step, which would run again after the wait: "
+                "move the wait between steps"
+            )
+        call = self._function.begin(name, kind)
+        try:
+            yield call
+        except BaseException as error:
+            self._function.close(call, error)
+            raise
+        else:
+            self._function.close(call)
+        finally:
+            self.open.pop(call, None)
+
+    async def sleep(self, name: Name, duration: Duration | datetime) -> None:
+        function, journal, store = self._function, self._journal, self._store
+        if isinstance(duration, datetime):
+            duration = max((duration - store.now()).total_seconds(), 0.0)
+        # A duration that is computed from the clock is negative in a replay, which does not use it.
+        seconds = signed_seconds(duration)
+        with self._call(name, "sleep") as call:
+            call.is_brief = seconds <= BRIEF_SECONDS
+            await function.enter(call)
+            record = function.take_record(call)
+            if record is not None and record.status != "waiting":
+                await function.sequencer.turn(call, journal.place_of(record))
+                return
+            if record is None:
+                seconds = to_seconds(duration)
+                await function.admit(call)
+            inputs, began = function.decisions.inputs, function.known
+            if record is None:
+                self.open[call] = store.time() + seconds, inputs
+                move = DurableRequest("sleep", call.key, began=began, seconds=seconds)
+                await function.send_move(move)
+                due = store.time() + seconds
+            else:
+                due = journal.due_of(record)
+                self.open[call] = due - journal.read_seconds, inputs
+            await function.waits.until(call, due)
+            function.go_live()
+            if record is None and len(function.open) == 1 and function.decisions.inputs == inputs:
+                await function.sequencer.turn(call, function.known)
+            else:  # Its place among the other inputs matters.
+                move = DurableRequest("slept", call.key, Raw(SLEEP_RESULT), began)
+                await function.send_move(move, call)
+
+    def overtaken(self) -> list[OpenCall]:
+        """Returns the sleeps that may be due, although the code has had other inputs
+        first. Until such an end is saved, a replay would order it by the node's clock, perhaps
+        before those inputs. So no new work may build on them."""
+        now, inputs = self._store.time() + CLOCK_SECONDS, self._function.decisions.inputs
+        return [
+            call
+            for call, (earliest, count) in self.open.items()
+            if earliest <= now and count != inputs and call.state != "ready"
+        ]
+
+    def next_number(self) -> int:
+        self._last_number += 1
+        return self._last_number
+
+    def take_opened(self, key: bytes) -> tuple[int, float]:
+        """Returns the number and deadline of the wait that an earlier attempt has left open."""
+        if (record := self._journal.opened.pop(key, None)) is None:
+            return 0, math.inf
+        self._function.expected.reach(record)
+        return record.number, self._journal.due_of(record)
+
+    async def wait(
+        self, name: Name, wanted: DurableRequest, value: Callable[[], Awaitable[Raw]] | None
+    ) -> StepView | None:
+        function, cancelled = self._function, self._function.cancelled_waits
+        with self._call(name, "wait") as call:
+            call.is_brief = wanted.kind == "call"
+            if call.handled is not None and wanted.kind == "call":
+                function.undos.note_handler(call.handled, call.key)
+            cancelled.note_begun(call, wanted)
+            await function.enter(call)
+            if call.key in cancelled.keys:  # Its earlier wait may have ended before it was closed.
+                with function.sequencer.holding():
+                    await function.poll()
+            number, due = self.take_opened(call.key)
+            if (record := function.take_record(call)) is not None:
+                await function.sequencer.turn(call, record.number)
+            elif number:
+                call.wait = number
+                cancelled.report_unclaimed()
+                record = await self._await_result(call, due)
+                function.go_live()
+            else:
+                record = await self._open_wait(call, wanted, value)
+            cancelled.note_returned(call.key)
+        return None if record is None or record.status == "missed" else record
+
+    async def _open_wait(
+        self, call: OpenCall, move: DurableRequest, value: Callable[[], Awaitable[Raw]] | None
+    ) -> StepView | None:
+        function, cancelled = self._function, self._function.cancelled_waits
+        await function.admit(call)
+        if cancelled.keys and (record := await cancelled.take_over(call, move)) is not None:
+            return record
+        to_seconds(move.seconds)
+        if value is not None:
+            move = replace(move, value=await value())
+        call.wait = self.next_number()
+        move = replace(move, name=call.key, began=function.known, wait=call.wait)
+        await function.send_move(move, call)
+        return await self._await_result(call, self._store.time() + (move.seconds or math.inf))
+
+    async def _await_result(self, call: OpenCall, due: float) -> StepView | None:
+        function, key = self._function, call.key
+        while (record := self._journal.saved.pop(key, None)) is None:
+            await function.waits.until(call, due, key)
+            if key in self._journal.saved or self._store.time() + EARLY_SECONDS < due:
+                continue
+            answer = await function.send_move(
+                DurableRequest("missed", key, began=function.known, wait=call.wait), call
+            )
+            if answer.code != "news":
+                return None
+            await function.poll()  # The result arrived at the last moment.
+            if key not in self._journal.saved:
+                raise StepRefused(
+                    "the durable function cannot continue, because the cluster reported a "
+                    f"result for the wait {names.format_key(key)!r} but no longer has a "
+                    "record of it"
+                )
+        call.result = record
+        await function.sequencer.turn(call, record.number)
+        return record
+
+
+def wait_timeout_seconds(timeout: Duration) -> float:
+    """Converts the timeout of a wait to seconds. Raises StepRefused if it is not finite."""
+    if timeout is None or timeout == math.inf:
+        raise StepRefused(
+            f'a wait needs a finite timeout such as "30d", not {timeout!r}. It returns '
+            "None if nothing has arrived by then"
+        )
+    seconds = signed_seconds(timeout)
+    # A negative timeout is an error only for a new wait. A replay may compute one from the clock.
+    return seconds if seconds < 0 else max(to_seconds(seconds), SECONDS_MIN)

@@ -1,0 +1,235 @@
+"""Runs the tries of a step, saves its outcome, and tracks the threads of cancelled steps."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
+
+from msgspec import Raw
+
+from ...wire.durable import STEPS_MAX, StepView
+from . import saved_errors, stream_chunks
+from . import step_names as names
+from .calls_from_sync_functions import STOP_SECONDS
+from .step_result_encoding import StepRefused, encode_step_result
+from .step_retries import Options, StepRetries
+from .step_store_interface import DurableRequest, confirm_ownership
+from .step_threads import REINTERRUPT_SECONDS, STEP, StepThreads
+
+if TYPE_CHECKING:
+    from .function_attempt import Function
+    from .open_call import OpenCall
+
+CUT_OFF_SECONDS = 5.0  # that a completed function waits for threads whose steps it has cut off
+POLL_SECONDS = 0.1
+
+Call = Callable[[], Awaitable[Any]]
+
+
+class StepRunner:
+    """Runs the admitted steps of one attempt."""
+
+    def __init__(self, function: Function) -> None:
+        self._function = function
+        self._context, self._journal, self._store = (
+            function.context,
+            function.journal,
+            function.store,
+        )
+        self._threads: set[StepThreads] = set()  # of cancelled steps
+        self._cancelled_steps: set[bytes] = set()  # They may have sent stream chunks.
+        self._capacity_checked_at = -math.inf
+
+    async def run(
+        self, step: OpenCall, call: Call, options: Options, record: StepView | None
+    ) -> bytes:
+        """Returns the saved result, or raises the saved error. `record` has the earlier tries."""
+        function, key, journal = self._function, step.key, self._journal
+        step.state, began = "running", journal.seen + journal.own
+        tries = StepRetries(self._context, key, options)
+        if record is not None or key in journal.first_names or key in self._cancelled_steps:
+            await self._resume_step(step, tries, record)
+        while True:
+            is_near_limit = journal.room_pause_seconds or journal.seen + journal.own >= STEPS_MAX
+            if is_near_limit or not self._store.is_held():
+                await self._await_ownership_and_capacity(step)
+            threads, text = StepThreads(key), None
+            token = STEP.set(threads)
+            try:
+                try:
+                    try:
+                        value = await tries.begin(call, step.task)
+                    finally:
+                        STEP.reset(token)
+                except Exception as error:
+                    if (move := tries.failed(error, began)) is None:
+                        raise
+                    await threads.stop()  # Its time is up, but its thread may still run.
+                    await self._save_failure(step, move, error)
+                    continue
+                text = encode_step_result(value, key)
+                if options.undo is not None:
+                    function.undos.note_result(key, function.known + 1, text)
+                if self._context.has_sent and (chunks := self._context.sending) is not None:
+                    await chunks.taken()  # A replay of the step sends no chunks.
+                if function.decisions.are_unsaved and not (
+                    self._context.cancelled or function.is_refused
+                ):
+                    await function.decisions.save()  # A replay must not deliver the result first.
+                if function.unacknowledged:
+                    function.unacknowledged.discard(key)
+                move = DurableRequest("completed", key, Raw(text), began, tries.seconds)
+                await function.send_move(move, step)
+            except asyncio.CancelledError:
+                self._on_cancelled(step, threads, tries, began, text)
+                raise
+            return text
+
+    async def _save_failure(self, step: OpenCall, move: DurableRequest, error: Exception) -> None:
+        """Returns when the next try is due, or raises the copy that later attempts raise too."""
+        answer = await self._function.send_move(move, step)
+        if move.kind == "failed":
+            assert isinstance(move.value, Raw)
+            restored = saved_errors.restore_error(move.value)
+            self._function.final_errors.append(restored)
+            raise restored.with_traceback(error.__traceback__) from restored.__cause__
+        stream_chunks.invalidate_chunks(self._context, step.key)
+        await self._wait_before_retry(step, self._store.time() + answer.seconds)
+
+    async def _resume_step(
+        self, step: OpenCall, tries: StepRetries, record: StepView | None
+    ) -> None:
+        """Resumes a step that may have been tried before, perhaps under another name."""
+        if step.key in self._cancelled_steps:
+            stream_chunks.invalidate_chunks(self._context, step.key)
+        for earlier in self._journal.earlier_names(step.key):  # Its stream chunks have these names.
+            stream_chunks.invalidate_chunks(self._context, earlier)
+        if record is not None:  # All tries so far have failed.
+            tries.resume_from(record.result)
+            await self._wait_before_retry(
+                step, self._journal.due_of(record) if record.due_seconds else 0.0
+            )
+
+    async def _await_ownership_and_capacity(self, step: OpenCall) -> None:
+        """Returns when this attempt certainly owns the job, and the cluster can save a result."""
+        await self.wait_for_capacity(step)
+        if self._function.known >= STEPS_MAX:
+            raise StepRefused(
+                f"Step {names.format_key(step.key)!r} was not started, because a job has at "
+                f"most {STEPS_MAX} steps and waits. Raise BeginAgain to restart the job "
+                "with an empty history."
+            )
+        if not self._store.is_held():
+            await confirm_ownership(self._store, self._function.send_move)
+
+    @cached_property
+    def _capacity_check_lock(self) -> asyncio.Lock:
+        return asyncio.Lock()
+
+    async def wait_for_capacity(self, call: OpenCall | None) -> None:
+        """Waits until the cluster has room to save another step. Like any wait, this takes no slot,
+        and the function may be suspended. Clean-up after a cancellation is not held back."""
+        while (pause := self._journal.room_pause_seconds) and not self._context.cancelled:
+            since = self._store.time()
+            await self._function.waits.until(call, since + pause)
+            async with self._capacity_check_lock:  # One request serves all parallel steps.
+                if self._capacity_checked_at <= since:
+                    await self._function.poll()
+                    self._capacity_checked_at = self._store.time()
+
+    async def _wait_before_retry(self, step: OpenCall, until: float) -> None:
+        if self._function.is_finishing:
+            await self._function.refuse()
+        await self._function.waits.until(step, until)
+
+    # -- what goes on after a step is cancelled --------------------------------------------------
+
+    def _on_cancelled(
+        self,
+        step: OpenCall,
+        threads: StepThreads,
+        tries: StepRetries,
+        began: int,
+        text: bytes | None,
+    ) -> None:
+        function, key = self._function, step.key
+        self._cancelled_steps.add(key)
+        if text is not None and key in function.unacknowledged:
+            step.result = _completed_record(text, began)
+        elif (text is not None and not function.is_lost) or threads.left:
+            self._threads.add(threads)
+            function.keep_in_background(key, self._save_late(key, threads, tries, began, text))
+
+    async def _save_late(
+        self, key: bytes, threads: StepThreads, tries: StepRetries, began: int, text: bytes | None
+    ) -> None:
+        """Saves the result of a step whose call was cancelled, as soon as there is one."""
+        try:
+            if running := threads.running:
+                await asyncio.wait(running)
+        finally:
+            self._threads.discard(threads)
+        if text is None:
+            if (returned := threads.result()) is None:
+                return
+            text = encode_step_result(returned[0], key)
+        await stream_chunks.wait_for_acks(self._context)
+        self._function.undos.note_result(key, self._function.known + 1, text)
+        await self._function.send_move(
+            DurableRequest("completed", key, Raw(text), began, tries.seconds)
+        )
+        self._journal.saved[key] = _completed_record(text, began)
+
+    async def stop_threads(self) -> None:
+        """Stops the threads of cancelled steps, because clean-up must not undo a running step."""
+        while self._threads:
+            await asyncio.wait(self._function.background.values(), timeout=STOP_SECONDS)
+            for threads in self._threads:
+                threads.interrupt()
+
+    async def finish(self, *, has_failed: bool, gives_up: Callable[[], bool]) -> None:
+        """Waits until the steps of a function that has returned or raised have ended and their
+        results are saved, so that no later attempt overlaps them. No further call begins meanwhile.
+
+        When the attempt is stopped, the steps are stopped, too. A cancellation does not end this
+        method unless `gives_up` says so."""
+        loop, context, function = asyncio.get_running_loop(), self._context, self._function
+        if context.unawaited is not None and context.unawaited.may_begin():
+            with suppress(asyncio.CancelledError):
+                await asyncio.sleep(0)
+        function.is_finishing = True
+        # No attempt follows a completed one, so the wait for abandoned steps can be limited.
+        give_up_at = math.inf if has_failed else loop.time() + CUT_OFF_SECONDS
+        interrupt_at, is_stopped = math.inf, False
+        while (function.open or function.background) and not gives_up():
+            now = loop.time()
+            if context.cancelled and not is_stopped:
+                is_stopped, interrupt_at = True, now + STOP_SECONDS
+            for call in function.open:
+                is_idle = call.kind != "step" or call.state == "waiting" or call.is_cut_off_again
+                is_async = call.branch is not None or context.threads is None
+                if is_idle or (is_stopped and (is_async or now >= interrupt_at)):
+                    call.cancel_once()
+            if now >= interrupt_at or (now >= give_up_at and not function.open):
+                interrupt_at = now + REINTERRUPT_SECONDS
+                for threads in self._threads:
+                    threads.interrupt()
+                if now >= give_up_at or (
+                    function.is_lost and not self._threads and not function.open
+                ):
+                    return
+            ends = [*(call.end() for call in function.open), *function.background.values()]
+            seconds = min(max(min(interrupt_at, give_up_at) - now, POLL_SECONDS), STOP_SECONDS)
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait(ends, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+                continue
+            if not (is_stopped or context.cancelled):  # The event loop is shutting down.
+                return
+
+
+def _completed_record(text: bytes, began: int) -> StepView:
+    return StepView(None, "step", "completed", began=began, result=Raw(text))

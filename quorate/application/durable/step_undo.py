@@ -1,0 +1,149 @@
+"""Compensation: the undos of steps, and the rule that compensated work is never retried."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+
+from ...errors import BeginAgain, NonRetryable
+from ..attempts.exception_reports import is_retry_later
+from . import saved_errors
+from . import step_names as names
+from .recorded_cancels_and_timeouts import CLEANED_UP, ERROR_OUTSIDE_STEPS, UNDO, UNDOING
+from .step_result_encoding import decode_step_result
+from .step_store_interface import DurableRequest
+
+if TYPE_CHECKING:
+    from ...clients.payloads import Decoder
+    from .function_attempt import Function
+    from .open_call import OpenCall
+    from .step_retries import Options
+
+HANDLED_MAX = 100
+
+
+class Undos:
+    """Every replay registers the undos again, so only their results are saved."""
+
+    def __init__(self, function: Function) -> None:
+        self._function = function
+        self.declared: dict[bytes, tuple[Options, Decoder]] = {}
+        self._results: dict[bytes, tuple[int, bytes]] = {}  # The record's number, and its value.
+        self._handled: list[tuple[BaseException, bytes, int]] = []
+        self.is_running = False
+
+    async def declare(self, step: OpenCall, options: Options, decode: Decoder) -> None:
+        journal = self._function.journal
+        self.declared[step.key], step.has_undo = (options, decode), True
+        await journal.ready()
+        if (record := journal.saved.get(step.key)) and record.status == "completed":
+            self.note_result(step.key, record.number, bytes(record.result))
+        elif journal.was_interrupted and self._function.decisions.received <= journal.first_seen:
+            step.is_shielded = True  # It may have had its effect, and only a result is undone.
+
+    def note_result(self, key: bytes, number: int, text: bytes) -> None:
+        if key in self.declared:
+            self._results.setdefault(key, (number, text))
+
+    def note_handler(self, error: BaseException, key: bytes) -> None:
+        """Notes that the step or child call `key` is made while `error` is handled."""
+        self._handled = [*self._handled[-HANDLED_MAX:], (error, key, self._function.calls)]
+
+    def interrupted_failure(self) -> BaseException | None:
+        """Returns the error for which an earlier attempt has begun to run the undos."""
+        record = self._function.journal.undoing
+        return None if record is None else saved_errors.restore_error(record.result)
+
+    async def refuse_retry(self, error: BaseException) -> None:
+        """Makes an error final if steps have run in its handler. They may have undone earlier
+        steps, which a retry would skip."""
+        function, context = self._function, self._function.context
+        key = self._clean_up_step(error)
+        if key is None or function.has_raised(error) or isinstance(error, BeginAgain):
+            return
+        if not self._is_final(error):
+            function.go_live()
+            context.log(
+                f"The job is not retried, because the step {names.format_key(key)!r} has run in "
+                f"the handler of this {type(error).__name__}, and may have undone earlier steps. "
+                "To have the failing code retried, move it into a step."
+            )
+        function.final_errors.append(error)
+        if not function.journal.has_outside_error:
+            # The cluster refuses a manual retry if a completed record follows a failed one.
+            await self._save_error(ERROR_OUTSIDE_STEPS, error)
+            function.decisions.add(CLEANED_UP, key).after = function.known
+            await function.decisions.save()
+
+    def _clean_up_step(self, error: BaseException) -> bytes | None:
+        causes = [error]
+        for each in causes:
+            members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+            related = (*members, each.__cause__, each.__context__)
+            causes += [e for e in related if e is not None and all(e is not c for c in causes)]
+        # A failed task group cancels its other tasks, and drops their CancelledError.
+        is_group = any(isinstance(each, BaseExceptionGroup) for each in causes)
+        for handled, key, calls in self._handled:
+            is_sibling = isinstance(handled, asyncio.CancelledError) and is_group
+            if is_sibling and calls == self._function.calls:
+                return key
+            # A replay raises a step's error again, so its handler takes the same path.
+            if any(handled is each for each in causes) and not self._function.has_raised(handled):
+                return key
+        return None
+
+    def _is_final(self, error: BaseException) -> bool:
+        context = self._function.context
+        if self._function.has_raised(error):
+            return True
+        if isinstance(error, BeginAgain) or is_retry_later(error):
+            return False
+        is_last = context.failures >= context.max_retries or context.is_stopped
+        return is_last or isinstance(error, (NonRetryable, *context.non_retryable))
+
+    async def _save_error(self, name: str, error: BaseException) -> None:
+        saved, function = saved_errors.encode_error(error, name), self._function
+        await function.send_move(DurableRequest("failed", names.read(name), saved, function.known))
+
+    def are_due(self, error: BaseException | None) -> bool:
+        if self._function.context.is_cleaning_up or self._function.journal.undoing:
+            return bool(self._results)
+        return bool(self._results) and error is not None and self._is_final(error)
+
+    async def run(self, error: BaseException | None) -> BaseException | None:
+        """Runs the undos as steps, the latest first. Returns the attempt's error, which is that of
+        the first undo that has failed, if any has."""
+        function, failures = self._function, list[BaseException]()
+        if function.journal.undoing is not None:
+            error = self.interrupted_failure()
+        elif error is not None and not function.context.is_cleaning_up:
+            await self._save_error(UNDOING, error)
+        if error is not None:
+            function.final_errors.append(error)
+        self.is_running = True
+        for key in sorted(self._results, key=lambda each: self._results[each][0])[::-1]:
+            options, decode = self.declared[key]
+            name = _as_name(msgspec.json.decode(key))
+            try:
+                assert options.undo is not None
+                undo = options.undo(decode_step_result(decode, self._results[key][1], key))
+                parts = name if isinstance(name, tuple) else (name,)
+                with function.context.uninterrupted():
+                    await function.run((*parts, UNDO), _without_result(undo), None)
+            except Exception as failure:
+                failures.append(failure)
+        return failures[0] if failures else error
+
+
+def _as_name(stored: Any) -> Any:
+    return tuple(map(_as_name, stored)) if isinstance(stored, list) else stored
+
+
+def _without_result(undo: Callable[[], Awaitable[Any]]) -> Callable[[], Awaitable[None]]:
+    async def call() -> None:
+        await undo()
+
+    return call

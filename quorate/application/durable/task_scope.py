@@ -1,0 +1,327 @@
+"""The asyncio tasks and timers that belong to one attempt of an async function.
+
+Everything runs on the worker's own event loop, so the function can use any connection or library.
+`asyncio_hooks.py` reports here what the function's code creates between its durable calls. Whatever
+a step creates belongs to that step, and is not tracked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections import deque
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
+from contextlib import contextmanager
+from contextvars import Context as Variables
+from contextvars import ContextVar
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from weakref import WeakSet
+from zlib import crc32
+
+if TYPE_CHECKING:
+    from .open_call import OpenCall
+    from .replay_order import Sequencer
+
+T = TypeVar("T")
+
+SCOPE: ContextVar[TaskScope | None] = ContextVar("quorate_scope", default=None)
+START = b'"(start)"'  # Stands for the latest call before there is one.
+TIMERS_MAX = 1_000  # In one journal record.
+
+
+class TimerId(NamedTuple):
+    """Identifies a timer across attempts. It is stored in the journal."""
+
+    branch: int  # `Branch.path`
+    last_call: int  # The checksum of `Branch.last_call`.
+    callback: str
+    rank: int  # Among the branch's pending timers with that callback.
+    seconds: float
+
+
+class Timer:
+    """What `loop.call_at` returns to the function. The sequencer decides when it fires."""
+
+    def __init__(
+        self, branch: Branch, seconds: float, callback: Any, args: Any, variables: Variables
+    ) -> None:
+        self.branch, self.seconds, self.callback = branch, seconds, callback
+        self.name: str = getattr(callback, "__name__", "")
+        self.has_saved_deadline = False
+        self._args, self._variables = args, variables
+        self._is_cancelled = False
+        self._original_when = branch.scope.loop.time() + seconds
+        call_unowned(self._start, seconds)
+        branch.timers[self] = branch.scope.timers[self] = None
+
+    def _start(self, seconds: float) -> None:
+        loop = self.branch.scope.loop
+        self._when = loop.time() + seconds
+        self._handle = loop.call_later(seconds, self._on_due, context=Variables())
+
+    def restart(self, seconds: float) -> None:
+        self._handle.cancel()
+        self._start(max(seconds, 0.0))
+
+    def when(self) -> float:
+        return self._when
+
+    def cancelled(self) -> bool:
+        return self._is_cancelled
+
+    def cancel(self) -> None:
+        self._is_cancelled = True
+        self._remove()
+
+    def _remove(self) -> None:
+        self._handle.cancel()
+        self.callback = self._args = None
+        scope = self.branch.scope
+        for timers in (self.branch.timers, scope.timers, scope.due):
+            timers.pop(self, None)
+
+    def identity(self) -> TimerId:
+        branch = self.branch
+        rank = [each for each in branch.timers if each.name == self.name].index(self)
+        seconds = round(min(self.seconds, 1e12), 2)
+        return TimerId(branch.path, crc32(branch.last_call), self.name, rank, seconds)
+
+    def _on_due(self) -> None:
+        scope = self.branch.scope
+        if scope.sequencer is None:
+            callback, args = self.callback, self._args
+            self._remove()
+            self._variables.run(callback, *args)
+        else:
+            scope.due[self] = None
+            scope.sequencer.wake()
+
+    def fire(self) -> None:
+        """Runs the callback now, which in a replay is before its time."""
+        branch, callback, args = self.branch, self.callback, self._args
+        self._remove()
+
+        def read_clock() -> float:
+            if branch.earliest_time < self._original_when:
+                branch.earliest_time = self._original_when + 0.001
+            return branch.earliest_time
+
+        try:
+            with _clock_at_least(branch.scope.loop, read_clock):
+                self._variables.run(callback, *args)
+        except Exception as error:
+            message = f"Exception in callback {callback!r}"
+            branch.scope.loop.call_exception_handler({"message": message, "exception": error})
+
+
+@contextmanager
+def _clock_at_least(loop: Any, earliest: Callable[[], float]) -> Iterator[None]:
+    """A timeout of anyio expires only if the loop's clock has reached its deadline."""
+    real, was_replaced = loop.time, "time" in vars(loop)
+    loop.time = lambda: max(real(), earliest())
+    try:
+        yield
+    finally:
+        loop.time = real
+        if not was_replaced:
+            del loop.time
+
+
+class Branch(Coroutine[Any, Any, Any]):
+    """One asyncio task of the function. It wraps the task's coroutine, and so knows when the code
+    runs and which future it awaits."""
+
+    task: asyncio.Task[Any] | None = None
+    call: OpenCall | None = None
+    is_durable = False  # It has made a durable call, or a task that it started has.
+    primitive: object = None  # The function's own lock, queue, event or group that it waits for.
+    handled: BaseException | None = None  # The exception in whose handler it was started.
+    awaited: Any = None
+    futures: tuple[asyncio.Future[Any], ...] = ()  # Those that it has created since it last woke.
+    unrecorded: deque[TimerId] | None = None  # Fired timers that have affected no other branch.
+    last_call = START  # The key of its latest call, or that of a task that it started.
+    earliest_time = 0.0  # What one of its timers has read from the clock, which must not go back.
+    path = 0  # A checksum of its position in the tree of tasks.
+
+    def __init__(self, scope: TaskScope, work: Any, parent: Branch | None = None) -> None:
+        self.work, self.scope, self.parent = work, scope, parent
+        self.timers: dict[Timer, None] = {}
+        self._children: dict[str, int] = {}
+        self.number = scope.started = scope.started + 1
+        scope.branches[self] = None
+        if parent is not None:
+            # Counting by name keeps the tasks of libraries from shifting the paths of others.
+            name = getattr(work, "__name__", "")
+            count = parent._children[name] = parent._children.get(name, 0) + 1
+            self.path = crc32(f"{name} {count}".encode(), parent.path)
+            self.last_call, self.handled = parent.last_call, sys.exception() or parent.handled
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.work, name)  # For debuggers, and the `repr` of the task.
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return self
+
+    def send(self, value: Any = None, error: Any = None) -> Any:
+        scope = self.scope
+        if self.call is None or scope.firing is not None:
+            self._note_cause()
+        outer, scope.current, self.futures = scope.current, self, ()
+        try:
+            if self.earliest_time:
+                with _clock_at_least(scope.loop, lambda: self.earliest_time if owner() else 0.0):
+                    self.awaited = self.work.throw(*error) if error else self.work.send(value)
+            else:
+                self.awaited = self.work.throw(*error) if error else self.work.send(value)
+        except BaseException as end:
+            self._end(is_cancelled=isinstance(end, asyncio.CancelledError))
+            raise
+        else:
+            return self.awaited
+        finally:
+            scope.current, error = outer, None
+            if scope.is_blocked and scope.sequencer is not None:
+                scope.sequencer.wake()
+
+    __next__ = send
+
+    def throw(self, *error: Any) -> Any:
+        self.scope.is_stirred = True
+        try:
+            return self.send(None, error)
+        finally:
+            del error  # Its traceback holds this frame.
+
+    def close(self) -> None:
+        self._end(is_cancelled=True)
+        self.work.close()
+
+    def _note_cause(self) -> None:
+        scope = self.scope
+        if scope.firing is not None:
+            if scope.firing is not self:
+                scope.firing.record_timers()
+        elif self.parent and self.awaited is not None and not self._awaits_own_future():
+            scope.has_concurrent_io = True
+
+    def _end(self, *, is_cancelled: bool) -> None:
+        self.scope.branches.pop(self, None)
+        if self.unrecorded and not is_cancelled:
+            self.record_timers()
+        if self.parent is not None and self.task is not None:
+            self.scope.tasks.pop(self.task, None)
+            del self.task.add_done_callback  # The hook refers to the task.
+        self.task = self.awaited = self.handled = None
+        self.futures = ()
+
+    def record_timers(self) -> None:
+        while self.unrecorded and (sequencer := self.scope.sequencer) is not None:
+            sequencer.decisions.add_timer(self.last_call, self.unrecorded.popleft())
+
+    def begin(self, call: OpenCall) -> None:
+        self.call = call
+        branch: Branch | None = self
+        while branch is not None:
+            if branch.unrecorded:
+                branch.record_timers()
+            branch.last_call, branch.is_durable = call.key, True
+            while (parent := branch.parent) and parent.parent and parent.task is None:
+                branch.parent = parent.parent  # A chain of ended tasks must not grow for ever.
+            branch = branch.parent
+
+    def lineage(self) -> Iterator[Branch]:
+        """Yields this branch, the branch that started it, and so on."""
+        branch: Branch | None = self
+        while branch is not None:
+            yield branch
+            branch = branch.parent
+
+    def _awaits_own_future(self) -> bool:
+        scope = self.scope
+        if self.primitive is not None:
+            return True
+        if self.awaited not in scope.joins and type(self.awaited) is not scope.gathering:
+            return False
+        return all(each.done() or each in scope.joins for each in self.futures)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the branch may continue by itself, as after I/O or `asyncio.sleep`. Otherwise it
+        is in a durable call, or waits for other branches. Anything unknown counts as busy."""
+        if self.call is not None:
+            return False
+        return self.awaited is None or self.awaited.done() or not self._awaits_own_future()
+
+
+class TaskScope:
+    """The branches and timers of one attempt. It is empty for a plain function."""
+
+    gathering: type | None = None  # The class of the futures that `asyncio.gather` returns.
+    root: Branch | None = None
+    current: Branch | None = None  # The branch whose code is running.
+    firing: Branch | None = None  # The code is reacting to a timer of this branch.
+    sequencer: Sequencer | None = None  # Set from the first durable call until the end.
+    ambient: BaseException | None = None  # What the function's caller was handling.
+    started = 0
+    is_closed = False
+    is_stirred = False  # A callback of the function was scheduled since the flag was cleared.
+    is_blocked = False  # The sequencer waits for the code to move.
+    has_concurrent_io = False  # I/O outside steps may have changed the order of the branches.
+
+    def __init__(self) -> None:
+        self.branches: dict[Branch, None] = {}
+        self.tasks: dict[asyncio.Future[Any], Branch] = {}  # Unfinished, and without the root.
+        self.timers: dict[Timer, None] = {}
+        self.due: dict[Timer, None] = {}
+
+    @cached_property
+    def loop(self) -> asyncio.AbstractEventLoop:
+        return asyncio.get_running_loop()
+
+    @cached_property
+    def joins(self) -> WeakSet[asyncio.Future[Any]]:
+        """The function's tasks, and the futures that asyncio completes when those tasks end."""
+        return WeakSet()
+
+    async def run(self, work: Awaitable[Any]) -> Any:
+        """Awaits `work` as the root branch."""
+        root = self.root = Branch(self, work if hasattr(work, "send") else work.__await__())
+        root.task, self.ambient = asyncio.current_task(), sys.exception()
+        token = SCOPE.set(self)
+        try:
+            return await root
+        finally:
+            if self.sequencer is None:
+                self.close()
+            if SCOPE.get() is self and not isinstance(sys.exception(), GeneratorExit):
+                SCOPE.reset(token)
+
+    def close(self) -> None:
+        """Leaves the remaining tasks and timers to the event loop. They may serve other jobs, like
+        the tasks of a connection pool."""
+        for timer in [*self.due]:
+            timer.restart(0.0)
+        for task in self.tasks if self.sequencer else ():
+            # A consumer of the function's queue is now garbage, which is no reason for a warning.
+            task._log_destroy_pending = False  # type: ignore[attr-defined]
+        self.is_closed, self.sequencer, self.root = True, None, None
+        self.branches.clear()
+        self.tasks.clear()
+
+
+def owner() -> Branch | None:
+    """Returns the branch whose code is running, unless that code is inside a durable call."""
+    scope = SCOPE.get()
+    if scope is None or scope.is_closed or (branch := scope.current) is None:
+        return None
+    return branch if branch.call is None else None
+
+
+def call_unowned(call: Callable[..., T], *args: Any) -> T:
+    """Calls the worker's own code from a job, so that its timers are not taken for the job's."""
+    token = SCOPE.set(None)
+    try:
+        return call(*args)
+    finally:
+        SCOPE.reset(token)
