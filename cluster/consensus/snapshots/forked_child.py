@@ -19,6 +19,8 @@ from cluster.scratch_files import DESCRIPTORS
 
 MAX_DESCRIPTOR = 65_536
 ERROR_BYTES = 2_000
+# A snapshot yields only a little CPU time, because the journal grows until it is written.
+SNAPSHOT_NICENESS = 3
 
 # The work gets a function to call between steps, which returns False once the parent has died.
 BackgroundWork = Callable[[Callable[[], bool]], None]
@@ -37,7 +39,7 @@ class ForkedChild:
         try:
             self._child_pid = os.fork()
             if self._child_pid == 0:
-                run_child(lambda: work(lambda: os.getppid() == parent), writer)
+                run_child(lambda: work(lambda: os.getppid() == parent), writer, SNAPSHOT_NICENESS)
             os.close(writer)
             writer = -1
             _, status = await asyncio.to_thread(os.waitpid, self._child_pid, 0)
@@ -59,7 +61,7 @@ class ForkedChild:
                 os.kill(self._child_pid, signal.SIGKILL)
 
 
-def run_child(work: Callable[[], None], error_pipe: int) -> None:
+def run_child(work: Callable[[], None], error_pipe: int, niceness: int = 10) -> None:
     """Runs `work` in a forked child and ends it; never returns into the parent's code (B11).
 
     Everything inherited is closed first: the child must not keep the port or the folder's lock when
@@ -75,7 +77,7 @@ def run_child(work: Callable[[], None], error_pipe: int) -> None:
         for before, after in pairwise(open_descriptors):
             os.closerange(max(before + 1, 3), after)
         with contextlib.suppress(OSError):
-            os.nice(10)
+            os.nice(niceness)
         with contextlib.suppress(OSError):  # If memory runs out, the kernel should spare the node.
             Path("/proc/self/oom_score_adj").write_text("1000", encoding="ascii")
         work()
