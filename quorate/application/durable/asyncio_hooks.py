@@ -7,6 +7,7 @@ async task with a context runs, and pass every call from other code through unch
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextvars import Context as Variables
 from contextvars import copy_context
@@ -31,13 +32,22 @@ LOOP_METHODS = ("create_task", "create_future", "call_at", "call_later")
 
 
 async def observed(context: Context, work: Awaitable[Any]) -> Any:
-    """Awaits the coroutine of a task, and tracks what it creates."""
-    scope = context.task_scope()
-    if scope.current is not None or not hasattr(scope.loop, "__dict__"):
+    """Awaits the coroutine of a task as the root branch, and tracks what it creates."""
+    scope, loop = context.task_scope(), asyncio.get_running_loop()
+    if scope.current is not None or not hasattr(loop, "__dict__"):
         return await work
-    hooks_of(scope.loop)
-    scope.is_closed = False
-    return await scope.run(work)
+    hooks_of(loop)
+    root = scope.root = Branch(scope, work if hasattr(work, "send") else work.__await__())
+    root.task = asyncio.current_task(loop)
+    scope.loop, scope.is_closed, scope.ambient = loop, False, sys.exception()
+    token = SCOPE.set(scope)
+    try:
+        return await root
+    finally:
+        if scope.sequencer is None:  # Otherwise `Function.finish` closes it.
+            scope.close()
+        if not isinstance(sys.exception(), GeneratorExit) and SCOPE.get() is scope:
+            SCOPE.reset(token)
 
 
 def hooks_of(loop: asyncio.AbstractEventLoop) -> LoopHooks:

@@ -100,7 +100,7 @@ class ExpectedWork:
                 found = _timers_by_position(entry)
             else:
                 pending = getattr(branches.get(entry.timer.branch), "timers", ())
-                found = [each for each in pending if each.identity()[:4] == entry.timer[:4]]
+                found = [each for each in pending if each.matches(entry.timer)]
             if found:
                 return entry, found
         return None
@@ -178,8 +178,8 @@ def _timers_by_position(entry: Expected) -> list[Timer]:
     decision, found = entry.decision, list["Timer"]()
     if entry.branch is None or decision is None or decision.kind == TIMERS:
         return found
-    own, *outer = entry.branch.lineage()
-    for branches, positions in (([own], decision.timers), (outer, decision.outer_timers)):
+    own, *outer = entry.branch.lineage()  # From Python 3.12 on, `wait_for` starts no task.
+    for branches, positions in (([own], decision.timers), (outer or [own], decision.outer_timers)):
         timers = [
             timer
             for branch in branches

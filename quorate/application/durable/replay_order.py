@@ -183,7 +183,9 @@ class Sequencer:
             return self._approach_cancellation(held_from)
         if self._new and self._admit([*self._new]):
             return True
-        return self._deliver(turn) if turn else self._fire_due() or self._reprieve()
+        if (turn is None or self.decisions.inputs % 2) and self._fire_due():
+            return True  # New results and timers alternate, so that neither starves.
+        return self._deliver(turn) if turn else self._reprieve()
 
     def _replay_until(self, place: float) -> bool | None:
         """Fires a recorded timer (True), or waits for the code to reach a saved call (False).

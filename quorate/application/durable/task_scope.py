@@ -10,11 +10,12 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
+from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager
 from contextvars import Context as Variables
 from contextvars import ContextVar
 from functools import cached_property
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from weakref import WeakSet
 from zlib import crc32
@@ -87,6 +88,15 @@ class Timer:
         seconds = round(min(self.seconds, 1e12), 2)
         return TimerId(branch.path, crc32(branch.last_call), self.name, rank, seconds)
 
+    def matches(self, saved: TimerId) -> bool:
+        """The length may differ, as with jitter. If it is the same, a new release may have added
+        calls before the timer."""
+        found = self.identity()
+        if found._replace(seconds=saved.seconds) == saved:
+            return True
+        is_same = found._replace(last_call=saved.last_call) == saved
+        return is_same and saved.last_call in map(crc32, self.branch.earlier_calls)
+
     def _on_due(self) -> None:
         scope = self.branch.scope
         if scope.sequencer is None:
@@ -142,6 +152,7 @@ class Branch(Coroutine[Any, Any, Any]):
     unrecorded: deque[TimerId] | None = None  # Fired timers that have affected no other branch.
     last_call = START  # The key of its latest call, or that of a task that it started.
     earliest_time = 0.0  # What one of its timers has read from the clock, which must not go back.
+    earlier_calls: tuple[bytes, ...] = ()  # The few before `last_call`.
     path = 0  # A checksum of its position in the tree of tasks.
 
     def __init__(self, scope: TaskScope, work: Any, parent: Branch | None = None) -> None:
@@ -152,20 +163,25 @@ class Branch(Coroutine[Any, Any, Any]):
         scope.branches[self] = None
         if parent is not None:
             # Counting by name keeps the tasks of libraries from shifting the paths of others.
-            name = getattr(work, "__name__", "")
+            name = self.__name__ = getattr(work, "__name__", "")
+            self.__qualname__ = getattr(work, "__qualname__", name)
             count = parent._children[name] = parent._children.get(name, 0) + 1
             self.path = crc32(f"{name} {count}".encode(), parent.path)
-            self.last_call, self.handled = parent.last_call, sys.exception() or parent.handled
+            self.last_call, self.earlier_calls = parent.last_call, parent.earlier_calls
+            self.handled = sys.exception() or parent.handled
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self.work, name)  # For debuggers, and the `repr` of the task.
+    # For debuggers, anyio and the `repr` of the task. A `__getattr__` would slow every access.
+    cr_await, cr_code, cr_frame, cr_origin, cr_running, cr_suspended = (
+        property(attrgetter(f"work.cr_{name}"))
+        for name in ("await", "code", "frame", "origin", "running", "suspended")
+    )
 
     def __await__(self) -> Generator[Any, None, Any]:
         return self
 
     def send(self, value: Any = None, error: Any = None) -> Any:
         scope = self.scope
-        if self.call is None or scope.firing is not None:
+        if scope.firing is not None or (self.parent is not None and self.call is None):
             self._note_cause()
         outer, scope.current, self.futures = scope.current, self, ()
         try:
@@ -202,7 +218,7 @@ class Branch(Coroutine[Any, Any, Any]):
         if scope.firing is not None:
             if scope.firing is not self:
                 scope.firing.record_timers()
-        elif self.parent and self.awaited is not None and not self._awaits_own_future():
+        elif self.awaited is not None and not self._awaits_own_future():
             scope.has_concurrent_io = True
 
     def _end(self, *, is_cancelled: bool) -> None:
@@ -225,6 +241,7 @@ class Branch(Coroutine[Any, Any, Any]):
         while branch is not None:
             if branch.unrecorded:
                 branch.record_timers()
+            branch.earlier_calls = (branch.last_call, *branch.earlier_calls[:3])
             branch.last_call, branch.is_durable = call.key, True
             while (parent := branch.parent) and parent.parent and parent.task is None:
                 branch.parent = parent.parent  # A chain of ended tasks must not grow for ever.
@@ -284,23 +301,10 @@ class TaskScope:
         """The function's tasks, and the futures that asyncio completes when those tasks end."""
         return WeakSet()
 
-    async def run(self, work: Awaitable[Any]) -> Any:
-        """Awaits `work` as the root branch."""
-        root = self.root = Branch(self, work if hasattr(work, "send") else work.__await__())
-        root.task, self.ambient = asyncio.current_task(), sys.exception()
-        token = SCOPE.set(self)
-        try:
-            return await root
-        finally:
-            if self.sequencer is None:
-                self.close()
-            if SCOPE.get() is self and not isinstance(sys.exception(), GeneratorExit):
-                SCOPE.reset(token)
-
     def close(self) -> None:
         """Leaves the remaining tasks and timers to the event loop. They may serve other jobs, like
         the tasks of a connection pool."""
-        for timer in [*self.due]:
+        for timer in self.due:
             timer.restart(0.0)
         for task in self.tasks if self.sequencer else ():
             # A consumer of the function's queue is now garbage, which is no reason for a warning.

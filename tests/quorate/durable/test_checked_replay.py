@@ -222,6 +222,8 @@ async def test_a_payment_that_timed_out_at_a_lock_stays_skipped(order: Order) ->
             lock.release()
 
     async def function(ctx: Context) -> None:
+        if order.release == 2:
+            await ctx.now("started")
         lock = asyncio.Lock()
         await asyncio.gather(*(pay(lock, number) for number in range(3)))
         await order.wait()
@@ -441,3 +443,15 @@ async def test_an_undo_that_cannot_take_the_result_is_refused_before_its_step(or
     with pytest.raises(TypeError, match="one argument"):
         await run_task(order.app.task()(function))
     assert order.done == []
+
+
+async def test_a_job_that_is_cancelled_in_its_last_block_is_undone_or_completed(
+    order: Order,
+) -> None:
+    async def function(ctx: Context) -> None:
+        with ctx.uninterrupted():
+            await ctx.with_options(undo=order.effect).run("charge", order.effect, "charge", 400)
+
+    async with order.running(function):
+        await order.job.cancel()
+    assert (order.status, len(order.done)) in (("completed", 1), ("cancelled", 2))

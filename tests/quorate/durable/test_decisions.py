@@ -8,8 +8,10 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from attempts import Attempts
 
@@ -17,6 +19,7 @@ from quorate import Context, Scheduler, SyncContext
 from quorate.testing import run_task, simulated, survives_interruptions
 from quorate.testing.memory_step_store import MemoryStepStore
 from quorate.testing.simulation.time_and_fault_control import World
+from quorate.wire.durable import StepView
 
 Limit = Callable[[Awaitable[Any], float], Awaitable[Any]]
 AT_ONCE: Any = {"strategy": "fixed", "base_seconds": 0.01}
@@ -477,3 +480,24 @@ async def test_a_replay_goes_on_after_a_deploy_has_removed_such_a_timer() -> Non
         await world.run("2h")
         assert await job.status() == "completed"
     assert done == ["remind", "end"]
+
+
+@pytest.mark.parametrize("limit", [*LIMITS, until_flag, by_as_completed, by_call_later, by_sleep])
+async def test_a_timeout_that_the_previous_release_has_saved_stays_expired(limit: Limit) -> None:
+    """That release saved the journals. A replay waits again for the timers that it did not know."""
+
+    async def function(ctx: Context) -> str:
+        try:
+            await limit(ctx.event("paid", timeout="1d"), 600 if limit in LIMITS else 0.1)
+        except TimeoutError:
+            return f"refund {await ctx.run('refund', int, 1)}"
+        return "ship"
+
+    store, journals = (
+        MemoryStepStore(idle="stay"),
+        Path(__file__).with_name("level_12_timeouts.json"),
+    )
+    saved = msgspec.json.decode(journals.read_bytes(), type=dict[str, list[StepView]])
+    store.ended = saved[limit.__name__]
+    store.send("paid")
+    assert await Attempts(function, store).attempt() == ("done", "refund 0")
