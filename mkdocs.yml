@@ -122,6 +122,7 @@ nav:
       - run/dashboard.md
       - run/alerts.md
       - run/operate.md
+      - run/storage.md
       - run/retention.md
       - run/backup.md
       - run/regions.md

@@ -122,6 +122,7 @@ class RaftState:
         if not self._fast_paths:
             self.state.switch_off_fast_paths()
         self._on_fatal = config.on_fatal
+        self.next_snapshot_bytes = 0  # The node's account keeps this up to date.
         self._pid = os.getpid()
         self.copy_allowance: Callable[[], int] = int  # for a fork that reads the state; 0: no bound
         self.spiller = Spiller(config.data_dir, self._on_disk_broken)

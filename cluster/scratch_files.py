@@ -27,7 +27,8 @@ from typing import Any, SupportsBytes
 
 from cluster.fast_zlib import crc32
 
-FILE_BYTES = 64 << 20  # A file takes no further values once it has this size.
+# Space returns a file at a time, so a file is full at a small part of the size of all files.
+FILE_DIVISOR, FILE_BYTES_MIN, FILE_BYTES = 16, 4 << 20, 64 << 20
 WRITE_BYTES = 1 << 20
 PAGE_BYTES = 4096  # Each page has a checksum, so that a part of a value can be read alone.
 _LENGTH_BITS = 32
@@ -186,6 +187,7 @@ class ScratchFiles:
     ) -> None:
         self.folder = folder
         self._on_broken = on_broken
+        self._file_bytes = 0
         self._owner_pid = os.getpid()
         self._write_lock = threading.Lock()
         self._files: list[weakref.ref[_File]] = []
@@ -209,7 +211,8 @@ class ScratchFiles:
 
     def _append(self, values: list[bytes]) -> list[SpilledBytes]:
         file = filling() if (filling := self._filling) else None
-        if file is None or file.size >= FILE_BYTES:
+        if file is None or file.size >= self._file_bytes:
+            self._file_bytes = min(max(self.usage()[0] // FILE_DIVISOR, FILE_BYTES_MIN), FILE_BYTES)
             file = self._new_file()
         lengths = [*map(len, values)]
         data = b"".join([*values, bytes(-sum(lengths) % PAGE_BYTES)])

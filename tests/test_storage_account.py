@@ -142,4 +142,4 @@ def test_the_kept_log_yields_before_the_history_as_the_state_grows(
         budgets.next_snapshot_bytes = state_mib * MIB
         budgets.measure()
         found.append((round(budgets.kept_log_bytes / MIB), round(budgets.history_bytes / MIB)))
-    assert found == [(52, 60), (0, 8), (0, 0)]
+    assert found == [(51, 59), (0, 3), (0, 0)]

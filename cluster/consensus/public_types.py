@@ -68,6 +68,13 @@ class SpillsToDisk(Protocol):
 
 
 @runtime_checkable
+class EstimatesSnapshot(Protocol):
+    """A machine that knows how much disk space consensus must keep free for its next snapshot."""
+
+    next_snapshot_bytes: int  # 0: unknown
+
+
+@runtime_checkable
 class KnowsRegions(Protocol):
     """A state machine that tells consensus whether regions may be used, and which nodes only copy
     the log.

@@ -449,6 +449,7 @@ class Consensus:
             "is_leader_ready": self.is_leader_ready,
             "journal_bytes": self._disk.size_bytes(),
             "snapshot_index": newest.index if newest is not None else 0,
+            "making_room": self._snapshotter is not None and self._snapshotter.is_making_room,
             "snapshot_bytes": self._snapshotter.newest_bytes if self._snapshotter else 0,
         }
 

@@ -146,6 +146,7 @@ class Budgets:
         reserve = (
             max(SNAPSHOTS_AT_PEAK * snapshot - sum(snapshots), snapshot)
             + max(JOURNAL_INTERVALS_AT_PEAK * interval - journal, interval)
+            + interval  # The same entries in scratch files.
             + SPARE_JOURNAL_BYTES
             + min((used + free) // MARGIN_DIVISOR, MARGIN_BYTES_MAX)
         )

@@ -54,13 +54,17 @@ def _kib(pid: int | str, file: str, field: str) -> int:
     return 0
 
 
-def _memory_mb(pid: int) -> float:
-    """Returns the resident memory of a node, plus the pages that its children do not share."""
+def _descendants(pid: int | str) -> list[str]:
     children = []
     with suppress(OSError):
         for thread in Path(f"/proc/{pid}/task").iterdir():
             children += (thread / "children").read_text().split()
-    private = sum(_kib(child, "smaps_rollup", "Private_Dirty:") for child in children)
+    return [each for child in children for each in (child, *_descendants(child))]
+
+
+def _memory_mb(pid: int) -> float:
+    """Returns the resident memory of a node, plus the pages that its forks do not share."""
+    private = sum(_kib(fork, "smaps_rollup", "Private_Dirty:") for fork in _descendants(pid))
     return (_kib(pid, "status", "VmRSS:") + private) / 1024
 
 

@@ -101,6 +101,7 @@ class StorageAccount(Actor):
         self._due_ms = self._free_when_measured = 0
         self._memory_trend, self._disk_trend = Trend(), Trend()
         self._snapshot_forecast = SnapshotForecast()
+        self.is_making_room = False  # A snapshot must free disk space before more jobs fit.
         self.state_memory = 0
         self.disk_share = 0.0  # At 1, the volume has no room for a larger state.
 
@@ -113,6 +114,7 @@ class StorageAccount(Actor):
 
     async def receive(self, message: None) -> None:
         disk, now_ms = self._budgets.disk, self._clock.monotonic_ms()
+        self.is_making_room = disk.free < disk.reserve and bool(self._raft_figure("making_room"))
         is_urgent = abs(disk.free - self._free_when_measured) > disk.volume * URGENT_SHARE
         is_due = is_urgent or now_ms >= self._due_ms
         if is_due and self._position() != self._measured_at:
@@ -139,7 +141,7 @@ class StorageAccount(Actor):
         )
         for size in sizes:
             size.snapshot *= expected / max(estimate, 1)
-        self._budgets.next_snapshot_bytes = round(expected)
+        self._budgets.next_snapshot_bytes = self._raft.next_snapshot_bytes = round(expected) or 1
         self._vitals.memory.reserved = self._budgets.snapshot_memory_bytes(
             self.state_memory, self._sizes.copied_whole
         )

@@ -22,7 +22,7 @@ from cluster.vitals.vitals import HARD_LIMIT_SHARE, WARN_SHARE
 from quorate.wire.load_shedding import STAGE_MAX
 
 QUEUE_JOBS_MAX = Settings().queue_jobs_max  # the default value of the setting
-DISK_HARD_SHARE = 1.1  # Small queues may use the margin of the volume.
+DISK_HARD_SHARE = 1.25  # Small queues may use the space that a node gains by keeping one snapshot.
 QUEUES_AT_ONCE = 64  # Queues checked between yields. A batch may name thousands.
 
 
@@ -121,6 +121,9 @@ def admission_error(services: Services, queue: str, count: int) -> ProblemError 
         views.pending_in_queue(services.raft.state, queue),
         _queue_jobs_max(services, queue),
     )
+    if services.storage.is_making_room:
+        text = "the leader's disk is nearly full until a snapshot is written; try again later"
+        raise ProblemError("overloaded", text, retry_after_s=1)
     is_short = services.vitals.memory.is_warned or services.storage.disk_share >= WARN_SHARE
     if is_short and (problem := _shortage(services, queue, pending + count)) is not None:
         return problem

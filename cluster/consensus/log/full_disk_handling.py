@@ -33,18 +33,25 @@ class DiskSpace(RaftComponent):
         self._reported_full_at: dict[str, float] = {}  # When each peer last reported a full disk.
         self._full_since = 0.0
         self.log_is_stuck = False  # The log is too long and cannot be compacted.
+        self.awaits_snapshot = False  # The rest of the disk is for the snapshot in progress.
         self._transferred_at = -TRANSFER_INTERVAL_S
         self.match_index: Callable[[str], int] = lambda peer: 0  # Returns a follower's match index.
 
     def refresh(self) -> None:
         """Update `is_full` from the disk's state. Called once per run."""
-        lacks_space = self._journal.disk_is_full or self.log_is_stuck
+        lacks_space = self._journal.disk_is_full or self.log_is_stuck or self.awaits_snapshot
         is_full = lacks_space and self._is_enabled
         if is_full is self.is_full:
             return
         self.is_full = self._counters.disk_full = is_full
-        if is_full:
-            self._full_since = now()
+        self._full_since = now()
+        if self.awaits_snapshot:
+            logger.warning(
+                "the disk of the data folder %s is nearly full: no entries are taken until a "
+                "snapshot has shortened the journal",
+                self._config.data_dir,
+            )
+        elif is_full:
             logger.error(
                 "the disk of the data folder %s is full: no entries are taken until there is "
                 "space, so this node cannot add jobs or other changes to its Raft log. Free "

@@ -2,6 +2,10 @@
 
 The child writes and syncs the state as of the fork. The parent then waits until the job history is
 durable (`before_truncate`), renames the file and drops the log that it covers.
+
+Only a snapshot can shorten the journal, so the journal must never take the snapshot's space. When
+the disk is *short*, the node gives up its older snapshot and takes a new one early. If the journal
+still comes too close, the node takes no entries until that snapshot is written.
 """
 
 from __future__ import annotations
@@ -17,7 +21,7 @@ from cluster.consensus.io_interfaces import RaftHost
 from cluster.consensus.log.disk_writer_thread import Disk
 from cluster.consensus.log.file_system_interface import BufferedWriter
 from cluster.consensus.members.member_list import MemberList
-from cluster.consensus.public_types import ReplicatedMachine, SnapshotError
+from cluster.consensus.public_types import MIB, EstimatesSnapshot, ReplicatedMachine, SnapshotError
 from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.raft_protocol import RaftCore
 
@@ -39,6 +43,8 @@ LOG_BYTES_FACTOR = 4
 HUNG_AFTER_S = 60.0  # The child is killed if its file has not grown for this long.
 CHECK_INTERVAL_S = 1.0
 HISTORY_WAIT_S = 60.0
+# Free space beyond the next snapshot, below which the disk is short and the journal waits.
+SHORT_SEGMENTS, LAST_SEGMENTS = 3.0, 1.5
 # If compaction is blocked, the node refuses entries at this multiple of the size limit.
 STUCK_FACTOR = 8
 APPLIED_RATIO_MIN = (
@@ -67,6 +73,10 @@ class Snapshotter:
         self._verify_task: asyncio.Task[None] | None = None
         self._closing = False
         self._not_before = 0.0
+        self._estimator = machine if isinstance(machine, EstimatesSnapshot) else None
+        self._is_short = False
+        self._checked_at, self._added_when_checked = 0.0, 0
+        self._written_bytes = 0  # of the snapshot in progress
         self.newest_bytes = 0
         self.newest: SnapshotFile | None = None
 
@@ -79,7 +89,11 @@ class Snapshotter:
 
     def snapshot_if_due(self) -> None:
         """Starts a snapshot when the journal has grown enough since the last one."""
+        self._watch_disk()
         if self._task is not None or self._closing or now() < self._not_before:
+            return
+        if self._is_short and self._can_free_space():
+            self._start()
             return
         core, interval = self._core, self._interval_bytes()
         # Small entries take several times their size in memory, and are never spilled.
@@ -91,6 +105,47 @@ class Snapshotter:
             and self._has_replayed()
         ):
             self._start()
+
+    @property
+    def is_making_room(self) -> bool:
+        """Whether the disk is short and a snapshot in progress will free space."""
+        return self._is_short and self._task is not None
+
+    def _expected_bytes(self) -> int:
+        return (self._estimator.next_snapshot_bytes if self._estimator else 0) or self.newest_bytes
+
+    def _watch_disk(self) -> None:
+        core = self._core
+        if self._estimator is None or not self._estimator.next_snapshot_bytes:
+            return
+        is_tight = self._is_short or core.journal.disk_is_full
+        is_due = is_tight and now() - self._checked_at >= CHECK_INTERVAL_S
+        if not is_due and core.journal.added_bytes - self._added_when_checked < MIB:
+            return
+        self._checked_at, self._added_when_checked = now(), core.journal.added_bytes
+        try:
+            free = self._store.storage.free_bytes(self._store.folder)
+        except OSError:
+            return  # The journal reports a disk that fails.
+        # The journal takes its space a segment at a time.
+        segments = (
+            free - max(self._expected_bytes() - self._written_bytes, 0)
+        ) / core.config.segment_bytes
+        self._is_short = segments < SHORT_SEGMENTS
+        core.space.awaits_snapshot = segments < LAST_SEGMENTS and self._task is not None
+
+    def _can_free_space(self) -> bool:
+        journal = self._core.journal
+        if journal.disk_is_full:
+            self._not_before = now() + CHECK_INTERVAL_S
+            return self._core.engine.applied_index > 1
+        return journal.grown_bytes >= self._core.config.segment_bytes // 2 and self._has_replayed()
+
+    async def _drop_older_snapshot(self) -> None:
+        """Give up the fallback for a damaged snapshot, and the journal that only it needs."""
+        newest = self.newest
+        if newest is not None and await self._host.offload(lambda: self._store.keep_only(newest)):
+            self._disk.delete_before(newest.index)
 
     def _interval_bytes(self) -> int:
         """Return how much the journal grows between two snapshots. Writing much more snapshot than
@@ -140,7 +195,8 @@ class Snapshotter:
         return self._task
 
     def _on_snapshot_done(self, task: asyncio.Task[int]) -> None:
-        self._task = None
+        self._task, self._written_bytes = None, 0
+        self._core.space.awaits_snapshot = False
         if task.cancelled():
             return
         error = task.exception()
@@ -153,6 +209,8 @@ class Snapshotter:
 
     async def _take_snapshot(self) -> int:
         core = self._core
+        if self._is_short:
+            await self._drop_older_snapshot()
         while core.applier.is_mid_entry:  # noqa: ASYNC110  (for some turns of the loop)
             await asyncio.sleep(0)
         index = core.engine.applied_index
@@ -186,6 +244,8 @@ class Snapshotter:
         self.record_newest(snapshot)
         while not self._closing and not core.halted and self._compact():  # noqa: ASYNC110
             await asyncio.sleep(0)
+        if self._is_short and not self._closing and not core.halted:
+            await self._drop_older_snapshot()
         return index
 
     async def _run_child(self, path: Path, work: BackgroundWork) -> None:
@@ -211,7 +271,7 @@ class Snapshotter:
             await asyncio.sleep(CHECK_INTERVAL_S)
             previous_size = size
             with contextlib.suppress(OSError):
-                size = self._store.bytes_of(path)
+                size = self._written_bytes = self._store.bytes_of(path)
             if size != previous_size:
                 grown_at = now()
         self._runner.kill()
@@ -271,8 +331,9 @@ class Snapshotter:
     def _check_space(self) -> None:
         """Fail early if the snapshot cannot fit, so that it does not use up the journal's space."""
         folder = self._store.folder
-        free = self._store.free_bytes(self.newest_bytes)
-        if free < self.newest_bytes:
+        needed = min(self._expected_bytes(), self.newest_bytes)  # The state may have shrunk.
+        free = self._store.free_bytes(needed)
+        if free < needed:
             raise SnapshotError(
                 f"there is no room for a new snapshot: {folder} has {free} bytes left, the last "
                 f"one took {self.newest_bytes}; free space on this disk"
@@ -319,7 +380,7 @@ class Snapshotter:
             core.replicator.drop_senders()
         limit = LOG_BYTES_FACTOR * max(self._interval_bytes(), config.trailing_bytes)
         needed = core.replicator.lowest_needed_index()
-        if needed is not None and journal.log_bytes < limit:
+        if needed is not None and journal.log_bytes < limit and not self._is_short:
             keep_from = min(keep_from, needed)
         journal.trim(min(keep_from, journal.first_index + TRIM_ENTRIES))
         if journal.first_index < keep_from:

@@ -101,6 +101,15 @@ class SnapshotStore:
                 self.storage.remove(snapshot.path)
         self.storage.sync_folder(self.folder)
 
+    def keep_only(self, newest: SnapshotFile) -> bool:
+        """Remove the snapshots before `newest`. If it is damaged, keep them and return False."""
+        older = [snapshot for snapshot in self.all() if snapshot.index < newest.index]
+        if older and self.damage_of(newest.index):
+            return False
+        for snapshot in older:
+            self.discard(snapshot.index)
+        return True
+
     def remove_unfinished(self) -> None:
         """Delete temporary files, including one that an orphaned child may still be writing."""
         for name in self.storage.list_names(self.folder):
