@@ -361,6 +361,7 @@ ROWS: Rows = {
     **dict.fromkeys(("GET /v1/cluster/log", "GET /v1/cluster/log/entries"), PLAIN),
     "GET /v1/cluster/history": PLAIN,
     "GET /v1/cluster/history/piece": PLAIN,
+    "POST /v1/cluster/history/read": PLAIN,
     "GET /v1/access": PLAIN,
     # This must be refused, because the remaining requests have no key.
     "POST /v1/access/init": _bodies(Body("no grace", {"name": "x" * 128, "grace_seconds": -1})),

@@ -14,6 +14,9 @@ from functools import partial
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from cluster.actors.history.cluster_reads import (
+    WAS_COMPLETED,
+)
 from cluster.actors.services_for_api import Services
 from cluster.api.access import secrets_for_jobs
 from cluster.api.access.auth_middleware import AUTH_MIDDLEWARE, AuthMiddleware
@@ -109,7 +112,7 @@ class _Edge:
         leader = self._raft.leader_http
         if leader is not None:
             headers[LEADER_HEADER] = leader
-        if not self._history.is_complete and _reads_history(request):
+        if not self._history.is_complete and _reads_history(request) and not WAS_COMPLETED.get():
             headers[HISTORY_HEADER] = "incomplete"
 
     @web.middleware

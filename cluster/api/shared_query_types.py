@@ -13,6 +13,7 @@ from quorate.wire.parsing.job_fields import (
     METADATA_MAX,
     NOTE_CHARACTERS_MAX,
     WORD_CHARACTER,
+    Instant,
     MetadataText,
 )
 
@@ -79,6 +80,23 @@ class JobsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
     metadata: MetadataTexts = ()
     description: SearchWords = ""
     unique_key: Annotated[
-        str, Meta(description="Finds the job of task `name` that currently holds this unique key.")
+        str,
+        Meta(
+            description=(
+                "Finds the jobs that were submitted with this unique key. With `name`, a matching "
+                "job that currently holds the key is returned alone."
+            )
+        ),
     ] = ""
+    limit_key: Annotated[
+        tuple[str, ...],
+        Meta(
+            max_length=METADATA_MAX,
+            description="A limit key, as customer=42. If repeated, all must match.",
+        ),
+    ] = ()
+    created_after: Annotated[Instant | None, Meta(description="Includes this time.")] = None
+    created_before: Instant | None = None
+    finished_after: Annotated[Instant | None, Meta(description="Includes this time.")] = None
+    finished_before: Instant | None = None
     status: Literal["", Status] = ""

@@ -45,6 +45,7 @@ from cluster.history.transfer.gaps import HistoryGap, total_entries
 from cluster.history.transfer.send_and_receive_thread import HistoryTransfer
 from cluster.machine.effects import Finished
 from cluster.machine.jobs.description_and_metadata import Search
+from cluster.machine.jobs.key_and_date_filter import KeysAndDates
 from cluster.machine.jobs.lifecycle import STATUS
 from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.vitals.throttle_background_threads import UNTHROTTLED, ThreadThrottle
@@ -219,9 +220,9 @@ class History:
         with self._changed:
             row = self._buffer.find(job_id)
             other = self._writing.find(job_id)
-        return self._visible(row if other is None else _latest(row, other))
+        return self.visible(row if other is None else _latest(row, other))
 
-    def _visible(self, row: FinishedJob | None) -> FinishedJob | None:
+    def visible(self, row: FinishedJob | None) -> FinishedJob | None:
         if row is None or not (self._deleted_tenants or self._keep_only_arguments):
             return row
         return None if self._is_hidden(row.queue, row.index, row.finished_ms) else row
@@ -248,7 +249,7 @@ class History:
         if row is not None and row.index > self._index_at_open:
             return row
         stored = await self._readers.look_up(lambda store: store.find(job_id))
-        return row if stored is None else self._visible(_latest(row, stored))
+        return row if stored is None else self.visible(_latest(row, stored))
 
     async def list(
         self,
@@ -260,13 +261,14 @@ class History:
         limit: int = 100,
         queues: QueueSet | None = None,
         notes: Search | None = None,
+        keys_and_dates: KeysAndDates | None = None,
     ) -> list[FinishedJob]:
         """Returns up to `limit` matching rows with ids below `before_id`, highest id first.
 
         A shorter list means that there are no more. Raises HistoryError when the file cannot be
         read.
         """
-        query = HistoryQuery(status, queue, name, tag, queues, notes)
+        query = HistoryQuery(status, queue, name, tag, queues, notes, keys_and_dates)
         end_id = ID_MAX if before_id is None else before_id
         # Read the buffer before the file, so that a row written in between is seen twice instead of
         # missed.
@@ -281,9 +283,9 @@ class History:
             rows, next_id = await self._readers.search(page)
             for row in rows:
                 newer = buffered.find(row.job_id)
-                if (newer is None or newer.index <= row.index) and self._visible(row):
+                if (newer is None or newer.index <= row.index) and self.visible(row):
                     stored[row.job_id] = row
-        for row in itertools.islice(filter(self._visible, buffered.newest(query, end_id)), limit):
+        for row in itertools.islice(filter(self.visible, buffered.newest(query, end_id)), limit):
             stored.setdefault(row.job_id, row)
         return [stored[job_id] for job_id in sorted(stored, reverse=True)[:limit]]
 
@@ -306,7 +308,7 @@ class History:
         for row in stored:
             found[row.job_id] = _latest(found.get(row.job_id), row)
         newest = (found[job_id] for job_id in sorted(found, reverse=True)[:limit])
-        return [*filter(self._visible, newest)]
+        return [*filter(self.visible, newest)]
 
     async def runs_by_date(
         self, schedule_id: str, from_ms: int, until_ms: int, limit: int
@@ -323,7 +325,7 @@ class History:
         for row in stored:
             found[row.job_id] = _latest(found.get(row.job_id), row)
         newest = sorted(found.values(), key=lambda row: (row.nominal_ms, row.job_id), reverse=True)
-        return [*filter(self._visible, newest[:limit])]
+        return [*filter(self.visible, newest[:limit])]
 
     async def schedule_events(
         self, schedule_id: str, before_seq: int | None = None, limit: int = 100
@@ -635,7 +637,9 @@ class WriteBuffer:
             index, finished = by_id[job_id]
             state, spec = finished.job.state, finished.job.spec_row.spec
             if query.accepts(STATUS[state], spec.queue, spec.name, spec.tags, finished.notes):
-                yield to_history_record(finished, index)
+                row = to_history_record(finished, index)
+                if query.accepts_keys_and_dates(row):
+                    yield row
 
     def runs(
         self, schedule_id: str, nominal_ms: int | None, before_id: int

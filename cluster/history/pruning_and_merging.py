@@ -135,7 +135,8 @@ class HistoryMaintenance:
             next(self._merging)
         except StopIteration:
             self._merging = None
-            return 0
+            if not self._merger.has_unindexed:
+                return 0
         except sqlite3.Error as error:
             self._merging = None
             raise to_history_error(self._path, "merged", error) from error
@@ -297,7 +298,7 @@ class TenantEraser:
         db = self._writer.db
         with self._writer.lock, transaction(db):
             inserts, is_counted = (
-                ChunkInserter(db),
+                ChunkInserter(db, [chunk_id]),
                 hourly_and_daily_totals.is_counted(db, chunk_id),
             )
             deleted = db.execute("DELETE FROM chunk WHERE id = ?", (chunk_id,)).rowcount

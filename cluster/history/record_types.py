@@ -9,6 +9,8 @@ from collections.abc import Sequence
 import msgspec
 
 from cluster.machine.jobs.description_and_metadata import Search
+from cluster.machine.jobs.key_and_date_filter import KeysAndDates, NamedValue
+from cluster.machine.jobs.links.commands import Needs
 from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.workers.attempt_cost import Use
 
@@ -76,6 +78,15 @@ class FinishedJob(msgspec.Struct, array_like=True, frozen=True, gc=False, kw_onl
     repeats: int = 0  # 1: an earlier row reported this end, so totals skip this row
 
 
+_decode_needs = msgspec.msgpack.Decoder(Needs).decode
+
+
+def limit_keys_of(needs: bytes) -> Sequence[NamedValue]:
+    """Returns the limit keys in a finished job's field `needs`."""
+    keys = _decode_needs(needs).keys if needs else None
+    return () if keys is None else keys.keys
+
+
 class ScheduleEventRecord(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """An event of a schedule that occurred `count` times in a row. `seq` encodes its position in
     the Raft log."""
@@ -100,6 +111,14 @@ class HistoryQuery(msgspec.Struct, frozen=True):
     tag: str | None = None
     queues: QueueSet | None = None
     notes: Search | None = None
+    keys_and_dates: KeysAndDates | None = None
+
+    def accepts_keys_and_dates(self, row: FinishedJob) -> bool:
+        wanted = self.keys_and_dates
+        return wanted is None or (
+            wanted.fits(row.queue, row.unique_key, row.created_ms, row.finished_ms)
+            and wanted.fits_keys(limit_keys_of(row.needs))
+        )
 
     def accepts(
         self, status: str, queue: str, name: str, tags: Sequence[str], notes: bytes = b""

@@ -16,6 +16,7 @@ from cluster.history import hourly_and_daily_totals, pool_size_samples, schedule
 from cluster.history.chunks import (
     chunk_signatures_for_search,
     inverted_index,
+    job_index,
     metadata_search_index,
 )
 from cluster.history.record_types import HistoryDamagedError, HistoryError
@@ -34,7 +35,7 @@ CHECKED_BYTES_MAX = 64 << 20  # a larger file takes seconds to read; damage show
 # * `chunk_last`: the last chunk id. Ids are never reused, because readers cache chunks by id.
 # * `syncs`: see `_commit_will_sync`.
 # * `merged_to`, `packed_to`: see `merging`. `counted_to`: see `hourly_and_daily_totals`.
-# `posted_to`: see   `inverted_index`.
+# `posted_to`: see `inverted_index`. `indexed_to`: see `job_index`.
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS chunk (
   id INTEGER PRIMARY KEY,
@@ -68,7 +69,8 @@ CREATE TABLE IF NOT EXISTS progress (
   counted_to INTEGER NOT NULL DEFAULT 0,
   posted_to INTEGER NOT NULL DEFAULT 0,
   successes_dropped_ms INTEGER NOT NULL DEFAULT 0,
-  failures_dropped_ms INTEGER NOT NULL DEFAULT 0
+  failures_dropped_ms INTEGER NOT NULL DEFAULT 0,
+  indexed_to INTEGER NOT NULL DEFAULT 0
 );
 """
 
@@ -85,6 +87,7 @@ MIGRATIONS = {
     ("progress", "counted_to"): hourly_and_daily_totals.MIGRATION,
     ("progress", "posted_to"): inverted_index.MIGRATION,
     ("progress", "failures_dropped_ms"): policy.MIGRATION,
+    ("progress", "indexed_to"): job_index.MIGRATION,
     ("signature", "said"): "",  # a table of its own
     ("noted", "said"): "",
     ("past_function", "said"): "",
@@ -286,7 +289,7 @@ def _migrate(db: sqlite3.Connection, migrations: list[str]) -> None:
         f"{schedule_runs.SCHEMA}{hourly_and_daily_totals.SCHEMA} "
         f"{chunk_signatures_for_search.SCHEMA} {metadata_search_index.SCHEMA} "
         f"{step_journals.SCHEMA}{pool_size_samples.SCHEMA}"
-        f"{inverted_index.SCHEMA}"
+        f"{inverted_index.SCHEMA}{job_index.SCHEMA}"
         f"{FIRST_ROW} PRAGMA application_id = {APPLICATION_ID};"
         f"PRAGMA user_version = {SCHEMA_VERSION}; COMMIT"
     )

@@ -40,6 +40,7 @@ from cluster.history import hourly_and_daily_totals, schedule_runs, step_journal
 from cluster.history.chunks import (
     chunk_signatures_for_search,
     inverted_index,
+    job_index,
     metadata_search_index,
 )
 from cluster.history.chunks.chunk_codec import Chunk
@@ -74,6 +75,7 @@ from cluster.machine.queue_and_task_controls import QueueSet
 CACHE_BYTES = 32 << 20
 # Limits for one slice of a listing, so that other searches get a turn.
 CHUNKS_PER_PAGE = 8192
+BANDS_PER_PAGE = 512  # of a search in the job index
 PAGE_SECONDS = 0.05
 QUEUES_MAX = 20  # with more queues in a filter, chunks are not skipped by queue
 CHUNKS_WITH_SIGNATURES = "chunk LEFT JOIN signature ON signature.id = chunk.id"
@@ -245,15 +247,14 @@ class HistoryDatabase:
         deadline_s = time.monotonic() + PAGE_SECONDS
         with self.read_transaction(), contextlib.ExitStack() as stack:
             plan = self._plan_search(query)
-            min_band, bands = self._candidate_bands(plan, (before_id - 1) >> BAND_BITS)
+            max_band, matches = (before_id - 1) >> BAND_BITS, None
+            if query.notes is None and query.keys_and_dates is None:
+                min_band, bands = self._candidate_bands(plan, max_band)
+            else:
+                min_band, bands, matches = self._bands_by_job_index(query, max_band)
             for band in stack.enter_context(contextlib.closing(bands)):
-                outline_rows = self._read(
-                    f"SELECT chunk.id, first_id, last_id, last_index, {plan.condition} FROM "
-                    f"{CHUNKS_WITH_SIGNATURES}"
-                    " WHERE band = ? AND first_id < ? ORDER BY last_id DESC",
-                    (*plan.arguments, band, before_id),
-                )
-                chunk_outlines = [ChunkMetadata(*outline) for outline in outline_rows]
+                job_ids = None if matches is None else matches.get(band, set())
+                chunk_outlines = self._outlines(plan, band, before_id, job_ids)
                 for chunk, position in merge_newest_first(
                     chunk_outlines, self.chunk, query, before_id
                 ):
@@ -263,6 +264,43 @@ class HistoryDatabase:
                 if time.monotonic() > deadline_s:
                     return found, band << BAND_BITS
         return found, (min_band << BAND_BITS if min_band else None)
+
+    def _outlines(
+        self, plan: _SearchPlan, band: int, before_id: int, job_ids: set[int] | None
+    ) -> list[ChunkMetadata]:
+        """Returns the chunks of a band. `job_ids` are the only indexed jobs that may match."""
+        condition, arguments = plan.condition, plan.arguments
+        if job_ids is not None:
+            condition = (
+                f"iif({job_index.UNINDEXED_SQL} OR EXISTS (SELECT 1 FROM json_each(?)"
+                f" WHERE value BETWEEN first_id AND last_id), {condition}, 0)"
+            )
+            arguments = [json.dumps([*job_ids]), *arguments]
+        rows = self._read(
+            f"SELECT chunk.id, first_id, last_id, last_index, {condition} FROM "
+            f"{CHUNKS_WITH_SIGNATURES} WHERE band = ? AND first_id < ? ORDER BY last_id DESC",
+            (*arguments, band, before_id),
+        )
+        return [ChunkMetadata(*row) for row in rows]
+
+    def _bands_by_job_index(
+        self, query: HistoryQuery, max_band: int
+    ) -> tuple[int, Generator[int], job_index.Matches]:
+        """Works like `_candidate_bands`, and also returns the matches in the job index."""
+        ((top,),) = self._read(
+            "SELECT ifnull(max(band), 0) FROM chunk WHERE band <= ?", (max_band,)
+        )
+        min_band = max(top - BANDS_PER_PAGE, 0)
+        matches = job_index.matches(self._db, query, min_band, top)
+        # Notes are left out, because checking them costs too much to repeat it for each page.
+        condition, arguments = _condition(msgspec.structs.replace(query, notes=None))
+        ((unindexed,),) = self._read(
+            f"SELECT json_group_array(DISTINCT band) FROM {CHUNKS_WITH_SIGNATURES} WHERE"
+            f" {job_index.UNINDEXED_SQL} AND +band BETWEEN ? AND ? AND {condition}",
+            (min_band, top, *arguments),
+        )
+        bands = sorted({*matches, *json.loads(unindexed)}, reverse=True)
+        return min_band, _merge_bands(bands, ()), matches
 
     def _plan_search(self, query: HistoryQuery) -> _SearchPlan:
         condition, arguments = _condition(query)
@@ -502,6 +540,8 @@ def _condition(query: HistoryQuery) -> tuple[str, list[Any]]:
     if query.notes is not None:
         notes_sql, terms = metadata_search_index.condition(query.notes)
         condition, arguments = f"({notes_sql} AND {condition})", [*terms, *arguments]
+    if query.keys_and_dates is not None:
+        condition = f"(+finished_ms >= {query.keys_and_dates.finished[0]:d} AND {condition})"
     if query.queues is None or len(queue_labels := _labels_of(query.queues)) > QUEUES_MAX:
         return condition, arguments
     queues_sql = " OR ".join(["labels IS NULL", *["instr(labels, ?) > 0"] * len(queue_labels)])

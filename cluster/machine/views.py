@@ -18,9 +18,11 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import DeadJob, Failure, scan_dead_letters
 from cluster.machine.jobs.description_and_metadata import Search
 from cluster.machine.jobs.gate_facts import add_gate_facts, gate_facts
+from cluster.machine.jobs.key_and_date_filter import ALWAYS, END_MS, KeysAndDates
 from cluster.machine.jobs.keys.limit_key_table import JobKey
 from cluster.machine.jobs.storage.listing import (
     MatchingSpecs,
+    has_keys_and_dates,
     job_ids_in_steps,
     list_job_ids,
     running_job_ids,
@@ -124,6 +126,7 @@ class JobFilter(Struct, frozen=True, gc=False):
     queues: QueueSet | None = None  # the queues that the caller may see; None: all
     tags: frozenset[str] = frozenset()  # a job needs any one of these; empty: no condition
     notes: Search | None = None
+    keys_and_dates: KeysAndDates | None = None
 
     def is_of(self, queue: str) -> bool:
         return self.queue in ("", queue) and (self.queues is None or self.queues.includes(queue))
@@ -149,6 +152,13 @@ class JobFilter(Struct, frozen=True, gc=False):
 
     def fits_now(self, view: JobView) -> bool:
         return self.matches(view.state, view.spec) and self.matches_notes(view.notes)
+
+    def matches_keys_and_dates(self, view: JobView, keys: Iterable[JobKey]) -> bool:
+        wanted = self.keys_and_dates
+        return wanted is None or (
+            wanted.fits(view.spec.queue, view.unique_key, view.created_ms, view.finished_ms)
+            and wanted.fits_keys(keys)
+        )
 
     def matches_notes(self, notes: bytes) -> bool:
         return self.notes is None or self.notes.fits(notes)
@@ -272,7 +282,10 @@ def views_by_id(
             continue
         view = _live_view(row) if row is not None else _dead_view(dead)
         view.notes = state.tables.job_notes.of(job_id)
-        views[job_id] = view if job_filter.fits_now(view) else None
+        fits = job_filter.keys_and_dates is None or job_filter.matches_keys_and_dates(
+            view, state.tables.job_keys.of(job_id)
+        )
+        views[job_id] = view if fits and job_filter.fits_now(view) else None
     return views
 
 
@@ -287,6 +300,12 @@ def dead_jobs(state: State, job_filter: JobFilter, before_id: int, limit: int) -
             if len(views) >= limit:
                 break
     return views
+
+
+def dead_with_keys_and_dates(state: State, ids: Iterable[int], wanted: KeysAndDates) -> list[int]:
+    """Return those of these dead letters that match."""
+    dead = state.tables.dead
+    return [i for i in ids if has_keys_and_dates(state, wanted, dead[i].job, dead[i].finished_ms)]
 
 
 def dead_cache_key(state: State) -> tuple[int, ...]:

@@ -318,6 +318,7 @@ EXAMPLES: dict[str, Example] = {
         {"payload": "p", "job": {**JOB, "unique_key": "{name}"}},
         ({"payload": "p", "task": "{task}", "unique_key": "{unique_key}", "queue": "{queue}"},),
     ),
+    "POST /v1/cluster/history/read": Example(body={"read": "gA=="}),
     "POST /v1/store/jobs": Example(running_job, {"job_ids": ["{job_id}"]}),
     "POST /v1/workers": Example(body={"tasks": ["idle"], "queues": ["{queue}"]}),
     "POST /v1/tasks": Example(body=DECLARED),

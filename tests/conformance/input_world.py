@@ -44,6 +44,7 @@ TEMPLATES = [
 ]
 # Valid objects by the name of their component. A field is varied in the first example that has it.
 EXAMPLES: dict[str, list[Any]] = {
+    "HistoryReadRequest": [{"read": "gA=="}],
     "JobRequest": [
         TASK, {**TASK, **KEYS}, {**TASK, **COSTS}, {"command": "true"},
         {**CRON, "timezone": "UTC"},

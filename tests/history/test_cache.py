@@ -48,16 +48,16 @@ def test_cached_bytes_is_close_to_the_real_memory_use(
         store.write(ended(rows), first, durable=False)
     del rows
     questions = (lambda: find_some(store), lambda: list_all(store))
-    for question in questions:  # Warms up one-time allocations.
-        question()
-    store.forget()
-    gc.collect()
-    before, _ = tracemalloc.get_traced_memory()
-    for question in questions:
-        question()
+    for count in (1, 2):
+        for question in questions[:count]:
+            question()
         gc.collect()
-        used = tracemalloc.get_traced_memory()[0] - before
-        assert used / 1.3 < store.cached_bytes < used * 1.6
+        # No statement may run between the measurements, because sqlite3 frees memory in bursts.
+        cached, before = store.cached_bytes, tracemalloc.get_traced_memory()[0]
+        store.forget()
+        gc.collect()
+        used = before - tracemalloc.get_traced_memory()[0]
+        assert used / 1.3 < cached < used * 1.6
     store.close()
 
 

@@ -30,6 +30,7 @@ log = logging.getLogger("quorate.fetcher")
 RETRY_FIRST_S, RETRY_MAX_S = 1.0, 60.0
 BUSY_RETRY_S = 1.0
 REQUEST_TIMEOUT_S = 15.0
+READ_TIMEOUT_S = 5.0  # A caller of the API is waiting.
 ROW_BYTES = 100  # For rate limiting, a row counts as at least this size, even if compressed.
 BUSY_MAX = 120  # After this many "busy" responses in a row, try another member.
 DAMAGED_MAX = 3  # After this many damaged chunks in a row, try another member.
@@ -70,6 +71,8 @@ class PeerHistorySource(Protocol):
     async def fetch_message(
         self, base_url: str, start: LogCursor, last_index: int, since_ms: int
     ) -> bytes: ...
+
+    async def read(self, base_url: str, request: bytes) -> bytes: ...
 
     async def close(self) -> None:
         """Close the connections. The next request reopens them."""
@@ -126,6 +129,13 @@ class HistoryGapFetcher(Actor):
             raise PeerRequestError("the node at that address is not a member of this cluster")
         self._reported_gaps[peer.id] = ReportedGaps(member_history.gaps, self._members())
         return member_history
+
+    async def read_from(self, peer: PeerStatus, request: bytes) -> bytes:
+        """Have a member run an encoded `HistoryRead`. Raises PeerRequestError or TimeoutError."""
+        if not (peer.connected and "http" in peer.meta):
+            raise PeerRequestError("the member is not connected, so it cannot be reached")
+        async with asyncio.timeout(READ_TIMEOUT_S):
+            return await self._source.read(api_url(peer.meta), request)
 
     def known_to_lack(self, member_id: str) -> list[tuple[int, int]]:
         """Return the history gaps that a member last reported, or [] if any member has left since.

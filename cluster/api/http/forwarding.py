@@ -18,6 +18,10 @@ from aiohttp.typedefs import Handler
 from multidict import CIMultiDict
 from yarl import URL
 
+from cluster.actors.history.cluster_reads import (
+    STAYS_LOCAL,
+    MemberSilentError,
+)
 from cluster.actors.services_for_api import NotLeader, Services
 from cluster.api.endpoint_framework import (
     DROPPED_BYTES_HEADER,
@@ -183,6 +187,7 @@ class ForwardingMiddleware:
         if level in LEVELS:
             self._services.metrics.count_read(level)
         if level == "stale":
+            STAYS_LOCAL.set(True)
             return await handler(request)
         return await self._answer(request, handler)
 
@@ -193,7 +198,7 @@ class ForwardingMiddleware:
         except NotInLocalHistoryError as error:
             missing = error
         except HistoryError as error:
-            if request.method not in SAFE_METHODS:
+            if request.method not in SAFE_METHODS or isinstance(error, MemberSilentError):
                 raise
             missing = NotInLocalHistoryError("history_unavailable", str(error))
         return await answer_from_peers(request, self._services, request.app[SESSION], missing)

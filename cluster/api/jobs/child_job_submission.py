@@ -9,6 +9,9 @@ from contextlib import contextmanager
 from msgspec import Raw
 from msgspec.structs import replace
 
+from cluster.actors.history.cluster_reads import (
+    MemberSilentError,
+)
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.services_for_api import Services
@@ -23,7 +26,10 @@ from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.description_and_metadata import notes_of
 from cluster.api.jobs.job_dependencies import LOOKUP_TRIES_MAX, with_resolved_dependencies
 from cluster.api.jobs.keys_and_worker_requirements import keys_of
-from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id
+from cluster.api.jobs.lookup_and_listing import (
+    find_job_on_any_node,
+    parse_job_id,
+)
 from cluster.api.jobs.request_to_job_groups import callback_of, single_job_group
 from cluster.api.jobs.secret_reference_escaping import with_data_quoted
 from cluster.api.jobs.unique_key_scoping import scope_keys_to_tasks
@@ -186,6 +192,8 @@ async def retry_call_with_history(
                 )
         except ProblemError as problem:
             return wire.MoveAnswer(problem.code, problem.detail)
+        except MemberSilentError as error:
+            return wire.MoveAnswer("overloaded", str(error))  # The worker tries again.
         if (code := result.codes[0]) != Rejected.JOB_OVER:
             return rejected_move_answer(code) if code else wire.MoveAnswer()
     return wire.MoveAnswer(
@@ -200,7 +208,7 @@ async def _key_holder_outcome(services: Services, call: Call) -> Record | None:
     holder = views.key_holder(services.raft.state, keys[0]) if keys else 0
     if not holder:
         return None
-    view = await find_job(services, holder)
+    view = await find_job_on_any_node(services, holder)
     if not lifecycle.is_finished(view.state):
         return None
     outcome = encode_outcome(

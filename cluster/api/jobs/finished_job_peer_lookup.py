@@ -2,8 +2,8 @@
 
 A node that caught up through a snapshot did not see the jobs that finished in the meantime. Until
 it has fetched them, it answers a request for one job by asking its peers. It never reports a job as
-unknown while a member that may have the job is unreachable. Lists are not completed this way; they
-are marked as incomplete.
+unknown while a member that may have the job is unreachable. Lists, and writes that need a finished
+job, fetch rows instead: see `cluster_reads`.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from yarl import URL
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import KEY_HEADERS
+from cluster.api.endpoint_framework import respond
 from cluster.api.errors import ProblemError, outcome_unknown
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.consensus import PeerStatus
@@ -48,6 +49,15 @@ class AppliedButNotLocalError(NotInLocalHistoryError):
         self.path = path
         self.status = status
         self.response_headers = headers
+
+
+class ForgottenJob(msgspec.Struct):
+    """A finished job that no node's history keeps any more. Its `status` is `unknown`."""
+
+    job_id: str
+    id: str
+    status: str
+    detail: str
 
 
 class PeerResponse(NamedTuple):
@@ -85,6 +95,10 @@ async def answer_from_peers(
         if isinstance(missing, AppliedButNotLocalError):
             raise outcome_unknown()
         raise _history_unavailable(member_names)
+    if isinstance(missing, AppliedButNotLocalError):  # A key can outlive its job's history.
+        job_id = path.rpartition("/")[2]
+        answer = ForgottenJob(job_id, job_id, "unknown", missing.detail)
+        return respond(answer, missing.status, dict(missing.response_headers))
     raise missing
 
 

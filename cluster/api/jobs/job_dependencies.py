@@ -15,7 +15,7 @@ from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.errors import PointedError, ProblemError, require_level
 from cluster.api.jobs.attach_keys_and_metadata import AttachCommands
-from cluster.api.jobs.lookup_and_listing import find_job
+from cluster.api.jobs.lookup_and_listing import find_job_on_any_node
 from cluster.machine.command_results import Rejected, Result
 from cluster.machine.commands import JobGroup, SubmitLinked
 from cluster.machine.feature_level_support import LEVEL_6, LEVEL_12
@@ -129,7 +129,7 @@ async def with_resolved_dependencies(
 
 async def _resolve_dependency(services: Services, job_id: int, position: int) -> Dependency:
     try:
-        view = await find_job(services, job_id)
+        view = await find_job_on_any_node(services, job_id)
     except ProblemError as problem:
         raise ProblemError(
             "validation", problem.detail, pointer=f"/depends_on/{position}"

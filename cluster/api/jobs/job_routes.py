@@ -34,22 +34,25 @@ from cluster.api.jobs.description_and_metadata import (
 )
 from cluster.api.jobs.finished_job_peer_lookup import (
     AppliedButNotLocalError,
+    ForgottenJob,
     NotInLocalHistoryError,
 )
 from cluster.api.jobs.keys_and_worker_requirements import requested_release
 from cluster.api.jobs.lookup_and_listing import (
+    build_keys_and_dates,
     count_fitting_page,
     cut_to_preview,
     decode_cursor,
     encode_cursor,
     fetch_job_response,
     find_job,
+    find_job_on_any_node,
     job_response,
     list_jobs_page,
     parse_job_id,
     require_visible,
 )
-from cluster.api.jobs.name_validation import check_label, validation_error
+from cluster.api.jobs.name_validation import check_label
 from cluster.api.jobs.request_to_job_groups import (
     check_payload,
     payload_of,
@@ -123,6 +126,7 @@ TIME_DEPENDENT_ERRORS = CAPACITY_ERRORS | {"validation"}
             201, ScheduleView, "The request had `schedule`, and this schedule was created"
         ),
         ExtraResponse(200, wire.JobView, "`unique_key` was already taken by this existing job"),
+        ExtraResponse(200, ForgottenJob, "The job that took `unique_key` is no longer kept"),
     ),
     headers=(IDEMPOTENCY_KEY, KEY_TTL),
     problems=("queue_full", "conflict", "idempotency_mismatch"),
@@ -172,11 +176,17 @@ async def list_jobs(call: ApiRequest[None, JobsQuery]) -> Page[wire.JobView]:
     query, services = call.query, call.services
     notes_search = build_notes_search(query.metadata, query.description)
     job_filter = JobFilter(
-        query.status, with_tenant(query.queue), query.name, query.tag, notes=notes_search
+        query.status,
+        with_tenant(query.queue),
+        query.name,
+        query.tag,
+        notes=notes_search,
+        keys_and_dates=build_keys_and_dates(query),
     )
-    if query.unique_key:
-        found, before_id = await _jobs_with_unique_key(services, job_filter, query.unique_key), 0
-    else:
+    found, before_id = list[JobView](), 0
+    if query.unique_key and query.name and not query.cursor:
+        found = await _jobs_with_unique_key(services, job_filter, query.unique_key)
+    if not found:
         found, before_id = await list_jobs_page(
             services, job_filter, decode_cursor(query.cursor), query.limit
         )
@@ -191,16 +201,15 @@ async def list_jobs(call: ApiRequest[None, JobsQuery]) -> Page[wire.JobView]:
 async def _jobs_with_unique_key(
     services: Services, job_filter: JobFilter, key: str
 ) -> list[JobView]:
-    if not job_filter.name:
-        raise validation_error("/name", "a unique_key belongs to a task, so `name` is required too")
     found = []
     for job_id in unique_key_holders(services, key, job_filter.name, job_filter.queue):
         with suppress(ProblemError):  # The key may outlive the job's history entry.
-            view = await find_job(services, job_id)
+            view = await find_job_on_any_node(services, job_id)
             found += (
                 [view]
                 if restrict_to_visible(job_filter).matches_spec(view.spec)
                 and job_filter.matches_notes(view.notes)
+                and job_filter.matches_keys_and_dates(view, view.keys)
                 else []
             )
     return [view for view in found if job_filter.status in ("", lifecycle.STATUS[view.state])]
@@ -423,7 +432,7 @@ def retry_command(
 async def clone_job(call: ApiRequest[RepeatRequest, Query]) -> web.Response:
     services = call.services
     key: IdempotencyKey = request_key(call.request, call.raw, services)
-    view = await find_job(services, parse_job_id(call.path("job_id")))
+    view = await find_job_on_any_node(services, parse_job_id(call.path("job_id")))
     group = await group_for_clone(services, view, call.body)
     steps = None
     if call.body.from_step is not None:

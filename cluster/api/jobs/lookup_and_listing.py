@@ -9,11 +9,16 @@ from __future__ import annotations
 import base64
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from datetime import datetime
 from itertools import chain
 from typing import TypeVar
 
 import msgspec
 
+from cluster.actors.history.cluster_reads import (
+    HistoryRead,
+    read_history,
+)
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
@@ -26,10 +31,13 @@ from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.job_rendering import render_job
 from cluster.api.jobs.description_and_metadata import build_notes_search
 from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError
+from cluster.api.shared_query_types import JobsQuery
 from cluster.history import FinishedJob
 from cluster.history.job_rows_to_records import decode_needs, job_cost
+from cluster.history.record_types import HistoryQuery
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.key_and_date_filter import END_MS, KeysAndDates
 from cluster.machine.shared_value_types import Attempt, JobSpec
 from cluster.machine.views import JobFilter, JobView, MatchingSpecs
 from quorate.wire import jobs as wire
@@ -136,6 +144,18 @@ async def find_job(services: Services, job_id: int) -> JobView:
     if not PRINCIPAL.get().sees(view.spec.queue):
         raise unknown_job(job_id)
     return view
+
+
+async def find_job_on_any_node(services: Services, job_id: int) -> JobView:
+    """Like `find_job`, for a request that needs the job to go on, and so cannot be answered by a
+    peer as a whole. Raises HistoryError if a member that may have the job does not answer."""
+    try:
+        return await find_job(services, job_id)
+    except NotInLocalHistoryError:
+        for row in (await read_history(services, HistoryRead("job", job_id))).rows:
+            if PRINCIPAL.get().sees(row.queue):
+                return finished_view(row)
+        raise
 
 
 async def require_visible(services: Services, job_id: int) -> None:
@@ -270,6 +290,25 @@ def build_job_filter(request: JobFilterRequest, now_ms: int) -> JobFilter:
     )  # fmt: skip
 
 
+def build_keys_and_dates(query: JobsQuery) -> KeysAndDates | None:
+    """Returns the query's criteria on keys and dates, or None. Raises ProblemError."""
+    pairs = [text.split("=" if "=" in text else ":", 1) for text in query.limit_key]
+    if not all(len(pair) == 2 and pair[0] for pair in pairs):
+        message = "write a limit key as name=value, such as customer=42"
+        raise ProblemError("validation", message, pointer="/limit_key")
+
+    def bound_ms(time: datetime | None, default: int) -> int:
+        return default if time is None else max(round(time.timestamp() * 1000), 1)
+
+    wanted = KeysAndDates(
+        query.unique_key,
+        tuple((with_tenant(name), value) for name, value in pairs),
+        (bound_ms(query.created_after, 0), bound_ms(query.created_before, END_MS)),
+        (bound_ms(query.finished_after, 0), bound_ms(query.finished_before, END_MS)),
+    )
+    return None if wanted == KeysAndDates() else wanted
+
+
 async def matching_specs(services: Services, job_filter: JobFilter) -> MatchingSpecs:
     """Finds the specs of live jobs that match the filter, for `views.jobs`, in time slices."""
     kinds = MatchingSpecs(services.raft.state, job_filter)
@@ -308,6 +347,8 @@ async def dead_ids(
 
     for part in views.scan_dead_letters(services.raft.state, job_filter, before_id):
         ids = [each.id for each in part]
+        if (wanted := job_filter.keys_and_dates) is not None:
+            ids = views.dead_with_keys_and_dates(services.raft.state, ids, wanted)
         found += ids if is_plain else filter(fits, ids)
         if len(found) >= limit:
             break
@@ -338,9 +379,12 @@ async def _merge_page(
     """
     state, status = services.raft.state, job_filter.status
     ids_by_source, finished = list[list[int]](), dict[int, JobView | None]()
-    if status in DEAD_STATUSES:
+    # Clients poll for the holder of a task's key. If the key is free, the backlog is not scanned.
+    wanted = job_filter.keys_and_dates
+    scans_state = not (job_filter.name and wanted is not None and wanted.unique_key)
+    if status in DEAD_STATUSES and (scans_state or status):
         ids_by_source.append(await dead_ids(services, job_filter, before_id, limit + 1))
-    if status in LIVE_STATUSES:
+    if status in LIVE_STATUSES and (scans_state or status):
         ids_by_source.append(await live_ids(services, job_filter, kinds, before_id, limit + 1))
     if status in FINISHED_STATUSES:
         finished = await _list_history(services, job_filter, before_id, limit + 1)
@@ -370,14 +414,15 @@ async def _list_history(
     services: Services, job_filter: JobFilter, before_id: int, limit: int
 ) -> dict[int, JobView | None]:
     await services.raft.between_entries()
-    rows = await services.history.list(
+    query = HistoryQuery(
         job_filter.status or None,
         job_filter.queue or None,
         job_filter.name or None,
         job_filter.tag or None,
-        before_id or None,
-        limit,
         job_filter.queues,
         job_filter.notes,
+        job_filter.keys_and_dates,
     )
+    read = HistoryRead("list", query=query, before=before_id, limit=limit)
+    rows = (await read_history(services, read)).rows
     return {row.job_id: finished_view(row) for row in rows}

@@ -9,6 +9,10 @@ from typing import Any
 import msgspec
 
 from cluster.actors.durable_step_backpressure import ADVICE
+from cluster.actors.history.cluster_reads import (
+    HistoryRead,
+    read_history,
+)
 from cluster.actors.payloads.tenant_key_cache import tenant_of
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
@@ -42,10 +46,13 @@ def _decode_step_name(name: bytes) -> Any:
 
 
 async def find_step_journal(services: Services, view: JobView) -> Function | None:
-    """Returns a job's saved steps and waits, from the state or else from this node's history."""
+    """Returns a job's saved steps and waits, from the state or else from the history."""
     row = services.raft.state.tables.functions.find(view.id)
     if row is None and lifecycle.is_finished(view.state):
         row = await services.history.step_journals.find(view.id)
+        if row is None:
+            stored = (await read_history(services, HistoryRead("steps", view.id))).steps
+            row = None if stored is None else stored.function()
     return row
 
 

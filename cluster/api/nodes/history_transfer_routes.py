@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import base64
 from typing import Annotated
 
+import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
+from cluster.actors.history.cluster_reads import (
+    HistoryRead,
+    read_for_member,
+)
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import NODE, RequiredPermission
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import time_field
-from cluster.api.nodes.peer_history_client import HISTORY_PATH, TRANSFER_PATH
+from cluster.api.nodes.peer_history_client import HISTORY_PATH, READ_PATH, TRANSFER_PATH
 from cluster.history.transfer.fsynced_history_range import durable_range
 from cluster.history.transfer.gaps import LogCursor
 from cluster.history.transfer.send_and_receive_thread import HistoryBusyError, RangeMissingError
@@ -129,3 +135,28 @@ async def get_piece(call: ApiRequest[None, PieceQuery]) -> web.Response:
     except HistoryBusyError as error:
         raise ProblemError("overloaded", str(error)) from None
     return web.Response(body=sealed, headers={"Content-Type": MEDIA})
+
+
+class HistoryReadRequest(Struct, forbid_unknown_fields=True):
+    """`read` says what to read, in a format that is internal to the nodes."""
+
+    read: Annotated[str, Meta(max_length=1 << 20)]
+
+
+@routes.add(
+    "POST",
+    READ_PATH,
+    "Search this node's job history (called by nodes that lack a part of it)",
+    need=NODE,
+    response_media_type=MEDIA,
+    local=True,
+    problems=("history_unavailable",),
+)
+async def read_member_history(call: ApiRequest[HistoryReadRequest, Query]) -> web.Response:
+    try:
+        read = msgspec.msgpack.decode(base64.b64decode(call.body.read), type=HistoryRead)
+    except (ValueError, RecursionError, msgspec.MsgspecError):
+        message = "this is not a read of the history that this release understands"
+        raise ProblemError("validation", message, pointer="/read") from None
+    found = await read_for_member(call.services, read)
+    return web.Response(body=msgspec.msgpack.encode(found), headers={"Content-Type": MEDIA})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import ssl
 from collections.abc import Callable
 from typing import Self
@@ -19,6 +20,7 @@ from cluster.settings import Settings
 
 HISTORY_PATH = "/v1/cluster/history"
 TRANSFER_PATH = "/v1/cluster/history/piece"
+READ_PATH = "/v1/cluster/history/read"
 STATUS_BYTES_MAX = 1 << 20
 TRANSFER_BYTES_MAX = 256 << 20  # a single job may be large
 KEEPALIVE_SECONDS = 30.0
@@ -64,7 +66,7 @@ class PeerHistoryClient:
     async def held(self, base_url: str) -> MemberHistory:
         """Returns which history a peer holds. Raises PeerRequestError. The caller sets the
         timeout."""
-        body = await self._get(base_url + HISTORY_PATH, {}, STATUS_BYTES_MAX)
+        body = await self._request(base_url + HISTORY_PATH, {}, STATUS_BYTES_MAX)
         try:
             status = _decode(body)
         except msgspec.MsgspecError as error:
@@ -85,9 +87,16 @@ class PeerHistoryClient:
             "last_index": last_index,
             "since_ms": since_ms,
         }
-        return await self._get(base_url + TRANSFER_PATH, query, TRANSFER_BYTES_MAX)
+        return await self._request(base_url + TRANSFER_PATH, query, TRANSFER_BYTES_MAX)
 
-    async def _get(self, url: str, query: dict[str, int], bytes_max: int) -> bytes:
+    async def read(self, base_url: str, request: bytes) -> bytes:
+        """Runs a read on a peer's history. Raises PeerRequestError. The caller sets the timeout."""
+        content = {"read": base64.b64encode(request).decode()}
+        return await self._request(base_url + READ_PATH, {}, TRANSFER_BYTES_MAX, content)
+
+    async def _request(
+        self, url: str, query: dict[str, int], bytes_max: int, content: object = None
+    ) -> bytes:
         if self._session is None:
             self._session = aiohttp.ClientSession(
                 connector=aiohttp.TCPConnector(
@@ -98,8 +107,13 @@ class PeerHistoryClient:
         token = self._token()
         headers = {} if token is None else {"Authorization": f"Bearer {token}"}
         try:
-            async with self._session.get(
-                url, params=query, headers=headers, allow_redirects=False
+            async with self._session.request(
+                "GET" if content is None else "POST",
+                url,
+                json=content,
+                params=query,
+                headers=headers,
+                allow_redirects=False,
             ) as response:
                 if (response.content_length or 0) > bytes_max:
                     raise PeerRequestError(

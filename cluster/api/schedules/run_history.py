@@ -10,6 +10,10 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from cluster.actors.history.cluster_reads import (
+    HistoryRead,
+    read_history,
+)
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.endpoint_framework import ApiRequest, Routes
@@ -87,7 +91,10 @@ async def runs_of(
     # missed.
     arguments = state, schedule_id, nominal_ms, before_id, limit
     found = {view.id: view for view in views.schedule_runs(*arguments)}
-    rows = await services.history.runs(schedule_id, nominal_ms, before_id or None, limit)
+    read = HistoryRead(
+        "runs", schedule_id=schedule_id, nominal_ms=nominal_ms, before=before_id, limit=limit
+    )
+    rows = (await read_history(services, read)).rows
     found |= {row.job_id: finished_view(row) for row in rows}
     found |= {view.id: view for view in views.schedule_runs(*arguments)}
     found |= {view.id: view for view in _workflow_runs(services, *arguments[1:])}
@@ -193,7 +200,8 @@ async def schedule_timeline(call: ApiRequest[None, TimelineQuery]) -> wire.Sched
     """Lists the started runs, and every skipped occurrence with its reason."""
     services, limit, schedule_id = call.services, call.query.limit, call.path("schedule_id")
     position = TimelineCursor.read(call.query.cursor)
-    events = await services.history.schedule_events(schedule_id, position.seq or None, limit + 1)
+    read = HistoryRead("events", schedule_id=schedule_id, before=position.seq, limit=limit + 1)
+    events = (await read_history(services, read)).events
     runs = await runs_of(services, schedule_id, None, position.job_id, limit + 1)
     view = views.schedule(services.raft.state, schedule_id)
     resource = "job" if view is None or view.workflow is None else "workflow"

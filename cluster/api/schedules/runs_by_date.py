@@ -17,6 +17,10 @@ from typing import Annotated, Literal, NamedTuple
 from msgspec import Meta, field
 from msgspec.structs import replace
 
+from cluster.actors.history.cluster_reads import (
+    HistoryRead,
+    read_history,
+)
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.role_permissions import READ_QUEUE
@@ -376,7 +380,10 @@ async def _newest_runs(
     if schedule_id not in tables.schedule_workflows.by_id:
         # Read the state before and after the history, so that no run that ends is missed.
         jobs = {job.id: job for job in views.schedule_runs(services.raft.state, schedule_id)}
-        rows = await services.history.runs_by_date(schedule_id, from_ms, until_ms, PAGE_RUNS)
+        read = HistoryRead(
+            "runs_by_date", schedule_id=schedule_id, between_ms=(from_ms, until_ms), limit=PAGE_RUNS
+        )
+        rows = (await read_history(services, read)).rows
         from_ms = rows[-1].nominal_ms if len(rows) == PAGE_RUNS else from_ms
         jobs |= {row.job_id: finished_view(row) for row in rows}
         jobs |= {job.id: job for job in views.schedule_runs(services.raft.state, schedule_id)}

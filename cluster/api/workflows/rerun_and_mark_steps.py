@@ -9,6 +9,10 @@ from typing import Any
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from cluster.actors.history.cluster_reads import (
+    HistoryRead,
+    read_history,
+)
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
@@ -30,6 +34,7 @@ from cluster.api.schedules.runs_by_date import (
     runs_by_occurrence,
 )
 from cluster.api.workflows.workflow_routes import find_workflow, render_workflow
+from cluster.history.record_types import HistoryQuery
 from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.jobs import lifecycle
@@ -47,7 +52,7 @@ from quorate.wire.schedules import RerunDatesRequest
 
 routes = Routes("workflows")
 
-DAY_MS = 86_400_000
+RESULTS_PER_READ = 200
 RUNS_MAX, STEPS_IN_RUNS_MAX = 1_000, 20_000  # One log entry clears them all.
 WARNINGS_MAX = 20
 LISTED_MAX = 10  # step ids or dates in one message
@@ -331,21 +336,30 @@ def _sources(workflow: Workflow, indexes: Collection[int]) -> set[int]:
     return found
 
 
+async def _has_results(services: Services, tag: str, count: int) -> bool:
+    """Returns whether the history still has `count` completed jobs with this tag."""
+    query, before = HistoryQuery("completed", tag=tag), 0
+    while count > 0:
+        read = HistoryRead("list", query=query, before=before, limit=min(count, RESULTS_PER_READ))
+        rows = (await read_history(services, read)).rows
+        if not rows:
+            return False
+        count, before = count - len(rows), rows[-1].job_id
+    return True
+
+
 async def _lost_results(services: Services, workflow: Workflow, cleared: set[int]) -> str:
     """Describes the first input of the cleared steps that is no longer available, or returns "".
 
     A workflow keeps the outputs that its steps receive. But the output of a map step only names the
     tag of its jobs, and the items' results are in the job history."""
-    retention_ms = services.settings.history_retention_days * DAY_MS
     readers = [index for index in cleared if workflow.plans[index].has_job]
     for index in sorted(_sources(workflow, readers) - cleared):
         plan, step = workflow.plans[index], workflow.steps[index]
         if not step.completed:
             continue
-        is_expired = 0 < retention_ms < services.raft.state.now_ms - step.started_ms
         await services.raft.between_entries()
-        tag = results_tag(workflow, plan)
-        if is_expired or not await services.history.list("completed", tag=tag, limit=1):
+        if not await _has_results(services, results_tag(workflow, plan), step.completed):
             return (
                 f"The job history no longer has the item results of step {plan.id} in workflow "
                 f"{workflow.id}, which a cleared step may read."

@@ -33,7 +33,7 @@ from cluster.api.jobs.job_dependencies import require_links_level
 from cluster.api.jobs.lookup_and_listing import (
     decode_cursor,
     encode_cursor,
-    find_job,
+    find_job_on_any_node,
     truncated_text,
 )
 from cluster.api.jobs.request_to_job_groups import logical_time_of, to_ms
@@ -456,7 +456,7 @@ def _pending_reason(services: Services, step: StepView) -> str | None:
 
 async def _output(services: Services, job_id: int) -> bytes | None:
     try:
-        return (await find_job(services, job_id)).output
+        return (await find_job_on_any_node(services, job_id)).output
     except ProblemError:
         return None  # The job was pruned from the history, or is not in it yet.
 

@@ -18,7 +18,8 @@ import msgspec
 from cluster.fast_zlib import compress, decompress
 from cluster.history.chunks import column_encodings
 from cluster.history.chunks.column_encodings import Column, ConstantColumn, PlainColumn
-from cluster.history.record_types import FinishedJob, HistoryQuery
+from cluster.history.record_types import FinishedJob, HistoryQuery, limit_keys_of
+from cluster.machine.jobs.key_and_date_filter import KeysAndDates
 
 FIELDS = FinishedJob.__struct_fields__
 COLUMNS, COLUMNS_COMPRESSED = 2, 3  # format codes of a stored blob
@@ -228,7 +229,22 @@ class Chunk:
         if query.notes is not None:
             notes, fits = self.column("notes"), query.notes.fits
             positions = [each for each in positions if fits(notes[each])]
+        if query.keys_and_dates is not None:
+            positions = self._with_keys_and_dates(positions, query.keys_and_dates)
         return positions
+
+    def _with_keys_and_dates(self, positions: Sequence[int], wanted: KeysAndDates) -> list[int]:
+        names = ("queue", "unique_key", "created_ms", "finished_ms", "needs")
+        queues, keys, created, finished, needs = map(self.column, names)
+        value = wanted.limit_keys[0][1].encode(errors="replace") if wanted.limit_keys else b""
+        return [
+            each
+            for each in positions
+            if wanted.unique_key in keys[each]  # Two quick checks rule out most rows.
+            and value in needs[each]
+            and wanted.fits(queues[each], keys[each], created[each], finished[each])
+            and (not wanted.limit_keys or wanted.fits_keys(limit_keys_of(needs[each])))
+        ]
 
 
 def gather_columns(rows: Sequence[tuple[Chunk, int]]) -> ColumnValues:

@@ -7,28 +7,37 @@ from __future__ import annotations
 
 import sqlite3
 import zlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from cluster.history import schedule_runs
-from cluster.history.chunks import chunk_codec, chunk_signatures_for_search, metadata_search_index
+from cluster.history.chunks import (
+    chunk_codec,
+    chunk_signatures_for_search,
+    job_index,
+    metadata_search_index,
+)
 from cluster.history.chunks.chunk_codec import FIELDS, Chunk, ColumnValues
 from cluster.history.chunks.column_encodings import Column
 from cluster.history.chunks.weighted_rows_for_aggregation import AGGREGATED_FIELDS, RARE_FIELDS
 from cluster.history.job_rows_to_records import FinishedBatch
 
-BAND_BITS = 12
+BAND_BITS = job_index.BAND_BITS
 CHUNK_BYTES_MAX = 4 << 20  # encoded; larger ones are halved, so that a reader's memory is bounded
 LABELS_CHARACTERS_MAX = 4096  # a chunk with more different labels than this is always read
 
 STATUS_BITS = {"completed": 1, "failed": 2, "cancelled": 4, "skipped": 8}
 OTHER_STATUS_BIT = 16
+STATUSES_SQL = f"(statuses & ~{job_index.INDEXED_BIT})"
 
 
 class ChunkInserter:
     """Inserts the chunks of one transaction. Call `done` before the commit."""
 
-    def __init__(self, db: sqlite3.Connection) -> None:
+    def __init__(self, db: sqlite3.Connection, replaced: Sequence[int] = ()) -> None:
+        """`replaced` are the chunks, not deleted yet, from which all inserted rows come."""
         self._db = db
+        self._is_indexed = bool(replaced) and job_index.are_indexed(db, replaced)
+        self._times: list[job_index.BandTimes] = []
         self.recent_chunks: dict[int, Chunk] = {}
         self._span_max = 0
         (self._last_chunk_id,) = db.execute(
@@ -57,8 +66,8 @@ class ChunkInserter:
         """Inserts an already encoded chunk. `chunk` is its decoded content."""
         names = ("job_id", "index", "finished_ms", "status", "queue", "name", "tags")
         values: ColumnValues = {name: chunk.column(name) for name in names}
-        if chunk.has("notes"):
-            values["notes"] = chunk.column("notes")
+        for name in filter(chunk.has, ("created_ms", *job_index.TERM_FIELDS)):
+            values[name] = chunk.column(name)
         self._insert(values, format_code, blob)
         schedules = chunk.column("schedule_id")
         if any(schedules):
@@ -93,6 +102,8 @@ class ChunkInserter:
 
     def done(self, index_last: int = 0, complete_to: int | None = None) -> None:
         """Updates the `progress` table for the inserted chunks."""
+        if self._times:
+            job_index.write_times(self._db, self._times)
         extra_sql, arguments = "", [self._last_chunk_id, self._span_max]
         if complete_to is not None:
             extra_sql = (
@@ -108,6 +119,10 @@ class ChunkInserter:
         ids, indexes = values["job_id"], values["index"]
         first_index, last_index = min(indexes), max(indexes)
         self._last_chunk_id += 1
+        statuses, labels = _summary(values)
+        if self._is_indexed or not any(any(values.get(name, ())) for name in job_index.TERM_FIELDS):
+            statuses |= job_index.INDEXED_BIT
+            self._times.append(job_index.times_of(values))
         self._span_max = max(self._span_max, last_index - first_index)
         self._db.execute(
             "INSERT INTO chunk (id, band, first_id, last_id, finished_ms, statuses, labels, rows,"
@@ -119,7 +134,8 @@ class ChunkInserter:
                 ids[0],
                 ids[-1],
                 max(values["finished_ms"]),
-                *_summary(values),
+                statuses,
+                labels,
                 blob,
                 format_code,
                 first_index,

@@ -26,6 +26,7 @@ from cluster.history import hourly_and_daily_totals
 from cluster.history.chunks import chunk_codec, inverted_index
 from cluster.history.chunks.chunk_codec import Chunk
 from cluster.history.chunks.inserts import ChunkInserter
+from cluster.history.chunks.job_index_upkeep import index_next_chunks
 from cluster.history.schema import transaction
 from cluster.history.sqlite_store import HistoryDatabase
 
@@ -75,12 +76,15 @@ class ChunkMerger:
             reader.db, reader.chunk, writer.recent_chunks.take
         )
         self.chunks_merged = 0
+        # `steps` indexes one batch, so that a long backlog does not hold up the other work.
+        self.has_unindexed = False
 
     def steps(self) -> Iterator[None]:
         """Yields after each step until no work is left. May raise HistoryError and
         sqlite3.Error."""
         yield from self.update_totals()
         yield from self._update_index()
+        self.has_unindexed = yield from index_next_chunks(self._reader, self._writer)
         for merge_pass in (FIRST_PASS, SECOND_PASS):
             while log_range := self._next_range(merge_pass):
                 yield
@@ -204,7 +208,7 @@ class ChunkMerger:
         chunk_ids = json.dumps([chunk_id for chunk_id, _ in old])
         db = self._writer.db
         with suppress(_ChangedError), self._writer.lock, transaction(db):
-            inserts = ChunkInserter(db)  # read the highest chunk id before deleting
+            inserts = ChunkInserter(db, [chunk_id for chunk_id, _ in old])  # before deleting
             deleted = db.execute(
                 "DELETE FROM chunk WHERE id IN (SELECT value FROM json_each(?))", (chunk_ids,)
             )

@@ -19,7 +19,8 @@ from typing import NamedTuple
 
 from cluster.consensus.log.compacted_log_archive import shrink_archive
 from cluster.history import schedule_runs, step_journals
-from cluster.history.chunks.inserts import STATUS_BITS
+from cluster.history.chunks.inserts import STATUS_BITS, STATUSES_SQL
+from cluster.history.chunks.job_index_upkeep import shrink_index
 from cluster.history.retention.file_space import FileSpace
 from cluster.history.retention.policy import Dropped, Retention
 from cluster.history.retention.row_removal import WORKFLOW_TAG, RowRemover
@@ -157,6 +158,7 @@ class Pruner:
             )
             yield from self._expire_rows(now_ms, duration_ms, now_ms - duration_ms, is_new)
             self._swept[duration_ms] = now_ms - duration_ms, last_id
+        yield from shrink_index(self._reader, self._writer)
 
     def _expire_chunks(self, cutoff_ms: int, steps_cutoff_ms: int) -> Iterator[None]:
         while True:
@@ -206,7 +208,7 @@ class Pruner:
                 self.budget_bytes // MIB,
             )
         for before_ms, with_failures in product((self._newest_from_ms(), END_MS), (False, True)):
-            condition = "1" if with_failures else f"statuses != {STATUS_BITS['failed']}"
+            condition = "1" if with_failures else f"{STATUSES_SQL} != {STATUS_BITS['failed']}"
             selects = _any_job if with_failures else _is_success
             for chunks in self._oldest_first(before_ms, condition):
                 while chunks:
@@ -221,6 +223,7 @@ class Pruner:
                     del chunks[: self.remover.remove(ids, selects, is_needed, for_space=True)]
                     self.dropped = Dropped.read(self._reader.db)
                     yield
+            yield from shrink_index(self._reader, self._writer)
             yield from self._drop_schedule_events(before_ms)
 
     def _drop_schedule_events(self, before_ms: int) -> Iterator[None]:

@@ -8,9 +8,9 @@ from contextlib import suppress
 from functools import cache
 
 from cluster.history import hourly_and_daily_totals
-from cluster.history.chunks import chunk_codec
+from cluster.history.chunks import chunk_codec, job_index
 from cluster.history.chunks.chunk_codec import Chunk, ColumnValues
-from cluster.history.chunks.inserts import BAND_BITS, STATUS_BITS, ChunkInserter
+from cluster.history.chunks.inserts import BAND_BITS, STATUS_BITS, STATUSES_SQL, ChunkInserter
 from cluster.history.record_types import HistoryDamagedError
 from cluster.history.retention.policy import Dropped
 from cluster.history.schema import pruning_transaction
@@ -103,7 +103,7 @@ class RowRemover:
         for band, ids in bands.items():
             (others,) = self._reader.db.execute(
                 "SELECT json_group_array(id) FROM chunk INDEXED BY chunk_band WHERE band = ?"
-                " AND first_id <= ? AND last_id >= ? AND statuses != ? AND first_index < ?",
+                f" AND first_id <= ? AND last_id >= ? AND {STATUSES_SQL} != ? AND first_index < ?",
                 (band, max(ids), min(ids), STATUS_BITS["completed"], max(removed[i] for i in ids)),
             ).fetchone()
             for chunk_id in {*json.loads(others)} - {*chunks}:
@@ -137,7 +137,8 @@ class RowRemover:
     ) -> None:
         held = {}
         with self._writer.lock, pruning_transaction(db := self._writer.db):
-            inserts = ChunkInserter(db)
+            inserts = ChunkInserter(db, [*remainders])
+            job_index.note_removed(db, ended_ms)
             db.execute(f"DELETE FROM chunk WHERE id {IN_LIST}", (json.dumps([*remainders]),))
             for table in ("past_function", "run"):  # A job that has ended again keeps these.
                 db.execute(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import re
 import sys
 from argparse import Namespace
 from collections.abc import Callable, Mapping
@@ -30,6 +31,7 @@ from ..options import (
     command,
     option,
     parse_json_arg,
+    parse_time_flag,
     seconds,
     with_client,
 )
@@ -76,6 +78,7 @@ FILTERS = {
 }
 UNDO = "X-Quorate-Undo"
 LISTED = ("status", "queue", "name", "tag")
+DATES = ("created_after", "created_before", "finished_after", "finished_before")
 COLUMNS = ("job_id", "name", "queue", "status", "reason", "attempt", "created_at", "error_message")
 
 CLONE_FILTERS = ("status", "queue", "name", "tag")
@@ -87,6 +90,7 @@ def add(verbs: Subparsers) -> None:
     for name in LISTED:
         option(listing, f"--{name}", scope="list", help=f"only jobs with this {name}")
     add_metadata_option(listing, "only jobs with this metadata, e.g. order=42", "list")
+    _add_key_and_date_filters(listing)
     option(
         listing,
         "--description",
@@ -205,9 +209,28 @@ def run_why(args: argparse.Namespace) -> int:
     return 0
 
 
+def _add_key_and_date_filters(listing: argparse.ArgumentParser) -> None:
+    option(listing, "--unique-key", scope="list", help="only jobs with this unique key")
+    option(
+        listing, "--limit-key", scope="list", action="append", metavar="NAME=VALUE",
+        help="only jobs with this limit key, e.g. customer=42",
+    )  # fmt: skip
+    for name in DATES:
+        option(
+            listing, f"--{name.replace('_', '-')}", scope="list", type=_date_or_time,
+            metavar="TIME", help=f"only jobs {name.replace('_', ' ')} this time or UTC date",
+        )  # fmt: skip
+
+
+def _date_or_time(text: str) -> str:
+    is_date = re.fullmatch(r"\d{4}-\d\d-\d\d", text)
+    return parse_time_flag(f"{text}T00:00:00Z" if is_date else text)
+
+
 async def run_list(client: Client, args: Namespace) -> Printer:
     """Runs `quorate jobs list`."""
-    filters: dict[str, Any] = {name: getattr(args, name) for name in (*LISTED, *NOTES)}
+    names = (*LISTED, *NOTES, *DATES, "unique_key", "limit_key")
+    filters: dict[str, Any] = {name: getattr(args, name) for name in names}
     items = await fetch_first(client, "/v1/jobs", filters, args.limit)
     return table_printer(items, COLUMNS)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from datetime import datetime
 from typing import Any, Unpack
 
 import msgspec
@@ -16,6 +17,7 @@ from ...wire.jobs import FailedSteps, JobView, LogEntry, Logs, Timeline, Timelin
 from .. import payloads
 from ..app_release import resolve_release_strict
 from ..connection.own_retry_conflicts import ignore_own_conflict
+from ..durations import to_rfc3339
 from ..job_request_builder import SubmitOptions, option_fields
 from ..pagination import paginate
 from ..response_types import read
@@ -72,6 +74,11 @@ class Jobs(Resource[JobView]):
         metadata: Mapping[str, str] | None = None,
         description: str | None = None,
         key: str | None = None,
+        keys: Mapping[str, str] | None = None,
+        created_after: datetime | str | None = None,
+        created_before: datetime | str | None = None,
+        finished_after: datetime | str | None = None,
+        finished_before: datetime | str | None = None,
         limit: int | None = None,
         cursor: str | None = None,
         consistency: Consistency | None = None,
@@ -80,8 +87,17 @@ class Jobs(Resource[JobView]):
 
         Args:
             description: Words that the job's description must contain.
-            key: Together with `name`, finds the job that currently holds this unique key.
+            key: The unique key with which the jobs were submitted. Together with `name`, a job
+                that currently holds the key is returned alone.
+            keys: Limit keys that the jobs must have, as in `submit`.
+            created_after: Like `finished_after`, it includes the time itself.
         """
+        times = {
+            "created_after": created_after,
+            "created_before": created_before,
+            "finished_after": finished_after,
+            "finished_before": finished_before,
+        }
         filters = {
             "status": status,
             "queue": queue,
@@ -90,6 +106,8 @@ class Jobs(Resource[JobView]):
             "metadata": metadata_query(metadata),
             "description": description,
             "unique_key": key,
+            "limit_key": [f"{each}={value}" for each, value in keys.items()] if keys else None,
+            **{field: to_rfc3339(time) for field, time in times.items() if time is not None},
         }
         page = {"limit": limit, "cursor": cursor, "consistency": consistency}
         return await self._request(Page[JobView], "GET", "/v1/jobs", params={**filters, **page})

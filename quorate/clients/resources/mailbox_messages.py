@@ -258,7 +258,7 @@ class Messages(Resource[MessageView]):
         jobs = [job for job in jobs if not job.finished] or jobs
         if not jobs:
             raise NotFound(f"No job of task {task!r} has this unique key.", code="unknown_job")
-        if len({job.id for job in jobs}) > 1:
+        if len({job.queue if job.finished else job.id for job in jobs}) > 1:
             raise QuorateError("Jobs in several queues have this unique key. Name the queue.")
         return jobs[0].id
 

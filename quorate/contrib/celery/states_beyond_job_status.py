@@ -25,6 +25,7 @@ import re
 import sys
 from collections.abc import Coroutine, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
@@ -254,10 +255,12 @@ class Store:
         It searches the job's queue and the default queue, where every revocation in advance is
         stored.
         """
+        since = datetime.now(UTC) - timedelta(days=REVOCATION_DAYS)  # Older records have expired.
         for queue in dict.fromkeys((self._queue, self.app.conf.task_default_queue)):
             key = _revocation_key(task_id, queue)
             try:
-                if (await self.client.jobs.list(name=STATE, queue=queue, key=key)).items:
+                records = (await self.client.jobs.list(name=STATE, queue=queue, key=key)).items
+                if any(each.finished_at is None or each.finished_at > since for each in records):
                     return True
             except AccessDenied:
                 if queue == self._queue:

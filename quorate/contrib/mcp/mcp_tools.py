@@ -196,7 +196,7 @@ ARGUMENTS: Mapping[str, str] = {
     "tag": "Only jobs with this tag.",
     "metadata": "Only jobs with all of these metadata entries, each written as order=42.",
     "description": "Only jobs whose description contains these words.",
-    "unique_key": "Only the job that holds this unique key. Requires `name`.",
+    "unique_key": "Only the jobs that were submitted with this unique key.",
     "error": "Only jobs whose error type or message contains this text.",
     "group": "Only jobs of this failure group, as group_dead returns it.",
     "count": "The number of runs to return.",

@@ -197,6 +197,9 @@ class Unreadable(Nothing):
     async def lookup(self, job_id):
         raise HistoryError("the disk fails")
 
+    def missing_ranges(self, index):
+        return ()
+
     async def list(self, *which, **more):
         raise HistoryError("the disk fails")
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncIterator
 from dataclasses import replace
 
 import pytest
@@ -12,7 +13,7 @@ JOB = {"name": "t", "payload": 1}
 
 
 @pytest.fixture
-async def heir(pair: tuple[Api, Api]) -> tuple[Api, Api]:
+async def heir(pair: tuple[Api, Api]) -> AsyncIterator[tuple[Api, Api]]:
     """Returns `(old, new)`. Jobs 1 and 2 ended on `old`. `new` leads but lacks the history."""
     old, new = pair
     assert (await old("POST", "/v1/jobs", JOB, Idempotency_Key="k1")).status == 201
@@ -20,7 +21,8 @@ async def heir(pair: tuple[Api, Api]) -> tuple[Api, Api]:
     await finish(old, 1)  # job 2
     knows(new, old)
     new.node.lead()
-    return old, new
+    yield old, new
+    await new.node.fetcher.on_stop()
 
 
 def falls_silent(api: Api) -> None:
@@ -86,12 +88,48 @@ async def test_a_repeated_submission_gets_its_first_answer(heir: tuple[Api, Api]
     assert answer.json == await old.get("/v1/jobs/1")
 
 
-async def test_cloning_a_job_that_is_not_fetched_yet_gets_503(heir: tuple[Api, Api]) -> None:
+async def test_a_job_that_is_not_fetched_yet_can_be_cloned(heir: tuple[Api, Api]) -> None:
     _, new = heir
+    assert (await new("POST", "/v1/jobs/2/clone")).status == 201
+    falls_silent(new)
     answer = await new("POST", "/v1/jobs/2/clone")
     assert (answer.status, answer.code) == (503, "history_unavailable")
-    assert "nothing was changed" in answer.json["detail"]
     assert (await new("POST", "/v1/jobs/77/clone")).status == 404
+
+
+async def test_lists_and_dependencies_use_the_history_of_peers(heir: tuple[Api, Api]) -> None:
+    old, new = heir
+    for path in ("/v1/jobs", "/v1/jobs?status=cancelled", "/v1/jobs?limit=1", "/jobs"):
+        answer = await new("GET", path)
+        assert answer.json == await old.get(path)
+        assert "X-Quorate-History" not in answer.headers
+    completed = {"filter": {"status": "completed"}}
+    requests = [
+        ("POST", "/v1/jobs/status", completed),
+        ("POST", "/v1/jobs/clone", completed | {"dry_run": True}),
+        ("GET", "/v1/jobs?status=completed&finished_after=2001-01-01T00:00:00Z"),
+    ]
+    for request in requests:
+        assert len((await new(*request)).json["items"]) == 1
+    dependent = "POST", "/v1/jobs", {"name": "t", "depends_on": ["2"]}
+    assert (await new(*dependent)).status == 201
+    assert not await new.node.history.list(), "a peer's rows are shown, not stored"
+    falls_silent(new)
+    for request in (*requests, dependent, ("GET", "/v1/schedules/s/runs")):
+        answer = await new(*request)
+        assert (answer.status, answer.code) == (503, "history_unavailable"), request
+    assert (await new("GET", "/v1/jobs?status=pending")).status == 200
+    assert (await new("GET", "/v1/jobs?consistency=stale")).status == 200
+
+
+async def test_a_list_has_what_only_this_node_dropped(heir: tuple[Api, Api]) -> None:
+    _, new = heir
+    history = new.node.history
+    await history.flushed(new.node.raft.applied_index)
+    await history.exchange.drop_expired_gaps(1 << 60)
+    history.pruner.dropped = history.pruner.dropped._replace(successes_ms=new.node.clock.now_ms())
+    assert history.is_complete
+    assert len((await new.get("/v1/jobs"))["items"]) == 2
 
 
 async def test_cancel_and_retry_of_a_finished_job_need_no_history(

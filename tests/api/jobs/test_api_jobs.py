@@ -139,8 +139,7 @@ async def test_a_job_is_found_by_its_unique_key(api):
     assert await found("unique_key=k&name=t&queue=default") == []
     assert await found("unique_key=k&name=t&status=completed") == []
     assert await found("unique_key=l&name=t") == []
-    refused = await api("GET", "/v1/jobs?unique_key=k")
-    assert (refused.status, refused.pointer) == (422, "/name")
+    assert len(await found("unique_key=k")) == 2
     await api("POST", f"/v1/jobs/{first}/cancel")
     assert await found("unique_key=k&name=t&status=cancelled") == [first]
 

@@ -15,10 +15,14 @@ from typing import TYPE_CHECKING
 
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.key_and_date_filter import ALWAYS, KeysAndDates
+from cluster.machine.jobs.keys.limit_key_table import JobKeys, SetRow
 from cluster.machine.jobs.storage.blocks import Block
 from cluster.machine.jobs.storage.table import JobTable
+from cluster.machine.limits.table import LimitSubject
 
 if TYPE_CHECKING:
+    from cluster.machine.jobs.storage.blocks import Block
     from cluster.machine.jobs.storage.rows import Job, SpecRow
     from cluster.machine.state import State
     from cluster.machine.tables import Tables
@@ -108,8 +112,9 @@ def list_job_ids(
     tables, states = state.tables, job_filter.live_states()
     if not states:
         return []
-    if job_filter.notes is not None:
-        if scan_limit is not None and len(tables.job_notes) > scan_limit:
+    if job_filter.notes is not None or job_filter.keys_and_dates is not None:
+        scanned = tables.job_notes if job_filter.notes is not None else tables.jobs
+        if scan_limit is not None and len(scanned) > scan_limit:
             return None
         return run_to_end(job_ids_in_steps(state, job_filter, before_id, limit, matching_specs))
     if scan_limit is not None and len(tables.jobs.unordered) > scan_limit:
@@ -143,6 +148,13 @@ def job_ids_in_steps(
     )  # kept alive here, because `JobScan` refers to them by id()
     top = min(before_id or state.next_job_id, state.next_job_id)
     listing = JobScan(state.tables.jobs, spec_rows, job_filter.live_states())
+    if (wanted := job_filter.keys_and_dates) is not None:
+        if wanted.finished != ALWAYS:
+            return []
+        listing.accepts = lambda entry: has_keys_and_dates(state, wanted, entry)
+        if wanted.limit_keys and job_filter.notes is None:
+            chunks = _ids_with_key(state.tables.job_keys, *wanted.limit_keys[0], top)
+            return (yield from listing.among(chunks, limit))
     if job_filter.notes is not None:
         return (
             yield from listing.among(
@@ -150,6 +162,29 @@ def job_ids_in_steps(
             )
         )
     return (yield from listing.in_steps(top, limit))
+
+
+def _ids_with_key(table: JobKeys, name: str, value: str, top: int) -> Iterator[list[int]]:
+    """Yield the ids below `top` of the jobs with this limit key, in descending order and in chunks
+    that may be empty. The table may change between chunks."""
+    usage = table.usage_of(LimitSubject("key", name, value))
+    ids = [] if usage is None else sorted(table.jobs)  # fast, because they are almost sorted
+    for end in range(bisect_left(ids, top), 0, -PORTION):
+        yield [
+            job_id
+            for job_id in reversed(ids[max(end - PORTION, 0) : end])
+            if (row := table.jobs.get(job_id)) is usage
+            or (isinstance(row, SetRow) and usage in row.places)
+        ]
+
+
+def has_keys_and_dates(
+    state: State, wanted: KeysAndDates, entry: Job | Block, finished_ms: int = 0
+) -> bool:
+    key = "" if entry.extra is None else entry.extra.unique_key
+    return wanted.fits(entry.spec_row.spec.queue, key, entry.created_ms, finished_ms) and (
+        not wanted.limit_keys or wanted.fits_keys(state.tables.job_keys.of(entry.id))
+    )
 
 
 class JobScan:
@@ -166,6 +201,7 @@ class JobScan:
         """Set up the search. `scan_limit` limits how many of the ordered rows are scanned.
         `is_truncated` is set if there are more."""
         self.is_truncated = False
+        self.accepts: Callable[[Job | Block], bool] | None = None  # for `in_steps` and `among`
         self._scan_limit = scan_limit
         self._jobs = jobs
         self._spec_ids = None if spec_rows is None else {id(row) for row in spec_rows}
@@ -227,7 +263,7 @@ class JobScan:
             block = blocks[first]
             if self._spec_ids is None or id(block.spec_row) in self._spec_ids:
                 self._remaining_in_blocks -= block.live
-                if block.state in self._states:
+                if block.state in self._states and (self.accepts is None or self.accepts(block)):
                     yield from reversed([*takewhile(top.__gt__, block.ids())])
 
     def in_steps(self, top: int, limit: int) -> Generator[None, None, list[int]]:
@@ -280,6 +316,7 @@ class JobScan:
             if row is not None
             and row.state in states
             and (spec_ids is None or id(row.spec_row) in spec_ids)
+            and (self.accepts is None or self.accepts(row))
         ]
 
 

@@ -1,0 +1,145 @@
+"""Reads finished jobs from this node's history, and completes the result from other members.
+
+Members are asked if this node has a gap, or has dropped for space what they may still have. Their
+rows are only shown, never stored. If a gap remains that a silent member could fill, the read fails.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Annotated, Literal
+
+import msgspec
+from msgspec import Meta, Struct
+
+from cluster.actors.history.gap_fetcher import PeerRequestError
+from cluster.history import FinishedJob, History, HistoryError, ScheduleEventRecord
+from cluster.history.record_types import HistoryQuery
+from cluster.history.step_journals import StoredSteps
+from cluster.history.transfer.gaps import complete_ranges, subtract_ranges
+
+if TYPE_CHECKING:
+    from cluster.actors.services_for_api import Services
+
+# Both describe the current request.
+STAYS_LOCAL = ContextVar("history_stays_local", default=False)
+WAS_COMPLETED = ContextVar("history_was_completed", default=False)
+
+NUMBER_MAX = (1 << 63) - 1
+Number = Annotated[int, Meta(ge=-NUMBER_MAX, le=NUMBER_MAX)]
+
+
+class MemberSilentError(HistoryError):
+    """This node lacks a part of the history, and a member that may have it does not answer."""
+
+
+class HistoryRead(Struct, frozen=True):
+    """One read of a history. `before` is a job id or an event's number, and 0 sets no bound."""
+
+    kind: Literal["job", "steps", "list", "runs", "runs_by_date", "events"] = "job"
+    job_id: Number = 0
+    query: HistoryQuery = HistoryQuery()
+    schedule_id: str = ""
+    nominal_ms: Number | None = None
+    between_ms: tuple[Number, Number] = (0, 0)
+    before: Number = 0
+    limit: Annotated[int, Meta(ge=1, le=100_000)] = 1
+
+
+class Found(Struct):
+    """The result of a read. `whole` has the ranges of log entries without a gap."""
+
+    cluster_id: str = ""
+    whole: list[tuple[int, int]] = []
+    dropped_ms: int = 0
+    rows: Sequence[FinishedJob] = ()
+    events: Sequence[ScheduleEventRecord] = ()
+    steps: StoredSteps | None = None
+
+
+async def read_for_member(services: Services, read: HistoryRead) -> Found:
+    await services.raft.between_entries()
+    history, index = services.history, services.raft.applied_index
+    whole = [*complete_ranges(index, history.missing_ranges(index))]
+    found = await _read_locally(history, read)
+    found.cluster_id, found.whole = services.fetcher.cluster_id, whole
+    found.dropped_ms = max(*history.pruner.dropped, history.retention_cutoff_ms())
+    return found
+
+
+async def _read_locally(history: History, read: HistoryRead) -> Found:
+    before, limit, schedule_id = read.before or None, read.limit, read.schedule_id
+    match read.kind:
+        case "job":
+            return Found(rows=[*filter(None, [await history.lookup(read.job_id)])])
+        case "steps":
+            function = await history.step_journals.find(read.job_id)
+            return Found(steps=StoredSteps.of(read.job_id, "", 0, function) if function else None)
+        case "list":
+            filters = msgspec.structs.asdict(read.query)
+            return Found(rows=await history.list(before_id=before, limit=limit, **filters))
+        case "runs":
+            return Found(rows=await history.runs(schedule_id, read.nominal_ms, before, limit))
+        case "runs_by_date":
+            return Found(rows=await history.runs_by_date(schedule_id, *read.between_ms, limit))
+        case "events":
+            return Found(events=await history.schedule_events(schedule_id, before, limit))
+
+
+async def read_history(services: Services, read: HistoryRead) -> Found:
+    """Return what the cluster's histories hold. Raises HistoryError."""
+    history, fetcher = services.history, services.fetcher
+    gaps = [*history.missing_ranges(services.raft.applied_index)]  # They may close during the read.
+    found = await _read_locally(history, read)
+    gaps += history.missing_ranges(services.raft.applied_index)  # It may also find damage.
+    wants_dropped = _may_lack_dropped(history, read, found)
+    if STAYS_LOCAL.get() or not (gaps or wants_dropped):
+        return found
+    silent = []
+    for peer in services.raft.consensus.peers():
+        if not (wants_dropped or subtract_ranges(gaps, fetcher.known_to_lack(peer.id))):
+            continue
+        try:
+            body = await fetcher.read_from(peer, msgspec.msgpack.encode(read))
+            other = msgspec.msgpack.decode(body, type=Found)
+        except (PeerRequestError, TimeoutError, msgspec.MsgspecError):
+            other = None
+        if other is None or other.cluster_id != fetcher.cluster_id:
+            silent.append(peer.id)
+            continue
+        _merge(history, read, found, other, max((last for _, last in gaps), default=0))
+        gaps = subtract_ranges(gaps, other.whole)
+    names = [each for each in silent if subtract_ranges(gaps, fetcher.known_to_lack(each))]
+    if names and not (found.steps or (read.kind == "job" and found.rows)):
+        raise MemberSilentError(
+            f"this node's history is incomplete, and {', '.join(names)}, which may have the "
+            "jobs, does not answer; try again later, or read with consistency=stale"
+        )
+    WAS_COMPLETED.set(not gaps)
+    return found
+
+
+def _may_lack_dropped(history: History, read: HistoryRead, found: Found) -> bool:
+    dropped_ms = max(history.pruner.dropped)
+    if not (dropped_ms and any(history.retention_reached_ms())):
+        return False
+    is_short = len(found.rows) + len(found.events) < read.limit
+    return is_short or (read.kind != "job" and any(r.created_ms <= dropped_ms for r in found.rows))
+
+
+def _merge(history: History, read: HistoryRead, found: Found, other: Found, gaps_end: int) -> None:
+    def is_outdated(row: FinishedJob) -> bool:
+        """A job may have ended again within our gap. A member without that gap knows better."""
+        is_known = row.index < gaps_end and row.finished_ms > other.dropped_ms
+        return is_known and not subtract_ranges([(row.index, gaps_end)], other.whole)
+
+    rows = [row for row in found.rows if not is_outdated(row)]
+    rows += filter(history.visible, other.rows)
+    latest = {row.job_id: row for row in sorted(rows, key=lambda row: row.index)}
+    by_date = read.kind == "runs_by_date"
+    rows = sorted(latest.values(), key=lambda row: (row.nominal_ms * by_date, row.job_id))
+    events = {event.seq: event for event in (*found.events, *other.events)}
+    found.rows = rows[::-1][: read.limit]
+    found.events = [events[seq] for seq in sorted(events, reverse=True)[: read.limit]]
+    found.steps = found.steps or other.steps

@@ -1,0 +1,47 @@
+"""The criteria of a job search that concern single jobs: unique key, limit keys and dates."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated, Protocol
+
+from msgspec import Meta, Struct
+
+END_MS = 1 << 53
+BoundMs = Annotated[int, Meta(ge=0, le=END_MS)]
+ALWAYS = (0, END_MS)
+
+
+class NamedValue(Protocol):
+    @property
+    def name(self) -> str: ...
+    @property
+    def value(self) -> str: ...
+
+
+def given_key(queue: str, stored: str) -> str:
+    """Return a stored unique key as it was submitted, without its task and its queue."""
+    return stored.partition("\n")[0].removeprefix(f"{queue}\x1f")
+
+
+class KeysAndDates(Struct, frozen=True, gc=False):
+    """A job must have this unique key (if any) and all these limit keys. The ranges of time include
+    their start and exclude their end."""
+
+    unique_key: str = ""
+    limit_keys: tuple[tuple[str, str], ...] = ()
+    created: tuple[BoundMs, BoundMs] = ALWAYS
+    finished: tuple[BoundMs, BoundMs] = ALWAYS
+
+    def fits(self, queue: str, stored_key: str, created_ms: int, finished_ms: int) -> bool:
+        """Check all but the limit keys. `finished_ms` is 0 for a job that has not finished."""
+        return (
+            self.created[0] <= created_ms < self.created[1]
+            and (
+                self.finished == ALWAYS or (self.finished[0] or 1) <= finished_ms < self.finished[1]
+            )
+            and (not self.unique_key or given_key(queue, stored_key) == self.unique_key)
+        )
+
+    def fits_keys(self, keys: Iterable[NamedValue]) -> bool:
+        return not self.limit_keys or {*self.limit_keys} <= {(key.name, key.value) for key in keys}
