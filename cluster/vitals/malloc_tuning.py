@@ -12,6 +12,7 @@ import contextlib
 import ctypes
 
 M_ARENA_MAX = -8  # malloc.h
+_malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # A fork must not call the loader.
 
 
 class MallInfo(ctypes.Structure):
@@ -39,3 +40,10 @@ def share_one_heap() -> None:
     """Limit glibc to one arena. Call this before starting threads. Other C libraries ignore it."""
     with contextlib.suppress(OSError, AttributeError):
         ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
+
+
+def release_free_pages() -> None:
+    """Give malloc's free pages back to the kernel. A fork does so, because each such page would be
+    copied when the node reuses it."""
+    if _malloc_trim is not None:
+        _malloc_trim(0)

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from cluster.consensus.public_types import SnapshotError
 from cluster.scratch_files import DESCRIPTORS
+from cluster.vitals.malloc_tuning import release_free_pages
 
 MAX_DESCRIPTOR = 65_536
 ERROR_BYTES = 2_000
@@ -80,6 +81,7 @@ def run_child(work: Callable[[], None], error_pipe: int, niceness: int = 10) -> 
             os.nice(niceness)
         with contextlib.suppress(OSError):  # If memory runs out, the kernel should spare the node.
             Path("/proc/self/oom_score_adj").write_text("1000", encoding="ascii")
+        release_free_pages()
         work()
         status = 0
     except BaseException as error:
