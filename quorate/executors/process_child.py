@@ -38,7 +38,7 @@ from ..application.attempts.log_and_print_capture import (
 from ..application.context import CURRENT, Context
 from ..application.durable.asyncio_hooks import observed
 from ..application.durable.calls_from_sync_functions import finish_from_thread, run_to_end
-from ..application.durable.interruptible_thread_call import ThreadStopped
+from ..application.durable.interruptible_thread_call import ThreadCall, ThreadStopped
 from ..application.durable.step_store_interface import Store
 from ..application.durable.stream_chunks import DONE
 from ..application.durable.sync_context import SyncContext
@@ -284,7 +284,7 @@ class Process:
 
 def _call_and_finish(function: Callable[[], Any], context: Context) -> Any:
     try:
-        value = function()
+        value = ThreadCall(function)()
         if inspect.iscoroutine(value):  # A decorator has wrapped an `async def`.
             return asyncio.run(run_to_end(context, observed(context, value)))
         return value

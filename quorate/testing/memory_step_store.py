@@ -61,7 +61,7 @@ class MemoryStepStore(Store):
         self.logged: list[int] = []  # The attempts whose log is kept.
         self.renewed_with: Raw | UnsetType = UNSET  # The payload of the latest BeginAgain.
         self.moves: list[DurableRequest] = []  # Every operation, for tests to inspect.
-        self.on_stay: Callable[[Collection[asyncio.Task[Any]], float], None] = lambda *_: None
+        self.on_stay: Callable[[Collection[asyncio.Task[Any]], float], bool] = lambda *_: True
         self.questions: dict[int, Asked] = {}  # Open questions, by wait number.
         self.answers: dict[bytes, Raw] = {}  # Prepared answers, by question name.
         self.mailbox: MailboxBackend = MemoryMailbox()
@@ -142,8 +142,8 @@ class MemoryStepStore(Store):
         for listener in self._listeners:
             listener()
 
-    def stays(self, tasks: Collection[asyncio.Task[Any]], seconds: float) -> None:
-        self.on_stay(tasks, seconds)
+    def stays(self, tasks: Collection[asyncio.Task[Any]], seconds: float) -> bool:
+        return self.on_stay(tasks, seconds)
 
     # -- for functions ---------------------------------------------------------------------------
 

@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Iterable
 
     from ..application.durable.function_attempt import Function
+    from ..application.durable.task_scope import Branch
     from .memory_mailbox import MemoryMailbox
     from .memory_step_store import MemoryStepStore
     from .mocked_steps import StepScript
@@ -95,14 +96,19 @@ class RecordingPort:
         self.has_left = True
         self._end(context, tasks)
 
-    def stay(self, context: Context, tasks: Iterable[Task], seconds: float) -> None:
-        """Handles a wait of `seconds` during which an asyncio timer prevents suspension.
+    def stay(self, context: Context, tasks: Iterable[Task], seconds: float) -> bool:
+        """Handles a wait of `seconds` beside asyncio timers or I/O. Returns False if only libraries
+        are active, whose housekeeping a test does not wait for.
 
         If the wait ends before the timer and within `stays_seconds_max`, it is skipped. Otherwise
         the attempt ends with NotDurable, unless the timer is short enough to wait for in real time.
         """
         assert self.store is not None
-        timer = first_timer(context)
+        branches = function_branches(context)
+        if any(branch.is_busy for branch in branches):
+            return True
+        if (timer := first_timer(context, branches)) is None:
+            return False
         if seconds <= min(timer.seconds, self.stays_seconds_max):
             self.store.jump(seconds)
         elif timer.seconds > SHORT_TIMER_SECONDS:
@@ -113,6 +119,7 @@ class RecordingPort:
                 'ctx.event("paid", timeout="2d")'
             )
             self._end(context, tasks)
+        return True
 
     def raise_if_ended(self) -> None:
         """Raises the exception that ended the attempt, even if the function caught the
@@ -260,11 +267,37 @@ class Timer(NamedTuple):
     place: str
 
 
-def first_timer(context: Context) -> Timer:
-    """Returns the function's timer that ends first."""
+def function_branches(context: Context) -> list[Branch]:
+    """Returns the function's tasks, without the background tasks of libraries."""
     from .user_code_locations import awaiting_location
 
+    branches = context.task_scope().branches
+    return [
+        each
+        for each in branches
+        if each.is_durable or awaiting_location(each.work) or _may_be_awaited(each)
+    ]
+
+
+def _may_be_awaited(branch: Branch) -> bool:
+    return any(each.is_durable and each.task and not each.call for each in branch.lineage())
+
+
+def first_timer(context: Context, branches: list[Branch]) -> Timer | None:
+    """Returns the first timeout of these tasks. A library's own timer, such as the keep-alive of a
+    connection, does not count."""
+    from .user_code_locations import awaiting_location, is_of_user
+
+    def is_timeout(callback: Any) -> bool:
+        code = getattr(callback, "__code__", None)
+        if code is None or is_of_user(code.co_filename):
+            return True
+        return str(callback.__module__).startswith(("asyncio.", "anyio."))
+
     scope = context.task_scope()
-    timer = min(scope.timers, key=lambda each: each.when())
+    timers = [each for branch in branches for each in branch.timers if is_timeout(each.callback)]
+    if not timers:
+        return None
+    timer = min(timers, key=lambda each: each.when())
     places = (awaiting_location(branch.work) for branch in timer.branch.lineage())
     return Timer(timer.when() - scope.loop.time(), next(filter(None, places), context.name))

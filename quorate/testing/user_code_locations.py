@@ -21,6 +21,7 @@ from ..application.durable.step_threads import STEP
 
 PACKAGE = str(Path(__file__).parents[1])
 LIBRARIES = tuple({sysconfig.get_paths()[name] for name in ("stdlib", "purelib", "platlib")})
+LIBRARIES += tuple(path for path in sys.path if path.endswith("-packages"))
 ORIGIN_FRAMES = 12
 COROUTINE = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 MAKERS = ("random.py", "uuid.py", "secrets.py")

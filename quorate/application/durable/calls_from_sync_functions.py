@@ -262,10 +262,15 @@ class WaitingThreads:
 
     def __init__(self) -> None:
         self.waits: set[ThreadWait] = set()
+        self.own_call: ThreadCall | None = None  # It runs the job's function.
         self._has_stopped = False
 
     def begin(self, wait: ThreadWait, *, is_over: bool) -> None:
         self.waits.add(wait)
+        if wait.is_own and self.own_call is None:
+            from .interruptible_thread_call import RUNNING
+
+            self.own_call = RUNNING.get(wait.thread_id)
         if is_over and not self._has_stopped:
             self.stop()
 

@@ -14,6 +14,8 @@ from typing import Any
 
 from ..attempts.forked_child_exit import exit_if_forked
 
+RUNNING: dict[int, ThreadCall] = {}  # The outermost call of each thread, by the id of the thread.
+
 
 class ThreadStopped(BaseException):
     """Raised in a plain function whose job has to end. `except Exception` does not catch it."""
@@ -39,6 +41,7 @@ class ThreadCall:
                 raise self._exception_class
             self._thread_id = threading.get_ident()
         try:
+            RUNNING.setdefault(self._thread_id, self)
             return self._function()
         except StopIteration as error:  # A future rejects it, so the job would never end.
             raise RuntimeError("the task raised StopIteration") from error
@@ -57,6 +60,8 @@ class ThreadCall:
             is_sent = False
             try:
                 with self._lock:
+                    if RUNNING.get(self._thread_id) is self:
+                        del RUNNING[self._thread_id]
                     self._thread_id = 0
                 is_sent = self._stopped
                 while is_sent:

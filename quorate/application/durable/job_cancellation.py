@@ -73,7 +73,9 @@ class JobCancellation:
 
     def _grace_seconds(self) -> float:
         function = self._function
-        if function.main_task is None:  # A thread can be stopped only in a call.
+        if (
+            function.main_task is None
+        ):  # A replay can stop a thread at the same point only in a call.
             return 0.0 if function.open else STOP_SECONDS
         if self._journal.was_interrupted and not function.is_live and function.is_busy:
             return ORDER_SECONDS  # The code may be on its way to the step that was interrupted.
@@ -92,8 +94,16 @@ class JobCancellation:
         self._cancelled_task = function.main_task
         if self._cancelled_task is not None:
             self._cancelled_task.cancel()
-        else:
-            self._is_owed = not (threads and threads.waits)
+        elif not (threads and threads.waits):
+            self._is_owed = True
+            function.scope.loop.call_later(STOP_SECONDS, self._interrupt_thread)
+
+    def _interrupt_thread(self) -> None:
+        """Stops a plain function that neither makes a call nor heeds `ctx.cancelled`."""
+        threads = self._context.threads
+        if self._is_owed and threads and threads.own_call and not threads.waits:
+            self._is_owed = False
+            threads.own_call.interrupt()
 
     def note_last_timeout(self, key: bytes) -> None:
         """The timeout of the last attempt runs the clean-up too. If it was the job's deadline, a

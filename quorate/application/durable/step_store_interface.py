@@ -90,10 +90,10 @@ class Store(Protocol):
         directly."""
         return
 
-    def stays(self, tasks: Collection[asyncio.Task[Any]], seconds: float) -> None:
-        """Notifies the store that asyncio timers in these tasks keep the function from being
-        suspended for `seconds`. Only the test kit's store acts on it."""
-        return
+    def stays(self, tasks: Collection[asyncio.Task[Any]], seconds: float) -> bool:
+        """Returns whether a function that is not idle stays during its wait of `seconds`. Only the
+        test kit's store ever says no."""
+        return True
 
     async def begin(self, release: str) -> None:
         """Declares that this attempt runs a durable function, with the code that `release`

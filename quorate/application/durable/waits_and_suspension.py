@@ -161,11 +161,10 @@ class OpenWaits:
             if function.calls and function.main_task is not None:
                 seconds = 0.0  # The task has no `ctx` parameter. Its next attempt is tracked.
         elif is_busy or scope.timers or self._may_get_signal():
-            if not must_leave:
-                if scope.timers and not is_busy:
-                    self._store.stays(function.tasks(), seconds)
+            if must_leave:
+                return min(seconds, self._seconds_until_recheck())
+            if self._store.stays(function.tasks(), seconds):
                 return None
-            seconds = min(seconds, self._seconds_until_recheck())
         return seconds
 
     def _may_get_signal(self) -> bool:

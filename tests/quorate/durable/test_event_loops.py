@@ -13,7 +13,8 @@ from attempts import Attempts
 from functions_of_users import RETURNS
 from test_functions_of_users import job
 
-from quorate import Context
+from quorate import Context, Scheduler
+from quorate.testing import run_task
 from quorate.testing.memory_step_store import MemoryStepStore
 
 
@@ -23,11 +24,26 @@ async def common_patterns() -> None:
         assert await attempts.result() == returned
 
 
+async def respond(_: web.BaseRequest) -> web.Response:
+    return web.Response(text="ok")
+
+
+async def test_a_test_does_not_wait_for_the_housekeeping_of_a_library() -> None:
+    @Scheduler().task()
+    async def fetch(ctx: Context) -> str:
+        async with aiohttp.ClientSession() as session:
+            text = await (await session.get(server.make_url("/"))).text()
+            cleaner = asyncio.create_task(asyncio.sleep(600))
+            await ctx.sleep("trial", "14d")
+        cleaner.cancel()
+        return text
+
+    async with RawTestServer(respond) as server:
+        assert await run_task(fetch) == "ok"
+
+
 async def requests_between_steps() -> None:
     httpx, done = pytest.importorskip("httpx"), list[Any]()
-
-    async def respond(_: web.BaseRequest) -> web.Response:
-        return web.Response(text="ok")
 
     async def branch(ctx: Context, number: int) -> None:
         url = str(server.make_url("/"))

@@ -25,7 +25,7 @@ from quorate.testing import local_node
 pytestmark = pytest.mark.usefixtures("forked")
 
 IN_PROCESS = """
-import os
+import os, time
 from quorate import BeginAgain, Context, Scheduler, SyncContext, current
 
 app = Scheduler()
@@ -59,6 +59,17 @@ def refused(ctx: Context) -> None:
 def sleeps(ctx: Context) -> None:
     ctx.progress(0.5)
     ctx.sleep("long", "1h")
+
+@app.task(kind="process")
+def spins(ctx: Context) -> None:
+    ctx.with_options(undo=note).run("charge", note, "a")
+    ctx.publish("charged", True)
+    while True:
+        time.sleep(0.01)
+
+@app.task()
+def spins_in_thread(ctx: Context) -> None:
+    spins.function(ctx)
 
 @app.task(kind="process")
 def process_id() -> int:
@@ -222,6 +233,23 @@ async def test_functions_in_a_process_save_steps_through_their_worker(
         assert [line for text in logs for line in text.splitlines() if "ran" in line] == [
             "ran a", "ran b", "ran a", "ran b", "ran 17",
         ]  # fmt: skip
+
+
+@pytest.mark.slow
+async def test_a_cancellation_stops_a_function_that_makes_no_further_call(
+    app: Scheduler, module: ModuleType
+) -> None:
+    async def cancel(task: str) -> None:
+        handle = await app.submit(task)
+        await handle.state("charged", wait=60)
+        while len(await app.client.jobs.steps(handle.id)) < 2:
+            pass
+        await handle.cancel()
+        assert (await handle.wait(60)).status == "cancelled"
+        assert (await app.client.jobs.steps(handle.id))[-1].name == ["charge", "(undo)"]
+
+    async with Worker(module.app, slots=2):
+        await asyncio.gather(cancel("spins"), cancel("spins_in_thread"))
 
 
 async def test_a_suspended_function_frees_its_thread(
