@@ -12,10 +12,8 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
-import time
-from collections.abc import Callable, Collection, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Coroutine, Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, TypeVar, cast
 from urllib.parse import urlencode
@@ -51,6 +49,7 @@ from cluster.settings import Settings
 
 from ..clients.transport import Response
 from ..wire.frames.from_node import Assignment
+from .hidden_mocks import mocks_hidden, wall_time
 from .node_without_raft import SingleNode
 from .simulation.node import MemoryHistory, RightClock
 
@@ -74,7 +73,7 @@ class SkippingClock:
     def read(self) -> None:
         """Samples the current time for `now_ms`. Call this in the test's thread, where a library
         may have frozen the time."""
-        self._sampled_ms = round(time.time() * 1000)
+        self._sampled_ms = round(wall_time() * 1000)
 
     def now_ms(self) -> int:
         return self._sampled_ms + self.skipped_ms
@@ -401,29 +400,12 @@ class MemoryLoop(asyncio.BaseEventLoop):
         self._give_up_at = self._now + SKIPPED_SECONDS_MAX
         call = self.create_task(work)
         self._call = call
-        with self._real_sleep():
+        with mocks_hidden():
             self.run_forever()
         if not call.done():
             call.cancel()
             raise RuntimeError("the in-memory node did not answer; please report this as a bug")
         return call.result()
-
-    @contextmanager
-    def _real_sleep(self) -> Iterator[None]:
-        """Hides a test's mock of `asyncio.sleep` from the node. Other event loops still get it."""
-        mock, names = asyncio.sleep, vars(asyncio)
-
-        def sleep(*args: Any, **options: Any) -> Any:
-            is_node = asyncio._get_running_loop() is self
-            return (asyncio.tasks.sleep if is_node else mock)(*args, **options)
-
-        if mock is not asyncio.tasks.sleep:
-            names["sleep"] = sleep
-        try:
-            yield
-        finally:
-            if names["sleep"] is sleep:
-                names["sleep"] = mock
 
     def time(self) -> float:
         return self._now

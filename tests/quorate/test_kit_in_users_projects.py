@@ -69,6 +69,27 @@ def test_a_mock_of_asyncio_sleep_sees_only_the_calls_of_the_task() -> None:
     assert sleep.await_args_list == [call(3600)]
 
 
+@pytest.mark.parametrize(
+    "target",
+    [
+        "aiohttp.ClientSession",
+        "sqlite3.connect",
+        "asyncio.to_thread",
+        "asyncio.create_task",
+        "time.time",
+    ],
+)
+def test_the_node_does_not_use_up_other_mocks(target: str) -> None:
+    app = Scheduler("http://127.0.0.1:1")
+
+    @app.task(name="echo")
+    async def echo(n: int) -> int:
+        return n
+
+    with patch(target, side_effect=[1, 2, 3]), eager(app):
+        assert echo.submit_sync(1).result() == 1
+
+
 def test_the_parsers_of_earlier_releases_are_attributes_of_their_package() -> None:
     source = "import quorate.parsing as p; p.sizes, p.moments.parse_moment, p.switches, p.traces\n"
     source += "from quorate.parsing import *; durations; assert not hasattr(p, 'other')"

@@ -85,8 +85,8 @@ class Year:
     memory_mb: int = 512
     volume_mb: int = 2048
     volumes: int = 10
-    job_bytes: int = 16_000
-    outage_jobs: int = 20_000
+    job_bytes: int = 64_000
+    outage_jobs: int = 5_000
     days: int = 365
 
     async def run(self, folder: Path, programs: Path) -> list[str]:
