@@ -13,6 +13,7 @@ from cluster.machine.feature_level_support import (
     LEVEL_9,
     LEVEL_11,
     LEVEL_12,
+    LEVEL_13,
 )
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.dead_letters import DeadJob
@@ -104,6 +105,8 @@ class State:
         self.tables.controls.knows_tenants = self.tables.limits.knows_tenants = level >= LEVEL_9
         self.tables.starts.catches_up = level >= LEVEL_11
         self.tables.workflows.has_shares = level >= LEVEL_12
+        if level >= LEVEL_13:
+            self.tables.workflows.keep_failures(self.tables.dead)
         # Below LEVEL_12, a few results depend on how a job is stored, so all replicas must store
         # jobs in the same way.
         self.uses_fast_paths = self._wants_fast_paths or level < LEVEL_12

@@ -8,7 +8,7 @@ import pytest
 from machine_replicas import book
 
 from cluster.machine import commands as c
-from cluster.machine import invariants
+from cluster.machine import invariants, snapshot
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
@@ -152,10 +152,50 @@ def test_the_oldest_finished_workflows_are_pruned(monkeypatch: pytest.MonkeyPatc
     for name in "abc":
         plan = StepPlan("s", JobSpec("s", max_retries=0), (b"1",))
         tell(state, SubmitWorkflow(name, (plan,), name))
-        run(state, {"s"}, random.Random(1))
+        run(state, set(), random.Random(1))
     assert [flow.name for flow in state.tables.workflows.by_id.values()] == ["b", "c"]
-    tell(state, c.PurgeDead(list(state.tables.dead)))
     invariants.check_invariants(state)
+
+
+def finish_workflows(state: State, names: str, *fails: str) -> str:
+    """Runs a workflow `a -> b` for each letter, and returns the letters of those that are kept."""
+    first = StepPlan("a", JobSpec("a", max_retries=0), (b"1",))
+    second = StepPlan("b", JobSpec("b"), (b"1",), (), (Edge(0, "success"),), 1)
+    for name in names:
+        tell(state, SubmitWorkflow(name, (first, second)))
+        run(state, {*fails}, random.Random(1))
+    invariants.check_invariants(state)
+    return "".join(sorted(flow.name for flow in state.tables.workflows.by_id.values()))
+
+
+@pytest.mark.parametrize("level", [12, HIGHEST_LEVEL])
+def test_a_dead_letter_keeps_its_workflow(monkeypatch: pytest.MonkeyPatch, level: int) -> None:
+    monkeypatch.setattr(table, "KEPT_MAX", 2)
+    state = State()
+    tell(state, c.RaiseLevel(level), c.RegisterWorker(WORKER))
+    finish_workflows(state, "A", "a")
+    tell(state, c.RaiseLevel(HIGHEST_LEVEL))
+    assert finish_workflows(state, "pqrs") == "Ars"
+    state = snapshot.load(snapshot.dump(state))
+    assert finish_workflows(state, "tuv") == "Auv"
+    tell(state, c.RetryJobs([*state.tables.dead]))
+    run(state, set(), random.Random(1))
+    assert [step.state for step in state.tables.workflows.by_id[1].steps] == [
+        lifecycle.COMPLETED
+    ] * 2
+    assert finish_workflows(state, "wx") == "wx"
+
+
+def test_completed_workflows_are_evicted_first_but_keep_a_part(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(table, "KEPT_MAX", 8)
+    state = raised()
+    finish_workflows(state, "ABCDEFGHIJ", "a")
+    tell(state, c.PurgeDead([*state.tables.dead]))
+    for replica in (snapshot.load(snapshot.dump(state)), state):
+        assert finish_workflows(replica, "") == "ABCDEFGHIJ"
+        assert finish_workflows(replica, "pqrstuvwx") == "EFGHIJwx"
 
 
 def test_a_retry_leaves_no_locks_or_limit_keys_of_failed_jobs_behind() -> None:

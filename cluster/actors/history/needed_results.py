@@ -17,10 +17,11 @@ def is_result_needed(raft: RaftState, tag: str) -> bool:
     match = _STEP_TAG.match(tag)
     if match is None:
         return False
-    workflow = raft.state.tables.workflows.by_id.get(int(match[1]))
+    table = raft.state.tables.workflows
+    workflow = table.by_id.get(int(match[1]))
     if workflow is None:
         return not raft.caught_up  # The log that is being replayed may create it.
-    if workflow.state != RUNNING:
+    if workflow.state != RUNNING and workflow.id not in table.held:
         return False
     sources = {source for plan in workflow.plans for source in plan.sources()}
     plans = [workflow.plans[source] for source in sources]

@@ -339,6 +339,8 @@ def _restore_purged(
     if step is not None and not reattach_dead_letter(state, job_id, *step):
         return Rejected.UNDONE
     tables.dead.add(letter)
+    if step is not None:
+        tables.workflows.update_hold(tables.workflows.by_id[step[0]])
     _restore_side_tables(state, job_id, side_data)
     return None
 

@@ -543,6 +543,7 @@ def dead_letter_purged(state: State, watcher: JobWatcher, job_id: int, payload: 
     elif job_id in flow.steps[watcher.place].bad:
         flow.steps[watcher.place].bad[job_id] = payload
         state.tables.workflows.update_size(flow)
+    state.tables.workflows.update_hold(flow)
     state.tables.watched.drop(job_id, watcher)
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
@@ -23,6 +24,9 @@ WORKFLOWS = "workflows"
 WORKFLOWS_MAX, WORKFLOWS_SHARE = 100_000, 1_000  # running workflows
 KEPT_MAX = 10_000  # finished workflows; see `_next_to_evict`
 RETAINED_BYTES_MAX = 64 << 20
+# Workflows that did not fail are evicted first, down to this part, so that their results are read.
+UNFAILED_DIVISOR = 4
+EVICTED_AT_ONCE = 100  # A purge of dead letters can release many workflows.
 
 WAIT_TIMER_PREFIX = "w:"  # marks waiting steps among the expiry timer keys
 PAUSE_INDEX = -1  # the step index in the timer key of a pause
@@ -160,31 +164,48 @@ class _RetainedRuns:
     def __init__(self) -> None:
         self.ids: dict[str, dict[int, None]] = {}  # in order of their end
         self.counts, self.sizes = TenantUsage(), TenantUsage()
+        self._unfailed: dict[str, dict[int, None]] = {}
+        self._unfailed_sizes = TenantUsage()
 
     def add(self, row: Workflow, size: int) -> None:
         self.ids.setdefault(row.schedule_id, {})[row.id] = None
         self.counts.add(row.schedule_id)
+        if row.state != lifecycle.FAILED:
+            self._unfailed.setdefault(row.schedule_id, {})[row.id] = None
+        self.grow(row, size)
+
+    def grow(self, row: Workflow, size: int) -> None:
         self.sizes.add(row.schedule_id, size)
+        if row.id in self._unfailed.get(row.schedule_id, ()):
+            self._unfailed_sizes.add(row.schedule_id, size)
 
     def drop(self, row: Workflow, size: int) -> None:
-        del self.ids[row.schedule_id][row.id]
-        if not self.ids[row.schedule_id]:
-            del self.ids[row.schedule_id]
+        self.grow(row, -size)
         self.counts.add(row.schedule_id, -1)
-        self.sizes.add(row.schedule_id, -size)
+        for groups in (self.ids, self._unfailed):
+            groups.get(row.schedule_id, {}).pop(row.id, None)
+            if not groups.get(row.schedule_id):
+                groups.pop(row.schedule_id, None)
 
-    def next_to_evict(self, *, by_count: bool) -> int:
+    def next_to_evict(self, *, by_count: bool, spares_failed: bool) -> int:
         """Return the id of the finished workflow to evict next. It is the oldest one without a
         schedule if those use more than half of the space, and otherwise the oldest run of the
         schedule that uses the most."""
         usage, group = self.counts if by_count else self.sizes, ""
         if 2 * usage.by_owner.get("", 0) <= usage.total:
             _, group = max((used, name) for name, used in usage.by_owner.items() if name)
+        if spares_failed and (unfailed := self._unfailed.get(group)):
+            used = len(unfailed) if by_count else self._unfailed_sizes.by_owner.get(group, 0)
+            if UNFAILED_DIVISOR * used > usage.by_owner.get(group, 0):
+                return next(iter(unfailed))
         return next(iter(self.ids[group]))
 
 
 class WorkflowTable:
-    """The table of workflows by id. It also keeps the finished ones in order of their end."""
+    """The table of workflows by id. It also keeps the finished ones in order of their end.
+
+    A finished workflow with a dead letter is *held*: it is outside that order and its limits,
+    because replaying the dead letter continues the workflow."""
 
     section = WORKFLOWS
     row = Workflow
@@ -201,6 +222,9 @@ class WorkflowTable:
         self._retained_runs: dict[str, _RetainedRuns] = {}  # by owner
         self.usage = TenantUsage()  # counts running workflows
         self.has_shares = False  # True from level 12 on
+        self.keeps_failures = False  # True from level 13 on
+        self.held: dict[int, None] = {}
+        self._dead: Container[int] = ()
         self.with_failed_undo: dict[
             int, None
         ] = {}  # ids of workflows that ended with a failed undo
@@ -222,7 +246,7 @@ class WorkflowTable:
         return self.usage.has_room(state, owner, count, limit=WORKFLOWS_MAX, share=WORKFLOWS_SHARE)
 
     def rows(self) -> Iterator[Workflow]:
-        """Yield all workflows: first the finished ones in order of their end, then the rest."""
+        """Yield all workflows: first the evictable ones in order of their end, then the rest."""
         yield from (self.by_id[workflow_id] for workflow_id in self._finished_sizes)
         yield from (self.by_id[i] for i in sorted(self.by_id) if i not in self._finished_sizes)
 
@@ -251,7 +275,7 @@ class WorkflowTable:
                 if step.state == RUNNING:
                     self.await_event(row, step_index)
             if row.state != RUNNING:
-                self.end(row)
+                self.end(row, evicts=not self.keeps_failures)
 
     def add(self, row: Workflow) -> None:
         self.by_id[row.id] = row
@@ -260,19 +284,61 @@ class WorkflowTable:
         if row.key:
             self.by_key[row.key] = row.id
 
-    def end(self, row: Workflow) -> None:
+    def end(self, row: Workflow, *, evicts: bool = True) -> None:
         """Register a workflow as finished, and evict older ones if too many are kept."""
+        self._retain(row)
+        self.usage.add(row.owner, -1)
+        if any(step.undo == lifecycle.FAILED for step in row.steps):
+            self.with_failed_undo[row.id] = None
+        # Make room for at least this workflow, but leave a large surplus to later ends.
+        count_goal = len(self._finished_sizes) - EVICTED_AT_ONCE
+        bytes_goal = self._finished_bytes.total - self._finished_sizes.get(row.id, 0)
+        while evicts and (
+            len(self._finished_sizes) > KEPT_MAX
+            or (self._finished_bytes.total > RETAINED_BYTES_MAX and len(self._finished_sizes) > 1)
+        ):
+            self.forget(self.by_id[self._next_to_evict(row)])
+            if self.keeps_failures and len(self._finished_sizes) <= count_goal:
+                evicts = self._finished_bytes.total > bytes_goal
+
+    def keep_failures(self, dead: Container[int]) -> None:
+        """Switch to the rules of level 13. `dead` is the table of dead letters."""
+        self.keeps_failures, self._dead = True, dead
+        for row in self.by_id.values():
+            self.update_hold(row)
+
+    def _must_hold(self, row: Workflow) -> bool:
+        return bool(self._dead) and any(
+            job_id in self._dead
+            for step in row.steps
+            for job_id in chain((step.job_id, step.undo_id), step.bad, step.undo_bad)
+        )
+
+    def update_hold(self, row: Workflow) -> None:
+        """Hold or release a workflow whose dead letters have changed. A released workflow counts as
+        the newest, so that the purge can still be undone."""
+        if row.state != RUNNING and self._must_hold(row) != (row.id in self.held):
+            self._unretain(row)
+            self._retain(row)
+
+    def _retain(self, row: Workflow) -> None:
+        if self._must_hold(row):
+            self.held[row.id] = None
+            return
         size = self._finished_sizes[row.id] = row.size()
         self._finished_by_owner.setdefault(row.owner, {})[row.id] = None
         self._finished_bytes.add(row.owner, size)
         self._retained_runs.setdefault(row.owner, _RetainedRuns()).add(row, size)
-        self.usage.add(row.owner, -1)
-        if any(step.undo == lifecycle.FAILED for step in row.steps):
-            self.with_failed_undo[row.id] = None
-        while len(self._finished_sizes) > KEPT_MAX or (
-            self._finished_bytes.total > RETAINED_BYTES_MAX and len(self._finished_sizes) > 1
-        ):
-            self.forget(self.by_id[self._next_to_evict(row)])
+
+    def _unretain(self, row: Workflow) -> None:
+        if row.id in self.held:
+            del self.held[row.id]
+            return
+        self._retained_runs[row.owner].drop(row, self._finished_sizes[row.id])
+        self._finished_bytes.add(row.owner, -self._finished_sizes.pop(row.id))
+        del self._finished_by_owner[row.owner][row.id]
+        if not self._finished_by_owner[row.owner]:
+            del self._finished_by_owner[row.owner], self._retained_runs[row.owner]
 
     def _next_to_evict(self, ended: Workflow) -> int:
         """Return the id of the workflow to evict: one of the tenant that keeps the most, so that a
@@ -289,7 +355,9 @@ class WorkflowTable:
             else:
                 owner = self._finished_bytes.largest()
             for oldest in (
-                self._retained_runs[owner].next_to_evict(by_count=by_count),
+                self._retained_runs[owner].next_to_evict(
+                    by_count=by_count, spares_failed=self.keeps_failures
+                ),
                 next(iter(self._finished_by_owner[owner])),
             ):
                 if oldest != ended.id:
@@ -301,24 +369,20 @@ class WorkflowTable:
         if row.id in self._finished_sizes:
             size = row.size()
             self._finished_bytes.add(row.owner, size - self._finished_sizes[row.id])
-            self._retained_runs[row.owner].sizes.add(
-                row.schedule_id, size - self._finished_sizes[row.id]
-            )
+            self._retained_runs[row.owner].grow(row, size - self._finished_sizes[row.id])
             self._finished_sizes[row.id] = size
 
     def reopen(self, row: Workflow) -> None:
-        if row.id in self._finished_sizes:
-            self._retained_runs[row.owner].drop(row, self._finished_sizes[row.id])
-            self._finished_bytes.add(row.owner, -self._finished_sizes.pop(row.id))
-            del self._finished_by_owner[row.owner][row.id]
-            if not self._finished_by_owner[row.owner]:
-                del self._finished_by_owner[row.owner], self._retained_runs[row.owner]
+        if row.id in self._finished_sizes or row.id in self.held:
+            self._unretain(row)
             self.usage.add(row.owner)
         self.with_failed_undo.pop(row.id, None)
 
     def ended_in(self, prefix: str) -> list[Workflow]:
         """Return the finished workflows whose queues all begin with this prefix."""
-        rows = [self.by_id[workflow_id] for workflow_id in self._finished_sizes]
+        rows = [
+            self.by_id[workflow_id] for workflow_id in (*self._finished_sizes, *sorted(self.held))
+        ]
         return [row for row in rows if all(p.spec.queue.startswith(prefix) for p in row.plans)]
 
     def forget(self, row: Workflow) -> None:
@@ -386,7 +450,9 @@ class WorkflowTable:
         awaited: dict[str, dict[tuple[int, int], None]] = {}
         for row in self.by_id.values():
             name = f"workflow {row.id}"
-            assert (row.state == RUNNING) == (row.id not in self._finished_sizes), (
+            is_held = row.state != RUNNING and self._must_hold(row)
+            assert is_held == (row.id in self.held), f"{name}: wrong hold"
+            assert (row.state == RUNNING or is_held) == (row.id not in self._finished_sizes), (
                 f"{name}: wrong finished index"
             )
             assert (row.state == RUNNING) == (not row.ended_ms), f"{name}: wrong end time"
@@ -419,6 +485,6 @@ class WorkflowTable:
         )
         retained_bytes = sum(each.sizes.total for each in self._retained_runs.values())
         assert retained_bytes == self._finished_bytes.total, "wrong size of kept runs"
-        assert self.usage.total == len(self.by_id) - len(self._finished_sizes), (
+        assert self.usage.total == len(self.by_id) - len(self._finished_sizes) - len(self.held), (
             "wrong count of workflows"
         )

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from api_fakes import Api, FakeWorker, until
 
+from cluster.actors.history.needed_results import is_result_needed
 from cluster.api.workflows.validate_and_plan_steps import flatten_steps
 from cluster.machine.jobs import lifecycle
 from quorate.wire.workflows import StepRequest, WorkflowRequest
@@ -351,6 +352,24 @@ async def test_a_step_says_what_its_job_waits_for(api: Api) -> None:
     live = api.node.raft.state.tables.jobs
     await until(lambda: live[int(job["id"])].state == lifecycle.RUNNING)
     assert (await api.get(f"/v1/workflows/{flow}"))["steps"][0]["reason"] is None
+
+
+async def test_item_results_are_needed_while_their_reader_can_still_run(api: Api) -> None:
+    await anybody(api)
+    reader = {"id": "sum", "after": ["t"], "payload": {"$output": "t"}}
+    flow = await begin(api, {"id": "t", "each": [1]}, {"id": "left", "each": []}, reader)
+
+    def needed() -> list[bool]:
+        return [
+            is_result_needed(api.node.raft, f"workflow:{flow}/{step}") for step in ("t", "left")
+        ]
+
+    await end(api, "t", output=1)
+    assert needed() == [True, False]
+    await end(api, "sum", error="no")
+    assert needed() == [True, False]
+    await api("POST", "/v1/dlq/purge", {"all": True})
+    assert needed() == [False, False]
 
 
 async def test_a_key_is_known_when_its_workflow_is_forgotten(
