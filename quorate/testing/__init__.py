@@ -88,7 +88,7 @@ async def run_task(
     for event in _event_pairs(events):
         stub.store.send(*event)
     try:
-        value = await run_attempt(task, _encode_payload(payload), stub)
+        value = await run_attempt(task, _encode_payload(task, payload), stub)
     except Exception as error:
         _report_unused(script, stub, error)
         raise
@@ -119,7 +119,7 @@ async def survives_interruptions(
     from .durable_interruption_check import InterruptionCheck
 
     stub, script = context or ContextStub(name=task.name), StepScript(steps or {}, answers or {})
-    outcome = await InterruptionCheck(task, _encode_payload(payload), stub, script).survive(
+    outcome = await InterruptionCheck(task, _encode_payload(task, payload), stub, script).survive(
         _event_pairs(events)
     )
     _report_unused(script, stub, outcome.error)
@@ -128,8 +128,10 @@ async def survives_interruptions(
     return _read(task, outcome.value)
 
 
-def _encode_payload(payload: Any) -> bytes:
-    return NO_PAYLOAD if payload is UNSET else mark_explicit_null(payloads.encode_payload(payload))
+def _encode_payload(task: Task[Any], payload: Any) -> bytes:
+    if payload is UNSET:
+        return NO_PAYLOAD
+    return mark_explicit_null(payloads.encode_payload(task._checked_payload(payload)))
 
 
 def _event_pairs(events: Events) -> list[tuple[str, Any]]:
@@ -138,7 +140,7 @@ def _event_pairs(events: Events) -> list[tuple[str, Any]]:
 
 def _read(task: Task[R], value: Any) -> R:
     decode = payloads.decoder_for(task.signature().returns, f"the result of {task.name}")
-    result: R = decode(payloads.encode_payload(value))
+    result: R = decode(task._checked_result(value, payloads.encode_payload(value)))
     return result
 
 

@@ -17,6 +17,7 @@ from ..application.durable.step_names import Name
 from ..application.durable.step_retries import NO_OPTIONS, Options
 from ..application.durable.step_threads import STEP
 from ..clients import payloads
+from ..clients.values.codec import Codec
 from ..errors import PayloadInvalid
 from ..wire.durable import StepView
 from ..wire.question_answer_validation import find_schema_violation
@@ -81,7 +82,8 @@ class StepScript:
             return
         label = f"the value in `steps` for {names.format_key(key)!r}"
         try:
-            payloads.decoder_for(returns, label)(payloads.encode_result(value))
+            codec = Codec(returns)
+            codec.decode(codec.preserve(value, payloads.encode_result(value), strict=True)[0])
         except PayloadInvalid as error:
             raise TypeError(f"{label} does not match that step's return type: {error}") from error
 

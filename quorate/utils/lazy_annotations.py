@@ -8,7 +8,9 @@ strings.
 import functools
 import inspect
 import sys
+import typing
 from collections.abc import Callable
+from types import SimpleNamespace
 from typing import Any
 
 # The annotation attribute that functools copies: `__annotate__` from 3.14 on, else
@@ -26,3 +28,19 @@ if sys.version_info >= (3, 14):
         return inspect.signature(function, annotation_format=Format.FORWARDREF)
 else:
     header_of = inspect.signature
+
+
+def return_type_of(function: Callable[..., Any]) -> Any:
+    """Evaluates only the return annotation, which is Any if there is none. Raises NameError,
+    AttributeError or TypeError if it cannot be evaluated."""
+    try:
+        annotations = getattr(function, "__annotations__", {})
+    except NameError:  # Python 3.14 evaluates all annotations together.
+        annotations = {"return": header_of(function).return_annotation}
+    returns = annotations.get("return", Any)
+    if isinstance(returns, type):
+        return Any if returns is inspect.Signature.empty else returns
+    original = inspect.unwrap(function)
+    variables = {each.__name__: each for each in getattr(original, "__type_params__", ())}
+    holder = SimpleNamespace(__annotations__={"return": returns})
+    return typing.get_type_hints(holder, getattr(original, "__globals__", {}), variables)["return"]

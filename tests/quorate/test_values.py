@@ -16,11 +16,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorate import Context, Scheduler, Secret
+from quorate import Context, Scheduler, Secret, Worker
+from quorate.application.durable.step_result_encoding import decode_step_result
 from quorate.clients import payloads, strict_mode
 from quorate.clients.values.codec import Codec
-from quorate.errors import JobFailed, NonRetryable, PayloadInvalid
-from quorate.testing import eager
+from quorate.errors import JobFailed, MessageRejected, NonRetryable, PayloadInvalid
+from quorate.testing import eager, local_node, run_task
 
 pytest.importorskip("pydantic")
 from pydantic import BaseModel, Field, RootModel, SecretStr, create_model, field_validator
@@ -150,7 +151,7 @@ def send(route: str, kind: Any, value: Any, *, strict: bool) -> Any:
     return arrived[0]
 
 
-ROUTES = ["argument", "named", "many", "result"]
+ROUTES = ["argument", "named", "many", "result", "step"]
 PRESERVED = [
     (Approved | Declined, Declined(order=1)),
     (Approved | Audited, Audited(order=1, by="Ann")),
@@ -223,6 +224,80 @@ def test_a_marker_selects_only_a_member_of_the_annotation(name: object) -> None:
     text = json.dumps({"order": 1, "by": "Ann", "$quorate_type": name}).encode()
     with pytest.raises(PayloadInvalid):
         Codec(Approved | Declined).decode(text)
+
+
+async def test_values_cross_a_real_node_and_worker() -> None:
+    async with local_node() as url:
+        app = Scheduler(url, strict=True)
+
+        def charge(amount: "OnlyForTypeCheckers") -> "Paid | Refused":  # type: ignore[name-defined]  # noqa: F821
+            return Refused(amount)
+
+        @app.task()
+        def relay(outcome: Paid | Refused) -> Paid | Refused:
+            return outcome
+
+        @app.task()
+        async def order(ctx: Context, amount: Decimal) -> Paid | Refused:
+            return await ctx.call("relay", relay, await ctx.run("charge", charge, amount))
+
+        @app.task()
+        async def double(ctx: Context) -> str:
+            return str(2 * await ctx.run("price", lambda: Decimal(15)))
+
+        async with Worker(app):
+            assert await (await order.submit(Decimal(2))).result(30) == Refused(Decimal(2))
+            with pytest.raises(JobFailed, match="step 'price' of task double is sent as Decimal"):
+                await (await double.submit()).result(30)
+        await app.client.close()
+
+
+@pytest.mark.parametrize("value", [Refused(Decimal(1)), Declined(order=1), Patch(name="Ann")])
+async def test_a_message_and_its_reply_keep_their_class(value: Any) -> None:
+    kind: Any = Paid | Refused if isinstance(value, Refused) else Approved | Declined | Patch
+    async with local_node() as url:
+        app = Scheduler(url, strict=True)
+
+        @app.task()
+        async def echo(ctx: Context) -> None:
+            message = await ctx.receive("next", kind, timeout=30)
+            assert message is not None
+            await ctx.reply(message, message.payload)
+
+        async with Worker(app):
+            job = await echo.submit()
+            with pytest.raises(MessageRejected, match="fits several members"):
+                await job.request({"order": 1, "amount": "1"}, timeout=30)
+            assert exact(await job.request(value, returns=kind, timeout=30)) == exact(value)
+        await app.client.close()
+
+
+@pytest.mark.parametrize("kind", ["OnlyForTypeCheckers", Decimal | str])
+async def test_an_unusable_annotation_is_refused_before_the_work(kind: Any) -> None:
+    app = Scheduler(strict=True)
+
+    def charge() -> kind:
+        raise AssertionError("the step ran")
+
+    @app.task()
+    async def pay(ctx: Context) -> None:
+        await ctx.run("charge", charge)
+
+    @app.task()
+    async def listen(ctx: Context) -> None:
+        await ctx.receive("next", Decimal | str, timeout=0)
+
+    with pytest.raises(NonRetryable, match="step 'charge' was not run"):
+        await run_task(pay)
+    with pytest.raises(NonRetryable, match=r"ctx.receive\('next'\) cannot use"):
+        await run_task(listen)
+
+
+def test_steps_saved_without_markers_decode_as_before(caplog: pytest.LogCaptureFixture) -> None:
+    assert decode_step_result(Codec(Paid | Refused), b'{"amount":"1"}', b'"a"') == {"amount": "1"}
+    assert "saved without its class" in caplog.text
+    saved = decode_step_result(Codec(Approved | Declined), b'{"order":1}', b'"a"')
+    assert saved == Approved(order=1)
 
 
 LEAVES: list[tuple[Any, Any]] = [

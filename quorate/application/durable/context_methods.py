@@ -15,7 +15,10 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 from weakref import WeakKeyDictionary
 
 from ...clients.durations import Duration, to_seconds
+from ...clients.payloads import is_decodable
+from ...clients.values.codec import Unusable
 from ...errors import NonRetryable
+from ...utils.lazy_annotations import return_type_of
 from . import step_names as names
 from .calls_from_sync_functions import ThreadWait, WrongCall, blocks_in_threads, in_thread
 from .step_names import Name
@@ -443,7 +446,7 @@ async def _call_plain(function: Callable[..., Any], /, *args: Any, **kwargs: Any
 
 def _step_signature(function: Callable[..., Any]) -> tuple[bool, Any]:
     """Returns whether the function is async, and its return annotation. The annotation is Any if it
-    is missing or cannot be decoded from JSON."""
+    is missing, and `Unusable` if it cannot be resolved or decoded from JSON."""
     is_function = type(function) is FunctionType
     if is_function and (cached := _SIGNATURES.get(function)) is not None:
         return cached
@@ -479,11 +482,20 @@ def _call_method_of(function: object) -> Any:
 
 def _return_annotation(function: Callable[..., Any]) -> Any:
     try:
-        if type(function) is FunctionType and "return" not in function.__annotations__:
-            return Any
-        returns = typing.get_type_hints(function).get("return", Any)
-    except (NameError, TypeError, AttributeError):
+        returns = return_type_of(function)
+    except (NameError, TypeError, AttributeError) as error:
+        return Unusable(
+            f"its return annotation cannot be resolved ({error}): import or define the type at "
+            "the top level of the module, outside `if TYPE_CHECKING`"
+        )
+    if returns in (Any, typing.NoReturn, typing.Never):
         return Any
-    from ...clients.payloads import is_decodable
-
-    return returns if is_decodable(returns) else Any
+    try:
+        if is_decodable(returns):
+            return returns
+    except NameError as error:
+        return Unusable(f"a field of {returns!r} cannot be resolved ({error}): import its type")
+    return Unusable(
+        f"its return type {returns!r} cannot be decoded from JSON: return a dataclass, or a "
+        "union of dataclasses"
+    )

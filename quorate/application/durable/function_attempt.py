@@ -462,7 +462,10 @@ class Function:
             enclosing_step.has_nested_steps = True
             return await call()  # A nested step is part of the enclosing step.
         decode = result_decoder(returns)
+        if decode.unusable and self.context.strict:
+            raise StepRefused(f"step {name!r} was not run, because {decode.unusable}")
         step = self.begin(name, options.kind)
+        step.codec = decode
         try:
             if step.handled is not None:
                 self.undos.note_handler(step.handled, step.key)
@@ -586,6 +589,8 @@ class Function:
     async def begin_again(self, payload: Any) -> MoveAnswer:
         """Ends the attempt, and asks the cluster to restart the job with this payload
         (`BeginAgain`)."""
+        if (task := self.context._task) is not None:
+            payload = task._checked_payload(payload)
         value = Raw(
             mark_explicit_null(secret_reference.resolved_payload(payloads.encode_payload(payload)))
         )

@@ -16,13 +16,17 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 import msgspec
 from msgspec import UNSET, Raw
 
-from ...errors import PayloadInvalid
+from ...clients.strict_mode import warn_or_raise
+from ...clients.values import markers
+from ...clients.values.codec import checked_message
+from ...errors import PayloadInvalid, TaskDefinitionError
 from ...wire.durable import Kind
 from ...wire.mailboxes import NAME_PATTERN, NAME_RULE, TOPICS_MAX, VALUE_BYTES_MAX
 from . import step_names as names
 from .sleeps_and_waits import SECONDS_MIN, wait_timeout_seconds
 from .step_result_encoding import (
     StepRefused,
+    current_task,
     decode_step_result,
     encode_step_result,
     result_decoder,
@@ -56,7 +60,11 @@ async def receive(
         raise StepRefused(f"ctx.receive takes 1 to {TOPICS_MAX} topics, and got {len(topics)}.")
     for each in topics:
         _require_name(each, "A topic")
-    decode, seconds = result_decoder(kind), wait_timeout_seconds(timeout)
+    codec, seconds = result_decoder(kind), wait_timeout_seconds(timeout)
+    try:
+        decode = codec.decode
+    except TaskDefinitionError as error:
+        raise StepRefused(f"ctx.receive({name!r}) cannot use {error}") from None
     parts, key = name if isinstance(name, tuple) else (name,), names.key_of(name)
     wait_name = function.cancelled_waits.next_receives.get(key, name)
     while record := await function.wait(
@@ -64,14 +72,18 @@ async def receive(
     ):
         message_id, text = record.message_id or "0", bytes(record.result)
         try:
-            return Message(message_id, record.event or "", decode(text))
+            payload = decode(text)
+            if codec.has_choice and markers.is_ambiguous(kind, text):
+                _report_ambiguity(name, kind)
+            return Message(message_id, record.event or "", payload)
         except PayloadInvalid as error:
             reason = str(error)[:REASON_CHARACTERS_MAX]
         rejection = (*parts, "reject", message_id)
         is_answered = function.has_saved(("reply", message_id))
         if is_answered or function.has_continued_without(rejection, wait_name, record):
             # An earlier release accepted the message, so skipping it would change the replay.
-            decode_step_result(decode, text, names.key_of(wait_name))
+            payload = decode_step_result(decode, text, names.key_of(wait_name))
+            return Message(message_id, record.event or "", payload)
         wait_name = function.cancelled_waits.next_receives[key] = (*parts, "after", message_id)
         try:
             await _answer(function, rejection, "reject", message_id, reason)
@@ -82,6 +94,15 @@ async def receive(
             raise
         seconds = max(seconds - record.seconds, SECONDS_MIN)
     return None
+
+
+def _report_ambiguity(name: Name, kind: Any) -> None:
+    task, strict = current_task()
+    error = PayloadInvalid(
+        f"a message for ctx.receive({name!r}) of task {task} fits several members of {kind}. Send "
+        f'it from a strict Scheduler, or name its class in the field "{markers.TYPE}"'
+    )
+    warn_or_raise(strict, error, once_per=("ambiguous message", task))
 
 
 async def reply(function: Function, message: Message[Any] | str, value: Any) -> None:
@@ -132,7 +153,7 @@ async def _send_in_step(function: Function, name: Name, move: DurableRequest) ->
 
 def _encode_value(value: Any, step: Name) -> Raw:
     key = names.key_of(step)
-    text = encode_step_result(value, key)
+    text = checked_message(value, encode_step_result(value, key), current_task()[1])
     if len(text) > VALUE_BYTES_MAX:
         raise StepRefused(
             f"The value of {names.format_key(key)!r} has {len(text):,} bytes, and "

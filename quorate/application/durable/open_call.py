@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from msgspec import Struct
 
 if TYPE_CHECKING:
+    from ...clients.values.codec import Codec
     from ...wire.durable import StepView
     from .task_scope import Branch
 
@@ -28,6 +29,7 @@ class OpenCall(Struct, eq=False):
     result: StepView | None = None  # Saved, but not received by the code yet.
     wait: int = 0  # The number of the wait that is open for it at the cluster.
     ended: asyncio.Future[None] | None = None
+    codec: Codec | None = None  # Encodes the result of a step.
     _is_cancelled: bool = False
 
     @property

@@ -71,7 +71,7 @@ class StepRunner:
                     await threads.stop()  # Its time is up, but its thread may still run.
                     await self._save_failure(step, move, error)
                     continue
-                text = encode_step_result(value, key)
+                text = encode_step_result(value, key, step.codec)
                 if options.undo is not None:
                     function.undos.note_result(key, function.known + 1, text)
                 if self._context.has_sent and (chunks := self._context.sending) is not None:
@@ -162,12 +162,18 @@ class StepRunner:
             step.result = _completed_record(text, began)
         elif (text is not None and not function.is_lost) or threads.left:
             self._threads.add(threads)
-            function.keep_in_background(key, self._save_late(key, threads, tries, began, text))
+            function.keep_in_background(key, self._save_late(step, threads, tries, began, text))
 
     async def _save_late(
-        self, key: bytes, threads: StepThreads, tries: StepRetries, began: int, text: bytes | None
+        self,
+        step: OpenCall,
+        threads: StepThreads,
+        tries: StepRetries,
+        began: int,
+        text: bytes | None,
     ) -> None:
         """Saves the result of a step whose call was cancelled, as soon as there is one."""
+        key = step.key
         try:
             if running := threads.running:
                 await asyncio.wait(running)
@@ -176,7 +182,7 @@ class StepRunner:
         if text is None:
             if (returned := threads.result()) is None:
                 return
-            text = encode_step_result(returned[0], key)
+            text = encode_step_result(returned[0], step.key, step.codec)
         await stream_chunks.wait_for_acks(self._context)
         self._function.undos.note_result(key, self._function.known + 1, text)
         await self._function.send_move(

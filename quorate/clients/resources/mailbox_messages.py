@@ -28,6 +28,7 @@ from ..job_request_builder import HasId, JobRequest, encode_requests
 from ..pagination import iter_items
 from ..response_types import Page
 from ..transport import ATTEMPT_TIMEOUT_SECONDS, Consistency
+from ..values.codec import checked_message
 from .base import Resource
 
 if TYPE_CHECKING:
@@ -85,7 +86,7 @@ class Messages(Resource[MessageView]):
         atomic step unless a job has its key. Calls with the same `idempotency_key` send one
         message. Raises MailboxClosed if the job has ended or takes no more messages, MailboxFull
         if there is no room, and NotFound if there is no such job."""
-        text = payloads.encode_payload(payload)
+        text = checked_message(payload, payloads.encode_payload(payload), self._client._strict)
         if isinstance(payload, Raw):  # Text that is more than one value could add fields.
             _decode_as(text, Raw, "the message")
         body = {"payload": Raw(text), "topic": topic, "expects_reply": expects_reply}

@@ -5,16 +5,22 @@ from __future__ import annotations
 from collections.abc import Hashable
 from contextlib import suppress
 from functools import cached_property, lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
 from ...errors import PayloadInvalid
 from .. import payloads
 from ..strict_mode import warn_once, warn_or_raise
 from . import markers
-from .comparison import Comparison, Difference, is_plain
+from .comparison import Comparison, Difference
 from .type_structure import is_record
 
 _EXACT, _IGNORING_UNSET = Comparison(checks_unset=True), Comparison(checks_unset=False)
+
+
+class Unusable(NamedTuple):
+    """Stands for an annotation that cannot be resolved or decoded. Its values are read as Any."""
+
+    reason: str
 
 
 class Codec:
@@ -27,7 +33,8 @@ class Codec:
     """
 
     def __init__(self, kind: Any, *, is_public: bool = False) -> None:
-        self.kind = kind
+        self.unusable = kind.reason if isinstance(kind, Unusable) else ""
+        self.kind = Any if self.unusable else kind
         self._is_public = is_public
 
     @cached_property
@@ -35,7 +42,8 @@ class Codec:
         return payloads.decoder_for(self.kind, "the annotation")
 
     @cached_property
-    def _has_choice(self) -> bool:
+    def has_choice(self) -> bool:
+        """Whether the annotation contains a union of records."""
         return markers.has_choice(self.kind)
 
     def __call__(self, text: bytes) -> Any:
@@ -55,7 +63,7 @@ class Codec:
     def preserve(self, value: Any, text: bytes, strict: bool) -> tuple[bytes, Difference | None]:
         """Returns the value's JSON, `text`, with the markers that it needs, and what is lost."""
         lost = self.difference(value, text)
-        if lost is not None or self._has_choice:  # The receiver may order a union differently.
+        if lost is not None or self.has_choice:  # The receiver may order a union differently.
             writer = markers.Writer(strict or not self._is_public, strict)
             with suppress(Exception):  # A custom serializer or validator defeats the markers.
                 marked = bytes(writer.mark(value, self.kind, text))
@@ -85,6 +93,7 @@ class Codec:
         """Warns once for each place and kind of loss, or raises PayloadInvalid if `strict`."""
         worse = self.difference(value, text, _IGNORING_UNSET)
         problem, fix, path, _ = worse or lost
+        fix = f"That is because {self.unusable}" if self.unusable else fix
         message = f"{what}{f' at `${path}`' if path else ''} {problem}. {fix}"
         if worse or strict:
             warn_or_raise(strict, PayloadInvalid(message), once_per=(place or what, fix))
@@ -103,7 +112,7 @@ def checked_message(value: Any, text: bytes, strict: bool) -> bytes:
     """Checks the JSON of a message or reply. The receiver's annotation is unknown, so a record is
     checked against its own class, and a strict application always names that class."""
     kind: Any = type(value)
-    if is_plain(value) or not is_record(kind) or (codec := _message_codec(kind)) is None:
+    if not is_record(kind) or (codec := _message_codec(kind)) is None:
         return text
     text = codec.checked(value, text, f"the message {kind.__name__}", strict)
     return markers.with_type(value, text) if strict else text
