@@ -19,7 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ..application.attempts.exception_reports import exception_message
-from ..application.durable.step_store_interface import DurableRequest, Store
+from ..application.durable.step_store_interface import JOB_LOST_CODES, DurableRequest, Store
 from ..clients.connection.credentials import Credentials
 from ..clients.response_types import read
 from ..clients.transport import Transport
@@ -102,7 +102,7 @@ class WorkerStepStore(Store):
             return journal
         if self._loop.time() >= self._link.declares_from:
             value = msgspec.Raw(msgspec.json.encode(start))
-            code = (await self.send_move(DurableRequest("begin", value=value))).code
+            code = await self._announce(DurableRequest("begin", value=value))
             if not code:
                 return None  # A cancellation may have arrived since the journal was read.
             if code in ("feature_level", "validation"):
@@ -119,7 +119,18 @@ class WorkerStepStore(Store):
         if not self._needs_clean_up_record or page.next_cursor or page.room_pause_seconds:
             return False
         self._needs_clean_up_record = False
-        return not (await self.send_move(DurableRequest("clean_up", CLEAN_UP_NAME))).code
+        return not await self._announce(DurableRequest("clean_up", CLEAN_UP_NAME))
+
+    async def _announce(self, move: DurableRequest) -> str:
+        """Sends a move that promises clean-up, and returns the code of its refusal or "". Raises
+        RetryLater if the job is gone: a step that started now could never be compensated for."""
+        answer = await self.send_move(move)
+        if answer.code in JOB_LOST_CODES:
+            self.refusal = RetryLater(
+                0, f"the attempt ended before its first step: {answer.detail}"
+            )
+            raise self.refusal
+        return answer.code
 
     async def _read_page(self, after: int, *, news: bool) -> StepsAnswer:
         try:

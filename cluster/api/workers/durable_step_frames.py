@@ -51,7 +51,8 @@ def _begin(
     def answer(proposal: Future[Result] | None) -> None:
         is_declared = False
         if proposal is not None and not (proposal.cancelled() or proposal.exception()):
-            is_declared = isinstance(proposal.result(), PerJobCodes)
+            result = proposal.result()
+            is_declared = isinstance(result, PerJobCodes) and not any(result.codes)
         starts = [_new_function_facts(services, worker_id, item) for item in frame.items]
         created_ms, holds = [each[0] for each in starts], [each[1] for each in starts]
         send_frame(encode(Begun(frame.seq, created_ms, holds, is_declared)))

@@ -328,12 +328,15 @@ def gates_of(case: Case, number: int) -> dict[str, str]:
     }
 
 
-def faults_of(ledger: Ledger, effects: dict[str, int], dead: set[str]) -> Iterator[str]:
+def faults_of(case: Case, ledger: Ledger, effects: dict[str, int], dead: set[str]) -> Iterator[str]:
     """Compares a ledger with the expected effects. `dead` are the workers that were stopped."""
     for name in effects | ledger.effects:
         if (found := ledger.effects.get(name)) != (wanted := effects.get(name)):
             yield f"{name} had its effect in round {found}, not {wanted}"
-    for name, places in ledger.starts.items():
+    for name, starts in ledger.starts.items():
+        # A deadline interrupts the attempt. An unfinished step in a background task starts once
+        # more if the clean-up does not cancel that task at once.
+        places = starts[:-1] if case.end == "deadline" and name not in effects else starts
         if {*places[:-1]} - dead or len({*places}) < len(places):
             yield f"{name} ran again although its worker lived"
     for name, values in ledger.values.items():

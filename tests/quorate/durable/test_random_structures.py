@@ -88,7 +88,9 @@ def faults_in(cases: list[Case], seed: int, weather: str) -> list[list[str]]:
         faults = [*alarms[job.id][:1]]
         if job.status != status or (status == "failed" and job.error_type != "deadline"):
             faults.append(f"it is {job.status}, not {status}: {job.error_message}")
-        found.append([*faults, *structures.faults_of(structures.ledgers[number], effects, dead)])
+        found.append(
+            [*faults, *structures.faults_of(case, structures.ledgers[number], effects, dead)]
+        )
     return found
 
 

@@ -9,8 +9,10 @@ from typing import Any
 import pytest
 
 from quorate import Context, ReplayDiverged, Scheduler, Worker
+from quorate.cli.command_line import run
 from quorate.errors import Conflict, QuorateError
 from quorate.testing import local_node, simulated
+from quorate.worker.runner import Runner
 
 
 def shop(done: list[str], **options: Any) -> Scheduler:
@@ -167,3 +169,52 @@ async def test_below_level_13_a_record_announces_the_clean_up() -> None:
             assert (await job.wait(30)).status == "cancelled"
         await app.close()
     assert done == ["charge", "refund"]
+
+
+@pytest.mark.parametrize("selection", ["1", "--name=order"])
+async def test_the_command_line_can_skip_a_clean_up_that_waits(
+    selection: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    app = shop([])
+    async with local_node() as url:
+        app.use_nodes(url)
+        job = await app.submit("order", 0)
+        async with Worker(app):
+            while len(await app.client.jobs.steps(job.id)) < 2:
+                await app.client.jobs.get(job.id, wait=0.02)
+        cancel = ["jobs", "cancel", "--nodes", url, "--no-json"]
+        assert await asyncio.to_thread(run, [*cancel, job.id]) == 0
+        assert "it ends when a worker has run its clean-up" in capsys.readouterr().out
+        assert await asyncio.to_thread(run, [*cancel, selection, "--no-clean-up"]) == 0
+        assert (await job.job()).status == "cancelled"
+        await app.close()
+
+
+@pytest.mark.parametrize("level", [12, 13])
+@pytest.mark.parametrize("protocol", ["stream", "poll"])
+async def test_no_step_starts_if_the_job_was_cancelled_before_it_began(
+    protocol: Any, level: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Such a job has ended without clean-up, although its worker does not know that yet."""
+    monkeypatch.setattr(Runner, "_stop_keys", lambda *_: None)
+    done, is_over = list[str](), asyncio.Event()
+    async with local_node(feature_level_max=level) as url:
+        app = Scheduler(url)
+
+        async def charge() -> None:
+            done.append("charge")
+            is_over.set()
+
+        @app.task()
+        async def order(ctx: Context) -> None:
+            await app.client.jobs.cancel(ctx.job_id)
+            try:
+                await ctx.run("charge", charge)
+            finally:
+                is_over.set()
+
+        async with Worker(app, protocol=protocol, grace=0):
+            job = await order.submit()
+            await asyncio.wait_for(is_over.wait(), 30)
+        assert ((await job.job()).status, done) == ("cancelled", [])
+        await app.close()
