@@ -280,6 +280,23 @@ class DurableMethods:
 
         return await ask(self.function(), question, returns, to, timeout, remind, text, name)
 
+    async def confirm(
+        self,
+        question: str,
+        *,
+        timeout: Duration,
+        to: str | None = None,
+        remind: Duration | None = None,
+        text: str = "",
+        name: Name | None = None,
+    ) -> bool:
+        """Asks a person a yes-or-no question. Returns True for Yes, and False for No or after the
+        timeout. The arguments are those of `ask`."""
+        from .questions import ask
+
+        answer = await ask(self.function(), question, bool, to, timeout, remind, text, name)
+        return answer is not None and bool(answer.value)
+
     @overload
     async def receive(
         self,

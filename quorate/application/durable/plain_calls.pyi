@@ -13,7 +13,10 @@ from types import FunctionType, MethodType
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, overload
 from weakref import WeakKeyDictionary
 from ...clients.durations import Duration, to_seconds
+from ...clients.payloads import is_decodable
+from ...clients.values.codec import Unusable
 from ...errors import NonRetryable
+from ...utils.lazy_annotations import return_type_of
 from . import step_names as names
 from .calls_from_sync_functions import ThreadWait, WrongCall, blocks_in_threads, in_thread
 from .step_names import Name
@@ -117,6 +120,11 @@ step."""
 
     @overload
     def ask(self, question: str, returns: Any, *, timeout: Duration, to: str | None=None, remind: Duration | None=None, text: str='', name: Name | None=None) -> Answer[Any] | None:
+        ...
+
+    def confirm(self, question: str, *, timeout: Duration, to: str | None=None, remind: Duration | None=None, text: str='', name: Name | None=None) -> bool:
+        """Asks a person a yes-or-no question. Returns True for Yes, and False for No or after the
+timeout. The arguments are those of `ask`."""
         ...
 
     @overload

@@ -12,10 +12,12 @@ from msgspec import Raw
 from ...clients import payloads
 from ...clients.custom_codecs import has_pydantic_model
 from ...clients.durations import Duration, to_seconds
-from ...errors import TaskDefinitionError
+from ...clients.strict_mode import warn_or_raise
+from ...errors import NonRetryable, TaskDefinitionError
 from ...wire import decoders
 from ...wire.question_answer_validation import unsupported_feature
 from ...wire.questions import Asked
+from ..context import CURRENT
 from . import step_names as names
 from .function_attempt import wait_timeout_seconds
 from .step_names import Name
@@ -34,6 +36,18 @@ class Answer(msgspec.Struct, Generic[T], frozen=True):
     value: T
     by: str
     at: datetime
+
+    def __bool__(self) -> bool:
+        """Returns True, because released programs use `if answer:` to detect a timeout."""
+        if self.value is False and (get_context := CURRENT.get(None)) is not None:
+            context = get_context()
+            error = NonRetryable(
+                f"Task {context.name} tests the truth of an answer to ctx.ask(). The answer is No, "
+                "but every answer is true. Use `if await ctx.confirm(...)`, or test "
+                "`answer is None` and `answer.value`."
+            )
+            warn_or_raise(context.strict, error, once_per=("truth of an answer", context.name))
+        return True
 
 
 async def ask(
