@@ -28,6 +28,7 @@ from ..wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD, mark_explicit
 from .eager_cluster import FakeCluster, InlineLoop, SubmittedJob, SubmittedJobs
 from .incident_replay import check_incident
 from .mocked_steps import StepScript
+from .replay_check import Replay, replay_jobs
 from .run_single_attempt import run_attempt
 from .simulation import (
     Stuck,
@@ -41,7 +42,16 @@ if TYPE_CHECKING:
     from .simulation.time_and_fault_control import World
 
 # These names are exported in addition to the functions below.
-__all__ = ["ContextStub", "NotDurable", "Stuck", "SubmittedJob", "SubmittedJobs", "check_incident"]
+__all__ = [
+    "ContextStub",
+    "NotDurable",
+    "Replay",
+    "Stuck",
+    "SubmittedJob",
+    "SubmittedJobs",
+    "check_incident",
+    "replay_jobs",
+]
 
 R = TypeVar("R")
 _PORTS = range(16_000, 32_000)  # Below the ephemeral ports of outgoing connections.

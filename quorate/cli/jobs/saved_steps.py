@@ -10,6 +10,7 @@ from ...wire.durable import ONLY_DEAD_FROM_STEP, SavedStep, name_text
 from ..command_helpers import Printer, add_client_command, run_for_each, to_dicts
 from ..options import Subparsers, UsageError, with_client
 from ..output import complain, print_done, print_rows, wants_json
+from . import check_replay
 from .job_options import release_from_args
 
 if TYPE_CHECKING:
@@ -20,10 +21,11 @@ NAMES_SHOWN_MAX = 20
 
 
 def add(verbs: Subparsers) -> None:
-    """Adds the subcommand to the parser."""
+    """Adds the subcommands for durable functions to the parser."""
     add_client_command(
         verbs, "steps", run_steps, "list the completed and waiting steps of a durable function"
     ).add_argument("id")
+    check_replay.add(verbs)
 
 
 def add_failed_steps_option(parser: ArgumentParser) -> None:

@@ -1,0 +1,250 @@
+"""Replays the unfinished durable functions of a cluster against the local code.
+
+Each job gets one attempt on a copy of its journal. The attempt ends as soon as the function waits,
+or reaches work that has no saved result. So no step runs, and nothing is written to the cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Collection
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
+
+from ..application.attempts.exception_reports import exception_message, type_name
+from ..application.durable import step_names as names
+from ..application.durable.saved_errors import restore_error
+from ..application.durable.step_store_interface import DurableRequest
+from ..application.task_kind_validation import ENGINE_KINDS
+from ..clients.durations import Duration, to_seconds
+from ..clients.response_types import read
+from ..errors import AccessDenied, BeginAgain, NotFound, QuorateError, ReplayDiverged, Unavailable
+from ..wire.durable import MoveAnswer, StepsAnswer, name_text
+from ..wire.jobs import JobView
+from ..wire.schedule_logical_time import LogicalTime
+from .memory_step_store import MemoryStepStore
+from .run_single_attempt import END_SECONDS, run_attempt
+from .stub_context import ContextStub
+
+if TYPE_CHECKING:
+    from ..application.app import Scheduler
+    from ..application.tasks import Task
+    from ..clients.client import Client
+
+JOBS_AT_ONCE = 16
+WATCH_SECONDS = 0.05
+PAGE_JOBS = 500
+NAMES_SHOWN_MAX = 3
+
+Verdict = Literal["resumes", "changes", "stops", "unknown"]
+
+
+class Replay(NamedTuple):
+    """What one job would do with the new code. `verdict` is one of:
+
+    * `resumes`: the function gets back to where it was.
+    * `changes`: it starts new work, or ends, before it gets there. That is allowed, but the replay
+      could not go further without running a step.
+    * `stops`: it raises an exception or leaves its journal.
+    * `unknown`: it could not be replayed.
+    """
+
+    job_id: str
+    name: str
+    verdict: Verdict
+    detail: str = ""
+
+
+class _Payload(msgspec.Struct):
+    payload: msgspec.Raw
+
+
+class JournalCopy(MemoryStepStore):
+    """The store of one trial attempt. `verdict` is done when the attempt has shown enough."""
+
+    is_alone = False  # `ctx.call` must replay its saved result instead of calling the task.
+
+    def __init__(self, journal: StepsAnswer, stub: ContextStub) -> None:
+        super().__init__()
+        self._journal = replace(journal, release_since=None, room_pause_seconds=0.0)
+        self._stub = stub
+        self.verdict = asyncio.Future[tuple[Verdict, str]]()
+        self.on_new_work = self._on_new_work
+
+    async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
+        return replace(self._journal, items=[]) if news else self._journal
+
+    async def send_move(self, move: DurableRequest) -> MoveAnswer:
+        if move.kind == "leave":
+            self._on_idle()
+        elif move.kind == "failed" and isinstance(move.value, msgspec.Raw):
+            self.on_end(restore_error(move.value))  # Compensation for this error would follow.
+        return MoveAnswer()
+
+    def stays(self, tasks: Collection[asyncio.Task[Any]], seconds: float) -> None:
+        """Does nothing, because the clock must not jump."""
+
+    async def watch(self, seconds: float) -> None:
+        """Waits for the verdict. It also notices a waiting function that is not suspended, for
+        example because one of its tasks awaits an `asyncio.Event`."""
+        deadline = self.time() + seconds
+        while not (await asyncio.wait([self.verdict], timeout=WATCH_SECONDS))[0]:
+            function = self._stub.function() if self._stub.has_steps else None
+            if function is not None and {call.state for call in function.open} == {"waiting"}:
+                may_go_on = function.is_busy or function.scope.timers
+                if not (function.sequencer.is_settling or (may_go_on and self._unreached())):
+                    self._on_idle()
+            if self.time() > deadline:
+                self.decide("unknown", f"the code between steps took more than {seconds:g} s")
+
+    def _on_idle(self) -> None:
+        # A worker would notice an unknown patch only when the wait has ended.
+        problem = self._stub.function().expected.unknown_patch(b'"its next step"')
+        self.decide("stops" if problem else "resumes", problem)
+
+    async def _on_new_work(self, key: bytes, kind: str) -> None:
+        if unreached := self._unreached():
+            for call in self._stub.function().open:
+                if call.key == key and isinstance(call.handled, Exception):
+                    self.on_end(call.handled)  # The step belongs to a handler of this error.
+            self.decide("changes", f"starts the new {kind} {names.format_key(key)!r} {unreached}")
+        self.decide("resumes")
+        await asyncio.Future()
+
+    def on_end(self, error: BaseException | None) -> None:
+        """Judges a function that has returned or raised."""
+        unreached = self._unreached()
+        if isinstance(error, ReplayDiverged):
+            self.decide("stops", exception_message(error))
+        elif isinstance(error, Exception) and not isinstance(error, BeginAgain):
+            self.decide("stops", f"raises {type_name(error)}: {exception_message(error)}")
+        elif unreached:
+            self.decide("changes", f"ends {unreached}")
+        self.decide("resumes")
+
+    def _unreached(self) -> str:
+        """Describes the saved work that the function has not come to, or returns ""."""
+        function = self._stub.function()
+        records = [entry.record for entry in function.expected.ahead() if entry.record]
+        if not function.calls:
+            records = self._journal.items
+        texts = [repr(name_text(record.name)) for record in records]
+        more = ", ..." if len(texts) > NAMES_SHOWN_MAX else ""
+        return f"before it reaches {', '.join(texts[:NAMES_SHOWN_MAX])}{more}" if texts else ""
+
+    def decide(self, verdict: Verdict, detail: str = "") -> None:
+        """Sets the verdict, unless there is one."""
+        if not self.verdict.done():
+            self.verdict.set_result((verdict, detail))
+
+
+async def replay_jobs(
+    app: Scheduler,
+    client: Client | None = None,
+    *,
+    queue: str | None = None,
+    name: str | None = None,
+    timeout: Duration = 30,
+) -> list[Replay]:
+    """Replays the unfinished durable functions of a cluster against the code of `app`.
+
+    No step runs, but the code between steps does. Jobs that this code submits through `app` are
+    discarded, and references to secrets are not resolved.
+
+    Args:
+        app: The application with the new code.
+        client: The client of the cluster. Defaults to the application's client.
+        queue: Replays only the jobs of this queue.
+        name: Replays only the jobs of this task.
+        timeout: The time limit for each job. A job that exceeds it gets the verdict `unknown`.
+
+    Returns:
+        One entry for each job that has saved steps or waits.
+    """
+    from . import submitted
+
+    client, seconds = client or app.client, to_seconds(timeout)
+    replays = list[Replay | None]()
+    with submitted(app):
+        async for jobs in _started_jobs(client, queue, name):
+            replays += await asyncio.gather(*(_check(app, client, job, seconds) for job in jobs))
+    return sorted(filter(None, replays), key=lambda each: int(each.job_id))
+
+
+async def _started_jobs(
+    client: Client, queue: str | None, name: str | None
+) -> AsyncIterator[list[JobView]]:
+    """Yields the unfinished jobs that have had an attempt, in groups. Running jobs are listed
+    twice, because a job may wake or suspend between two listings."""
+    seen, group = set[str](), list[JobView]()
+    for status in ("running", "pending", "running"):
+        async for job in client.jobs.iterate(
+            status=status, queue=queue, name=name, limit=PAGE_JOBS
+        ):
+            if job.attempt and job.job_id not in seen:
+                seen.add(job.job_id)
+                group.append(job)
+            if len(group) == JOBS_AT_ONCE:
+                yield group
+                group = []
+    yield group
+
+
+async def _check(app: Scheduler, client: Client, job: JobView, seconds: float) -> Replay | None:
+    """Replays one job. Returns None if it is no durable function, or is gone."""
+    task = app.tasks.get(job.name)
+    if task is None and job.reason == "waiting":
+        return Replay(job.job_id, job.name, "unknown", "the application has no task of this name")
+    if task is None or task.kind in ENGINE_KINDS:
+        return None
+    try:
+        journal = await _read_journal(client, job.job_id)
+        if not journal.items:
+            return None
+        answer = await client.transport.request("GET", f"/v1/jobs/{job.job_id}")
+        stored = bytes(msgspec.json.decode(answer.body, type=_Payload).payload)
+        payload = await asyncio.to_thread(client.large_outputs.fill, stored)
+    except (AccessDenied, Unavailable):
+        raise
+    except (QuorateError, OSError) as error:
+        if isinstance(error, NotFound) and error.code == "unknown_job":
+            return None
+        return Replay(job.job_id, job.name, "unknown", exception_message(error))
+    return Replay(job.job_id, job.name, *await _replay(task, job, payload, journal, seconds))
+
+
+async def _read_journal(client: Client, job_id: str) -> StepsAnswer:
+    page = StepsAnswer([], "0")
+    while page.next_cursor is not None:
+        params, earlier = {"after": page.next_cursor}, page.items
+        answer = await client.transport.request("GET", f"/v1/jobs/{job_id}/steps", params=params)
+        page = read(answer.body, StepsAnswer)
+        page.items[:0] = earlier
+    return page
+
+
+async def _replay(
+    task: Task[Any], job: JobView, payload: bytes, journal: StepsAnswer, seconds: float
+) -> tuple[Verdict, str]:
+    stub = ContextStub(
+        job.job_id, attempt=job.attempt + 1, name=job.name, queue=job.queue,
+        failures=job.failures, max_retries=job.max_retries,
+    )  # fmt: skip
+    if journal.logical_time is not None:
+        stub.logical_time = LogicalTime.read(journal.logical_time)
+        payload = stub.logical_time.filled(payload)
+    store = stub.recorder.store = JournalCopy(journal, stub)
+    attempt = asyncio.create_task(run_attempt(task, payload, stub))
+    attempt.add_done_callback(
+        lambda _: store.on_end(None if attempt.cancelled() else attempt.exception())
+    )
+    try:
+        await store.watch(seconds)
+    finally:
+        if not (attempt.done() or stub.recorder.has_left):
+            stub.recorder.leave(stub, stub.function().tasks())
+        await asyncio.wait([attempt], timeout=END_SECONDS)
+        attempt.cancel()
+    return store.verdict.result()

@@ -1,0 +1,57 @@
+"""Functions that went to sleep on the real nodes and workers of earlier releases finish after an
+upgrade, and clean up when they are cancelled."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import sleepers
+from sleepers import app
+
+from quorate import Worker
+from quorate.testing import free_port, local_node, replay_jobs
+
+ROOT = Path(__file__).parents[3]
+RELEASES = {"d1abf51f": (), "cca27a22": ("after_timeout",)}  # The first recorded no timeouts.
+
+
+def put_to_sleep(commit: str, folder: Path, listen: str) -> list[str]:
+    archive = ["git", "archive", "-o", f"{folder}/code.zip", commit, "quorate", "cluster"]
+    if not shutil.which("git") or subprocess.run(archive, cwd=ROOT, check=False).returncode:
+        pytest.skip(f"needs git and a checkout that contains commit {commit}")
+    shutil.unpack_archive(folder / "code.zip", folder)
+    printed = subprocess.check_output(
+        [sys.executable, sleepers.__file__, "data", listen, *RELEASES[commit]],
+        cwd=folder, env={**os.environ, "PYTHONPATH": str(folder)}, timeout=200,
+    )  # fmt: skip
+    package, job_ids = json.loads(printed)
+    assert Path(package).is_relative_to(folder)
+    return [*job_ids]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("commit", RELEASES)
+async def test_sleepers_finish_or_clean_up(commit: str, tmp_path: Path) -> None:
+    listen = f"127.0.0.1:{free_port()}"
+    job_ids = await asyncio.to_thread(put_to_sleep, commit, tmp_path, listen)
+    sleepers.effects.clear()
+    async with local_node(tmp_path / "data", listen=listen) as url:
+        app.use_nodes(url)
+        await app.client.transport.json("POST", "/v1/cluster/upgrade", {})
+        assert [each.verdict for each in await replay_jobs(app)] == ["resumes"] * len(job_ids)
+        await app.client.jobs.cancel_many(job_ids[::2])
+        await app.client.events.send("paid")
+        async with Worker(app, slots=50):
+            statuses = [(await app.handle(each).wait(60)).status for each in job_ids]
+        await app.close()
+    found = [*zip(statuses, map(sleepers.effects.pop, job_ids), strict=True)]
+    pair = [("cancelled", ["release"]), ("completed", ["ship", "release"])]
+    assert found == pair * (len(job_ids) // 2) and not sleepers.effects
