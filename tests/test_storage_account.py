@@ -23,6 +23,7 @@ from cluster.machine.base.snapshot_record_splitting import DictRecords
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns
+from cluster.machine.jobs.storage.memory_per_queue import ROW_BYTES, bytes_per_queue
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.spilling import Spiller
@@ -68,6 +69,14 @@ def test_pages_of_keys_leave_memory_and_are_still_found(tmp_path: Path) -> None:
     Spiller(tmp_path).spill_now(state, 1 << 30)
     assert run_to_end(measure_state(state)).by_kind["keys"].scratch > 19 * len(holders)
     assert {key: state.tables.uniques[key].job_id for key in holders} == holders
+
+
+def test_a_sample_finds_the_size_of_each_queue() -> None:
+    state = backlog(8_000)
+    run(state, c.SubmitJobs([c.JobGroup(JobSpec("t", "small"), [b"{}"])]))
+    sizes = run_to_end(bytes_per_queue(state))
+    assert sizes["default"] == pytest.approx(8_000 * (ROW_BYTES + 500), rel=0.1)
+    assert 0 < sizes["small"] < 10_000
 
 
 def test_a_cursor_skips_deleted_items() -> None:

@@ -31,7 +31,8 @@ MARGIN_BYTES_MAX = 1024 * MIB
 STATE_COPIES = SNAPSHOTS_AT_PEAK - 1 + JOURNAL_INTERVALS_AT_PEAK / 2
 SPILLED_LOG_COPIES = 0.75  # One interval of the leader's log can be in scratch files too.
 COPY_DIVISOR = 32  # A fork that reads the state may copy this part of the memory limit.
-FORK_BYTES = 8 * MIB  # A fork's own objects and buffers.
+# A fork's buffers, and the pages of the interpreter that a busy node changes meanwhile.
+FORK_BYTES, FORK_DIVISOR = 32 * MIB, 10
 
 
 @dataclass(frozen=True)
@@ -128,7 +129,8 @@ class Budgets:
         """Return the memory to keep free for the forks of a snapshot or backup. The node copies
         pages too, when it changes rows in the meantime."""
         copied = max(self.copy_bytes, copied_whole) + self.copy_bytes
-        return FORK_BYTES + min(copied, state_bytes) if self.memory_limit else 0
+        fork = min(FORK_BYTES, self.memory_limit // FORK_DIVISOR)
+        return fork + min(copied, state_bytes) if self.memory_limit else 0
 
     def measure(self) -> DiskUse:
         """Measure the data folder and its volume. This blocks, so call it in a thread."""

@@ -83,6 +83,11 @@ def rss_bytes(proc: Path = PROC) -> int:
     return int(fields[1]) * PAGE_BYTES if len(fields) > 1 else 0
 
 
+def has_children(proc: Path = PROC) -> bool:
+    """Return whether the main thread has a child process, such as the writer of a snapshot."""
+    return bool(_read_text(proc / "task" / str(os.getpid()) / "children"))
+
+
 def _read_int(path: Path) -> int:
     text = _read_text(path).strip()
     return int(text) if text.isdigit() else 0

@@ -60,13 +60,9 @@ class Vitals:
             self._memory_limit.limit,
             "`quorate cluster status` shows what holds it",
         )
-        self._free_heap_bytes, self._next_heap_walk_s = (
-            0,
-            0.0,
-        )  # Free heap bytes, and when to measure again.
-        # Bytes of large requests: in flight, since the last memory check, and since the last heap
-        # walk.
-        self._in_flight_bytes = self._bytes_since_check = self._bytes_since_heap_walk = 0
+        self._next_heap_walk_s = 0.0
+        # Bytes of large requests: in flight, and since the last memory check.
+        self._in_flight_bytes = self._bytes_since_check = 0
         self.files = ResourceUsage(
             "file descriptors", 1, file_descriptors.limit(), "raise the limit (ulimit -n)"
         )
@@ -107,15 +103,16 @@ class Vitals:
     def check(self) -> None:
         """Measure memory and descriptor use. Called about once a second, from any thread."""
         used = memory.used_bytes(self._memory_limit)
-        if used < WARN_SHARE * self._memory_limit.limit:
-            self._free_heap_bytes = 0
-        elif (begun_s := time.monotonic()) >= self._next_heap_walk_s:
-            self._free_heap_bytes, self._bytes_since_heap_walk = malloc_tuning.free_bytes(), 0
-            ended_s = time.monotonic()
+        is_short = 0 < WARN_SHARE * self._memory_limit.limit <= used + self.memory.reserved
+        if is_short and (begun_s := time.monotonic()) >= self._next_heap_walk_s:
+            malloc_tuning.release_free_pages()
+            used, ended_s = memory.used_bytes(self._memory_limit), time.monotonic()
             self._next_heap_walk_s = ended_s + CHECK_FACTOR * (ended_s - begun_s)
-        self.memory.note(
-            used - max(self._free_heap_bytes - self._bytes_since_heap_walk * RETAINED_FACTOR, 0)
+        # A cgroup's use includes the forks, whose copies are what the reserve is for.
+        forks = (
+            used - memory.rss_bytes() if self._memory_limit.usage and memory.has_children() else 0
         )
+        self.memory.note(used - min(max(forks, 0), self.memory.reserved))
         self._bytes_since_check = 0
         if self.files.is_warned:
             self.files.note(file_descriptors.count())
@@ -149,7 +146,6 @@ class Vitals:
         finally:
             self._in_flight_bytes -= size
             self._bytes_since_check += size
-            self._bytes_since_heap_walk += size
             if self._bytes_since_check * RETAINED_FACTOR > self.memory.limit * CHECK_SHARE:
                 self.check()
 
@@ -180,9 +176,7 @@ class Vitals:
         return {
             "quorate_loop_stalls": self.loop.stalls_total,
             "quorate_loop_longest_stall_seconds": self.loop.longest_stall_s,
-            "quorate_memory_used_bytes": max(
-                memory.used_bytes(self._memory_limit) - self._free_heap_bytes, 0
-            ),
+            "quorate_memory_used_bytes": memory.used_bytes(self._memory_limit),
             "quorate_memory_limit_bytes": self._memory_limit.limit,
         }
 

@@ -78,21 +78,24 @@ def test_without_a_limit_there_is_none(
     assert used_bytes(bound) == resident > 1 << 20
 
 
-def test_free_heap_memory_does_not_count_as_used(monkeypatch: pytest.MonkeyPatch) -> None:
-    vitals = Vitals(memory_limit_mb=100)
-    for rss, free, used in ((50, 30, 50), (95, 30, 65), (95, 30, 65), (70, 30, 70)):
-        monkeypatch.setattr(malloc_tuning, "free_bytes", lambda free=free: free << 20)
-        monkeypatch.setattr(memory, "used_bytes", lambda bound, rss=rss: rss << 20)
-        vitals.check()
-        assert vitals.memory.used == used << 20
+@pytest.mark.parametrize(("resident", "used"), [(50, 50), (95, 65)])
+def test_free_heap_memory_is_released_when_memory_is_short(
+    resident: int, used: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    vitals, sizes = Vitals(memory_limit_mb=100), [resident]
+    monkeypatch.setattr(malloc_tuning, "release_free_pages", lambda: sizes.append(resident - 30))
+    monkeypatch.setattr(memory, "used_bytes", lambda bound: sizes[-1] << 20)
+    vitals.check()
+    assert vitals.memory.used == used << 20
 
 
-@pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "mallinfo2"), reason="It needs glibc 2.33.")
-def test_the_heap_tells_what_is_free() -> None:
-    pieces = [bytes(10_000) for _ in range(2_000)]
-    before = malloc_tuning.free_bytes()
+@pytest.mark.skipif(not hasattr(ctypes.CDLL(None), "malloc_trim"), reason="It needs glibc.")
+def test_the_heap_returns_its_free_pages() -> None:
+    pieces = [b"x" * (50_000 + n) for n in range(600)]
     del pieces[::2]
-    assert malloc_tuning.free_bytes() > before + 5_000_000
+    before = rss_bytes()
+    malloc_tuning.release_free_pages()
+    assert rss_bytes() < before - 5_000_000
 
 
 def levels(caplog: pytest.LogCaptureFixture, level: ResourceUsage, *used: int) -> list[str]:

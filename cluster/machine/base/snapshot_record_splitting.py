@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 Row = TypeVar("Row")
 
 ROWS_PER_RECORD = 1_000
-RECORD_BYTES_TARGET = 4 << 20
+RECORD_BYTES_TARGET = 512 << 10  # Encoding and compressing a record takes about ten times its size.
 
 
 @dataclass(frozen=True)
