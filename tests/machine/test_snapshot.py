@@ -227,16 +227,17 @@ def test_a_worker_that_holds_an_unknown_job_is_refused() -> None:
 
 
 def test_large_payloads_make_small_records() -> None:
+    large = RECORD_BYTES_TARGET * 3 // 4
     state = State()
-    payloads = [b"x" * (1 << 20)] * 10 + [b""] * 990
+    payloads = [b"x" * (RECORD_BYTES_TARGET // 4)] * 10 + [b""] * 990
     group = c.JobGroup(JobSpec("mail"), payloads)
-    schedule = c.PutSchedule("", JobSpec("mail"), b"x" * (3 << 20), "", 1_000, 5_000)
+    schedule = c.PutSchedule("", JobSpec("mail"), b"x" * large, "", 1_000, 5_000)
     worker = c.RegisterWorker(WorkerSpec("host", 1, ("*",), ()))
-    failures = [c.JobFailure(i, 1, "E", "m" * (3 << 20), 0) for i in (11, 12)]
+    failures = [c.JobFailure(i, 1, "E", "m" * large, 0) for i in (11, 12)]
     apply(state, c.Batch(1, 1_000, [c.SubmitJobs([group]), worker, schedule, schedule]))
     apply(state, c.Batch(1, 1_001, [c.AssignJobs(1, [11, 12]), c.FailJobs(1, failures)]))
     parts = records(dump(state))
-    assert max(len(data) for _, data in parts) <= RECORD_BYTES_TARGET + (3 << 20)
+    assert max(len(data) for _, data in parts) <= RECORD_BYTES_TARGET + large
     assert len(parts) < 30
     restored = snapshot.load([data for _, data in parts])
     assert dump(restored) == dump(state)

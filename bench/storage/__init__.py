@@ -1,0 +1,1 @@
+"""Measures the memory and disk that a node needs for backlogs, dead letters, keys and events."""

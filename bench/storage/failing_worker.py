@@ -1,0 +1,49 @@
+"""A worker that fails every job of the queue `failing` with a traceback of 4 KB.
+
+It speaks the stream protocol directly, because a Python worker would spend most of the benchmark's
+time on formatting tracebacks.
+"""
+
+from __future__ import annotations
+
+import aiohttp
+from msgspec import msgpack
+
+from .tasks import text
+
+SLOTS = 200
+FRAMES = "\n".join(
+    f'  File "/app/site-packages/http/{text(n, 8)}.py", line {n * 37}, in request\n'
+    f"    response = self.{text(-n, 8)}(method, url, timeout=timeout)"
+    for n in range(40)
+)[:4_000]
+
+
+def _failure(job_id: int, attempt: int, *_: object) -> tuple[object, ...]:
+    message = f"job {job_id} was refused in attempt {attempt}"
+    return job_id, attempt, "ConnectionError", message, True, f"{FRAMES}\n{message}"
+
+
+async def fail_jobs(leader_url: str, attempts: int) -> None:
+    """Fail this many attempts, and return when the leader has acknowledged them."""
+    async with (
+        aiohttp.ClientSession() as session,
+        session.ws_connect(
+            f"{leader_url}/v1/workers/stream", protocols=["quorate.msgpack.v1"]
+        ) as socket,
+    ):
+        for frame in (
+            ("register", {"slots": SLOTS, "queues": ["failing"], "tasks": ["order"]}),
+            ("credit", SLOTS),
+        ):
+            await socket.send_bytes(msgpack.encode(frame))
+        sent = 0
+        async for message in socket:
+            match msgpack.decode(message.data):
+                case ["jobs", jobs, *_]:
+                    sent, attempts = sent + 1, attempts - len(jobs)
+                    failures = [_failure(*job) for job in jobs]
+                    await socket.send_bytes(msgpack.encode(("failed", sent, failures, len(jobs))))
+                case ["ack", number, *_] if number == sent and attempts <= 0:
+                    return
+    raise ConnectionError(f"the leader closed the stream with {attempts} attempts left")

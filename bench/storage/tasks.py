@@ -1,0 +1,46 @@
+"""The tasks of the storage benchmark, and the jobs that it submits."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from hashlib import shake_128
+from typing import Any
+
+from quorate import Context, Scheduler
+
+PAYLOAD_BYTES = 1_000
+
+app = Scheduler()
+
+
+def text(number: int, size: int = PAYLOAD_BYTES) -> str:
+    """Return a random text that only this number gives."""
+    return b64encode(shake_128(b"%d" % number).digest(size * 3 // 4)).decode()
+
+
+def job(number: int, queue: str = "default") -> dict[str, Any]:
+    body = text(number)
+    return {
+        "name": "order",
+        "queue": queue,
+        "payload": {"number": number, "body": body},
+        "unique_key": f"order-{shake_128(b'key %d' % number).hexdigest(16)}",
+        "keys": {"customer": f"c{number % 5_000}"},
+        "metadata": {"order": str(number), "customer": f"c{number % 5_000}"},
+        "max_retries": 3,
+        "retry": {"strategy": "fixed", "base_seconds": 0.01},
+    }
+
+
+@app.task()
+async def order(ctx: Context, number: int, body: str) -> int:
+    ctx.log(f"handling order {number}")
+    if body != text(number):
+        raise ValueError(f"the payload of order {number} has changed")
+    return number
+
+
+@app.task()
+async def payment(event: str, body: str) -> None:
+    if body != text(int(event.partition(":")[2]), 2 * PAYLOAD_BYTES):
+        raise ValueError(f"the body of {event} has changed")
