@@ -10,7 +10,6 @@ import inspect
 import typing
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -27,6 +26,7 @@ from ..custom_codecs import (
 from . import type_structure as types
 
 PREFIX = b'"$quorate_'
+_DOLLAR = ord("$")
 TYPE = "$quorate_type"
 UNSET_FIELDS = "$quorate_unset"
 
@@ -54,7 +54,7 @@ def library_decoder(kind: Any) -> Decoder:
         raise
 
 
-@lru_cache(maxsize=1_000)
+@types.cached
 def _cached_decoder(kind: Any) -> Decoder | None:
     with suppress(TypeError):
         return library_decoder(kind)
@@ -71,7 +71,13 @@ def decoder(kind: Any) -> Decoder:
         return lambda raw: _read(kind, raw)
     if not types.has_record(kind):
         return decode
-    return lambda raw: decode(raw) if bytes(raw).find(PREFIX) < 0 else _read(kind, raw)
+
+    def read(raw: bytes) -> Any:
+        if type(raw) is bytes and _DOLLAR not in raw:  # Much faster than a search for the prefix.
+            return decode(raw)
+        return _read(kind, raw) if PREFIX in bytes(raw) else decode(raw)
+
+    return read
 
 
 def _is_supported(kind: Any, seen: tuple[Any, ...]) -> bool:
@@ -94,6 +100,7 @@ def _union(members: list[Any]) -> Any:
     return typing.Union[tuple(members)]  # noqa: UP007
 
 
+@types.cached
 def _by_json_type(kind: Any) -> tuple[list[Any], list[Any], list[Any]]:
     """Sorts the members of a union into objects, arrays and the rest."""
     members = types.members_of(kind)
@@ -102,12 +109,14 @@ def _by_json_type(kind: Any) -> tuple[list[Any], list[Any], list[Any]]:
     return objects, arrays, [m for m in members if m not in objects and m not in arrays]
 
 
+@types.cached
 def _records_in(kind: Any) -> list[Any]:
     """Returns the records that a marker may select: none if the object could be a user's dict."""
     objects = _by_json_type(kind)[0]
     return objects if all(map(types.is_record, objects)) else []
 
 
+@types.cached
 def _root_model_in(kind: Any) -> Any:
     """Returns the pydantic RootModel that is the annotation's only container, or else None."""
     objects, arrays, _ = _by_json_type(kind)

@@ -13,6 +13,8 @@ import msgspec
 
 from ..custom_codecs import is_pydantic_model
 
+T = typing.TypeVar("T")
+
 # Maps the annotations of JSON arrays to the class that the receiver gets.
 ARRAYS: dict[Any, type] = {
     **dict.fromkeys((list, abc.Sequence, abc.MutableSequence, abc.Collection), list),
@@ -29,10 +31,24 @@ class Field(NamedTuple):
     kind: Any
 
 
+def cached(function: abc.Callable[..., T]) -> abc.Callable[..., T]:
+    """Caches a function of annotations. Callers must not change its results."""
+    from_cache = lru_cache(maxsize=2_000)(function)
+
+    def call(*arguments: Any) -> T:
+        try:
+            return from_cache(*arguments)
+        except TypeError:  # An annotation cannot be hashed.
+            return function(*arguments)
+
+    return call
+
+
 def origin_of(kind: Any) -> Any:
     return kind if isinstance(kind, type) else typing.get_origin(kind) or kind
 
 
+@cached
 def members_of(kind: Any) -> tuple[Any, ...]:
     """Returns the members of a union, or else the type itself, without aliases and metadata."""
     if isinstance(kind, type):
@@ -49,6 +65,7 @@ def members_of(kind: Any) -> tuple[Any, ...]:
     return (Any if kind is None or isinstance(kind, typing.TypeVar) else kind,)
 
 
+@cached
 def is_record(kind: Any) -> bool:
     cls = origin_of(kind)
     return isinstance(cls, type) and (
@@ -59,6 +76,7 @@ def is_record(kind: Any) -> bool:
     )
 
 
+@cached
 def is_typed_dict(kind: Any) -> bool:
     return hasattr(origin_of(kind), "__required_keys__")
 
@@ -135,6 +153,7 @@ def member_for(kind: Any, value: Any) -> Any:
     return Any
 
 
+@cached
 def has_record(kind: Any, seen: tuple[Any, ...] = ()) -> bool:
     """Returns whether the annotation names a record at any depth."""
     return kind not in seen and any(
