@@ -37,8 +37,9 @@ async def observed(context: Context, work: Awaitable[Any]) -> Any:
     if scope.current is not None or not hasattr(loop, "__dict__"):
         return await work
     hooks_of(loop)
-    root = scope.root = Branch(scope, work if hasattr(work, "send") else work.__await__())
-    root.task = asyncio.current_task(loop)
+    coroutine = work if hasattr(work, "send") else work.__await__()
+    root = scope.root = Branch(scope, coroutine, asyncio.current_task(loop))
+    scope.branches[root] = None
     scope.loop, scope.is_closed, scope.ambient = loop, False, sys.exception()
     token = SCOPE.set(scope)
     try:
@@ -83,7 +84,7 @@ class LoopHooks:
             parent = None if STEP.get() else scope.root  # A callback of the function starts it.
         if parent is None or parent.scope.loop is not self._loop or not asyncio.iscoroutine(coro):
             return self._original("create_task")(coro, **options)
-        branch = Branch(parent.scope, coro, parent)
+        branch = parent.child(coro)
         task = self._original("create_task")(branch, **options)
         if not task.done():  # An eager task may have ended.
             branch.task, parent.scope.tasks[task] = task, branch

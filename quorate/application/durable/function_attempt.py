@@ -142,7 +142,9 @@ class Function:
 
     @property
     def is_refused(self) -> bool:
-        return self.is_finishing or self.halted is not None or self.is_interrupted
+        if self.is_finishing or self.halted is not None or self.waits.has_left:
+            return True
+        return self.context.stop_reason is not None and self.is_interrupted
 
     async def refuse(self) -> NoReturn:
         if not self.is_finishing:
@@ -183,13 +185,14 @@ class Function:
         journal = self.journal
         await journal.ready()
         self.waits.holds = journal.holds
-        if not (journal.seen or journal.opened):
+        if journal.room_pause_seconds and not (journal.seen or journal.opened):
             await self.steps.wait_for_capacity(call)  # The rest is for functions that have begun.
         if self._has_read_journal:
             return
         self._has_read_journal = True
         if journal.seen or journal.opened:
             self.expected.load()
+            self.scope.has_saved_timers = bool(journal.timers)
             self.cancelled_waits.keys.update(dict.fromkeys(journal.unclaimed))
         if self.expects_past:
             self.expects_past = False
@@ -258,7 +261,7 @@ class Function:
             handled = getattr(current_thread_wait(), "handled", handled)
         elif handled is None:
             handled = branch.handled
-        task: Any = asyncio.current_task()
+        task: Any = (branch and branch.task) or asyncio.current_task()
         call = OpenCall(key, kind, task, branch, None if handled is scope.ambient else handled)
         if self.context.shields:
             call.is_shielded = SHIELDED.get()
@@ -315,7 +318,8 @@ class Function:
             await self.decisions.save()
             if self.sleeps.overtaken():
                 await self.sequencer.admission(call)
-        if self.halted or self.is_interrupted or (self.is_finishing and call.kind != "step"):
+        # A step that was called just before the function's end still runs.
+        if self.is_refused and (self.halted or self.is_interrupted or call.kind != "step"):
             await self.refuse()
         if self.store.on_new_work is not None:
             await self.store.on_new_work(call.key, "step" if call.kind == "value" else call.kind)
@@ -472,7 +476,7 @@ class Function:
             if options.undo is not None:
                 await self.undos.declare(step, options, decode)
             await self.enter(step)
-            record = self.take_record(step)
+            record = self.take_record(step) if self.journal.saved else None
             if record is None or record.status == "retrying":
                 await self.admit(step)
                 text = await self.steps.run(step, call, options, record)
@@ -632,7 +636,8 @@ class Function:
             error, self.halted = self.halted or error, None
             if error is None or isinstance(error, BeginAgain) or context.is_cleaning_up:
                 await self.cancelled_waits.give_back(begins_again=isinstance(error, BeginAgain))
-            if not (context.is_stopped and context.stop_reason == "cancelled"):
+            is_skipped = context.stop_reason == "cancelled" and context.is_stopped
+            if (error is not None or self.undos.declared) and not is_skipped:
                 error = await self._compensate(error)
         except (asyncio.CancelledError, QuorateError) as failure:
             error = failure

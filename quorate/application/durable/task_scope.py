@@ -10,15 +10,17 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import deque
-from collections.abc import Callable, Coroutine, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from contextvars import Context as Variables
 from contextvars import ContextVar
 from functools import cached_property
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeVar
 from weakref import WeakSet
 from zlib import crc32
+
+from msgspec import Struct
 
 if TYPE_CHECKING:
     from .open_call import OpenCall
@@ -138,37 +140,44 @@ def _clock_at_least(loop: Any, earliest: Callable[[], float]) -> Iterator[None]:
             del loop.time
 
 
-class Branch(Coroutine[Any, Any, Any]):
+class Branch(Struct, eq=False, dict=True):
     """One asyncio task of the function. It wraps the task's coroutine, and so knows when the code
     runs and which future it awaits."""
 
+    scope: TaskScope
+    work: Any
     task: asyncio.Task[Any] | None = None
+    parent: Branch | None = None
+    number: int = 0  # In the order of creation.
+    timers: dict[Timer, None] = {}
     call: OpenCall | None = None
-    is_durable = False  # It has made a durable call, or a task that it started has.
+    is_durable: bool = False  # It has made a durable call, or a task that it started has.
     primitive: object = None  # The function's own lock, queue, event or group that it waits for.
     handled: BaseException | None = None  # The exception in whose handler it was started.
     awaited: Any = None
     futures: tuple[asyncio.Future[Any], ...] = ()  # Those that it has created since it last woke.
     unrecorded: deque[TimerId] | None = None  # Fired timers that have affected no other branch.
-    last_call = START  # The key of its latest call, or that of a task that it started.
-    earliest_time = 0.0  # What one of its timers has read from the clock, which must not go back.
+    last_call: bytes = START  # The key of its latest call, or that of a task that it started.
+    earliest_time: float = 0.0  # What a timer has read from the clock, which must not go back.
     earlier_calls: tuple[bytes, ...] = ()  # The few before `last_call`.
-    path = 0  # A checksum of its position in the tree of tasks.
+    path: int = 0  # A checksum of its position in the tree of tasks.
+    _children: dict[str, int] = {}
 
-    def __init__(self, scope: TaskScope, work: Any, parent: Branch | None = None) -> None:
-        self.work, self.scope, self.parent = work, scope, parent
-        self.timers: dict[Timer, None] = {}
-        self._children: dict[str, int] = {}
-        self.number = scope.started = scope.started + 1
-        scope.branches[self] = None
-        if parent is not None:
-            # Counting by name keeps the tasks of libraries from shifting the paths of others.
-            name = self.__name__ = getattr(work, "__name__", "")
-            self.__qualname__ = getattr(work, "__qualname__", name)
-            count = parent._children[name] = parent._children.get(name, 0) + 1
-            self.path = crc32(f"{name} {count}".encode(), parent.path)
-            self.last_call, self.earlier_calls = parent.last_call, parent.earlier_calls
-            self.handled = sys.exception() or parent.handled
+    __repr__ = object.__repr__
+
+    def child(self, work: Any) -> Branch:
+        """Returns the branch for a task that this one starts."""
+        scope, name = self.scope, getattr(work, "__name__", "")
+        scope.started += 1
+        child = Branch(scope, work, None, self, scope.started)
+        # Counting by name keeps the tasks of libraries from shifting the paths of others.
+        count = self._children[name] = self._children.get(name, 0) + 1
+        child.path = crc32(f"{name} {count}".encode(), self.path)
+        child.last_call, child.earlier_calls = self.last_call, self.earlier_calls
+        child.handled = sys.exception() or self.handled
+        vars(child).update(__name__=name, __qualname__=getattr(work, "__qualname__", name))
+        scope.branches[child] = None
+        return child
 
     # For debuggers, anyio and the `repr` of the task. A `__getattr__` would slow every access.
     cr_await, cr_code, cr_frame, cr_origin, cr_running, cr_suspended = (
@@ -177,7 +186,7 @@ class Branch(Coroutine[Any, Any, Any]):
     )
 
     def __await__(self) -> Generator[Any, None, Any]:
-        return self
+        return self  # type: ignore[return-value]
 
     def send(self, value: Any = None, error: Any = None) -> Any:
         scope = self.scope
@@ -241,7 +250,8 @@ class Branch(Coroutine[Any, Any, Any]):
         while branch is not None:
             if branch.unrecorded:
                 branch.record_timers()
-            branch.earlier_calls = (branch.last_call, *branch.earlier_calls[:3])
+            if self.scope.has_saved_timers:
+                branch.earlier_calls = (branch.last_call, *branch.earlier_calls[:3])
             branch.last_call, branch.is_durable = call.key, True
             while (parent := branch.parent) and parent.parent and parent.task is None:
                 branch.parent = parent.parent  # A chain of ended tasks must not grow for ever.
@@ -271,26 +281,27 @@ class Branch(Coroutine[Any, Any, Any]):
         return self.awaited is None or self.awaited.done() or not self._awaits_own_future()
 
 
-class TaskScope:
+class TaskScope(Struct, eq=False, dict=True, weakref=True):
     """The branches and timers of one attempt. It is empty for a plain function."""
 
-    gathering: type | None = None  # The class of the futures that `asyncio.gather` returns.
+    gathering: ClassVar[type | None] = None  # The class of what `asyncio.gather` returns.
     root: Branch | None = None
     current: Branch | None = None  # The branch whose code is running.
     firing: Branch | None = None  # The code is reacting to a timer of this branch.
     sequencer: Sequencer | None = None  # Set from the first durable call until the end.
     ambient: BaseException | None = None  # What the function's caller was handling.
-    started = 0
-    is_closed = False
-    is_stirred = False  # A callback of the function was scheduled since the flag was cleared.
-    is_blocked = False  # The sequencer waits for the code to move.
-    has_concurrent_io = False  # I/O outside steps may have changed the order of the branches.
+    started: int = 0
+    has_saved_timers: bool = False
+    is_closed: bool = False
+    is_stirred: bool = False  # A callback of the function was scheduled since the flag was cleared.
+    is_blocked: bool = False  # The sequencer waits for the code to move.
+    has_concurrent_io: bool = False  # I/O outside steps may have changed the order of the branches.
+    branches: dict[Branch, None] = {}
+    tasks: dict[asyncio.Future[Any], Branch] = {}  # Unfinished, and without the root.
+    timers: dict[Timer, None] = {}
+    due: dict[Timer, None] = {}
 
-    def __init__(self) -> None:
-        self.branches: dict[Branch, None] = {}
-        self.tasks: dict[asyncio.Future[Any], Branch] = {}  # Unfinished, and without the root.
-        self.timers: dict[Timer, None] = {}
-        self.due: dict[Timer, None] = {}
+    __repr__ = object.__repr__
 
     @cached_property
     def loop(self) -> asyncio.AbstractEventLoop:
