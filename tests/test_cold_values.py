@@ -19,6 +19,7 @@ from cluster.machine import invariants, snapshot, views
 from cluster.machine.apply import apply
 from cluster.machine.cold_fields import all_fields
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_12
+from cluster.machine.jobs.description_and_metadata import NoteJobs, Notes, Search
 from cluster.machine.published_event_table import SendEvent
 from cluster.machine.shared_value_types import JobChanges, JobSpec, WorkerSpec
 from cluster.machine.state import State
@@ -52,8 +53,8 @@ class Replicas:
         self.tell(c.RaiseLevel(level))
         self.tell(c.RegisterWorker(WorkerSpec("w", 1_000, ("*",), ())))
 
-    def tell(self, command: c.Command) -> None:
-        entry = c.encode_batch(c.Batch(1, 1_000, [command]))
+    def tell(self, *commands: c.Command) -> None:
+        entry = c.encode_batch(c.Batch(1, 1_000, [*commands]))
         outcomes = []
         for state in (self.state, self.plain):
             results, effects = apply(state, c.decode_batch(entry))
@@ -68,7 +69,11 @@ class Replicas:
         ids = [*range(self.state.next_job_id, self.state.next_job_id + count)]
         payloads = [self.rng.randbytes(size + job_id % 3) for job_id in ids]
         keys = [*map(str, ids)] if as_rows else None
-        self.tell(c.SubmitJobs([c.JobGroup(JobSpec("task"), payloads, unique_keys=keys)]))
+        notes = [Notes(metadata={"order": str(job_id)}).text for job_id in ids]
+        self.tell(
+            c.SubmitJobs([c.JobGroup(JobSpec("task"), payloads, unique_keys=keys)]),
+            NoteJobs(notes, [*range(1, count + 1)]),
+        )
         return ids
 
     def fail(self, ids: list[int], *, retries: bool) -> None:
@@ -180,7 +185,7 @@ async def test_values_wait_in_memory_while_the_disk_is_full(
         patch.setattr(os, "pwrite", fill_up)
         replicas.submit(20, as_rows=False)
         replicas.fail(ids, retries=False)
-        assert await replicas.settle() == {"payloads", "attempts", "log", "error_message"}
+        assert await replicas.settle() == {"payloads", "attempts", "log", "error_message", "texts"}
     assert not await replicas.settle()
 
 
@@ -207,6 +212,16 @@ async def test_a_compressed_snapshot_is_smaller_and_loads_the_same_state(tmp_pat
     assert b"".join(snapshot.dump(snapshot.load([packed]))) == plain
     with pytest.raises(ValueError, match="malformed"):
         snapshot.load([packed[:9_000] + bytes(8) + packed[9_008:]])
+
+
+@pytest.mark.parametrize("as_rows", [True, False])
+async def test_metadata_on_disk_is_found(tmp_path: Path, as_rows: bool) -> None:
+    replicas = Replicas(tmp_path)
+    replicas.submit(128, as_rows=as_rows)
+    assert not await replicas.settle()
+    notes = replicas.state.tables.job_notes
+    assert bytes not in map(type, notes.by_job.values())
+    assert [*notes.matching_ids(Search.of([("order", "70")], ()), 1_000)] == [[70]]
 
 
 async def test_a_rehearsal_sees_no_difference_in_where_values_are(tmp_path: Path) -> None:

@@ -11,6 +11,7 @@ from itertools import cycle
 from unittest.mock import patch
 
 from cluster import spilling
+from cluster.machine.jobs import description_and_metadata
 from cluster.machine.jobs.storage import cold_fields
 
 BUDGETS = (400, 1 << 30, 4_000)  # bytes; each start of a node takes the next one
@@ -29,6 +30,7 @@ def different_budgets() -> Iterator[None]:
         patch.multiple(
             spilling, VALUE_BYTES_MIN=1, TEXT_CHARACTERS_MIN=1, GARBAGE_BYTES_MIN=1 << 60
         ),
+        patch.object(description_and_metadata, "GROUP_BYTES_MIN", 1),
         patch.object(cold_fields, "BLOCK_BYTES_PER_JOB_MIN", 0),
     ):
         yield

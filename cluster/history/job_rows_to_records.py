@@ -22,6 +22,7 @@ from cluster.machine.effects import Effects, EndedJobs, EndedRun, Finished
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, SetRow
 from cluster.machine.jobs.lifecycle import STATUS
 from cluster.machine.jobs.links.commands import Needs
+from cluster.machine.jobs.storage.rows import JobTiming
 from cluster.machine.shared_value_types import Attempt, JobSpec
 from cluster.machine.tables import Job, JobExtra, QueueRow, SpecRow
 from cluster.machine.workers.attempt_cost import Spent
@@ -319,10 +320,7 @@ def from_history_record(row: FinishedJob) -> Finished:
     spec_row = SpecRow(spec, QueueRow(spec.queue), (spec.queue, spec.name))
     extra = JobExtra(
         unique_key=row.unique_key,
-        schedule_id=row.schedule_id,
-        nominal_ms=row.nominal_ms,
-        expires_at_ms=row.expires_at_ms,
-        deadline_ms=row.deadline_ms,
+        timing=JobTiming(row.schedule_id, row.nominal_ms, row.expires_at_ms, row.deadline_ms),
         attempts=[_attempt(past) for past in row.attempts] or None,
     )
     job = Job(

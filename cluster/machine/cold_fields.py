@@ -10,8 +10,14 @@ from itertools import chain, repeat
 
 from cluster.machine.base.cold_values import ColdField
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
+from cluster.machine.jobs.description_and_metadata import NOTES_PER_GROUP
 from cluster.machine.jobs.keys.key_table import Page
-from cluster.machine.jobs.storage.cold_fields import fields_of_job, fields_of_row, ids_between
+from cluster.machine.jobs.storage.cold_fields import (
+    fields_of_job,
+    fields_of_row,
+    ids_at,
+    ids_between,
+)
 from cluster.machine.state import State
 from cluster.machine.tables import Tables
 
@@ -45,12 +51,20 @@ def all_fields(state: State) -> Iterator[ColdField]:
 
 
 def _of_jobs(tables: Tables, job_ids: Iterable[int]) -> Iterator[ColdField]:
+    with_notes: list[int] = []
     for job_id in job_ids:
         letter = tables.dead.get(job_id)
         if letter is not None:
             yield from (*fields_of_row(letter.job), (letter, "log"), (letter, "error_message"))
         # A block keeps the id of its first job, even if that job is a dead letter by now.
         yield from fields_of_job(tables.jobs, job_id) or (None,)
+        if notes := tables.job_notes.by_job:
+            with_notes += filter(notes.__contains__, ids_at(tables.jobs, job_id))
+        if len(with_notes) >= NOTES_PER_GROUP:
+            yield from tables.job_notes.cold_fields(iter(with_notes))
+            yield from repeat(None, len(with_notes))
+            with_notes = []
+    yield from tables.job_notes.cold_fields(iter(with_notes))
 
 
 def _of_functions(tables: Tables, first_index_by_job: Mapping[int, int]) -> Iterator[ColdField]:

@@ -344,6 +344,8 @@ class SnapshotLoader:
             "uniques": self._uniques,
             "key_pages": self._key_page,
             **{name: table.load for name, table in self._state.tables.standalone.items()},
+            "job_keys": partial(self._side_rows, self._state.tables.job_keys),
+            "job_notes": partial(self._side_rows, self._state.tables.job_notes),
             "end": self._end,
         }
 
@@ -435,8 +437,19 @@ class SnapshotLoader:
             )
             self._state.timers.expire_key(REQUEST + r.key, r.expires_ms)
 
+    def _side_rows(self, table: Table, rows: list[Any]) -> None:
+        """Load rows that belong to jobs. They share the id objects of the jobs, to save memory."""
+        jobs = self._state.tables.jobs.row_of_each([row.id for row in rows])
+        table.load(
+            row if job is None else msgspec.structs.replace(row, id=job.id)
+            for row, job in zip(rows, jobs, strict=True)
+        )
+
     def _uniques(self, entries: list[UniqueEntry]) -> None:
-        for u in entries:
+        holders = self._state.tables.jobs.row_of_each([u.job_id for u in entries])
+        for u, job in zip(entries, holders, strict=True):
+            if job is not None and job.extra is not None and job.extra.unique_key == u.key:
+                u.key, u.job_id = job.extra.unique_key, job.id  # Share them, to save memory.
             self._state.tables.uniques[u.key] = UniqueRecord(
                 u.job_id, u.expires_ms, u.end, u.results
             )

@@ -318,7 +318,7 @@ class Tables:
         self.breakers, self.payload_keys = self[Breakers], self[PayloadKeys]
         self.alerts, self.channels, self.incidents = self[Alerts], self[Channels], self[Incidents]
         self.undo_log = self[UndoLog]
-        self.warm = self.dead.warm = self.functions.warm = self.jobs.warm
+        self.warm = self.dead.warm = self.job_notes.warm = self.functions.warm = self.jobs.warm
         self.events.warm = self[Backlogs].warm = self.undo_log.warm = self.warm
         self.audit, self.schedule_links = self[Audit], self[ScheduleLinkTable]
         self.schedule_workflows, self.run_index = self[ScheduleWorkflowTable], self[RunIndex]

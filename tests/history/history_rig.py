@@ -9,6 +9,7 @@ from cluster.history import FinishedJob, History
 from cluster.history.job_rows_to_records import FinishedBatch, job_cost, spec_bytes
 from cluster.machine.effects import Finished
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.storage.rows import JobTiming
 from cluster.machine.shared_value_types import Attempt, JobSpec
 from cluster.machine.tables import Job, JobExtra, QueueRow, SpecRow
 
@@ -42,8 +43,8 @@ def finished(row: FinishedJob) -> Finished:
         for each in row.attempts
     ]  # fmt: skip
     extra = JobExtra(
-        row.unique_key, 0, row.schedule_id, row.nominal_ms, row.expires_at_ms, row.deadline_ms,
-        attempts or None,
+        row.unique_key, 0, attempts or None,
+        JobTiming(row.schedule_id, row.nominal_ms, row.expires_at_ms, row.deadline_ms),
     )  # fmt: skip
     last = Job(
         row.job_id, kind, row.payload, STATE[row.status], row.created_ms, row.run_at_ms,

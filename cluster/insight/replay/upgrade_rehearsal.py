@@ -419,6 +419,7 @@ def _job(job: Job) -> dict[str, Any]:
         **_comparable_fields(job.spec_row.spec),
         **_comparable_fields(job),
         **_comparable_fields(job.extra),
+        **_comparable_fields(job.extra and job.extra.timing),
     }
 
 
@@ -430,5 +431,5 @@ def _comparable_fields(row: Struct | None) -> dict[str, Any]:
     return {
         name: each.due_ms if isinstance(each, Timer) else each
         for name, each in fields
-        if name != "extra"
+        if name not in ("extra", "timing")
     }

@@ -13,6 +13,7 @@ from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.cancel_while_running import cancel_running
 from cluster.machine.jobs.storage import create_delay_discard
+from cluster.machine.jobs.storage.rows import NO_TIMING, JobTiming
 from cluster.machine.jobs.storage.submit_commands import MixedGroup
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
@@ -98,7 +99,7 @@ def create_schedule_run(
     state.totals.submitted += 1
     spec_row.jobs += 1
     spec_row.queue.ready += 1
-    extra = JobExtra("", 0, schedule_id, nominal_ms)
+    extra = JobExtra("", 0, None, JobTiming(schedule_id, nominal_ms))
     job = Job(job_id, spec_row, payload, lifecycle.READY, now_ms, now_ms, extra=extra)
     tables.jobs.add(job)
     tables.add_run(schedule_id, job_id)
@@ -116,8 +117,12 @@ def attach_time_limits(
     """Attach expiry and deadline timers to the jobs `ids`, whose entries are `entries`."""
     expire = state.timers.add(expires_at_ms, EXPIRE, ids) if expires_at_ms else None
     deadline = state.timers.add(deadline_ms, DEADLINE, ids) if deadline_ms else None
+    timing = JobTiming("", 0, expires_at_ms, deadline_ms, expire, deadline)
     for entry in entries:
         extra = extra_of(entry)
+        if extra.timing is NO_TIMING:
+            extra.timing = timing
+            continue
         extra.expires_at_ms, extra.expire_timer = expires_at_ms, expire
         extra.deadline_ms, extra.deadline_timer = deadline_ms, deadline
 

@@ -29,7 +29,15 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     reacquire_unique,
 )
 from cluster.machine.jobs.links import notify_dependents_of_job_end
-from cluster.machine.jobs.storage.rows import Job, JobExtra, QueueRow, SpecRow, copy_row
+from cluster.machine.jobs.storage.rows import (
+    NO_TIMING,
+    Job,
+    JobExtra,
+    JobTiming,
+    QueueRow,
+    SpecRow,
+    copy_row,
+)
 from cluster.machine.jobs.storage.snapshot_columns import (
     JobColumns,
     column_values,
@@ -419,15 +427,8 @@ def _new_expiry(state: State, job: Job, run_at_ms: int) -> int:
 def _extra_without_limits(extra: JobExtra) -> JobExtra:
     """Return a copy of the job's extra fields without time limits, which a manual retry
     overrides."""
-    return replace(
-        extra,
-        expires_at_ms=0,
-        deadline_ms=0,
-        stop_by_ms=0,
-        expire_timer=None,
-        deadline_timer=None,
-        stop_timer=None,
-    )
+    timing = JobTiming(extra.schedule_id, extra.nominal_ms, logical=extra.logical)
+    return replace(extra, timing=NO_TIMING if timing == NO_TIMING else timing)
 
 
 def delete_dead_letter(state: State, job_id: int) -> DeadJob | None:

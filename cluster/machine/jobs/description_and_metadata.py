@@ -7,15 +7,17 @@ ignores them. They are stored as JSON text, which is compact and can be searched
 from __future__ import annotations
 
 import re
+from array import array
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
-from itertools import chain
+from itertools import accumulate, chain, islice
 from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from cluster.machine.base.cold_values import ColdBytes, ColdField, WarmRows
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.snapshot_record_splitting import DictRecords
 from cluster.machine.command_results import DONE, Result
@@ -29,6 +31,8 @@ if TYPE_CHECKING:
 
 JOBS_PER_YIELD = 1_000  # jobs that get their notes between yields
 NOTES_PER_YIELD = 1_000  # notes that are searched between yields
+NOTES_PER_GROUP = 64
+GROUP_BYTES_MIN = 512  # A group takes more memory than less text than this.
 
 
 class Notes(Struct, omit_defaults=True, frozen=True, gc=False):
@@ -124,6 +128,15 @@ class NotedJob(Struct, array_like=True, frozen=True, gc=False):
     text: NoteText
 
 
+class NoteGroup(Struct, gc=False, eq=False):
+    """The notes of several old jobs, joined so that they can move to disk under one handle. Job
+    `ids[i]` has `texts[ends[i]:ends[i + 1]]`. Each node forms its own groups."""
+
+    ids: array[int]  # ascending
+    ends: array[int]
+    texts: ColdBytes
+
+
 class JobNotes:
     """The table of notes, by job id. It includes dead letters."""
 
@@ -131,22 +144,47 @@ class JobNotes:
     row = NotedJob
 
     def __init__(self) -> None:
-        self.by_job: dict[int, bytes] = {}
+        self.by_job: dict[int, bytes | NoteGroup] = {}
+        self.warm = WarmRows()  # shared with `Tables`
+        self._last_read: tuple[object, bytes] = None, b""  # the `ids` and `texts` of a group
 
     def __len__(self) -> int:
         return len(self.by_job)
 
     def records_in_parts(self) -> DictRecords:
-        return DictRecords([self.by_job], lambda rows: [[*map(NotedJob, rows, rows.values())]])
+        return DictRecords([self.by_job], lambda rows: [[*map(NotedJob, rows, map(self.of, rows))]])
 
     def rows(self) -> Iterator[NotedJob]:
-        return (NotedJob(job_id, text) for job_id, text in self.by_job.items())
+        return (NotedJob(job_id, self.of(job_id)) for job_id in self.by_job)
 
     def load(self, rows: Iterable[Any]) -> None:
-        self.by_job.update((row.id, row.text) for row in rows)
+        texts = {row.id: row.text for row in rows}
+        self.by_job.update(texts)
+        self.warm.jobs.update(texts)
 
     def of(self, job_id: int) -> bytes:
-        return self.by_job.get(job_id, b"")
+        stored = self.by_job.get(job_id, b"")
+        return stored if isinstance(stored, bytes) else self._read(stored, job_id)
+
+    def _read(self, group: NoteGroup, job_id: int) -> bytes:
+        ids, texts = self._last_read
+        if ids is not group.ids:
+            _, texts = self._last_read = group.ids, bytes(group.texts)
+        index = bisect_left(group.ids, job_id)
+        return texts[group.ends[index] : group.ends[index + 1]]
+
+    def cold_fields(self, job_ids: Iterator[int]) -> Iterator[ColdField]:
+        """Join the notes of these jobs into groups, and yield the field of each group."""
+        while chunk := sorted(islice(job_ids, NOTES_PER_GROUP)):
+            texts = {i: text for i in chunk if isinstance(text := self.by_job.get(i), bytes)}
+            # The jobs of a batch may share one text, which then costs nothing.
+            if sum({id(text): len(text) for text in texts.values()}.values()) >= GROUP_BYTES_MIN:
+                ends = array("I", [*accumulate(map(len, texts.values()), initial=0)])
+                group = NoteGroup(array("Q", [*texts]), ends, b"".join(texts.values()))
+                self.by_job.update(dict.fromkeys(texts, group))
+            for stored in dict.fromkeys(map(self.by_job.get, chunk)):
+                if isinstance(stored, NoteGroup):
+                    yield stored, "texts"
 
     def put(self, job_id: int, text: bytes) -> None:
         """Set a job's notes. An empty text removes them."""
@@ -168,7 +206,8 @@ class JobNotes:
 
     def take(self, job_id: int) -> bytes:
         """Remove and return a job's notes."""
-        return self.by_job.pop(job_id, b"")
+        stored = self.by_job.pop(job_id, b"")
+        return stored if isinstance(stored, bytes) else self._read(stored, job_id)
 
     def matching_ids(self, search: Search, before_id: int) -> Iterator[list[int]]:
         """Yield the matching job ids below `before_id` in descending order, in chunks that may be
@@ -177,7 +216,7 @@ class JobNotes:
         ids = sorted(by_job)  # fast, because the ids are almost sorted
         for end in range(bisect_left(ids, before_id), 0, -NOTES_PER_YIELD):
             chunk = ids[max(end - NOTES_PER_YIELD, 0) : end]
-            texts = [by_job.get(job_id, b"") for job_id in chunk]
+            texts = [*map(self.of, chunk)]
             if not search.may_fit(texts):
                 yield []
                 continue

@@ -49,12 +49,12 @@ def add_gate_facts(state: State, views: list[JobView], *, also_waiting: bool = F
     facts_by_lane: dict[tuple[str, str], GateFacts] = {}
     checkers: dict[tuple[str, str], RequirementChecker] = {}
     requirement_results: dict[tuple[str, str, Wants], tuple[str, bool]] = {}
-    job_keys, notes_by_job = state.tables.job_keys, state.tables.job_notes.by_job
+    job_keys, job_notes = state.tables.job_keys, state.tables.job_notes
     spending = state.tables.spending
     for view in views:
         if view.id in job_keys.jobs:  # a finished job has its keys from the history
             view.keys, view.wants = job_keys.of(view.id), job_keys.wants(view.id)
-        if notes := notes_by_job.get(view.id):
+        if notes := job_notes.of(view.id):
             view.notes = notes
         if (row := spending.get(view.id)) is not None:
             view.spent, view.uses = row.spent, row.uses

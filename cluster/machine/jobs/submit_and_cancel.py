@@ -33,6 +33,7 @@ from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group, 
 from cluster.machine.jobs.keys import unique_and_idempotency_keys
 from cluster.machine.jobs.keys.in_order_and_debounce import replace_waiting_job, submit_in_order
 from cluster.machine.jobs.storage import bulk_fast_paths
+from cluster.machine.jobs.storage.rows import shared_number
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.tables import Job
 
@@ -141,7 +142,8 @@ def _create_one_unique(
         job = state.mutable_job(job_id)
         assert job is not None
         extra = extra_of(job)
-        extra.unique_key, extra.unique_ttl_ms = key, group.unique_ttl_ms
+        extra.unique_key, extra.unique_ttl_ms = key, shared_number(group.unique_ttl_ms)
+        job_id = job.id  # The side tables then share this object.
         unique_and_idempotency_keys.acquire_unique(state, key, job_id)
     return job_id
 

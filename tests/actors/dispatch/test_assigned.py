@@ -2,6 +2,7 @@
 
 from cluster.actors.dispatch.assignment_wire_format import HOMOGENEOUS_MIN, AssignedJobs
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.storage.rows import JobTiming
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.tables import Job, JobExtra, QueueRow, SpecRow
 from quorate.wire.frames.from_node import Assignment, HomogeneousJobs
@@ -16,7 +17,7 @@ def kind(name: str, **options: int) -> SpecRow:
 def job(number: int, kind: SpecRow, *, failures: int = 0, deadline_ms: int = 0) -> Job:
     row = Job(number, kind, b"%d" % number, lifecycle.RUNNING, 0, 0, failures + 1, failures)
     row.started_ms = 1_000
-    row.extra = JobExtra(deadline_ms=deadline_ms) if deadline_ms else None
+    row.extra = JobExtra(timing=JobTiming(deadline_ms=deadline_ms)) if deadline_ms else None
     return row
 
 

@@ -22,6 +22,12 @@ def ids_between(jobs: JobTable, ids: range) -> Iterator[int]:
             yield from sorted(filter(ids.__contains__, part.pages.get(number, NO_PAGE)))
 
 
+def ids_at(jobs: JobTable, job_id: int) -> range:
+    """Return the ids of the block that begins at this id, or else only this id."""
+    block = jobs.blocks.get(job_id)
+    return range(job_id, job_id + 1 if block is None else block.end)
+
+
 def fields_of_job(jobs: JobTable, job_id: int) -> list[ColdField]:
     """Return the fields of the row with this id, and of the block that begins at it."""
     number = job_id >> PAGE_BITS

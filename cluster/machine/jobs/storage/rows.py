@@ -8,9 +8,12 @@ timers hold job ids instead of rows.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import ClassVar, TypeVar
+from functools import lru_cache
+from operator import attrgetter
+from typing import TYPE_CHECKING, ClassVar, Generic, TypeVar
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdBytes
 from cluster.machine.jobs.lifecycle import READY
@@ -54,21 +57,66 @@ class SpecRow(Struct, gc=False):
     task: TaskRow = field(default_factory=lambda: _NO_TASK)
 
 
-class JobExtra(Struct, gc=False):
-    """Fields that most jobs do not need. Times are epoch ms, 0 means none."""
+class JobTiming(Struct, frozen=True, gc=False):
+    """The schedule and time limits of a job. Times are epoch ms, 0 means none."""
 
-    unique_key: str = ""
-    unique_ttl_ms: int = 0
     schedule_id: str = ""
     nominal_ms: int = 0
     expires_at_ms: int = 0
     deadline_ms: int = 0
-    attempts: Sequence[Attempt] | None = None  # may be on disk; never changed in place
     expire_timer: Timer | None = None
     deadline_timer: Timer | None = None
     stop_by_ms: int = 0  # it was asked to stop, and is ended at this time even without a report
     stop_timer: Timer | None = None
     logical: LogicalTime | None = None  # of the scheduled run that the job belongs to
+
+
+NO_TIMING = JobTiming()
+
+if TYPE_CHECKING:
+
+    class _TimingField(Generic[T]):
+        def __init__(self, name: str) -> None: ...
+        def __get__(self, extra: JobExtra, owner: object) -> T: ...
+        def __set__(self, extra: JobExtra, value: T) -> None: ...
+
+else:
+
+    class _TimingField(property, Generic[T]):
+        """Presents a field of `JobExtra.timing` as a field of the `JobExtra`."""
+
+        def __init__(self, name):
+            def assign(extra, value):
+                if getattr(extra.timing, name) is not value:
+                    extra.timing = replace(extra.timing, **{name: value})
+
+            super().__init__(attrgetter(f"timing.{name}"), assign)
+
+
+class JobExtra(Struct, gc=False):
+    """Fields that most jobs do not need. A job that has only a unique key or past attempts shares
+    `NO_TIMING`, which saves more than half of this row."""
+
+    unique_key: str = ""
+    unique_ttl_ms: int = 0
+    attempts: Sequence[Attempt] | None = None  # may be on disk; never changed in place
+    timing: JobTiming = NO_TIMING
+
+    schedule_id = _TimingField[str]("schedule_id")
+    nominal_ms = _TimingField[int]("nominal_ms")
+    expires_at_ms = _TimingField[int]("expires_at_ms")
+    deadline_ms = _TimingField[int]("deadline_ms")
+    expire_timer = _TimingField[Timer | None]("expire_timer")
+    deadline_timer = _TimingField[Timer | None]("deadline_timer")
+    stop_by_ms = _TimingField[int]("stop_by_ms")
+    stop_timer = _TimingField[Timer | None]("stop_timer")
+    logical = _TimingField[LogicalTime | None]("logical")
+
+
+@lru_cache(maxsize=256)
+def shared_number(value: int) -> int:
+    """Return one object for a number that many rows store, such as the lifetime of their keys."""
+    return value
 
 
 class Job(Struct, gc=False):

@@ -15,7 +15,12 @@ from typing import Any
 from cluster.machine.base.snapshot_record_splitting import DictRecords, chunks_by_weight
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.storage.blocks import Block
-from cluster.machine.jobs.storage.rows import Job, JobExtra, SpecRow
+from cluster.machine.jobs.storage.rows import (
+    Job,
+    JobExtra,
+    JobTiming,
+    SpecRow,
+)
 from cluster.machine.jobs.storage.slices import PayloadOffsets
 from cluster.machine.jobs.storage.snapshot_columns import (
     BlockEntry,
@@ -131,7 +136,7 @@ def restore_time_limits(block: Block, entry: BlockEntry, timers: Timers) -> None
     """Restore the expiry and deadline timers of a block's jobs, and their logical time."""
     if not entry.expires_at_ms and not entry.deadline_ms and entry.logical is None:
         return
-    extra = block.extra = JobExtra(logical=entry.logical)
+    extra = block.extra = JobExtra(timing=JobTiming(logical=entry.logical))
     extra.nominal_ms = entry.logical.nominal_ms if entry.logical is not None else 0
     extra.expires_at_ms, extra.deadline_ms = entry.expires_at_ms, entry.deadline_ms
     if entry.expires_at_ms:

@@ -14,7 +14,14 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from cluster.machine.base.cold_values import ColdBytes
-from cluster.machine.jobs.storage.rows import Job, JobExtra, SpecRow
+from cluster.machine.jobs.storage.rows import (
+    NO_TIMING,
+    Job,
+    JobExtra,
+    JobTiming,
+    SpecRow,
+    shared_number,
+)
 from cluster.machine.shared_value_types import Attempt, text_length
 from quorate.wire.schedule_logical_time import LogicalTime
 
@@ -119,12 +126,13 @@ def _column(values: list[int]) -> Column:
 
 
 def _extra_row(extra: JobExtra) -> Any:
+    timing = extra.timing
     fields = (
-        extra.unique_key, extra.unique_ttl_ms, extra.schedule_id, extra.nominal_ms,
-        extra.expires_at_ms, extra.deadline_ms, extra.attempts,
-        extra.expire_timer is not None, extra.deadline_timer is not None, extra.stop_by_ms,
+        extra.unique_key, extra.unique_ttl_ms, timing.schedule_id, timing.nominal_ms,
+        timing.expires_at_ms, timing.deadline_ms, extra.attempts,
+        timing.expire_timer is not None, timing.deadline_timer is not None, timing.stop_by_ms,
     )  # fmt: skip
-    return ShortExtraRow(*fields) if extra.logical is None else ExtraRow(*fields, extra.logical)
+    return ShortExtraRow(*fields) if timing.logical is None else ExtraRow(*fields, timing.logical)
 
 
 # -- reading -------------------------------------------------------------------------------------
@@ -162,11 +170,12 @@ def decode_job_rows(columns: JobColumns, spec_rows: Iterable[SpecRow]) -> list[J
 
 def decode_job_extra(row: ExtraRow) -> JobExtra:
     """Decode a `JobExtra` without its timers."""
-    return JobExtra(
-        row.unique_key, row.unique_ttl_ms, row.schedule_id, row.nominal_ms,
-        row.expires_at_ms, row.deadline_ms, row.attempts, stop_by_ms=row.stop_by_ms,
-        logical=getattr(row, "logical", None),
+    timing = JobTiming(
+        row.schedule_id, row.nominal_ms, row.expires_at_ms, row.deadline_ms,
+        stop_by_ms=row.stop_by_ms, logical=getattr(row, "logical", None),
     )  # fmt: skip
+    timing = NO_TIMING if timing == NO_TIMING else timing
+    return JobExtra(row.unique_key, shared_number(row.unique_ttl_ms), row.attempts, timing)
 
 
 def row_at(rows: list[Any], position: int) -> Any:
