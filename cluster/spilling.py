@@ -38,7 +38,7 @@ RESIDENT_BYTES = 16 << 20  # The memory budget, unless the node sets one.
 VALUE_BYTES_MIN = 128  # A shorter value takes little more memory than its handle.
 TEXT_CHARACTERS_MIN = 256
 UNWRITTEN_BYTES_MAX = 1 << 30  # Memory limit while a snapshot is loaded and disk writes fail.
-GARBAGE_BYTES_MIN = 64 << 20  # Files are compacted only above this much garbage.
+GARBAGE_BYTES_MIN = 16 << 20  # Files are compacted only above this much garbage.
 FIELDS_PER_BATCH = 2_000
 BYTES_PER_BATCH = 2 << 20
 CHECK_SECONDS = 10.0  # between checks for garbage, and between attempts to write to a full disk
@@ -89,7 +89,7 @@ class SpilledAttempts(_SpilledObject, Sequence[Attempt]):
         yield from _decode_attempts(self.read_for_encoding())
 
     def __reversed__(self) -> Iterator[Attempt]:
-        return reversed([*self])
+        return reversed(_decode_attempts(self.read_for_encoding()))
 
     def __getitem__(self, index: Any) -> Any:
         return [*self][index]

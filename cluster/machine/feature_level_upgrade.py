@@ -19,6 +19,7 @@ from cluster.machine.feature_level_support import (
 )
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import pack_plain_keys
 from cluster.machine.state import State
+from cluster.machine.workflows.handled_events import protect_topics
 from cluster.machine.workflows.unique_keys import migrate_workflow_keys
 from cluster.machine.workflows.wait_steps import arm_pause_deadline
 
@@ -48,5 +49,7 @@ def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Yielding
     if old_level < LEVEL_12 <= state.level:
         retention.migrate_past_events(state)
     if old_level < LEVEL_13 <= state.level:
+        for _, workflow in sorted(state.tables.workflows.by_id.items()):
+            protect_topics(state, workflow)
         yield from pack_plain_keys(state)
     return DONE

@@ -6,6 +6,7 @@ it expires, for steps that start waiting later. The reducers are in `workflows/e
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated
 
@@ -13,12 +14,13 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
-from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12, LEVEL_13
 from cluster.machine.base.named_resources import tenant_row_deleter
 from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from cluster.machine.command_results import Rejected
+from cluster.machine.durable.unconsumed_event_backlogs import DroppedTopics, WorkflowTopics
 from cluster.schedule_timing_types import Count, Id, Ms
 
 if TYPE_CHECKING:
@@ -71,6 +73,60 @@ class MakeRoomForEvent(Struct, array_like=True, frozen=True, gc=False, tag=211):
     payload_bytes: Count
 
 
+class HandledEvent(Struct, array_like=True, frozen=True, gc=False):
+    name: Name
+    tenant: str
+    payload_bytes: Count
+
+
+class HandledEvents(KeyedTable[str, HandledEvent]):
+    """Marks the kept events that may make room for new ones: see `workflows/handled_events.py`."""
+
+    section = "handled_events"
+    row = HandledEvent
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.by_name = self._rows
+        self._by_tenant: dict[str, OrderedDict[str, None]] = {}  # the oldest first
+        self._bytes = TenantUsage()
+        self._beyond_share: set[str] = set()  # tenants
+
+    def put(self, row: HandledEvent) -> None:
+        self.drop(row.name)
+        self.by_name[row.name] = row
+        self._by_tenant.setdefault(row.tenant, OrderedDict())[row.name] = None
+        self._count(row.tenant, row.payload_bytes)
+
+    def drop(self, name: str) -> None:
+        if (row := self.by_name.pop(name, None)) is not None:
+            del self._by_tenant[row.tenant][name]
+            self._count(row.tenant, -row.payload_bytes)
+            if not self._by_tenant[row.tenant]:
+                del self._by_tenant[row.tenant]
+
+    def _count(self, tenant: str, size: int) -> None:
+        self._bytes.add(tenant, size)
+        if self._shares_used(tenant) > 1:
+            self._beyond_share.add(tenant)
+        else:
+            self._beyond_share.discard(tenant)
+
+    def _shares_used(self, tenant: str) -> float:
+        size = self._bytes.by_owner.get(tenant, 0)
+        return max(len(self._by_tenant[tenant]) / EVENTS_SHARE, size / BYTES_SHARE)
+
+    @property
+    def total_bytes(self) -> int:
+        return self._bytes.total
+
+    def next_to_evict(self, sender: str) -> str | None:
+        """Return the oldest name of the tenant that is furthest beyond its guaranteed share, or
+        else of the sending tenant."""
+        tenant = max(sorted(self._beyond_share), key=self._shares_used, default=sender)
+        return next(iter(self._by_tenant.get(tenant, ())), None)
+
+
 class Events(KeyedTable[str, Event]):
     """The last event of each name, until it expires."""
 
@@ -81,6 +137,7 @@ class Events(KeyedTable[str, Event]):
         super().__init__()
         self.by_name = self._rows
         self._names, self._bytes = TenantUsage(), TenantUsage()
+        self.handled = HandledEvents()  # shared with `Tables`; a mark ends with its event
         self.warm = WarmRows()  # shared with `Tables`
 
     def has_room(self, state: State, name: str, size: int) -> bool:
@@ -91,6 +148,11 @@ class Events(KeyedTable[str, Event]):
         return growth <= 0 or self._bytes.has_room(
             state, prefix_owner(name), growth, limit=BYTES_MAX, share=BYTES_SHARE
         )
+
+    def usage_ratio(self) -> float:
+        """Return the share of the limits that is used by events that will not make room."""
+        names, size = len(self) - len(self.handled), self._bytes.total - self.handled.total_bytes
+        return max(names / EVENTS_MAX, size / BYTES_MAX)
 
     def has_room_for_name(self, state: State, name: str) -> bool:
         return name in self.by_name or self._names.has_room(
@@ -107,6 +169,7 @@ class Events(KeyedTable[str, Event]):
         old = self.by_name.pop(name, None)
         if old is not None:
             self._count(old, -1)
+            self.handled.drop(name)
 
     def _count(self, row: Event, sign: int) -> None:
         owner = prefix_owner(row.name)
@@ -127,14 +190,18 @@ class Events(KeyedTable[str, Event]):
         payload_bytes = sum(len(row.payload) for row in self.by_name.values())
         assert payload_bytes == self._bytes.total, "the size of kept events is wrong"
         assert len(self.by_name) == self._names.total, "the count of kept events is wrong"
+        assert self.handled.by_name.keys() <= self.by_name.keys(), "a dropped event has a mark"
 
 
 RESOURCE_TYPE = ResourceType(
     name="event",
     level=LEVEL_6,
     counts_as="events",
-    tables=(Events,),
-    later={LEVEL_12: (PublishEvent, MakeRoomForEvent)},
+    tables=(Events, HandledEvents, WorkflowTopics, DroppedTopics),
+    later={
+        LEVEL_12: (PublishEvent, MakeRoomForEvent),
+        LEVEL_13: (HandledEvents, WorkflowTopics, DroppedTopics),
+    },
     commands=(SendEvent, PublishEvent, MakeRoomForEvent),
     sealed={SendEvent: ("payload",), PublishEvent: ("payload",)},
     reducers=("workflows.event_delivery",),

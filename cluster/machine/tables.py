@@ -55,7 +55,7 @@ from cluster.machine.limits.rate_limiters import RateLimiters
 from cluster.machine.limits.table import Limits
 from cluster.machine.locks import Locks
 from cluster.machine.mailboxes.table import Mailboxes
-from cluster.machine.published_event_table import Events
+from cluster.machine.published_event_table import Events, HandledEvents
 from cluster.machine.queue_and_task_controls import Controls
 from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.schedules.runs_by_occurrence import RunIndex
@@ -312,6 +312,7 @@ class Tables:
         self.job_keys, self.lock_queues, self.locks = self[JobKeys], self[LockQueues], self[Locks]
         self.job_notes, self.spending = self[JobNotes], self[Spending]
         self.events, self.checkpoints = self[Events], self[Checkpoints]
+        self.events.handled = self[HandledEvents]
         self.functions = self[Functions]
         self.functions.questions = self[Questions]
         self.functions.declarations = self[Declarations]

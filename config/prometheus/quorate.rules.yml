@@ -103,6 +103,13 @@ groups:
           summary: "The disk of {{ $labels.instance }} is full"
           description: Free some space. The node then recovers automatically.
 
+      - alert: QuorateEventsNearlyFull
+        expr: max by (job, cell) (quorate_events_usage_ratio) > 0.8
+        labels: {severity: warning}
+        annotations:
+          summary: Kept events have used most of their room
+          description: Senders will soon get 409. Send events with a shorter ttl.
+
       - alert: QuorateStepResultsNearlyFull
         expr: max by (job, cell) (quorate_step_results_fill_ratio) > 0.8
         for: 5m

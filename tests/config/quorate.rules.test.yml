@@ -187,7 +187,16 @@ tests:
   - interval: 1m
     input_series:
       - {series: 'quorate_step_results_fill_ratio{job="quorate",instance="a"}', values: "0.5x9 0.9x9 1.01x9"}
+      - {series: 'quorate_events_usage_ratio{job="quorate",instance="a"}', values: "0.5x9 0.9x9"}
     alert_rule_test:
+      - {alertname: QuorateEventsNearlyFull, eval_time: 9m}
+      - alertname: QuorateEventsNearlyFull
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: quorate}
+            exp_annotations:
+              summary: Kept events have used most of their room
+              description: Senders will soon get 409. Send events with a shorter ttl.
       - {alertname: QuorateStepResultsNearlyFull, eval_time: 9m}
       - alertname: QuorateStepResultsNearlyFull
         eval_time: 17m

@@ -281,6 +281,8 @@ UNUSED: dict[str, str] = {
     "incident_responses": "A row belongs to an incident; see test_escalation.",
     "alert_escalations": "A row belongs to an alert; see test_escalation.",
     "past_events": "From feature level 12 on it is empty, and `backlogs` has its rows.",
+    "handled_events": "A row marks finished work; see test_handled_events.",
+    "dropped_topics": "Only a full table of events writes it; see test_handled_events.",
     "relays": "It needs a database; see test_outbox_kills.",
     "stopping": "A row lasts only until a worker has stopped a cancelled job; see test_holding.",
 }

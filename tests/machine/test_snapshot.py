@@ -22,9 +22,11 @@ from cluster.machine.audit.trail import AuditShares, Entry
 from cluster.machine.base.snapshot_record_splitting import RECORD_BYTES_TARGET
 from cluster.machine.cell_split_table import Split, Splits
 from cluster.machine.commands import encode_batch
+from cluster.machine.durable.unconsumed_event_backlogs import DroppedTopics
 from cluster.machine.jobs.keys.key_table import UniqueRecord
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import UNIQUE, keep_until_expiry
 from cluster.machine.jobs.storage.snapshot_columns import JobColumns
+from cluster.machine.published_event_table import PublishEvent
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.snapshot import FORMAT, SECTIONS
 from cluster.machine.state import State
@@ -70,6 +72,9 @@ def busy() -> bytes:
     state.tables[AuditShares].keep(Entry(0, 0, "ann (red.k)", "act", ""))  # an evicted entry
     state.tables[AuditDefinitions].keep(Definition(1, b"{}"))
     state.tables[Splits].put(Split(1, "c2", ("red",), ("n:1",), stage="done", cut_ms=1))
+    handled = PublishEvent("handled:1", b"1", 10**12, job_ids=[1])
+    book(state, encode_batch(c.Batch(state.epoch, state.now_ms, [handled], state.setbacks)))
+    state.tables[DroppedTopics].add("handled:0", "", 1)
     keep_until_expiry(state, UNIQUE, "packed", UniqueRecord(1, state.now_ms + 10**12))
     data = dump(state)
     filled = {name for name, _ in records(data)}

@@ -64,5 +64,7 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "have mailboxes, clean-up steps and a larger limit for results on disk; AssignSubmitted: "
     "single jobs share their assignment",
     LEVEL_13: "every durable function that has begun is resumed for its cancellation; "
+    "events that rules have handled make room for new events; snapshots are compressed; "
+    "a dead letter keeps its workflow; "
     "finished work is kept within byte budgets",
 }

@@ -7,7 +7,7 @@ When a tenant needs room, only its own events are candidates. These events are n
 
 * an event that a live function has not received, if the function has received that name before;
 * during its ttl, an event that no function has received, if functions wait for its topic;
-* during its ttl, the last event of a name.
+* during its ttl, the last event of a name (but see `workflows/handled_events.py`).
 
 If no other event is left, the sender is refused. Dropping the others keeps one sleeping function
 from blocking senders of events that no function asks for. The backlog remembers such a loss, and a
@@ -32,6 +32,7 @@ from cluster.machine.durable.unconsumed_event_backlogs import (
     AwaitedTopics,
     Backlog,
     Backlogs,
+    DroppedTopics,
 )
 from cluster.machine.effects import Effects
 from cluster.machine.state import State
@@ -232,18 +233,19 @@ def report_loss(state: State, function: Function, wait: Wait) -> bool:
     stands until somebody retries the job, which accepts the loss."""
     for name in wait.events:
         row, positions = state.tables[Backlogs].by_name.get(name), function.event_positions or {}
-        if (
-            row is None
-            or function.job_id >= row.lost_before_job
-            or positions.get(name, 0) >= row.lost
-        ):
+        if row is not None:
+            is_lost = function.job_id < row.lost_before_job and positions.get(name, 0) < row.lost
+        else:  # The whole backlog may have been dropped.
+            before_job = state.tables[DroppedTopics].before_job(name, tenant_of(state, name))
+            is_lost = function.job_id < before_job and name not in positions
+        if not is_lost:
             continue
         function.event_positions = positions = dict(positions)
         if positions.setdefault(LOSS_REPORTED + name, function.restarts) == function.restarts:
             state.tables.functions.by_job[function.job_id] = function
             return True
         del positions[LOSS_REPORTED + name]
-        positions[name] = row.lost
+        positions[name] = 0 if row is None else row.lost
     return False
 
 

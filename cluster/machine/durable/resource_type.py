@@ -12,7 +12,12 @@ from cluster.machine.durable.child_call_table import Callers
 from cluster.machine.durable.declarations import Declarations
 from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.durable.table import Functions, PastEvents
-from cluster.machine.durable.unconsumed_event_backlogs import AwaitedTopics, Backlogs
+from cluster.machine.durable.unconsumed_event_backlogs import (
+    AwaitedTopics,
+    Backlogs,
+    DroppedTopics,
+    WorkflowTopics,
+)
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
@@ -22,6 +27,8 @@ if TYPE_CHECKING:
 def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
     """Delete a tenant's stored events. Its functions are deleted with their jobs."""
     state.tables[AwaitedTopics].drop(tenant)
+    state.tables[WorkflowTopics].drop(tenant)
+    state.tables[DroppedTopics].drop(tenant)
     for events in (state.tables[PastEvents], state.tables[Backlogs]):
         for name in [name for name in events.by_name if name.startswith(f"{tenant}.")]:
             events.drop(name)
@@ -49,8 +56,8 @@ RESOURCE_TYPE = ResourceType(
         ),
         Rejected.EVENTS_LOST: (
             "conflict",
-            "Events for this wait were dropped to make room before the function first asked for "
-            "them, so it cannot get all of them in order. Retry the job to go on with the events "
+            "Events of this topic were dropped to make room before the function first asked for "
+            "them, so it may have missed some. Retry the job to go on with the events "
             "that are left.",
         ),
         Rejected.STEPS_FOLLOWED: (

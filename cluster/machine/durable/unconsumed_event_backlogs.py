@@ -213,3 +213,40 @@ class AwaitedTopics(KeyedTable[str, Topics]):
         if not self.has(name, tenant):
             topics = self._rows[tenant].topics if tenant in self._rows else ()
             self.put(Topics(tenant, (*topics, topic_of(name, tenant))[-TOPICS_MAX:]))
+
+
+class WorkflowTopics(AwaitedTopics):
+    """The topics that steps of workflows have waited for, or will."""
+
+    section = "workflow_topics"
+
+
+class TopicLosses(Struct, array_like=True, frozen=True, gc=False):
+    """For each topic of a tenant, the id below which jobs were entitled to a dropped event."""
+
+    tenant: str
+    before_job: dict[str, int]
+
+
+class DroppedTopics(KeyedTable[str, TopicLosses]):
+    """Remembers by topic that whole backlogs were dropped, because their names are too many."""
+
+    section = "dropped_topics"
+    row = TopicLosses
+
+    def put(self, row: TopicLosses) -> None:
+        self._rows[row.tenant] = row
+
+    def drop(self, tenant: str) -> None:
+        self._rows.pop(tenant, None)
+
+    def add(self, name: str, tenant: str, before_job: int) -> None:
+        losses = self._rows.setdefault(tenant, TopicLosses(tenant, {})).before_job
+        topic = topic_of(name, tenant)
+        losses[topic] = max(losses.pop(topic, 0), before_job)
+        if len(losses) > TOPICS_MAX:
+            del losses[next(iter(losses))]
+
+    def before_job(self, name: str, tenant: str) -> int:
+        row = self._rows.get(tenant)
+        return 0 if row is None else row.before_job.get(topic_of(name, tenant), 0)

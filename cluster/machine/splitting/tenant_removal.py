@@ -22,7 +22,12 @@ from cluster.machine.checkins import Checkins
 from cluster.machine.commands import DeleteSchedule
 from cluster.machine.durable.questions import Questions
 from cluster.machine.durable.table import PastEvents
-from cluster.machine.durable.unconsumed_event_backlogs import AwaitedTopics, Backlogs
+from cluster.machine.durable.unconsumed_event_backlogs import (
+    AwaitedTopics,
+    Backlogs,
+    DroppedTopics,
+    WorkflowTopics,
+)
 from cluster.machine.effects import new_effects
 from cluster.machine.event_rules import Rules
 from cluster.machine.incoming_webhooks import Hooks
@@ -246,6 +251,8 @@ class TenantRemoval:
             tables.tenants.drop(tenant)
             tables.payload_keys.forget(tenant)
             tables[AwaitedTopics].drop(tenant)
+            tables[WorkflowTopics].drop(tenant)
+            tables[DroppedTopics].drop(tenant)
             tables[Relays].drop_tenant(tenant)
             yield
 
@@ -282,10 +289,18 @@ REMOVAL_STEPS: dict[Callable[[TenantRemoval], Iterator[None]], tuple[str, ...]] 
     TenantRemoval.named_rows: (
         *("locks", "events", "alerts", "channels", "checkins", "hooks", "rules", "past_events"),
         *("backlogs", "secrets", "secret_bindings", "declarations", "templates", "questions"),
+        "handled_events",
     ),
     TenantRemoval.incidents: ("incidents", "incident_responses", "alert_escalations"),
     TenantRemoval.limits: ("controls", "limits", "breakers", "starts"),
-    TenantRemoval.tenants: ("tenants", "payload_keys", "asked_topics", "relays"),
+    TenantRemoval.tenants: (
+        "tenants",
+        "payload_keys",
+        "asked_topics",
+        "workflow_topics",
+        "dropped_topics",
+        "relays",
+    ),
     TenantRemoval.undo_log: ("undo_log",),
 }
 # The sections that both cells keep, and why.

@@ -48,6 +48,7 @@ class Timers:
     def __init__(self, now_ms: int = 0) -> None:
         self.wheel = TimerWheel(now_ms)
         self._key_buckets: dict[int, list[str]] = {}
+        self._key_timers: dict[int, Timer] = {}  # of the buckets
         self._last_due_timer: Timer | None = None
         self.packed_keys_due_ms = 0  # No packed key expires before this time. 0: there is none.
 
@@ -120,7 +121,7 @@ class Timers:
         bucket = self._key_buckets.get(bucket_ms)
         if bucket is None:
             bucket = self._key_buckets[bucket_ms] = []
-            self.add(bucket_ms, KEYS, [""])
+            self._key_timers[bucket_ms] = self.add(bucket_ms, KEYS, [""])
         bucket.append(key)
 
     def expire_packed_keys(self, expires_ms: int) -> None:
@@ -129,7 +130,7 @@ class Timers:
             bucket_ms = self.packed_keys_due_ms = key_bucket(expires_ms)
             if bucket_ms not in self._key_buckets:
                 self._key_buckets[bucket_ms] = []
-                self.add(bucket_ms, KEYS, [""])
+                self._key_timers[bucket_ms] = self.add(bucket_ms, KEYS, [""])
 
     def retain_keys(self, is_needed: Callable[[str], bool]) -> Yielding[None]:
         """Free the memory of the prefixed keys that no longer need their timer."""
@@ -141,7 +142,18 @@ class Timers:
                 count = 0
                 yield
 
+    def forget_key(self, key: str, expires_ms: int) -> None:
+        """Take back `expire_key` for a row that is deleted early. This only frees memory."""
+        bucket_ms = key_bucket(expires_ms)
+        bucket = self._key_buckets.get(bucket_ms, [])
+        if key in bucket:
+            bucket.remove(key)
+            if not bucket and bucket_ms != self.packed_keys_due_ms:
+                del self._key_buckets[bucket_ms]
+                self.wheel.cancel(self._key_timers.pop(bucket_ms))
+
     def take_keys(self, bucket_ms: int) -> list[str]:
+        self._key_timers.pop(bucket_ms, None)
         return self._key_buckets.pop(bucket_ms, [])
 
     @property

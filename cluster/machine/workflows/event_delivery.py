@@ -22,6 +22,7 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import REQUEST, keep_
 from cluster.machine.published_event_table import PREFIX as EVENT
 from cluster.machine.published_event_table import Event, MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.state import State
+from cluster.machine.workflows import handled_events
 from cluster.machine.workflows.advancing import advance
 from cluster.machine.workflows.step_ending import complete_step
 from cluster.machine.workflows.submit_pause_cancel_retry import end_pause
@@ -97,9 +98,17 @@ def _make_room(state: State, name: str, payload_bytes: int) -> Yielding[Rejected
     fits = state.tables.events.has_room(state, name, payload_bytes)
     if state.level < LEVEL_12:
         return None if fits else Rejected.FULL
-    if not fits and not _receivers(state, name)[1]:  # an event that a step consumes is not kept
-        return Rejected.FULL
-    return (yield from retention.make_room(state, name, payload_bytes))
+    is_kept = fits or not _receivers(state, name)[1]  # an event that a step consumes is not kept
+    evictions = 0
+    while True:
+        rejection: Rejected | None = Rejected.FULL
+        if not is_kept or state.tables.events.has_room(state, name, payload_bytes):
+            rejection = yield from retention.make_room(state, name, payload_bytes)
+        if rejection in (None, Rejected.BACKLOG_FULL) or not handled_events.evict_one(state, name):
+            return rejection
+        evictions += 1
+        if evictions % retention.EVICTIONS_PER_YIELD == 0:
+            yield
 
 
 def _deliver(state: State, command: SendEvent, effects: Effects) -> Yielding[Result]:
@@ -109,7 +118,13 @@ def _deliver(state: State, command: SendEvent, effects: Effects) -> Yielding[Res
     if is_consumed:
         events.drop(name)
     elif command.ttl_ms:
+        has_jobs = isinstance(command, PublishEvent) and command.job_ids
+        mark = handled_events.mark_for(state, name, len(row.payload)) if has_jobs else None
+        if (old := events.by_name.get(name)) is not None:
+            state.timers.forget_key(EVENT + name, old.expires_ms)
         events.put(row)
+        if mark is not None:
+            events.handled.put(mark)
         state.timers.expire_key(EVENT + name, row.expires_ms)
     for count, (workflow_id, step_index) in enumerate(waiting, 1):
         if count % DELIVERIES_PER_YIELD == 0:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Rejected, Result, Submitted
@@ -37,6 +38,7 @@ from cluster.machine.workflows.commands import (
     SubmitWorkflow,
 )
 from cluster.machine.workflows.dag_index import NO_STEP
+from cluster.machine.workflows.handled_events import protect_topics
 from cluster.machine.workflows.table import RUNNING, WORKFLOWS, Step, Workflow
 from cluster.machine.workflows.unique_keys import hold_key, holder
 from cluster.machine.workflows.wait_steps import arm_pause_deadline
@@ -81,6 +83,8 @@ def add_workflow(state: State, command: SubmitWorkflow) -> Workflow:
     start_timeout(state, flow)
     flow.key_ttl_ms = command.key_ttl_ms
     state.tables.workflows.add(flow)
+    if state.level >= LEVEL_13:
+        protect_topics(state, flow)
     hold_key(state, flow)
     return flow
 

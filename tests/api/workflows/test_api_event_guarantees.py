@@ -94,10 +94,14 @@ async def test_the_tenant_over_its_share_is_refused_before_any_job_starts(
     monkeypatch.setattr(module, f"{limit}_SHARE", 1_500)
     await tenants("red", "PUT", "/v1/rules/book", RULE)
     body = {"payload": "x" * 1_000}
+    for number in range(10):  # Nothing waits for this topic, so its events make room.
+        assert (await tenants("red", "POST", f"/v1/events/handled:{number}", body)).status == 200
+    wait = {"id": "w", "wait_for": {"event": "e99"}}
+    await tenants("red", "POST", "/v1/workflows", {"name": "f", "steps": [wait]})
     answers = [await tenants("red", "POST", f"/v1/events/e{n}", body) for n in range(4)]
     assert [each.status for each in answers] == [200, 200, 200, 409]
     assert words in answers[-1].json["detail"]
-    assert len((await tenants.get("red", "/v1/jobs"))["items"]) == 3
+    assert len((await tenants.get("red", "/v1/jobs"))["items"]) == 13
     assert (await tenants("blue", "POST", "/v1/events/paid", body)).status == 200
 
 
