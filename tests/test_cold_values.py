@@ -59,7 +59,9 @@ class Replicas:
         for state in (self.state, self.plain):
             results, effects = apply(state, c.decode_batch(entry))
             if ended := effects.jobs_finished:
-                column = FinishedBatch.of([(1, ended)]).values(0, len(ended))["payload"]
+                batch = FinishedBatch.of([(1, ended)])
+                assert batch.cold_bytes(0, len(ended)) >= 600 * len(ended)
+                column = batch.values(0, len(ended))["payload"]
                 assert scratch_files.SpilledBytes not in map(type, column)
             outcomes.append(repr((results, [to_history_record(each, 1) for each in ended])))
         assert outcomes[0] == outcomes[1]

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Sequence
 from functools import lru_cache
 from itertools import chain, repeat
+from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -23,7 +24,7 @@ from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, SetRow
 from cluster.machine.jobs.lifecycle import STATUS
 from cluster.machine.jobs.links.commands import Needs
 from cluster.machine.jobs.storage.rows import JobTiming
-from cluster.machine.shared_value_types import Attempt, JobSpec
+from cluster.machine.shared_value_types import Attempt, JobSpec, text_length
 from cluster.machine.tables import Job, JobExtra, QueueRow, SpecRow
 from cluster.machine.workers.attempt_cost import Spent
 from cluster.scratch_files import read_all
@@ -117,6 +118,13 @@ class FinishedBatch:
             if extra is not None and extra.schedule_id
         ]
 
+    def cold_bytes(self, start: int, stop: int) -> int:
+        """Estimates the payloads and attempts of these rows, without reading them from disk."""
+        extras = filter(None, self.extras[start:stop])
+        attempts = filter(None, map(attrgetter("attempts"), extras))
+        payloads = map(attrgetter("payload"), self.jobs[start:stop])
+        return sum(map(len, payloads)) + sum(map(text_length, attempts))
+
     def values(self, start: int, stop: int) -> ColumnValues:
         """Returns the rows from `start` to `stop` as one column per `FinishedJob` field."""
         finished, jobs = self.finished[start:stop], self.jobs[start:stop]
@@ -207,6 +215,14 @@ class PartitionedBatch(FinishedBatch):
 
     def runs(self) -> list[tuple[int, str, int, int]]:
         return FinishedBatch([each for part in self._parts for each in part.rows], []).runs()
+
+    def cold_bytes(self, start: int, stop: int) -> int:
+        return sum(
+            FinishedBatch([*part.rows], []).cold_bytes(0, len(part.rows))
+            if part.together is None
+            else len(part.together.first().job.payload) * len(part.ids)
+            for part in self._between(start, stop)
+        )
 
     def values(self, start: int, stop: int) -> ColumnValues:
         parts = [*self._between(start, stop)]

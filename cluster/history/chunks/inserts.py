@@ -50,17 +50,23 @@ class ChunkInserter:
 
     def ended(self, batch: FinishedBatch, start: int, stop: int) -> None:
         """Encodes and inserts the jobs from `start` to `stop`, which must be in one band."""
+        if stop - start > 1 and batch.cold_bytes(start, stop) > CHUNK_BYTES_MAX:
+            self._insert_halves(batch, start, stop)  # before their values are read into memory
+            return
         values = batch.values(start, stop)
         packed = chunk_codec.pack(values)
         encoded = chunk_codec.encode_packed(packed, stop - start)
         if len(encoded) > CHUNK_BYTES_MAX and stop - start > 1:
-            middle = (start + stop) // 2
-            self.ended(batch, start, middle)
-            self.ended(batch, middle, stop)
+            self._insert_halves(batch, start, stop)
             return
         self._insert(values, *chunk_codec.compress_chunk(encoded))
         if (reduced := reduce_for_totals(packed, stop - start)) is not None:
             self.recent_chunks[self._last_chunk_id] = reduced
+
+    def _insert_halves(self, batch: FinishedBatch, start: int, stop: int) -> None:
+        middle = (start + stop) // 2
+        self.ended(batch, start, middle)
+        self.ended(batch, middle, stop)
 
     def insert_encoded(self, chunk: Chunk, format_code: int, blob: bytes) -> None:
         """Inserts an already encoded chunk. `chunk` is its decoded content."""
