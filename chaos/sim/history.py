@@ -35,6 +35,9 @@ class SimHistory:
         self._timer: asyncio.TimerHandle | None = None
         self._waiting: list[tuple[int, asyncio.Future[None]]] = []
 
+    def retain(self, retention: object) -> None:
+        """Nothing expires within a simulation."""
+
     def add(self, index: int, finished: Sequence[Finished]) -> None:
         self._buffer.append((index, finished))
         if self._timer is None:
