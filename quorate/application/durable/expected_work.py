@@ -54,7 +54,12 @@ class ExpectedWork:
             for each in decisions:
                 if each.kind == CUT_OFF:
                     optional.add(key)  # The code may never have received its result.
-                if each.kind == CUT_OFF or each.seconds or each.timers or each.outer_timers:
+                if (
+                    each.kind == CUT_OFF
+                    or each.seconds
+                    or each.has_timers
+                    or each is journal.in_handler
+                ):
                     entries.append(Expected(each.place, None, each, seconds=each.wait_seconds))
         for key, record in (*journal.saved.items(), *journal.opened.items()):
             if key not in optional:
@@ -85,6 +90,11 @@ class ExpectedWork:
     @property
     def has_calls_ahead(self) -> bool:
         return any(each.timer is None and not each.is_reached for each in self.ahead())
+
+    @property
+    def has_effects_ahead(self) -> bool:
+        """Whether those include a step or child job, for which the function may have a clean-up."""
+        return any(each.record and each.record.kind in ("step", "job") for each in self.ahead())
 
     # -- timers ----------------------------------------------------------------------------------
 
@@ -124,24 +134,57 @@ class ExpectedWork:
 
     # -- the check -------------------------------------------------------------------------------
 
-    def skipped_work(self, key: bytes) -> str:
-        """Returns an error message if the new call `key` would take the place of work that this
-        very release has saved. A skipped sleep does not count, because it has no effect."""
+    def skipped_work(self, key: bytes | None) -> str:
+        """Returns an error message if the new call `key`, or the function's return (None), would
+        take the place of work that this very release has saved."""
         if (since := self._journal.release_since) is None:
             return ""
         for entry in self.entries[bisect_right(self.entries, since, key=PLACE) :]:
-            record = entry.record
-            if record is None or record.kind == "sleep":
-                continue
-            if record.kind == "step" or record.began > since:
+            if (record := entry.record) is not None and self.is_certain(entry):
+                action = "return" if key is None else f"start {names.format_key(key)!r}"
                 return (
-                    f"The replay would start {names.format_key(key)!r}, but an earlier attempt of "
+                    f"The replay would {action}, but an earlier attempt of "
                     f"the same release went on to {name_text(record.name)!r} instead. The job was "
                     "stopped before that had an effect. Code between steps must decide the same "
                     "way each time: move clock reads, random numbers and I/O into steps, and sort "
                     "sets before you loop over them. Then deploy the fix as a new release."
                 )
         return ""
+
+    def is_certain(self, entry: Expected) -> bool:
+        """Whether correct code must reach the entry. It may skip a sleep, which has no effect."""
+        record, since = entry.record, self._journal.release_since
+        if record is None or since is None or record.kind == "sleep":
+            return False
+        return (record.number if record.kind == "step" else record.began) > since
+
+    def skipped_undo(self) -> str:
+        """Returns an error message if the replay has not reached a step that must be undone."""
+        for entry in self.entries if self._journal.with_undo else ():
+            if (record := entry.record) is None or record.status != "completed":
+                continue
+            if names.read(record.name) in self._journal.with_undo:
+                return (
+                    f"The job must undo the step {name_text(record.name)!r}, but its replay ended "
+                    "before that step. It is tried again until a replay reaches the step. To end "
+                    "the job without its undos, cancel it twice, at least 30 seconds apart."
+                )
+        return ""
+
+    def skipped_handler(self) -> str:
+        """Returns an error message if an earlier attempt ended in the middle of an exception
+        handler, and the exception has not recurred."""
+        last = self._journal.in_handler
+        if last is None or self.find(last) is None:
+            return ""
+        if any(each.record and each.place < last.place for each in self.ahead()):
+            return ""
+        return (
+            f"An earlier attempt began {name_text(last.of)!r} in the handler of an error from "
+            "outside steps, and was interrupted. The error did not recur, and the job does not "
+            "continue, because that step may have undone earlier ones. Check its effect, and use "
+            "`quorate jobs retry ID --from STEP`."
+        )
 
     def unknown_patch(self, key: bytes) -> str:
         """Returns an error message if the code has passed a saved patch without asking for it, and

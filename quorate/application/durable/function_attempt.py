@@ -18,7 +18,7 @@ from msgspec import Raw
 
 from ...clients import payloads, secret_reference
 from ...clients.durations import Duration
-from ...errors import BeginAgain, QuorateError
+from ...errors import BeginAgain, NonRetryable, QuorateError, ReplayDiverged
 from ...wire.durable import CUT_OFF, MoveAnswer, StepView
 from ...wire.parsing.flags_encoded_as_whitespace import mark_explicit_null
 from . import saved_errors
@@ -29,8 +29,8 @@ from .cancelled_waits import CancelledWaits
 from .context_methods import SHIELDED
 from .expected_work import ExpectedWork
 from .job_cancellation import JobCancellation
-from .open_call import OpenCall
-from .recorded_cancels_and_timeouts import NOT_PATCHED, Decisions
+from .open_call import WAITS, OpenCall
+from .recorded_cancels_and_timeouts import NOT_PATCHED, NUMBERED, Decisions
 from .replay_order import Sequencer
 from .sleeps_and_waits import Event as Event  # noqa: PLC0414
 from .sleeps_and_waits import SleepsAndWaits
@@ -81,13 +81,14 @@ class Function:
         self.halted: BaseException | None = None  # See `halt`.
         self.is_live = False  # The function has gone beyond its saved work.
         self.is_finishing = False  # The function has returned or raised.
+        self.is_replayed = True  # False if an extension uses `StepRecords` instead.
         self.expects_past = False  # The job has saved steps that were not read yet.
         self.unacknowledged: set[bytes] = set()  # Cancelled calls whose last move was sent.
         self._in_flight: dict[bytes, asyncio.Future[None]] = {}  # Moves of concurrent calls.
         self._tasks: set[asyncio.Task[None]] = set()  # The loop holds only weak references.
         self._has_read_journal = False
         self._began_at = time.monotonic()
-        self._name_counters: dict[bytes, int] = {}
+        self._name_counters: dict[bytes, names.Counter] = {}
         self._patches: dict[bytes, bool] = {}
         self._buffered_log_lines: list[str] = []  # Log lines that may be repeats; see `silences`.
         self.expected = ExpectedWork(self.journal)
@@ -314,12 +315,14 @@ class Function:
             await self.sequencer.admission(call)
         if context.is_cleaning_up:
             await self.cancellation.await_stopped_work(call)
+        if call.has_undo or call.handled is not None:
+            self.undos.note_start(call)
         if self.decisions.are_unsaved:
             await self.decisions.save()
             if self.sleeps.overtaken():
                 await self.sequencer.admission(call)
         # A step that was called just before the function's end still runs.
-        if self.is_refused and (self.halted or self.is_interrupted or call.kind != "step"):
+        if self.is_refused and (self.halted or self.is_interrupted or call.kind in WAITS):
             await self.refuse()
         if self.store.on_new_work is not None:
             await self.store.on_new_work(call.key, "step" if call.kind == "value" else call.kind)
@@ -555,9 +558,13 @@ class Function:
         Calls inside a step are not counted."""
         if STEP.get() is not None:
             return kind
-        counter_key = names.key_of(kind)
-        self._name_counters[counter_key] = self._name_counters.get(counter_key, 0) + 1
-        return *(kind if isinstance(kind, tuple) else (kind,)), self._name_counters[counter_key]
+        key, scope = names.key_of(kind), self.scope
+        counter = self._name_counters.setdefault(key, names.Counter())
+        path, saved = scope.current.path if scope.current else 0, self.journal.numbers.get(key, {})
+        count, number = counter.next(path, saved, (branch.path for branch in scope.branches))
+        if scope.has_concurrent_io and len(scope.branches) > 1 and (path, count) not in saved:
+            self.decisions.add(NUMBERED, key).slot = [path, count, number]
+        return *(kind if isinstance(kind, tuple) else (kind,)), number
 
     def has_saved(self, name: Name) -> bool:
         """Returns whether an earlier attempt has saved this step, and the replay has not reached
@@ -622,6 +629,8 @@ class Function:
         `gives_up` says so."""
         context = self.context
         try:
+            if self.is_replayed and not (self.is_refused or context.cancelled):
+                await self._check_end(error)
             if context.is_cleaning_up and not self.is_refused:
                 with suppress(asyncio.CancelledError):  # The attempt is stopped or suspended.
                     await observed(context, self.cancellation.clean_up_branches())
@@ -629,7 +638,7 @@ class Function:
             if self.is_interrupted and self.calls:
                 is_kept = isinstance(error, asyncio.CancelledError)
                 return error if is_kept else asyncio.CancelledError()
-            if self.halted is not None and self.journal.undoing is None:
+            if isinstance(self.halted, ReplayDiverged):
                 return self.halted
             if gives_up():
                 return error
@@ -637,7 +646,9 @@ class Function:
             if error is None or isinstance(error, BeginAgain) or context.is_cleaning_up:
                 await self.cancelled_waits.give_back(begins_again=isinstance(error, BeginAgain))
             is_skipped = context.stop_reason == "cancelled" and context.is_stopped
-            if (error is not None or self.undos.declared) and not is_skipped:
+            if (
+                error is not None or context.is_cleaning_up or self.journal.undoing
+            ) and not is_skipped:
                 error = await self._compensate(error)
         except (asyncio.CancelledError, QuorateError) as failure:
             error = failure
@@ -646,7 +657,30 @@ class Function:
             self.scope.close()
         return error
 
+    async def _check_end(self, error: BaseException | None) -> None:
+        """Keeps a function from completing that has skipped saved work or its cancellation."""
+        if self.expects_past and self.context.in_process is None and not self.context.refusal:
+            from .sync_context import SyncContext
+
+            if isinstance(self.context, SyncContext):  # It has ended before its first call.
+                await self.read_journal()
+        if error is not None and not isinstance(error, BeginAgain):
+            return
+        if self.expected.entries and not (self.scope.branches or self.journal.undoing):
+            if problem := self.expected.skipped_handler():
+                self.halted = NonRetryable(problem)
+            elif problem := self.expected.skipped_work(None):
+                self.halted = ReplayDiverged(problem)
+        if self.journal.cancellation and self.halted is None:
+            self.context.begin_clean_up()
+
     async def _compensate(self, error: BaseException | None) -> BaseException | None:
+        if (
+            error is not None
+            and (last := self.journal.in_handler)
+            and self.expected.skipped_handler()
+        ):
+            self.undos.note_handler(error, self.journal.key_of(last.of))
         if error is not None and not self.context.is_cleaning_up:
             await self.undos.refuse_retry(error)
         if not self.undos.are_due(error):

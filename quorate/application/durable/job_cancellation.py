@@ -56,9 +56,10 @@ class JobCancellation:
         else:
             is_early = all(call.key != key for call in calls)
         if is_early:  # A new release has added calls before the saved ones, or the code does I/O.
+            added = self._added_calls()
             if calls and function.is_busy and has_time(self, ORDER_SECONDS):
-                return {call for call in calls if call.is_brief and call.state != "held"}
-            if added := {call for call in calls if call.is_brief and not call.is_cut_off_again}:
+                return {call for call in added if call.state != "held"}
+            if added:
                 return added
             reason = self, function.calls
             if function.is_busy and (not calls or has_time(reason, REACH_SECONDS)):
@@ -71,11 +72,25 @@ class JobCancellation:
         seconds = self._grace_seconds()
         return () if seconds and has_time((self, "grace"), seconds) else None
 
+    def _added_calls(self) -> set[OpenCall]:
+        """Returns the calls that may lead to saved work. If only a wait is missing, no new step
+        starts: the release may have removed that wait, and the step may be the one after it."""
+        function = self._function
+        calls = [call for call in function.open if not call.is_cut_off_again]
+        if not function.expected.has_effects_ahead:
+            return {call for call in calls if call.kind == "value" or call.defers_cancellation}
+        for call in calls:
+            if not call.is_brief and function.sequencer.is_new(call):
+                call.is_hurried = True
+        # A replay finds the result of a call that was hurried.
+        is_replay = self._journal.cancelled_at is not None
+        return {
+            c for c in calls if c.is_brief or c.is_hurried or (is_replay and c.state == "ready")
+        }
+
     def _grace_seconds(self) -> float:
         function = self._function
-        if (
-            function.main_task is None
-        ):  # A replay can stop a thread at the same point only in a call.
+        if function.main_task is None:  # Only in a call can a replay stop a thread again.
             return 0.0 if function.open else STOP_SECONDS
         if self._journal.was_interrupted and not function.is_live and function.is_busy:
             return ORDER_SECONDS  # The code may be on its way to the step that was interrupted.

@@ -31,6 +31,7 @@ from .step_result_encoding import (
     encode_step_result,
     result_decoder,
 )
+from .step_retries import Options
 from .step_store_interface import DurableRequest
 
 if TYPE_CHECKING:
@@ -148,7 +149,10 @@ async def _send_in_step(function: Function, name: Name, move: DurableRequest) ->
     async def send_value(value: object) -> None:
         await function.send_move(move)
 
-    await function.run(name, partial(send_value, None if move.value is UNSET else move.value), None)
+    call = partial(send_value, None if move.value is UNSET else move.value)
+    await function.run(
+        name, call, None, Options(kind="value" if move.kind == "publish" else "step")
+    )
 
 
 def _encode_value(value: Any, step: Name) -> Raw:

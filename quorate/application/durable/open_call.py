@@ -12,6 +12,8 @@ if TYPE_CHECKING:
     from ...wire.durable import StepView
     from .task_scope import Branch
 
+WAITS = ("sleep", "wait")  # The other kinds are "step", and "value" for a step that is harmless.
+
 
 class OpenCall(Struct, eq=False):
     """A step, sleep or wait. The name of a cancelled call can be used again."""
@@ -24,6 +26,7 @@ class OpenCall(Struct, eq=False):
     state: Literal["held", "running", "waiting", "ready"] = "held"
     is_brief: bool = True  # It ends soon by itself, unlike a long sleep or a wait for an event.
     is_shielded: bool = False  # See `Context.uninterrupted`.
+    is_hurried: bool = False  # It times out at once, because a cancellation waits behind it.
     has_undo: bool = False
     is_cut_off_again: bool = False  # Its cancellation is recorded already.
     result: StepView | None = None  # Saved, but not received by the code yet.

@@ -31,6 +31,9 @@ if TYPE_CHECKING:
 
 TIMERS = "(timers)"  # asyncio timers have expired.
 NOT_PATCHED = "(not patched)"  # `ctx.patched` has returned False.
+HAS_UNDO = "(has undo)"  # A step with an undo begins.
+IN_HANDLER = "(in handler)"  # A call begins in the handler of an error from outside steps.
+NUMBERED = "(numbered)"  # I/O has decided which branch got this unnamed call.
 CLEANED_UP = "(was clean-up)"  # The step has run in the handler of `ERROR_OUTSIDE_STEPS`.
 JOB_CANCELLED = "(job cancelled)"  # The function learnt here that its job was cancelled.
 TOOK_OVER = "(took over)"  # The wait got the event that a cancelled wait had received.
@@ -38,7 +41,8 @@ TOOK_OVER = "(took over)"  # The wait got the event that a cancelled wait had re
 TIMED_OUT = "(still waiting)"  # A timer expired, but the call went on.
 BEGAN_AFTER_TIMER = "(began after a timer)"  # An unknown timer or I/O has caused the call.
 KINDS = (
-    CUT_OFF, TIMERS, NOT_PATCHED, CLEANED_UP, JOB_CANCELLED, TOOK_OVER, TIMED_OUT, BEGAN_AFTER_TIMER
+    CUT_OFF, TIMERS, NOT_PATCHED, HAS_UNDO, IN_HANDLER, NUMBERED, CLEANED_UP, JOB_CANCELLED,
+    TOOK_OVER, TIMED_OUT, BEGAN_AFTER_TIMER,
 )  # fmt: skip
 # The names of failed steps that stand for an error which a replay may not raise again.
 ERROR_OUTSIDE_STEPS = "(error outside steps)"  # Steps have run in its handler.
@@ -65,6 +69,8 @@ class SavedInterruption(msgspec.Struct, omit_defaults=True):
     of: Any
     fired: list[TimerId] = []
     deadline: float = 0.0
+    restarts: int = 0  # For IN_HANDLER: the count of manual retries.
+    slot: list[int] = []  # For NUMBERED: the branch, its own count, and the number that it got.
     timers: list[int] = []
     outer_timers: list[int] = []
     is_late: bool = False
@@ -168,7 +174,7 @@ class Decisions:
                 entry.branch, entry.is_reached = call.branch, True
             if decision.kind == CUT_OFF:
                 cut_off = decision
-            elif decision.kind == BEGAN_AFTER_TIMER:
+            elif decision.kind in (BEGAN_AFTER_TIMER, IN_HANDLER):
                 expected.reach(decision)
         if cut_off is None:
             return

@@ -16,7 +16,7 @@ from contextvars import Context as Variables
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, NamedTuple
 
-from ...errors import ReplayDiverged
+from ...errors import NonRetryable, ReplayDiverged
 from .asyncio_hooks import LoopHooks, hooks_of
 from .task_scope import TIMERS_MAX, Timer
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 ITERATIONS_MAX = 300  # Code that polls with `sleep(0)` never settles.
 UNTRACKED_ITERATIONS = 6  # For code whose callbacks are not tracked.
 # How long a replay waits for code that is busy outside steps to make a saved call.
-ORDER_SECONDS = 5.0  # Then it delivers later results first.
+ORDER_SECONDS = 5.0  # Then it delivers later results first, as a release may have removed the call.
 REACH_SECONDS = 60.0  # Then the call counts as skipped.
 THREAD_SECONDS = 1.0  # The same for threads that a plain function may have started.
 
@@ -82,6 +82,9 @@ class Sequencer:
         after a deploy that has removed its timeout."""
         signal = self._cut_off[call] = self._signal()
         return signal
+
+    def is_new(self, call: OpenCall) -> bool:
+        return call in self._new
 
     def forget(self, call: OpenCall) -> None:
         self._new.pop(call, None)
@@ -203,7 +206,8 @@ class Sequencer:
         elif self._keeps_order and self._function.is_busy:
             if not (found or self._turns or self._new or self._function.cancellation.is_pending):
                 return self._fire_due() or self._reprieve()
-            if scope.root is not None and self.has_time(missing, ORDER_SECONDS):
+            seconds = REACH_SECONDS if expected.is_certain(missing) else ORDER_SECONDS
+            if scope.root is not None and self.has_time(missing, seconds):
                 return self._fire_due(only_busy=True)
             self._keeps_order = False
         found = expected.moved_timer(scope, place if self._turns else missing.place) or found
@@ -275,9 +279,11 @@ class Sequencer:
             problem = self._problem_of(effect) if self._expected.entries else ""
             if problem is None:
                 return False
-            if error := function.undos.interrupted_failure() or (
-                problem and ReplayDiverged(problem)
-            ):
+            error = function.undos.interrupted_failure()
+            if problem:
+                is_final = problem == self._expected.skipped_handler()
+                error = NonRetryable(problem) if is_final else ReplayDiverged(problem)
+            if error is not None:
                 function.halt(error)
                 return True
         self._expected.new_calls += 1
@@ -289,8 +295,10 @@ class Sequencer:
     def _problem_of(self, call: OpenCall) -> str | None:
         """Returns why the call must not start, "" if it may, or None if that is not known yet."""
         expected, scope = self._expected, self._scope
-        patch = expected.unknown_patch(call.key)
-        problem = patch or (expected.skipped_work(call.key) if self._checks_release else "")
+        in_any_release = expected.skipped_handler() or expected.unknown_patch(call.key)
+        problem = in_any_release or (
+            expected.skipped_work(call.key) if self._checks_release else ""
+        )
         if not problem or self._function.undos.interrupted_failure():
             return ""
         reason = "check", len(expected.entries)
@@ -309,7 +317,7 @@ class Sequencer:
                 or (scope.has_concurrent_io and each.primitive is not None)
                 for each in others
             )
-        if is_unknown and not patch:
+        if is_unknown and not in_any_release:
             self._checks_release = False
             return ""
         return problem

@@ -81,6 +81,7 @@ class SleepsAndWaits:
             if record is None:
                 seconds = to_seconds(duration)
                 await function.admit(call)
+                seconds = 0.0 if call.is_hurried else seconds
             inputs, began = function.decisions.inputs, function.known
             if record is None:
                 self.open[call] = store.time() + seconds, inputs
@@ -154,6 +155,8 @@ class SleepsAndWaits:
         if cancelled.keys and (record := await cancelled.take_over(call, move)) is not None:
             return record
         to_seconds(move.seconds)
+        if call.is_hurried:
+            move = replace(move, seconds=SECONDS_MIN)
         if value is not None:
             move = replace(move, value=await value())
         call.wait = self.next_number()

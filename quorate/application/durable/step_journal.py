@@ -16,8 +16,11 @@ from ...wire.durable import UNCLAIMED_EVENT, StepView, decision_name
 from . import step_names as names
 from .recorded_cancels_and_timeouts import (
     ERROR_OUTSIDE_STEPS,
+    HAS_UNDO,
+    IN_HANDLER,
     JOB_CANCELLED,
     NOT_PATCHED,
+    NUMBERED,
     TIMERS,
     TOOK_OVER,
     UNDO,
@@ -51,6 +54,9 @@ class StepJournal:
         self.cancelled_at: SavedInterruption | None = None  # Where the code got the cancellation.
         self.patches: list[StepView] = []  # Those that `ctx.patched` has answered with True.
         self.not_patched: set[bytes] = set()
+        self.with_undo: set[bytes] = set()  # Steps that have begun with an undo.
+        self.in_handler: SavedInterruption | None = None  # Set if that call was the last to begin.
+        self.numbers: dict[bytes, dict[tuple[int, int], int]] = {}  # See `NUMBERED`.
         self.undoing: StepView | None = None  # See `UNDOING`.
         self.has_outside_error = False  # See `ERROR_OUTSIDE_STEPS`.
         self.unclaimed: list[bytes] = []  # See `OLDER_MESSAGE` and `UNCLAIMED_EVENT`.
@@ -118,6 +124,11 @@ class StepJournal:
         self.created_at = "" if answer.created_at is None else answer.created_at.isoformat()
         self.first_seen, self.release_since = self.seen, answer.release_since
         self.was_interrupted = answer.was_interrupted
+        if (last := self.in_handler) is not None:
+            calls = (*self.saved.values(), *self.opened.values())
+            later = (each for each in calls if each.began > last.number and each.kind != "sleep")
+            if last.restarts != answer.restarts or any(each.name != last.of for each in later):
+                self.in_handler = None
         if answer.restarts:
             self._drop_undone_steps()
         self.restarts, self.holds = answer.restarts, answer.holds
@@ -155,7 +166,14 @@ class StepJournal:
             self._add_decision(decision, item)
 
     def _add_decision(self, decision: SavedInterruption, item: StepView) -> None:
-        if decision.kind == TIMERS:
+        if decision.kind == IN_HANDLER:
+            self.in_handler = decision
+        if decision.kind == HAS_UNDO:
+            self.with_undo.add(self.key_of(decision.of))
+        elif decision.kind == NUMBERED:
+            branch, count, number = decision.slot
+            self.numbers.setdefault(self.key_of(decision.of), {})[branch, count] = number
+        elif decision.kind == TIMERS:
             self.timers.append(decision)
         elif decision.kind == JOB_CANCELLED:
             self.cancelled_at = decision

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 
@@ -29,6 +29,33 @@ def part(*names: Name) -> Iterator[None]:
         yield
     finally:
         _PARTS.reset(token)
+
+
+class Counter:
+    """Numbers the unnamed calls of one kind in their order."""
+
+    def __init__(self) -> None:
+        self._counts: dict[int, int] = {}  # by branch
+        self._taken: set[int] = set()
+        self._lowest = 1
+
+    def next(
+        self, branch: int, saved: Mapping[tuple[int, int], int], alive: Iterable[int]
+    ) -> tuple[int, int]:
+        """Returns how many calls the branch has made, and the number of this one. `saved` has the
+        numbers that earlier attempts gave, which stay reserved for the branches that are alive."""
+        count = self._counts[branch] = self._counts.get(branch, 0) + 1
+        number = saved.get((branch, count))
+        if number is None or number in self._taken:
+            branches = {*alive} if saved else ()
+            reserved = {each for (owner, _), each in saved.items() if owner in branches}
+            while self._lowest in self._taken:
+                self._lowest += 1
+            number = self._lowest
+            while number in self._taken or number in reserved:
+                number += 1
+        self._taken.add(number)
+        return count, number
 
 
 def key_of(name: Name) -> bytes:

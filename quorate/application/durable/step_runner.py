@@ -15,6 +15,7 @@ from ...wire.durable import STEPS_MAX, StepView
 from . import saved_errors, stream_chunks
 from . import step_names as names
 from .calls_from_sync_functions import STOP_SECONDS
+from .open_call import WAITS
 from .step_result_encoding import StepRefused, encode_step_result
 from .step_retries import Options, StepRetries
 from .step_store_interface import DurableRequest, confirm_ownership
@@ -216,7 +217,7 @@ class StepRunner:
             if context.cancelled and not is_stopped:
                 is_stopped, interrupt_at = True, now + STOP_SECONDS
             for call in function.open:
-                is_idle = call.kind != "step" or call.state == "waiting" or call.is_cut_off_again
+                is_idle = call.kind in WAITS or call.state == "waiting" or call.is_cut_off_again
                 is_async = call.branch is not None or context.threads is None
                 if is_idle or (is_stopped and (is_async or now >= interrupt_at)):
                     call.cancel_once()

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from msgspec import UNSET, Raw, Struct, UnsetType, json, structs
 
 from ...clients.payloads import encode_result
-from ...errors import RetryLater
 from ...wire.durable import Kind, MoveAnswer, StepsAnswer, StepView
 from ...wire.questions import Asked
 
@@ -68,7 +67,7 @@ class Store(Protocol):
     # Without a cluster, this runs the job of a `ctx.call` instead of a direct call. `eager` sets
     # it.
     run_call: Callable[[Any], Awaitable[Any]] | None = None
-    refusal: RetryLater | None = None  # set if the cluster cannot save steps yet
+    refusal: Exception | None = None  # set if the cluster cannot save steps yet
     # If it is set, it is awaited with a step's key and kind before the step runs. It never returns.
     on_new_work: Callable[[bytes, str], Awaitable[None]] | None = None
 
@@ -158,7 +157,7 @@ class StepRecords:
 
     def __init__(self, context: Context) -> None:
         self._function = context.function()
-        self._function.expects_past = False
+        self._function.expects_past = self._function.is_replayed = False
         self._count = 0  # The number of saved steps.
 
     async def read(self) -> StepsAnswer:

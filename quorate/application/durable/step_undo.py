@@ -8,11 +8,18 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ...errors import BeginAgain, NonRetryable
+from ...errors import BeginAgain, NonRetryable, ReplayDiverged
 from ..attempts.exception_reports import is_retry_later
 from . import saved_errors
 from . import step_names as names
-from .recorded_cancels_and_timeouts import CLEANED_UP, ERROR_OUTSIDE_STEPS, UNDO, UNDOING
+from .recorded_cancels_and_timeouts import (
+    CLEANED_UP,
+    ERROR_OUTSIDE_STEPS,
+    HAS_UNDO,
+    IN_HANDLER,
+    UNDO,
+    UNDOING,
+)
 from .step_result_encoding import decode_step_result
 from .step_store_interface import DurableRequest
 
@@ -41,8 +48,20 @@ class Undos:
         await journal.ready()
         if (record := journal.saved.get(step.key)) and record.status == "completed":
             self.note_result(step.key, record.number, bytes(record.result))
-        elif journal.was_interrupted and self._function.decisions.received <= journal.first_seen:
-            step.is_shielded = True  # It may have had its effect, and only a result is undone.
+        elif journal.was_interrupted and step.key in journal.with_undo and record is None:
+            # It may have had its effect, and only a result is undone.
+            step.is_shielded = step.is_shielded or not journal.decisions.get(step.key)
+
+    def note_start(self, call: OpenCall) -> None:
+        """Records what a replay must know about this call even if it does not reach it."""
+        function, error = self._function, call.handled
+        if call.has_undo and call.key not in function.journal.with_undo:
+            function.decisions.add(HAS_UNDO, call.key)
+        if not isinstance(error, Exception) or call.kind in ("sleep", "value") or not call.is_brief:
+            return
+        is_timeout = isinstance(error.__context__, asyncio.CancelledError)
+        if not (is_timeout or isinstance(error, BeginAgain) or function.has_raised(error)):
+            function.decisions.add(IN_HANDLER, call.key).restarts = function.journal.restarts
 
     def note_result(self, key: bytes, number: int, text: bytes) -> None:
         if key in self.declared:
@@ -109,9 +128,14 @@ class Undos:
         await function.send_move(DurableRequest("failed", names.read(name), saved, function.known))
 
     def are_due(self, error: BaseException | None) -> bool:
-        if self._function.context.is_cleaning_up or self._function.journal.undoing:
-            return bool(self._results)
-        return bool(self._results) and error is not None and self._is_final(error)
+        """Raises ReplayDiverged if they are, but the replay has not registered all of them."""
+        function = self._function
+        is_over = function.context.is_cleaning_up or function.journal.undoing is not None
+        if not (is_over or (error is not None and self._is_final(error))):
+            return False
+        if problem := function.expected.skipped_undo():
+            raise ReplayDiverged(f"{problem} The replay ended with {error!r}.")
+        return bool(self._results)
 
     async def run(self, error: BaseException | None) -> BaseException | None:
         """Runs the undos as steps, the latest first. Returns the attempt's error, which is that of

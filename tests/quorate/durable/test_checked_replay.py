@@ -81,6 +81,8 @@ async def test_a_cancellation_follows_the_calls_that_a_release_adds(order: Order
             await ctx.now("started")
             await ctx.publish("state", "begun")
             await order.step("audit", 10)
+            await ctx.sleep("pause", "30d")
+            await order.wait("approval")
         try:
             await order.step("charge")
             await order.wait()
@@ -445,7 +447,7 @@ async def test_an_undo_that_cannot_take_the_result_is_refused_before_its_step(or
     assert order.done == []
 
 
-async def test_a_job_that_is_cancelled_in_its_last_block_is_undone_or_completed(
+async def test_a_job_that_is_cancelled_in_its_last_block_is_undone(
     order: Order,
 ) -> None:
     async def function(ctx: Context) -> None:
@@ -454,4 +456,90 @@ async def test_a_job_that_is_cancelled_in_its_last_block_is_undone_or_completed(
 
     async with order.running(function):
         await order.job.cancel()
-    assert (order.status, len(order.done)) in (("completed", 1), ("cancelled", 2))
+    assert (order.status, len(order.done)) == ("cancelled", 2)
+
+
+# -- replays that end early or differ in their I/O -------------------------------------------------
+
+
+async def test_a_cancelled_job_does_not_pass_a_wait_that_was_removed(order: Order) -> None:
+    async def function(ctx: Context) -> None:
+        try:
+            await order.step("charge")
+            if order.release == 1:
+                await order.wait()
+            await order.step("ship")
+        except BaseException:
+            await order.step("refund")
+            raise
+
+    async with order.running(function):
+        await order.deploy()
+        await order.job.cancel()
+    assert (order.done, order.status) == (["charge", "refund"], "cancelled")
+
+
+@pytest.mark.parametrize("how", ["returns", "plain", "raises", "new release"])
+async def test_a_replay_that_ends_early_loses_no_undo(order: Order, how: str) -> None:
+    is_broken = False
+
+    def plain(ctx: SyncContext) -> None:
+        if not is_broken:
+            ctx.with_options(undo=order.effect).run("charge", str, "refund")
+            ctx.receive("wait", timeout="1d")
+
+    async def function(ctx: Context) -> None:
+        if not is_broken:
+            await ctx.with_options(undo=order.effect).run("charge", str, "refund")
+            await order.wait()
+        elif how == "raises":
+            raise ConnectionError
+
+    async with order.running(plain if how == "plain" else function, max_retries=0):
+        is_broken = True
+        if how == "new release":
+            await order.deploy()
+        await order.job.cancel()
+        await order.world.run("1m")
+        assert "'charge'" in await order.errors()
+        is_broken = False
+    assert (order.done, order.status) == (["refund"], "cancelled")
+
+
+@pytest.mark.parametrize("recurs", [False, True])
+async def test_a_job_does_not_ship_after_an_interrupted_refund(order: Order, recurs: bool) -> None:
+    async def function(ctx: Context) -> None:
+        try:
+            await order.step("charge")
+            if recurs or order.release == 1:
+                raise ConnectionError
+            await order.step("ship")
+        except BaseException:
+            await order.step("refund", 400)
+            raise
+
+    async with order.running(function):
+        await order.deploy()
+        await order.world.settle("1d")
+        with pytest.raises(Conflict):
+            await order.app.client.jobs.retry(order.job.id)
+    assert (order.done, order.status) == (["charge", *["refund"] * (1 + recurs)], "failed")
+
+
+@pytest.mark.parametrize("pause", [slow_io, asyncio.sleep])
+async def test_branches_keep_their_values_if_they_arrive_in_another_order(
+    order: Order, pause: Any
+) -> None:
+    seen = list[Any]()
+
+    async def pay(number: int) -> Any:
+        await pause(1 + number if order.release == 1 else 3 - number)
+        return await current().uuid()
+
+    async def function(ctx: Context) -> None:
+        seen.append([*await asyncio.gather(*map(pay, range(3))), await ctx.uuid()])
+        await order.wait()
+
+    async with order.running(function):
+        await order.deploy()
+    assert seen == [seen[0]] * 2
