@@ -208,7 +208,7 @@ class Consensus:
         self._loop: asyncio.AbstractEventLoop | None = None
         self._ticker = Ticker(self._host, self._tick)
         scratch = ScratchFiles(config.data_dir, self.fail_soon)
-        self._spiller = LogSpiller(scratch, machine)
+        self._spiller = LogSpiller(scratch, machine, 2 * config.log_memory_bytes)
         self._is_scheduled = False
         self._stopped = False
         self._background_tasks: set[asyncio.Future[None]] = set()

@@ -208,12 +208,14 @@ class StorageAccount(Actor):
             "kept_log": disk.kept_log,
             "other_files": max(disk.volume - disk.available, 0),
         }
-        room = self._budgets.work_bytes * (1 - self.disk_share)
+        # The history should leave the reserve free. If it does not, the volume fills up anyway.
+        fill = max(self.disk_share, 1 - 2 * disk.free / max(disk.reserve, 1))
+        room = self._budgets.work_bytes * (1 - fill)
         return SpaceView(
             limit_bytes=disk.volume or None,
             used_bytes=disk.volume - disk.free,
             reserved_bytes=disk.reserve,
-            fill_ratio=round(self.disk_share, 3) if disk.volume else None,
+            fill_ratio=round(fill, 3) if disk.volume else None,
             full_in_seconds=self._disk_trend.seconds_until_used(room) if disk.volume else None,
             kinds=kinds,
         )

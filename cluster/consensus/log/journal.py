@@ -469,7 +469,9 @@ class LogSpiller:
     """Spills old log entries to scratch files. If a write fails, the entries stay in memory; the
     journal is responsible for reporting a full disk."""
 
-    def __init__(self, scratch: ScratchFiles, machine: object) -> None:
+    def __init__(self, scratch: ScratchFiles, machine: object, memory_bytes: int = 0) -> None:
+        """Entries are spilled if the machine spills, or if the log exceeds `memory_bytes`."""
+        self._memory_bytes = memory_bytes
         self._scratch = scratch
         self._machine = machine if isinstance(machine, SpillsToDisk) else None
         self._added_bytes = 0  # The journal's `added_bytes` at the last write.
@@ -501,7 +503,8 @@ class LogSpiller:
         if self._is_writing or journal.added_bytes - self._added_bytes < STEP_BYTES:
             return False
         is_wanted = self._machine is not None and self._machine.has_state_on_disk()
-        return is_wanted and now() >= self._not_before
+        is_large = 0 < self._memory_bytes < journal.memory_bytes
+        return (is_wanted or is_large) and now() >= self._not_before
 
     def begin(self, journal: Journal, offload: Offload) -> Awaitable[None]:
         self._is_writing, self._added_bytes = True, journal.added_bytes

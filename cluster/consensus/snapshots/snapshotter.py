@@ -40,6 +40,7 @@ LEADER_INTERVAL_FACTOR = (
 # A follower that needs a snapshot may delay compaction until the log is this many times as large as
 # it normally gets. That size grows with the snapshot, as does the time that a transfer takes.
 LOG_BYTES_FACTOR = 4
+LOG_MEMORY_FACTOR = 3  # The same bound for `log_memory_bytes`, as small entries cannot be spilled.
 HUNG_AFTER_S = 60.0  # The child is killed if its file has not grown for this long.
 CHECK_INTERVAL_S = 1.0
 HISTORY_WAIT_S = 60.0
@@ -380,7 +381,10 @@ class Snapshotter:
             core.replicator.drop_senders()
         limit = LOG_BYTES_FACTOR * max(self._interval_bytes(), config.trailing_bytes)
         needed = core.replicator.lowest_needed_index()
-        if needed is not None and journal.log_bytes < limit and not self._is_short:
+        is_short = (
+            self._is_short or 0 < LOG_MEMORY_FACTOR * config.log_memory_bytes < journal.memory_bytes
+        )
+        if needed is not None and journal.log_bytes < limit and not is_short:
             keep_from = min(keep_from, needed)
         journal.trim(min(keep_from, journal.first_index + TRIM_ENTRIES))
         if journal.first_index < keep_from:

@@ -45,3 +45,9 @@ async def test_a_full_history_refuses_jobs_only_if_it_must_not_yield(api, node):
     await node.services.storage.measure()
     refused = await api("POST", "/v1/jobs", {"name": "t"})
     assert refused.code == "disk_full" and "(history: 2,000 MiB)" in refused.json["detail"]
+
+
+async def test_a_volume_without_free_space_shows_as_full(api, node):
+    node.budgets.disk = DiskUse(volume=2048 * MIB, history=2048 * MIB, reserve=300 * MIB)
+    await node.services.storage.measure()
+    assert (await api.get("/v1/cluster"))["storage"]["disk"]["fill_ratio"] == 1

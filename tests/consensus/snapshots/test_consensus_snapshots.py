@@ -439,3 +439,16 @@ async def test_the_log_is_trimmed_in_slices(
             await asyncio.sleep(0)
             assert journal.first_index - before <= 10
         assert journal.first_index == taking.result() - 5
+
+
+async def test_a_log_that_cannot_be_trimmed_leaves_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("RESIDENT_BYTES", "STEP_BYTES"):
+        monkeypatch.setattr(f"cluster.consensus.log.journal.{name}", 10_000)
+    async with running(tmp_path, 1, log_memory_bytes=50_000) as cluster:
+        node = await cluster.leader()
+        node.machine.snapshot_fails = True
+        await cluster.commit(*[b"x" * 10_000] * 40)
+        await until(lambda: node.consensus.status()["log_memory_bytes"] <= 100_000)
+        assert node.consensus.status()["log_bytes"] > 400_000
