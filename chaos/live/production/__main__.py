@@ -78,6 +78,7 @@ def _parser() -> argparse.ArgumentParser:
 
 def main() -> int:
     args = _parser().parse_args()
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # A background process ignores it.
     signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
     folder = Path(tempfile.mkdtemp(prefix="quorate-production-"))
     print(f"logs and data: {folder}", flush=True)
