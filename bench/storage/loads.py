@@ -7,6 +7,7 @@ import sys
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 import aiohttp
@@ -14,10 +15,10 @@ import msgspec
 
 from bench.harness import replicas_equal
 from chaos.live.processes import Child, LocalCluster
+from cluster.vitals.memory import fork_bytes, rss_bytes
 
 from . import sizing, tasks
 from .failing_worker import fail_jobs
-from .memory import memory_bytes
 from .sizing import MIB
 
 BATCH = 500
@@ -40,8 +41,8 @@ class Run:
         self.misses: list[str] = []
 
     def memory(self) -> int:
-        nodes = [node for node in self.cluster.nodes if node.is_running]
-        return max([memory_bytes(node.pid) for node in nodes], default=0)
+        nodes = [Path(f"/proc/{node.pid}") for node in self.cluster.nodes if node.is_running]
+        return max([rss_bytes(node) + fork_bytes(node) for node in nodes], default=0)
 
     async def watch_memory(self) -> None:
         while True:

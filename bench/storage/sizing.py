@@ -4,7 +4,7 @@ from __future__ import annotations
 
 MIB = 1 << 20
 JOB_MEMORY, DEAD_LETTER_MEMORY, KEY_MEMORY = 620, 900, 15
-JOB_SNAPSHOT, KEY_SNAPSHOT, JOB_HISTORY = 170, 25, 200
+JOB_SNAPSHOT, KEY_SNAPSHOT, JOB_HISTORY = 170, 25, 500
 
 
 def memory(limit: int, jobs: int = 0, dead_letters: int = 0, keys: int = 0) -> float:
@@ -19,4 +19,4 @@ def snapshot(jobs: int = 0, compressed: float = 0, keys: int = 0) -> float:
 
 def history(jobs: int, compressed: float) -> float:
     """`compressed` is the size of a job's payload, result and log after compression."""
-    return 40 * MIB + jobs * (JOB_HISTORY + compressed)
+    return jobs * (JOB_HISTORY + compressed)

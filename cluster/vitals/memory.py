@@ -7,6 +7,7 @@ writers, reaches its limit. The cgroup's usage is therefore used there.
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -83,9 +84,30 @@ def rss_bytes(proc: Path = PROC) -> int:
     return int(fields[1]) * PAGE_BYTES if len(fields) > 1 else 0
 
 
-def has_children(proc: Path = PROC) -> bool:
-    """Return whether the main thread has a child process, such as the writer of a snapshot."""
-    return bool(_read_text(proc / "task" / str(os.getpid()) / "children"))
+def fork_bytes(proc: Path = PROC) -> int:
+    """Return the memory that a process's forks, and their forks, take in addition to its own. This
+    takes some milliseconds while there is a fork."""
+    if not (children := _children(proc)):
+        return 0
+    own = _page_sizes(proc)
+    shared = own["Anonymous:"] - own["Private_Dirty:"]
+    return sum(
+        max(_page_sizes(child)["Anonymous:"] - shared, 0)
+        + sum(_page_sizes(reader)["Private_Dirty:"] for reader in _children(child))
+        for child in children
+    )
+
+
+def _children(proc: Path) -> list[Path]:
+    """Return the children of the main thread that run the same program."""
+    pids = _read_text(proc / "task" / proc.resolve().name / "children").split()
+    children = [proc.parent / pid for pid in pids]
+    return [c for c in children if _read_text(c / "cmdline") == _read_text(proc / "cmdline")]
+
+
+def _page_sizes(proc: Path) -> Counter[str]:
+    lines = map(str.split, _read_text(proc / "smaps_rollup").splitlines())
+    return Counter({line[0]: int(line[1]) << 10 for line in lines if line[-1] == "kB"})
 
 
 def _read_int(path: Path) -> int:

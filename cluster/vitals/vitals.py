@@ -61,6 +61,7 @@ class Vitals:
             "`quorate cluster status` shows what holds it",
         )
         self._next_heap_walk_s = 0.0
+        self._fork_bytes = 0
         # Bytes of large requests: in flight, and since the last memory check.
         self._in_flight_bytes = self._bytes_since_check = 0
         self.files = ResourceUsage(
@@ -90,6 +91,7 @@ class Vitals:
         return not files.is_exhausted
 
     def _check_all(self) -> None:
+        self._fork_bytes = memory.fork_bytes() if self.copy_allowance() else 0
         self.check()
         self.budgets.measure()
         if (on_measured := self.on_measured) is not None:
@@ -98,6 +100,8 @@ class Vitals:
 
     def copy_allowance(self) -> int:
         """Return how much a fork may copy at a time, or 0 if a copy of the whole node fits."""
+        if not self.memory.used:  # The node is starting, and has not measured itself yet.
+            return self.budgets.copy_bytes
         return self.budgets.copy_bytes if 2 * self.memory.share >= WARN_SHARE else 0
 
     def check(self) -> None:
@@ -108,11 +112,10 @@ class Vitals:
             malloc_tuning.release_free_pages()
             used, ended_s = memory.used_bytes(self._memory_limit), time.monotonic()
             self._next_heap_walk_s = ended_s + CHECK_FACTOR * (ended_s - begun_s)
-        # A cgroup's use includes the forks, whose copies are what the reserve is for.
-        forks = (
-            used - memory.rss_bytes() if self._memory_limit.usage and memory.has_children() else 0
-        )
-        self.memory.note(used - min(max(forks, 0), self.memory.reserved))
+        # Forks count where they exceed their reserve. Refusing jobs then ends most of the copying.
+        if self._memory_limit.usage is None:  # A cgroup's use includes them already.
+            used += self._fork_bytes
+        self.memory.note(used - min(self._fork_bytes, self.memory.reserved))
         self._bytes_since_check = 0
         if self.files.is_warned:
             self.files.note(file_descriptors.count())

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import ctypes
 import logging
+import os
 import resource
 from pathlib import Path
 
 import pytest
 
 from cluster.vitals import Vitals, file_descriptors, malloc_tuning, memory
+from cluster.vitals.budgets import Budgets
 from cluster.vitals.memory import MemoryLimit, effective_limit, rss_bytes, used_bytes
 from cluster.vitals.vitals import ResourceUsage
 from tests.own_process import in_own_process
@@ -96,6 +98,35 @@ def test_the_heap_returns_its_free_pages() -> None:
     before = rss_bytes()
     malloc_tuning.release_free_pages()
     assert rss_bytes() < before - 5_000_000
+
+
+@pytest.mark.parametrize(("forks", "is_exhausted"), [(15, False), (35, True)])
+def test_forks_count_where_they_exceed_their_reserve(
+    forks: int, is_exhausted: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    vitals = Vitals(memory_limit_mb=100, budgets=Budgets(100 << 20))
+    vitals.memory.reserved = 20 << 20
+    monkeypatch.setattr(memory, "used_bytes", lambda bound: 60 << 20)
+    monkeypatch.setattr(memory, "fork_bytes", lambda: forks << 20)
+    vitals._check_all()
+    assert vitals.memory.is_exhausted == is_exhausted
+
+
+@pytest.mark.skipif(not Path("/proc/thread-self/children").exists(), reason="It needs Linux.")
+def test_pages_that_the_node_changes_after_a_fork_are_counted() -> None:
+    data, (source, sink) = bytearray(b"x") * (30 << 20), os.pipe()
+    if not (child := os.fork()):
+        os.read(source, 1)
+        os._exit(0)
+    try:
+        before = memory.fork_bytes()
+        data.reverse()
+        assert memory.fork_bytes() - before > 25 << 20
+    finally:
+        os.write(sink, b"x")
+        os.waitpid(child, 0)
+        os.close(source)
+        os.close(sink)
 
 
 def levels(caplog: pytest.LogCaptureFixture, level: ResourceUsage, *used: int) -> list[str]:
