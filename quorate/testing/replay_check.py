@@ -83,8 +83,9 @@ class JournalCopy(MemoryStepStore):
             self.on_end(restore_error(move.value))  # Compensation for this error would follow.
         return MoveAnswer()
 
-    def stays(self, tasks: Collection[asyncio.Task[Any]], seconds: float) -> None:
+    def stays(self, tasks: Collection[asyncio.Task[Any]], seconds: float) -> bool:
         """Does nothing, because the clock must not jump."""
+        return False
 
     async def watch(self, seconds: float) -> None:
         """Waits for the verdict. It also notices a waiting function that is not suspended, for

@@ -25,7 +25,7 @@ def inherit_generated(stand_in: type, place: str, base: type) -> None:
     if place_of(base) in LAZY_BASES:
         _places[stand_in] = place
         _watch_subclasses(base)
-    _inherit(stand_in, [each for each in type.__subclasses__(base) if place_of(each) == place])
+    _inherit(stand_in, [each for each in base.__subclasses__() if place_of(each) == place])
 
 
 def _inherit(stand_in: type, classes: list[type]) -> None:
@@ -36,7 +36,7 @@ def _inherit(stand_in: type, classes: list[type]) -> None:
 
 @cache
 def _watch_subclasses(base: Any) -> None:
-    def on_subclass(generated: Any, **options: Any) -> None:
+    def on_subclass(generated: Any, /, **options: Any) -> None:
         super(base, generated).__init_subclass__(**options)
         for reference in _places.keyrefs():  # a copy, because this may run in any thread
             if (stand_in := reference()) and _places[stand_in] == place_of(generated):
