@@ -144,10 +144,10 @@ class ExpectedWork:
                 action = "return" if key is None else f"start {names.format_key(key)!r}"
                 return (
                     f"The replay would {action}, but an earlier attempt of "
-                    f"the same release went on to {name_text(record.name)!r} instead. The job was "
-                    "stopped before that had an effect. Code between steps must decide the same "
-                    "way each time: move clock reads, random numbers and I/O into steps, and sort "
-                    "sets before you loop over them. Then deploy the fix as a new release."
+                    f"the same release went on to {name_text(record.name)!r} instead. Code "
+                    "between steps must decide the same way each time: move clock reads, random "
+                    "numbers and I/O into steps, and sort sets before you loop over them. Then "
+                    "deploy the fix as a new release."
                 )
         return ""
 

@@ -18,6 +18,7 @@ from msgspec import Raw
 
 from ...clients import payloads, secret_reference
 from ...clients.durations import Duration
+from ...clients.strict_mode import warn_or_raise
 from ...errors import BeginAgain, NonRetryable, QuorateError, ReplayDiverged
 from ...wire.durable import CUT_OFF, MoveAnswer, StepView
 from ...wire.parsing.flags_encoded_as_whitespace import mark_explicit_null
@@ -166,6 +167,13 @@ class Function:
         self.halted = error
         for task in self.tasks():
             task.cancel()
+
+    def warn(self, problem: str) -> None:
+        """Reports skipped work without `strict`. A released program may skip or add a step on
+        purpose, such as a login whose token the process has cached."""
+        self.context.keep_log(problem)
+        error = ReplayDiverged(f"job {self.context.job_id} ({self.context.name}): {problem}")
+        warn_or_raise(False, error, once_per=("replay", self.context.name))
 
     def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Runs work in a task outside the function's context. Its error is not logged."""
@@ -474,7 +482,7 @@ class Function:
         step = self.begin(name, options.kind)
         step.codec = decode
         try:
-            if step.handled is not None:
+            if step.handled is not None and self.undos.may_compensate(step):
                 self.undos.note_handler(step.handled, step.key)
             if options.undo is not None:
                 await self.undos.declare(step, options, decode)
@@ -670,7 +678,10 @@ class Function:
             if problem := self.expected.skipped_handler():
                 self.halted = NonRetryable(problem)
             elif problem := self.expected.skipped_work(None):
-                self.halted = ReplayDiverged(problem)
+                if self.context.strict:
+                    self.halted = ReplayDiverged(problem)
+                else:
+                    self.warn(problem)
         if self.journal.cancellation and self.halted is None:
             self.context.begin_clean_up()
 

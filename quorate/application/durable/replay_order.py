@@ -301,6 +301,11 @@ class Sequencer:
         )
         if not problem or self._function.undos.interrupted_failure():
             return ""
+        if not (in_any_release or self._function.context.strict):
+            if not self._function.is_busy:
+                self._checks_release = False
+                self._function.warn(problem)
+            return ""
         reason = "check", len(expected.entries)
         if scope.root is None:
             if self.has_time(reason, THREAD_SECONDS):

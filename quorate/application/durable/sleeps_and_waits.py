@@ -127,7 +127,7 @@ class SleepsAndWaits:
         function, cancelled = self._function, self._function.cancelled_waits
         with self._call(name, "wait") as call:
             call.is_brief = wanted.kind == "call"
-            if call.handled is not None and wanted.kind == "call":
+            if call.handled is not None and call.is_brief and function.undos.may_compensate(call):
                 function.undos.note_handler(call.handled, call.key)
             cancelled.note_begun(call, wanted)
             await function.enter(call)

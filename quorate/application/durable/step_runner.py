@@ -45,7 +45,7 @@ class StepRunner:
         self._cancelled_steps: set[bytes] = set()  # They may have sent stream chunks.
         self._capacity_checked_at = -math.inf
 
-    async def run(
+    async def run(  # noqa: PLR0912  (a helper would cost every step a call)
         self, step: OpenCall, call: Call, options: Options, record: StepView | None
     ) -> bytes:
         """Returns the saved result, or raises the saved error. `record` has the earlier tries."""
@@ -63,7 +63,11 @@ class StepRunner:
             try:
                 try:
                     try:
-                        value = await tries.begin(call, step.task)
+                        work, deferred = tries.begin(call, step.task), None
+                        if step.has_undo and step.branch is not None:
+                            value, deferred = await self._run_to_its_end(work)
+                        else:
+                            value = await work
                     finally:
                         STEP.reset(token)
                 except Exception as error:
@@ -75,6 +79,8 @@ class StepRunner:
                 text = encode_step_result(value, key, step.codec)
                 if options.undo is not None:
                     function.undos.note_result(key, function.known + 1, text)
+                    if deferred is not None:
+                        raise deferred
                 if self._context.has_sent and (chunks := self._context.sending) is not None:
                     await chunks.taken()  # A replay of the step sends no chunks.
                 if function.decisions.are_unsaved and not (
@@ -89,6 +95,21 @@ class StepRunner:
                 self._on_cancelled(step, threads, tries, began, text)
                 raise
             return text
+
+    async def _run_to_its_end(self, work: Awaitable[Any]) -> tuple[Any, BaseException | None]:
+        """Lets a try finish although the code cancels it, because only a result can be undone.
+        Returns the result, and the cancellation that is still to be raised."""
+        task, deferred = asyncio.ensure_future(work), None
+        while not task.done():
+            try:
+                await asyncio.wait((task,))
+            except asyncio.CancelledError as cancelled:
+                deferred = cancelled
+                if self._context.is_stopped:
+                    task.cancel()
+        if deferred is not None and (task.cancelled() or task.exception()):
+            raise deferred
+        return task.result(), deferred
 
     async def _save_failure(self, step: OpenCall, move: DurableRequest, error: Exception) -> None:
         """Returns when the next try is due, or raises the copy that later attempts raise too."""

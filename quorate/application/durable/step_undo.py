@@ -52,12 +52,20 @@ class Undos:
             # It may have had its effect, and only a result is undone.
             step.is_shielded = step.is_shielded or not journal.decisions.get(step.key)
 
+    def may_compensate(self, call: OpenCall) -> bool:
+        """Whether a call in a handler may undo something. Under `strict` every call counts, because
+        a retry that skipped it would be stopped."""
+        function = self._function
+        return function.context.strict or (call.kind != "value" and function.calls > 1)
+
     def note_start(self, call: OpenCall) -> None:
         """Records what a replay must know about this call even if it does not reach it."""
         function, error = self._function, call.handled
         if call.has_undo and call.key not in function.journal.with_undo:
             function.decisions.add(HAS_UNDO, call.key)
         if not isinstance(error, Exception) or call.kind in ("sleep", "value") or not call.is_brief:
+            return
+        if not self.may_compensate(call):
             return
         is_timeout = isinstance(error.__context__, asyncio.CancelledError)
         if not (is_timeout or isinstance(error, BeginAgain) or function.has_raised(error)):

@@ -109,5 +109,6 @@ class SimulatedWorker(Worker):
                 Batched(task, tools) if task.batch is not None else executor_class(task, tools)
             )
             executor.repeats, executor.cleans_up = task.repeats, task.clean_up
+            executor.task = task
             executors[task.name] = executor
         return executors

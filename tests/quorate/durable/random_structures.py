@@ -132,7 +132,7 @@ class Ledger:
 
 
 ledgers: dict[int, Ledger] = {}
-app = Scheduler()
+app = Scheduler(strict=True)  # A false alarm of the replay check stops its job.
 
 
 # -- the functions ---------------------------------------------------------------------------------

@@ -23,12 +23,12 @@ class Order:
     job: Any
 
     def __init__(self) -> None:
-        self.app, self.done, self.release = Scheduler(), list[Any](), 1
+        self.app, self.done, self.release = Scheduler(strict=True), list[Any](), 1
 
     async def effect(self, name: Any, seconds: float = 0.0) -> Any:
         self.done.append(name)
         await asyncio.sleep(seconds)
-        return name
+        return str(name)
 
     async def step(self, name: Any, seconds: float = 0.0) -> Any:
         return await current().run(name, self.effect, name, seconds)
@@ -543,3 +543,38 @@ async def test_branches_keep_their_values_if_they_arrive_in_another_order(
     async with order.running(function):
         await order.deploy()
     assert seen == [seen[0]] * 2
+
+
+async def test_without_strict_a_replay_may_add_a_step_and_is_warned(
+    order: Order, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorate.clients.strict_mode._warned", set())
+    order.app = Scheduler()
+
+    async def function(ctx: Context) -> None:
+        if ctx.attempt > 1:
+            await order.step("login")
+        try:
+            await order.step("fetch")
+            if not ctx.failures:
+                raise ConnectionError
+        except ConnectionError:
+            await ctx.publish("state", "retrying")
+            raise
+
+    async with order.running(function):
+        assert await order.job.status() == "completed"
+    assert order.done == ["fetch", "login"] and "would start 'login'" in caplog.text
+
+
+async def test_a_step_is_undone_although_its_task_group_cancels_it(order: Order) -> None:
+    async def function(ctx: Context) -> None:
+        undoable = ctx.with_options(undo=lambda _: order.done.append("undo"))
+        async with asyncio.TaskGroup() as group:
+            group.create_task(undoable.run("car", order.effect, "car", 20))
+            await order.step("hotel", 1)
+            raise NonRetryable("no room")
+
+    async with order.running(function, max_retries=0):
+        assert await order.job.status() == "failed"
+    assert sorted(order.done) == ["car", "hotel", "undo"]
