@@ -84,8 +84,8 @@ class JournalCopy(MemoryStepStore):
         return MoveAnswer()
 
     def stays(self, tasks: Collection[asyncio.Task[Any]], seconds: float) -> bool:
-        """Does nothing, because the clock must not jump."""
-        return False
+        """Keeps a function that is not idle, because its replay may still fail."""
+        return True
 
     async def watch(self, seconds: float) -> None:
         """Waits for the verdict. It also notices a waiting function that is not suspended, for
