@@ -200,8 +200,8 @@ async def test_a_job_that_ends_while_a_list_is_read_is_in_it(
     history = api.node.services.history
     read = history.list
 
-    async def ends_behind(*asked: Any) -> Any:
-        found = await read(*asked)
+    async def ends_behind(**asked: Any) -> Any:
+        found = await read(**asked)
         monkeypatch.undo()
         await bring_to(api, job_id, end)
         return found

@@ -297,7 +297,7 @@ async def test_the_document_says_what_the_decoder_enforces(api):
 @pytest.mark.parametrize(
     ("method", "path", "status", "answers"),
     [
-        ("post", "/v1/jobs", "200", ["JobAnswer"]),
+        ("post", "/v1/jobs", "200", ["JobAnswer", "ForgottenJob"]),
         ("post", "/v1/jobs", "201", ["JobAnswer", "ScheduleAnswer"]),
         ("post", "/v1/jobs/batch", "207", ["BatchAnswer", "BatchMinimal"]),
         ("put", "/v1/schedules/{schedule_id}", "201", ["ScheduleChanged"]),

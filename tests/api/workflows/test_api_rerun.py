@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from api_fakes import Api, serving
@@ -41,11 +42,13 @@ async def test_a_later_step_finds_only_the_items_of_the_latest_fan_out(api: Api)
     assert len((await api.get(f"/v1/jobs?tag=workflow:{flow}/shrink"))["items"]) == 2
 
 
-async def test_a_rerun_is_refused_when_the_history_has_lost_the_items_results(api: Api) -> None:
+async def test_a_rerun_is_refused_when_the_history_has_lost_the_items_results(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
     flow = await fanned_out(api)
     path, dry = f"/v1/workflows/{flow}/rerun", {"steps": ["report"], "dry_run": True}
     assert (await api("POST", path, dry)).json["warnings"] == []
-    api.node.raft.state.tables.workflows.by_id[int(flow)].steps[1].started_ms -= 31 * 86_400_000
+    monkeypatch.setattr(api.node.services.history, "list", AsyncMock(return_value=[]))
     refused = await api("POST", path, {"steps": ["report"]})
     assert refused.code == "conflict"
     assert "item results of step shrink" in refused.json["detail"]
