@@ -5,9 +5,10 @@ buffer as chunks and writes them every few tenths of a second. A row is readable
 returns: first from the buffer, then from the file. A crash loses unsynced rows, but the log is
 truncated only up to the index that `flushed` confirmed, so an idempotent replay restores them.
 
-When the disk is full, rows accumulate in memory up to a limit. Beyond it, rows are dropped with a
+The writer splits a backlog into small transactions, and makes room in the disk budget before each.
+While it cannot write, rows accumulate in memory up to a limit. Beyond it, rows are dropped with a
 critical log message and `flushed` raises, so that the log keeps the entries that the history is
-missing.
+missing. A restart replays those entries, or `fetch_dropped` has the peers supply their rows.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ from cluster.history.record_types import (
     HistoryQuery,
     ScheduleEventRecord,
 )
+from cluster.history.retention.pruner import WRITE_BYTES
 from cluster.history.schedule_runs import index_of
 from cluster.history.sqlite_store import HistoryDatabase
 from cluster.history.step_journals import StepJournalHistory
@@ -53,12 +55,14 @@ from cluster.vitals.throttle_background_threads import UNTHROTTLED, ThreadThrott
 BATCH_WAIT_SECONDS = 0.2  # how long the writer waits to batch more rows with the first
 BATCH_ROWS = 8192  # the writer stops waiting at this many rows
 BUFFER_ROWS_MAX = 500_000
-BUFFER_BYTES_MAX = 256 << 20  # counted only while writing fails
+BUFFER_BYTES_MAX = 256 << 20  # counted only while writing fails or has to make room
+BUFFER_MEMORY_DIVISOR = 4  # The buffer also stays within this part of the memory limit.
 RETRY_SECONDS = 1.0  # after a failed write
 ID_MAX = (1 << 63) - 1
 
 log = logging.getLogger("quorate.history")
 
+_Entries = list[tuple[int, Sequence[Finished]]]  # by log index
 _Waiter = tuple[asyncio.AbstractEventLoop, "asyncio.Future[None]"]
 
 
@@ -90,7 +94,11 @@ class History:
         self.speed_up_maintenance = self._maintenance.speed_up
         self.retain, self.pruner = self._maintenance.retain, self._maintenance.pruner
         self.exchange.readers = (*self._readers.stores, self._maintenance.reader)
+        self.exchange.make_room = self._maintenance.make_room
+        self._maintenance.all_readers = self.exchange.all_readers
         self._first_dropped_index: int | None = None  # first log index whose rows were dropped
+        self._last_dropped_index = 0
+        self._fetching_dropped: list[tuple[int, int]] = []  # ranges of log entries
         self._deleted_tenants: dict[
             str, tuple[int, int]
         ] = {}  # by tenant: the index and time of `hide`
@@ -106,7 +114,7 @@ class History:
         self._replaying = False  # the buffer has rows that the file may hold already
         self._closing = False
         self._failing = False
-        self._failing_bytes = 0
+        self._is_behind = False  # The current write had to make room.
         self._counts = dict.fromkeys(("rows_written", "write_errors", "rows_lost"), 0)
         self._writer = threading.Thread(target=self._run, name="history-writer", daemon=True)
         self._writer.start()
@@ -120,6 +128,8 @@ class History:
     def add(self, index: int, finished: Sequence[Finished]) -> None:
         """Buffers the jobs that log entry `index` finished. Never blocks and never raises."""
         is_under_pressure = self._failing or self._buffer.rows >= BUFFER_ROWS_MAX
+        if self._is_behind and self._spare_bytes() <= 0:
+            is_under_pressure = True
         if is_under_pressure and not self._has_room(index, finished):
             return
         with self._changed:
@@ -159,6 +169,15 @@ class History:
             gap[2],
         )
         self._notify_gap()
+
+    def fetch_dropped(self, until_ms: int) -> None:
+        """Turns the rows that did not fit in memory into a gap. The peers may lack them too, so
+        `flushed` keeps raising until the gap is filled."""
+        if (first := self._first_dropped_index) is not None:
+            self._fetching_dropped.append((first, self._last_dropped_index))
+            with self._changed:
+                self._missing.complete_to = min(self._missing.complete_to, first - 1)
+                self.skip_to(self._last_dropped_index, until_ms)
 
     def _notify_gap(self) -> None:
         with self._changed:
@@ -371,6 +390,12 @@ class History:
         """
         if self._closing:
             raise HistoryError(f"the job history {self._path} is closed")
+        # Check before the sync, so that it covers the fetched rows.
+        self._fetching_dropped = fetching = [
+            (first, last)
+            for first, last in self._fetching_dropped
+            if any(gap.entries[0] <= last and first <= gap.entries[1] for gap in self.gaps)
+        ]
         loop = asyncio.get_running_loop()
         waiter: asyncio.Future[None] = loop.create_future()
         with self._changed:
@@ -382,6 +407,11 @@ class History:
             raise HistoryError(
                 f"the job history {self._path} lacks jobs since log index "
                 f"{self._first_dropped_index}: free space on its disk and restart the node"
+            )
+        if any(first <= index for first, _ in (*fetching, *self._fetching_dropped)):
+            raise HistoryError(
+                f"the job history {self._path} is fetching the jobs that it left out: if no other "
+                "node has them, restart this node"
             )
 
     def hide(self, index: int, tenant: str, until_ms: int) -> None:
@@ -441,24 +471,32 @@ class History:
         if self._first_dropped_index is None:
             self._missing.note_received(index)
 
+    def _spare_bytes(self) -> int:
+        """Returns how much more may wait in memory."""
+        share = self.pruner.retention.budgets.memory_limit // BUFFER_MEMORY_DIVISOR
+        with self._changed:
+            waiting = self._buffer.size() + self._writing.size() + 200 * len(self._events)
+        return min(share or BUFFER_BYTES_MAX, BUFFER_BYTES_MAX) - waiting
+
     def _has_room(self, index: int, finished: Sequence[Finished], events: int = 0) -> bool:
         """Returns whether these rows fit in memory while writing fails or lags. Logs and counts
         rows that do not fit."""
         size = size_bytes(finished) + 200 * events
         buffered = self._buffer.rows + self._writing.rows + len(self._events)
         buffered += len(finished) + events
-        if self._failing_bytes + size <= BUFFER_BYTES_MAX and buffered <= BUFFER_ROWS_MAX:
-            self._failing_bytes += size
+        if size <= self._spare_bytes() and buffered <= BUFFER_ROWS_MAX:
             return True
         if self._first_dropped_index is None:
             self._first_dropped_index = index
             log.critical(
                 "the job history %s cannot be written, or not fast enough, and its write buffer is "
                 "full: finished jobs from log index %d on are left out. Check whether the disk is "
-                "full or slow, then restart the node",
+                "full or slow. This node fetches those jobs from other nodes; if none has them, "
+                "restart this node",
                 self._path,
                 index,
             )
+        self._last_dropped_index = max(self._last_dropped_index, index)
         self._counts["rows_lost"] += len(finished)
         return False
 
@@ -466,7 +504,6 @@ class History:
         """Runs the writer thread: swaps the buffer, writes it and wakes `flushed` callers."""
         waiters: list[_Waiter] = []
         while True:
-            self._maintenance.wait_for_room()
             with self._changed:
                 self._wait_for_work(bool(waiters))
                 closing = self._closing
@@ -483,6 +520,7 @@ class History:
             except Exception as caught:
                 error = caught
                 self._requeue_failed_write(replaying, error)
+            self._is_behind = False
             self._maintenance.note_write()
             if error is None or closing:
                 for waiter in waiters:
@@ -515,22 +553,44 @@ class History:
     def _write(self, index_last: int, complete_to: int, replaying: bool, *, durable: bool) -> None:
         events, missing = self._events_writing, self._missing
         if self._writing.rows or events or missing.writing or durable:
-            batch = FinishedBatch.of(self._writing.batches)
-            if replaying:
-                batch = self._writer_store.without_stored(batch)
+            journals = self.step_journals.buffered_sizes()
+            parts = self._writing.split(WRITE_BYTES, journals)
+            while len(parts) > 1:  # Only the last part advances `complete_to`.
+                part = parts.pop(0)
+                batch = self._prepare(part, replaying)
+                job_ids = [each.job.id for _, jobs in part for each in jobs] if journals else []
+                steps = functools.partial(self.step_journals.write, job_ids=job_ids)
+                part_last = max(index for index, _ in part)
+                self._writer_store.write(batch, part_last, durable=False, also=[steps])
+                self._on_committed(batch)
+                self._writing = WriteBuffer([*chain.from_iterable(parts)])
+            batch = self._prepare(parts[0], replaying)
+            steps = functools.partial(self.step_journals.write, job_ids=journals)
             self._writer_store.write(
                 batch, index_last, durable=durable, events=events, complete_to=complete_to,
-                new_gaps=missing.writing, also=(self.step_journals.write, self.worker_counts.write),
+                new_gaps=missing.writing, also=(steps, self.worker_counts.write),
             )  # fmt: skip
-            self.step_journals.on_committed()
+            self._on_committed(batch)
             self.worker_counts.on_committed()
-            self._counts["rows_written"] += sum(map(len, batch.in_write_order()))
             self._index_written = max(self._index_written, index_last)
             self._writing, self._events_writing, missing.writing = WriteBuffer(), [], []
         if self._failing:
             self._failing = False
-            self._failing_bytes = 0
             log.info("the job history %s is written again after an earlier write error", self._path)
+
+    def _prepare(self, entries: _Entries, replaying: bool) -> FinishedBatch:
+        """Makes room for one transaction, and returns the jobs that it must write."""
+        if self._failing:
+            self.pruner.retention.budgets.measure()
+        if (entries or self._events_writing or self._failing) and not self._maintenance.has_room():
+            self._is_behind = True
+            self._maintenance.make_room()
+        batch = FinishedBatch.of(entries)
+        return self._writer_store.without_stored(batch) if replaying or self._replaying else batch
+
+    def _on_committed(self, batch: FinishedBatch) -> None:
+        self.step_journals.on_committed()
+        self._counts["rows_written"] += sum(map(len, batch.in_write_order()))
 
     def _requeue_failed_write(self, replaying: bool, error: Exception) -> None:
         """Returns the rows of a failed write to the buffer for the next attempt."""
@@ -612,15 +672,42 @@ class WriteBuffer:
     thread adds and queries. Another thread may read `batches` once adding has stopped.
     """
 
-    def __init__(self, entries: list[tuple[int, Sequence[Finished]]] | None = None) -> None:
+    def __init__(self, entries: _Entries | None = None) -> None:
         self.batches = [] if entries is None else entries
         self.rows = sum(len(finished) for _, finished in self.batches)
         self._by_id: dict[int, tuple[int, Finished]] = {}  # covers the first `_indexed` lists
         self._indexed = 0
+        self._size = self._sized = 0  # the bytes of the first `_sized` lists
 
     def add(self, index: int, finished: Sequence[Finished]) -> None:
         self.batches.append((index, finished))
         self.rows += len(finished)
+
+    def size(self) -> int:
+        self._size += sum(size_bytes(finished) for _, finished in self.batches[self._sized :])
+        self._sized = len(self.batches)
+        return self._size
+
+    def split(self, bytes_max: int, journals: dict[int, int]) -> list[_Entries]:
+        """Divides the rows into one or more parts of at most `bytes_max`, or of a single job.
+        `journals` has the sizes of the jobs' step journals."""
+        parts: list[_Entries] = [[]]
+        left = bytes_max
+        pending = self.batches[::-1]
+        while pending:
+            index, jobs = pending.pop()
+            size = size_bytes(jobs)
+            if journals:
+                size += sum(journals.get(each.job.id, 0) for each in jobs)
+            if size > bytes_max and (half := len(jobs) // 2):
+                pending += (index, jobs[half:]), (index, jobs[:half])
+                continue
+            if size > left and parts[-1]:
+                parts.append([])
+                left = bytes_max
+            parts[-1].append((index, jobs))
+            left -= size
+        return parts
 
     def followed_by(self, later: WriteBuffer) -> WriteBuffer:
         """Returns a new buffer with this buffer's rows followed by those of `later`."""

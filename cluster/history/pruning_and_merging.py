@@ -2,7 +2,8 @@
 
 The work runs in its own thread, in steps of a few milliseconds with a pause after each, so that it
 never delays the event loop or the writer for long. While the history exceeds its disk budget,
-pruning does not pause, so that it keeps pace with the writer.
+pruning does not pause. The budget does not depend on this thread's pace: every thread that adds
+jobs calls `make_room` first, which runs the pruning steps itself until the write fits.
 """
 
 from __future__ import annotations
@@ -12,8 +13,8 @@ import logging
 import sqlite3
 import threading
 import time
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import chain
 from pathlib import Path
 
@@ -25,7 +26,8 @@ from cluster.history.chunks.inserts import ChunkInserter
 from cluster.history.chunks.merging import SPAN_MS_MAX, ChunkMerger
 from cluster.history.record_types import HistoryDamagedError, HistoryError
 from cluster.history.retention.policy import Retention
-from cluster.history.retention.pruner import Pruner
+from cluster.history.retention.pruner import LOG_BYTES_MAX, Pruner
+from cluster.history.retention.startup import free_full_disk, lacks_working_space
 from cluster.history.schema import to_history_error, transaction
 from cluster.history.sqlite_store import HistoryDatabase
 
@@ -33,7 +35,6 @@ IDLE_SECONDS = 20.0  # between checks for work
 PRUNE_INTERVAL_MS = 60_000  # between checks for expired jobs
 BUDGET_CHECK_SECONDS = 1.0
 NEAR_BUDGET_BYTES = 256 << 20  # from here on, the budget is also checked after each write
-WRITER_WAIT_SECONDS, WRITER_POLL_SECONDS = 3.0, 0.02
 FUTILE_RETRY_MS = 2_000  # after pruning has failed to reach the budget
 PRUNE_PAUSE_FACTOR = 1.0  # pause after a step, as a multiple of its duration
 MERGE_PAUSE_FACTOR = 9.0
@@ -59,6 +60,10 @@ class HistoryMaintenance:
         self.pruner = Pruner(path, self.reader, writer, Retention(), self._merger.update_totals)
         self.retain(Retention(retention_ms))
         self._pruning: Iterator[None] | None = None
+        # All connections except the writer's, in lock order.
+        self.all_readers: Callable[[], Sequence[HistoryDatabase]] = lambda: [self.reader]
+        self._step_lock, self._next_in_line = threading.Lock(), threading.Lock()
+        self._must_reopen = False
         self._wakeup = threading.Event()
         self._merging: Iterator[None] | None = None
         self._closing = threading.Event()
@@ -82,14 +87,51 @@ class HistoryMaintenance:
         if self._is_near_budget():
             self._wakeup.set()
 
-    def wait_for_room(self) -> None:
-        """Makes the writer wait while pruning is behind, so that the history neither outgrows its
-        budget nor takes the last space that pruning needs."""
-        end_s = time.monotonic() + WRITER_WAIT_SECONDS
-        while self._needs_room() and self._thread.is_alive() and self.pruner.is_far_behind():
-            self._wakeup.set()
-            if self._closing.wait(WRITER_POLL_SECONDS) or time.monotonic() > end_s:
-                return
+    def has_room(self) -> bool:
+        """Returns whether one more write fits. Raises HistoryError."""
+        with self._pruning_errors():
+            return not self._must_reopen and self.pruner.has_room()
+
+    def make_room(self) -> None:
+        """Prunes in the calling thread until one more write fits, or until only data is left that
+        is never dropped. The caller holds no connection's lock. Raises HistoryError."""
+        if self.has_room():
+            return
+        with self._turn(), self._pruning_errors():
+            # A pass that is under way may have begun within the budget, and then drops nothing.
+            passes = 1 if self._pruning is None else 2
+            while passes:
+                if self.has_room():
+                    return
+                self._is_pressed = True
+                passes -= not self._prune_or_recover()
+            space = self.pruner.space
+            if space.log_bytes() > LOG_BYTES_MAX and not space.checkpoint():
+                raise HistoryError(
+                    f"history {self._path} is at its disk budget, and a long read keeps its "
+                    "write-ahead log from shrinking: close other programs that read the file"
+                )
+
+    @contextmanager
+    def _turn(self) -> Iterator[None]:
+        """Lets one thread run steps. With one lock, a thread that never pauses could keep it."""
+        with self._next_in_line:
+            self._step_lock.acquire()
+        try:
+            yield
+        finally:
+            self._step_lock.release()
+
+    @contextmanager
+    def _pruning_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except sqlite3.Error as error:
+            raise to_history_error(self._path, "pruned", error) from error
+        except OSError as error:
+            raise HistoryError(
+                f"history {self._path} cannot be pruned ({error}): check its disk"
+            ) from error
 
     def _is_near_budget(self) -> bool:
         budgets = self.pruner.retention.budgets
@@ -127,8 +169,13 @@ class HistoryMaintenance:
     def step(self) -> float:
         """Does one step of pruning, erasing or merging. Returns the pause as a multiple of the
         step's duration, or 0 if no work is left. Raises HistoryError."""
-        if self._prune():
-            return PRUNE_PAUSE_FACTOR
+        with self._turn():
+            if self._prune_or_recover():
+                return PRUNE_PAUSE_FACTOR
+            with self.reader.lock:
+                return self._merge()
+
+    def _merge(self) -> float:
         try:
             if self._merging is None:
                 self._merging = chain(self.eraser.steps(), self._merger.steps())
@@ -142,6 +189,39 @@ class HistoryMaintenance:
             raise to_history_error(self._path, "merged", error) from error
         return FAST_PAUSE_FACTOR if self._is_sped_up else MERGE_PAUSE_FACTOR
 
+    def _prune_or_recover(self) -> bool:
+        """Works like `_prune`, also on a disk that is too full for a transaction."""
+        with self._pruning_errors():
+            if not self._must_reopen:
+                try:
+                    return self._prune()
+                except (HistoryError, sqlite3.Error, OSError):
+                    may_drop = self.pruner.retention.drops_for_space
+                    if not (
+                        may_drop
+                        and self.pruner.is_over_budget()
+                        and lacks_working_space(self._path)
+                    ):
+                        raise
+            before = self.pruner.space.total_bytes()
+            self._free_full_disk()
+            return self.pruner.space.total_bytes() < before
+
+    def _free_full_disk(self) -> None:
+        stores = (*self.all_readers(), self._writer)
+        with ExitStack() as locks:
+            for store in stores:
+                locks.enter_context(store.lock)
+            self._merging, self._must_reopen = None, True
+            for store in stores:
+                store.close()
+            try:
+                free_full_disk(self._path, self.pruner.retention, self._clock.now_ms())
+            finally:
+                for store in reversed(stores):
+                    store.reopen()
+                self._must_reopen, self._prune_due_ms = False, 0
+
     def _prune(self) -> bool:
         """Does one step of pruning, and returns False if none was due."""
         self._is_pressed = self._is_pressed or self._needs_room()
@@ -151,13 +231,8 @@ class HistoryMaintenance:
             self._pruning = self._prune_once()
         is_over = True
         try:
-            is_over = bool(next(self._pruning, True))
-        except sqlite3.Error as error:
-            raise to_history_error(self._path, "pruned", error) from error
-        except OSError as error:
-            raise HistoryError(
-                f"history {self._path} cannot be pruned ({error}): check its disk"
-            ) from error
+            with self.reader.lock:
+                is_over = bool(next(self._pruning, True))
         finally:
             if is_over:
                 self._pruning, self._is_pressed = None, False
@@ -198,8 +273,7 @@ class HistoryMaintenance:
 
     def _guarded_step(self) -> float:
         try:
-            with self.reader.lock:
-                pause_factor = self.step()
+            pause_factor = self.step()
         except HistoryError as error:
             if not self._is_failing:
                 log.warning(

@@ -97,10 +97,15 @@ class StepJournalHistory:
             return buffered[2]
         return await self._readers.look_up(lambda store: store.step_journal(job_id))
 
-    def write(self, db: sqlite3.Connection) -> None:
-        """Writes the buffered journals in the open transaction."""
+    def buffered_sizes(self) -> dict[int, int]:
+        """Returns the bytes of each buffered journal, by job id."""
         with self._lock:
-            rows = [*self._buffer.items()]
+            return {job_id: each[2].size for job_id, each in self._buffer.items()}
+
+    def write(self, db: sqlite3.Connection, job_ids: Iterable[int]) -> None:
+        """Writes the buffered journals of these jobs in the open transaction."""
+        with self._lock:
+            rows = [(each, self._buffer[each]) for each in job_ids if each in self._buffer]
         self._writing = [(job_id, function) for job_id, (_, _, function) in rows]
         for job_id, buffered in rows:
             db.execute(

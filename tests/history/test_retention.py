@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import shutil
 import sqlite3
+import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
@@ -16,7 +18,7 @@ from history_rig import job, lot, tidy
 
 from chaos.live.testbed import NotPossibleError, _small_disk
 from cluster.clock import ManualClock
-from cluster.history import History, pruning_and_merging
+from cluster.history import History, HistoryError, pruning_and_merging
 from cluster.history.retention.file_space import allocated_bytes
 from cluster.history.retention.policy import DAY_MS, Retention
 from cluster.history.retention.startup import prepare_file
@@ -56,6 +58,23 @@ class Site:
             await self.finish(
                 *[(i, "completed" if i % failing else "failed") for i in ids], **fields
             )
+
+    def burst(self, mib: int) -> None:
+        """Finish jobs of 64 KiB in one log entry, without waiting for the writer."""
+        self.index += 1
+        self.clock.advance(MINUTE_MS)
+        noise, now_ms = random.Random(self.index).randbytes, self.clock.now_ms()
+        ids = range(self.last_id + 1, self.last_id + 16 * mib + 1)
+        jobs = [job(i, self.index, payload=noise(65_536), finished_ms=now_ms) for i in ids]
+        self.history.add(self.index, lot(jobs))
+        self.last_id = ids[-1]
+
+    def sizes_at_commits(self) -> list[float]:
+        sizes: list[float] = []
+        self.history._writer_store.db.set_trace_callback(
+            lambda sql: sizes.append(self.mib()) if sql == "COMMIT" else None
+        )
+        return sizes
 
     def prune(self, budget_mib: int = 0, **changes: Any) -> None:
         self.retention = replace(self.retention, **changes)
@@ -149,6 +168,92 @@ async def test_the_kept_log_goes_first_then_old_successes_then_failures(site: Si
     assert all(site.history.retention_reached_ms())
     site.clock.advance(30 * DAY_MS)
     assert not site.history.warnings()
+
+
+@pytest.mark.parametrize("bursts", [[2] * 24, [48]], ids=["steady", "backlog"])
+async def test_the_writer_keeps_the_budget_without_maintenance(
+    site: Site, bursts: list[int]
+) -> None:
+    site.prune(8)
+    sizes = site.sizes_at_commits()
+    for mib in bursts:
+        site.burst(mib)
+        await site.history.flushed(site.index)
+    assert max(*sizes, site.mib()) < 8 + 24
+    assert await site.history.lookup(site.last_id)
+    site.prune()
+    totals = await site.history.totals(DAY_MS, 0, "task")
+    assert sum(each.jobs for each in totals.values()) == site.last_id
+
+
+async def test_fetched_jobs_keep_the_budget_without_maintenance(site: Site, tmp_path: Path) -> None:
+    await site.fill(30)
+    new, codec, start = Site(tmp_path / "new"), TransferCodec("c", None), LogCursor(1)
+    new.prune(4)
+    new.history.skip_to(site.index, site.clock.now_ms())
+    await new.history.flushed(site.index)
+    while new.history.gaps:
+        message = await site.history.exchange.next_message(codec, start, site.index, 0)
+        start = (await new.history.exchange.store_message(codec, start, message)).end
+        assert new.mib() < 4 + 20
+    await new.history.close()
+
+
+async def test_jobs_that_do_not_fit_in_memory_are_fetched_later(
+    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site.burst(12)
+    await site.history.flushed(site.index)
+    site.retention.budgets.memory_limit = 16 * MIB
+    site.retention.budgets.disk = DiskUse(volume=1, free=MIB)
+    maintenance, is_waiting = site.history._maintenance, threading.Event()
+    make_room = maintenance.make_room
+
+    def signal_and_make_room() -> None:
+        is_waiting.set()
+        make_room()
+
+    monkeypatch.setattr(maintenance, "make_room", signal_and_make_room)
+    with maintenance.reader.lock:  # A step of maintenance that does not end.
+        site.burst(1)
+        assert await asyncio.to_thread(is_waiting.wait, 60)
+        for _ in range(8):
+            site.burst(1)
+        assert site.history.stats()["rows_buffered"] == 4 * 16
+        assert not site.history.is_complete
+        site.retention.budgets.disk = DiskUse()
+    with pytest.raises(HistoryError, match="lacks jobs since log index 6"):
+        await site.history.flushed(site.index)
+    site.history.fetch_dropped(site.clock.now_ms())
+    with pytest.raises(HistoryError, match="is fetching"):
+        await site.history.flushed(site.index)
+
+    peer, codec, start = Site(tmp_path / "peer"), TransferCodec("c", None), LogCursor(6)
+    for mib in (12, *[1] * 9):
+        peer.burst(mib)
+    await peer.history.flushed(peer.index)
+    while site.history.gaps:
+        message = await peer.history.exchange.next_message(codec, start, site.index, 0)
+        start = (await site.history.exchange.store_message(codec, start, message)).end
+    await peer.history.close()
+    await site.history.flushed(site.index)
+    assert await site.ids() == [*range(1, site.last_id + 1)]
+
+
+async def test_a_backlog_that_was_partly_written_is_replayed_once(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answers = iter([True])  # Asking for the second part fails.
+    monkeypatch.setattr(site.history._maintenance, "has_room", lambda: next(answers))
+    site.burst(6)
+    await site.history.close()
+    assert site.sql("SELECT sum(jobs) FROM chunk") == 48
+    assert site.sql("SELECT complete_to FROM progress") == 0
+    site.index = site.last_id = 0
+    site.open()
+    site.burst(6)
+    await site.history.flushed(1)
+    assert site.sql("SELECT sum(jobs) FROM chunk") == 96
 
 
 async def test_a_node_that_refuses_instead_drops_nothing(site: Site) -> None:
@@ -254,6 +359,31 @@ async def test_a_running_history_frees_a_full_disk(volume: Path) -> None:
     site.prune()
     assert shutil.disk_usage(volume).free > 25 * MIB
     assert site.last_id - 1 in await site.ids()
+    assert site.sql("PRAGMA integrity_check") == "ok"
+    await site.history.close()
+
+
+@pytest.mark.parametrize("log_mib", [0, 3])
+@pytest.mark.parametrize("thread", ["writer", "maintenance"])
+async def test_a_running_history_frees_a_full_disk_without_ballast(
+    volume: Path, log_mib: int, thread: str
+) -> None:
+    site = Site(volume)
+    await site.fill(20)
+    assert site.history.pruner.space.checkpoint()
+    await site.fill(log_mib)  # The file has no room for these pages of its write-ahead log.
+    await site.history.exchange.progress_and_gaps()
+    fill_up(volume)
+    site.retention = replace(site.retention, budgets=Budgets(folder=volume))
+    site.history.retain(site.retention)
+    if thread == "maintenance":
+        site.prune()
+    await asyncio.wait_for(site.fill(1), 60)
+    site.prune()
+    assert shutil.disk_usage(volume).free > 12 * MIB
+    assert site.last_id - 1 in await site.ids()
+    assert await site.history.totals(DAY_MS, 0, "task")
+    assert (await site.history.exchange.progress_and_gaps()).complete_to == site.index
     assert site.sql("PRAGMA integrity_check") == "ok"
     await site.history.close()
 

@@ -99,7 +99,12 @@ class HistoryRecorder:
 
     async def _before_truncation(self, index: int) -> None:
         self.resume_after_snapshot()
-        await self._history.flushed(index)
+        try:
+            await self._history.flushed(index)
+        except HistoryError:
+            if self._raft.consensus.peers():
+                self._history.fetch_dropped(self._raft.state.now_ms)
+            raise
 
     def _on_effects(self, effects: Effects, index: int) -> None:
         if self._restored_ms is not None:

@@ -72,9 +72,6 @@ class ChunkMerger:
         self._reader = reader
         self._writer = writer
         self.span_ms = span_ms
-        self._totals = hourly_and_daily_totals.TotalsAggregator(
-            reader.db, reader.chunk, writer.recent_chunks.take
-        )
         self.chunks_merged = 0
         # `steps` indexes one batch, so that a long backlog does not hold up the other work.
         self.has_unindexed = False
@@ -97,7 +94,10 @@ class ChunkMerger:
                     )
 
     def update_totals(self) -> Iterator[None]:
-        for batch in self._totals.steps():
+        totals = hourly_and_daily_totals.TotalsAggregator(
+            self._reader.db, self._reader.chunk, self._writer.recent_chunks.take
+        )
+        for batch in totals.steps():
             if batch is not None:
                 with self._writer.lock, transaction(self._writer.db):
                     hourly_and_daily_totals.write_totals(self._writer.db, *batch)

@@ -61,6 +61,9 @@ class FileSpace:
     def total_bytes(self) -> int:
         return sum(map(allocated_bytes, (self._path, self._log, self._ballast)))
 
+    def log_bytes(self) -> int:
+        return allocated_bytes(self._log)
+
     def ballast_bytes(self) -> int:
         return allocated_bytes(self._ballast)
 

@@ -36,6 +36,9 @@ NEWEST_DIVISOR, NEWEST_BYTES_MAX = 10, 256 * MIB  # the part of the budget that 
 NEWEST_CHUNKS_MAX = 20_000
 EVENTS_PER_STEP = 1_000
 END_MS = 1 << 62
+WRITE_BYTES = 4 * MIB  # of new jobs in one transaction
+OVERDRAFT_BYTES = 8 * MIB  # Up to this far above the budget, writers leave pruning to maintenance.
+LOG_BYTES_MAX = 16 * MIB  # of the write-ahead log, while the history is above its budget
 
 SIZE_SQL = (
     "length(rows) + (SELECT ifnull(sum(length(said)), 0) FROM past_function"
@@ -100,10 +103,16 @@ class Pruner:
     def is_over_budget(self) -> bool:
         return self.space.total_bytes() > self.budget_bytes
 
-    def is_far_behind(self) -> bool:
-        """Return whether the history has taken a quarter of the room that the journal needs."""
-        excess = self.space.total_bytes() - self.budget_bytes
-        return self.retention.drops_for_space and excess > self.retention.budgets.disk.reserve // 4
+    def has_room(self) -> bool:
+        """Return whether one more write fits into the budget or into the file's free pages. A node
+        that drops nothing refuses new work instead, and must record the work that it has."""
+        space = self.space
+        if not self.retention.drops_for_space or not self.retention.budgets.disk.volume:
+            return True
+        return space.total_bytes() <= self.budget_bytes + OVERDRAFT_BYTES or (
+            space.log_bytes() <= LOG_BYTES_MAX <= space.free_bytes()
+            and space.use().unused >= WRITE_BYTES
+        )
 
     def trim_kept_log(self) -> None:
         budgets = self.retention.budgets

@@ -3,7 +3,8 @@ file of an earlier release to one that can shrink.
 
 If the disk has no space even without the kept log and the ballast, SQLite cannot journal a
 deletion. The first few megabytes are then freed with the journal in memory. A crash in that moment
-can damage the file, which is then replaced like any damaged history.
+can damage the file, which is then replaced like any damaged history. A running node does the same
+as its last resort, and closes its connections meanwhile.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import os
 import shutil
 import sqlite3
 import struct
+import sys
 import tempfile
 from contextlib import closing, suppress
 from pathlib import Path
@@ -44,17 +46,27 @@ def prepare_file(path: Path, retention: Retention, now_ms: int) -> None:
     copy = path.with_name("history.converting")
     try:
         copy.unlink(missing_ok=True)
-        if _is_full(path):
-            shrink_archive(path.parent, 0)
-            ballast_of(path).unlink(missing_ok=True)
-        if _free_bytes(path) < WORKING_BYTES + _log_bytes(path):
-            _make_room(path, retention, now_ms)
+        free_full_disk(path, retention, now_ms)
         _restore_reserve(path, retention, now_ms)
         _convert(path, copy)
     except (HistoryError, sqlite3.Error, OSError) as error:
         log.info("the job history %s was not compacted at the start: %s", path, error)
         with suppress(OSError):
             copy.unlink()
+
+
+def lacks_working_space(path: Path) -> bool:
+    """Return whether the disk may be too full to checkpoint and then to journal a deletion."""
+    return _free_bytes(path) < WORKING_BYTES + _log_bytes(path)
+
+
+def free_full_disk(path: Path, retention: Retention, now_ms: int) -> None:
+    """Free the space that ordinary pruning needs. No connection may have the file open."""
+    if _is_full(path):
+        shrink_archive(path.parent, 0)
+        ballast_of(path).unlink(missing_ok=True)
+    if lacks_working_space(path):
+        _make_room(path, retention, now_ms)
 
 
 def _free_bytes(path: Path) -> int:
@@ -96,7 +108,7 @@ def _make_room(path: Path, retention: Retention, now_ms: int) -> None:
     with closing(HistoryDatabase(path, 0, db)) as store:
         if not _is_full(path):
             return
-        log.warning("the disk of %s is full: the history is pruned before the node starts", path)
+        log.warning("the disk of %s is full: the history is closed while it is pruned", path)
         _migrate(db, END_MS if retention.drops_for_space else retention.cutoff_ms(now_ms))
         for _ in Pruner(path, store, store, retention, lambda: iter(())).steps(now_ms):
             if _free_bytes(path) >= 2 * BALLAST_BYTES:
@@ -143,7 +155,12 @@ def _checkpoint_from_memory(path: Path) -> None:
     pages = _committed_pages(memoryview(log_path.read_bytes()))
     with path.open("r+b") as file:
         Path(f"{path}-shm").unlink(missing_ok=True)
+        size = file.seek(0, os.SEEK_END)
+        end = max((number * len(page) for number, page in pages.items()), default=0)
         os.truncate(log_path, 0)
+        if sys.platform == "linux" and end > size:  # Other writers are waiting for these blocks.
+            with suppress(OSError):
+                os.posix_fallocate(file.fileno(), size, end - size)
         for number, page in sorted(pages.items()):
             file.seek((number - 1) * len(page))
             file.write(page)

@@ -81,6 +81,7 @@ class HistoryTransfer:
         self._damage_log = corruption_recovery.DamageLog()
         self._store: HistoryDatabase | None = None
         self.readers: Sequence[HistoryDatabase] = ()  # all other connections to the file
+        self.make_room: Callable[[], None] = lambda: None  # runs before a message is stored
         self._reopen_task: asyncio.Task[bool] | None = None
         self._reopened_s = -REOPEN_INTERVAL_S
         self._reopen_count = 0
@@ -89,6 +90,10 @@ class HistoryTransfer:
         self.counts = dict.fromkeys(
             ("rows_fetched", "bytes_fetched", "rows_given", "chunks_damaged", "reads_damaged"), 0
         )
+
+    def all_readers(self) -> list[HistoryDatabase]:
+        """Returns all connections except the writer's, in lock order. Safe from any thread."""
+        return [*self.readers, *filter(None, [self._store])]
 
     async def progress_and_gaps(self) -> WriteProgress:
         """Returns the file's progress and gaps, which determine what peers can request."""
@@ -182,7 +187,7 @@ class HistoryTransfer:
         pending = self._missing.pending()
 
         def work() -> WriteProgress:
-            readers = [*self.readers, *filter(None, [self._store])]
+            readers = self.all_readers()
             last_index, now_ms = lambda: self._missing.complete_to, round(time.time() * 1000)
             return reopen_or_replace(self._path, readers, self._writer, last_index, now_ms)
 
@@ -222,26 +227,28 @@ class HistoryTransfer:
         return await self._in_thread(lambda: self._with_writer(work))
 
     def _with_writer(self, work: Callable[[HistoryDatabase], T]) -> T:
-        with self._writer.lock:
-            return self._guarded(work, self._writer)
+        return self._guarded(work, self._writer)
 
     async def _in_thread(self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
     def _reader(self) -> HistoryDatabase:
         if self._store is None:
-            self._store = HistoryDatabase(self._path, CACHE_BYTES)
+            with self._writer.lock:  # The file may be closed for pruning.
+                self._store = HistoryDatabase(self._path, CACHE_BYTES)
         return self._store
 
     def _guarded(self, work: Callable[[HistoryDatabase], T], store: HistoryDatabase) -> T:
         """Runs `work`, converting SQLite errors to HistoryError."""
         try:
-            return work(store)
+            with store.lock:
+                return work(store)
         except sqlite3.Error as error:
             raise to_history_error(self._path, "exchanged", error) from error
 
     def _store_message(self, codec: TransferCodec, start: LogCursor, encoded: bytes) -> StoreResult:
         message, chunks = _decode_and_check(codec, start, encoded)
+        self.make_room()
         return self._with_writer(lambda store: _write(store, message, chunks))
 
     # -- giving ----------------------------------------------------------------------------------

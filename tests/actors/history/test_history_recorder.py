@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from typing import Any, cast
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
+import pytest
 from actor_rig import Rig, virtual
 
 from cluster.actors.history.recorder import HistoryRecorder
-from cluster.history import History, ScheduleEventRecord
+from cluster.history import History, HistoryError, ScheduleEventRecord
 from cluster.machine import views
 from cluster.machine.access.tenants import DropTenant
 from cluster.machine.audit.trail import Signed
@@ -56,6 +58,17 @@ class Recorder:
 
     async def flushed(self, index: int) -> None:
         return None
+
+
+@pytest.mark.parametrize("peers", [[], ["n2"]])
+async def test_jobs_that_were_left_out_are_fetched_if_there_are_peers(peers: list[str]) -> None:
+    raft, history = Mock(), Mock(flushed=AsyncMock(side_effect=HistoryError))
+    raft.consensus.peers.return_value = peers
+    HistoryRecorder(raft, history)
+    (gate,) = raft.before_truncation.call_args.args
+    with pytest.raises(HistoryError):
+        await gate(1)
+    assert history.fetch_dropped.called == bool(peers)
 
 
 @virtual
