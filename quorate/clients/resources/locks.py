@@ -6,8 +6,10 @@ import asyncio
 import os
 import secrets
 import socket
+import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from contextvars import ContextVar
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self
 
@@ -32,6 +34,7 @@ WAIT_SECONDS = 20.0  # The length of one long poll.
 CLEANUP_SECONDS = 1.0  # A cancelled caller waits this long for the release, which then continues.
 
 _releases: set[asyncio.Task[None]] = set()  # The event loop holds only weak references to tasks.
+_entered: ContextVar[tuple[_Lease, ...]] = ContextVar("quorate_leases", default=())
 
 
 class Locks(Pageable[LockView], Readable[LockView]):
@@ -93,10 +96,8 @@ class Lock:
     If the lock is lost, an `async with` block is cancelled and LockLost is raised. A plain `with`
     block is not interrupted, and LockLost is raised at its end.
 
-    Attributes:
-        fence: The fencing token. The protected resource should reject a smaller token than it has
-            seen, because a paused process may resume after losing the lock.
-        is_lost: Whether the lease has been lost.
+    Processes, threads and asyncio tasks that share this object exclude each other. A forked child
+    neither holds nor releases its parent's lock.
     """
 
     def __init__(
@@ -108,6 +109,99 @@ class Lock:
         sync_parts: Callable[[], tuple[Client, LoopThread]],
     ) -> None:
         self.name = name
+        self._new_lease: Callable[[], _Lease] = lambda: _Lease(locks, name, ttl, wait, sync_parts)
+        self._latest = self._new_lease()
+        self._open: list[_Lease] = []  # The lease of each block that has not ended.
+
+    @property
+    def fence(self) -> int:
+        """The fencing token. The protected resource should reject a smaller token than it has
+        seen, because a paused process may resume after losing the lock."""
+        return self._current().fence
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the lease has been lost."""
+        return self._current().is_lost
+
+    def __enter__(self) -> Self:
+        return self._begin_block(self._already_held() or self._new_lease().__enter__())
+
+    async def __aenter__(self) -> Self:
+        return self._begin_block(self._already_held() or await self._new_lease().__aenter__())
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        if lease := self._end_block():
+            lease.__exit__(kind, error, trace)
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        if lease := self._end_block():
+            await lease.__aexit__(kind, error, trace)
+
+    def _current(self) -> _Lease:
+        """Returns the caller's lease. A block may end in another context than it began in, and then
+        gets the oldest lease of this process."""
+        entered = [lease for lease in reversed(_entered.get()) if lease in self._open]
+        local = [lease for lease in self._open[:] if lease.pid == os.getpid()]
+        return (entered or local or [self._latest])[0]
+
+    def _already_held(self) -> _Lease | None:
+        """Returns the lease of the caller's enclosing block, if there is one."""
+        lease = self._current()
+        return lease if lease.holder == _caller() and lease in _entered.get() else None
+
+    def _begin_block(self, lease: _Lease) -> Self:
+        lease.holder, self._latest = _caller(), lease
+        self._open.append(lease)
+        _entered.set(
+            (*(each for each in _entered.get() if each.holder and each is not lease), lease)
+        )
+        return self
+
+    def _end_block(self) -> _Lease | None:
+        """Returns the lease that the caller must release now, if there is one."""
+        lease = self._latest = self._current()
+        if lease not in self._open:
+            return None
+        self._open.remove(lease)
+        if lease in self._open:
+            return None
+        lease.holder = None
+        return lease if lease.pid == os.getpid() else None
+
+
+def _caller() -> object:
+    """Identifies the current process, thread and asyncio task."""
+    task = None
+    with suppress(RuntimeError):
+        task = asyncio.current_task()
+    return os.getpid(), threading.get_ident(), task
+
+
+class _Lease:
+    """One acquisition of a lock, under an owner name that no other acquisition has."""
+
+    def __init__(
+        self,
+        locks: Locks,
+        name: str,
+        ttl: Duration,
+        wait: Duration | None,
+        sync_parts: Callable[[], tuple[Client, LoopThread]],
+    ) -> None:
+        self.name = name
+        self.pid = os.getpid()
+        self.holder: object = None  # The `_caller` whose block is running.
         self.fence = 0
         self.is_lost = False
         self._locks = locks
@@ -115,6 +209,7 @@ class Lock:
         self._ttl_seconds = to_seconds(ttl)
         self._wait_seconds = None if wait is None else to_seconds(wait)
         self._owner = _new_owner()
+        self._is_withdrawn = False
         self._entering_task: asyncio.Task[object] | None = None
         self._renew_task: asyncio.Task[None] | None = None
 
@@ -150,7 +245,7 @@ class Lock:
         """Acquires the lock and starts renewing it. The task `holder_task` is cancelled if it is
         lost."""
         if get_context := CURRENT.get(None):
-            self._owner = f"job {get_context().job_id} at {self._owner.rpartition(' ')[2]}"
+            self._owner = f"job {get_context().job_id} at {self._owner}"
         self._entering_task, attempt = asyncio.current_task(), None
         try:
             async with detecting_deadlock(
@@ -163,7 +258,7 @@ class Lock:
         except (asyncio.CancelledError, Exception) as error:
             if attempt is not None and _may_be_granted(attempt):
                 release = _in_background(self._withdraw(attempt, self._owner))
-                self._owner = _new_owner()  # The release must not affect a later use.
+                self._is_withdrawn = True
                 if not isinstance(error, OutcomeUnknown):
                     await asyncio.wait([release], timeout=CLEANUP_SECONDS)
             raise
@@ -210,7 +305,7 @@ class Lock:
                     wait=min(remaining_seconds, WAIT_SECONDS),
                 )
             except Conflict as conflict:
-                is_over = owner != self._owner or (deadline and loop.time() >= deadline)
+                is_over = self._is_withdrawn or (deadline and loop.time() >= deadline)
                 if conflict.code != "locked" or is_over:
                     raise
 
@@ -267,7 +362,6 @@ class Lock:
         try:
             await asyncio.shield(release)
         except asyncio.CancelledError:
-            self._owner = _new_owner()
             await asyncio.wait([release], timeout=CLEANUP_SECONDS)
             raise
 
