@@ -43,10 +43,20 @@ function encode(body) {
   });
 }
 
+// Returns a node's answer, or null for the response of a proxy, which can have any status.
+function answerOf(method, { status, ok, headers }, text) {
+  if (status === 204) return { status };
+  if (!headers.get("content-type")?.includes("json")) return null;
+  const body = JSON.parse(text);
+  const isFromNode = ok ? method === "POST" : String(body?.type).startsWith("urn:quorate:problem:");
+  return isFromNode ? { status, body } : null;
+}
+
 // Sends a request until a node accepts or refuses it, or returns null once `signal` is aborted.
 // Every request here may be repeated, because `attempt` fences each report.
 async function ask(method, path, body, { timeoutMs = 10_000, signal } = {}) {
   const encoded = encode(body); // outside the loop: a retry cannot fix a bad value
+  let timesTooLarge = 0;
   for (let turn = 0, node = preferred; !signal?.aborted; turn++, node = (node + 1) % nodes.length) {
     let pauseMs = Math.min(100 * 2 ** turn, 1_000);
     const request = new AbortController();
@@ -56,12 +66,15 @@ async function ask(method, path, body, { timeoutMs = 10_000, signal } = {}) {
     try {
       const response = await fetch(nodes[node] + path, { method, headers, body: encoded, signal: request.signal });
       const { status } = response;
-      const text = await response.text();
-      if (status < 500 && status !== 429) {
+      const answer = answerOf(method, response, await response.text());
+      if (answer && status < 500 && status !== 429) {
         preferred = node;
-        const isJson = text && response.headers.get("content-type")?.includes("json");
-        return { status, body: isJson ? JSON.parse(text) : { code: `http_${status}`, detail: text } };
+        return answer;
       }
+      if (!answer) console.error(`${method} ${path}: a proxy answered with status ${status}`);
+      timesTooLarge = status === 413 ? timesTooLarge + 1 : 0;
+      if (timesTooLarge === 3 && path.endsWith("/complete"))
+        return { status, body: { code: "output_too_large", detail: "raise the proxy's size limit" } };
       pauseMs = 1000 * Number(response.headers.get("retry-after")) || pauseMs;
     } catch (error) {
       if (signal?.aborted) break;
@@ -85,12 +98,12 @@ async function register() {
   console.log(`worker ${workerId}`);
 }
 
-// Sends a poll or a heartbeat. After a 404 the jobs belong to others, and the worker registers again.
+// Sends a poll or a heartbeat. After `unknown_worker` the jobs belong to others, and the worker registers again.
 async function asWorker(verb, body, options) {
   const id = workerId;
   const answer = await ask("POST", `/v1/workers/${id}/${verb}`, body, options);
   if (!answer || answer.status === 200) return answer?.body;
-  if (answer.status !== 404) throw new Error(answer.body.detail);
+  if (answer.body?.code !== "unknown_worker") throw new Error(answer.body.detail);
   if (id !== workerId) return null;
   for (const attempt of running.values()) stop(attempt, "lost");
   if (!leaving.signal.aborted) await (registering ??= register().finally(() => (registering = undefined)));
@@ -101,14 +114,26 @@ async function asWorker(verb, body, options) {
 function stop(attempt, reason) {
   if (!attempt) return;
   if (!attempt.stopReason || reason === "lost") attempt.stopReason = reason;
+  if (reason === "lost") attempt.lost.abort();
   attempt.controller.abort(new Error(reason));
 }
 
-const report = ({ key }, verb, body) => ask("PUT", `/v1/jobs/${key.job_id}/${verb}`, { attempt: key.attempt, ...body });
-const isSettled = ({ status }) => [204, 404, 409].includes(status);
+// Returns null if the cluster no longer wants the attempt's reports.
+const report = ({ key, lost }, verb, body, signal = lost.signal) =>
+  ask("PUT", `/v1/jobs/${key.job_id}/${verb}`, { attempt: key.attempt, ...body }, { signal });
+const isSettled = (answer) => !answer || answer.status === 204 || ["unknown_job", "stale_attempt"].includes(answer.body.code);
+const text = (value, length = 10_000) => (typeof value === "string" ? value : inspect(value)).slice(0, length).toWellFormed();
+
+// Progress is only shown, so neither a bad value nor an outage may fail the task or hold it for long.
+function reportProgress(attempt, fraction, message) {
+  const body = {
+    fraction: Number.isFinite(fraction) ? Math.min(1, Math.max(0, fraction)) : null,
+    message: message == null ? null : text(message, 1_000),
+  };
+  return report(attempt, "progress", body, AbortSignal.timeout(3_000));
+}
 
 async function fail(attempt, error, retryable) {
-  const text = (value) => (typeof value === "string" ? value : inspect(value)).slice(0, 10_000).toWellFormed();
   const body = { error: text(error?.message ?? error), error_type: text(error?.name || "Error"), retryable };
   const answer = await report(attempt, "fail", body);
   // This ends the process. Otherwise the worker would break the promise of "all_reports".
@@ -133,7 +158,7 @@ async function execute(attempt, job) {
   if (leaving.signal.aborted) return report(attempt, "release");
   const timeoutMs = Math.min(job.timeout_seconds * 1000, 2 ** 31 - 1);
   const timer = timeoutMs ? setTimeout(stop, timeoutMs, attempt, "timeout") : undefined;
-  const progress = (fraction, message) => report(attempt, "progress", { fraction, message });
+  const progress = (fraction, message) => reportProgress(attempt, fraction, message);
   const call = async () => tasks[job.name](job.payload, { ...job, signal: attempt.controller.signal, progress });
   attempt.isExecuting = true;
   const [outcome] = await Promise.allSettled([call()]);
@@ -152,7 +177,7 @@ async function execute(attempt, job) {
 const nameOf = ({ job_id, attempt }) => `${job_id}/${attempt}`;
 
 async function run(job) {
-  const attempt = { key: { job_id: job.job_id, attempt: job.attempt }, controller: new AbortController() };
+  const attempt = { key: { job_id: job.job_id, attempt: job.attempt }, controller: new AbortController(), lost: new AbortController() };
   running.set(nameOf(job), attempt);
   await execute(attempt, job);
   running.delete(nameOf(job));

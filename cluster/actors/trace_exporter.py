@@ -24,6 +24,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import Attempt
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
+from quorate.wire import decoders
 from quorate.wire.outgoing import Answer, NotAllowed, NotAnswered, Outgoing
 from quorate.wire.parsing.retry_after import retry_after_seconds
 from quorate.wire.parsing.trace_ids import (
@@ -171,7 +172,7 @@ class TraceExporter(Actor):
         """Log once if the collector accepts a request, but rejects some spans or sends a
         warning."""
         try:
-            partial_success = msgspec.json.decode(
+            partial_success = decoders.decode(
                 response.body or b"{}", type=_ExportResponse
             ).partial_success
         except msgspec.MsgspecError:  # The response body is not essential.

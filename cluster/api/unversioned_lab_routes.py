@@ -34,6 +34,7 @@ from cluster.api.workers.list_and_drain_routes import render_worker
 from cluster.machine import views
 from cluster.machine.jobs import lifecycle
 from cluster.machine.views import JobFilter, JobView, ScheduleView
+from quorate.wire import decoders
 from quorate.wire.base import JsonValue, Time
 from quorate.wire.cross_field_rules import (
     ABSENT,
@@ -175,7 +176,7 @@ class LabQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
     limit: Annotated[int, Meta(ge=1, le=LIST_MAX)] = LIST_MAX
 
 
-_decode_payload = msgspec.json.Decoder(LabPayload).decode
+_decode_payload = decoders.decoder(LabPayload).decode
 
 
 def _lab_fields(payload: bytes, task: str) -> LabPayload:

@@ -46,6 +46,7 @@ from cluster.machine.cell_split_table import DropMoved, splits
 from cluster.machine.cells import HOME, ConfirmDirectory, CopyDirectory, PlaceTenant, PutCell
 from cluster.machine.commands import Command
 from cluster.machine.state import State
+from quorate.wire import decoders
 from quorate.wire.cluster import OWN_CELL_HEADER
 
 log = logging.getLogger("quorate.cells")
@@ -300,7 +301,7 @@ class CellRuntime:
             )
         if reply.status != 200:
             raise ProblemError("conflict", reply.problem[1])
-        return msgspec.msgpack.decode(reply.body, type=SyncResponse)
+        return decoders.decode_msgpack(reply.body, type=SyncResponse)
 
     async def _propose(self, command: Command) -> None:
         await propose(self._services, command)

@@ -15,6 +15,7 @@ from cluster.api.http.tls import peer_ssl_context
 from cluster.machine.cell_split_table import splits
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
+from quorate.wire import decoders
 
 CONNECT_SECONDS = 2.0
 RESPONSE_TIMEOUT_S = 3.0
@@ -31,7 +32,7 @@ class CellResponse(NamedTuple):
     def problem(self) -> tuple[str, str]:
         """The code and the detail of an error response."""
         try:
-            problem = msgspec.json.decode(self.body, type=_Problem)
+            problem = decoders.decode(self.body, type=_Problem)
         except msgspec.DecodeError:
             return "", f"The server answered with status {self.status}."
         return problem.code, problem.detail[:500]

@@ -42,6 +42,7 @@ from cluster.cells.peer_cell_client import PeerCellClient, unreachable_problem
 from cluster.machine import cells as tables
 from cluster.machine.cells import HOME, ID_RANGE_BITS
 from cluster.machine.state import State
+from quorate.wire import decoders
 from quorate.wire.cluster import CELL_HEADER
 
 ROUTED_TO = "X-Quorate-Routed-To"  # Each node that forwards a request adds the target cell.
@@ -276,8 +277,8 @@ class RoutingFields(Struct, gc=False):
 RoutingValue = (
     RoutingFields | Annotated[list[RoutingFields | Scalar], Meta(max_length=ITEMS_MAX)] | Scalar
 )
-_json: msgspec.json.Decoder[Any] = msgspec.json.Decoder(RoutingValue)
-_msgpack: msgspec.msgpack.Decoder[Any] = msgspec.msgpack.Decoder(RoutingValue)
+_json: msgspec.json.Decoder[Any] = decoders.decoder(RoutingValue)
+_msgpack: msgspec.msgpack.Decoder[Any] = decoders.msgpack_decoder(RoutingValue)
 
 
 class CellChoice:

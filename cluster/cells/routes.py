@@ -48,6 +48,7 @@ from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.views import JobFilter
+from quorate.wire import decoders
 from quorate.wire.base import Items
 from quorate.wire.cells import CellRequest, CellView, TenantCellRequest, TenantCellView
 
@@ -120,7 +121,7 @@ async def _view_of(services: Services, cell: Cell) -> CellView:
     try:
         reply = await runtime.peers.call(cell.name, urls, request, key=token)
         if reply.status == 200:
-            return msgspec.json.decode(reply.body, type=CellView)
+            return decoders.decode(reply.body, type=CellView)
         reason = reply.problem[1]
     except (ProblemError, msgspec.DecodeError) as error:
         reason = str(error)
@@ -220,7 +221,7 @@ async def _invite(call: ApiRequest[CellRequest, Query], invitation: JoinRequest)
         raise ProblemError("conflict", reply.problem[1])
     with contextlib.suppress(msgspec.DecodeError):
         if reply.status == 200:
-            return msgspec.msgpack.decode(reply.body, type=JoinResponse)
+            return decoders.decode_msgpack(reply.body, type=JoinResponse)
     raise validation_error(
         "/nodes",
         f"The server at that address did not accept the request to become a cell (status "
@@ -276,7 +277,7 @@ async def confirm_cell(call: ApiRequest[Empty, Query]) -> CellView:
 
 def _decode_body(call: ApiRequest[None, Query], kind: Any) -> Any:
     try:
-        return msgspec.msgpack.decode(call.raw, type=kind)
+        return decoders.decode_msgpack(call.raw, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProblemError(
             "bad_request",

@@ -47,6 +47,7 @@ from cluster.machine.splitting.cross_tenant_references import find_split_blocker
 from cluster.machine.splitting.reducers import ineligible_tenants, initialize_new_cell
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
+from quorate.wire import decoders
 
 log = logging.getLogger("quorate.cells")
 
@@ -353,7 +354,7 @@ class SplitCoordinator:
         with contextlib.suppress(ProblemError, msgspec.DecodeError):
             request = "GET", f"/v1/cells/{row.cell}/member"
             reply = await self._peers.call(row.cell, [url], request, key=self._token())
-            return msgspec.json.decode(reply.body, type=MemberReport)
+            return decoders.decode(reply.body, type=MemberReport)
         return None
 
     def _token(self) -> str:

@@ -15,6 +15,7 @@ from weakref import WeakSet
 from msgspec import UNSET
 
 from ..clients.client import Client
+from ..clients.connection.credential_paths import absolute_path
 from ..clients.connection.tls import TlsPath
 from ..clients.durations import Duration, to_seconds
 from ..clients.handle import Handle
@@ -108,7 +109,9 @@ class Scheduler:
         self.strict = strict
         self.nodes = parse_node_urls(nodes)
         self.key = key
-        self._tls_ca, self._tls_cert, self._tls_key = tls_ca, tls_cert, tls_key
+        self._tls_ca, self._tls_cert, self._tls_key = map(
+            absolute_path, (tls_ca, tls_cert, tls_key)
+        )
         self._retry_seconds = retry_seconds
         self._large_outputs = large_outputs
         self.client = self._new_client()

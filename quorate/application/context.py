@@ -23,7 +23,6 @@ from .durable.task_scope import TaskScope
 
 if TYPE_CHECKING:
     from ..clients.child_jobs import ChildJobs
-    from ..errors import RetryLater
     from ..wire.schedule_logical_time import DataInterval, LogicalTime
     from .attempts.checkpoints import AttemptCheckpoint, Step
     from .durable.calls_from_sync_functions import WaitingThreads
@@ -378,7 +377,7 @@ class Context(DurableMethods):
         return self._store
 
     @property
-    def refusal(self) -> RetryLater | None:
+    def refusal(self) -> Exception | None:
         """The error with which the cluster has refused to save steps for now, or None. If it is
         set, the job is deferred, whatever the function returns."""
         return None if self._store is None else self._store.refusal

@@ -6,6 +6,7 @@ import argparse
 from typing import TYPE_CHECKING, Any
 
 from ..errors import NotFound
+from ..wire import decoders
 from .command_helpers import Printer, add_client_command, table_printer, text_printer
 from .options import Subparsers, UsageError, add_subcommand, option, parse_json_arg, with_client
 from .output import format_count, print_done
@@ -69,7 +70,7 @@ async def run_on(client: Client, args: argparse.Namespace) -> Printer:
     from ..wire.workflows import WhenRequest
 
     try:
-        when = msgspec.convert([_condition(text) for text in args.when or ()], list[WhenRequest])
+        when = decoders.convert([_condition(text) for text in args.when or ()], list[WhenRequest])
     except msgspec.ValidationError as error:
         raise UsageError(f"the value of --when is invalid: {error}") from None
     job = triggered_job_from_args(args)

@@ -12,6 +12,7 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from ..wire import decoders
 from .command_helpers import Printer, add_client_command, item_printer, table_printer, text_printer
 from .options import Subparsers, UsageError, parse_json_arg, seconds
 
@@ -95,7 +96,7 @@ async def _set(
     parsed = {name: getattr(args, spec["dest"]) for name, (_, spec) in _flags(request).items()}
     given = {name: value for name, value in parsed.items() if value is not None}
     try:
-        body = msgspec.convert(given, request, strict=False)
+        body = decoders.convert(given, request, strict=False)
     except msgspec.ValidationError as error:
         raise UsageError(str(error)) from None
     fields = {name: getattr(body, name) for name in given}

@@ -5,6 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, Namespace
 from typing import TYPE_CHECKING, Any
 
+from ..wire import decoders
 from .options import UsageError, option, parse_json_arg
 
 if TYPE_CHECKING:
@@ -47,6 +48,6 @@ def triggered_job_from_args(args: Namespace) -> StartedRequest:
         fields["key"] = args.key if args.key.startswith("/") else f"/{args.key}"
     try:
         # Go through JSON, because `convert` cannot build the raw payload of a follow-up job.
-        return msgspec.json.decode(msgspec.json.encode(fields), type=StartedRequest)
+        return decoders.decode(msgspec.json.encode(fields), type=StartedRequest)
     except msgspec.ValidationError as error:
         raise UsageError(f"the value of --job is invalid: {error}") from None

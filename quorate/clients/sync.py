@@ -25,6 +25,7 @@ from msgspec import UNSET
 
 from ..errors import ClientClosed, ClosedMeanwhile
 from ..wire.fork_safety import ProcessLock, late_import
+from .connection.credential_paths import absolute_path
 from .connection.sync_async_bridge import RUNNER, sleep
 from .connection.tls import TlsPath
 from .durations import Duration
@@ -563,6 +564,7 @@ class SyncClient(_SyncView, _Calls):
         with late_import():
             from .client import Client
 
+        tls_ca, tls_cert, tls_key = map(absolute_path, (tls_ca, tls_cert, tls_key))
         super().__init__(
             _OwnedClient(
                 lambda: Client(

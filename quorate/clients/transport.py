@@ -54,7 +54,7 @@ from .connection.per_loop_connections import (
     no_resend_middleware,
     same_method_middleware,
 )
-from .connection.signal_exceptions import reraise_if_from_signal_handler
+from .connection.signal_exceptions import reraise_if_from_caller
 from .connection.sync_async_bridge import is_blocking
 from .connection.url_paths import path_of
 from .texts.secret_masking import mask_urls
@@ -472,7 +472,7 @@ class Transport:
             return _Failure(Unavailable(message), may_have_applied=False)
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             if is_blocking() and not isinstance(error, aiohttp.ClientError):
-                raise  # The pool wraps its own errors, so a signal handler has raised this one.
+                raise  # The pool wraps its own errors, so this one is the caller's.
             is_timeout = isinstance(error, TimeoutError) or isinstance(
                 error.__cause__, TimeoutError
             )
@@ -485,9 +485,13 @@ class Transport:
                 may_have_applied=True,
                 is_timeout=is_timeout,
             )
+        self._check_sender(node, response)
         if response.status < 300 or response.status == 304:
             return response
         return _classify_error(response, path)
+
+    def _check_sender(self, node: str, response: Response) -> None:
+        """Lets a subclass reject a response that did not come from a node."""
 
 
 class _Retries:
@@ -686,7 +690,7 @@ async def speaks_tls(node: str) -> bool:
         async with asyncio.timeout(TLS_PROBE_SECONDS):
             _, writer = await asyncio.open_connection(url.host, url.port, ssl=context)
     except OSError as error:  # A plain HTTP server fails the handshake.
-        reraise_if_from_signal_handler(error)
+        reraise_if_from_caller(error)
         return False
     writer.close()
     return True

@@ -24,6 +24,8 @@ import msgspec
 
 from ..application.context import LOG_BYTES_MAX, Context, GetContext
 from ..errors import NonRetryable
+from ..utils.new_session import start_in_new_session
+from ..wire import decoders
 from . import sandbox as confinement
 from .base import Executor, JobLimits, Sandbox, Tools, confinement_of, read_payload
 from .cpu_and_memory_metering import child_peak_memory
@@ -52,7 +54,7 @@ class CommandPayload(msgspec.Struct, forbid_unknown_fields=True):
     job: Any = None  # the preceding job, which the cluster adds for a follow-up
 
 
-_decoder = msgspec.json.Decoder(CommandPayload)
+_decoder = decoders.decoder(CommandPayload)
 
 
 class _Tail:
@@ -135,6 +137,7 @@ class Command(Executor):
     async def _run(
         self, request: CommandPayload, context: Context, stop: asyncio.Event, policy: Policy | None
     ) -> dict[str, Any]:
+        context.admit()  # Other jobs may have blocked the loop since `start`.
         out, err = _Tail(context), _Tail(context)
         process = _spawn(request, context, (out, err), self._tools, policy)
         self._tools.begun(process.group)
@@ -340,14 +343,13 @@ class ProcessGroup:
             if stdin is not None:
                 source.write(stdin.encode())
                 source.seek(0)
-            process = subprocess.Popen(
+            process = start_in_new_session(
                 list(argv),
                 stdin=source if stdin is not None else subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
                 cwd=cwd,
                 env=dict(env),
-                start_new_session=True,
             )
         return cls(process, sinks)
 

@@ -19,6 +19,7 @@ from ..clients.payloads import PayloadWithSecrets
 from ..clients.texts import escape_surrogates
 from ..clients.texts.secret_masking import mask_urls
 from ..errors import NonRetryable
+from ..wire import decoders
 from ..wire.outgoing import Answer, NotAllowed, NotAnswered, NotReadable
 from ..wire.parsing import stored_secret_references as references
 from ..wire.parsing.nesting_depth import is_too_deep
@@ -90,7 +91,7 @@ class HttpPayload(msgspec.Struct, forbid_unknown_fields=True):
         return status in self.expect_status
 
 
-_decoder = msgspec.json.Decoder(HttpPayload)
+_decoder = decoders.decoder(HttpPayload)
 
 
 class Http(Executor):
@@ -156,7 +157,7 @@ def _address(payload: PayloadWithSecrets, resolved_url: str) -> str:
     """Returns the URL with its secrets filled in, each escaped for its position."""
     if not payload.by_name:
         return resolved_url
-    stored = bytes(msgspec.json.decode(payload.stored, type=_Address).url)
+    stored = bytes(decoders.decode(payload.stored, type=_Address).url)
     # Decoding makes quoted text look like a reference, so the references are labelled first.
     label = os.urandom(8).hex()
     labelled = references.fill_secrets(

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from ..clients.texts.logging_setup import is_json_logging
+from ..utils.new_session import start_in_new_session
 from . import process_messages as wire
 from .fork_server import ForkedProcess
 
@@ -101,12 +102,11 @@ class PoolProcess:
 
             env = {name: value for name, value in env.items() if name not in CREDENTIAL_VARIABLES}
             env["TMPDIR"] = self._sandbox_resources.folder
-        return subprocess.Popen(
+        return start_in_new_session(
             [sys.executable, "-c", PROGRAM, str(descriptor)],
             pass_fds=(descriptor,),
             stdin=subprocess.DEVNULL,
             env=env,
-            start_new_session=True,
         )
 
     def send(self, message: wire.ToProcess) -> None:

@@ -14,6 +14,7 @@ from typing import Any
 import msgspec
 
 from ..application.context import StopReason
+from ..wire import decoders
 from ..wire.schedule_logical_time import LogicalTime
 
 LENGTH_PREFIX = struct.Struct("!I")
@@ -189,8 +190,8 @@ ToWorker = (
 )
 
 _encoder = msgspec.msgpack.Encoder()
-decode_to_process = msgspec.msgpack.Decoder(ToProcess).decode
-decode_to_worker = msgspec.msgpack.Decoder(ToWorker).decode
+decode_to_process = decoders.msgpack_decoder(ToProcess).decode
+decode_to_worker = decoders.msgpack_decoder(ToWorker).decode
 
 
 def encode_frame(message: Any) -> bytes:

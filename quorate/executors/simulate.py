@@ -9,6 +9,7 @@ from typing import Annotated, Any
 import msgspec
 
 from ..application.context import GetContext
+from ..wire import decoders
 from .base import Executor, Tools, read_payload
 
 
@@ -23,7 +24,7 @@ class SimulatePayload(msgspec.Struct):
     fail_rate: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
 
 
-_decoder = msgspec.json.Decoder(SimulatePayload | None)
+_decoder = decoders.decoder(SimulatePayload | None)
 
 
 class Simulate(Executor):

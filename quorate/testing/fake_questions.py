@@ -9,6 +9,7 @@ import msgspec
 
 from ..clients.transport import Response
 from ..errors import ValidationError
+from ..wire import decoders
 from ..wire.question_answer_validation import find_schema_violation
 from ..wire.questions import AnswerRequest, QuestionView
 
@@ -46,7 +47,7 @@ def respond(
 
 
 def _answer(runs: Iterable[Run], question: QuestionView, body: bytes) -> QuestionView:
-    request = msgspec.json.decode(body, type=AnswerRequest)
+    request = decoders.decode(body, type=AnswerRequest)
     schema: Any = msgspec.json.decode(msgspec.json.encode(question.schema))
     if (mismatch := find_schema_violation(schema, msgspec.json.decode(request.value))) is not None:
         raise ValidationError(f"the answer's value{mismatch.pointer} is invalid: {mismatch.text}")

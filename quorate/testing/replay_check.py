@@ -21,6 +21,7 @@ from ..application.task_kind_validation import ENGINE_KINDS
 from ..clients.durations import Duration, to_seconds
 from ..clients.response_types import read
 from ..errors import AccessDenied, BeginAgain, NotFound, QuorateError, ReplayDiverged, Unavailable
+from ..wire import decoders
 from ..wire.durable import MoveAnswer, StepsAnswer, name_text
 from ..wire.jobs import JobView
 from ..wire.schedule_logical_time import LogicalTime
@@ -205,7 +206,7 @@ async def _check(app: Scheduler, client: Client, job: JobView, seconds: float) -
         if not journal.items:
             return None
         answer = await client.transport.request("GET", f"/v1/jobs/{job.job_id}")
-        stored = bytes(msgspec.json.decode(answer.body, type=_Payload).payload)
+        stored = bytes(decoders.decode(answer.body, type=_Payload).payload)
         payload = await asyncio.to_thread(client.large_outputs.fill, stored)
     except (AccessDenied, Unavailable):
         raise

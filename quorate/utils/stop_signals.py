@@ -14,6 +14,7 @@ import os
 import signal
 import threading
 from collections.abc import Callable
+from types import FrameType
 
 NUMBERS = tuple(
     getattr(signal, name) for name in ("SIGTERM", "SIGINT", "SIGHUP") if hasattr(signal, name)
@@ -25,13 +26,20 @@ _listening = 0  # workers in this process that handle signals
 _masks = threading.local()  # the signal mask of a thread that is forking
 
 
-def listen(on_first: Callable[[], None], on_next: Callable[[], None]) -> Callable[[], None]:
+def listen(
+    on_first: Callable[[], None],
+    on_next: Callable[[], None],
+    at_once: Callable[[], None] | None = None,
+) -> Callable[[], None]:
     """Calls `on_first` for the first SIGTERM or SIGINT, and `on_next` for later ones. Returns a
     function that removes the handlers.
 
     Signals in quick succession count as one, because `timeout`, dumb-init and uv both signal the
     process group and forward the signal. SIGHUP, which a closed terminal sends repeatedly, acts
     like a first signal unless it is ignored, as under nohup.
+
+    The event loop calls both, so they are late if it is blocked. `at_once` runs in the signal
+    handler itself, and may only set attributes.
 
     Call it on the main thread, in a running loop.
     """
@@ -54,6 +62,8 @@ def listen(on_first: Callable[[], None], on_next: Callable[[], None]) -> Callabl
         nonlocal timer
         for number in numbers:
             loop.add_signal_handler(number, on_signal, number)
+            if at_once is not None:
+                _call_before_handler(number, at_once)
         # Exit codes of children would be lost.
         if signal.getsignal(signal.SIGCHLD) == signal.SIG_IGN:
             signal.signal(signal.SIGCHLD, signal.SIG_DFL)
@@ -70,6 +80,18 @@ def listen(on_first: Callable[[], None], on_next: Callable[[], None]) -> Callabl
     install_handlers()
     _listening += 1
     return remove_handlers
+
+
+def _call_before_handler(number: int, call: Callable[[], None]) -> None:
+    loop_handler = signal.getsignal(number)
+
+    def handler(number: int, frame: FrameType | None) -> None:
+        call()
+        if callable(loop_handler):
+            loop_handler(number, frame)
+
+    signal.signal(number, handler)
+    signal.siginterrupt(number, False)  # The loop had set this, and `signal` has reset it.
 
 
 def _before_fork() -> None:

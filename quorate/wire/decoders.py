@@ -11,6 +11,7 @@ Code that may run beside other threads uses this module instead of `msgspec.json
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, TypeVar, overload
 
@@ -30,11 +31,26 @@ def decoder(kind: type[T], **options: Any) -> msgspec.json.Decoder[T]: ...
 def decoder(kind: Any, **options: Any) -> msgspec.json.Decoder[Any]: ...
 def decoder(kind: Any, **options: Any) -> msgspec.json.Decoder[Any]:
     """Returns `msgspec.json.Decoder(kind, **options)`."""
+    return _prepare(msgspec.json.Decoder, kind, options)
+
+
+def msgpack_decoder(kind: Any) -> msgspec.msgpack.Decoder[Any]:
+    """Returns `msgspec.msgpack.Decoder(kind)`."""
+    return _prepare(msgspec.msgpack.Decoder, kind, {})
+
+
+def decode_msgpack(raw: bytes, *, type: type[T]) -> T:
+    """Decodes like `msgspec.msgpack.decode`. For frequent calls, keep a `msgpack_decoder`."""
+    value: T = msgpack_decoder(type).decode(raw)
+    return value
+
+
+def _prepare(make: Callable[..., T], kind: Any, options: dict[str, Any]) -> T:
     with fork_lock():
         depth = len(_preparing)
         try:
             _preparing.append(kind)
-            return msgspec.json.Decoder(kind, **options)
+            return make(kind, **options)
         finally:
             del _preparing[depth:]
 

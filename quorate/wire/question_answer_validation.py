@@ -17,6 +17,8 @@ from uuid import UUID
 
 import msgspec
 
+from . import decoders
+
 Schema = Mapping[str, Any]
 
 STEPS_MAX = 10_000  # The limit on checks of one value against one subschema.
@@ -235,7 +237,7 @@ def _format(validator: _Validator, argument: Any, context: _ValidationContext) -
     if isinstance(context.value, str):
         validator.charge(context.value)
         try:
-            msgspec.convert(context.value, kind)
+            decoders.convert(context.value, kind)
         except msgspec.ValidationError:
             yield _expectation_error(validator, context, expected)
 

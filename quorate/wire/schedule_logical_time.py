@@ -15,6 +15,8 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
+from . import decoders
+
 PLACEHOLDER_NAMES = (
     "run_date",
     "nominal_at",
@@ -127,3 +129,7 @@ def placeholder(name: str) -> str:
     """Returns the placeholder text for a name in `PLACEHOLDER_NAMES`, such as `{{ quorate.run_date
     }}`."""
     return f"{{{{ quorate.{name} }}}}"
+
+
+# An embedded node's log and snapshots share this type with the client's threads.
+decoders.decoder(LogicalTime)

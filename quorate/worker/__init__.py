@@ -315,6 +315,7 @@ class Worker:
 
     def stop(self) -> None:
         """Starts a graceful shutdown. `run` returns when it is complete. The call is idempotent."""
+        self._close_admission()
         self._grace_started.set()
         self._stop.set()
         for companion in self.beside:
@@ -369,7 +370,11 @@ class Worker:
             UsageMeter() if self._reports_usage else None,
         )
         link = LINKS[self.protocol](self._parts)
-        remove_signal_handlers = listen(self._on_signal, self.abort) if handle_signals else _nothing
+        remove_signal_handlers = (
+            listen(self._on_signal, self.abort, self._close_admission)
+            if handle_signals
+            else _nothing
+        )
         if handle_signals:
             runner.guard_loop(watchdog.hand_over)
         watchdog.start()
@@ -529,6 +534,12 @@ class Worker:
         self._stop.set()
         for companion in self.beside:
             companion._on_drain()
+
+    def _close_admission(self) -> None:
+        """Lets no further job start. It is safe in a signal handler."""
+        for worker in (self, *self.beside):
+            if worker._runner is not None:
+                worker._runner.accepting = False
 
     def _on_signal(self) -> None:
         self.restarts = self.needs_restart = False  # A signal asks for an exit, not a restart.

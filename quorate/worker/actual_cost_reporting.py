@@ -9,10 +9,10 @@ import logging
 import msgspec
 
 from ..clients.connection.credentials import Credentials
-from ..clients.transport import Transport
 from ..errors import QuorateError
 from ..wire.workers import UsedRequest
 from .frame_decoding import AttemptKey
+from .node_transport import NodeTransport
 
 log = logging.getLogger("quorate.worker")
 
@@ -24,7 +24,9 @@ class CostReporter:
     effect."""
 
     def __init__(self, nodes: list[str], credentials: Credentials) -> None:
-        self._transport = Transport(nodes, retry_seconds=REPORT_SECONDS, credentials=credentials)
+        self._transport = NodeTransport(
+            nodes, retry_seconds=REPORT_SECONDS, credentials=credentials
+        )
         self.in_flight: dict[AttemptKey, set[asyncio.Task[None]]] = {}
 
     def report(self, key: AttemptKey, name: str, amount: int) -> None:

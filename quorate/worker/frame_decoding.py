@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from ..wire import decoders
 from ..wire.frames import (
     CAP_USAGE,
     CHECKPOINTS,
@@ -32,7 +33,7 @@ CAPABILITIES = [
 
 AttemptKey = Attempt
 
-_decode_typed = msgspec.msgpack.Decoder(Incoming).decode
+_decode_typed = decoders.msgpack_decoder(Incoming).decode
 _decode_any = msgspec.msgpack.Decoder(list[Any]).decode
 
 

@@ -1,7 +1,7 @@
 """Writes large outputs to the external store, and reads them into payloads that refer to them.
 
 All store access runs outside the event loop. While the store is unavailable, `StoreCircuitBreaker`
-makes jobs wait instead of fail.
+makes jobs wait. A job that has already run waits for a limited time, and then uses a retry.
 """
 
 from __future__ import annotations
@@ -41,6 +41,14 @@ NO_ANSWER = "the store of large outputs gives no answer"
 POLL_SECONDS = 1.0
 HOLD_SECONDS = 60.0  # how long a finished job keeps its output and slot
 AGAIN_SECONDS = 10.0  # the delay of a deferred job
+
+
+class OutputNotStored(Unavailable):
+    """The job has run, but its output was lost. Another run repeats its side effects, so this is a
+    failure that `max_retries` bounds."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"the task has finished, but its output could not be stored: {reason}")
 
 
 class OutputStore:
@@ -97,15 +105,18 @@ class OutputStore:
     async def _limit(self, key: AttemptKey) -> OutputLimitAnswer:
         """Asks the cluster above which size this job's output must go to the external store. The
         limit is higher if the cluster itself has to read the output."""
-        try:
-            response = await self._secrets.transport.request(
-                "GET", f"/v1/jobs/{key[0]}/output-limit"
-            )
-        except NotFound:  # The nodes are of an earlier release.
-            return OutputLimitAnswer(LIMIT_BYTES)
-        except Unavailable as error:
-            raise RetryLater(AGAIN_SECONDS, error.message) from None
-        return read(response.body, OutputLimitAnswer)
+        now = asyncio.get_running_loop().time
+        deadline, path = now() + _wait_limit_seconds(), f"/v1/jobs/{key[0]}/output-limit"
+        while True:
+            try:
+                response = await self._secrets.transport.request("GET", path)
+                return read(response.body, OutputLimitAnswer)
+            except NotFound:  # The nodes are of an earlier release.
+                return OutputLimitAnswer(LIMIT_BYTES)
+            except Unavailable as error:
+                if now() >= deadline:
+                    raise OutputNotStored(error.message) from None
+            await asyncio.sleep(POLL_SECONDS)
 
 
 async def require_output_store(outputs: LargeOutputStore) -> None:
@@ -159,7 +170,7 @@ class StoreCircuitBreaker:
 
     async def write(self, work: Callable[[], T]) -> T:
         """Runs `work`, a write to the store. The job's work is already done, so during an outage it
-        waits as long as it can, and only then raises RetryLater."""
+        waits as long as it can, and only then raises OutputNotStored."""
         last_error = NO_ANSWER
         if not self.is_on:
             try:
@@ -173,7 +184,7 @@ class StoreCircuitBreaker:
                     with suppress(Unavailable):
                         return await self._call_store(work)
         except TimeoutError:
-            raise RetryLater(AGAIN_SECONDS, last_error) from None
+            raise OutputNotStored(last_error) from None
         return await self.write(work)
 
     async def _call_store(self, work: Callable[[], T]) -> T:

@@ -17,12 +17,12 @@ from msgspec.structs import replace
 
 from ..clients.response_types import read
 from ..clients.texts.secret_masking import mask_urls
-from ..clients.transport import Transport
 from ..errors import (
     AccessDenied,
     Conflict,
     NotFound,
     PayloadTooLarge,
+    QueueFull,
     QuorateError,
     Unavailable,
     ValidationError,
@@ -55,6 +55,7 @@ from .connection_failure_logging import OutageLog
 from .frame_decoding import AttemptKey
 from .function_wakeups import wake_durable_functions
 from .link_interface import LEAVE_SECONDS, LinkParts
+from .node_transport import NodeTransport, ProxyAnswered
 from .report_queue import Result
 from .stream_chunk_sender import ChunkPoster
 
@@ -72,12 +73,11 @@ VERBS = {  # the last path segment, by request type
     CompleteRequest: "complete",
     FailRequest: "fail",
     ReleaseRequest: "release",
-    CheckpointRequest: "checkpoint",
     ProgressRequest: "progress",
     LogRequest: "log",
 }
 Ending = CompleteRequest | FailRequest | ReleaseRequest
-Report = Ending | CheckpointRequest | ProgressRequest | LogRequest
+Report = Ending | ProgressRequest | LogRequest
 
 
 def _assignment(job: AssignmentAnswer) -> Assignment:
@@ -105,7 +105,7 @@ class PollLink:
     def __init__(self, parts: LinkParts) -> None:
         self._parts = parts
         self._outage_log = OutageLog()
-        self._transport = Transport(
+        self._transport = NodeTransport(
             parts.nodes,
             retry_seconds=30.0,
             on_trouble=self._outage_log.record_failure,
@@ -119,6 +119,9 @@ class PollLink:
         self._leaving = False
         self._report_slots = asyncio.Semaphore(REPORTS_AT_ONCE)
         self._report_tasks: set[asyncio.Task[None]] = set()
+        self._unsent_checkpoints: dict[AttemptKey, bytes] = {}
+        self._checkpoint_tasks: dict[AttemptKey, asyncio.Task[None]] = {}
+        self._unwanted: set[AttemptKey] = set()  # The last heartbeat's answer cancelled these.
         self._register_lock = asyncio.Lock()
         self._loops: list[asyncio.Task[None]] = []
         self._reports_overruns = True
@@ -142,10 +145,11 @@ class PollLink:
             if not any(task.cancelled() for task in self._loops):
                 raise
         finally:
-            for task in (*self._loops, *self._report_tasks):
+            tasks = (*self._loops, *self._report_tasks, *self._checkpoint_tasks.values())
+            for task in tasks:
                 task.cancel()
             try:  # the worker may cancel this once more
-                await asyncio.gather(*self._loops, *self._report_tasks, return_exceptions=True)
+                await asyncio.gather(*tasks, return_exceptions=True)
             finally:
                 await self._transport.close()
 
@@ -297,7 +301,9 @@ class PollLink:
             return
         self._outage_log.end_outage()
         instructions = read(response.body, HeartbeatAnswer)
-        runner.cancel([(int(item.job_id), item.attempt) for item in instructions.cancel])
+        cancelled = [(int(item.job_id), item.attempt) for item in instructions.cancel]
+        self._unwanted = set(cancelled)
+        runner.cancel(cancelled)
         runner.stop(
             [(int(item.job_id), item.attempt) for item in instructions.stop],
             [(int(item.job_id), item.attempt) for item in instructions.may_finish],
@@ -319,11 +325,11 @@ class PollLink:
             self._heartbeat_now.set()
         self._chunk_poster.begin()
         results, progress, lines = reports.take()
-        live_reports = [
-            self._report_live(job_id, CheckpointRequest(msgspec.Raw(state), attempt=attempt))
-            for job_id, attempt, state in reports.checkpoints.take(reports.held)
-        ]
-        await asyncio.gather(*live_reports)  # before the results, which may be of the same attempts
+        for job_id, attempt, state in reports.checkpoints.take(reports.held):
+            key = job_id, attempt
+            self._unsent_checkpoints[key] = state
+            if key not in self._checkpoint_tasks:
+                self._checkpoint_tasks[key] = asyncio.create_task(self._send_checkpoints(key))
         for result in results:
             await self._report_slots.acquire()
             self._spawn(self._report_one(result))
@@ -344,18 +350,45 @@ class PollLink:
         self._report_tasks.discard(task)
         self._report_slots.release()
 
+    async def _send_checkpoints(self, key: AttemptKey) -> None:
+        """Sends the attempt's latest checkpoint until a node has answered, or the attempt has ended
+        and the transport has given up."""
+        try:
+            while (state := self._unsent_checkpoints.pop(key, None)) is not None:
+                body = msgspec.json.encode(CheckpointRequest(msgspec.Raw(state), attempt=key[1]))
+                try:
+                    await self._transport.request("PUT", f"/v1/jobs/{key[0]}/checkpoint", body)
+                except QuorateError as error:
+                    logger.debug("the checkpoint of job %s was not saved: %s", key[0], error)
+                    is_transient = isinstance(error, Unavailable | AccessDenied | QueueFull)
+                    if is_transient and key in self._parts.runner.running:
+                        self._unsent_checkpoints.setdefault(key, state)
+                        await asyncio.sleep(PAUSE_SECONDS)
+        finally:
+            del self._checkpoint_tasks[key]
+
+    async def _let_other_reports_pass(self) -> None:
+        """Pauses without a report slot, because a proxy may refuse some results for good."""
+        self._report_slots.release()
+        await asyncio.sleep(PAUSE_SECONDS)
+        await self._report_slots.acquire()
+
     async def _report_one(self, result: Result) -> None:
         """Sends one result, and retries until a node has answered."""
         await self._chunk_poster.end(result.key)
+        if result.kind != "done" and (saving := self._checkpoint_tasks.get(result.key)):
+            await saving  # The next attempt resumes from the checkpoint.
         original = report = self._with_usage(
             _report_of(result, self._parts.identity.worker_id), result.key
         )
         while True:
             try:
                 await self._put(result.key[0], report)
-            except Unavailable as error:
+            except (Unavailable, QueueFull) as error:
                 logger.info("the result of job %s is not delivered yet: %s", result.key[0], error)
-                continue
+                if result.key not in self._unwanted:
+                    await self._let_other_reports_pass()
+                    continue
             except AccessDenied as error:
                 # The key has expired, but the result is still valid.
                 self._outage_log.record_failure(error.message)
@@ -394,7 +427,7 @@ class PollLink:
         )
 
     async def _report_live(self, job_id: int, report: Report) -> None:
-        """Sends a checkpoint, progress report or log line. A failure is ignored."""
+        """Sends a progress report or log line. A failure is ignored."""
         try:
             await self._put(job_id, report)
         except QuorateError as error:
@@ -407,11 +440,18 @@ class PollLink:
 
     async def _put_chunks(self, job_id: int, request: PiecesRequest) -> PiecesAnswer:
         path, body = f"/v1/jobs/{job_id}/pieces", msgspec.json.encode(request)
-        return read((await self._transport.request("PUT", path, body)).body, PiecesAnswer)
+        try:
+            return read((await self._transport.request("PUT", path, body)).body, PiecesAnswer)
+        except ProxyAnswered as error:
+            if (job_id, request.attempt) in self._parts.runner.running:
+                raise
+            raise QuorateError(error.message) from None  # The result must not wait for ever.
 
     async def _put(self, job_id: int, report: Report) -> None:
         path = f"/v1/jobs/{job_id}/{VERBS[type(report)]}"
-        await self._transport.request("PUT", path, msgspec.json.encode(report))
+        response = await self._transport.request_briefly("PUT", path, msgspec.json.encode(report))
+        if response.status != 204:
+            raise ProxyAnswered(f"a proxy answered a report with HTTP status {response.status}")
 
 
 def _failure_for_refusal(completion: CompleteRequest, error: QuorateError) -> FailRequest:

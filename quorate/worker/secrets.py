@@ -14,6 +14,7 @@ from ..wire.parsing import secret_references_in_requests as markers
 from ..wire.parsing.stored_secret_references import fill_secrets, secret_names_in
 from ..wire.secrets import JobSecretsAnswer, JobSecretsRequest
 from .frame_decoding import AttemptKey
+from .node_transport import NodeTransport
 
 ASK_SECONDS = 20.0
 AGAIN_SECONDS = 5.0
@@ -31,7 +32,9 @@ class SecretReader:
     """Fetches secrets from the cluster for the jobs of one worker."""
 
     def __init__(self, nodes: list[str], credentials: Credentials, mask: SecretMask) -> None:
-        self.transport = Transport(nodes, retry_seconds=ASK_SECONDS, credentials=credentials)
+        self.transport: Transport = NodeTransport(
+            nodes, retry_seconds=ASK_SECONDS, credentials=credentials
+        )
         self._mask = mask
 
     async def fill(self, key: AttemptKey, payload: bytes) -> bytes:

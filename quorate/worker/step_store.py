@@ -22,7 +22,6 @@ from ..application.attempts.exception_reports import exception_message
 from ..application.durable.step_store_interface import JOB_LOST_CODES, DurableRequest, Store
 from ..clients.connection.credentials import Credentials
 from ..clients.response_types import read
-from ..clients.transport import Transport
 from ..errors import (
     AccessDenied,
     ClientClosed,
@@ -46,12 +45,14 @@ from ..wire.durable import (
 from ..wire.jobs import JobView
 from .durable_step_frames import PendingMove, StepOutbox
 from .frame_decoding import AttemptKey
+from .node_transport import NodeTransport
 
 logger = logging.getLogger("quorate.worker")
 
 EMPTY_MOVES_BODY = b'{"moves":[]}'
 TRY_SECONDS = 20.0
 UPGRADE_SECONDS = 30.0  # the retry delay while the cluster's feature level is too low
+UPGRADE_ATTEMPTS_MAX = 120  # Later attempts that cannot save steps use a retry.
 PAUSE_SECONDS = 0.5
 LOG_AGAIN_SECONDS = 30.0  # between warnings; every waiting function retries by itself
 SERVER_ERROR = 500
@@ -136,6 +137,9 @@ class WorkerStepStore(Store):
         try:
             return await self._link.read(self.key, after, news=news)
         except RetryLater as error:
+            if self.key[1] > UPGRADE_ATTEMPTS_MAX:
+                self.refusal = Unavailable(error.message)
+                raise self.refusal from None
             self.refusal = error
             raise
 
@@ -178,7 +182,7 @@ class StepLink:
         self.declares_from = 0.0  # Until this time, the cluster is assumed to refuse `begin`.
         self.outbox = StepOutbox(asyncio.Event()) if reports is None else reports
         self.outbox.link = self
-        self._transport = Transport(nodes, retry_seconds=TRY_SECONDS, credentials=credentials)
+        self._transport = NodeTransport(nodes, retry_seconds=TRY_SECONDS, credentials=credentials)
         self._ready: dict[WorkerStepStore, None] = {}  # stores with unsent moves
         self._requests: set[asyncio.Task[None]] = set()
         self._is_send_scheduled = False

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from ..application.context import CURRENT
+from ..utils.new_session import start_in_new_session
 from .running_attempt import RunningAttempt
 from .watchdog_process import CALL, CALLS_MAX, CHECKS_PER_TTL, NAME_BYTES, TTL_SECONDS
 
@@ -70,11 +71,10 @@ class Watchdog:
             -1,
         )  # The number may be reused later.
         try:
-            self._process = subprocess.Popen(
+            self._process = start_in_new_session(
                 [*arguments, str(calls_descriptor)],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
-                start_new_session=True,
                 pass_fds=(calls_descriptor,) if calls_descriptor >= 0 else (),
             )
         except OSError as error:

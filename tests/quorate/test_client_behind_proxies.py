@@ -243,3 +243,20 @@ async def test_long_polls_fit_the_timeout_of_haproxy(quorate_node: str, tmp_path
 
     with serving(port, "haproxy", "-db", "-f", tmp_path / "conf"):
         await asyncio.gather(*(wait(a, b) for a in (False, True) for b in (False, True)))
+
+
+@pytest.mark.parametrize("source", ["arguments", "variables"])
+def test_relative_paths_survive_chdir_and_fork(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, source: str
+) -> None:
+    files = write_certificates(tmp_path)
+    options = {name: file.name for name, file in files.items()}
+    if source == "variables":
+        for name in files:
+            monkeypatch.setenv(f"QUORATE_{name.upper()}", options.pop(name))
+    monkeypatch.chdir(tmp_path)
+    client, app = SyncClient("127.0.0.1:1", **options), Scheduler("127.0.0.1:1", **options)
+    monkeypatch.chdir("/")
+    for in_child in (client._own._make(), app._new_client()):
+        found = in_child.transport.credentials.tls.options()
+        assert found == {name: str(file) for name, file in files.items()}

@@ -211,3 +211,71 @@ def application(environ, start):
                         assert response.read() == b"end"
             finally:
                 server.terminate()
+
+
+def test_a_shared_lock_object_excludes_processes_threads_and_tasks(quorate_node: str) -> None:
+    program = """
+import asyncio, os, sys
+from concurrent.futures import ThreadPoolExecutor
+from quorate import Scheduler
+from quorate.errors import Conflict
+
+app = Scheduler()
+lock = app.lock("shared-object", wait=0)
+
+def is_free():
+    try:
+        with lock:
+            return True
+    except Conflict:
+        return False
+
+with lock:
+    if os.fork() == 0:
+        sys.exit(is_free())
+    assert os.wait()[1] == 0
+    with lock:
+        pass
+    assert not ThreadPoolExecutor().submit(is_free).result()
+
+ThreadPoolExecutor().submit(lock.__enter__).result()
+lock.__exit__(None, None, None)
+assert is_free()
+
+async def main():
+    async with lock:
+        (second,) = await asyncio.gather(lock.__aenter__(), return_exceptions=True)
+        assert isinstance(second, Conflict)
+    await app.close()
+
+asyncio.run(main())
+"""
+    run(program, quorate_node)
+
+
+@needs("gevent")
+def test_a_gevent_timeout_reaches_the_caller(quorate_node: str) -> None:
+    program = """
+from gevent import monkey
+monkey.patch_all()
+import gevent, socket
+from quorate import SyncClient
+from quorate.errors import Unavailable
+
+job = SyncClient().submit("echo", queue="cold")
+for mine in (TimeoutError(), TimeoutError("timed out"), ConnectionError(), ValueError()):
+    try:
+        with gevent.Timeout(0.1, mine):
+            job.result(timeout=20)
+    except Exception as error:
+        assert error is mine, error
+job.cancel()
+
+silent = socket.create_server(("127.0.0.1", 0))
+client = SyncClient(f"127.0.0.1:{silent.getsockname()[1]}", retry_seconds=0, follow_members=False)
+try:
+    client.transport.request("GET", "/v1/cluster", answer_seconds=0.1)
+except Unavailable:
+    print("the timeout of a socket is an outage")
+"""
+    assert run(program, quorate_node)

@@ -23,7 +23,6 @@ from quorate import (
     JobFailed,
     PayloadInvalid,
     QuorateError,
-    RetryLater,
     Scheduler,
     Unavailable,
     Worker,
@@ -39,7 +38,7 @@ from quorate.clients.payloads import decoder_for
 from quorate.clients.resources.workflows import ItemCounts
 from quorate.clients.sync import SyncClient
 from quorate.testing import local_node
-from quorate.worker.large_output_store import StoreCircuitBreaker
+from quorate.worker.large_output_store import OutputNotStored, StoreCircuitBreaker
 
 pytestmark = pytest.mark.usefixtures("forked")
 
@@ -323,13 +322,32 @@ async def test_many_jobs_wait_out_a_store_outage_that_is_logged_once(
     assert "answers again" in told[1]
 
 
-async def test_a_job_that_cannot_wait_for_the_store_is_deferred(
+async def test_an_output_that_cannot_be_stored_uses_a_retry(
+    url: str, flaky: type[Flaky], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorate.worker.large_output_store.HOLD_SECONDS", 0.0)
+    app = Scheduler(url, retry_seconds=10, large_outputs="flaky://outputs")
+
+    @app.task(max_retries=1)
+    async def write() -> str:
+        flaky.fail(100, ConnectionError("no route"))
+        return "x" * 100_000
+
+    async with Worker(app):
+        job = await write.submit()
+        with pytest.raises(JobFailed, match="has finished, but its output could not be stored"):
+            await job.result(60)
+        assert (await job.job()).attempt == 2
+    await app.close()
+
+
+async def test_a_read_ends_the_outage_that_a_write_has_found(
     flaky: type[Flaky], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorate.worker.large_output_store.HOLD_SECONDS", 0.0)
     outage, outputs = StoreCircuitBreaker(), LargeOutputStore("flaky://outputs")
     flaky.fail(1, ConnectionError("no route"))
-    with pytest.raises(RetryLater, match="no route"):
+    with pytest.raises(OutputNotStored, match="no route"):
         await outage.write(lambda: outputs.put(7, 1, b"1"))
     assert await outage.read(lambda: outputs.put(7, 1, b"1"))
     assert not outage.is_on

@@ -38,6 +38,7 @@ const tasks = {
     return { surrogate: "\\ud83d", unencodable: { id: 1n }, large: "x".repeat(70_000) }[kind];
   },
   holds: async (_, job) => { await job.progress(0.5, "half"); await hold(job.signal); },
+  divides: async (_, job) => { job.progress(0 / 0); await job.progress(1 / 0, 1n); return 1; },
   ignores: () => hold(),
 """
 
@@ -113,6 +114,24 @@ class Subject:
         async def holds(ctx: Context) -> None:
             ctx.progress(0.5, "half")
             await self._hold()
+
+        @app.task(name="divides")
+        async def divides(ctx: Context) -> int:
+            ctx.progress(float("nan"))
+            return 1
+
+        @app.task(name="resumes")
+        async def resumes(ctx: Context) -> Any:
+            if ctx.attempt == 1:
+                ctx.checkpoint("saved")
+                raise ValueError
+            return ctx.last_checkpoint
+
+        @app.task(name="steps")
+        async def steps(ctx: Context) -> None:
+            await ctx.run("one", lambda: self._note("one"))
+            if ctx.attempt == 1:
+                raise ValueError
 
         @app.task(name="ignores")
         async def ignores() -> None:
@@ -257,3 +276,71 @@ async def test_the_worker_presents_its_key(worker: Subject, observed: ObservedNo
     await worker.start(key=made.json["key"])
     job = (await api("POST", "/v1/jobs", {"name": "shout", "payload": "a"}, **admin)).json
     assert (await api.get(f"/v1/jobs/{job['id']}?wait=30", **admin))["output"] == "A"
+
+
+def answer_as_proxy(node: ObservedNode, path: str) -> list[web.Response]:
+    """Gives the next requests to `path` the responses of a proxy. Returns those that are left."""
+    responses = [web.Response(status=code, text="proxy") for code in (404, 429, 403, 408, 413, 200)]
+    responses.append(web.json_response({"code": "conflict"}, status=409))
+
+    async def answer(request: web.Request) -> web.Response:
+        if len(responses) == 1:
+            del node.scripted[path]
+        return responses.pop(0)
+
+    node.scripted[path] = answer
+    return responses
+
+
+@pytest.mark.parametrize("worker", ["poll", "javascript"], indirect=True)
+async def test_a_proxy_settles_nothing(worker: Subject, observed: ObservedNode) -> None:
+    await worker.start()
+    observed.set_worker_ttl(60.0)
+    job_id = await worker.holding()
+    heartbeats = answer_as_proxy(observed, "/v1/workers/w1/heartbeat")
+    del heartbeats[2:]
+    await observed.until(lambda: not heartbeats)
+    reports = answer_as_proxy(observed, f"/v1/jobs/{job_id}/complete")
+    worker.open()
+    job = await observed.finished(job_id)
+    assert (job["status"], job["attempt"], reports) == ("completed", 1, [])
+    assert (worker.notes, len(observed.workers)) == (["start", "end"], 1)
+
+
+@pytest.mark.parametrize("worker", ["poll", "javascript"], indirect=True)
+async def test_an_output_above_a_proxys_size_limit_fails_its_job(
+    worker: Subject, observed: ObservedNode
+) -> None:
+    job_id = await observed.add("echo", 1, max_retries=3)
+    responses = answer_as_proxy(observed, f"/v1/jobs/{job_id}/complete")
+    responses[:] = [web.Response(status=413) for _ in range(9)]
+    await worker.start()
+    job = await observed.finished(job_id)
+    assert (job["error_type"], job["attempt"]) == ("output_too_large", 1)
+
+
+@pytest.mark.parametrize("worker", ["poll"], indirect=True)
+async def test_a_proxy_loses_no_checkpoint(worker: Subject, observed: ObservedNode) -> None:
+    job_id = await observed.add("resumes", max_retries=1)
+    left = answer_as_proxy(observed, f"/v1/jobs/{job_id}/checkpoint")
+    await worker.start()
+    assert ((await observed.finished(job_id))["output"], left) == ("saved", [])
+
+
+@pytest.mark.parametrize("worker", ["poll"], indirect=True)
+async def test_a_proxy_loses_no_step(worker: Subject, observed: ObservedNode) -> None:
+    job_id = await observed.add("steps", max_retries=1)
+    left = [answer_as_proxy(observed, path) for path in ("/v1/steps", f"/v1/jobs/{job_id}/steps")]
+    await worker.start()
+    job = await observed.finished(job_id)
+    assert (job["status"], job["attempt"], worker.notes, left) == (
+        "completed",
+        2,
+        ["one"],
+        [[], []],
+    )
+
+
+async def test_bad_progress_does_not_fail_a_job(worker: Subject, observed: ObservedNode) -> None:
+    await worker.start()
+    assert (await observed.finished(await observed.add("divides", max_retries=0)))["output"] == 1

@@ -37,6 +37,7 @@ from cluster.machine.feature_level_support import LEVEL_9
 from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.raft_state import RaftState
+from quorate.wire import decoders
 from quorate.wire.frames.from_node import Assignment
 
 LANE_MAX = 10  # Messages per lane. Further messages are deferred.
@@ -334,7 +335,7 @@ def delivery_command(channel: Channel, error: str) -> NoteDelivery:
 def _payload(job: Assignment) -> _Payload:
     """Decode a job's payload. An invalid payload gives an empty channel name."""
     try:
-        return msgspec.json.decode(job.payload, type=_Payload)
+        return decoders.decode(job.payload, type=_Payload)
     except msgspec.MsgspecError:
         return _Payload("", "")
 

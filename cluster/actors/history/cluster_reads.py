@@ -18,6 +18,7 @@ from cluster.history import FinishedJob, History, HistoryError, ScheduleEventRec
 from cluster.history.record_types import HistoryQuery
 from cluster.history.step_journals import StoredSteps
 from cluster.history.transfer.gaps import complete_ranges, subtract_ranges
+from quorate.wire import decoders
 
 if TYPE_CHECKING:
     from cluster.actors.services_for_api import Services
@@ -102,7 +103,7 @@ async def read_history(services: Services, read: HistoryRead) -> Found:
             continue
         try:
             body = await fetcher.read_from(peer, msgspec.msgpack.encode(read))
-            other = msgspec.msgpack.decode(body, type=Found)
+            other = decoders.decode_msgpack(body, type=Found)
         except (PeerRequestError, TimeoutError, msgspec.MsgspecError):
             other = None
         if other is None or other.cluster_id != fetcher.cluster_id:

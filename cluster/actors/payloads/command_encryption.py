@@ -64,6 +64,7 @@ from cluster.machine.workflows.commands import (
 )
 from cluster.machine.workflows.output_conditions import Condition
 from cluster.machine.workflows.views import is_mapped_over
+from quorate.wire import decoders
 from quorate.wire.parsing.fast_byte_search import any_contains
 from quorate.wire.parsing.stored_secret_references import escape_secret_refs
 
@@ -486,7 +487,7 @@ class _CallbackQueues(Struct):
 def queues_in(definition: bytes) -> list[str]:
     """Return the queues that the job of a rule or hook names, including those of its follow-up
     jobs."""
-    jobs = [msgspec.json.decode(definition, type=_CallbackQueues)]
+    jobs = [decoders.decode(definition, type=_CallbackQueues)]
     for job in jobs:
         jobs += filter(None, (job.on_success, job.on_failure))
     return [job.queue for job in jobs]

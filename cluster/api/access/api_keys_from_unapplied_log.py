@@ -44,6 +44,7 @@ from cluster.machine.effects import new_effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
+from quorate.wire import decoders
 
 # Every command that turns access control on or changes a key, and the tables that a keyring reads.
 COMMANDS = (
@@ -81,7 +82,7 @@ class AccessLogEntry(NamedTuple):
     command: Any
 
 
-_decode_tag = msgspec.msgpack.Decoder(_Tagged).decode
+_decode_tag = decoders.msgpack_decoder(_Tagged).decode
 
 
 def changes_in(
@@ -305,7 +306,7 @@ async def _requires_keys(session: aiohttp.ClientSession, url: str) -> bool | Non
         ):
             if answer.status == 404:  # A release without access control.
                 return False
-            return msgspec.json.decode(await answer.read(), type=_Access).enabled
+            return decoders.decode(await answer.read(), type=_Access).enabled
     except (aiohttp.ClientError, OSError, TimeoutError, msgspec.MsgspecError):
         return None
 

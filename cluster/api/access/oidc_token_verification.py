@@ -18,6 +18,7 @@ import msgspec
 
 from cluster.api.errors import ProblemError
 from cluster.machine.access.trusted_sso_issuers import Grant, SignOn
+from quorate.wire import decoders
 from quorate.wire.outgoing import Answer, NotAllowed, NotAnswered, Outgoing
 
 ALGORITHMS = ["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA"]
@@ -218,7 +219,7 @@ def issuer_unavailable_error(issuer: str, why: str) -> ProblemError:
 def _decode_response(response: Answer, kind: Any, issuer: str) -> Any:
     try:
         if response.status == 200:
-            return msgspec.json.decode(response.body, type=kind)
+            return decoders.decode(response.body, type=kind)
         why = f"it answered {response.status}"
     except msgspec.MsgspecError as error:
         why = f"its response is invalid: {error}"

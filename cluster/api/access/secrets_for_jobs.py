@@ -43,6 +43,7 @@ from cluster.machine.command_results import Rejected
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
+from quorate.wire import decoders
 from quorate.wire.base import Items
 from quorate.wire.parsing import secret_references_in_requests as markers
 from quorate.wire.parsing.stored_secret_references import (
@@ -247,7 +248,7 @@ def _require_safe_url(payload: bytes, granted: set[str]) -> None:
     real reference to the same secret.
     """
     try:
-        url = bytes(msgspec.json.decode(payload, type=_Address).url)
+        url = bytes(decoders.decode(payload, type=_Address).url)
     except msgspec.DecodeError:
         return
     if names := mentioned_secret_names(fill_secrets(url, dict.fromkeys(granted, b""))) & granted:

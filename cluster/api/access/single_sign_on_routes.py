@@ -40,6 +40,7 @@ from cluster.machine.access import views
 from cluster.machine.access.api_keys import AddKey, Key
 from cluster.machine.access.trusted_sso_issuers import Grant, SetSignOn, SignOn, SignOnName
 from cluster.machine.command_results import Rejected
+from quorate.wire import decoders
 from quorate.wire import oidc_issuers as wire
 from quorate.wire.api_keys import FurtherKey, LoginRequest
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX
@@ -339,6 +340,6 @@ def _unverified_claims(token: str) -> dict[str, Any]:
 def _attempt_from_cookie(request: web.Request) -> _Attempt | None:
     try:
         text = urlsafe_b64decode(request.cookies.get(COOKIE, ""))
-        return msgspec.json.decode(text, type=_Attempt)
+        return decoders.decode(text, type=_Attempt)
     except (ValueError, msgspec.MsgspecError):
         return None

@@ -17,6 +17,7 @@ from cluster.api.http.forwarding import SESSION
 from cluster.api.job_rendering import time_field
 from cluster.api.nodes.cluster_status_and_leadership import ClusterQuery
 from cluster.projections.time_series import MINUTE_MS, STEP_MS, Point, PointRingBuffer
+from quorate.wire import decoders
 from quorate.wire.base import Time
 
 routes = Routes("stats")
@@ -58,7 +59,7 @@ class SeriesQuery(ClusterQuery, forbid_unknown_fields=True, frozen=True):
     own: bool = False
 
 
-_decode = msgspec.json.Decoder(SeriesAnswer).decode
+_decode = decoders.decoder(SeriesAnswer).decode
 
 
 class _FetchThrottle:

@@ -29,6 +29,7 @@ from cluster.machine.event_rules import Rule
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.incoming_webhooks import Hook
 from cluster.machine.workflows.output_conditions import value_at
+from quorate.wire import decoders
 from quorate.wire.hooks import DeduplicateBy
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, LABEL_CHARACTERS_MAX, TAGS_MAX
@@ -41,7 +42,7 @@ log = logging.getLogger("quorate.api")
 LOG_INTERVAL_MS = 600_000
 LOGGED_MAX = 10_000  # rules and hooks
 FIELDS = StartedRequest.__struct_fields__
-_decode = msgspec.json.Decoder(StartedRequest).decode
+_decode = decoders.decoder(StartedRequest).decode
 
 
 def validated_definition(services: Services, job: StartedRequest, tag: str) -> bytes:
@@ -234,7 +235,7 @@ def decode_triggered_job(row: Hook | Rule) -> StoredTriggeredJob:
     if OPTIONS.encode() not in row.job:
         return StoredTriggeredJob(row.job, TriggeredJobOptions())
     fields = _fields(row.job)
-    options = msgspec.json.decode(fields.pop(OPTIONS, b"{}"), type=TriggeredJobOptions)
+    options = decoders.decode(fields.pop(OPTIONS, b"{}"), type=TriggeredJobOptions)
     return StoredTriggeredJob(encode_json(fields), options)
 
 

@@ -15,6 +15,7 @@ from multidict import MultiMapping
 
 from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import pointer_and_message
+from quorate.wire import decoders
 from quorate.wire.parsing.booleans import parse_boolean
 from quorate.wire.parsing.durations import parse_duration
 from quorate.wire.parsing.timestamps import parse_timestamp
@@ -46,7 +47,7 @@ def decode_query(query: MultiMapping[str], kind: type[T]) -> T:
         except ValueError as error:
             raise _invalid_parameter(str(error), f"/{name}") from None
     try:
-        return msgspec.convert(values, kind, strict=False)
+        return decoders.convert(values, kind, strict=False)
     except msgspec.ValidationError as error:
         pointer, text = pointer_and_message(error, kind)
         raise _invalid_parameter(text, pointer) from None
@@ -56,7 +57,7 @@ def check_path_parameters(values: Mapping[str, str], types: Mapping[str, Any]) -
     """Raises ProblemError if a path parameter does not match its type."""
     for name, kind in types.items():
         try:
-            msgspec.convert(values[name], kind)
+            decoders.convert(values[name], kind)
         except msgspec.ValidationError as error:
             _, text = pointer_and_message(error, kind)
             raise ProblemError(

@@ -24,6 +24,7 @@ from cluster.api.msgpack_to_json import CHUNK_BYTES, to_json
 from cluster.clock import Clock
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.settings.file_env_and_flags import did_you_mean
+from quorate.wire import decoders
 from quorate.wire.parsing.locate_unpaired_surrogate import HALF_CHARACTER, find_lone_surrogate
 from quorate.wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
 from quorate.wire.parsing.text_encodings import decode_text
@@ -235,7 +236,7 @@ class BodyDecoder(Generic[T]):
         does not."""
         self._kind = kind
         self._fields_type: Any = fields_type or kind
-        self._decode = msgspec.json.Decoder(kind).decode
+        self._decode = decoders.decoder(kind).decode
         self._optional = optional
         self._has_rules = hasattr(kind, "RULES")
         self._has_slow_rules = hasattr(kind, "HAS_SLOW_RULES")

@@ -38,6 +38,7 @@ from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.task_declarations import Declaration, declarations, row_name
 from cluster.machine.workers.remembered_pools import is_or_was_served
+from quorate.wire import decoders
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.job_fields import TAGS_MAX, CallbackRequest, LaterRequest, TaskOptions
 
@@ -75,7 +76,7 @@ class DeclaredVariant(Struct, frozen=True, eq=False, omit_defaults=True):
 
 
 DeclaredVariants = tuple[DeclaredVariant, ...]  # oldest first; no queue is in two of them
-_parse = lru_cache(maxsize=2_048)(msgspec.json.Decoder(DeclaredVariants).decode)
+_parse = lru_cache(maxsize=2_048)(decoders.decoder(DeclaredVariants).decode)
 
 
 def has_declarations(services: Services) -> bool:

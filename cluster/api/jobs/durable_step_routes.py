@@ -59,6 +59,7 @@ from cluster.machine.shared_value_types import RetrySpec
 from cluster.machine.views import JobView
 from cluster.policy.retry_backoff import retry_delay_ms
 from cluster.spilling import load_spilled
+from quorate.wire import decoders
 from quorate.wire import durable as wire
 from quorate.wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD
 
@@ -251,7 +252,9 @@ async def _prepare_move(
 def _declaration(services: Services, job_id: int, move: wire.Move) -> records.Declare:
     require_level(services.raft.feature_level, LEVEL_13, "the move `begin` needs")
     try:
-        start = json.decode(b"{}" if move.value is UNSET else move.value, type=wire.FunctionStart)
+        start = decoders.decode(
+            b"{}" if move.value is UNSET else move.value, type=wire.FunctionStart
+        )
     except (DecodeError, UnicodeError) as error:
         raise ProblemError("validation", f"the value of `begin` is invalid: {error}") from None
     return records.Declare(job_id, move.attempt, move.number, start.clean_up, start.release)

@@ -24,13 +24,14 @@ from cluster.api.http.request_body_decoding import encode_json
 from cluster.consensus import PeerStatus
 from cluster.consensus_settings import api_url
 from cluster.history.transfer.gaps import subtract_ranges
+from quorate.wire import decoders
 from quorate.wire.bulk_operations import BulkAnswer, ItemResult
 
 PEER_TIMEOUT_S = 3.0  # enough for a linearizable read and one disk lookup
 PEER_LOOKUP_HEADER = "X-Quorate-Archive-Of"  # marks a peer's request, which is not forwarded again
 SAFE_METHODS = frozenset(("GET", "HEAD"))
 
-_decode_items = msgspec.json.Decoder(BulkAnswer).decode
+_decode_items = decoders.decoder(BulkAnswer).decode
 
 
 class NotInLocalHistoryError(ProblemError):

@@ -40,6 +40,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.key_and_date_filter import END_MS, KeysAndDates
 from cluster.machine.shared_value_types import Attempt, JobSpec
 from cluster.machine.views import JobFilter, JobView, MatchingSpecs
+from quorate.wire import decoders
 from quorate.wire import jobs as wire
 from quorate.wire.bulk_operations import JobFilterRequest
 
@@ -54,7 +55,7 @@ ID_MAX = 10**ID_DIGITS_MAX
 
 STATE_OF = {name: state for state, name in lifecycle.STATUS.items() if name not in LIVE_STATUSES}
 
-_decode_spec = msgspec.msgpack.Decoder(JobSpec).decode
+_decode_spec = decoders.msgpack_decoder(JobSpec).decode
 
 
 def finished_view(row: FinishedJob) -> JobView:

@@ -16,7 +16,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-import msgspec
 from msgspec import UNSET, Raw, Struct, UnsetType
 from msgspec.structs import astuple
 
@@ -30,6 +29,7 @@ from cluster.api.jobs.fast_submission import fill_defaults, read_fast_submission
 from cluster.machine.commands import JobGroup
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.task_declarations import Declarations
+from quorate.wire import decoders
 from quorate.wire.parsing.flags_encoded_as_whitespace import EXPLICIT_NULL, NO_PAYLOAD
 from quorate.wire.parsing.job_fields import RetryRequest, Traceparent
 from quorate.wire.parsing.nesting_depth import SHALLOW_BYTES, is_too_deep
@@ -54,7 +54,7 @@ class _Job(Struct, forbid_unknown_fields=True, gc=False):
     tags: tuple[str, ...] | UnsetType = UNSET
 
 
-_decode = msgspec.json.Decoder(tuple[_Job]).decode
+_decode = decoders.decoder(tuple[_Job]).decode
 
 
 class ValidatedOptions(NamedTuple):

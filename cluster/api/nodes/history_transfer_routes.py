@@ -22,6 +22,7 @@ from cluster.api.nodes.peer_history_client import HISTORY_PATH, READ_PATH, TRANS
 from cluster.history.transfer.fsynced_history_range import durable_range
 from cluster.history.transfer.gaps import LogCursor
 from cluster.history.transfer.send_and_receive_thread import HistoryBusyError, RangeMissingError
+from quorate.wire import decoders
 from quorate.wire.base import Time
 
 routes = Routes("cluster")
@@ -154,7 +155,7 @@ class HistoryReadRequest(Struct, forbid_unknown_fields=True):
 )
 async def read_member_history(call: ApiRequest[HistoryReadRequest, Query]) -> web.Response:
     try:
-        read = msgspec.msgpack.decode(base64.b64decode(call.body.read), type=HistoryRead)
+        read = decoders.decode_msgpack(base64.b64decode(call.body.read), type=HistoryRead)
     except (ValueError, RecursionError, msgspec.MsgspecError):
         message = "this is not a read of the history that this release understands"
         raise ProblemError("validation", message, pointer="/read") from None

@@ -10,7 +10,6 @@ import asyncio
 from typing import Annotated, Any
 from urllib.parse import quote
 
-import msgspec
 from aiohttp import web
 from msgspec import Meta
 
@@ -26,6 +25,7 @@ from cluster.consensus import ConsensusStartError, MembershipError, TransferErro
 from cluster.consensus.members.regions_and_generations import FailoverRecord, generation_of
 from cluster.consensus.read_only_views import regions_of
 from cluster.consensus.regions.region_coordinator import RegionCoordinator
+from quorate.wire import decoders
 from quorate.wire.base import WAIT_SECONDS_MAX
 from quorate.wire.cluster import (
     FailoverView,
@@ -120,7 +120,9 @@ def members_view(services: Services) -> list[MemberView]:
         return facts
 
     members = raft.status()["members"]
-    return [msgspec.convert({**member, **reported(member["id"])}, MemberView) for member in members]
+    return [
+        decoders.convert({**member, **reported(member["id"])}, MemberView) for member in members
+    ]
 
 
 def _refusal(services: Services, error: MembershipError) -> Exception:

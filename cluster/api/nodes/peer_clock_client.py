@@ -8,12 +8,13 @@ import aiohttp
 import msgspec
 
 from cluster.actors.time.clock_skew_monitor import ClockAnswer, PeerClockError
+from quorate.wire import decoders
 
 READING_PATH = "/v1/cluster/clock/reading"
 ANSWER_BYTES_MAX = 4_096
 KEEPALIVE_SECONDS = 30.0  # Reusing a connection keeps the round trip short.
 
-_decode = msgspec.json.Decoder(ClockAnswer).decode
+_decode = decoders.decoder(ClockAnswer).decode
 
 
 class PeerClockClient:

@@ -17,6 +17,7 @@ from cluster.clock import Clock
 from cluster.history.transfer.gaps import LogCursor
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
+from quorate.wire import decoders
 
 HISTORY_PATH = "/v1/cluster/history"
 TRANSFER_PATH = "/v1/cluster/history/piece"
@@ -39,7 +40,7 @@ class _Status(msgspec.Struct):
     lacks: list[_MissingRange]
 
 
-_decode = msgspec.json.Decoder(_Status).decode
+_decode = decoders.decoder(_Status).decode
 
 
 class PeerHistoryClient:
@@ -143,6 +144,6 @@ class _Problem(msgspec.Struct):
 
 def _detail(body: bytes) -> str:
     try:
-        return msgspec.json.decode(body, type=_Problem).detail
+        return decoders.decode(body, type=_Problem).detail
     except msgspec.MsgspecError:
         return "no reason given"

@@ -43,6 +43,7 @@ from cluster.machine.calendars import CalendarRow
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import DeleteCalendar, PutCalendar
 from quorate.wire import calendars as wire
+from quorate.wire import decoders
 from quorate.wire.base import Page
 from quorate.wire.calendars import ImportRequest
 
@@ -87,7 +88,7 @@ def _calendar_view(row: CalendarRow) -> wire.CalendarView:
 
 def _imports(row: CalendarRow) -> Any:
     """Decodes the calendar's import records. The public type of this field is `dict`."""
-    return msgspec.json.decode(row.source, type=list[wire.ImportRecord]) if row.source else []
+    return decoders.decode(row.source, type=list[wire.ImportRecord]) if row.source else []
 
 
 def _find(services: Services, name: str) -> CalendarRow:

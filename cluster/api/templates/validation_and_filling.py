@@ -26,6 +26,7 @@ from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.api.workflows.workflow_routes import require_supported_features
 from cluster.machine.templates import Template, TemplateVersion
 from cluster.settings import Settings
+from quorate.wire import decoders
 from quorate.wire.parsing import secret_references_in_requests as markers
 from quorate.wire.parsing import stored_secret_references as references
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, TAGS_MAX
@@ -47,7 +48,7 @@ T = TypeVar("T")
 INLINE_BYTES_MAX = 16 << 10  # Larger templates are processed in a thread.
 DIGEST_BYTES = 6
 _DECODERS = {kind: BodyDecoder(request, optional=False) for kind, request in REQUESTS.items()}
-_read = msgspec.json.Decoder(TemplateContent).decode
+_read = decoders.decoder(TemplateContent).decode
 
 
 PAYLOAD_FIELDS = ("payload", "each")

@@ -12,6 +12,7 @@ from msgspec import Raw
 from msgspec.structs import astuple, replace
 
 from cluster.actors.services_for_api import AttemptError
+from quorate.wire import decoders
 from quorate.wire.frames import Attempt, encode
 from quorate.wire.frames.from_node import Assignment, Drain, Heartbeat, HomogeneousJobs, Registered
 from quorate.wire.frames.from_worker import (
@@ -96,8 +97,8 @@ def to_completed_frames(frame: Done, items_max: int) -> Iterator[Completed]:
         yield Completed.of(Done(frame.seq if is_last else PARTIAL_SEQ, batch, credit))
 
 
-_decode = msgspec.msgpack.Decoder(Incoming).decode
-_decode_held = msgspec.msgpack.Decoder(list[Held]).decode
+_decode = decoders.msgpack_decoder(Incoming).decode
+_decode_held = decoders.msgpack_decoder(list[Held]).decode
 
 
 class BadFrame(Exception):

@@ -25,6 +25,7 @@ from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.commands import MAP_ITEM_REF, Edge, StepPlan, SubmitWorkflow, Wait
 from cluster.settings import Settings
+from quorate.wire import decoders
 from quorate.wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD
 from quorate.wire.parsing.trace_context_in_payload import split_traceparent
 from quorate.wire.workflows import WorkflowRequest
@@ -53,7 +54,7 @@ def rebuild_request(command: SubmitWorkflow, decrypt: Decrypt) -> Fields | None:
             timezone=logical.timezone, schedule_id=logical.schedule_id,
         )  # fmt: skip
     try:
-        decoded = msgspec.json.decode(msgspec.json.encode(request), type=WorkflowRequest)
+        decoded = decoders.decode(msgspec.json.encode(request), type=WorkflowRequest)
         rebuilt_plans = run_to_end(
             build_step_plans(decoded, Settings(payload_max_bytes=PAYLOAD_BYTES_MAX))
         )

@@ -7,6 +7,7 @@ from argparse import Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ...wire import decoders
 from ..command_helpers import Printer, add_client_command, fetch_first, table_printer
 from ..options import Subparsers, UsageError, add_subcommand, with_client
 from ..output import print_done
@@ -143,9 +144,7 @@ def _read_export(file: Path) -> list[AuditEntry]:
     from ...clients.resources.access import AuditEntry
 
     try:
-        return [
-            msgspec.json.decode(line, type=AuditEntry) for line in file.read_bytes().splitlines()
-        ]
+        return [decoders.decode(line, type=AuditEntry) for line in file.read_bytes().splitlines()]
     except msgspec.MsgspecError as error:
         raise UsageError(f"{file} is not an exported audit trail: {error}") from None
 

@@ -7,6 +7,7 @@ import shlex
 from argparse import Namespace
 from typing import TYPE_CHECKING, Any
 
+from ...wire import decoders
 from ..command_helpers import (
     Printer,
     add_client_command,
@@ -413,7 +414,7 @@ def curl_line(node: str, view: TemplateView, *, key: str = "", version: str | No
     from ...clients.connection.url_paths import path_of
     from ...wire.template_parameters import Parameter
 
-    parameters = msgspec.convert(view.parameters, dict[str, Parameter])
+    parameters = decoders.convert(view.parameters, dict[str, Parameter])
     samples = {name: each.sample() for name, each in parameters.items()}
     body: dict[str, Any] = {"parameters": {k: v for k, v in samples.items() if v is not None}}
     if version:

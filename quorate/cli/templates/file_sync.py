@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import msgspec
 
 from ...errors import QuorateError, Unavailable, ValidationError
+from ...wire import decoders
 from ...wire.template_digest import canonical_content, content_digest, floats_to_ints
 from ...wire.templates import KINDS, TemplateContent
 from ..command_helpers import run_for_each
@@ -386,7 +387,7 @@ def seen_versions(path: str, steps: Sequence[TemplateChange]) -> Mapping[str, in
     """Checks the steps against a saved plan, and returns the active version of each template.
     Raises UsageError if the changes differ from that plan."""
     try:
-        saved_steps = msgspec.json.Decoder(TemplateChange).decode_lines(Path(path).read_bytes())
+        saved_steps = decoders.decoder(TemplateChange).decode_lines(Path(path).read_bytes())
     except (OSError, msgspec.MsgspecError) as error:
         raise UsageError(
             f"--planned {path}: expected the output of `plan --json`: {error}"
@@ -488,7 +489,7 @@ def content_to_store(document: Any) -> bytes:
             name: document[name] for name in ("description", "parameters") if document.get(name)
         }
         document = {**extras, document["kind"]: document["definition"]}
-    request = msgspec.json.decode(msgspec.json.encode(document), type=TemplateContent)
+    request = decoders.decode(msgspec.json.encode(document), type=TemplateContent)
     if (violation := request.RULES.broken(request)) is not None:
         raise ValueError(": ".join(filter(None, violation)))
     return canonical_content(request)

@@ -36,7 +36,7 @@ from .http1 import (
     origin_of,
     require_same_method,
 )
-from .signal_exceptions import reraise_if_from_signal_handler
+from .signal_exceptions import reraise_if_from_caller
 
 IDLE_MAX = 64  # Connections that are kept for one node.
 REDIRECTS_MAX = 10
@@ -76,7 +76,7 @@ class Connection:
         try:
             self.socket.sendall(request)
         except (ConnectionError, ssl.SSLError) as error:
-            reraise_if_from_signal_handler(error)
+            reraise_if_from_caller(error)
             # A server may refuse a large body and close the connection before it has read it all.
             self.parser.is_reusable = False
             self._set_timeout(EARLY_ANSWER_SECONDS)
@@ -166,7 +166,9 @@ class SocketPool:
                 self.rotation.failed(origin.host_and_port, connection.address)
             return response
         except (OSError, ValueError) as error:
-            reraise_if_from_signal_handler(error)
+            # After a failed send, `exchange` uses a shorter timeout.
+            is_due = monotonic() > deadline - seconds / 10 - SLACK_SECONDS
+            reraise_if_from_caller(error, may_time_out=is_due or not connection.parser.is_reusable)
             if self._is_closed:
                 raise ClosedMeanwhile from None
             self.rotation.failed(origin.host_and_port, connection.address)
@@ -210,14 +212,14 @@ class SocketPool:
                         origin, family, target, min(seconds, deadline - monotonic())
                     )
                 except OSError as error:
-                    reraise_if_from_signal_handler(error)
+                    reraise_if_from_caller(error)
                     self.rotation.failed(host, address)
                     if address == addresses[-1] or monotonic() >= deadline:
                         raise
                 else:
                     return Connection(sock, address if len(addresses) > 1 else None)
         except (OSError, UnicodeError) as error:
-            reraise_if_from_signal_handler(error)
+            reraise_if_from_caller(error)
             raise NotConnectedError(str(error) or type(error).__name__) from error
         raise NotConnectedError("the host name has no address")
 

@@ -19,6 +19,7 @@ from yarl import URL
 
 from ...wire.parsing.env_value_cleanup import strip_quotes
 from ...wire.parsing.text_encodings import decode_secret
+from .credential_paths import path_in_variable
 from .tls import TlsFiles
 
 KEY_HEADER = "X-Quorate-Key"
@@ -31,8 +32,8 @@ class Credentials:
     def __init__(self, key: str | None = None, tls: TlsFiles | None = None) -> None:
         self.tls = tls or TlsFiles()
         self._key = key or strip_quotes(os.environ.get("QUORATE_KEY", "")) or None
-        file = strip_quotes(os.environ.get("QUORATE_KEY_FILE", ""))
-        self._file = Path(file).expanduser() if file and not self._key else None
+        file = None if self._key else path_in_variable("QUORATE_KEY_FILE")
+        self._file = Path(file) if file else None
         self._checked_at = 0.0
         self._file_signature: tuple[float, int] | None = (
             None  # The file's modification time and size.

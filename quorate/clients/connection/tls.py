@@ -13,7 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NoReturn
 
-from ...wire.parsing.env_value_cleanup import strip_quotes
+from .credential_paths import absolute_path, path_in_variable
 
 TlsPath = str | os.PathLike[str] | None
 POLL_SECONDS = 1.0  # The minimum time between two checks of the files.
@@ -23,10 +23,13 @@ class TlsFiles:
     """Supplies the TLS context. Raises ValueError if a file is unusable."""
 
     def __init__(self, ca: TlsPath = None, cert: TlsPath = None, key: TlsPath = None) -> None:
-        self.ca = _absolute(ca or _variable("QUORATE_TLS_CA"))
-        self.cert = _absolute(cert or _variable("QUORATE_TLS_CERT"))
+        self.ca = absolute_path(ca or path_in_variable("QUORATE_TLS_CA"))
+        self.cert = absolute_path(cert or path_in_variable("QUORATE_TLS_CERT"))
         # The key in the environment belongs to the certificate in the environment.
-        self.key = _absolute(key or (None if cert else _variable("QUORATE_TLS_KEY"))) or self.cert
+        self.key = (
+            absolute_path(key or (None if cert else path_in_variable("QUORATE_TLS_KEY")))
+            or self.cert
+        )
         if self.key and not self.cert:
             raise ValueError(
                 "a TLS key needs its certificate: also set tls_cert, --tls-cert or QUORATE_TLS_CERT"
@@ -92,11 +95,3 @@ class TlsFiles:
         raise ValueError(
             f"the TLS key in {self.key!r} has a password: remove it with `openssl pkey`"
         )
-
-
-def _variable(name: str) -> str:
-    return strip_quotes(os.environ.get(name, ""))
-
-
-def _absolute(file: TlsPath) -> str | None:
-    return str(Path(file).expanduser().absolute()) if file else None

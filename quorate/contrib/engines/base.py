@@ -39,6 +39,7 @@ logger = logging.getLogger("quorate.worker")
 
 GRACE_SECONDS = 10.0
 GRACE_SECONDS_MAX = 20.0  # After 30 s, a worker considers a stopped job to be hanging.
+DEFERRALS_MAX = 20  # After the work has started, each further deferral uses a retry.
 UNAVAILABLE_SECONDS = 60.0  # How long an unavailable engine or an unreadable log is retried.
 UNAVAILABLE_DEFER_SECONDS = 30.0  # How long the job is then deferred.
 PAUSE_SECONDS = 1.0  # Between two retries.
@@ -214,6 +215,13 @@ async def _watch(
         return transcript.outcome(
             ended.exit_code, ended.reason, retry=ended.retry, log_error=ended.log_error
         )
+    except RetryLater as deferral:
+        if starting.exception() or transcript.count_deferral() <= DEFERRALS_MAX:
+            raise
+        raise WorkFailed(
+            f"The job has lost its pod or its engine more than {DEFERRALS_MAX} times, so this "
+            f"attempt uses a retry. The last reason was: {deferral}"
+        ) from None
     except asyncio.CancelledError:
         if context.stop_reason in ("cancelled", "timeout"):  # Otherwise another attempt adopts it.
             grace_seconds = min(grace_seconds, GRACE_SECONDS_MAX)

@@ -20,6 +20,7 @@ import msgspec
 
 from ...application.context import Context
 from ...extend import StepRecords
+from ...wire import decoders
 from ...wire.durable import StepView
 
 LARGE_BYTES = 64 << 10  # The cluster stores smaller outputs itself.
@@ -105,11 +106,11 @@ class ExternalRun:
         incarnation = cls(context)
         steps = await incarnation._read()
         while (start_step := steps.get(_key(incarnation.number))) is not None:
-            incarnation.begun = msgspec.json.decode(start_step.result, type=StartRecord)
+            incarnation.begun = decoders.decode(start_step.result, type=StartRecord)
             end_step = steps.get(_key(incarnation.number, "end"))
             if end_step is None:
                 break
-            incarnation.outcome = msgspec.json.decode(end_step.result, type=Outcome)
+            incarnation.outcome = decoders.decode(end_step.result, type=Outcome)
             if incarnation._is_unreported(incarnation.outcome):
                 break
             incarnation.number, incarnation.begun, incarnation.outcome = (

@@ -18,6 +18,7 @@ from ...clients.response_types import read
 from ...errors import NotFound, QuorateError
 from ...executors import Executor
 from ...extend import Transport
+from ...wire import decoders
 from ...wire.bulk_operations import IDS_MAX, BulkAnswer
 from ...wire.durable import StepsAnswer
 from ...wire.jobs import FINISHED
@@ -129,4 +130,4 @@ class OrphanCleaner:
         start_step = saved.get(name.key())
         if name.key("end") in saved or start_step is None:
             return True
-        return msgspec.json.decode(start_step.result, type=StartRecord).name != name.text
+        return decoders.decode(start_step.result, type=StartRecord).name != name.text

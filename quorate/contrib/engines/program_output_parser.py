@@ -19,6 +19,7 @@ import msgspec
 
 from ... import CheckpointTooLarge
 from ...application.context import Context
+from ...wire import decoders
 from .external_run_tracking import Outcome
 
 TAIL_CHARS = 8 * 1024  # How much of each stream the job's output contains.
@@ -51,6 +52,7 @@ class Place(msgspec.Struct, omit_defaults=True):
     after_rest: str = ""  # The position from its "@" on. Older workers cannot parse that part.
     first: str = ""  # The position of the first line after `after`, to detect log rotation.
     has_result: bool = False  # The program has reported a result.
+    deferrals: int = 0  # How often this run has lost its pod or its engine.
 
 
 class _RereadLine(NamedTuple):
@@ -83,7 +85,7 @@ class Tail:
 def place_of(context: Context) -> Place:
     """Returns the checkpoint of the previous attempt."""
     try:
-        return msgspec.convert(context.last_checkpoint or {}, Place)
+        return decoders.convert(context.last_checkpoint or {}, Place)
     except msgspec.ValidationError:
         return Place()
 
@@ -146,10 +148,19 @@ class ProgramOutput:
         """Whether the program's closing line and the result that it refers to have arrived."""
         return self._closing_checksum in self._parser.result_sums
 
+    def count_deferral(self) -> int:
+        """Counts a deferral in the checkpoint, and returns how many this run has had."""
+        self._checkpoint.deferrals += 1
+        self._schedule_flush()
+        return self._checkpoint.deferrals
+
     def reset(self) -> None:
         """Starts from the beginning of the log, because the work has just been created."""
         self._checkpoint = Place(
-            self._checkpoint.run, own=self._checkpoint.own, by=self._checkpoint.by
+            self._checkpoint.run,
+            own=self._checkpoint.own,
+            by=self._checkpoint.by,
+            deferrals=self._checkpoint.deferrals,
         )
         self.place, self._lines_to_hide, self._expected_position = "", 0, ""
         self._schedule_flush()
@@ -399,7 +410,7 @@ def _parse_message(text: str) -> Mapping[str, Any]:
             "a progress, checkpoint or result message on the program's stdout must be a JSON object"
         )
     return {
-        message_type: msgspec.convert(value, FORMS[message_type])
+        message_type: decoders.convert(value, FORMS[message_type])
         if message_type in FORMS
         else value
         for message_type, value in message.items()

@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ...wire import decoders
+
 if TYPE_CHECKING:
     from ...node import Settings
 
@@ -138,9 +140,7 @@ class DataFolder:
 
     def _written_address(self) -> str | None:
         try:
-            return msgspec.json.decode(
-                (self.folder / ADDRESS_FILE).read_bytes(), type=_Address
-            ).http
+            return decoders.decode((self.folder / ADDRESS_FILE).read_bytes(), type=_Address).http
         except (OSError, msgspec.DecodeError):  # not written yet, or cut short by a power loss
             return None
 

@@ -196,6 +196,20 @@ async def test_a_lost_node_costs_no_retry(rig: Rig) -> None:
     assert [*rig.server.created.values()] == [2]
 
 
+async def test_a_job_that_keeps_losing_its_pod_uses_a_retry(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(base, "DEFERRALS_MAX", 1)
+    stub = ContextStub()
+    for error in (RetryLater, base.WorkFailed):
+        task = asyncio.create_task(rig.run(stub, "import time; print(1); time.sleep(60)"))
+        await rig.until(lambda stub=stub: stub.lines)
+        await rig.server.lose_node(rig.job)
+        with pytest.raises(error):
+            await task
+        stub = ContextStub(attempt=2, after=stub)
+
+
 async def test_names_of_all_lists_the_running_job(rig: Rig) -> None:
     stub = ContextStub()
     task = asyncio.create_task(rig.run(stub, "import time; print(1); time.sleep(60)"))

@@ -75,6 +75,12 @@ async def test_no_step_begins_where_none_can_be_saved() -> None:
     assert cluster.heard == [[]] * 4
 
 
+async def test_a_function_does_not_wait_for_an_upgrade_for_ever() -> None:
+    cluster = Cluster(Conflict("too low", code="feature_level"))
+    with pytest.raises(Unavailable, match="too low"):
+        await cluster.link.store_of((1, steps.UPGRADE_ATTEMPTS_MAX + 1)).read(0)
+
+
 async def test_an_invalid_move_is_refused_without_the_others_in_its_request() -> None:
     bad = ValidationError("no such kind", code="validation")
     cluster = Cluster(bad, lambda _: [""], bad)

@@ -42,6 +42,7 @@ from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.commands import JobGroup
 from cluster.machine.shared_value_types import JobSpec
 from cluster.settings import Settings
+from quorate.wire import decoders
 from quorate.wire.bulk_operations import (
     COMMON_BYTES_MAX,
     COMPACT_BATCH_BYTES_MAX,
@@ -242,24 +243,24 @@ def _plain_first(
     return decode
 
 
-_count_packed_list = msgspec.msgpack.Decoder(
+_count_packed_list = decoders.msgpack_decoder(
     Annotated[list[Raw], Meta(max_length=BATCH_JOBS_MAX)]
 ).decode
-_count_packed_object = msgspec.msgpack.Decoder(_PackedBatch).decode
-_decode_list: Callable[[bytes], list[JobRequest]] = msgspec.json.Decoder(list[JobRequest]).decode
-_decode_object: Callable[[bytes], BatchRequest] = msgspec.json.Decoder(BatchRequest).decode
-_decode_lines: Callable[[bytes], list[JobRequest]] = msgspec.json.Decoder(JobRequest).decode_lines
+_count_packed_object = decoders.msgpack_decoder(_PackedBatch).decode
+_decode_list: Callable[[bytes], list[JobRequest]] = decoders.decoder(list[JobRequest]).decode
+_decode_object: Callable[[bytes], BatchRequest] = decoders.decoder(BatchRequest).decode
+_decode_lines: Callable[[bytes], list[JobRequest]] = decoders.decoder(JobRequest).decode_lines
 for _fields in (NOTED_FIELDS, KEYED_FIELDS, PLAIN_FIELDS):  # the plainest is tried first
     _Job: Any = _with_only_fields(JobRequest, _fields)
     _Batch = msgspec.defstruct("_Batch", [("jobs", list[_Job])], forbid_unknown_fields=True)
-    _decode_list = _plain_first(msgspec.json.Decoder(list[_Job]).decode, _decode_list)
-    _decode_object = _plain_first(msgspec.json.Decoder(_Batch).decode, _decode_object)
-    _decode_lines = _plain_first(msgspec.json.Decoder(_Job).decode_lines, _decode_lines)
-_decode_job = msgspec.json.Decoder(JobRequest).decode
+    _decode_list = _plain_first(decoders.decoder(list[_Job]).decode, _decode_list)
+    _decode_object = _plain_first(decoders.decoder(_Batch).decode, _decode_object)
+    _decode_lines = _plain_first(decoders.decoder(_Job).decode_lines, _decode_lines)
+_decode_job = decoders.decoder(JobRequest).decode
 _decode_raw_list = msgspec.json.Decoder(list[Raw]).decode
-_decode_line = msgspec.json.Decoder(_LineKind).decode
-_decode_raw_object = msgspec.json.Decoder(_RawBatch).decode
-_decode_homogeneous_body = msgspec.json.Decoder(_HomogeneousBody).decode
+_decode_line = decoders.decoder(_LineKind).decode
+_decode_raw_object = decoders.decoder(_RawBatch).decode
+_decode_homogeneous_body = decoders.decoder(_HomogeneousBody).decode
 _JOBS_OBJECT = re.compile(rb'\s*+\{\s*+"jobs"')
 _JOB = re.compile(rb'\{(?:(?!"jobs").)*?"(?:name|command)"', re.DOTALL)
 _LIST = re.compile(rb"\s*+\[\s*+")

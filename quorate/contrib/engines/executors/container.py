@@ -10,15 +10,14 @@ import asyncio
 from collections.abc import Iterable
 from typing import Any
 
-import msgspec
-
 from ....executors import GetContext, Tools, read_payload
+from ....wire import decoders
 from ..base import retry_while_unavailable
 from ..containers.engine import ContainerEngine, list_container_names, remove_container
 from ..containers.task_payload import ContainerPayload, check_allowed
 from .base import EngineExecutor
 
-_decoder = msgspec.json.Decoder(ContainerPayload)
+_decoder = decoders.decoder(ContainerPayload)
 
 
 class ContainerJob(EngineExecutor):

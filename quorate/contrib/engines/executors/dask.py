@@ -6,13 +6,12 @@ from collections.abc import Iterable
 from functools import cached_property
 from typing import Any
 
-import msgspec
-
 from ....executors import GetContext, Tools, read_payload
+from ....wire import decoders
 from ..dask.task_payload import DaskPayload
 from .base import EngineExecutor
 
-_decoder = msgspec.json.Decoder(DaskPayload)
+_decoder = decoders.decoder(DaskPayload)
 
 
 class DaskJob(EngineExecutor):

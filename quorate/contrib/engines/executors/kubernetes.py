@@ -7,13 +7,12 @@ from collections.abc import Iterable
 from functools import cached_property
 from typing import Any
 
-import msgspec
-
 from ....executors import GetContext, Tools, read_payload
+from ....wire import decoders
 from ..kubernetes.task_payload import KubernetesPayload
 from .base import EngineExecutor
 
-_decoder = msgspec.json.Decoder(KubernetesPayload)
+_decoder = decoders.decoder(KubernetesPayload)
 
 
 class KubernetesJob(EngineExecutor):

@@ -6,13 +6,12 @@ from collections.abc import Iterable
 from functools import cached_property
 from typing import Any
 
-import msgspec
-
 from ....executors import GetContext, Tools, read_payload
+from ....wire import decoders
 from ..ray.task_payload import RayPayload
 from .base import EngineExecutor
 
-_decoder = msgspec.json.Decoder(RayPayload)
+_decoder = decoders.decoder(RayPayload)
 
 
 class RayJob(EngineExecutor):
