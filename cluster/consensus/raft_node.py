@@ -257,7 +257,8 @@ class Consensus:
         def read() -> tuple[RecoveredLog, SnapshotFile | None]:
             # The state is not loaded yet, but a large snapshot implies a long journal.
             is_long = any(store.size(e) > config.snapshot_journal_bytes for e in store.all())
-            spill = self._spiller.spill_recovered if is_long else None
+            # A slow snapshot leaves a long journal too, which a small node cannot hold.
+            spill = self._spiller.spill_recovered if is_long or config.log_memory_bytes else None
             recovered = read_journal(storage, folder.journal, cluster_id, guards, spill)
             snapshot = choose_snapshot(store, recovered, guards)
             folder.check_content(recovered, snapshot)

@@ -452,3 +452,7 @@ async def test_a_log_that_cannot_be_trimmed_leaves_memory(
         await cluster.commit(*[b"x" * 10_000] * 40)
         await until(lambda: node.consensus.status()["log_memory_bytes"] <= 100_000)
         assert node.consensus.status()["log_bytes"] > 400_000
+        await node.consensus.stop()
+        node = await cluster.restart(0)
+        assert node.consensus.status()["log_memory_bytes"] <= 100_000
+        await until(lambda: len(node.machine.entries) == 40)
