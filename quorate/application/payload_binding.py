@@ -280,7 +280,7 @@ def _read_nothing(raw: bytes) -> dict[str, Any]:
 def _takes_null(decode: payloads.Decoder) -> bool:
     try:
         decode(EXPLICIT_NULL)
-    except PayloadInvalid:
+    except Exception:  # A user's validator may raise anything for None.
         return False
     return True
 

@@ -30,7 +30,7 @@ from ..clients.job_request_builder import (
 )
 from ..clients.large_outputs import MARK as OUTPUT_MARK
 from ..clients.sync import SyncHandle
-from ..clients.values.comparison import SCALARS, is_plain
+from ..clients.values.comparison import SCALARS
 from ..errors import PayloadInvalid, QuorateError, ValidationError
 from ..utils.lazy_annotations import header_of
 from ..wire.parsing.fast_byte_search import any_contains
@@ -236,9 +236,11 @@ class Task(Undoable, Generic[R]):
         request = job_request(self.name, payload, fixed_options)
         raw = NO_PAYLOAD if request.payload is UNSET else mark_explicit_null(bytes(request.payload))
         lost = None
-        if type(payload) not in SCALARS and payload is not UNSET and not is_plain(payload):
-            raw, lost = self.signature().arguments.preserve(payload, raw, self.app.strict)
-            request = job_request(self.name, msgspec.Raw(raw), fixed_options)
+        if type(payload) not in SCALARS and payload is not UNSET:
+            codec = self.signature().arguments
+            if not (codec.names_only_json or codec.is_safe(payload)):
+                raw, lost = codec.preserve(payload, raw, self.app.strict)
+                request = job_request(self.name, msgspec.Raw(raw), fixed_options)
         try:
             arguments = check(raw)
         except PayloadInvalid as error:
@@ -383,8 +385,9 @@ class Task(Undoable, Generic[R]):
         texts = payloads.encode_homogeneous(items, signature.read_all)
         if texts is None:
             return ()
-        if not is_plain(items):
-            codec, what = signature.arguments, f"the argument of {self._title}"
+        codec = signature.arguments
+        if not (codec.names_only_json or codec.is_safe(items)):
+            what = f"the argument of {self._title}"
             pairs = zip(items, texts, strict=True)
             texts = [codec.checked(item, text, what, self.app.strict) for item, text in pairs]
         if any_contains(texts, b"{"):
@@ -400,7 +403,7 @@ class Task(Undoable, Generic[R]):
         """Returns a workflow step's payload with the markers that it needs. The cluster may still
         complete that payload, so it need not fit the function yet."""
         text, codec = payloads.encode_payload(payload), self.signature().arguments
-        if is_plain(payload):
+        if codec.is_safe(payload):
             return payload
         marked, lost = codec.preserve(payload, text, self.app.strict)
         if lost is not None and lost.is_readable:
@@ -412,10 +415,11 @@ class Task(Undoable, Generic[R]):
 
     def _checked_result(self, value: Any, text: bytes) -> bytes:
         """Returns a result's JSON, `text`, with the markers that it needs, and reports a loss."""
-        if is_plain(value):
+        codec = self.signature().result
+        if codec.is_safe(value):
             return text
         what = f"the result of {self._title}"
-        return self.signature().result.checked(value, text, what, self.app.strict)
+        return codec.checked(value, text, what, self.app.strict)
 
     def _encode_result(self, value: Any) -> bytes:
         return self._checked_result(value, payloads.encode_result(value))

@@ -187,6 +187,8 @@ def takes_object(decode: Decoder) -> bool:
         decode(b"{}")
     except PayloadInvalid as error:
         return not str(error).endswith("got `object`")
+    except Exception:  # A user's validator got the object, and missed a field.
+        return True
     return True
 
 

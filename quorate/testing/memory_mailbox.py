@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Collection
+from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
 
 import msgspec
 from msgspec import Raw
 
+from ..application.durable.step_result_encoding import current_task
 from ..application.durable.step_store_interface import DurableRequest
 from ..clients import payloads
+from ..clients.values.messages import checked_message
 from ..wire.durable import MoveAnswer
 from ..wire.mailboxes import DEFAULT_TOPIC
 
@@ -47,6 +50,7 @@ class MemoryMailbox:
         self.state: dict[str, Any] = {}
         self.is_closed = False
         self._messages: list[ReceivedMessage] = []
+        self._values: dict[str, Any] = {}  # Checked when the receiving application is known.
         self._received: set[str] = set()
 
     def send(self, payload: Any = None, *, topic: str = DEFAULT_TOPIC) -> str:
@@ -55,6 +59,8 @@ class MemoryMailbox:
             str(len(self._messages) + 1), topic, Raw(payloads.encode_payload(payload))
         )
         self._messages.append(message)
+        with suppress(TypeError):  # A value that cannot be copied stays unchecked.
+            self._values[message.id] = copy.deepcopy(payload)
         return message.id
 
     @property
@@ -72,7 +78,9 @@ class MemoryMailbox:
         for message in self._messages:
             if message.topic in topics and message.id not in self._received:
                 self._received.add(message.id)
-                return message
+                value, strict = self._values.get(message.id, message.payload), current_task()[1]
+                text = checked_message(value, payloads.encode_payload(value), strict)
+                return ReceivedMessage(message.id, message.topic, Raw(text))
         return None
 
     def apply(self, step_move: DurableRequest) -> MoveAnswer:

@@ -20,11 +20,21 @@ from quorate import Context, Scheduler, Secret, Worker
 from quorate.application.durable.step_result_encoding import decode_step_result
 from quorate.clients import payloads, strict_mode
 from quorate.clients.values.codec import Codec
+from quorate.clients.values.comparison import is_plain
+from quorate.clients.values.messages import check_received, checked_message
 from quorate.errors import JobFailed, MessageRejected, NonRetryable, PayloadInvalid
-from quorate.testing import eager, local_node, run_task
+from quorate.testing import ContextStub, eager, local_node, run_task
 
 pytest.importorskip("pydantic")
-from pydantic import BaseModel, Field, RootModel, SecretStr, create_model, field_validator
+from pydantic import (
+    BaseModel,
+    Field,
+    RootModel,
+    SecretStr,
+    create_model,
+    field_validator,
+    model_validator,
+)
 
 
 class Colour(StrEnum):
@@ -98,6 +108,25 @@ class Account(BaseModel):
     password: SecretStr
 
 
+class Entry(BaseModel):
+    code: Decimal | str = "none"
+    counts: dict[int | str, int] = {}
+    _fee: Decimal = Decimal(0)
+
+    def with_fee(self) -> "Entry":
+        self._fee = Decimal(5)
+        return self
+
+
+class Indexed(BaseModel):
+    n: int
+
+    @model_validator(mode="before")
+    @classmethod
+    def pick(cls, fields: Any) -> Any:
+        return {"n": fields["n"]}
+
+
 @pytest.fixture(autouse=True)
 def _forget_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(strict_mode, "_warned", set())
@@ -153,6 +182,8 @@ def send(route: str, kind: Any, value: Any, *, strict: bool) -> Any:
 
 ROUTES = ["argument", "named", "many", "result", "step"]
 PRESERVED = [
+    (Indexed, Indexed(n=1)),
+    (Approved | dict[str, int], {"other": 1}),
     (Approved | Declined, Declined(order=1)),
     (Approved | Audited, Audited(order=1, by="Ann")),
     (list[Paid | Refused | None], [Refused(Decimal(2)), None, Paid(Decimal(2))]),
@@ -163,6 +194,10 @@ PRESERVED = [
     (tuple[Patch, dict[str, Any]], (Patch(name="A"), {"$quorate_type": "Patch"})),
 ]
 CHANGED = [
+    (Entry, Entry(code="007"), "sent as str but arrives as Decimal. Members of its union"),
+    (Entry, Entry(counts={1: 2}), "has int keys"),
+    (Entry, Entry().with_fee(), "_fee` arrives with another value"),
+    (Approved | dict, {"order": 1, "z": 2}, "sent as dict but arrives as Approved"),
     (Cents, Cents(amount=5), "`$.*amount` arrives with another value"),
     (Purge, Purge(dry_run=True), "dry_run` arrives with another value"),
     (Account, Account(password=SecretStr("hunter2")), "password` arrives with another value"),
@@ -219,6 +254,30 @@ def test_payloads_stay_readable_without_markers_and_keep_secrets_and_cache_keys(
     assert sent["closed"] == {"name": "Ann"}
 
 
+def test_a_union_of_closed_models_stays_readable_without_markers() -> None:
+    class Phoned(BaseModel, extra="forbid"):
+        name: str
+        phone: str | None = None
+
+    value = Phoned(name="Ann")
+    text, lost = Codec(Closed | Phoned).preserve(value, payloads.encode_payload(value), False)
+    assert json.loads(text) == {"name": "Ann", "phone": None}
+    assert lost is not None
+    assert "unset" in lost.problem
+
+
+async def test_the_test_kit_marks_messages_like_a_client() -> None:
+    @Scheduler(strict=True).task()
+    async def listen(ctx: Context) -> str:
+        message = await ctx.receive("next", list[Paid | Refused], timeout=0)
+        assert message is not None
+        return type(message.payload[0]).__name__
+
+    stub = ContextStub()
+    stub.mailbox.send([Refused(Decimal(1))])
+    assert await run_task(listen, context=stub) == "Refused"
+
+
 @pytest.mark.parametrize("name", ["Audited", "os.system", 7])
 def test_a_marker_selects_only_a_member_of_the_annotation(name: object) -> None:
     text = json.dumps({"order": 1, "by": "Ann", "$quorate_type": name}).encode()
@@ -270,6 +329,75 @@ async def test_a_message_and_its_reply_keep_their_class(value: Any) -> None:
                 await job.request({"order": 1, "amount": "1"}, timeout=30)
             assert exact(await job.request(value, returns=kind, timeout=30)) == exact(value)
         await app.client.close()
+
+
+def deliver(value: Any, kind: Any, *, strict: bool) -> Any:
+    text, codec = checked_message(value, payloads.encode_payload(value), strict), Codec(kind)
+    check_received(codec, codec(text), text, "a message", strict=strict, place="test")
+    return codec(text)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (list[Approved | Declined], [Declined(order=1), Approved(order=1)]),
+        (dict[str, list[Paid | Refused | None]], {"a": [None, Refused(Decimal(1))]}),
+        (list[Closed], [Closed(Name="Ann")]),
+        (RootModel[list[Patch]], RootModel[list[Patch]]([Patch(name="Ann")])),
+    ],
+)
+def test_records_inside_a_message_are_preserved(
+    kind: Any, value: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert exact(deliver(value, kind, strict=True)) == exact(value)
+    assert not caplog.text
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "strict", "warning"),
+    [
+        (Any, Decimal(1), True, "the Decimal in a message"),
+        (Any, {"a": [Colour.RED]}, False, "the Colour in a message"),
+        (Any, {1: 2}, False, "the int key in a message"),
+        (list[Cents], [Cents(amount=1)], False, "arrives with another value"),
+        (list[Approved | Declined], [Declined(order=1)], False, "fits several members"),
+    ],
+)
+def test_a_message_that_may_change_warns_once(
+    kind: Any, value: Any, strict: bool, warning: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    for _ in range(2):
+        deliver(value, kind, strict=strict)
+    assert caplog.text.count(warning) == 1
+
+
+async def test_a_message_or_reply_of_another_class_is_refused() -> None:
+    async with local_node() as url:
+        app = Scheduler(url, strict=True)
+
+        @app.task()
+        async def approve(ctx: Context) -> None:
+            message = await ctx.receive("next", list[Approved], timeout=30)
+            assert message is not None
+            await ctx.reply(message, message.payload)
+
+        async with Worker(app):
+            job = await approve.submit()
+            for wrong in Declined(order=1), Audited(order=1, by="Ann"):
+                with pytest.raises(MessageRejected, match="but arrives as Approved"):
+                    await job.request([wrong], timeout=30)
+            with pytest.raises(PayloadInvalid, match="sent as 'Approved' but arrives as dict"):
+                await job.request([Approved(order=1)], timeout=30)
+        await app.client.close()
+
+
+@pytest.mark.parametrize("odd", [Colour.RED, Size.SMALL, b"", (), {1: 2}, {Colour.RED: 1}])
+def test_one_odd_value_is_found_among_many_plain_ones(odd: Any) -> None:
+    rows = [{"id": n, "tags": ["a", None]} for n in range(50)]
+    assert is_plain(rows)
+    assert is_plain([*rows, Secret("key")])
+    assert not is_plain([*rows, odd])
+    assert not is_plain([*rows, {"id": 0, "tags": [odd]}])
 
 
 @pytest.mark.parametrize("kind", ["OnlyForTypeCheckers", Decimal | str])

@@ -16,9 +16,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 import msgspec
 from msgspec import UNSET, Raw
 
-from ...clients.strict_mode import warn_or_raise
-from ...clients.values import markers
-from ...clients.values.codec import checked_message
+from ...clients.values.messages import check_received, checked_message
 from ...errors import PayloadInvalid, TaskDefinitionError
 from ...wire.durable import Kind
 from ...wire.mailboxes import NAME_PATTERN, NAME_RULE, TOPICS_MAX, VALUE_BYTES_MAX
@@ -74,8 +72,9 @@ async def receive(
         message_id, text = record.message_id or "0", bytes(record.result)
         try:
             payload = decode(text)
-            if codec.has_choice and markers.is_ambiguous(kind, text):
-                _report_ambiguity(name, kind)
+            task, strict = current_task()
+            what = f"a message for ctx.receive({name!r}) of task {task}"
+            check_received(codec, payload, text, what, strict=strict, place=task)
             return Message(message_id, record.event or "", payload)
         except PayloadInvalid as error:
             reason = str(error)[:REASON_CHARACTERS_MAX]
@@ -95,15 +94,6 @@ async def receive(
             raise
         seconds = max(seconds - record.seconds, SECONDS_MIN)
     return None
-
-
-def _report_ambiguity(name: Name, kind: Any) -> None:
-    task, strict = current_task()
-    error = PayloadInvalid(
-        f"a message for ctx.receive({name!r}) of task {task} fits several members of {kind}. Send "
-        f'it from a strict Scheduler, or name its class in the field "{markers.TYPE}"'
-    )
-    warn_or_raise(strict, error, once_per=("ambiguous message", task))
 
 
 async def reply(function: Function, message: Message[Any] | str, value: Any) -> None:

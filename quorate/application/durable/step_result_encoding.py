@@ -9,7 +9,7 @@ from typing import Any
 from ...clients import payloads
 from ...clients.strict_mode import warn_or_raise
 from ...clients.values.codec import Codec
-from ...clients.values.comparison import SCALARS, is_plain
+from ...clients.values.comparison import SCALARS
 from ...clients.values.markers import AmbiguousMember
 from ...errors import NonRetryable, PayloadInvalid, QuorateError
 from ..context import CURRENT
@@ -48,7 +48,7 @@ def encode_step_result(value: Any, key: bytes, codec: Codec | None = None) -> by
             f"step {names.format_key(key)!r} returned {type(value).__name__}, which cannot be "
             f"saved as JSON ({error}): return only the data that later steps need"
         ) from error
-    if type(value) in SCALARS or codec is None or is_plain(value):
+    if type(value) in SCALARS or codec is None or codec.is_safe(value):
         return text
     task, strict = current_task()
     what = f"the result of step {names.format_key(key)!r} of task {task}"

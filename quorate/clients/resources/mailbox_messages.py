@@ -28,7 +28,8 @@ from ..job_request_builder import HasId, JobRequest, encode_requests
 from ..pagination import iter_items
 from ..response_types import Page
 from ..transport import ATTEMPT_TIMEOUT_SECONDS, Consistency
-from ..values.codec import checked_message
+from ..values.codec import Codec
+from ..values.messages import check_received, checked_message
 from .base import Resource
 
 if TYPE_CHECKING:
@@ -187,9 +188,7 @@ class Messages(Resource[MessageView]):
         view = await self._poll(MessageView, path, timeout, _is_settled)
         message_label = f"message {message_id}"
         if view.status == "replied":
-            return _decode_as(
-                payloads.encode_payload(view.output), returns, f"the reply to {message_label}"
-            )
+            return self._received(view.output, returns, f"the reply to {message_label}")
         if view.status == "rejected":
             raise MessageRejected(str(view.output), job_id=job_id, message_id=message_id)
         if _is_settled(view):
@@ -220,7 +219,13 @@ class Messages(Resource[MessageView]):
         view = await self.published(of, name, wait=wait)
         if view.published_at is None:
             return None
-        return _decode_as(payloads.encode_payload(view.payload), returns, f"the state {name!r}")
+        return self._received(view.payload, returns, f"the state {name!r}")
+
+    def _received(self, plain: Any, kind: Any, what: str) -> Any:
+        text = payloads.encode_payload(plain)
+        value, strict = _decode_as(text, kind, what), self._client._strict
+        check_received(Codec(kind), value, text, what, strict=strict, place=str(kind))
+        return value
 
     async def published(self, of: Address, name: str, *, wait: Duration | None = 0) -> StateView:
         """Returns a published value with its publication time, which is None if there is no

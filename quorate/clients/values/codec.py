@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 from contextlib import suppress
-from functools import cached_property, lru_cache
+from functools import cached_property
 from typing import Any, NamedTuple
 
 from ...errors import PayloadInvalid
 from .. import payloads
 from ..strict_mode import warn_once, warn_or_raise
 from . import markers
-from .comparison import Comparison, Difference
-from .type_structure import is_record
+from .comparison import SCALARS, Comparison, Difference, is_plain
+from .type_structure import is_record, is_typed_dict, members_of, origin_of, parts_of
 
 _EXACT, _IGNORING_UNSET = Comparison(checks_unset=True), Comparison(checks_unset=False)
 
@@ -24,7 +24,7 @@ class Unusable(NamedTuple):
 
 
 class Codec:
-    """Sends the values of one annotation. Callers skip it for values that pass `is_plain`.
+    """Sends the values of one annotation. Callers skip it for values that pass `is_safe`.
 
     Args:
         kind: The receiver's annotation.
@@ -46,6 +46,21 @@ class Codec:
         """Whether the annotation contains a union of records."""
         return markers.has_choice(self.kind)
 
+    @cached_property
+    def has_overlap(self) -> bool:
+        """Whether a union, such as `Order | dict`, may read a plain value as another member."""
+        return _has_overlap(self.kind)
+
+    @cached_property
+    def names_only_json(self) -> bool:
+        """Whether the annotation names a JSON type for every leaf. It then asks for each conversion
+        that can happen, so a value that it can decode needs no comparison."""
+        return _names_only_json(self.kind)
+
+    def is_safe(self, value: Any) -> bool:
+        """Returns whether the value needs neither markers nor a comparison."""
+        return not self.has_overlap and is_plain(value)
+
     def __call__(self, text: bytes) -> Any:
         """Decodes JSON, so that a codec can stand in for its decoder."""
         return self.decode(text)
@@ -55,7 +70,7 @@ class Codec:
     ) -> Difference | None:
         """Returns how the value that is decoded from `text` differs from `value`."""
         try:
-            return comparison.difference(value, self.decode(text), self.kind)
+            return comparison.difference(value, self.decode(text), self.kind, self.has_overlap)
         except Exception as error:  # Users' validators and `__eq__` methods may raise anything.
             problem = f"cannot be read back ({error})"
             return Difference(problem, "Make it fit its annotation", is_readable=False)
@@ -68,7 +83,8 @@ class Codec:
             with suppress(Exception):  # A custom serializer or validator defeats the markers.
                 marked = bytes(writer.mark(value, self.kind, text))
                 if marked != text:
-                    return marked, _EXACT.difference(value, self.decode(marked), self.kind)
+                    got = self.decode(marked)
+                    return marked, _EXACT.difference(value, got, self.kind, self.has_overlap)
         return text, lost
 
     def checked(
@@ -101,18 +117,21 @@ class Codec:
             warn_once(f"{message}, or use Scheduler(strict=True)", once_per=(place or what, fix))
 
 
-@lru_cache(maxsize=1_000)
-def _message_codec(kind: Any) -> Codec | None:
-    with suppress(NameError):  # The class has annotations that cannot be resolved.
-        return Codec(kind, is_public=True) if payloads.is_decodable(kind) else None
-    return None
+def _has_overlap(kind: Any, seen: tuple[Any, ...] = ()) -> bool:
+    members = members_of(kind)
+    has_plain = any(origin_of(each) in (str, int, float, list, dict) for each in members)
+    if has_plain and len(members) > 1 and not payloads.is_natively_decodable(kind):
+        return True  # msgspec accepts only unions whose members have different JSON types.
+    parts = (part for each in members if not is_record(each) for part in parts_of(each))
+    return kind not in seen and any(_has_overlap(part, (*seen, kind)) for part in parts)
 
 
-def checked_message(value: Any, text: bytes, strict: bool) -> bytes:
-    """Checks the JSON of a message or reply. The receiver's annotation is unknown, so a record is
-    checked against its own class, and a strict application always names that class."""
-    kind: Any = type(value)
-    if not is_record(kind) or (codec := _message_codec(kind)) is None:
-        return text
-    text = codec.checked(value, text, f"the message {kind.__name__}", strict)
-    return markers.with_type(value, text) if strict else text
+def _names_only_json(kind: Any, seen: tuple[Any, ...] = ()) -> bool:
+    for member in () if kind in seen else members_of(kind):
+        is_container = origin_of(member) in (list, dict) or is_typed_dict(member)
+        if is_container and (parts := parts_of(member)):
+            if not all(_names_only_json(part, (*seen, kind)) for part in parts):
+                return False
+        elif not (isinstance(member, type) and member in SCALARS):
+            return False
+    return True

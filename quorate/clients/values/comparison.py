@@ -6,15 +6,16 @@ Descriptions name types and places but no values, which may be confidential.
 
 from __future__ import annotations
 
+import gc
 from collections import deque
 from collections.abc import Iterable, Mapping
 from datetime import datetime
 from types import NoneType
 from typing import Any, NamedTuple
 
-from msgspec import UNSET, Raw
+from msgspec import UNSET, Raw, to_builtins
 
-from ..custom_codecs import is_pydantic_model
+from ..custom_codecs import is_pydantic_model, to_plain
 from ..secret_reference import Secret
 from .type_structure import (
     fields_of,
@@ -27,6 +28,10 @@ from .type_structure import (
 )
 
 SCALARS = frozenset((str, int, float, bool, NoneType))
+_CONTAINERS = frozenset((list, dict))
+_JSON_TYPES = SCALARS | _CONTAINERS
+_BULK_ITEMS_MIN = 8
+_BULK_LEVELS_MAX = 8
 _COLLECTIONS = (list, tuple, set, frozenset, deque)
 
 
@@ -40,6 +45,8 @@ class Difference(NamedTuple):
 def is_plain(value: Any) -> bool:
     """Returns whether the value has only JSON's own types. It must not contain itself."""
     kind = type(value)
+    if kind in _CONTAINERS and len(value) >= _BULK_ITEMS_MIN and _is_plain_in_bulk([value]):
+        return True
     if kind is dict:
         for key, item in value.items():
             if type(key) is not str or not (type(item) in SCALARS or is_plain(item)):
@@ -50,6 +57,34 @@ def is_plain(value: Any) -> bool:
     return kind in SCALARS or kind is Raw or kind is Secret
 
 
+def _is_plain_in_bulk(containers: list[Any]) -> bool:
+    """Checks a whole level of nesting at a time, with loops that run in C. False means unknown.
+
+    `gc.get_referents` returns the items of lists and the values of dicts. It adds the keys of a
+    dict unless all are exactly `str`, so the count reveals other keys.
+    """
+    for _ in range(_BULK_LEVELS_MAX):
+        items = gc.get_referents(*containers)
+        if len(items) != sum(map(len, containers)):
+            return False
+        if SCALARS.issuperset(map(type, items)):
+            return True
+        kinds = {*map(type, items)}
+        if not kinds <= _JSON_TYPES:
+            return False
+        containers = items if kinds <= _CONTAINERS else [x for x in items if type(x) in _CONTAINERS]
+    return False
+
+
+def _is_data(value: Any) -> bool:
+    """Returns False for a lock, a connection or another object that could never be sent."""
+    try:
+        to_builtins(value, enc_hook=to_plain)
+    except (TypeError, ValueError, RecursionError):
+        return False
+    return True
+
+
 class Comparison:
     """Compares values. With `checks_unset`, it matters which fields of a model are set."""
 
@@ -57,37 +92,40 @@ class Comparison:
         self._checks_unset = checks_unset
 
     def difference(
-        self, sent: Any, got: Any, kind: Any, in_record: bool = False
+        self, sent: Any, got: Any, kind: Any, checks_plain: bool = False
     ) -> Difference | None:
         """Returns the first difference. A conversion that the annotation asks for, such as from a
-        dict to a dataclass, is none."""
+        dict to a dataclass, is none. Plain values are compared only with `checks_plain`."""
         if is_plain(sent) and (
-            not in_record or type(sent) is Raw or sent == got or not is_plain(got)
+            not checks_plain or type(sent) is Raw or (sent == got and is_plain(got))
         ):
             return None
         member = member_for(kind, got)
         if type(sent) is not type(got) and not _is_conversion(sent, got, kind, member):
             name = type(sent).__name__
+            is_named = len(members_of(kind)) > 1 and _names(kind, type(sent))
             return Difference(
                 f"is sent as {name} but arrives as {type(got).__name__}",
-                f"Name {name} in the type annotation (a lambda has none), or convert the value "
+                _OVERLAP_FIX
+                if is_named
+                else f"Name {name} in the type annotation (a lambda has none), or convert the value "
                 "before you send it",
             )
         if is_record(type(sent)):
             return self._of_records(sent, got, member)
         if isinstance(sent, Mapping):
-            return self._of_mappings(sent, got, member, in_record)
+            return self._of_mappings(sent, got, member, checks_plain)
         if isinstance(sent, _COLLECTIONS) and isinstance(got, _COLLECTIONS):
-            return self._of_collections(sent, got, member, in_record)
+            return self._of_collections(sent, got, member, checks_plain)
         return _of_scalars(sent, got)
 
     def _first(
-        self, parts: Iterable[tuple[Any, Any, Any]], container: Any, in_record: bool
+        self, parts: Iterable[tuple[Any, Any, Any]], container: Any, checks_plain: bool
     ) -> Difference | None:
         for key, sent, got in parts:
-            if type(sent) in SCALARS and sent == got:
+            if type(sent) in SCALARS and type(got) in SCALARS and sent == got:
                 continue
-            if found := self.difference(sent, got, item_type(container, key), in_record):
+            if found := self.difference(sent, got, item_type(container, key), checks_plain):
                 step = f".{key:.40}" if type(key) is str else f"[{key!r:.40}]"
                 return found._replace(path=step + found.path)
         return None
@@ -102,7 +140,7 @@ class Comparison:
         if is_model := is_pydantic_model(cls):
             extra, private = got.model_extra or {}, sent.__pydantic_private__ or {}
             parts += [(n, v, extra.get(n, UNSET)) for n, v in (sent.model_extra or {}).items()]
-            parts += [(n, v, getattr(got, n, UNSET)) for n, v in private.items() if is_plain(v)]
+            parts += [(n, v, getattr(got, n, UNSET)) for n, v in private.items() if _is_data(v)]
         if lost := [name for name, before, after in parts if after is UNSET is not before]:
             return _CHANGED._replace(path=f".{lost[0]}")
         if found := self._first(parts, member if is_record(member) else cls, True):
@@ -116,25 +154,30 @@ class Comparison:
         return None
 
     def _of_mappings(
-        self, sent: Mapping[Any, Any], got: Any, member: Any, in_record: bool
+        self, sent: Mapping[Any, Any], got: Any, member: Any, checks_plain: bool
     ) -> Difference | None:
         if not isinstance(got, Mapping):  # The annotation asks for a record.
             return None
         if all(type(key) is str and key in got for key in sent):
-            return self._first(((key, sent[key], got[key]) for key in sent), member, in_record)
+            return self._first(((key, sent[key], got[key]) for key in sent), member, checks_plain)
         if len(sent) != len(got):
             return Difference("arrives with other keys", "Make the annotation cover all keys")
         for before, after in zip(sent, got, strict=True):
-            if type(before) not in (str, Secret, type(after)) and key_type(member) is Any:
+            keys = key_type(member)
+            if type(before) not in (Secret, type(after)) and (
+                keys is Any or _names(keys, type(before))
+            ):
                 name = type(before).__name__
                 return Difference(
                     f"has {name} keys, which arrive as {type(after).__name__}",
                     f"Annotate it as dict[{name}, ...], or use str keys",
                 )
-        return self._first(zip(sent, sent.values(), got.values(), strict=True), member, in_record)
+        return self._first(
+            zip(sent, sent.values(), got.values(), strict=True), member, checks_plain
+        )
 
     def _of_collections(
-        self, sent: Any, got: Any, member: Any, in_record: bool
+        self, sent: Any, got: Any, member: Any, checks_plain: bool
     ) -> Difference | None:
         if isinstance(got, (set, frozenset)):
             if not isinstance(sent, (set, frozenset)):
@@ -145,7 +188,7 @@ class Comparison:
             got = [equal[item] for item in sent]
         if len(sent) != len(got):
             return _CHANGED
-        return self._first(zip(range(len(sent)), sent, got, strict=True), member, in_record)
+        return self._first(zip(range(len(sent)), sent, got, strict=True), member, checks_plain)
 
 
 _CHANGED = Difference(
@@ -153,11 +196,16 @@ _CHANGED = Difference(
     "Validators and __post_init__ run again at the receiver, so make them idempotent. Excluded, "
     "private and SecretStr fields are not sent, so pass them separately",
 )
+_OVERLAP_FIX = "Members of its union have the same JSON. Remove one, or wrap each in its own class"
+
+
+def _names(kind: Any, cls: type) -> bool:
+    return any(origin_of(each) is cls for each in members_of(kind))
 
 
 def _is_conversion(sent: Any, got: Any, kind: Any, member: Any) -> bool:
     """Returns whether the annotation asks for the other type with which a value arrives."""
-    if member is Any or any(origin_of(each) is type(sent) for each in members_of(kind)):
+    if member is Any or _names(kind, type(sent)):
         return False
     if is_record(type(sent)) and is_record(type(got)):  # Only `Page` may become `Page[int]`.
         return getattr(got, "__pydantic_generic_metadata__", {}).get("origin") is type(sent)
@@ -172,7 +220,7 @@ def _of_scalars(sent: Any, got: Any) -> Difference | None:
                 "arrives with a fixed UTC offset instead of its time zone",
                 "Send value.astimezone(UTC), and the name of the zone if the receiver needs it",
             )
-    is_comparable = isinstance(sent, type(got)) or type(sent) in SCALARS
+    is_comparable = isinstance(sent, type(got)) or {type(sent), type(got)} <= SCALARS
     # A Decimal NaN differs from itself.
     is_same = not is_comparable or sent == got or (sent != sent and got != got)  # noqa: PLR0124
     return None if is_same else _CHANGED

@@ -32,8 +32,8 @@ UNSET_FIELDS = "$quorate_unset"
 
 Decoder = Callable[[bytes], Any]
 
-_split_object = msgspec.json.Decoder(dict[str, Raw]).decode
-_split_array = msgspec.json.Decoder(list[Raw]).decode
+split_object = msgspec.json.Decoder(dict[str, Raw]).decode
+split_array = msgspec.json.Decoder(list[Raw]).decode
 _join = msgspec.json.encode
 
 
@@ -157,7 +157,7 @@ def _check_length(kind: Any, container: Any) -> Any:
 
 
 def _read_array(kind: Any, raw: bytes) -> Any:
-    items, origin, arguments = _split_array(raw), types.origin_of(kind), typing.get_args(kind)
+    items, origin, arguments = split_array(raw), types.origin_of(kind), typing.get_args(kind)
     if origin is tuple and arguments and ... not in arguments and len(items) != len(arguments):
         raise ValidationError(f"Expected `array` of length {len(arguments)}")
     return types.ARRAYS[origin](_read(types.item_type(kind, i), x) for i, x in enumerate(items))
@@ -174,7 +174,7 @@ def _read_mapping(kind: Any, raw: bytes) -> dict[Any, Any]:
 
 
 def _read_member(records: list[Any], raw: bytes, decode: Decoder | None) -> Any:
-    fields = _split_object(raw)
+    fields = split_object(raw)
     name = msgspec.json.decode(fields.pop(TYPE, b'""'), type=str)
     if len(records) == 1:
         return _read_record(records[0], fields)
@@ -214,7 +214,7 @@ def is_ambiguous(kind: Any, raw: bytes) -> bool:
     """Returns whether the JSON is an unmarked object that fits several members equally well."""
     if len(records := _records_in(kind)) < 2 or raw.lstrip()[:1] != b"{":
         return False
-    fields = _split_object(raw)
+    fields = split_object(raw)
     return TYPE not in fields and len(_fitting(records, fields)) > 1
 
 
@@ -281,12 +281,12 @@ class Writer(msgspec.Struct, frozen=True):
         objects, arrays, _ = _by_json_type(kind)
         if raw[:1] == b"[":
             if len(arrays) == 1 and isinstance(value, (list, tuple, set, frozenset)):
-                items = enumerate(zip(value, _split_array(raw), strict=True))
+                items = enumerate(zip(value, split_array(raw), strict=True))
                 raw = _join([self.mark(v, types.item_type(arrays[0], i), x) for i, (v, x) in items])
         elif types.is_record(type(value)):
             raw = self._mark_record(value, kind, raw)
         elif len(objects) == 1 and isinstance(value, Mapping):
-            pairs = zip(value.values(), _split_object(raw).items(), strict=True)
+            pairs = zip(value.values(), split_object(raw).items(), strict=True)
             raw = _join({k: self.mark(v, types.item_type(objects[0], k), x) for v, (k, x) in pairs})
         return Raw(raw)
 
@@ -295,19 +295,23 @@ class Writer(msgspec.Struct, frozen=True):
         record = next((each for each in records if types.origin_of(each) is type(value)), None)
         if record is None:
             return raw
-        fields = _split_object(raw)
+        fields = split_object(raw)
         for name, key, field_kind in types.fields_of(record).values():
             if key in fields:
                 fields[key] = self.mark(getattr(value, name), field_kind, fields[key])
+        complete = _join(fields)
         if self.keeps_unset and is_pydantic_model(record):
             self._mark_unset(value, record, fields)
         raw = _join(fields)
-        with suppress(ValidationError, ModelError):
-            if len(records) == 1 or (
-                type(_read(kind, raw)) is type(value)
-                and not (self._tolerates_markers(record) and is_ambiguous(kind, raw))
-            ):
+        if len(records) == 1:
+            return raw
+        if self._tolerates_markers(record):
+            if _keeps_class(value, kind, raw) and not is_ambiguous(kind, raw):
                 return raw
+        else:  # The omitted defaults may be all that tells the members apart for an older worker.
+            for text in raw, complete:
+                if _keeps_class(value, kind, text):
+                    return text
         return with_type(value, raw)
 
     def _tolerates_markers(self, record: Any) -> bool:
@@ -328,8 +332,14 @@ class Writer(msgspec.Struct, frozen=True):
                 fields.pop(key, None)
 
 
+def _keeps_class(value: Any, kind: Any, raw: bytes) -> bool:
+    with suppress(ValidationError, ModelError):
+        return type(_read(kind, raw)) is type(value)
+    return False
+
+
 def with_type(record: Any, raw: bytes) -> bytes:
     """Adds the name of the record's class to its JSON object."""
     if raw[:1] != b"{" or types.is_root_model(type(record)):
         return raw
-    return _join({**_split_object(raw), TYPE: _name(type(record))})
+    return _join({**split_object(raw), TYPE: _name(type(record))})

@@ -133,7 +133,7 @@ def _encode_mapping(value: Mapping[Any, Any], convert: Callable[[Any], Any]) -> 
         for name, v in value.items()
     ]
     if any(name[:1] == "$" or name == TYPE for name, _ in pairs):
-        return {TYPE: "dict", VALUE: pairs}
+        return {TYPE: "dict", VALUE: [*map(list, pairs)]}
     return dict(pairs)
 
 

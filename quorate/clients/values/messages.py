@@ -1,0 +1,122 @@
+"""Checks messages, replies and published state, whose sender does not know the receiver's type.
+
+The sender checks each record against its own class, and names that class if it is strict. The
+receiver compares those names with the classes that it has decoded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any
+
+import msgspec
+from msgspec import Raw
+
+from ...errors import PayloadInvalid
+from .. import payloads
+from ..strict_mode import warn_once, warn_or_raise
+from . import markers
+from . import type_structure as types
+from .codec import Codec
+from .comparison import is_plain
+
+
+@lru_cache(maxsize=1_000)
+def _codec_of(kind: Any) -> Codec | None:
+    with suppress(NameError):  # The class has annotations that cannot be resolved.
+        return Codec(kind, is_public=True) if payloads.is_decodable(kind) else None
+    return None
+
+
+def checked_message(value: Any, text: bytes, strict: bool) -> bytes:
+    """Returns the value's JSON, `text`, with the markers that it needs, and reports a loss."""
+    if is_plain(value):
+        return text
+
+    def checked(item: Any, raw: Raw) -> Raw:
+        return Raw(checked_message(item, bytes(raw), strict))
+
+    kind: Any = type(value)
+    is_record = types.is_record(kind)
+    if not is_record and kind not in (list, dict):
+        _warn_of_unnamed_type(kind)
+    if not is_record and isinstance(value, (list, tuple, set, frozenset)):
+        return msgspec.json.encode([*map(checked, value, markers.split_array(text))])
+    if not is_record and isinstance(value, Mapping):
+        for key_kind in {*map(type, value)} - {str}:
+            _warn_of_unnamed_type(key_kind, " key")
+        fields = markers.split_object(text)
+        if len(fields) != len(value):  # Keys such as 1 and "1" have the same JSON.
+            return Codec(Any).checked(value, text, "a message", strict)
+        items = map(checked, value.values(), fields.values())
+        return msgspec.json.encode(dict(zip(fields, items, strict=True)))
+    if (is_record or getattr(value, "tzinfo", None)) and (codec := _codec_of(kind)):
+        text = codec.checked(value, text, f"the {kind.__name__} in a message", strict)
+    return markers.with_type(value, text) if strict and is_record else text
+
+
+def _warn_of_unnamed_type(kind: type, role: str = "") -> None:
+    """Only warns, even in a strict application, because the receiver's type may well be right."""
+    warn_once(
+        f"the {kind.__name__}{role} in a message, reply or published state arrives as plain JSON "
+        f"unless the receiver's type names {kind.__name__}, which Quorate cannot check. Put it in "
+        "a field of a dataclass or model, or convert it before you send it",
+        once_per=("unnamed type in a message", kind.__name__, role),
+    )
+
+
+def check_received(
+    codec: Codec, value: Any, text: bytes, what: str, *, strict: bool, place: Hashable
+) -> None:
+    """Warns, or raises PayloadInvalid if `strict`, if a record may have got another class."""
+    if (codec.has_choice or markers.PREFIX in text) and (
+        problem := next(_problems(codec.kind, value, text.lstrip()), None)
+    ):
+        warn_or_raise(strict, PayloadInvalid(f"{what} {problem}"), once_per=("received", place))
+
+
+def _problems(kind: Any, value: Any, text: bytes) -> Iterator[str]:
+    if text[:1] not in b"{[" or type(value) is Raw:
+        return
+    cls: Any = type(value)
+    member = types.member_for(kind, value)
+    parts: list[tuple[Any, Any, Raw]] = []
+    if types.is_root_model(cls):
+        parts = [(types.item_type(cls, "root"), value.root, Raw(text))]
+    elif text[:1] == b"{":
+        fields = markers.split_object(text)
+        if problem := _problem_with_class(kind, cls, fields, text):
+            yield problem
+        if types.is_record(cls):
+            declared = types.fields_of(member if types.is_record(member) else cls).values()
+            parts = [(k, getattr(value, n), fields[key]) for n, key, k in declared if key in fields]
+        elif isinstance(value, Mapping):
+            raws = [fields[k] for k in value] if value.keys() <= fields.keys() else fields.values()
+            pairs = zip(value, raws, strict=False)
+            parts = [(types.item_type(member, key), value[key], raw) for key, raw in pairs]
+    elif isinstance(value, (set, frozenset)):  # A set has lost the order of the array.
+        item = Codec(types.item_type(member, 0))
+        parts = [(item.kind, item.decode(bytes(raw)), raw) for raw in markers.split_array(text)]
+    elif isinstance(value, (list, tuple)):
+        pairs = zip(value, markers.split_array(text), strict=False)
+        parts = [(types.item_type(member, i), each, raw) for i, (each, raw) in enumerate(pairs)]
+    for part_kind, part, raw in parts:
+        yield from _problems(part_kind, part, bytes(raw))
+
+
+def _problem_with_class(kind: Any, cls: type, fields: dict[str, Raw], text: bytes) -> str | None:
+    if markers.TYPE in fields:
+        sent = str(msgspec.json.decode(fields[markers.TYPE]))
+        if sent.partition("[")[0] != cls.__name__.partition("[")[0]:  # `Page` fits `Page[int]`.
+            return (
+                f"has a value that was sent as {sent!r:.80} but arrives as {cls.__name__}. Name "
+                "the sender's class in the receiver's type, or send a dict"
+            )
+    elif markers.is_ambiguous(kind, text):
+        return (
+            f"fits several members of {kind}. Send it from a strict Scheduler, or name its class "
+            f'in the field "{markers.TYPE}"'
+        )
+    return None
