@@ -118,10 +118,13 @@ def run_send(args: Namespace) -> None:
 
 def run_request(args: Namespace) -> None:
     """Runs `quorate messages request`."""
+    import msgspec
+
     recipient, message = _recipient(args), {**_message(args), "timeout": args.timeout}
-    _json_printer(with_client(args, lambda client: client.messages.request(recipient, **message)))(
-        args
+    reply = with_client(  # Raw, because a reply's markers are no reason for a warning here.
+        args, lambda client: client.messages.request(recipient, returns=msgspec.Raw, **message)
     )
+    _json_printer(msgspec.json.decode(reply))(args)
 
 
 async def run_list(client: Client, args: Namespace) -> Printer:

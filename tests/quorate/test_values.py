@@ -22,6 +22,7 @@ from quorate.clients import payloads, strict_mode
 from quorate.clients.values.codec import Codec
 from quorate.clients.values.comparison import is_plain
 from quorate.clients.values.messages import check_received, checked_message
+from quorate.contrib.celery import serialization
 from quorate.errors import JobFailed, MessageRejected, NonRetryable, PayloadInvalid
 from quorate.testing import ContextStub, eager, local_node, run_task
 
@@ -266,6 +267,10 @@ def test_a_union_of_closed_models_stays_readable_without_markers() -> None:
     assert "unset" in lost.problem
 
 
+def test_celery_values_are_plain_and_so_get_no_warning() -> None:
+    assert is_plain(serialization.encode({"$ref": (Decimal(1), Colour.RED)}))
+
+
 async def test_the_test_kit_marks_messages_like_a_client() -> None:
     @Scheduler(strict=True).task()
     async def listen(ctx: Context) -> str:
@@ -359,6 +364,8 @@ def test_records_inside_a_message_are_preserved(
         (Any, Decimal(1), True, "the Decimal in a message"),
         (Any, {"a": [Colour.RED]}, False, "the Colour in a message"),
         (Any, {1: 2}, False, "the int key in a message"),
+        (Approved | dict, {"order": 1, "z": 2}, False, "fits several members"),
+        (Approved | Decimal | str, "007", False, "fits several members"),
         (list[Cents], [Cents(amount=1)], False, "arrives with another value"),
         (list[Approved | Declined], [Declined(order=1)], False, "fits several members"),
     ],

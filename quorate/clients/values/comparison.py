@@ -108,8 +108,8 @@ class Comparison:
                 f"is sent as {name} but arrives as {type(got).__name__}",
                 _OVERLAP_FIX
                 if is_named
-                else f"Name {name} in the type annotation (a lambda has none), or convert the value "
-                "before you send it",
+                else f"Name {name} in the type annotation (a lambda has none), or convert the "
+                "value before you send it",
             )
         if is_record(type(sent)):
             return self._of_records(sent, got, member)

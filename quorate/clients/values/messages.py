@@ -71,16 +71,20 @@ def check_received(
     codec: Codec, value: Any, text: bytes, what: str, *, strict: bool, place: Hashable
 ) -> None:
     """Warns, or raises PayloadInvalid if `strict`, if a record may have got another class."""
-    if (codec.has_choice or markers.PREFIX in text) and (
+    if (codec.has_choice or codec.has_overlap or markers.PREFIX in text) and (
         problem := next(_problems(codec.kind, value, text.lstrip()), None)
     ):
         warn_or_raise(strict, PayloadInvalid(f"{what} {problem}"), once_per=("received", place))
 
 
-def _problems(kind: Any, value: Any, text: bytes) -> Iterator[str]:
-    if text[:1] not in b"{[" or type(value) is Raw:
-        return
+def _problems(kind: Any, value: Any, text: bytes, in_record: bool = False) -> Iterator[str]:
     cls: Any = type(value)
+    plain = {b"{": dict, b'"': str}.get(text[:1], cls)
+    is_unchecked = not in_record and markers.PREFIX not in text  # The sender checks a record.
+    if is_unchecked and plain is not cls and plain in map(types.origin_of, types.members_of(kind)):
+        yield f"fits several members of {kind}. Remove {plain.__name__} from that union"
+    if text[:1] not in b"{[" or cls is Raw:
+        return
     member = types.member_for(kind, value)
     parts: list[tuple[Any, Any, Raw]] = []
     if types.is_root_model(cls):
@@ -103,7 +107,7 @@ def _problems(kind: Any, value: Any, text: bytes) -> Iterator[str]:
         pairs = zip(value, markers.split_array(text), strict=False)
         parts = [(types.item_type(member, i), each, raw) for i, (each, raw) in enumerate(pairs)]
     for part_kind, part, raw in parts:
-        yield from _problems(part_kind, part, bytes(raw))
+        yield from _problems(part_kind, part, bytes(raw), in_record or types.is_record(cls))
 
 
 def _problem_with_class(kind: Any, cls: type, fields: dict[str, Raw], text: bytes) -> str | None:
