@@ -187,7 +187,8 @@ class KeyTable(Generic[R]):
         return None
 
     def _read(self, page: Page) -> tuple[list[str], list[R]]:
-        keys, records = _decoder(self._record).decode(decompress(bytes(page.data)))
+        record_type: type = self._record
+        keys, records = _decoder(record_type).decode(decompress(bytes(page.data)))
         for record in records if page.set_back_ms else ():
             record.expires_ms = max(record.expires_ms - page.set_back_ms, 1)
         return keys, records

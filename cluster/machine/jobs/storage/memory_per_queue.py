@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 CHUNK_SIZE = 500
 SAMPLE_SIZE, STEP_MIN = 500, 8
-GOLDEN_RATIO = 0.618_033_988_75  # Its multiples fall in step with no pattern in the ids.
+GOLDEN_RATIO = 40_503  # Of 65,536. Its multiples fall in step with no pattern in the ids.
 ROW_BYTES = 400  # per job, without its payload
 
 
@@ -50,4 +50,6 @@ def bytes_per_queue(state: State) -> YieldingSearch[Counter[str]]:
 
 def _sample(first: int, count: int, step: int) -> list[int]:
     """Return one of every `step` numbers."""
-    return [first + int((n + n * GOLDEN_RATIO % 1) * step) for n in range(count // step)]
+    return [
+        first + n * step + n * GOLDEN_RATIO % 65_536 * step // 65_536 for n in range(count // step)
+    ]
