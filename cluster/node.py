@@ -338,7 +338,7 @@ class Node:
             "fast_lane_submissions": self.serving.submitted_total,
             "assigned_jobs": self.dispatcher.assigned_total,
             "dead_letters_dropped": self.pruner.purged_total + self.step_pruner.purged_total,
-            "events_usage_ratio": raft.state.tables.events.usage_ratio(),
+            "events_usage_ratio": raft.state.tables.events.usage_per_mille() / 1000,
             "actor_restarts": self.leader_duties.restarts_total,
             "listener_errors": raft.listener_errors_total,
         }

@@ -54,6 +54,7 @@ PreviewBytes = Annotated[
 ]
 
 
+LimitKeyText = Annotated[str, Meta(extra_json_schema={"pattern": "^([^=]+=|[^=:]+:)"})]
 MetadataTexts = Annotated[
     tuple[MetadataText, ...],
     Meta(
@@ -89,7 +90,7 @@ class JobsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
         ),
     ] = ""
     limit_key: Annotated[
-        tuple[str, ...],
+        tuple[LimitKeyText, ...],
         Meta(
             max_length=METADATA_MAX,
             description="A limit key, as customer=42. If repeated, all must match.",

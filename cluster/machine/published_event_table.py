@@ -107,14 +107,15 @@ class HandledEvents(KeyedTable[str, HandledEvent]):
 
     def _count(self, tenant: str, size: int) -> None:
         self._bytes.add(tenant, size)
-        if self._shares_used(tenant) > 1:
+        if self._shares_used(tenant) > EVENTS_SHARE * BYTES_SHARE:
             self._beyond_share.add(tenant)
         else:
             self._beyond_share.discard(tenant)
 
-    def _shares_used(self, tenant: str) -> float:
+    def _shares_used(self, tenant: str) -> int:
+        """Return the tenant's use of its shares. A whole share is EVENTS_SHARE * BYTES_SHARE."""
         size = self._bytes.by_owner.get(tenant, 0)
-        return max(len(self._by_tenant[tenant]) / EVENTS_SHARE, size / BYTES_SHARE)
+        return max(len(self._by_tenant[tenant]) * BYTES_SHARE, size * EVENTS_SHARE)
 
     @property
     def total_bytes(self) -> int:
@@ -149,10 +150,10 @@ class Events(KeyedTable[str, Event]):
             state, prefix_owner(name), growth, limit=BYTES_MAX, share=BYTES_SHARE
         )
 
-    def usage_ratio(self) -> float:
+    def usage_per_mille(self) -> int:
         """Return the share of the limits that is used by events that will not make room."""
         names, size = len(self) - len(self.handled), self._bytes.total - self.handled.total_bytes
-        return max(names / EVENTS_MAX, size / BYTES_MAX)
+        return max(1000 * names // EVENTS_MAX, 1000 * size // BYTES_MAX)
 
     def has_room_for_name(self, state: State, name: str) -> bool:
         return name in self.by_name or self._names.has_room(

@@ -56,7 +56,7 @@ def test_handled_events_are_never_refused_and_leave_no_timers() -> None:
     assert isinstance(cluster.send("other", size=1_000), EventDelivered)
     events = cluster.state.tables.events
     assert {*events.by_name} == {"other", *(f"payment:{n}" for n in ("unmatched", *range(82, 100)))}
-    assert events.usage_ratio() <= 0.1
+    assert events.usage_per_mille() <= 100
     assert cluster.state.timers.key_buckets <= 20
     cluster.tell(after_ms=2 * DAY_MS)
     assert (len(events), len(events.handled)) == (0, 0)
