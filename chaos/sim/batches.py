@@ -22,7 +22,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from quorate import Batch, Scheduler
 from quorate.executors import Executor
-from quorate.executors.base import Tools
+from quorate.executors.base import NeverStarted, Tools
 from quorate.executors.batched import Batched
 
 if TYPE_CHECKING:
@@ -96,7 +96,8 @@ class BatchWorker(SimWorker):
         )
 
     async def _run(self, key: Key, job: Assignment) -> None:
-        executor, about = self._executors[job.name], SimpleNamespace(job_number=job.job_id, key=key)
+        executor = self._executors[job.name]
+        about = SimpleNamespace(job_number=job.job_id, key=key, admit=lambda: self._admit(key))
         kind = "done"
         try:
             result = await executor.start(job.payload, lambda: about)  # type: ignore[arg-type,return-value]
@@ -105,6 +106,10 @@ class BatchWorker(SimWorker):
             if not self.alive:
                 raise
             kind = self._ends.get(key, "")
+        except Exception as error:
+            # The loop reports a task's error only when the task is freed, and `_tasks` holds it.
+            self.world.fail(f"the batch executor raised {error!r} for job {job.job_id}")
+            raise
         del self.running[key], self._tasks[key]
         self._ends.pop(key, None)
         self.stopping.discard(key)
@@ -116,6 +121,14 @@ class BatchWorker(SimWorker):
         elif kind == "failed":
             self._say(kind, (*key, "cancelled", "as the cluster asked", False, None))
         self._freed()
+
+    def _admit(self, key: Key) -> None:
+        """Models `Context.admit`: a draining worker hands back a job that has not started."""
+        if self.draining and key not in self.stopping:
+            self._ends[key] = "released"
+            self.stopping.add(key)
+        if key in self.stopping:
+            raise NeverStarted
 
     def _compare(self, job: Assignment, result: Any) -> None:
         """Check that a job got its own result or, when coalesced, a result for the same key."""

@@ -19,3 +19,9 @@ def test_who_compares_would_notice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Batched, "_run", lambda self, members: run(self, members[::-1]))
     report = run_seed(1, 0.2, batches=True)
     assert "asked for" in report.failures[0] or "was lost" in report.failures[0]
+
+
+def test_an_error_of_the_executor_is_the_first_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(Batched, "_wait")
+    report = run_seed(1, 0.2, batches=True)
+    assert "the batch executor raised AttributeError" in report.failures[0]
