@@ -150,7 +150,7 @@ class WorkerStepStore(Store):
         return await self._link.keep(self.key, output) if self._link.keep else output
 
     def send_move(self, move: DurableRequest) -> asyncio.Future[MoveAnswer]:
-        answer: asyncio.Future[MoveAnswer] = self._loop.create_future()
+        answer: asyncio.Future[MoveAnswer] = asyncio.Future(loop=self._loop)  # skips a loop hook
         self.waiting.append((move, answer))
         if not self.is_busy:
             self._link.wake(self)
