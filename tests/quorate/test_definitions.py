@@ -204,13 +204,19 @@ def test_a_function_that_no_payload_could_fill_is_refused() -> None:
     def several(*orders: int) -> None: ...
     def named(**orders: int) -> None: ...
     def unnamed(order: int, /) -> None: ...
-    def either(order: Retry | Parcel) -> None: ...
+    def either(order: Parcel | dict[str, int]) -> None: ...
 
     for function in (several, named, unnamed, either):
         with pytest.raises(
             TaskDefinitionError, match=f"task {function.__name__}: .*(order|Parcel)"
         ):
             Scheduler().task()(function)
+
+
+def test_a_union_of_record_classes_is_accepted() -> None:
+    def either(order: Retry | Parcel) -> None: ...
+
+    assert Scheduler().task()(either).signature().bind(b'{"grams": 1}') == {"order": Parcel(1)}
 
 
 def test_non_retryable_takes_only_exception_classes() -> None:

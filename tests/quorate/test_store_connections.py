@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import threading
 from collections.abc import Callable, Iterator
 from typing import Any, ClassVar
@@ -60,7 +61,7 @@ def test_a_thread_that_waits_for_a_new_connection_shares_it(
     store: type[Store], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     outputs, lock = LargeOutputStore("counted://outputs"), Watched()
-    monkeypatch.setattr(outputs, "_opening", lock)
+    monkeypatch.setattr(outputs, "_opening", {os.getpid(): lock})
     is_slow, may_end = threading.Event(), threading.Event()
     slow = threading.Thread(target=outputs.put, args=(2, 1, b"slow"), daemon=True)
 
