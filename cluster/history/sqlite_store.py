@@ -212,10 +212,10 @@ class HistoryDatabase:
         for start, stop in _bands(batch.ids):
             stored_indexes: dict[int, int] = {}
             with self.lock:
-                chunks = list(self._readable_chunks(batch.ids[start] >> BAND_BITS))
-            for chunk in chunks:
-                for job_id, index in zip(chunk.ids, chunk.indexes, strict=True):
-                    stored_indexes[job_id] = max(index, stored_indexes.get(job_id, 0))
+                # Decode one chunk at a time: a chunk's size is bounded, but a band's size is not.
+                for chunk in self._readable_chunks(batch.ids[start], batch.ids[stop - 1]):
+                    for job_id, index in zip(chunk.ids, chunk.indexes, strict=True):
+                        stored_indexes[job_id] = max(index, stored_indexes.get(job_id, 0))
             new_positions += [
                 position
                 for position in range(start, stop)
@@ -451,9 +451,11 @@ class HistoryDatabase:
         self.recent_chunks.clear()
         self._db = connect(self._path)
 
-    def _readable_chunks(self, band: int) -> Iterator[Chunk]:
-        """Yields the chunks of a band, skipping damaged ones. A later lookup reports the damage."""
-        for (chunk_id,) in self._read("SELECT id FROM chunk WHERE band = ?", (band,)):
+    def _readable_chunks(self, first_id: int, last_id: int) -> Iterator[Chunk]:
+        """Yields the chunks that overlap a range of job ids within one band. Damaged chunks are
+        skipped, and a later lookup reports the damage."""
+        sql = "SELECT id FROM chunk WHERE band = ? AND first_id <= ? AND last_id >= ?"
+        for (chunk_id,) in self._read(sql, (first_id >> BAND_BITS, last_id, first_id)):
             with contextlib.suppress(HistoryDamagedError):
                 yield self.chunk(chunk_id)
 

@@ -84,3 +84,29 @@ def test_the_cache_evicts_chunks_to_stay_within_its_limit(tmp_path: Path) -> Non
     store.forget()
     assert store.cached_bytes == 0
     store.close()
+
+
+def test_a_replay_does_not_hold_all_stored_chunks_in_memory(tmp_path: Path, traced: None) -> None:
+    store = HistoryDatabase(tmp_path / "history.sqlite", cache_bytes=0)
+    log = "x" * 100_000
+    rows = [job(number, number, "failed", log=log) for number in range(1, 51)]
+    for row in rows[:-1]:
+        store.write(ended([row]), row.index, durable=False)
+    replayed = ended(rows)
+    tracemalloc.clear_traces()
+    assert store.without_stored(replayed).ids == [50]
+    assert tracemalloc.get_traced_memory()[1] < 15 * len(log)
+    store.close()
+
+
+def test_a_replay_reads_only_the_chunks_that_may_hold_its_jobs(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = HistoryDatabase(tmp_path / "history.sqlite")
+    for first in (1, 3, 5, 7):
+        store.write(ended([job(first), job(first + 1)]), 1, durable=False)
+    read, chunk = list[int](), store.chunk
+    monkeypatch.setattr(store, "chunk", lambda chunk_id: read.append(chunk_id) or chunk(chunk_id))
+    assert not store.without_stored(ended([job(4), job(5)]))
+    assert len(read) == 2
+    store.close()
