@@ -60,17 +60,20 @@ async def test_a_cluster_reports_a_full_disk_and_recovers_with_space(small_disk:
             return status == 503 and answer["code"] == "disk_full"
 
         await cluster.until(refused, "the disks to be full", 60)
-        # The leader names the full nodes. Once it has stepped down, a node names only itself.
-        assert "disk full: on" in refusal["detail"] or "disk is full" in refusal["detail"]
-        assert any(node.raft in refusal["detail"] for node in cluster.nodes)
         assert all(node.is_running for node in cluster.nodes)
 
         async def is_counted() -> bool:
             metrics = await cluster.get("/metrics")
             return any(line.startswith("quorate_raft_disk_full 1") for line in metrics.splitlines())
 
-        await cluster.until(is_counted, "the node that was asked to be full as well")
-        filler.unlink()
+        if "enlarge the volume" in refusal["detail"]:  # The account has noticed before the journal.
+            assert "jobs: " in refusal["detail"]
+        else:
+            # The leader names the full nodes. Once it has stepped down, a node names only itself.
+            assert "disk full: on" in refusal["detail"] or "disk is full" in refusal["detail"]
+            assert any(node.raft in refusal["detail"] for node in cluster.nodes)
+            await cluster.until(is_counted, "the node that was asked to be full as well")
+        assert not failed(["mount", "-o", "remount,size=4g", str(small_disk)])
 
         async def accepted() -> bool:
             status, _ = await cluster.request("POST", "/v1/jobs", json={"name": "small"})

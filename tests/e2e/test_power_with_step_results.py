@@ -33,6 +33,7 @@ async def test_saved_results_outlive_a_loss_of_power(tmp_path: Path) -> None:
     operations.begin()
     ledger, ids = {"E2E_FOLDER": str(tmp_path)}, list[str]()
     flags = [*FLAGS, "--snapshot-journal-mb", "7"]  # The later results are only in the journal.
+    flags += ["--memory-limit-mb", "300"]  # Cold values may keep a 32nd of this.
     env = {**operations.env, **ledger}
     async with (
         LocalCluster(before, flags=flags, env=env, places=places, logs=logs) as cluster,

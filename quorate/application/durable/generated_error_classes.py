@@ -20,7 +20,7 @@ LAZY_BASES = frozenset({"botocore.exceptions:ClientError"})
 _places = WeakKeyDictionary[type, str]()  # the class that each stand-in replaces
 
 
-def inherit_generated(stand_in: type, place: str, base: type[Any]) -> None:
+def inherit_generated(stand_in: type, place: str, base: Any) -> None:
     """Adds the subclasses of `base` that are named `place` to the bases of `stand_in`."""
     if place_of(base) in LAZY_BASES:
         _places[stand_in] = place
