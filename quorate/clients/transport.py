@@ -500,6 +500,7 @@ class _Retries:
     unknown_outcome: OutcomeUnknown | None = None  # A later refusal does not resolve this.
     _refusal: QuorateError | None = None  # More informative than a later timeout.
     _tries = 0
+    _poll_used_seconds = 0.0
 
     def __init__(
         self,
@@ -524,7 +525,6 @@ class _Retries:
         self.seconds, self._answer_seconds, self._replayable = seconds, answer_seconds, replayable
         self._deadline = sync_async_bridge.now() + seconds - waited_seconds
         self.poll_seconds = max(0.0, answer_seconds - ATTEMPT_TIMEOUT_SECONDS)
-        self._poll_left_seconds = self.poll_seconds
         self._error_by_node: dict[str, str] = {}  # The last error of each node that failed.
         self.timeout = Timeout(
             min(answer_seconds, first_seconds + self.poll_seconds), connect_seconds
@@ -534,9 +534,10 @@ class _Retries:
         """Returns the pause before the next try, or raises the request's error if time is up."""
         timeout, errors, node_count = self.timeout, self._error_by_node, len(self._nodes)
         self._tries += 1
-        polled = min(_polled_seconds(failure, took_seconds, timeout), self._poll_left_seconds)
+        poll_left_seconds = self.poll_seconds - self._poll_used_seconds
+        polled = min(_polled_seconds(failure, took_seconds, timeout), poll_left_seconds)
         self._deadline += polled
-        self._poll_left_seconds -= polled
+        self._poll_used_seconds += polled
         backoff = _pause_seconds(self._tries, node_count, failure.wait_seconds)
         remaining_seconds = self._deadline - sync_async_bridge.now() - backoff
         # Keep the earlier error if the last try had hardly any time.
