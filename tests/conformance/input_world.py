@@ -146,6 +146,7 @@ EXAMPLES: dict[str, list[Any]] = {
     "LockRequest": [{"owner": "o"}],
     "LockRenewal": [{"owner": "o"}],
     "BulkRequest": [{"ids": ["<job>"]}, {"filter": {"name": "t"}}],
+    "BulkCancelRequest": [{"ids": ["<job>"]}, {"filter": {"name": "t"}}],
     "BulkRetryRequest": [{"ids": ["<job>"]}, {"filter": {"name": "t"}}],
     "StatusRequest": [{"ids": ["<job>"]}, {"filter": {"name": "t"}}],
     "ClonesRequest": [{"filter": {"queue": "<dead_queue>"}}],

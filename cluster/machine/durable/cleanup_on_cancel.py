@@ -52,9 +52,9 @@ def end_if_cancellation_ignored(state: State, job: Job, effects: Effects) -> boo
     whether the job was ended."""
     table = state.tables.functions
     row = table.find(job.id)
-    if row is None or not table.may_ignore_cancellation(row, job.attempt):
+    if row is None or (record := row.cancellation()) is None:
         return False
-    if (record := row.cancellation()) is None:
+    if not table.may_ignore_cancellation(row, job.attempt):
         return False
     if record.event_number:
         effects.jobs_stopped.append((job.worker_id, job.id, job.attempt))

@@ -7,6 +7,7 @@ them.
 
 from __future__ import annotations
 
+from operator import attrgetter, indexOf
 from typing import TYPE_CHECKING, Annotated
 
 from msgspec import Meta, Struct, json
@@ -138,7 +139,11 @@ class Function(Struct, array_like=True, gc=False):
         )
 
     def cancellation(self) -> Record | None:
-        return next((record for record in self.records if record.kind == CANCELLED), None)
+        # Each move of a worker of an earlier release asks this, so the search runs in C.
+        try:
+            return self.records[indexOf(map(attrgetter("kind"), self.records), CANCELLED)]
+        except ValueError:
+            return None
 
     def new_cancellation(self, reason: str, now_ms: int, attempt: int) -> Record:
         value = json.encode(reason)
