@@ -35,10 +35,13 @@ const leaving = new AbortController();
 let workerId, ttlMs, registering;
 let preferred = 0; // the index of the node that answered last
 
-// Throws for a value that JSON cannot carry. JSON.stringify alone would turn NaN into null.
+// Throws for a value that JSON cannot carry. JSON.stringify alone would turn NaN into null, and a Map into {}.
 function encode(body) {
   return JSON.stringify(body, (_, value) => {
     if (typeof value === "number" && !Number.isFinite(value)) throw new TypeError(`${value} is not JSON`);
+    const kind = Object.prototype.toString.call(value).slice(8, -1);
+    if (/^((Weak)?(Map|Set)|.*Iterator.*|(Async)?Generator|Promise|RegExp|ArrayBuffer)$/.test(kind))
+      throw new TypeError(`convert the ${kind} to an array, a string or a plain object`);
     return value;
   });
 }

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 import msgspec
 
-from ..errors import QuorateError
+from ..errors import OutcomeUnknown, QuorateError
 from ..wire import decoders
 from ..wire.base import Page
 from ..wire.bulk_operations import ItemResult
@@ -53,8 +53,9 @@ __all__ = [
 T = TypeVar("T")
 
 
-def read(raw: bytes, kind: type[T]) -> T:
-    """Decodes the JSON `raw` as `kind`. Raises QuorateError if it does not match."""
+def read(raw: bytes, kind: type[T], method: str = "GET") -> T:
+    """Decodes the JSON `raw` as `kind`. Raises QuorateError if it does not match, or OutcomeUnknown
+    if the request had a `method` that writes."""
     try:
         return decoders.decode(raw, type=kind, strict=False)
     except msgspec.ValidationError as validation_error:
@@ -62,8 +63,13 @@ def read(raw: bytes, kind: type[T]) -> T:
         try:
             return decoders.convert(json.loads(raw), kind, strict=False)
         except (ValueError, RecursionError):
-            raise QuorateError(
-                f"cannot read the node's answer: {validation_error}"
-            ) from validation_error
+            raise _unreadable(validation_error, method) from validation_error
     except (msgspec.MsgspecError, RecursionError) as error:
-        raise QuorateError(f"cannot read the node's answer: {error}") from error
+        raise _unreadable(error, method) from error
+
+
+def _unreadable(error: Exception, method: str) -> QuorateError:
+    message = f"cannot read the node's answer: {error}"
+    if method != "GET":
+        return OutcomeUnknown(f"{message}; the request may have been applied")
+    return QuorateError(message)

@@ -19,6 +19,7 @@ from ..errors import (
     BatchRefused,
     ClientClosed,
     ClosedMeanwhile,
+    OutcomeUnknown,
     PayloadTooLarge,
     QuorateError,
     Unavailable,
@@ -111,11 +112,12 @@ def _ids_and_errors(body: bytes, job_count: int) -> IdsAndErrors:
     try:
         response = _decode_batch_response(body)
     except msgspec.MsgspecError as error:
-        raise QuorateError(
-            f"the node's response to a batch submission is malformed: {error}"
+        raise OutcomeUnknown(
+            f"the node's response to a batch submission is malformed: {error}; "
+            "the jobs may have been submitted"
         ) from error
     if len(response.ids) != job_count:
-        raise QuorateError(
+        raise OutcomeUnknown(
             "the response to a batch submission is inconsistent: the node answered "
             f"{len(response.ids)} ids for {job_count} jobs"
         )
@@ -226,7 +228,7 @@ async def submit_one(transport: Transport, request: JobRequest) -> str:
     job."""
     (job_id,), errors = await post_batch(transport, encode_requests((request,)))
     if errors or job_id is None:
-        raise errors.get(0) or QuorateError(_NO_ID_OR_ERROR)
+        raise errors.get(0) or OutcomeUnknown(_NO_ID_OR_ERROR)
     return job_id
 
 
@@ -350,7 +352,7 @@ class BatchingSubmitter:
             if job_id is not None and index not in errors:
                 item.future.set_result(job_id)
             else:
-                item.future.set_exception(errors.get(index) or QuorateError(_NO_ID_OR_ERROR))
+                item.future.set_exception(errors.get(index) or OutcomeUnknown(_NO_ID_OR_ERROR))
 
     def _on_batch_failed(
         self, batch: Sequence[_PendingSubmission], error: Exception, started_at: float

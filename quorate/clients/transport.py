@@ -281,7 +281,12 @@ class Transport:
         response = await self.request(
             method, path, raw, params=params, replayable=replayable, answer_seconds=answer_seconds
         )
-        return response.json()
+        try:
+            return response.json()
+        except QuorateError as error:
+            if method == "GET":
+                raise
+            raise OutcomeUnknown(f"{error}; the request may have been applied") from error
 
     async def request(
         self,

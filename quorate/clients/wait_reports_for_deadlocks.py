@@ -7,6 +7,7 @@ The cluster rejects a wait that can never end because its target depends on the 
 from __future__ import annotations
 
 import asyncio
+from asyncio.tasks import sleep  # A test may have replaced `asyncio.sleep` with a mock.
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from contextvars import ContextVar
@@ -79,7 +80,7 @@ async def detecting_deadlock(
                     refusals.append(error)
                     interrupt_scope.reschedule(0.0)
                 return
-            await asyncio.sleep(pause)
+            await sleep(pause)
             pause = min(2 * pause, PAUSE_SECONDS_MAX)
 
     async def report_end() -> None:

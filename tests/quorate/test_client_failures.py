@@ -231,3 +231,25 @@ def test_one_key_for_different_items_is_refused(quorate_node: str) -> None:
         == 2
     )
     app.sync_parts()[1].stop()
+
+
+@pytest.mark.parametrize("page", ["proxy page", '{"ids": []}'])
+async def test_an_unreadable_success_leaves_a_write_unknown(page: str) -> None:
+    async def answer(request: web.BaseRequest) -> web.Response:
+        return web.Response(text=page)
+
+    async with (
+        RawTestServer(answer) as server,
+        Client(f"127.0.0.1:{server.port}", follow_members=False) as client,
+    ):
+        for write in (client.submit, client.jobs.clone):
+            with pytest.raises(OutcomeUnknown):
+                await write("1")
+        with pytest.raises(QuorateError) as of_read:
+            await client.jobs.get("1")
+        assert not isinstance(of_read.value, OutcomeUnknown)
+        if page == "proxy page":
+            with pytest.raises(OutcomeUnknown):
+                await client.transport.json("POST", "/v1/jobs")
+            with pytest.raises(OutcomeUnknown):
+                await client.templates.submit("t")

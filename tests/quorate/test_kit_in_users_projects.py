@@ -94,3 +94,16 @@ def test_the_parsers_of_earlier_releases_are_attributes_of_their_package() -> No
     source = "import quorate.parsing as p; p.sizes, p.moments.parse_moment, p.switches, p.traces\n"
     source += "from quorate.parsing import *; durations; assert not hasattr(p, 'other')"
     subprocess.run([sys.executable, "-c", source], cwd=ROOT, check=True)
+
+
+def test_a_mock_of_asyncio_sleep_does_not_reach_the_renewal_of_a_lock() -> None:
+    app = Scheduler("http://127.0.0.1:1")
+
+    @app.task(name="locked")
+    async def locked() -> None:
+        async with app.lock("door"):
+            await asyncio.tasks.sleep(0)
+
+    with patch("asyncio.sleep", side_effect=AssertionError) as sleep, eager(app):
+        locked.submit_sync().result()
+    sleep.assert_not_called()

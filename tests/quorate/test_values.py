@@ -486,3 +486,17 @@ def test_a_loss_is_reported_exactly_if_the_value_changes(erases: bool, data: st.
     text, lost = Codec(kind).preserve(value, payloads.encode_payload(value), strict=True)
     assert (exact(Codec(kind).decode(text)) == exact(value)) == (lost is None)
     assert erases or lost is None
+
+
+def test_the_advice_for_an_unvalidated_enum_default_works() -> None:
+    class Paint(BaseModel, use_enum_values=True):
+        colour: Colour = Colour.RED
+
+    class Validated(Paint, validate_default=True):
+        pass
+
+    text = b'{"colour":"red"}'
+    with pytest.raises(PayloadInvalid, match="validate_default=True"):
+        Codec(Paint).checked(Paint(), text, "the paint", True)
+    codec = Codec(Validated)
+    assert codec.decode(codec.checked(Validated(), text, "the paint", True)) == Validated()

@@ -40,6 +40,7 @@ const tasks = {
   holds: async (_, job) => { await job.progress(0.5, "half"); await hold(job.signal); },
   divides: async (_, job) => { job.progress(0 / 0); await job.progress(1 / 0, 1n); return 1; },
   ignores: () => hold(),
+  collects: async (kind) => ({ items: new globalThis[kind]([[1, 2]]) }),
 """
 
 
@@ -344,3 +345,11 @@ async def test_a_proxy_loses_no_step(worker: Subject, observed: ObservedNode) ->
 async def test_bad_progress_does_not_fail_a_job(worker: Subject, observed: ObservedNode) -> None:
     await worker.start()
     assert (await observed.finished(await observed.add("divides", max_retries=0)))["output"] == 1
+
+
+@pytest.mark.parametrize("worker", ["javascript"], indirect=True)
+async def test_a_map_or_set_fails_the_job(worker: Subject, observed: ObservedNode) -> None:
+    await worker.start()
+    for kind in ("Map", "Set"):
+        job = await observed.finished(await observed.add("collects", kind))
+        assert (job["status"], job["error_type"]) == ("failed", "payload_invalid")

@@ -57,12 +57,11 @@ class Resource(Generic[V]):
         answer_seconds: float = ATTEMPT_TIMEOUT_SECONDS,
     ) -> T:
         """Sends `body` as JSON through `Transport.request`, and decodes the response as `view`."""
-        raw = None if body is None else payloads.encode_payload(body)
         response = await self._transport.request(
-            method, path, raw, params=params, headers=headers, replayable=replayable,
-            answer_seconds=answer_seconds,
+            method, path, None if body is None else payloads.encode_payload(body),
+            params=params, headers=headers, replayable=replayable, answer_seconds=answer_seconds,
         )  # fmt: skip
-        return read(response.body, view)
+        return read(response.body, view, method)
 
     async def _get(self, name: str, consistency: Consistency | None) -> V:
         return await self._request(

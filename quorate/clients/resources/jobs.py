@@ -278,7 +278,7 @@ class Jobs(Resource[JobView]):
             "POST", f"/v1/jobs/{verb}", body, params=params, replayable=is_replayable,
             answer_seconds=seconds,
         )  # fmt: skip
-        items = read(response.body, BulkAnswer).items
+        items = read(response.body, BulkAnswer, "GET" if verb == "status" else "POST").items
         if verb == "cancel" and response.is_repeated and id_list is not None:
             statuses = {item.id: item for item in await self.status_many(id_list)}
             cancelled_ids = {each for each, item in statuses.items() if item.status == CANCELLED}

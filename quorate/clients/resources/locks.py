@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import copy
+import inspect
 import os
 import secrets
 import socket
+import sys
 import threading
+from asyncio.tasks import sleep  # A test may have replaced `asyncio.sleep` with a mock.
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import ContextVar
-from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from types import FrameType, TracebackType
+from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from ...errors import ClientClosed, Conflict, LockLost, OutcomeUnknown, QuorateError
 from ...wire.locks import LockHolder, LockRenewal, LockRequest, LockSize, LockView
@@ -66,7 +70,7 @@ class Locks(Pageable[LockView], Readable[LockView]):
                     answer_seconds=10.0 + remaining_seconds,
                     poll_body=body,
                 )
-                return read(response.body, LockView)
+                return read(response.body, LockView, "POST")
             except Conflict as conflict:
                 was_shortened = poll_seconds < remaining_seconds
                 remaining_seconds = deadline - now()
@@ -97,7 +101,8 @@ class Lock:
     block is not interrupted, and LockLost is raised at its end.
 
     Processes, threads and asyncio tasks that share this object exclude each other. A forked child
-    neither holds nor releases its parent's lock.
+    neither holds nor releases its parent's lock. The object after `as` belongs to one block, so its
+    `fence` and `is_lost` are right in any thread or task.
     """
 
     def __init__(
@@ -111,7 +116,10 @@ class Lock:
         self.name = name
         self._new_lease: Callable[[], _Lease] = lambda: _Lease(locks, name, ttl, wait, sync_parts)
         self._latest = self._new_lease()
-        self._open: list[_Lease] = []  # The lease of each block that has not ended.
+        self._own: _Lease | None = None  # Set in the copy that a block gets with `as`.
+        # The copies share both lists.
+        self._open: list[_Block] = []
+        self._unmatched_exits: list[int] = []  # The process id of each exit of an unknown block.
 
     @property
     def fence(self) -> int:
@@ -125,10 +133,12 @@ class Lock:
         return self._current().is_lost
 
     def __enter__(self) -> Self:
-        return self._begin_block(self._already_held() or self._new_lease().__enter__())
+        lease = self._already_held() or self._new_lease().__enter__()
+        return self._begin_block(lease, _calling_generator())
 
     async def __aenter__(self) -> Self:
-        return self._begin_block(self._already_held() or await self._new_lease().__aenter__())
+        lease = self._already_held() or await self._new_lease().__aenter__()
+        return self._begin_block(lease, _calling_generator())
 
     def __exit__(
         self,
@@ -136,7 +146,7 @@ class Lock:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if lease := self._end_block():
+        if lease := self._end_block(_calling_generator()):
             lease.__exit__(kind, error, trace)
 
     async def __aexit__(
@@ -145,39 +155,92 @@ class Lock:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if lease := self._end_block():
+        if lease := self._end_block(_calling_generator()):
             await lease.__aexit__(kind, error, trace)
 
+    def _candidates(self, generator: FrameType | None = None) -> list[_Block]:
+        """Returns the open blocks that may be the caller's. A generator, such as a FastAPI
+        dependency, may resume in another context, so its frame identifies the block."""
+        blocks = self._open[:]
+        if generator and (own := [each for each in blocks if each.generator is generator]):
+            return own[-1:]
+        for lease in (self._own, *reversed(_entered.get())):
+            if own := [each for each in blocks if each.lease is lease]:
+                return own[-1:]
+        return [each for each in blocks if each.lease.pid == os.getpid()]
+
     def _current(self) -> _Lease:
-        """Returns the caller's lease. A block may end in another context than it began in, and then
-        gets the oldest lease of this process."""
-        entered = [lease for lease in reversed(_entered.get()) if lease in self._open]
-        local = [lease for lease in self._open[:] if lease.pid == os.getpid()]
-        return (entered or local or [self._latest])[0]
+        """Returns the caller's lease, or the latest lease if no block is open."""
+        if self._own is not None:
+            return self._own
+        leases = {each.lease for each in self._candidates()}
+        if len(leases) > 1:
+            raise QuorateError(
+                f"several blocks share the object of lock {self.name}, and this thread or task "
+                "entered none of them. Write `with lock as held:`, and use `held` here"
+            )
+        return leases.pop() if leases else self._latest
 
     def _already_held(self) -> _Lease | None:
         """Returns the lease of the caller's enclosing block, if there is one."""
-        lease = self._current()
-        return lease if lease.holder == _caller() and lease in _entered.get() else None
+        entered = [each.lease for each in self._open[:] if each.lease in _entered.get()]
+        return next((lease for lease in entered if lease.holder == _caller()), None)
 
-    def _begin_block(self, lease: _Lease) -> Self:
+    def _begin_block(self, lease: _Lease, generator: FrameType | None) -> Self:
         lease.holder, self._latest = _caller(), lease
-        self._open.append(lease)
+        if self._own is not lease:
+            self._own = None
+        self._open.append(_Block(lease, generator))
         _entered.set(
             (*(each for each in _entered.get() if each.holder and each is not lease), lease)
         )
-        return self
+        held = copy.copy(self)
+        held._own = lease
+        return held
 
-    def _end_block(self) -> _Lease | None:
+    def _end_block(self, generator: FrameType | None) -> _Lease | None:
         """Returns the lease that the caller must release now, if there is one."""
-        lease = self._latest = self._current()
-        if lease not in self._open:
+        blocks = self._candidates(generator)
+        if not blocks:
             return None
-        self._open.remove(lease)
-        if lease in self._open:
+        if len({each.lease for each in blocks}) > 1:
+            self._unmatched_exits.append(os.getpid())
+            self._release_unmatched()
+            if any(each.lease.is_lost for each in blocks):  # It may be the caller's lease.
+                raise LockLost(self.name)
+            return None
+        lease = self._latest = blocks[-1].lease
+        self._open.remove(blocks[-1])
+        is_nested = any(each.lease is lease for each in self._open[:])
+        self._release_unmatched()
+        if is_nested:
             return None
         lease.holder = None
         return lease if lease.pid == os.getpid() else None
+
+    def _release_unmatched(self) -> None:
+        """Releases the leases that no exit could be matched to, once all blocks have ended."""
+        blocks = [each for each in self._open[:] if each.lease.pid == os.getpid()]
+        if len(blocks) == self._unmatched_exits.count(os.getpid()):
+            for block in blocks:
+                with suppress(ValueError):  # Another thread has removed the block.
+                    self._open.remove(block)
+                    self._unmatched_exits.remove(os.getpid())
+                    block.lease.release_soon()
+
+
+class _Block(NamedTuple):
+    """A `with` block that has not ended. Nested blocks share a lease."""
+
+    lease: _Lease
+    generator: FrameType | None
+
+
+def _calling_generator() -> FrameType | None:
+    """Returns the frame that has called the current method, if that frame is a generator's."""
+    frame = sys._getframe(1).f_back
+    flags = inspect.CO_GENERATOR | inspect.CO_ASYNC_GENERATOR
+    return frame if frame and frame.f_code.co_flags & flags else None
 
 
 def _caller() -> object:
@@ -313,7 +376,7 @@ class _Lease:
         loop = asyncio.get_running_loop()
         lease_expires_at = loop.time() + self._ttl_seconds
         while True:
-            await asyncio.sleep(self._ttl_seconds / RENEWALS)
+            await sleep(self._ttl_seconds / RENEWALS)
             sent_at = loop.time()
             try:
                 async with asyncio.timeout_at(lease_expires_at):
@@ -352,6 +415,13 @@ class _Lease:
         """Removes the lock's owner name from the locks that the current job holds. It does not use
         `ContextVar.reset`, which would fail if the block ends in another context."""
         LOCK_OWNERS.set(tuple(owner for owner in LOCK_OWNERS.get() if owner != self._owner))
+
+    def release_soon(self) -> None:
+        """Starts the release from any thread."""
+        self.holder = None
+        if self._renew_task is not None and not self._renew_task.done():
+            loop = self._renew_task.get_loop()
+            loop.call_soon_threadsafe(lambda: _in_background(self._release()))
 
     async def _release(self) -> None:
         if self._renew_task is not None:

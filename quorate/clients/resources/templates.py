@@ -227,14 +227,14 @@ class Templates(CrudResource[TemplateView]):
         )  # fmt: skip
         path = self._item_path(name, "submit")
         response = await self._transport.request("POST", path, payloads.encode_payload(body))
-        created = response.json()
+        created = read(response.body, dict[str, Any], "POST")
         client = self._client
         if "steps" in created:
-            view = read(response.body, WorkflowView)
+            view = read(response.body, WorkflowView, "POST")
             track_children(client.workflows._cancel_all, [(view.id, key)])
             return Run(client.workflows, view.id, view)
         if "schedule_id" in created and "attempt" not in created:
-            return read(response.body, ScheduleView)
+            return read(response.body, ScheduleView, "POST")
         handle = Handle[Any](client, created["job_id"])
         handle.is_new = response.status == CREATED
         track_children(client.jobs.cancel_many, [(handle.id, key)])

@@ -120,7 +120,7 @@ class Workflows(Resource[WorkflowView]):
         with submission_telemetry((JobRequest(name=name),)):
             body.traceparent = current_traceparent() or None
             response = await self._post(body)
-        view = read(response.body, WorkflowView)
+        view = read(response.body, WorkflowView, "POST")
         if response.status == 200 and view.status in UNSUCCESSFUL and is_retry_attempt():
             view = await self._retry_or_resubmit(view, body)
         track_children(self._cancel_all, [(view.id, key)])

@@ -10,6 +10,7 @@ import gc
 from collections import deque
 from collections.abc import Iterable, Mapping
 from datetime import datetime
+from enum import Enum
 from types import NoneType
 from typing import Any, NamedTuple
 
@@ -103,9 +104,13 @@ class Comparison:
         member = member_for(kind, got)
         if type(sent) is not type(got) and not _is_conversion(sent, got, kind, member):
             name = type(sent).__name__
+            problem = f"is sent as {name} but arrives as {type(got).__name__}"
+            is_enum_value = isinstance(sent, Enum) and type(got) is type(sent.value)
+            if is_enum_value and _names(kind, type(sent)) and not _names(kind, type(got)):
+                return Difference(problem, _ENUM_VALUE_FIX)
             is_named = len(members_of(kind)) > 1 and _names(kind, type(sent))
             return Difference(
-                f"is sent as {name} but arrives as {type(got).__name__}",
+                problem,
                 _OVERLAP_FIX
                 if is_named
                 else f"Name {name} in the type annotation (a lambda has none), or convert the "
@@ -195,6 +200,10 @@ _CHANGED = Difference(
     "arrives with another value",
     "Validators and __post_init__ run again at the receiver, so make them idempotent. Excluded, "
     "private and SecretStr fields are not sent, so pass them separately",
+)
+_ENUM_VALUE_FIX = (
+    "With use_enum_values=True, pydantic converts only the values that it validates. Set "
+    "validate_default=True on the model, or use the member's .value"
 )
 _OVERLAP_FIX = "Members of its union have the same JSON. Remove one, or wrap each in its own class"
 
