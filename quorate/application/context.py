@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextvars import ContextVar
 from datetime import UTC, date, datetime
 from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
@@ -418,6 +418,11 @@ class Context(DurableMethods):
         wait."""
         if (leave := getattr(self._port, "leave", None)) is not None:
             leave(self, tasks)
+
+    def joined(self) -> Collection[asyncio.Future[Any]] | None:
+        """Returns an empty collection. Idle detection no longer uses this method, which remains
+        for programs that call it."""
+        return ()
 
     @property
     def event_loop(self) -> asyncio.AbstractEventLoop | None:

@@ -186,6 +186,22 @@ class ExpectedWork:
             "`quorate jobs retry ID --from STEP`."
         )
 
+    def unfinished_handler(self) -> str:
+        """Returns an error message if a cancelled job would end without the step that an earlier
+        attempt has begun in an exception handler."""
+        journal, last = self._journal, self._journal.in_handler
+        if last is None or not self.skipped_handler():
+            return ""
+        record = journal.saved.get(journal.key_of(last.of))
+        if record is not None and record.status == "completed":
+            return ""
+        return (
+            f"The job was cancelled, but its clean-up step {name_text(last.of)!r} is unfinished. "
+            "An earlier attempt began it in the handler of an error from outside steps, and the "
+            "error did not recur. Check the step's effect, and complete it by hand. To make such "
+            "a handler resumable, move the failing code into a step."
+        )
+
     def unknown_patch(self, key: bytes) -> str:
         """Returns an error message if the code has passed a saved patch without asking for it, and
         has not followed the patched path either."""
@@ -201,7 +217,8 @@ class ExpectedWork:
                 return (
                     f"The replay would start {names.format_key(key)!r}, but the job has taken the "
                     f"path {name_text(patch.name)!r}, for which this release has not asked. The "
-                    "job was stopped before that had an effect. Deploy a release that calls "
+                    "job was stopped before that had an effect. If this step is new, move it "
+                    "after the ctx.patched() call. After a rollback, deploy a release that calls "
                     "ctx.patched() with that name before this step."
                 )
         return ""

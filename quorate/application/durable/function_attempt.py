@@ -18,7 +18,7 @@ from msgspec import Raw
 
 from ...clients import payloads, secret_reference
 from ...clients.durations import Duration
-from ...clients.strict_mode import warn_or_raise
+from ...clients.strict_mode import warn_once, warn_or_raise
 from ...errors import BeginAgain, NonRetryable, QuorateError, ReplayDiverged
 from ...wire.durable import CUT_OFF, MoveAnswer, StepView
 from ...wire.parsing.flags_encoded_as_whitespace import mark_explicit_null
@@ -260,6 +260,7 @@ class Function:
         """Opens a call. The caller must then await `enter`, and finally call `close`."""
         key, scope, handled = names.key_of(name), self.scope, sys.exception()
         if (branch := scope.current) is None and isinstance(handled, GeneratorExit):
+            self._warn_of_unclosed_generator(key)
             raise GeneratorExit  # No task runs this code: Python is closing a dropped coroutine.
         if key in self.used and not self.is_refused:
             raise StepNameError(
@@ -288,6 +289,8 @@ class Function:
     async def enter(self, call: OpenCall) -> None:
         """Reads the journal if necessary, and replays the decisions about this call."""
         if self.is_refused or (self.undos.is_running and not call.is_shielded):
+            if isinstance(call.handled, GeneratorExit):
+                self._warn_of_unclosed_generator(call.key)
             await self.refuse()
         if not self._has_read_journal:
             await self.read_journal(call)
@@ -297,6 +300,15 @@ class Function:
             await self.decisions.replay(call)
         if call.key in self.background:  # A step never runs concurrently with itself.
             await asyncio.wait((self.background[call.key],))
+
+    def _warn_of_unclosed_generator(self, key: bytes) -> None:
+        if not self.is_interrupted and self.halted is None:
+            warn_once(
+                f"job {self.context.job_id} ({self.context.name}): {names.format_key(key)!r} did "
+                "not run, because the function left its generator unclosed. Wrap the generator in "
+                "`async with contextlib.aclosing(...)`.",
+                once_per=("unclosed generator", self.context.name),
+            )
 
     def take_record(self, call: OpenCall) -> StepView | None:
         """Takes the saved record of this call, if there is one, and checks its kind."""
@@ -692,6 +704,10 @@ class Function:
             and self.expected.skipped_handler()
         ):
             self.undos.note_handler(error, self.journal.key_of(last.of))
+        if self.context.is_cleaning_up and (problem := self.expected.unfinished_handler()):
+            cause, error = error, NonRetryable(problem)
+            error.__cause__ = cause
+            self.final_errors.append(error)
         if error is not None and not self.context.is_cleaning_up:
             await self.undos.refuse_retry(error)
         if not self.undos.are_due(error):

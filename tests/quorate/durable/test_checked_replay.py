@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import random
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
@@ -152,6 +153,47 @@ async def test_a_closed_generator_runs_its_steps(order: Order) -> None:
 
     await run_task(order.app.task()(function))
     assert order.done == ["release"]
+
+
+async def test_a_step_of_an_unclosed_generator_is_reported(
+    order: Order, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorate.clients.strict_mode._warned", set())
+
+    async def leases(ctx: Context) -> AsyncGenerator[int]:
+        try:
+            yield 1
+        finally:
+            await ctx.run("release", order.effect, "release")
+
+    async def function(ctx: Context) -> None:
+        async for _ in leases(ctx):
+            await order.wait()
+
+    async with order.running(function):
+        assert "aclosing" not in caplog.text  # A suspension loses nothing.
+        await order.job.cancel()
+        await order.world.run("1m")
+        gc.collect()
+    assert order.done == [] and "'release' did not run" in caplog.text
+
+
+async def test_a_cancellation_reports_an_unfinished_refund(order: Order) -> None:
+    async def function(ctx: Context) -> None:
+        try:
+            await order.step("charge")
+            if order.release == 1:
+                raise ConnectionError
+            await order.step("ship")
+        except Exception:
+            await order.step("refund", 400)
+            raise
+
+    async with order.running(function):
+        await order.job.cancel()
+        await order.deploy()
+        assert "'refund' is unfinished" in await order.errors()
+    assert (order.done, order.status) == (["charge", "refund"], "failed")
 
 
 async def test_a_missing_await_fails_before_the_next_step(order: Order) -> None:
@@ -374,6 +416,7 @@ async def test_a_job_takes_one_side_of_a_patch(order: Order, releases: Any, seco
         await order.wake()
         if releases[1] == 1:
             assert "'patched / fee'" in await order.errors()
+            assert "move it after the ctx.patched() call" in await order.errors()
         elif not seconds:
             assert await order.job.status() == "completed"
         await order.deploy(releases[2])
