@@ -47,7 +47,7 @@ def _saving(steps: int) -> Callable[[], Work]:
             for frame in outbox.take_frames():
                 kind, seq, items, *_ = decode(frame)
                 if kind == "begin":
-                    outbox.steps.take(Begun(seq, [1] * len(items), [False] * len(items)))
+                    outbox.steps.take(Begun(seq, [1] * len(items), [False] * len(items), True))
                 elif kind == "steps":
                     outbox.steps.take(Saved(seq, [item[2] for item in items]))
         assert runner.finished_count == FUNCTIONS
