@@ -13,7 +13,7 @@ from cluster.actors.dispatch import immediate_dispatch
 from cluster.actors.proposals.proposer import Proposer
 from cluster.raft_state import MemberLevels, RaftState
 
-SEEDS = (1, 2, 3)
+SEEDS = (1, 2, 6)
 SEEDS_MAX = 12
 MINUTES = 1.0
 Mutant = Callable[[pytest.MonkeyPatch], None]
