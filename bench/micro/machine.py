@@ -10,7 +10,7 @@ from bench.micro.replay import NOW_MS, SPEC, book, entry, state_after
 from bench.micro.timing import Step, Work
 from cluster.machine import snapshot
 from cluster.machine.commands import Batch, CancelJobs, FireSchedule, PutSchedule, RaiseLevel
-from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Record, Save
+from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Declare, Record, Save
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.state import State
 
@@ -25,7 +25,8 @@ def steps(jobs: int, folder: Path) -> list[Step]:
     retried = replay.failures(jobs, NOW_MS + HOUR_MS)
     buried = replay.failures(jobs, 0)
     cancelled = [entry(CancelJobs(batch)) for batch in replay.ids(jobs)]
-    raised = entry(RaiseLevel(HIGHEST_LEVEL))
+    running = [entry(RaiseLevel(HIGHEST_LEVEL)), *submitted, *assigned]
+    declared = [entry(_declarations(batch)) for batch in replay.ids(jobs)]
     saved = [entry(_saves(batch)) for batch in replay.ids(jobs)]
     later = [entry(now_ms=NOW_MS + HOUR_MS)]
     return [
@@ -33,7 +34,8 @@ def steps(jobs: int, folder: Path) -> list[Step]:
         Step("submit, delayed", jobs, _intake([], delayed)),
         Step("assign", jobs, _intake(submitted, assigned)),
         Step("complete", jobs, _intake(submitted + assigned, completed)),
-        Step("save a step of a function", jobs, _intake([raised, *submitted, *assigned], saved)),
+        Step("declare a function", jobs, _intake(running, declared)),
+        Step("save a step of a function", jobs, _intake(running + declared, saved)),
         Step("fail, retried", jobs, _intake(submitted + assigned, retried)),
         Step("fail, dead", jobs, _intake(submitted + assigned, buried)),
         Step("cancel, pending", jobs, _intake(submitted, cancelled)),
@@ -42,6 +44,10 @@ def steps(jobs: int, folder: Path) -> list[Step]:
         Step("snapshot, written", jobs, lambda: _dumping(state_after(submitted))),
         Step("snapshot, loaded", jobs, lambda: _loading(state_after(submitted))),
     ]
+
+
+def _declarations(job_ids: Sequence[int]) -> AdvanceFunctions:
+    return AdvanceFunctions(0, [Declare(job_id, 1, 0, True, "4f2c") for job_id in job_ids])
 
 
 def _saves(job_ids: Sequence[int]) -> AdvanceFunctions:

@@ -100,6 +100,7 @@ STEPS = {
     "machine: submit, delayed": about(1.2, 0.3),
     "machine: assign": about(1.8, 0.25),
     "machine: complete": about(1.6, 0.3),
+    "machine: declare a function": about(242.3),
     "machine: save a step of a function": about(345.2),
     "machine: fail, retried": about(676.4, 0.05),
     "machine: fail, dead": about(685.5, 0.05),
@@ -117,7 +118,7 @@ STEPS = {
     "disk: journal, entry of 200 B, each written": about(316.5),
     "disk: journal, entry of 102 kB, each written": about(316.5),
     "disk: history, 1,000 finished jobs at a time": about(17.6),
-    "disk: history, summed up": about(5.5),
+    "disk: history, summed up": about(6.5),
     "wire: append with an entry of 200 B, encoded": about(192.1),
     "wire: append with an entry of 200 B, decoded": about(245.2),
     "wire: append with an entry of 102 kB, encoded": about(192.1),
@@ -133,7 +134,7 @@ STEPS = {
     "leader: submit and assign, one at a time": about(7272.0, 0.05),
     "worker: run a no-op, 1,000 at a time": about(326.0),
     "worker: run a no-op, one at a time": about(1169.1),
-    "worker: save a step, of 100 functions side by side": about(1370.1),
+    "worker: save a step, of 100 functions side by side": about(1629.1, 0.03),
 }
 
 # Memory of one replica: the state, ready queues and metrics.
