@@ -99,7 +99,11 @@ async def test_releases_are_bounded_except_in_deployments(
         (STORED, "stored", "secrets"),
     ],
 )
-@simulation(nodes=3, encryption_key="ab" * 32)
+@simulation(
+    nodes=3,
+    encryption_key="ab" * 32,
+    ids=lambda value: "Secret" if isinstance(value, Secret) else None,  # Its text is random.
+)
 async def test_a_job_waits_for_a_worker_that_can_resolve_its_payload(
     cluster: ObservedCluster, value: Any, needs: str, other: str
 ) -> None:
