@@ -98,12 +98,9 @@ async def test_releases_are_bounded_except_in_deployments(
         ("secret://stripe", "secrets", "stored"),
         (STORED, "stored", "secrets"),
     ],
+    ids=["secret", "text reference", "stored"],  # The text of a Secret is random.
 )
-@simulation(
-    nodes=3,
-    encryption_key="ab" * 32,
-    ids=lambda value: "Secret" if isinstance(value, Secret) else None,  # Its text is random.
-)
+@simulation(nodes=3, encryption_key="ab" * 32)
 async def test_a_job_waits_for_a_worker_that_can_resolve_its_payload(
     cluster: ObservedCluster, value: Any, needs: str, other: str
 ) -> None:
