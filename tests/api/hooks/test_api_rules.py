@@ -92,8 +92,10 @@ async def test_an_event_that_cannot_be_kept_starts_nothing(
 ) -> None:
     monkeypatch.setattr(published_event_table, "EVENTS_MAX", 1)
     monkeypatch.setattr(published_event_table, "EVENTS_SHARE", 1)
-    await rule(api, "book", "*")
-    assert len(await started(api, "a", 1)) == 1
+    await rule(api, "book", "b")
+    assert len(await started(api, "b", 1)) == 1
+    # The handled event makes room. This one starts no job, so it stays.
+    assert (await api("POST", "/v1/events/a", {})).status == 200
     refused = await api("POST", "/v1/events/b", {})
     assert (refused.code, "shorter ttl" in refused.json["detail"]) == ("conflict", True)
     assert len((await api.get("/v1/jobs"))["items"]) == 1
