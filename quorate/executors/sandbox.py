@@ -205,7 +205,6 @@ def is_within(path: str, folder: str) -> bool:
 def _restrict_access(libc: ctypes.CDLL, policy: Policy, write: list[str]) -> None:
     """Applies the Landlock rules. No rule grants RESOLVE_UNIX, so the job can connect only to the
     sockets that it has created itself."""
-    assert sys.platform == "linux"
     abi = policy["abi"]
     handled = sum(rights for rights, since in RIGHTS_SINCE.items() if abi >= since)
     ruleset_attr = struct.pack("=QQQ", handled, 0, LANDLOCK_SCOPES if abi >= SCOPES_SINCE else 0)
@@ -215,6 +214,8 @@ def _restrict_access(libc: ctypes.CDLL, policy: Policy, write: list[str]) -> Non
     )
 
     def allow(path: str, rights: int) -> None:
+        if sys.platform != "linux":
+            raise OSError(errno.ENOSYS, "Landlock needs Linux")
         try:
             path_fd = os.open(path, os.O_PATH | os.O_NOFOLLOW)
         except OSError:  # A path that is missing or out of reach needs no rule.
