@@ -17,9 +17,9 @@ from typing import NamedTuple
 from bench.micro import replay
 from bench.micro.leader import CountingSink, Leader
 from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
-from cluster.actors.services_for_api import AttemptError
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.timekeeper import Timekeeper
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns
 from cluster.machine.limits.circuit_breakers import PROBE_MS

@@ -8,14 +8,16 @@ imports only from the layers below it:
     api/            the HTTP API and worker sockets (aiohttp)
     insight/        read-only analyses: forecast, scaling and log replay
     actors/         background tasks of the leader and of every node (asyncio)
-    backup/         backups and point-in-time restore
     raft_state      connects the state machine to Raft; each log entry is a batch of commands
+    startup/        checks before a node starts, and its Raft configuration
+    backup/         backups and point-in-time restore
+    state_memory/   keeps cold values on disk, and bounds the memory of a snapshot
     projections/    views that each node derives from effects: metrics, time series
     history/        this node's record of finished jobs, in SQLite
     machine/        the replicated state machine, without clock, randomness or I/O
     consensus/      Raft, based on pysyncobj: transport, journal, snapshots, safety guards
     policy/         pure decisions of the leader: dispatch, retries, fire times
-    timerwheel, settings, clock, vitals
+    timerwheel, settings, clock, vitals, utils
 
 To embed a node in another asyncio program:
 

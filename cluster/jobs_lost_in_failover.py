@@ -27,6 +27,7 @@ from typing import Any, NamedTuple, cast
 
 import msgspec
 
+from cluster.actors.payloads.encryption_at_rest import TenantKeys
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
 from cluster.api.job_rendering import render_job, time_text
 from cluster.api.jobs.write_route_helpers import submitted_ids
@@ -45,7 +46,6 @@ from cluster.consensus.members.regions_and_generations import (
 )
 from cluster.consensus.replication.applier import COMMAND_PREFIX
 from cluster.consensus.snapshots.file import read_members
-from cluster.encryption_at_rest import TenantKeys
 from cluster.insight.replay.recorded_log import open_recorded_log
 from cluster.machine import views
 from cluster.machine.apply import apply

@@ -21,8 +21,8 @@ from quorate.wire import lazy_ca_loading  # noqa: F401
 from cluster.consensus.public_types import exit_process
 from cluster.history import HistoryError
 from cluster.node import Node
-from cluster.preflight import NodeStartError
 from cluster.settings import Settings, SettingsError, mask_url_credentials
+from cluster.startup.preflight import NodeStartError
 from cluster.vitals.file_descriptors import raise_limit, shortage_warning
 from cluster.vitals.malloc_tuning import share_one_heap
 

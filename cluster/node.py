@@ -14,7 +14,6 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Self
 
-from cluster import scratch_files
 from cluster.actors.actor import Actor
 from cluster.actors.alerts.actor_setup import build_alert_actors
 from cluster.actors.dispatch.dispatcher import Dispatcher
@@ -55,7 +54,7 @@ from cluster.api.http.tls import peer_ssl_context
 from cluster.api.nodes.peer_clock_client import PeerClockClient
 from cluster.api.nodes.peer_history_client import PeerHistoryClient
 from cluster.api.schedules.task_defaults_sync import TaskDefaultsSyncer
-from cluster.api_server import ApiServers, port_hint
+from cluster.api.server import ApiServers, port_hint
 from cluster.backup import BackupError
 from cluster.backup.known_destinations_file import Destinations, record_destinations
 from cluster.backup.node_interface import BackupSource
@@ -63,20 +62,26 @@ from cluster.clock import Clock, GuardedClock, SystemClock, elapsed_ms, host_id
 from cluster.consensus import ConsensusConfig, ConsensusStartError, TransferError
 from cluster.consensus.read_only_views import observe_timer
 from cluster.consensus.snapshots.new_cluster_from_member import adopt_successor
-from cluster.consensus_settings import budgets_of, consensus_config, release
-from cluster.feature_level_file import FeatureLevelError, FeatureLevelFile
 from cluster.history import History
 from cluster.history.retention.policy import Retention
 from cluster.history.retention.startup import prepare_file
 from cluster.machine.cells import identity
 from cluster.machine.feature_level_support import OWN_SUPPORT, LevelSupport
 from cluster.policy.timing import TIMING_VERSIONS
-from cluster.preflight import NodeStartError, prepare_folder, require_free_address, require_store
 from cluster.projections.metrics import Metrics
 from cluster.projections.pause_intervals import PauseIntervals
 from cluster.projections.time_series import TimeSeries
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
+from cluster.startup.consensus_settings import budgets_of, consensus_config, release
+from cluster.startup.feature_level_file import FeatureLevelError, FeatureLevelFile
+from cluster.startup.preflight import (
+    NodeStartError,
+    prepare_folder,
+    require_free_address,
+    require_store,
+)
+from cluster.utils import scratch_files
 from cluster.vitals import Vitals
 
 log = logging.getLogger("quorate.node")

@@ -16,7 +16,6 @@ from typing import Any
 
 import msgspec
 
-from cluster.bounded_copying import encode_in_readers
 from cluster.clock import Clock
 from cluster.consensus import Consensus, ConsensusConfig, ProposalOutcome, Role
 from cluster.consensus.members.member_list import VoterStatus
@@ -28,7 +27,6 @@ from cluster.consensus.members.regions_and_generations import (
 )
 from cluster.consensus.public_types import ReadError, ReadFailure
 from cluster.consensus.read_only_views import RaftHealth, applied_members, health_of, regions_of
-from cluster.consensus_settings import api_url, members_of
 from cluster.machine import cell_split_table
 from cluster.machine import snapshot as machine_snapshot
 from cluster.machine.apply import Strictness, apply_batch_in_steps
@@ -55,7 +53,9 @@ from cluster.machine.feature_level_support import (
 )
 from cluster.machine.ids_after_restore import failover_command, initial_commands
 from cluster.machine.state import State
-from cluster.spilling import Spiller
+from cluster.startup.consensus_settings import api_url, members_of
+from cluster.state_memory.bounded_copying import encode_in_readers
+from cluster.state_memory.spilling import Spiller
 
 log = logging.getLogger("quorate.raft")
 

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from cluster.node import Node
-    from cluster.preflight import NodeStartError, owner_of
     from cluster.settings import Settings, SettingsError
+    from cluster.startup.preflight import NodeStartError, owner_of
 
 HOME = Path(__file__).parent.parent / "cluster" / "__init__.py"
 
@@ -70,8 +70,8 @@ def _load() -> None:
 if not TYPE_CHECKING:
     _load()
     Node = sys.modules["cluster.node"].Node
-    NodeStartError = sys.modules["cluster.preflight"].NodeStartError
-    owner_of = sys.modules["cluster.preflight"].owner_of
+    NodeStartError = sys.modules["cluster.startup.preflight"].NodeStartError
+    owner_of = sys.modules["cluster.startup.preflight"].owner_of
     Settings = sys.modules["cluster.settings"].Settings
     SettingsError = sys.modules["cluster.settings"].SettingsError
 

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from cluster import scratch_files, spilling
 from cluster.history.job_rows_to_records import FinishedBatch, to_history_record
 from cluster.insight.replay.upgrade_rehearsal import diff_states
 from cluster.machine import commands as c
@@ -24,7 +23,9 @@ from cluster.machine.published_event_table import SendEvent
 from cluster.machine.shared_value_types import JobChanges, JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo.log import BeginUndo, Undo
-from cluster.spilling import Spiller
+from cluster.state_memory import spilling
+from cluster.state_memory.spilling import Spiller
+from cluster.utils import scratch_files
 
 
 @pytest.fixture(autouse=True)

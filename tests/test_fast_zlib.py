@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster import fast_zlib
+from cluster.utils import fast_zlib
 
 
 @given(st.binary(max_size=20_000), st.integers(0, (1 << 32) - 1))

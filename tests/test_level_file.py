@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.feature_level_file import FILE, FeatureLevelError, FeatureLevelFile
 from cluster.machine.feature_level_support import LevelSupport
+from cluster.startup.feature_level_file import FILE, FeatureLevelError, FeatureLevelFile
 
 
 def test_a_folder_remembers_its_level(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from cluster import Node, Settings
 from cluster.consensus.log.data_folder_lock_and_checks import IDENTITY_FILE, LOCK_FILE, DataFolder
 from cluster.consensus.log.file_system_interface import OS_FILES
 from cluster.consensus.members.data_folder_identity import encode_identity, new_identity
-from cluster.preflight import NodeStartError, require_free_address
+from cluster.startup.preflight import NodeStartError, require_free_address
 from quorate.testing import free_port
 
 

@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from cluster import scratch_files
 from cluster.consensus.snapshots.forked_child import ForkedChild
-from cluster.scratch_files import ScratchError, ScratchFiles
+from cluster.utils import scratch_files
+from cluster.utils.scratch_files import ScratchError, ScratchFiles
 
 
 def test_values_come_back_and_a_file_goes_with_its_last_value(

@@ -12,7 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from cluster import scratch_files, spilling
 from cluster.actors.durable_step_backpressure import StepCapacity
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
@@ -28,9 +27,11 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo import log as undo_log
 from cluster.machine.undo.log import BeginUndo, Undo
-from cluster.scratch_files import SpilledBytes
 from cluster.settings import Settings
-from cluster.spilling import Spiller
+from cluster.state_memory import spilling
+from cluster.state_memory.spilling import Spiller
+from cluster.utils import scratch_files
+from cluster.utils.scratch_files import SpilledBytes
 
 JOBS = range(1, 41)
 

@@ -14,8 +14,6 @@ import pytest
 
 from cluster.actors.storage.account import SnapshotForecast, Trend
 from cluster.actors.storage.state_sizes import measure_state
-from cluster.bounded_copying import encode_in_readers
-from cluster.dict_cursor import DictCursor, positions_of
 from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
@@ -26,7 +24,9 @@ from cluster.machine.jobs.keys.limit_key_table import KeyColumns
 from cluster.machine.jobs.storage.memory_per_queue import ROW_BYTES, bytes_per_queue
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.spilling import Spiller
+from cluster.state_memory.bounded_copying import encode_in_readers
+from cluster.state_memory.spilling import Spiller
+from cluster.utils.dict_cursor import DictCursor, positions_of
 from cluster.vitals.budgets import MIB, UNLIMITED, Budgets
 
 

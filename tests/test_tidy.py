@@ -248,7 +248,7 @@ FORBIDDEN_IMPORTS = {
     "cluster.history": "pysyncobj",
     "cluster.consensus": "pickle",
     "cluster.insight": "cluster.actors.proposals",
-    "cluster.api_server": "quorate.errors",
+    "cluster.api.server": "quorate.errors",
     "cluster.machine.views": "cluster.machine.jobs.storage.blocks",
     "cluster.api.errors": "cluster.machine.jobs.storage.bulk_fast_paths",
     "quorate.wire": "quorate.clients",

@@ -16,8 +16,8 @@ from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services_for_api import WorkerSink
 from cluster.actors.supervisor import Supervisor
+from cluster.actors.workers.connection_types import WorkerSink
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.clock import Clock, SystemClock

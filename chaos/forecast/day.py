@@ -13,7 +13,7 @@ import msgspec
 
 from chaos.sim.snapshot_storage import SETTINGS, SnapshotStorage
 from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
-from cluster.actors.services_for_api import AttemptError
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.history.job_rows_to_records import FinishedBatch
 from cluster.history.pruning_and_merging import HistoryMaintenance
 from cluster.history.sqlite_store import HistoryDatabase

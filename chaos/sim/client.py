@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.machine.command_results import PerJobCodes, Result, Submitted
 from cluster.machine.commands import (
     CancelJobs,

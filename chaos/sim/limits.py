@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from chaos.sim.checkers import Checker
 from chaos.sim.client import REQUEST_TTL_MS, SimClient, Unanswered
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.machine.command_results import Result, Submitted
 from cluster.machine.commands import SubmitJobs
 from cluster.machine.effects import Effects

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from chaos.sim.checkers import Checker
 from chaos.sim.worker import Key, SimWorker
+from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.effects import Effects
 from cluster.machine.limits.table import Limit, LimitSubject
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workers.job_requirements import offered_amount
 from cluster.machine.workflows.table import WORKFLOWS
-from cluster.schedule_timing_types import COUNT_MAX
 
 if TYPE_CHECKING:
     from chaos.sim.snapshot_storage import SimNode

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from cluster.actors.services_for_api import NotLeader, Overloaded
+from cluster.actors.errors import NotLeader, Overloaded
 from cluster.consensus import TransferError
 from cluster.machine.commands import SetTimeBack
 from cluster.machine.jobs import lifecycle

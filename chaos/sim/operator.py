@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 from chaos.sim.client import RETRY, TIMEOUT_MS, SimClient, Unanswered
 from chaos.sim.schedules import CALENDAR, DAY_MS, Entry
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.machine.command_results import BackfillStarted, Done, Rejected, Result, ScheduleSaved
 from cluster.machine.commands import (
     CancelJobs,

@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from itertools import cycle
 from unittest.mock import patch
 
-from cluster import spilling
 from cluster.machine.jobs import description_and_metadata
 from cluster.machine.jobs.storage import cold_fields
+from cluster.state_memory import spilling
 
 BUDGETS = (400, 1 << 30, 4_000)  # bytes; each start of a node takes the next one
 

@@ -49,7 +49,7 @@ from chaos.sim.worker import SimWorker
 from chaos.sim.workflows import FlowClient, Flows
 from cluster.actors.alerts import evaluator
 from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.api.workers import stream_websocket
 from cluster.machine.effects import Effects
 from cluster.machine.shared_value_types import WorkerSpec

@@ -1,8 +1,6 @@
 """The interface between the HTTP API (`cluster.api`) and the rest of a node.
 
-This module also defines the errors that the proposer and the worker registry raise, so that the API
-maps each error to an HTTP status in one place. `QueueMemoryEstimate` tells the API which queues to
-throttle when memory runs short.
+`QueueMemoryEstimate` tells the API which queues to throttle when memory runs short.
 """
 
 from __future__ import annotations
@@ -11,8 +9,6 @@ import asyncio
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
-
-from msgspec import Struct
 
 from cluster.actors.durable_step_backpressure import StepCapacity
 from cluster.actors.proposals.quota_reservations import QuotaReservations
@@ -23,7 +19,6 @@ from cluster.machine.jobs.storage.memory_per_queue import ROW_BYTES, bytes_per_q
 from cluster.machine.state import State
 
 if TYPE_CHECKING:
-    from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
     from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
     from cluster.actors.history.gap_fetcher import HistoryGapFetcher
     from cluster.actors.history.member_removal_check import RemovalCheck
@@ -87,75 +82,6 @@ class QueueMemoryEstimate:
         Before the first scan, every queue counts as large."""
         size = max(self._sizes[queue], jobs * ROW_BYTES)
         return size * len(self._sizes) >= self._total
-
-
-class NotLeader(Exception):
-    """This node is not the leader, and nothing was changed. `leader_http` is None if the leader is
-    unknown."""
-
-    def __init__(self, leader_http: str | None) -> None:
-        super().__init__(f"not the leader; leader: {leader_http}")
-        self.leader_http = leader_http
-
-
-class Overloaded(Exception):
-    """The node has too much pending work, and nothing was changed. Retry after `retry_after_s`."""
-
-    def __init__(self, reason: str, retry_after_s: int = 1) -> None:
-        super().__init__(reason)
-        self.retry_after_s = retry_after_s
-
-
-class DiskFull(Overloaded):
-    """The disk of the leader, or the disks of a majority, are full. Nothing was changed."""
-
-
-class OutcomeUnknown(Exception):
-    """The proposal may or may not commit; retry with the same idempotency key."""
-
-
-class LevelTooLow(Exception):
-    """The command needs a higher feature level than the cluster has. Nothing was changed."""
-
-    def __init__(self, command: str, needed: int, level: int) -> None:
-        self.remedy = (
-            f"needs feature level {needed}, the cluster is at {level}: install a release "
-            "that supports this level on all nodes, then run `quorate cluster upgrade`"
-        )
-        super().__init__(f"{command} {self.remedy}")
-
-
-class AttemptError(Struct, array_like=True, frozen=True, gc=False):
-    """A failed attempt as a worker reports it. The field order is part of the wire format."""
-
-    job_id: int
-    attempt: int
-    error_type: str
-    error_message: str
-    retryable: bool = True
-    log: str | None = None
-    retry_after_ms: int | None = None  # The retry delay that the worker asks for, if any.
-    postpones: bool = False  # The task asks to run later. This does not count as a failure.
-
-
-class WorkerSink(Protocol):
-    """Receives the leader's messages for one worker connection. Methods never block or raise."""
-
-    def send_jobs(self, jobs: AssignedJobs) -> None: ...
-    def send_cancel(self, attempts: list[tuple[int, int]]) -> None: ...
-    def send_stop(self, attempts: list[tuple[int, int]]) -> None:
-        """Ask the worker to stop these attempts and, unlike `send_cancel`, to report each
-        outcome."""
-
-    def send_woken(self, attempts: list[tuple[int, int]]) -> None:
-        """Notify the worker that a wait of these attempts' durable functions has ended."""
-
-    def send_drain(self) -> None: ...
-    def note_activity(self) -> None:
-        """Note that the worker is alive, although this connection is silent."""
-
-    def close_moved(self, leader_http: str | None) -> None:
-        """Redirect the worker to the leader at `leader_http`, and close the connection."""
 
 
 class CellHooks(Protocol):

@@ -18,12 +18,12 @@ from typing import Any
 import msgspec
 
 from cluster.actors.actor import Actor
-from cluster.consensus_settings import release
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import Attempt
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
+from cluster.startup.consensus_settings import release
 from quorate.wire import decoders
 from quorate.wire.outgoing import Answer, NotAllowed, NotAnswered, Outgoing
 from quorate.wire.parsing.retry_after import retry_after_seconds

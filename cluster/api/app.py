@@ -17,6 +17,7 @@ from aiohttp.typedefs import Handler
 from cluster.actors.history.cluster_reads import (
     WAS_COMPLETED,
 )
+from cluster.actors.payloads.encryption_at_rest import Encryption
 from cluster.actors.services_for_api import Services
 from cluster.api.access import secrets_for_jobs
 from cluster.api.access.auth_middleware import AUTH_MIDDLEWARE, AuthMiddleware
@@ -43,7 +44,6 @@ from cluster.api.http.request_body_decoding import explain_read_only_fields
 from cluster.api.http.response_cache import ResponseCache
 from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES, MemberChangeWatcher
 from cluster.api.workers import stream_websocket
-from cluster.encryption_at_rest import Encryption
 from cluster.policy.load_shedding import QUERY_DELAY_S, QUERY_DELAY_STAGE
 
 log = logging.getLogger("quorate.api")

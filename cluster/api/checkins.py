@@ -24,6 +24,7 @@ from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.pagination import NamesQuery, page_of_rows, row_named_in_url
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.checkins import (
     MESSAGE_CHARACTERS_MAX,
     Checkin,
@@ -35,7 +36,6 @@ from cluster.machine.checkins import (
 )
 from cluster.policy.next_expected_checkin import expected_ms
 from cluster.policy.timing import TimingError
-from cluster.schedule_timing_types import TimingPlan, Trigger
 from quorate.wire.base import Page
 from quorate.wire.checkins import CheckinRequest, CheckinView
 from quorate.wire.parsing.job_fields import AddressName, Label

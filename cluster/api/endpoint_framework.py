@@ -23,14 +23,10 @@ from aiohttp import web
 from msgspec import Meta, Struct
 from msgspec.structs import fields
 
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
-from cluster.actors.services_for_api import (
-    NotLeader,
-    OutcomeUnknown,
-    Overloaded,
-    Services,
-)
+from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import RequiredPermission
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.errors import ProblemError, UnconfirmedChangeError, problem_from_rejection

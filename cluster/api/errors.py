@@ -14,18 +14,12 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Struct, UnsetType
 
+from cluster.actors.errors import DiskFull, LevelTooLow, NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.payloads.tenant_key_cache import TenantsMixed
-from cluster.actors.services_for_api import (
-    DiskFull,
-    LevelTooLow,
-    NotLeader,
-    OutcomeUnknown,
-    Overloaded,
-)
 from cluster.history import HistoryError
 from cluster.machine.command_results import Rejected
 from cluster.machine.resource_types import RESOURCE_TYPES
-from cluster.scratch_files import ScratchError
+from cluster.utils.scratch_files import ScratchError
 
 PROBLEM_TYPE = "application/problem+json"
 TYPE_PREFIX = "urn:quorate:problem:"

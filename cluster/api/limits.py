@@ -28,6 +28,7 @@ from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views
 from cluster.machine.base import pagination as pages
+from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.feature_level_support import LEVEL_6
 from cluster.machine.limits.circuit_breakers import PROBE_MS
 from cluster.machine.limits.table import (
@@ -40,7 +41,6 @@ from cluster.machine.limits.table import (
     rate_of,
     rate_text,
 )
-from cluster.schedule_timing_types import COUNT_MAX
 from quorate.wire.base import Page
 from quorate.wire.limits import RATE_TEXT, KeyPauseRequest, LimitChange, LimitRequest, LimitView
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, Label

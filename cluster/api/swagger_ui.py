@@ -19,7 +19,7 @@ from cluster.api.errors import ProblemError
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.http.static_files import load_compressed
 from cluster.api.openapi import build_document
-from cluster.consensus_settings import release
+from cluster.startup.consensus_settings import release
 
 routes = Routes("documentation")
 

@@ -26,7 +26,7 @@ from cluster.machine.ids_after_restore import mark_restored
 from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE, SetControl
 from cluster.machine.state import State
 from cluster.settings import Settings
-from cluster.spilling import Spiller
+from cluster.state_memory.spilling import Spiller
 
 from .archived_log_coverage import replay_to_the_end
 from .errors import BackupError

@@ -32,7 +32,6 @@ from cluster.cells.peer_cell_client import PeerCellClient
 from cluster.consensus import MembershipError
 from cluster.consensus.read_only_views import regions_of
 from cluster.consensus.snapshots.new_cluster_from_member import write_successor
-from cluster.consensus_settings import api_url
 from cluster.history import History
 from cluster.machine import cells as tables
 from cluster.machine import snapshot
@@ -47,6 +46,7 @@ from cluster.machine.splitting.cross_tenant_references import find_split_blocker
 from cluster.machine.splitting.reducers import ineligible_tenants, initialize_new_cell
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
+from cluster.startup.consensus_settings import api_url
 from quorate.wire import decoders
 
 log = logging.getLogger("quorate.cells")

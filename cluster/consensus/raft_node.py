@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
-from cluster.scratch_files import ScratchError, ScratchFiles
+from cluster.utils.scratch_files import ScratchError, ScratchFiles
 
 from .counters import RaftCounters
 from .io_interfaces import HostDisk, HostNetwork, RaftHost, RealHost

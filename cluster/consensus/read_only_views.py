@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple, SupportsBytes
 
-from cluster.scratch_files import SpilledBytes
+from cluster.utils.scratch_files import SpilledBytes
 
 from .log.recovery import RaftEntry
 from .members.member_list import NO_MEMBERS, MemberList

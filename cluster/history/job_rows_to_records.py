@@ -27,7 +27,7 @@ from cluster.machine.jobs.storage.rows import JobTiming
 from cluster.machine.shared_value_types import Attempt, JobSpec, text_length
 from cluster.machine.tables import Job, JobExtra, QueueRow, SpecRow
 from cluster.machine.workers.attempt_cost import Spent
-from cluster.scratch_files import read_all
+from cluster.utils.scratch_files import read_all
 
 NO_EXTRA = JobExtra()
 UNKNOWN_COST = Spent(-1)

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec.structs import astuple
 
-from cluster.fast_zlib import compress
 from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.durable.step_journal import Function
 from cluster.machine.tables import Job
+from cluster.utils.fast_zlib import compress
 
 if TYPE_CHECKING:
     from cluster.history.background_writer import HistoryReaders

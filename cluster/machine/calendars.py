@@ -18,8 +18,8 @@ from cluster.machine.base.dict_with_sorted_index import YieldingSearch
 from cluster.machine.base.feature_levels import BASE_LEVEL
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
+from cluster.machine.base.schedule_timing_types import Count
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_timing_types import Count
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

@@ -17,8 +17,8 @@ from cluster.machine.access.tenants import TENANTS_MAX
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.base.resource_type import ResourceType
+from cluster.machine.base.schedule_timing_types import Count, Ms
 from cluster.machine.command_results import Rejected
-from cluster.schedule_timing_types import Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.state import State

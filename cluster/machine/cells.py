@@ -23,8 +23,8 @@ from cluster.machine.access.trusted_sso_issuers import SignOn, SignOns
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
+from cluster.machine.base.schedule_timing_types import Count
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_timing_types import Count
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

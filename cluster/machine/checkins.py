@@ -23,8 +23,8 @@ from cluster.machine.base.named_resources import (
 )
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import SEALED_GROWTH, ResourceType
+from cluster.machine.base.schedule_timing_types import Count, Ms, TimingPlan, key_bucket
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_timing_types import Count, Ms, TimingPlan, key_bucket
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeAlias
 import msgspec
 from msgspec import Meta, Raw, Struct
 
+from cluster.machine.base.schedule_timing_types import Count, Ms
 from cluster.machine.calendars import DeleteCalendar, PutCalendar
 from cluster.machine.jobs.commands import (
     AssignJobs,
@@ -72,7 +73,6 @@ from cluster.machine.schedules.commands import (
 from cluster.machine.shared_value_types import JobChanges
 from cluster.machine.upgrade_restore_clock_commands import BeginLife, RaiseLevel, SetTimeBack
 from cluster.machine.workers.table import DrainWorker, RegisterWorker, RemoveWorker, UpdateWorker
-from cluster.schedule_timing_types import Count, Ms
 
 INT64_MAX = (1 << 63) - 1
 

@@ -16,8 +16,8 @@ from cluster.machine.base.named_resources import (
     named_resource_type,
 )
 from cluster.machine.base.resource_type import all_but_name
+from cluster.machine.base.schedule_timing_types import Count, Ms
 from cluster.machine.workflows.output_conditions import Condition
-from cluster.schedule_timing_types import Count, Ms
 from quorate.wire.parsing.nesting_depth import is_too_deep
 
 if TYPE_CHECKING:

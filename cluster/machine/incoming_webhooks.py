@@ -15,8 +15,8 @@ from cluster.machine.base.named_resources import (
     named_resource_type,
 )
 from cluster.machine.base.resource_type import SEALED_GROWTH
+from cluster.machine.base.schedule_timing_types import Count, Ms
 from cluster.machine.event_rules import job_for_audit
-from cluster.schedule_timing_types import Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.state import State

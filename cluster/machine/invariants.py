@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections import Counter
 from itertools import chain
 
+from cluster.machine.base.schedule_timing_types import key_bucket
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import REQUEST, UNIQUE
 from cluster.machine.jobs.storage.invariants import check_storage, shared_timers
@@ -24,7 +25,6 @@ from cluster.machine.time.replicated_timers import (
 )
 from cluster.machine.workers.job_requirements import reservations_of
 from cluster.machine.workflows.unique_keys import stored_key
-from cluster.schedule_timing_types import key_bucket
 from cluster.timerwheel import Timer
 
 

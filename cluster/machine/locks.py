@@ -21,9 +21,9 @@ from cluster.machine.base.dict_with_sorted_index import PaginatedDict, YieldingS
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
+from cluster.machine.base.schedule_timing_types import Count, Ms, key_bucket
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from cluster.machine.command_results import DONE, LockResult, Rejected, Result
-from cluster.schedule_timing_types import Count, Ms, key_bucket
 from quorate.wire.locks import PLACES_MAX
 
 if TYPE_CHECKING:

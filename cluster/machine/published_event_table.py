@@ -18,10 +18,10 @@ from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12, LEVEL_13
 from cluster.machine.base.named_resources import tenant_row_deleter
 from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.base.resource_type import ResourceType
+from cluster.machine.base.schedule_timing_types import Count, Id, Ms
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.unconsumed_event_backlogs import DroppedTopics, WorkflowTopics
-from cluster.schedule_timing_types import Count, Id, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.state import State

@@ -22,9 +22,9 @@ from cluster.machine.base.dict_with_sorted_index import PaginatedDict
 from cluster.machine.base.feature_levels import LEVEL_5
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
+from cluster.machine.base.schedule_timing_types import Count
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_timing_types import Count
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

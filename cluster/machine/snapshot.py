@@ -15,7 +15,6 @@ from typing import Any, cast
 import msgspec
 from msgspec import Struct
 
-from cluster.fast_zlib import compress, decompress
 from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.base.reducer_registry import AnyTable, RecordTable, Table
 from cluster.machine.base.snapshot_record_splitting import DictRecords, batch_rows, chunks_by_weight
@@ -45,6 +44,7 @@ from cluster.machine.time.replicated_timers import (
     BACKFILL,
     SCHEDULE,
 )
+from cluster.utils.fast_zlib import compress, decompress
 
 # -- format ----------------------------------------------------------------------------------------
 # The snapshot format: length-prefixed MessagePack records of the form `[section, body]`.

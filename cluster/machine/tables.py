@@ -28,6 +28,7 @@ from cluster.machine.audit.deleted_definitions import AuditDefinitions
 from cluster.machine.audit.trail import Audit, AuditShares
 from cluster.machine.base.dict_with_sorted_index import PaginatedDict
 from cluster.machine.base.reducer_registry import AnyTable, sized_view
+from cluster.machine.base.schedule_timing_types import TimingPlan
 from cluster.machine.calendars import Calendars
 from cluster.machine.cell_split_table import Splits
 from cluster.machine.checkins import Checkins
@@ -67,7 +68,6 @@ from cluster.machine.shared_value_types import JobChanges, JobSpec, ScheduleEven
 from cluster.machine.undo.log import UndoLog
 from cluster.machine.workers.table import Workers
 from cluster.machine.workflows.table import WorkflowTable
-from cluster.schedule_timing_types import TimingPlan
 from cluster.timerwheel import Timer
 
 __all__ = [  # re-exported, so that other modules need not know the storage package

@@ -24,10 +24,10 @@ from cluster.machine.base.named_resources import (
 )
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
+from cluster.machine.base.schedule_timing_types import Count, Ms
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_timing_types import Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

@@ -10,7 +10,7 @@ from msgspec import Meta, Struct
 from cluster.machine.access.api_keys import EndGrace
 from cluster.machine.base.feature_levels import BASE_LEVEL, LEVEL_5, LEVEL_6, LEVEL_12
 from cluster.machine.base.resource_type import ResourceType
-from cluster.schedule_timing_types import Count, Id, Ms
+from cluster.machine.base.schedule_timing_types import Count, Id, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.state import State

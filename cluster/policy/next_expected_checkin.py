@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from cluster.machine.base.schedule_timing_types import TimingPlan
 from cluster.policy.timing import Calendars, next_occurrence
-from cluster.schedule_timing_types import TimingPlan
 
 NEVER_MS = 253_076_140_800_000  # 9989-08-31: the last day that every response can represent
 

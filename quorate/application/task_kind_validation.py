@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal
 
-from .. import extend
+from .. import extension_registry
 from ..errors import TaskDefinitionError
 from ..wire import decoders
 
@@ -54,7 +54,9 @@ def _check_runs_in(name: str, kind: str, runs_in: Mapping[str, Any]) -> None:
             "run the function"
         )
     try:
-        decoders.convert({"command": ["python"], **runs_in}, extend.hook(f"{kind}.payload"))
+        decoders.convert(
+            {"command": ["python"], **runs_in}, extension_registry.hook(f"{kind}.payload")
+        )
     except msgspec.ValidationError as error:
         raise TaskDefinitionError(
             f'the option runs_in of {name} is invalid for kind="{kind}": {error}'

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Self, TypeVar, Unpack
 import msgspec
 from msgspec import UNSET
 
-from .. import extend
+from .. import extension_registry
 from ..clients import payloads
 from ..clients.handle import Handle, set_converter
 from ..clients.job_request_builder import (
@@ -448,11 +448,15 @@ class Task(Undoable, Generic[R]):
 
 async def submit_to_outbox(requests: Sequence[JobRequest], connection: Any) -> list[Handle[Any]]:
     """Writes the jobs in the open transaction of an async or blocking database connection."""
-    handles: list[Handle[Any]] = await extend.hook("outbox.submit")(requests, connection)
+    handles: list[Handle[Any]] = await extension_registry.hook("outbox.submit")(
+        requests, connection
+    )
     return handles
 
 
 def submit_to_outbox_sync(requests: Sequence[JobRequest], connection: Any) -> list[SyncHandle[Any]]:
     """Writes the jobs in the open transaction of a blocking database connection."""
-    handles: list[SyncHandle[Any]] = extend.hook("outbox.submit_sync")(requests, connection)
+    handles: list[SyncHandle[Any]] = extension_registry.hook("outbox.submit_sync")(
+        requests, connection
+    )
     return handles

@@ -10,7 +10,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any, NamedTuple
 
-from .. import extend
+from .. import extension_registry
 from ..clients.texts import make_stdout_lenient
 from .options import (
     LazyParser,
@@ -67,14 +67,14 @@ class Simple(NamedTuple):
 class ExtensionCommand(NamedTuple):
     """A command that an extension implements."""
 
-    entry: extend.CommandEntry
+    entry: extension_registry.CommandEntry
 
     @property
     def help(self) -> str:
         return self.entry.help
 
     def declare(self, name: str, parser: argparse.ArgumentParser) -> None:
-        extend.load_added(self.entry.target)(parser)
+        extension_registry.load_added(self.entry.target)(parser)
 
 
 COMMANDS: dict[str, Command | CommandGroup | Simple | ExtensionCommand] = {
@@ -115,7 +115,7 @@ COMMANDS: dict[str, Command | CommandGroup | Simple | ExtensionCommand] = {
     "dlq": CommandGroup(
         "inspect, replay and purge dead letters (jobs that failed permanently)", "jobs.dlq"
     ),
-    "outbox": ExtensionCommand(extend.BUNDLED_COMMANDS["outbox"]),
+    "outbox": ExtensionCommand(extension_registry.BUNDLED_COMMANDS["outbox"]),
     "undo": Command("revert a bulk operation, such as a cancellation or a purge", "undo"),
     "report": Command(
         "report success rates, durations and worker time, by task or queue",
@@ -147,7 +147,7 @@ COMMANDS: dict[str, Command | CommandGroup | Simple | ExtensionCommand] = {
         "check that a new release replays the cluster's log with the same results",
         "upgrade_rehearsal",
     ),
-    "drill": ExtensionCommand(extend.BUNDLED_COMMANDS["drill"]),
+    "drill": ExtensionCommand(extension_registry.BUNDLED_COMMANDS["drill"]),
     "access": CommandGroup(
         "manage API keys, roles, tenants and single sign-on", "access.keys_and_tenants"
     ),
@@ -161,7 +161,7 @@ COMMANDS: dict[str, Command | CommandGroup | Simple | ExtensionCommand] = {
         "manage the notification channels of alerts", "alerts_and_channels", "add_channels"
     ),
     "audit": CommandGroup("list, export and verify the audit trail of changes", "access.audit"),
-    "mcp": ExtensionCommand(extend.BUNDLED_COMMANDS["mcp"]),
+    "mcp": ExtensionCommand(extension_registry.BUNDLED_COMMANDS["mcp"]),
     "templates": CommandGroup(
         "manage versioned templates for jobs, schedules and workflows", "templates.commands"
     ),
@@ -186,7 +186,7 @@ def build_parser() -> argparse.ArgumentParser:
     add_global_options(parser)
     commands = parser.add_subparsers(title="commands", metavar="COMMAND", dest="command")
     rows = dict(COMMANDS)
-    for name, entry in extend.added_commands().items():
+    for name, entry in extension_registry.added_commands().items():
         rows.setdefault(name, ExtensionCommand(entry))
     for name, row in rows.items():
         has_help = name != "node"  # The server prints the help of `node`.
@@ -228,7 +228,7 @@ def run(argv: Sequence[str] | None = None) -> int:
         _require_text(arguments)
         parser = build_parser()
         args = parser.parse_args(own_arguments)
-    except (UsageError, extend.ExtensionError) as error:
+    except (UsageError, extension_registry.ExtensionError) as error:
         return _print_error(error, 2)
     except SystemExit as stop:
         return stop.code if isinstance(stop.code, int) else 2

@@ -15,7 +15,7 @@ Programs import them by their documented names, such as `quorate.celery` (see `q
 
 Invariants, which `.importlinter` and `tests/quorate/test_extend.py` check:
 
-* The core never imports an extension. It finds extensions in the tables of `quorate.extend`.
+* The core never imports an extension. It finds extensions in `quorate.extension_registry`.
 * An extension imports only the public API, `quorate.extend`, the types of the HTTP API in
   `quorate.wire`, `quorate.aliases`, `quorate.run_installed_module` and other bundled extensions.
 * An extension neither uses nor overrides a private attribute of an object of the core.

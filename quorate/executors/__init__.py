@@ -15,7 +15,7 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
-from .. import extend
+from .. import extension_registry
 from ..application.context import GetContext
 from ..application.task_kind_validation import Kind
 from ..application.tasks import Task
@@ -44,7 +44,7 @@ def _hook_factory(name: str) -> Callable[..., Any]:
     """Does what `_lazy_factory` does, for an executor of the engines extension."""
 
     def make(*args: Any, **options: Any) -> Any:
-        return extend.hook(name)(*args, **options)
+        return extension_registry.hook(name)(*args, **options)
 
     return make
 
@@ -81,7 +81,7 @@ def executors_for(
     out.
     """
     executors = {name: make(tools) for name, make in BUILT_IN.items() if name not in without}
-    for name, target in extend.added_executors().items():
+    for name, target in extension_registry.added_executors().items():
         if name not in BUILT_IN and name not in without:
             executors[name] = _added_executor(target, tools)
     added = [task for task in added_tasks() if task.name not in without]
@@ -98,9 +98,9 @@ def executors_for(
 
 
 def _added_executor(target: str, tools: Tools) -> Executor:
-    executor_class = extend.load_added(target)
+    executor_class = extension_registry.load_added(target)
     if not (isinstance(executor_class, type) and issubclass(executor_class, Executor)):
-        raise extend.ExtensionError(
+        raise extension_registry.ExtensionError(
             f"An extension adds {target} as an executor, but it is not a subclass of Executor."
         )
     make: Callable[..., Executor] = executor_class
@@ -109,10 +109,10 @@ def _added_executor(target: str, tools: Tools) -> Executor:
 
 def added_tasks() -> list[Task[Any]]:
     """Returns the built-in tasks of third-party extensions."""
-    added = extend.added_tasks()
+    added = extension_registry.added_tasks()
     for task in added:
         if not isinstance(task, Task):
-            raise extend.ExtensionError(
+            raise extension_registry.ExtensionError(
                 f"An extension adds {task!r}, which is not a task. Decorate it with @app.task()."
             )
     return added

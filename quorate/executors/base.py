@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from .. import extend
+from .. import extension_registry
 from ..application.context import Context, GetContext
 from ..application.tasks import INTERRUPTIONS, Task
 from ..errors import PayloadInvalid
@@ -187,7 +187,7 @@ class Tools:
     def container_engine(self) -> Any:
         """Returns the shared client for Docker or Podman."""
         if self._container_engine is None:
-            self._container_engine = extend.hook("container.api")()
+            self._container_engine = extension_registry.hook("container.api")()
         return self._container_engine
 
     async def close(self) -> None:
@@ -199,8 +199,8 @@ class Tools:
             self._threads.close()
         if self._outgoing is not None:
             await self._outgoing.close()
-        if extend.is_loaded("engines.wait_removed"):
-            await extend.hook("engines.wait_removed")()
+        if extension_registry.is_loaded("engines.wait_removed"):
+            await extension_registry.hook("engines.wait_removed")()
         if self._container_engine is not None:
             await self._container_engine.close()
         for close in self.on_closing:

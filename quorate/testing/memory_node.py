@@ -25,11 +25,12 @@ from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.schedules.replanner import Replanner
 from cluster.actors.schedules.scheduler import Scheduler
-from cluster.actors.services_for_api import AttemptError
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.api.app import build_app
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.lookup_and_listing import find_job
 from cluster.api.jobs.output_limits import OutputChecker
+from cluster.machine.base.schedule_timing_types import KEY_BUCKET_MS
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
@@ -44,7 +45,6 @@ from cluster.machine.workers.job_requirements import (
 )
 from cluster.machine.workflows import views as workflow_views
 from cluster.machine.workflows.table import RUNNING, WAIT_TIMER_PREFIX, wait_timer_key
-from cluster.schedule_timing_types import KEY_BUCKET_MS
 from cluster.settings import Settings
 
 from ..clients.transport import Response

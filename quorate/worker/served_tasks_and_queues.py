@@ -14,7 +14,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
-from .. import extend
+from .. import extension_registry
 from ..clients.connection.credentials import Credentials
 from ..clients.transport import Transport
 from ..executors import BUILT_IN, Executor, added_tasks
@@ -61,7 +61,11 @@ def excluded_builtins(
 ) -> Sequence[str]:
     """Returns the built-in tasks that a worker does not run. Raises ValueError for an unknown
     name."""
-    known = {*BUILT_IN, *extend.added_executors(), *(task.name for task in added_tasks())}
+    known = {
+        *BUILT_IN,
+        *extension_registry.added_executors(),
+        *(task.name for task in added_tasks()),
+    }
     if unknown := set(without) - known:
         raise ValueError(
             f"no built-in task is named {', '.join(sorted(unknown))}; the valid names are "
@@ -191,7 +195,7 @@ def unsandboxed_tasks(worker: Worker) -> list[str]:
 async def require_engines(containers: ContainerRules, engines: Engines) -> None:
     """Raises QuorateError if an engine is configured and cannot be used."""
     if any(configured_engines(containers, engines).values()):
-        await extend.hook("engines.require")(containers, engines)
+        await extension_registry.hook("engines.require")(containers, engines)
 
 
 async def remove_orphaned_work(
@@ -201,4 +205,4 @@ async def remove_orphaned_work(
     any more. It runs as long as the worker does."""
     if any(getattr(each, "cleans_up_orphans", False) for each in executors):
         connect = partial(Transport, nodes, credentials=credentials)
-        await extend.hook("engines.end_leftovers")(executors, connect)
+        await extension_registry.hook("engines.end_leftovers")(executors, connect)

@@ -8,8 +8,8 @@ import pytest
 from actor_rig import Rig, virtual
 
 from cluster.actors.maintenance.dead_letter_pruner import DeadLetterPruner
-from cluster.actors.services_for_api import AttemptError
 from cluster.actors.workers import live_progress_and_logs as live_module
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine.commands import CancelJobs, PurgeDead, RetryJobs
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 

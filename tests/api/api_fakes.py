@@ -12,7 +12,7 @@ import msgspec
 from aiohttp.test_utils import TestClient, TestServer
 
 from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
-from cluster.actors.services_for_api import AttemptError
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine.shared_value_types import WorkerSpec
 from quorate.wire.frames.from_node import Assignment
 from tests.scripted_node import NOW_MS, ScriptedNode

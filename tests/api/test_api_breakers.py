@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from api_fakes import Api, FakeWorker
 
-from cluster.actors.services_for_api import AttemptError
+from cluster.actors.workers.connection_types import AttemptError
 
 
 async def fail(api: Api, worker: FakeWorker, job_id: str, error_type: str) -> None:

@@ -8,9 +8,9 @@ import pytest
 from api_fakes import Api
 
 from cluster.actors.alerts.evaluator import defer_unreported_checkins
+from cluster.machine.base.schedule_timing_types import TimingPlan
 from cluster.machine.checkins import Checkin, Checkins
 from cluster.machine.time.correct_one_timestamp import ClockCorrection
-from cluster.schedule_timing_types import TimingPlan
 
 HOUR_MS = 3_600_000
 HOURLY = {"schedule": "30 * * * *", "grace_seconds": 600, "longest_seconds": 1200}

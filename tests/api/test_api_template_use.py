@@ -10,7 +10,7 @@ import pytest
 from api_fakes import Api, serving
 from tenants_rig import Tenants
 
-from cluster.actors.services_for_api import AttemptError
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.api.templates import job_migration as following
 from cluster.api.templates import template_routes
 

@@ -10,8 +10,8 @@ import pytest
 
 from chaos.live.programs import mutants
 from cluster.actors.dispatch.queues.ready_queues import Lane
+from cluster.actors.errors import NotLeader
 from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
-from cluster.actors.services_for_api import NotLeader
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.machine import commands as c

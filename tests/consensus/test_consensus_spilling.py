@@ -13,7 +13,7 @@ from cluster.consensus.log import journal as spill_to_disk
 from cluster.consensus.log.journal import Journal
 from cluster.consensus.log.recovery import RecoveredLog
 from cluster.consensus.read_only_views import applied_entries
-from cluster.scratch_files import ScratchFiles, SpilledBytes
+from cluster.utils.scratch_files import ScratchFiles, SpilledBytes
 
 ENTRIES = [random.Random(number).randbytes(1_000) for number in range(60)]
 

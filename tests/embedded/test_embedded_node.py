@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from cluster.api_server import port_hint
-from cluster.preflight import require_free_address
+from cluster.api.server import port_hint
+from cluster.startup.preflight import require_free_address
 from quorate import Client, Context, QuorateError, Scheduler, Worker
 from quorate.node import Node, NodeStartError, Settings
 from quorate.testing import free_port

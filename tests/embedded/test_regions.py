@@ -20,6 +20,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
+from cluster.actors.payloads.encryption_at_rest import TenantKeys
 from cluster.actors.proposals.proposer import DISTANT_ENTRIES_IN_FLIGHT_MAX, ENTRIES_IN_FLIGHT_MAX
 from cluster.api.workflows.rebuild_submit_request import rebuild_request
 from cluster.backup.open_compressed_backup import open_backup_file
@@ -30,7 +31,6 @@ from cluster.consensus.members.regions_and_generations import FailoverRecord, Re
 from cluster.consensus.read_only_views import applied_members, regions_of
 from cluster.consensus.regions import failover, lease, switchover_decisions
 from cluster.consensus.regions.new_generation_election import would_lose_entries
-from cluster.encryption_at_rest import TenantKeys
 from cluster.jobs_lost_in_failover import find_losses
 from cluster.machine.audit.trail import Entry
 from cluster.machine.shared_value_types import JobSpec

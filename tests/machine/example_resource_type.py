@@ -12,7 +12,7 @@ from cluster.machine.base.named_resources import (
     ResourceName,
     named_resource_type,
 )
-from cluster.schedule_timing_types import Count, Ms
+from cluster.machine.base.schedule_timing_types import Count, Ms
 
 
 class Snippet(Struct, array_like=True, frozen=True, gc=False):

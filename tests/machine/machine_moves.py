@@ -47,6 +47,7 @@ from cluster.machine.alerts.table import (
 )
 from cluster.machine.audit import trail
 from cluster.machine.base.feature_levels import LEVEL_12
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.checkins import Checkin, CheckinSignal, DeleteCheckin, HearCheckin, PutCheckin
 from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.event_rules import DeleteRule, PutRule, Rule
@@ -78,7 +79,6 @@ from cluster.machine.task_declarations import (
 )
 from cluster.machine.upgrade_restore_clock_commands import BeginFencedLife, BeginGeneration
 from cluster.machine.workers.job_requirements import Wants
-from cluster.schedule_timing_types import TimingPlan, Trigger
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 
 BASE_MS = 1_000

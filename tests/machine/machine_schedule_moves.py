@@ -9,6 +9,7 @@ from msgspec.structs import astuple
 
 from cluster.machine import commands as c
 from cluster.machine.base.feature_levels import LEVEL_12
+from cluster.machine.base.schedule_timing_types import MissedRange, TimingPlan, Trigger
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.jobs.links.commands import Callback, DatedGroup, Needs, SubmitDated
 from cluster.machine.schedules.commands import (
@@ -26,7 +27,6 @@ from cluster.machine.shared_value_types import OVERLAPS
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitDatedWorkflow
-from cluster.schedule_timing_types import MissedRange, TimingPlan, Trigger
 from quorate.wire.schedule_logical_time import LogicalTime
 
 CALENDARS = ("de", "us")

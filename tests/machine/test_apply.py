@@ -9,6 +9,7 @@ from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import Strictness, apply
 from cluster.machine.base import reducer_registry
+from cluster.machine.base.schedule_timing_types import TIME_MS_MAX
 from cluster.machine.command_results import Rejected, Result
 from cluster.machine.effects import Effects, ready_rows
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
@@ -16,7 +17,6 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import QUEUES_IDLE_MAX, Job
-from cluster.schedule_timing_types import TIME_MS_MAX
 
 WORKER = c.RegisterWorker(WorkerSpec("host", 4, ("*",), ()))
 MAIL = JobSpec("mail")

@@ -34,6 +34,13 @@ from cluster.machine.alerts.table import (
     SetEscalatingAlert,
 )
 from cluster.machine.audit import trail
+from cluster.machine.base.schedule_timing_types import (
+    MissedRange,
+    TimeSpan,
+    TimingPlan,
+    Trigger,
+    Window,
+)
 from cluster.machine.checkins import Checkin, DeleteCheckin, HearCheckin, PutCheckin
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import Command
@@ -115,7 +122,6 @@ from cluster.machine.workflows.commands import (
     SubmitWorkflow,
 )
 from cluster.machine.workflows.output_conditions import Condition
-from cluster.schedule_timing_types import MissedRange, TimeSpan, TimingPlan, Trigger, Window
 from quorate.wire.schedule_logical_time import LogicalTime
 
 GOLDEN = Path(__file__).parent / "golden"

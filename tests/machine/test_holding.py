@@ -7,6 +7,7 @@ from machine_replicas import book, dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_9
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
@@ -22,7 +23,6 @@ from cluster.machine.workflows.commands import (
     StepPlan,
     SubmitWorkflow,
 )
-from cluster.schedule_timing_types import TimingPlan, Trigger
 
 SPEC = JobSpec("write")
 LOCKED = c.SubmitLinked([LinkedGroup(SPEC, [b""], locks=("db",))])

@@ -16,10 +16,10 @@ from cluster.history.job_rows_to_records import from_history_record, to_history_
 from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.feature_level_support import LEVEL_5
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec, changed_spec
 from cluster.machine.state import State
-from cluster.schedule_timing_types import TimingPlan, Trigger
 
 
 def other_than(default: Any, kind: Any) -> Any:

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from cluster.machine import invariants
 from cluster.machine.apply import apply
+from cluster.machine.base.schedule_timing_types import MissedRange, TimingPlan, Trigger
 from cluster.machine.command_results import Rejected, Result, ScheduleSaved
 from cluster.machine.commands import (
     Batch,
@@ -22,7 +23,6 @@ from cluster.machine.feature_level_support import BASE_LEVEL, HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
-from cluster.schedule_timing_types import MissedRange, TimingPlan, Trigger
 
 PLAN = TimingPlan((Trigger(every_ms=1_000),))
 OTHER = TimingPlan((Trigger(every_ms=2_000),))

@@ -9,13 +9,13 @@ from machine_replicas import dump
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
 from cluster.machine.apply import apply
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
-from cluster.schedule_timing_types import TimingPlan, Trigger
 
 PLAN = TimingPlan((Trigger("* * * * *"),))
 LINKS = Callback(JobSpec("thank")), Callback(JobSpec("alert"), b'{"to":"ann",')

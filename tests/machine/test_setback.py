@@ -12,6 +12,7 @@ from test_properties import hunt
 
 from cluster.machine import commands as c
 from cluster.machine import invariants
+from cluster.machine.base.schedule_timing_types import MissedRange, TimingPlan, Trigger
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
@@ -20,7 +21,6 @@ from cluster.machine.state import State
 from cluster.machine.tables import Job, ScheduleRow
 from cluster.machine.time.replicated_timers import OVERDUE_GRACE_MS
 from cluster.machine.time.state_timestamp_correction import split_off_early_runs
-from cluster.schedule_timing_types import MissedRange, TimingPlan, Trigger
 
 numbers = st.integers(0, NUMBER_MAX)
 moves = st.builds(Move, st.integers(0, len(KINDS) - 1), numbers, numbers, numbers, numbers)

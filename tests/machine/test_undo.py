@@ -17,6 +17,7 @@ from machine_values import NUMBER_MAX, Move
 from cluster.history.job_rows_to_records import to_history_record
 from cluster.machine import commands as c
 from cluster.machine import views
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.step_journal import TRIED
 from cluster.machine.effects import Effects, Finished
@@ -28,7 +29,6 @@ from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.undo.log import BYTES_MAX, RETENTION_MS, Undo
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
-from cluster.schedule_timing_types import TimingPlan, Trigger
 from tests import nightly
 
 FOLLOWING = ("callbacks", "workflows")

@@ -12,6 +12,7 @@ from past_rig import START_MS, keep, limited, signed, submitted
 from cluster.insight.replay.__main__ import main
 from cluster.insight.replay.bisect import ACTIONS_MAX
 from cluster.machine.access.tenant_task_names import qualified_task_name
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.commands import JobGroup, SubmitJobs
 from cluster.machine.jobs.commands import CancelJobs
 from cluster.machine.jobs.keys.limit_key_table import KeyColumns
@@ -22,7 +23,6 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.templates import StoreTemplate
 from cluster.machine.undo.log import BeginUndo, Undo
 from cluster.machine.workers.table import RegisterWorker, RemoveWorker
-from cluster.schedule_timing_types import TimingPlan, Trigger
 from quorate.cli import main as command_line
 from quorate.cli.bisect_and_incident import show_bisect
 from quorate.clients.client import Client

@@ -311,7 +311,7 @@ class ObservedCluster(Observer):
             return app
 
         stack.enter_context(patch.dict(simulated_cluster.NODE_SETTINGS, settings))
-        stack.enter_context(patch("cluster.api_server.build_app", observed_app))
+        stack.enter_context(patch("cluster.api.server.build_app", observed_app))
         stack.enter_context(self._observing_streams())
         for fast_path in ("try_submit", "try_wait"):  # They would bypass the middleware.
             stack.enter_context(patch.object(Acceptor, fast_path, lambda *_: False))

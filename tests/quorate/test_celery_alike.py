@@ -16,8 +16,8 @@ from typing import Any, ClassVar
 
 import pytest
 
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.policy import timing
-from cluster.schedule_timing_types import TimingPlan, Trigger
 
 Show = Callable[[Any], None]
 

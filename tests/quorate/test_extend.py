@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 import quorate
-from quorate import Client, Context, JobFailed, Scheduler, extend
+from quorate import Client, Context, JobFailed, Scheduler, extend, extension_registry
 from quorate.aliases import current_name
 from quorate.cli import main
 from quorate.clients.submission_telemetry_hooks import WATCHERS
@@ -63,9 +63,9 @@ def plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     (tmp_path / "acme_plugin.py").write_text(PLUGIN)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setenv("QUORATE_EXTENSIONS", "acme_plugin")
-    monkeypatch.setattr(extend, "_commands", {})
-    monkeypatch.setattr(extend, "_tasks", [])
-    monkeypatch.setattr(extend, "_executors", {})
+    monkeypatch.setattr(extension_registry, "_commands", {})
+    monkeypatch.setattr(extension_registry, "_tasks", [])
+    monkeypatch.setattr(extension_registry, "_executors", {})
     watchers = [*WATCHERS]
     yield
     WATCHERS[:] = watchers
@@ -245,9 +245,9 @@ def test_bad_registrations_are_refused() -> None:
 
 
 def test_every_bundled_target_exists() -> None:
-    commands = [entry.target for entry in extend.BUNDLED_COMMANDS.values()]
-    for target in (*commands, *extend.HOOKS.values()):
-        assert callable(extend.load(target))
+    commands = [entry.target for entry in extension_registry.BUNDLED_COMMANDS.values()]
+    for target in (*commands, *extension_registry.HOOKS.values()):
+        assert callable(extension_registry.load(target))
 
 
 def test_bundled_extensions_import_only_public_names() -> None:

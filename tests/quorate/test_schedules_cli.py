@@ -13,7 +13,7 @@ import pytest
 from aiohttp import web
 from observed_nodes import ObservedNode
 
-from cluster.actors.services_for_api import AttemptError
+from cluster.actors.workers.connection_types import AttemptError
 from quorate.cli import main
 from quorate.cli.schedules.commands import format_recent_runs, format_trigger
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from cluster.consensus_settings import consensus_config
 from cluster.machine.feature_level_support import LevelSupport
 from cluster.settings import Settings
+from cluster.startup.consensus_settings import consensus_config
 from cluster.vitals.memory import MemoryLimit
 
 MIB = 1 << 20

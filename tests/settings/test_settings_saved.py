@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from test_settings import SECRET, load, refusal
 
-from cluster.encryption_at_rest import TenantKeys
+from cluster.actors.payloads.encryption_at_rest import TenantKeys
 from cluster.settings import Settings
 
 TOML = '# Knoten für den Laden\nname = "Zürich"\nheartbeat_ms = 70\n'

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from chaos.sim.world import run_seed
-from cluster.schedule_timing_types import COUNT_MAX
+from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from tests import nightly
 
 

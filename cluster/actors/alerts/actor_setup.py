@@ -8,12 +8,12 @@ from cluster.actors.alerts.notification_sender import MAIL_SECONDS, Notification
 from cluster.actors.alerts.notification_worker import Notifier
 from cluster.actors.alerts.question_notifier import QuestionNotifier
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.actors.payloads.encryption_at_rest import Encryption
 from cluster.actors.payloads.tenant_key_cache import DataKeys
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.workers.long_polls import PollingWorkers
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.clock import Clock
-from cluster.encryption_at_rest import Encryption
 from cluster.history.background_writer import History
 from cluster.projections.outcome_counts_for_alerts import OutcomeTracker
 from cluster.raft_state import RaftState

@@ -29,8 +29,8 @@ from cluster.actors.alerts.incident_commands import (
 )
 from cluster.actors.alerts.watched_values import AlertMeasurements, success_record_interval_ms
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
 from cluster.machine import views

@@ -17,9 +17,9 @@ from cluster.actors.alerts.notification_formats import (
 )
 from cluster.actors.daemon_threads import run_in_daemon_thread
 from cluster.actors.payloads.command_encryption import decrypted_row
+from cluster.actors.payloads.encryption_at_rest import CannotEncrypt, Encryption
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
 from cluster.clock import Clock
-from cluster.encryption_at_rest import CannotEncrypt, Encryption
 from cluster.machine.access.secrets import Secrets
 from cluster.machine.alerts.channels import Channel
 from cluster.raft_state import RaftState

@@ -24,9 +24,10 @@ from cluster.actors.alerts.notification_formats import ChannelMessage, IncidentM
 from cluster.actors.alerts.notification_sender import NotDeliveredError, NotificationSender
 from cluster.actors.alerts.question_notifier import QUESTION_EVENT, question_message
 from cluster.actors.alerts.watched_values import NOTIFY, QUEUE
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services_for_api import AttemptError, NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.actors.workers.long_polls import PollingWorkers
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.machine.alerts.channels import Channel, NoteDelivery

@@ -14,9 +14,9 @@ import msgspec
 from cluster.actors.actor import Actor
 from cluster.actors.alerts.incident_commands import NOTIFICATION_SPEC
 from cluster.actors.alerts.notification_formats import iso_timestamp
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.payloads.tenant_key_cache import DataKeys
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.clock import Clock
 from cluster.machine.durable.questions import Question, TellQuestion, questions
 from cluster.machine.jobs.storage.submit_commands import JobGroup

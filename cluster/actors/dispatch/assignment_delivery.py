@@ -13,10 +13,11 @@ from cluster.actors.dispatch.unresolvable_payloads import (
     may_have_references,
     withholding_commands,
 )
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.payloads.command_encryption import AWAITS_KEY
 from cluster.actors.payloads.tenant_key_cache import DataKeys
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services_for_api import AttemptError, NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.actors.workers.long_polls import PollSink
 from cluster.actors.workers.registry import WorkerRegistry, cancelled_before_send
 from cluster.actors.workers.session import Session

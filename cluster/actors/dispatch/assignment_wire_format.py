@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from cluster.scratch_files import read_all
+from cluster.utils.scratch_files import read_all
 from quorate.wire.frames.from_node import Assignment, HomogeneousJobs
 
 if TYPE_CHECKING:

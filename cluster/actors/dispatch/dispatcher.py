@@ -21,8 +21,8 @@ from cluster.actors.dispatch.poison_job_quarantine import Quarantine
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.dispatch.sticky_routing import StickyRouter
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
 from cluster.machine.command_results import Result, Settled

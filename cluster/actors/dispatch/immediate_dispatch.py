@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from cluster.actors.dispatch.available_worker_index import Recipient
 from cluster.actors.dispatch.dispatcher import ASSIGN_JOBS_MAX, Dispatcher
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.actors.errors import OutcomeUnknown
 from cluster.actors.proposals.proposer import Proposal, Proposer
-from cluster.actors.services_for_api import OutcomeUnknown
 from cluster.actors.workers.completion_merging import CompletionReport
 from cluster.actors.workers.registry import WorkerRegistry, cancelled_before_send
 from cluster.actors.workers.session import Session

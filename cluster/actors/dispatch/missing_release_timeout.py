@@ -14,8 +14,8 @@ from cluster.actors.actor import Actor
 from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 from cluster.actors.dispatch.queues.lanes import Lane
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
 from cluster.machine.command_results import PerJobCodes

@@ -33,6 +33,7 @@ from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.dispatch.sticky_routing import sticky_value
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session
+from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey
 from cluster.machine.tables import Job, Tables
 from cluster.machine.workers.job_requirements import (
@@ -47,7 +48,6 @@ from cluster.machine.workers.job_requirements import (
 )
 from cluster.policy.dispatch.hash_ring import RING_SIZE, HashRing
 from cluster.raft_state import RaftState
-from cluster.schedule_timing_types import COUNT_MAX
 
 LANES_AT_ONCE = 2_000  # Lanes that one pass sorts by their first jobs.
 CHECKS_AT_ONCE = 5_000  # The work budget of one pass, in worker checks.

@@ -19,11 +19,11 @@ from msgspec import Struct
 
 from cluster.actors.actor import Actor
 from cluster.consensus import PeerStatus
-from cluster.consensus_settings import api_url
 from cluster.history import History, HistoryError
 from cluster.history.transfer.gaps import LogCursor, complete_ranges, overlaps, total_entries
 from cluster.history.transfer.transfer_message import TransferCodec, TransferMessageError
 from cluster.raft_state import RaftState
+from cluster.startup.consensus_settings import api_url
 
 log = logging.getLogger("quorate.fetcher")
 

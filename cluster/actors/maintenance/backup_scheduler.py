@@ -37,11 +37,11 @@ from cluster.backup.writable_check import describe_with_fix
 from cluster.clock import Clock
 from cluster.consensus import ReadError
 from cluster.consensus.members.regions_and_generations import generation_of
-from cluster.consensus_settings import backup_folder_name
 from cluster.history.transfer.gaps import complete_ranges, subtract_ranges
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
 from cluster.settings import Settings, mask_url_credentials
+from cluster.startup.consensus_settings import backup_folder_name
 
 log = logging.getLogger("quorate.keeper")
 

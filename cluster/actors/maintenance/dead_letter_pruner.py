@@ -17,8 +17,8 @@ from typing import Any
 
 from cluster.actors.actor import Actor
 from cluster.actors.durable_step_backpressure import NEW_FUNCTIONS_MARK, StepCapacity
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.commands import PurgeDead
 from cluster.machine.durable.step_journal import Function

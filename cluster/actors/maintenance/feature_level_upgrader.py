@@ -12,8 +12,8 @@ import logging
 from typing import Any, NamedTuple
 
 from cluster.actors.actor import Actor
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.machine.commands import RaiseLevel
 from cluster.machine.feature_level_support import LEVELS, CommonLevels, MemberLevels
 from cluster.raft_state import RaftState

@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from cluster.actors.actor import Actor
+from cluster.actors.payloads.encryption_at_rest import FINGERPRINT_BYTES, Encryption, TenantKeys
 from cluster.actors.proposals.proposer import (
     DISTANT_ENTRIES_IN_FLIGHT_MAX,
     ENTRIES_IN_FLIGHT_MAX,
@@ -17,7 +18,6 @@ from cluster.actors.proposals.proposer import (
 )
 from cluster.consensus import Role
 from cluster.consensus.read_only_views import regions_of
-from cluster.encryption_at_rest import FINGERPRINT_BYTES, Encryption, TenantKeys
 from cluster.machine.access import views
 from cluster.raft_state import RaftState
 from cluster.settings import Settings

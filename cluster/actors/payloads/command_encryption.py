@@ -14,6 +14,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
+from cluster.actors.payloads.encryption_at_rest import TenantKeys
 from cluster.actors.payloads.encryption_envelopes import (
     MARK,
     DiscardingCipher,
@@ -21,7 +22,6 @@ from cluster.actors.payloads.encryption_envelopes import (
     escape_plaintext,
 )
 from cluster.actors.payloads.tenant_key_cache import DataKeys, TenantsMixed, tenant_of
-from cluster.encryption_at_rest import TenantKeys
 from cluster.machine import commands as c
 from cluster.machine import views
 from cluster.machine.base.feature_levels import LEVEL_12

@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
+from cluster.actors.errors import Overloaded
+from cluster.actors.payloads.encryption_at_rest import CannotEncrypt, Encryption, TenantKeys
 from cluster.actors.payloads.encryption_envelopes import (
     KEY_BYTES,
     CipherLookup,
@@ -12,8 +14,6 @@ from cluster.actors.payloads.encryption_envelopes import (
     decrypt_envelopes,
     decrypt_text_envelopes,
 )
-from cluster.actors.services_for_api import Overloaded
-from cluster.encryption_at_rest import CannotEncrypt, Encryption, TenantKeys
 
 if TYPE_CHECKING:
     from cluster.machine.access.payload_encryption_keys import PayloadKey

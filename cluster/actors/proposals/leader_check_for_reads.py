@@ -6,8 +6,8 @@ any node, but a read of the local state, such as "there is no such schedule", ma
 
 from __future__ import annotations
 
+from cluster.actors.errors import NotLeader, OutcomeUnknown
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown
 from cluster.raft_state import RaftState
 
 CONFIRM_MS = 2_000  # Much longer than an election. A timeout means that there is no majority.

@@ -19,15 +19,9 @@ from typing import Generic, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
+from cluster.actors.errors import DiskFull, LevelTooLow, NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.payloads.command_encryption import PayloadSealer
 from cluster.actors.proposals.audit_context import SIGNER, with_audit_identity
-from cluster.actors.services_for_api import (
-    DiskFull,
-    LevelTooLow,
-    NotLeader,
-    OutcomeUnknown,
-    Overloaded,
-)
 from cluster.consensus import BUSY, DISK_FULL, ProposalOutcome
 from cluster.machine.command_results import Rejected, Result
 from cluster.machine.commands import Command, SubmitJobs

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, cast
 
 from msgspec.structs import replace
 
+from cluster.actors.errors import NotLeader, Overloaded
 from cluster.actors.proposals.proposer import (
     IDEMPOTENCY_RECORD,
     FutureCallback,
@@ -23,7 +24,6 @@ from cluster.actors.proposals.proposer import (
     Proposal,
     Proposer,
 )
-from cluster.actors.services_for_api import NotLeader, Overloaded
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import Command, JobGroup, SubmitJobs, SubmitLinked, SubmitMixed
 from cluster.machine.durable.step_journal import AdvanceFunctions

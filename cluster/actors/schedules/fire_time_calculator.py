@@ -10,10 +10,11 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from cluster.actors.services_for_api import NotLeader
+from cluster.actors.errors import NotLeader
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
 from cluster.machine import views
+from cluster.machine.base.schedule_timing_types import TimingPlan
 from cluster.policy.timing import (
     Calendars,
     Occurrence,
@@ -26,7 +27,6 @@ from cluster.policy.timing import (
 )
 from cluster.policy.timing.catchup import CatchupDecision, skip_paused_occurrences
 from cluster.raft_state import RaftState
-from cluster.schedule_timing_types import TimingPlan
 
 STEPS_MAX = 200_000  # The most search steps for one request.
 

@@ -8,9 +8,9 @@ module, because a schedule whose launch fails stays due.
 from __future__ import annotations
 
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
+from cluster.actors.errors import NotLeader, Overloaded
 from cluster.actors.proposals.proposer import Proposal, Proposer
 from cluster.actors.schedules.scheduler import decide_launches, fire_command
-from cluster.actors.services_for_api import NotLeader, Overloaded
 from cluster.clock import Clock
 from cluster.machine.tables import ScheduleRow
 from cluster.policy.timing.catchup import COUNTED_MAX, CatchupDecision

@@ -15,8 +15,8 @@ from itertools import islice
 from typing import Any
 
 from cluster.actors.actor import Actor
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
 from cluster.machine import views

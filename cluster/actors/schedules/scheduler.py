@@ -20,13 +20,14 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 from cluster.actors.actor import Actor
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
 from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.base.feature_levels import LEVEL_12
+from cluster.machine.base.schedule_timing_types import MissedRange
 from cluster.machine.command_results import Result
 from cluster.machine.commands import FireSchedule
 from cluster.machine.effects import Effects
@@ -36,7 +37,6 @@ from cluster.machine.tables import ScheduleRow
 from cluster.policy.timing import interval_start
 from cluster.policy.timing.catchup import COUNTED_MAX, CatchupDecision, decide_catchup
 from cluster.raft_state import RaftState
-from cluster.schedule_timing_types import MissedRange
 
 log = logging.getLogger("quorate.scheduler")
 

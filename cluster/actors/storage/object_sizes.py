@@ -19,11 +19,11 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import astuple
 
-from cluster.dict_cursor import DictCursor, positions_of
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.tables import JobEntry
-from cluster.scratch_files import SpilledBytes
-from cluster.spilling import SpilledAttempts, SpilledText
+from cluster.state_memory.spilling import SpilledAttempts, SpilledText
+from cluster.utils.dict_cursor import DictCursor, positions_of
+from cluster.utils.scratch_files import SpilledBytes
 
 SAMPLE_SIZE = 192  # Nested containers share this number of items.
 SAMPLE_SIZE_MIN = 8

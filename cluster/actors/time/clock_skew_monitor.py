@@ -18,8 +18,8 @@ from cluster.actors.actor import Actor
 from cluster.actors.maintenance.divergence_check import DivergenceCheck
 from cluster.clock import ClockEvent, ClockReading, ClockTrust, ClockVotes, GuardedClock
 from cluster.consensus import PeerStatus
-from cluster.consensus_settings import api_url
 from cluster.raft_state import RaftState
+from cluster.startup.consensus_settings import api_url
 
 # -- peer clocks -----------------------------------------------------------------------------------
 # Keeps samples of the other members' clocks.

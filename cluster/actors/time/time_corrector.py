@@ -11,8 +11,8 @@ import logging
 from typing import Any, NamedTuple
 
 from cluster.actors.actor import Actor
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.time.clock_skew_monitor import ClockSkewMonitor
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock

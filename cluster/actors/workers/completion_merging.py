@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from itertools import accumulate, chain
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
-from cluster.actors.services_for_api import Overloaded
+from cluster.actors.errors import Overloaded
 from cluster.machine.command_results import PerJobCodes, Rejected, Result, Settled
 from cluster.machine.commands import Command, CompleteJobs, CompleteMany
 from cluster.machine.feature_level_support import COMMAND_LEVELS

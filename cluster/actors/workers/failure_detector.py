@@ -14,9 +14,10 @@ from itertools import islice
 from typing import Any
 
 from cluster.actors.actor import Actor
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
-from cluster.actors.services_for_api import AttemptError, NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.time_slicing import TimeSlicer
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.actors.workers.long_polls import PollSink
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.actors.workers.session import Session

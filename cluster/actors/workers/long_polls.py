@@ -11,8 +11,9 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
-from cluster.actors.services_for_api import AttemptError, NotLeader
+from cluster.actors.errors import NotLeader
 from cluster.actors.time_slicing import TimeSlicer
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.actors.workers.registry import Attempts, WorkerRegistry, asked_to_stop
 from cluster.actors.workers.session import Session
 from cluster.clock import Clock

@@ -18,16 +18,11 @@ from itertools import islice
 from typing import TYPE_CHECKING, TypeVar
 
 from cluster.actors.dispatch.available_worker_index import DispatchPools
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
 from cluster.actors.proposals.proposer import CommitsStalled, FutureCallback, Proposer
-from cluster.actors.services_for_api import (
-    AttemptError,
-    NotLeader,
-    OutcomeUnknown,
-    Overloaded,
-    WorkerSink,
-)
 from cluster.actors.workers.completion_merging import CompletionBatcher, CompletionReport
+from cluster.actors.workers.connection_types import AttemptError, WorkerSink
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.release_limit import excess_releases
 from cluster.actors.workers.retry_decisions import FailurePolicy

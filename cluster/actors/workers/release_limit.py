@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from cluster.actors.services_for_api import AttemptError
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine.jobs.ending.failed_attempts import made_progress
 from cluster.machine.state import State
 

@@ -11,7 +11,7 @@ from itertools import islice, takewhile
 
 from msgspec.structs import replace
 
-from cluster.actors.services_for_api import AttemptError
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine import views
 from cluster.machine.commands import (
     Command,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from cluster.actors.services_for_api import WorkerSink
+from cluster.actors.workers.connection_types import WorkerSink
 
 if TYPE_CHECKING:
     from cluster.actors.dispatch.available_worker_index import DispatchPool

@@ -33,7 +33,6 @@ from cluster.api.access.principals import SECRET_BYTES, Keyring
 from cluster.api.endpoint_framework import Endpoint
 from cluster.api.errors import ProblemError
 from cluster.consensus import read_only_views as log_views
-from cluster.consensus_settings import api_url
 from cluster.machine import cells, views
 from cluster.machine.access import api_keys
 from cluster.machine.access.tenants import DropTenant
@@ -44,6 +43,7 @@ from cluster.machine.effects import new_effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
+from cluster.startup.consensus_settings import api_url
 from quorate.wire import decoders
 
 # Every command that turns access control on or changes a key, and the tables that a keyring reads.

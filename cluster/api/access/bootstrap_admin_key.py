@@ -9,14 +9,15 @@ import re
 import secrets
 from pathlib import Path
 
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.audit_context import SIGNER
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
+from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import KEY_PREFIX, SECRET_BYTES, hash_secret
 from cluster.machine import views
 from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
 from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import LEVEL_6
-from cluster.preflight import NodeStartError
+from cluster.startup.preflight import NodeStartError
 
 log = logging.getLogger("quorate.access")
 

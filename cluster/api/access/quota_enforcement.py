@@ -17,7 +17,7 @@ from cluster.api.errors import ProblemError
 from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.access.tenants import Tenant
-from cluster.schedule_timing_types import COUNT_MAX
+from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from quorate.wire.tenants import SUBMISSIONS_MAX
 
 MINUTE_S = 60.0

@@ -14,6 +14,7 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Raw, Struct
 
+from cluster.actors.payloads.encryption_at_rest import CannotEncrypt, Encryption
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.api.access.response_decryption import decrypt_payload
@@ -27,7 +28,6 @@ from cluster.api.jobs.lookup_and_listing import parse_job_id
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.pagination import collect_in_slices
-from cluster.encryption_at_rest import CannotEncrypt, Encryption
 from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.access.secrets import (

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from itertools import islice
 from secrets import token_bytes
 
+from cluster.actors.payloads.encryption_at_rest import CannotEncrypt, Encryption
 from cluster.actors.payloads.encryption_envelopes import KEY_BYTES
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT, associated_data_of, tenant_of
 from cluster.actors.proposals.audit_context import SIGNER
@@ -18,7 +19,6 @@ from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.jobs.write_route_helpers import propose, propose_in_parts
 from cluster.api.workers.stream_websocket import CONNECTIONS
-from cluster.encryption_at_rest import CannotEncrypt, Encryption
 from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.access.payload_encryption_keys import SetPayloadKey

@@ -16,8 +16,9 @@ from typing import Any, Protocol, cast
 
 from aiohttp import web
 
+from cluster.actors.errors import NotLeader
 from cluster.actors.proposals.quota_reservations import QuotaDemand
-from cluster.actors.services_for_api import NotLeader, Services
+from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL, Keyring, Principal
 from cluster.api.access.queue_scope import request_key_of
 from cluster.api.access.quota_enforcement import SubmissionQuotas

@@ -18,11 +18,12 @@ from aiohttp.typedefs import Handler
 from multidict import CIMultiDict
 from yarl import URL
 
+from cluster.actors.errors import NotLeader
 from cluster.actors.history.cluster_reads import (
     STAYS_LOCAL,
     MemberSilentError,
 )
-from cluster.actors.services_for_api import NotLeader, Services
+from cluster.actors.services_for_api import Services
 from cluster.api.endpoint_framework import (
     DROPPED_BYTES_HEADER,
     SERVICES,

@@ -10,8 +10,8 @@ import ssl
 from pathlib import Path
 
 from cluster.consensus.network.tls import read_file_stamps
-from cluster.preflight import NodeStartError
 from cluster.settings import Settings
+from cluster.startup.preflight import NodeStartError
 
 log = logging.getLogger("quorate.api")
 

@@ -58,7 +58,7 @@ from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.shared_value_types import RetrySpec
 from cluster.machine.views import JobView
 from cluster.policy.retry_backoff import retry_delay_ms
-from cluster.spilling import load_spilled
+from cluster.state_memory.spilling import load_spilled
 from quorate.wire import decoders
 from quorate.wire import durable as wire
 from quorate.wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD

@@ -22,8 +22,8 @@ from cluster.api.endpoint_framework import respond
 from cluster.api.errors import ProblemError, outcome_unknown
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.consensus import PeerStatus
-from cluster.consensus_settings import api_url
 from cluster.history.transfer.gaps import subtract_ranges
+from cluster.startup.consensus_settings import api_url
 from quorate.wire import decoders
 from quorate.wire.bulk_operations import BulkAnswer, ItemResult
 

@@ -21,6 +21,7 @@ from cluster.api.jobs.keys_and_worker_requirements import (
 from cluster.api.jobs.lookup_and_listing import find_job, job_response, parse_job_id
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import due_ms
+from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.steps_kept_on_retry import has_begun
 from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10
@@ -30,7 +31,6 @@ from cluster.machine.jobs.description_and_metadata import decode_notes
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.views import JobView
 from cluster.machine.workers.job_requirements import Wants, release_of, with_release
-from cluster.schedule_timing_types import COUNT_MAX
 from quorate.wire import jobs as wire
 from quorate.wire.jobs import JobPatchRequest, JobRequest
 

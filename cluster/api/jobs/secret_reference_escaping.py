@@ -26,7 +26,7 @@ from cluster.machine.base.cold_values import ColdBytes
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.durable.step_journal import Record
 from cluster.machine.shared_value_types import JobSpec
-from cluster.spilling import load_spilled
+from cluster.state_memory.spilling import load_spilled
 from quorate.wire import durable as wire
 from quorate.wire.parsing import stored_secret_references as references
 from quorate.wire.schedule_logical_time import quote_placeholders

@@ -27,7 +27,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.mailboxes.delivery import is_receive
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from cluster.machine.views import JobView
-from cluster.spilling import load_spilled
+from cluster.state_memory.spilling import load_spilled
 from quorate.wire.durable import STEP_BYTES_MAX, name_text
 from quorate.wire.jobs import TimelineEvent
 

@@ -11,9 +11,10 @@ from typing import Annotated, Any, NamedTuple, cast
 from aiohttp import web
 from msgspec import Meta
 
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.audit_context import single_audit_entry
 from cluster.actors.proposals.submission_merging import is_mergeable
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
+from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import request_key_of, require_follow_ups, scope_unique_keys

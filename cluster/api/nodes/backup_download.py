@@ -20,7 +20,7 @@ from cluster.backup import BackupError
 from cluster.backup.raft_log_download import LogExport
 from cluster.backup.take_backup import OpenBackup, create_backup
 from cluster.backup.tar_format import tar_size
-from cluster.consensus_settings import backup_folder_name
+from cluster.startup.consensus_settings import backup_folder_name
 from quorate.wire.parsing.job_fields import Instant
 
 routes = Routes("cluster")

@@ -13,8 +13,9 @@ from urllib.parse import quote
 from aiohttp import web
 from msgspec import Meta
 
+from cluster.actors.errors import NotLeader
 from cluster.actors.history.member_removal_check import HistoryAtRisk
-from cluster.actors.services_for_api import NotLeader, Services
+from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import READ_QUEUE, RequiredPermission
 from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes, respond
 from cluster.api.errors import ProblemError, outcome_unknown

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import logging
 
+from cluster.actors.errors import NotLeader
 from cluster.actors.proposals.audit_context import SIGNER
-from cluster.actors.services_for_api import NotLeader, Services
+from cluster.actors.services_for_api import Services
 from cluster.api.access.auth_middleware import AUTH_MIDDLEWARE
 from cluster.api.access.principals import ANYBODY, PRINCIPAL
 from cluster.api.access.role_permissions import ADMIN, RequiredPermission

@@ -18,9 +18,10 @@ from aiohttp import web
 from msgspec import UNSET, Meta, Raw
 from msgspec.structs import replace
 
+from cluster.actors.errors import NotLeader, OutcomeUnknown
 from cluster.actors.payloads.encryption_envelopes import escape_plaintext
 from cluster.actors.proposals.audit_context import audit_old_definition
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Services
+from cluster.actors.services_for_api import Services
 from cluster.api.access.created_by_tag import with_creator_of
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_queue_access
@@ -69,6 +70,7 @@ from cluster.api.schedules.request_to_plan import (
     timing_problem,
 )
 from cluster.machine import views
+from cluster.machine.base.schedule_timing_types import COUNT_MAX, MissedRange, TimingPlan
 from cluster.machine.command_results import Rejected, Result, ScheduleSaved, ScheduleVersioned
 from cluster.machine.commands import PauseSchedule, PutSchedule, ResumeSchedule
 from cluster.machine.feature_level_support import LEVEL_5, LEVEL_12
@@ -82,7 +84,6 @@ from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.templates import templates
 from cluster.machine.views import ScheduleView
 from cluster.policy.timing import Occurrence, TimingError, needs_feature_level_5
-from cluster.schedule_timing_types import COUNT_MAX, MissedRange, TimingPlan
 from quorate.wire import schedules as wire
 from quorate.wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD
 from quorate.wire.parsing.schedule_fields import KEEP_RUNS_DEFAULT

@@ -30,6 +30,7 @@ from cluster.api.schedules.render import (
     timestamp_text,
 )
 from cluster.api.schedules.request_to_plan import plan_of, timing_problem
+from cluster.machine.base.schedule_timing_types import TimingPlan
 from cluster.machine.commands import PutSchedule
 from cluster.machine.views import ScheduleView
 from cluster.policy.timing import (
@@ -39,7 +40,6 @@ from cluster.policy.timing import (
     TimingError,
     format_zoned_time,
 )
-from cluster.schedule_timing_types import TimingPlan
 from cluster.settings import Settings
 from quorate.wire import schedules as wire
 

@@ -29,12 +29,18 @@ from cluster.api.schedules.callback_and_lock_conversion import (
 )
 from cluster.api.schedules.request_to_plan import WEEKDAYS, has_hashed_fields
 from cluster.clock import Clock
+from cluster.machine.base.schedule_timing_types import (
+    MissedRange,
+    TimeSpan,
+    TimingPlan,
+    Trigger,
+    Window,
+)
 from cluster.machine.commands import PutSchedule
 from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.jobs.lifecycle import STATUS
 from cluster.machine.views import ScheduleView
 from cluster.policy.timing.plan_in_english import describe_plan
-from cluster.schedule_timing_types import MissedRange, TimeSpan, TimingPlan, Trigger, Window
 from quorate.wire import schedules as wire
 
 RUNNING_SHOWN_MAX = 100

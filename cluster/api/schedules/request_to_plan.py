@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import INSTANT_MS_END, to_epoch_ms, to_ms
+from cluster.machine.base.schedule_timing_types import TimeSpan, TimingPlan, Trigger, Window
 from cluster.policy.timing import TimingError
-from cluster.schedule_timing_types import TimeSpan, TimingPlan, Trigger, Window
 from quorate.wire import schedules as wire
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.cron.schedule_window_times import DAY_S, is_time_of_day, parse_time_of_day

@@ -31,10 +31,10 @@ from cluster.api.schedules.create_and_update import unknown_schedule
 from cluster.api.schedules.query_parameters import RunsQuery, TimelineQuery
 from cluster.history import ScheduleEventRecord
 from cluster.machine import views
+from cluster.machine.base.schedule_timing_types import TIME_MS_MAX
 from cluster.machine.schedules.recent_history import LAUNCH_KINDS, NOT_RUN_KINDS
 from cluster.machine.shared_value_types import ScheduleEvent
 from cluster.machine.views import JobView
-from cluster.schedule_timing_types import TIME_MS_MAX
 from quorate.wire import schedules as wire
 
 routes = Routes("schedules")

@@ -33,11 +33,11 @@ from cluster.api.schedules.date_conversion import day_number
 from cluster.api.schedules.render import timestamp_text
 from cluster.api.schedules.request_to_plan import timestamp_ms
 from cluster.machine import views
+from cluster.machine.base.schedule_timing_types import TIME_MS_MAX
 from cluster.machine.jobs import lifecycle
 from cluster.machine.schedules.runs_by_occurrence import RunRecord
 from cluster.machine.schedules.views import ScheduleView, unstarted_runs
 from cluster.machine.workflows.views import step_statuses
-from cluster.schedule_timing_types import TIME_MS_MAX
 from quorate.wire import schedules as wire
 from quorate.wire.parsing.cron.zones import load_zone
 from quorate.wire.parsing.timestamps import parse_timestamp

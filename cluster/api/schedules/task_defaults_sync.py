@@ -11,7 +11,8 @@ from contextlib import suppress
 from typing import Any
 
 from cluster.actors.actor import Actor
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.services_for_api import Services
 from cluster.machine.schedules.side_tables import ScheduleOmissionTable
 from cluster.machine.task_declarations import declarations
 from cluster.machine.templates import templates

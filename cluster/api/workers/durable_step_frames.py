@@ -8,7 +8,8 @@ from __future__ import annotations
 from asyncio import Future
 from collections.abc import Callable
 
-from cluster.actors.services_for_api import LevelTooLow, NotLeader, Overloaded, Services
+from cluster.actors.errors import LevelTooLow, NotLeader, Overloaded
+from cluster.actors.services_for_api import Services
 from cluster.api.jobs.durable_step_routes import (
     AFTER_LAST_RECORD,
     holds_lock_or_limit,

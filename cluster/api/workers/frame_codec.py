@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Raw
 from msgspec.structs import astuple, replace
 
-from cluster.actors.services_for_api import AttemptError
+from cluster.actors.workers.connection_types import AttemptError
 from quorate.wire import decoders
 from quorate.wire.frames import Attempt, encode
 from quorate.wire.frames.from_node import Assignment, Drain, Heartbeat, HomogeneousJobs, Registered

@@ -22,11 +22,11 @@ from cluster.api.jobs.lookup_and_listing import (
 )
 from cluster.api.shared_query_types import WorkersQuery
 from cluster.machine import views
+from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.views import WorkerView
 from cluster.machine.workers import table
 from cluster.machine.workers.capability_labels import own_labels
 from cluster.machine.workers.job_requirements import release_of
-from cluster.schedule_timing_types import COUNT_MAX
 from quorate.wire import workers as wire
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 from quorate.wire.workers import ReleasesAnswer, ReleaseView

@@ -13,8 +13,9 @@ from typing import Any, NamedTuple
 from aiohttp import web
 from msgspec import UNSET, DecodeError, Raw, UnsetType, json
 
-from cluster.actors.services_for_api import AttemptError, Services
+from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_this_cell, served_queues
 from cluster.api.access.role_permissions import REPORT, WORK

@@ -5,8 +5,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from cluster.actors.errors import NotLeader, Overloaded
 from cluster.actors.proposals.proposer import Proposal
-from cluster.actors.services_for_api import NotLeader, Overloaded, Services
+from cluster.actors.services_for_api import Services
 from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.machine.jobs.attempt_cpu_and_memory import AMOUNT_MAX, MeasureJobs
 from cluster.raft_state import RaftState

@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from cluster.actors.services_for_api import AttemptError, OutcomeUnknown, Overloaded
+from cluster.actors.errors import OutcomeUnknown, Overloaded
 from cluster.actors.workers.completion_merging import CompletionReport
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.api.jobs.output_limits import OutputChecker, OutputRejection, output_rejection
 from cluster.api.workers import frame_codec

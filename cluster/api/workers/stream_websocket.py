@@ -18,7 +18,8 @@ from aiohttp import WSMsgType, web
 from msgspec.structs import replace
 
 from cluster.actors.dispatch.assignment_wire_format import AssignedJobs
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.services_for_api import Services
 from cluster.actors.workers.registry import REDIRECT_DELAY_S, outlast_stall
 from cluster.api.access.principals import PRINCIPAL, Keyring, request_api_key
 from cluster.api.access.queue_scope import may_see_worker, require_this_cell, served_queues

@@ -11,7 +11,7 @@ import struct
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from cluster.fast_zlib import crc32
+from cluster.utils.fast_zlib import crc32
 
 FORMAT_VERSION = 1
 SEGMENT_MAGIC = b"QRTSEG1\n"

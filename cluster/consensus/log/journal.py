@@ -19,7 +19,7 @@ from cluster.consensus.members.member_list import CONFIG_PREFIX, decode_members
 from cluster.consensus.public_types import ConsensusStartError, FatalError, SpillsToDisk
 from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.pysyncobj_safety_guards import ALL_ON, SafetyGuards
-from cluster.scratch_files import ScratchFiles, SpilledBytes
+from cluster.utils.scratch_files import ScratchFiles, SpilledBytes
 
 from . import binary_format
 from .disk_writer_thread import Disk

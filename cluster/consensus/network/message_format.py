@@ -16,7 +16,7 @@ import msgspec
 
 from cluster.consensus.log.recovery import RaftEntry
 from cluster.consensus.members.regions_and_generations import FailoverRecord
-from cluster.fast_zlib import crc32
+from cluster.utils.fast_zlib import crc32
 
 PROTOCOL_VERSION = 2
 FRAME = struct.Struct("<IIII")  # head length, blob length, crc of head, crc of blob

@@ -22,7 +22,7 @@ from cluster.consensus.members.member_list import (
     encode_members,
     initial_members,
 )
-from cluster.fast_zlib import crc32
+from cluster.utils.fast_zlib import crc32
 
 MAGIC = b"QRTSNAP1"
 FORMAT = 2

@@ -15,7 +15,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from cluster.consensus.public_types import SnapshotError
-from cluster.scratch_files import DESCRIPTORS
+from cluster.utils.scratch_files import DESCRIPTORS
 from cluster.vitals.malloc_tuning import release_free_pages
 
 MAX_DESCRIPTOR = 65_536

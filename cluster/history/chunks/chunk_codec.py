@@ -15,11 +15,11 @@ from typing import Any, Self
 
 import msgspec
 
-from cluster.fast_zlib import compress, decompress
 from cluster.history.chunks import column_encodings
 from cluster.history.chunks.column_encodings import Column, ConstantColumn, PlainColumn
 from cluster.history.record_types import FinishedJob, HistoryQuery, limit_keys_of
 from cluster.machine.jobs.key_and_date_filter import KeysAndDates
+from cluster.utils.fast_zlib import compress, decompress
 
 FIELDS = FinishedJob.__struct_fields__
 COLUMNS, COLUMNS_COMPRESSED = 2, 3  # format codes of a stored blob

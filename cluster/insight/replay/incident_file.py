@@ -22,7 +22,6 @@ from cluster.backup.log_archive import LogArchiveWriter, entry_time_ms, format_u
 from cluster.backup.manifest import STATE
 from cluster.backup.tar_format import CHUNK_BYTES, size_and_checksum, stream_tar
 from cluster.consensus import write_snapshot_copy
-from cluster.consensus_settings import release
 from cluster.machine import snapshot
 from cluster.machine.access.views import tenants
 from cluster.machine.apply import apply
@@ -32,6 +31,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.edit_pending_jobs import job_version
 from cluster.machine.state import State
 from cluster.machine.tables import Job
+from cluster.startup.consensus_settings import release
 
 from .anonymize_log import Pseudonymizer
 from .bisect import TimeRange

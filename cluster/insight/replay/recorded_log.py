@@ -30,7 +30,7 @@ from cluster.machine import snapshot
 from cluster.machine.apply import apply
 from cluster.machine.commands import Batch, decode_batch, encode_batch
 from cluster.machine.state import State
-from cluster.spilling import Spiller
+from cluster.state_memory.spilling import Spiller
 
 RecordedEntry = tuple[int, int | None, bytes]
 

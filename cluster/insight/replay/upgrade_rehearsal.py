@@ -24,7 +24,7 @@ from cluster.machine.commands import Batch, Unreadable, decode_batch, decode_com
 from cluster.machine.jobs.storage.rows import Job
 from cluster.machine.schedules.snapshot_format import schedule_entry
 from cluster.machine.state import State
-from cluster.spilling import in_memory
+from cluster.state_memory.spilling import in_memory
 from cluster.timerwheel import Timer
 
 from .recorded_log import AppliedEntry, RecordedLog, StartingState, replay

@@ -17,8 +17,8 @@ from cluster.machine.access.tenants import TOO_MANY_TENANTS, tenants_max
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
+from cluster.machine.base.schedule_timing_types import Ms
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_timing_types import Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

@@ -14,9 +14,9 @@ from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_12
 from cluster.machine.base.named_resources import NamedTable, tenant_row_deleter
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
+from cluster.machine.base.schedule_timing_types import Ms
 from cluster.machine.base.tenant_row_quotas import table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_timing_types import Ms
 from quorate.wire.parsing.stored_secret_references import BOUND_TASKS_MAX
 
 if TYPE_CHECKING:

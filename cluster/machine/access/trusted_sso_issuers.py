@@ -16,8 +16,8 @@ from cluster.machine.access.role_types import Role
 from cluster.machine.base.feature_levels import LEVEL_6
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType, all_but_name
+from cluster.machine.base.schedule_timing_types import Ms
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_timing_types import Ms
 from quorate.wire.oidc_issuers import GRANTS_MAX
 
 if TYPE_CHECKING:

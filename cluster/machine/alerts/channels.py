@@ -12,9 +12,9 @@ from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_9, LEVEL_12
 from cluster.machine.base.named_resources import NamedTable, ResourceName, tenant_row_deleter
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import SEALED_GROWTH, ResourceType
+from cluster.machine.base.schedule_timing_types import Ms
 from cluster.machine.base.tenant_row_quotas import table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_timing_types import Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

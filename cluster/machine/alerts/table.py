@@ -16,10 +16,10 @@ from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_9, LEVEL_12
 from cluster.machine.base.named_resources import NamedTable, ResourceName
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType, all_but_name
+from cluster.machine.base.schedule_timing_types import Count, Ms
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.jobs.storage.submit_commands import JobGroup
-from cluster.schedule_timing_types import Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

@@ -18,7 +18,7 @@ import msgspec
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.schedule_timing_types import Count
+from cluster.machine.base.schedule_timing_types import Count
 
 if TYPE_CHECKING:
     from cluster.machine.time.correct_one_timestamp import ClockCorrection

@@ -1,9 +1,10 @@
 """The types of values that a node may move from memory to its scratch files.
 
-A field with one of these types holds either the value or a handle to it, and `cluster.spilling` may
-exchange them whenever the event loop runs. Each node decides for itself, so no result may depend on
-the form. `len()` and slicing need no disk. `bytes()` and `str()` may read from it, so reducers pass
-values on without reading them where they can. Encode rows with `encode_with_values`.
+A field with one of these types holds either the value or a handle to it, and
+`cluster.state_memory.spilling` may exchange them whenever the event loop runs. Each node decides
+for itself, so no result may depend on the form. `len()` and slicing need no disk. `bytes()` and
+`str()` may read from it, so reducers pass values on without reading them where they can. Encode
+rows with `encode_with_values`.
 """
 
 from __future__ import annotations

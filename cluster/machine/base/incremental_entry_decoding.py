@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 from msgspec import Raw, Struct
 
+from cluster.machine.base.schedule_timing_types import Ms
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.commands import (
     Batch,
@@ -26,7 +27,6 @@ from cluster.machine.commands import (
     decode_raw_batch,
 )
 from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup, SubmitDated, SubmitLinked
-from cluster.schedule_timing_types import Ms
 
 LARGE_BYTES = 256 << 10
 GROUPS_PER_YIELD = 500

@@ -15,9 +15,9 @@ from sortedcontainers import SortedDict
 
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import DeleteTenantRows, ResourceType
+from cluster.machine.base.schedule_timing_types import Count
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_timing_types import Count
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

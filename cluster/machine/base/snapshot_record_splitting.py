@@ -19,7 +19,7 @@ RECORD_BYTES_TARGET = 512 << 10  # Encoding and compressing a record takes about
 @dataclass(frozen=True)
 class DictRecords:
     """The records of the rows in `dicts`. `records_of` encodes any run of rows, so a node that
-    is short of memory can read them in parts: see `cluster.bounded_copying`."""
+    is short of memory can read them in parts: see `cluster.state_memory.bounded_copying`."""
 
     dicts: Sequence[dict[Any, Any]]
     records_of: Callable[[dict[Any, Any]], Iterable[object]]

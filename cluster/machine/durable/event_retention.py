@@ -21,6 +21,7 @@ from functools import cache
 
 from msgspec.structs import replace
 
+from cluster.machine.base.schedule_timing_types import key_bucket
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import Rejected
@@ -36,7 +37,6 @@ from cluster.machine.durable.unconsumed_event_backlogs import (
 )
 from cluster.machine.effects import Effects
 from cluster.machine.state import State
-from cluster.schedule_timing_types import key_bucket
 
 BYTES_MAX = 128 << 20  # all backlogs together; exceeds what the last events of all names need
 BYTES_SHARE = 4 << 20  # guaranteed to each tenant, whatever the others use

@@ -19,9 +19,9 @@ from sortedcontainers import SortedDict, SortedList
 from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
 from cluster.machine.base.reducer_registry import KeyedTable
 from cluster.machine.base.resource_type import ResourceType
+from cluster.machine.base.schedule_timing_types import Count, Id, Ms
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs.storage.submit_commands import JobGroup
-from cluster.schedule_timing_types import Count, Id, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

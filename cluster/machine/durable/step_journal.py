@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Annotated
 from msgspec import Meta, Struct, json
 
 from cluster.machine.base.cold_values import ColdBytes
+from cluster.machine.base.schedule_timing_types import Count, Id, Ms
 from cluster.machine.durable.questions import Question
 from cluster.machine.jobs.description_and_metadata import NoteText
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup
-from cluster.schedule_timing_types import Count, Id, Ms
 from quorate.wire.durable import CANCELLATION_NAME, RELEASE_CHARACTERS_MAX
 
 # Record kinds. SLEPT: a sleep that ends at `at_ms`, which may be in the future. RECEIVED: `event`

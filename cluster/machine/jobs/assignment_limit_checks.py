@@ -11,6 +11,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from cluster.machine.access.tenant_task_names import tenant_task_name
+from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, SubjectCosts
 from cluster.machine.jobs.storage.rows import SpecRow
@@ -18,7 +19,6 @@ from cluster.machine.limits.table import MS_NS, Limit, LimitSubject
 from cluster.machine.state import State
 from cluster.machine.tables import Tables
 from cluster.machine.workers.job_requirements import Wants, meets_requirements
-from cluster.schedule_timing_types import COUNT_MAX
 
 _name_of, _running_of = attrgetter("name"), attrgetter("running")
 

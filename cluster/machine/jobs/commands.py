@@ -8,11 +8,11 @@ from __future__ import annotations
 from msgspec import Struct
 
 from cluster.machine.base.column_validation import check_same_length, check_worker_counts
+from cluster.machine.base.schedule_timing_types import Count, Id, Ms
 from cluster.machine.jobs.description_and_metadata import NoteText
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.limits.table import Name
 from cluster.machine.shared_value_types import JobChanges, JobSpec
-from cluster.schedule_timing_types import Count, Id, Ms
 
 
 class AssignJobs(Struct, array_like=True, frozen=True, gc=False, tag=2):

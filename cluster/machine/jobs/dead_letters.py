@@ -17,6 +17,7 @@ from sortedcontainers import SortedDict
 from cluster.machine.base.cold_values import ColdBytes, ColdText, WarmRows
 from cluster.machine.base.feature_levels import LEVEL_10
 from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.schedule_timing_types import Count, Id, Ms
 from cluster.machine.base.snapshot_record_splitting import DictRecords, chunks_by_weight
 from cluster.machine.base.yielding_generators import as_yielding
 from cluster.machine.command_results import PerJobCodes, Rejected, Result
@@ -53,7 +54,6 @@ from cluster.machine.mailboxes.table import start_retention as retire_mailbox
 from cluster.machine.shared_value_types import JobChanges, JobSpec, changed_spec
 from cluster.machine.time.correct_one_timestamp import is_user_chosen, set_extra_back
 from cluster.machine.time.replicated_timers import DUE, EXPIRE
-from cluster.schedule_timing_types import Count, Id, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.base.yielding_generators import Yielding

@@ -19,9 +19,9 @@ from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdBytes, ColdField, WarmRows
 from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.schedule_timing_types import Count
 from cluster.machine.base.snapshot_record_splitting import DictRecords
 from cluster.machine.command_results import DONE, Result
-from cluster.schedule_timing_types import Count
 
 if TYPE_CHECKING:
     from cluster.machine.base.yielding_generators import Yielding

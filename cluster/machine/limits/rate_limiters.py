@@ -16,6 +16,7 @@ from msgspec import Meta, Struct
 
 from cluster.machine.base.feature_levels import LEVEL_6
 from cluster.machine.base.resource_type import ResourceType
+from cluster.machine.base.schedule_timing_types import Ms
 from cluster.machine.limits.table import (
     DEBT_MAX_NS,
     LATENESS_MS,
@@ -27,7 +28,6 @@ from cluster.machine.limits.table import (
     SubjectKind,
     Value,
 )
-from cluster.schedule_timing_types import Ms
 
 if TYPE_CHECKING:
     from cluster.machine.time.correct_one_timestamp import ClockCorrection

@@ -26,9 +26,9 @@ from cluster.machine.base.dict_with_sorted_index import PaginatedDict
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_11, LEVEL_12
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
+from cluster.machine.base.schedule_timing_types import COUNT_MAX, Count, Ms
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner, table_full_message
 from cluster.machine.command_results import DONE, Rejected, Result
-from cluster.schedule_timing_types import COUNT_MAX, Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

@@ -9,13 +9,13 @@ from msgspec import Meta, Struct
 
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.resource_type import ResourceType
+from cluster.machine.base.schedule_timing_types import Id, Ms
 from cluster.machine.command_results import Rejected
 from cluster.machine.durable.step_journal import EventName, StepValueBytes
 from cluster.machine.jobs.description_and_metadata import NoteText
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.jobs.links.commands import LinkedGroup
 from cluster.machine.mailboxes.table import STATE_NAMES_MAX, Mailboxes
-from cluster.schedule_timing_types import Id, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

@@ -7,10 +7,10 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from cluster.machine.base.column_validation import is_increasing
+from cluster.machine.base.schedule_timing_types import Count, Id, MissedRange, Ms, TimingPlan
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.shared_value_types import JobChanges, JobSpec, Overlap
 from cluster.machine.workflows.commands import StepPlan, SubmitWorkflow
-from cluster.schedule_timing_types import Count, Id, MissedRange, Ms, TimingPlan
 from quorate.wire.parsing.size_limits import STEPS_MAX
 
 BACKFILL_NOMINALS_MAX = 10_000

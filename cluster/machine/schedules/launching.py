@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.commands import JobChanges
 from cluster.machine.effects import Effects
@@ -22,7 +23,6 @@ from cluster.machine.workflows.advancing import advance
 from cluster.machine.workflows.commands import SubmitWorkflow
 from cluster.machine.workflows.submit_pause_cancel_retry import add_workflow
 from cluster.machine.workflows.table import Workflow
-from cluster.schedule_timing_types import TimingPlan, Trigger
 from quorate.wire.schedule_logical_time import LogicalTime
 
 MAX_EXECUTIONS = "max_executions"

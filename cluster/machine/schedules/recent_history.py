@@ -10,6 +10,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Iterator, Sequence
 
+from cluster.machine.base.schedule_timing_types import MissedRange
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_5
 from cluster.machine.jobs import lifecycle
@@ -17,7 +18,6 @@ from cluster.machine.shared_value_types import ScheduleEvent
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow, nominal_times
 from cluster.machine.time.correct_one_timestamp import ClockCorrection
-from cluster.schedule_timing_types import MissedRange
 
 EVENTS_MAX = 20
 OUTCOMES_MAX = 20

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from msgspec import Struct
 
+from cluster.machine.base.schedule_timing_types import TimingPlan
 from cluster.machine.shared_value_types import JobSpec, ScheduleEvent
 from cluster.machine.tables import (
     Backfill,
@@ -17,7 +18,6 @@ from cluster.machine.tables import (
     new_waiting,
     nominal_times,
 )
-from cluster.schedule_timing_types import TimingPlan
 
 
 class BackfillEntry(Struct, array_like=True, gc=False):

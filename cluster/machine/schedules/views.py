@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from cluster.machine.base.dict_with_sorted_index import YieldingSearch
 from cluster.machine.base.pagination import first_rows_by
+from cluster.machine.base.schedule_timing_types import TimingPlan
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.queue_and_task_controls import QueueSet
@@ -17,7 +18,6 @@ from cluster.machine.schedules.recent_history import outcomes
 from cluster.machine.shared_value_types import JobSpec, ScheduleEvent
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, BackfillRuns, ScheduleRow
-from cluster.schedule_timing_types import TimingPlan
 from quorate.wire.schedule_logical_time import LogicalTime
 
 

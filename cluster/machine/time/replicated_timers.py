@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
+from cluster.machine.base.schedule_timing_types import key_bucket
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.schedule_timing_types import key_bucket
 from cluster.timerwheel import Timer, TimerWheel
 
 if TYPE_CHECKING:

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_10
 from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.commands import SetTimeBack
 from cluster.machine.effects import Effects
@@ -54,7 +55,6 @@ from cluster.machine.time.replicated_timers import (
     STOP,
     Timers,
 )
-from cluster.schedule_timing_types import TimingPlan, Trigger
 
 POSTPONE = lifecycle.transitions("postpone")
 POSTPONE_RETRY = lifecycle.transitions("postpone_retry")

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from cluster.machine.audit.trail import Label
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
+from cluster.machine.base.schedule_timing_types import Count, Id
 from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
 from cluster.machine.base.tenant_row_quotas import TenantUsage
 from cluster.machine.jobs import lifecycle
@@ -31,7 +32,6 @@ from cluster.machine.undo.before_image import (
     ids_in,
     job_checksum,
 )
-from cluster.schedule_timing_types import Count, Id
 
 if TYPE_CHECKING:
     from cluster.machine.base.yielding_generators import Yielding

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Annotated
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
+from cluster.machine.base.schedule_timing_types import COUNT_MAX, Count
 from cluster.machine.limits.table import Name, Value
 from cluster.machine.workers.capability_labels import EXPLANATIONS
-from cluster.schedule_timing_types import COUNT_MAX, Count
 from quorate.wire.parsing import size_limits as limits
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 

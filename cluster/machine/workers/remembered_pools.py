@@ -13,9 +13,9 @@ from msgspec import Struct
 
 from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
 from cluster.machine.base.reducer_registry import KeyedTable
+from cluster.machine.base.schedule_timing_types import Ms
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.shared_value_types import WorkerSpec
-from cluster.schedule_timing_types import Ms
 
 if TYPE_CHECKING:
     from cluster.machine.state import State

@@ -6,10 +6,10 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
+from cluster.machine.base.schedule_timing_types import Count, Ms
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.output_conditions import Condition
-from cluster.schedule_timing_types import Count, Ms
 from quorate.wire.parsing.size_limits import STEPS_MAX
 from quorate.wire.schedule_logical_time import LogicalTime
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.schedule_timing_types import key_bucket
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import (
     DONE,
@@ -28,7 +29,6 @@ from cluster.machine.workflows.step_ending import complete_step
 from cluster.machine.workflows.submit_pause_cancel_retry import end_pause
 from cluster.machine.workflows.table import PAUSE_INDEX, RUNNING, WAIT_TIMER_PREFIX
 from cluster.machine.workflows.wait_steps import end_timed_out_wait
-from cluster.schedule_timing_types import key_bucket
 
 DELIVERIES_PER_YIELD = 500
 OUTAGE_THRESHOLD_MS = (

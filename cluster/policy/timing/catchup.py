@@ -12,6 +12,7 @@ from collections.abc import Generator
 from itertools import islice
 from typing import NamedTuple
 
+from cluster.machine.base.schedule_timing_types import MissedRange, TimingPlan
 from cluster.policy.timing.occurrence_iterator import (
     Occurrence,
     OmittedInstant,
@@ -22,7 +23,6 @@ from cluster.policy.timing.occurrence_iterator import (
     walk_in_steps,
 )
 from cluster.policy.timing.skip_or_move_on_holidays import Calendars
-from cluster.schedule_timing_types import MissedRange, TimingPlan
 
 RECORDS_MAX = 100  # Beyond this number, occurrences merge into the last record of their reason.
 

@@ -15,6 +15,7 @@ from zlib import crc32
 
 from msgspec import Struct, structs
 
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.policy.timing.candidate_fire_time_type import FireCandidate, TimingNote, clock_text
 from cluster.policy.timing.schedule_time_windows import (
     apply_windows,
@@ -24,7 +25,6 @@ from cluster.policy.timing.schedule_time_windows import (
 )
 from cluster.policy.timing.skip_or_move_on_holidays import Calendars, apply_holidays, holidays_of
 from cluster.policy.timing.trigger_times import CandidateSource, next_every_ms, trigger_candidates
-from cluster.schedule_timing_types import TimingPlan, Trigger
 from quorate.wire.parsing.cron.days import DAY_S, YEARS_MAX, next_matching_day
 from quorate.wire.parsing.cron.errors import GaveUp
 from quorate.wire.parsing.cron.parse import CronExpression, depends_on_schedule_id, parse_cron

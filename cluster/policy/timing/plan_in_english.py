@@ -5,8 +5,8 @@ from __future__ import annotations
 
 from datetime import timedelta
 
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger, Window
 from cluster.policy.timing.candidate_fire_time_type import clock_text
-from cluster.schedule_timing_types import TimingPlan, Trigger, Window
 from quorate.wire.parsing.cron.days import DAY_S, Days
 from quorate.wire.parsing.cron.fields import LAST_YEAR
 from quorate.wire.parsing.cron.parse import CronExpression, parse_cron

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from msgspec import structs
 
+from cluster.machine.base.schedule_timing_types import TimeSpan, TimingPlan, Trigger, Window
 from cluster.policy.timing.occurrence_iterator import next_occurrence
 from cluster.policy.timing.schedule_time_windows import OUTSIDE_CHOICES
 from cluster.policy.timing.skip_or_move_on_holidays import ON_HOLIDAY, Calendars
 from cluster.policy.timing.trigger_times import DST_GAP_MODES, DST_REPEAT_MODES
-from cluster.schedule_timing_types import TimeSpan, TimingPlan, Trigger, Window
 from quorate.wire.parsing.cron.days import DAY_S
 from quorate.wire.parsing.cron.errors import GaveUp, TimingError
 from quorate.wire.parsing.cron.fields import normalize_whitespace

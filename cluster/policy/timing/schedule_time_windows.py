@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from cluster.machine.base.schedule_timing_types import TimingPlan, Window
 from cluster.policy.timing.candidate_fire_time_type import (
     FireCandidate,
     TimingNote,
@@ -11,7 +12,6 @@ from cluster.policy.timing.candidate_fire_time_type import (
     day_text,
 )
 from cluster.policy.timing.trigger_times import CandidateSource
-from cluster.schedule_timing_types import TimingPlan, Window
 from quorate.wire.parsing.cron.days import DAY_S, weekday
 from quorate.wire.parsing.cron.zones import Zone
 

@@ -12,6 +12,7 @@ from functools import lru_cache
 
 from msgspec import Struct
 
+from cluster.machine.base.schedule_timing_types import TimingPlan
 from cluster.policy.timing.candidate_fire_time_type import (
     FireCandidate,
     TimingNote,
@@ -20,7 +21,6 @@ from cluster.policy.timing.candidate_fire_time_type import (
     merge_candidates,
 )
 from cluster.policy.timing.trigger_times import CandidateSource
-from cluster.schedule_timing_types import TimingPlan
 from quorate.wire.parsing.cron.days import DAY_S, SATURDAY, weekday
 from quorate.wire.parsing.cron.zones import END_S, Zone
 

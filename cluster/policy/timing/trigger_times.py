@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 
 from msgspec import Struct
 
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.policy.timing.candidate_fire_time_type import (
     FireCandidate,
     TimingNote,
@@ -15,7 +16,6 @@ from cluster.policy.timing.candidate_fire_time_type import (
     day_text,
     merge_candidates,
 )
-from cluster.schedule_timing_types import TimingPlan, Trigger
 from quorate.wire.parsing.cron.parse import CronExpression, parse_cron
 from quorate.wire.parsing.cron.zones import OffsetInterval, Zone, load_zone
 

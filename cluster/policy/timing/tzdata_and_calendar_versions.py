@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 from urllib.parse import quote, unquote
 
-from cluster.schedule_timing_types import TimingPlan
+from cluster.machine.base.schedule_timing_types import TimingPlan
 
 CALENDARS_SEPARATOR = "; calendars "
 

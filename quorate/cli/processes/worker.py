@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from ... import extend
+from ... import extension_registry
 from ...clients.texts.logging_setup import configure_logging
 from ...wire.parsing.env_value_cleanup import strip_quotes
 from ..options import (
@@ -441,7 +441,7 @@ async def _relays(
     """Runs an outbox relay for each database while the block is active."""
     async with AsyncExitStack() as relays:
         for database in databases or ():
-            make_relay = extend.hook("outbox.relay")
+            make_relay = extension_registry.hook("outbox.relay")
             try:
                 await relays.enter_async_context(make_relay(database, app, nodes=nodes))
             except ValueError as error:
@@ -715,7 +715,7 @@ def _serve_metrics(address: str | None, worker: Worker) -> None:
     """Starts serving the worker's metrics, if an address is given."""
     if not address:
         return
-    serve_metrics = extend.hook("metrics.serve")
+    serve_metrics = extension_registry.hook("metrics.serve")
     try:
         serve_metrics(address, worker)
     except (ValueError, OSError) as error:

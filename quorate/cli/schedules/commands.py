@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from ... import extend
+from ... import extension_registry
 from ...clients.connection.url_paths import path_of
 from ..command_helpers import (
     Printer,
@@ -95,7 +95,7 @@ def add(verbs: Subparsers) -> None:
     all_but_payload = flags.OVERRIDES[1:]
     text = "import schedules from cron or another scheduler"
     importing = verbs.add_parser("import", help=text, description=text)
-    extend.hook("schedules.import")(importing, all_but_payload, flags.fields)
+    extension_registry.hook("schedules.import")(importing, all_but_payload, flags.fields)
 
 
 async def run_list(client: Client, args: Namespace) -> Printer:

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from ... import extend
+from ... import extension_registry
 from . import escape_surrogates_deep
 from .log_masking import mask_json_line
 
@@ -47,7 +47,7 @@ def configure_logging(level: int | str, *, is_json: bool) -> None:
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(JsonLogFormatter() if is_json else logging.Formatter(LOG_FORMAT))
     if is_json:
-        handler.addFilter(extend.hook("logging.job_fields")(outside=None))
+        handler.addFilter(extension_registry.hook("logging.job_fields")(outside=None))
     logging.basicConfig(level=level, handlers=[handler])
 
 

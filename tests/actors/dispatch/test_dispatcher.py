@@ -7,7 +7,7 @@ import asyncio
 from actor_rig import SPEC, FakeSink, Rig, virtual
 
 from cluster.actors.dispatch.dispatcher import ASSIGN_JOBS_MAX, ASSIGN_MANY_LEVEL
-from cluster.actors.services_for_api import Overloaded
+from cluster.actors.errors import Overloaded
 from cluster.consensus import ProposalOutcome
 from cluster.machine.commands import (
     AssignJobs,

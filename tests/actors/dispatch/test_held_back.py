@@ -9,8 +9,8 @@ import pytest
 from actor_rig import SPEC, Rig, virtual
 from msgspec.structs import replace
 
-from cluster.actors.services_for_api import AttemptError
 from cluster.actors.time.timekeeper import Timekeeper
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine.commands import JobGroup, SetLimit, SubmitJobs
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.shared_value_types import JobSpec

@@ -8,8 +8,8 @@ import pytest
 from actor_rig import SPEC, FakeSink, Rig, virtual
 
 from cluster.actors.dispatch.immediate_dispatch import RECIPIENTS_MAX
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals import proposer as proposer_module
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.backup.restore import prepare_restored_state
 from cluster.machine.apply import apply
 from cluster.machine.command_results import Result, Submitted

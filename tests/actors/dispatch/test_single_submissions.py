@@ -8,8 +8,8 @@ import pytest
 from actor_rig import Rig, virtual
 from test_immediate import free_worker, leading, work
 
+from cluster.actors.errors import NotLeader
 from cluster.actors.proposals.proposer import CLIENTS_MIN, DELAY_S
-from cluster.actors.services_for_api import NotLeader
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import (
     AssignNew,

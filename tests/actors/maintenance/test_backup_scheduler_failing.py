@@ -15,7 +15,7 @@ from backup_scheduler_rig import STORE, Rig, lived
 from cluster import Node, Settings
 from cluster.actors.maintenance import backup_destination_check as backup_places
 from cluster.actors.maintenance import backup_scheduler as keeping
-from cluster.preflight import NodeStartError
+from cluster.startup.preflight import NodeStartError
 from quorate.testing import free_port
 from quorate.testing.simulation.node_clock import SimClock
 

@@ -14,7 +14,7 @@ from cluster.actors.maintenance.dead_letter_pruner import (
     DeadLetterPruner,
     purge_counts_by_tenant,
 )
-from cluster.actors.services_for_api import AttemptError
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine import snapshot
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 

@@ -9,6 +9,7 @@ import pytest
 from actor_rig import LATENCY_S, Rig, virtual
 
 from cluster.actors.dispatch import dispatcher, immediate_dispatch
+from cluster.actors.errors import LevelTooLow
 from cluster.actors.maintenance.feature_level_upgrader import (
     CHECK_INTERVAL_S,
     FAST_CHECK_INTERVAL_S,
@@ -17,7 +18,6 @@ from cluster.actors.maintenance.feature_level_upgrader import (
     UpgradeRefused,
 )
 from cluster.actors.proposals.audit_context import SIGNER
-from cluster.actors.services_for_api import LevelTooLow
 from cluster.actors.workers import completion_merging
 from cluster.consensus import PeerStatus
 from cluster.machine import commands as c

@@ -7,8 +7,8 @@ from typing import Any, cast
 
 import pytest
 
+from cluster.actors.errors import NotLeader, OutcomeUnknown
 from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown
 from cluster.api.http.consistency import run_with_leader_proof
 
 

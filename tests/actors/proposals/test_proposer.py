@@ -7,8 +7,8 @@ import asyncio
 import pytest
 from actor_rig import Rig, virtual
 
+from cluster.actors.errors import DiskFull, NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals import proposer as proposer_module
-from cluster.actors.services_for_api import DiskFull, NotLeader, OutcomeUnknown, Overloaded
 from cluster.consensus import BUSY, DISK_FULL, ProposalOutcome, Role
 from cluster.machine.command_results import PerJobCodes, Rejected, Submitted
 from cluster.machine.commands import CancelJobs, JobGroup, PauseSchedule, SubmitJobs, decode_batch

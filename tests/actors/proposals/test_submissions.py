@@ -7,9 +7,9 @@ import asyncio
 import pytest
 from actor_rig import Rig, virtual
 
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals import submission_merging as submissions_module
 from cluster.actors.proposals.submission_merging import SubmissionBatcher, is_mergeable
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
 from cluster.consensus import Role
 from cluster.machine.command_results import Submitted
 from cluster.machine.commands import JobGroup, SubmitJobs, decode_batch

@@ -11,10 +11,10 @@ from cluster.actors.schedules import launch_fast_path
 from cluster.actors.schedules.launch_fast_path import FastPathLauncher
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.time.timekeeper import Timekeeper
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.commands import AssignRun, FireSchedule, PutSchedule
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_5
 from cluster.machine.shared_value_types import JobSpec
-from cluster.schedule_timing_types import TimingPlan, Trigger
 
 EVERY_MS = 60_000
 

@@ -9,9 +9,9 @@ import pytest
 from actor_rig import Rig, virtual
 
 from cluster.actors.schedules.fire_time_calculator import FireTimeCalculator
+from cluster.machine.base.schedule_timing_types import MissedRange, TimeSpan, TimingPlan, Trigger
 from cluster.machine.commands import PutCalendar
 from cluster.policy.timing import Occurrence, OmittedInstant, TimingError
-from cluster.schedule_timing_types import MissedRange, TimeSpan, TimingPlan, Trigger
 
 START_MS = 1_767_225_600_000  # 2026-01-01T00:00:00Z
 MINUTE_MS, DAY_MS = 60_000, 86_400_000

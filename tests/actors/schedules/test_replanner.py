@@ -9,6 +9,7 @@ from actor_rig import Rig, virtual
 from cluster.actors.schedules.replanner import RECHECK_S, Replanner
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.time.timekeeper import Timekeeper
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.commands import (
     DeleteCalendar,
     PutCalendar,
@@ -18,7 +19,6 @@ from cluster.machine.commands import (
 )
 from cluster.machine.shared_value_types import JobSpec
 from cluster.policy.timing import TIMING_VERSIONS
-from cluster.schedule_timing_types import TimingPlan, Trigger
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 NOW, OLDER = "tzdata 2026.2, croniter 7.0.0", "tzdata 2026.1, croniter 7.0.0"

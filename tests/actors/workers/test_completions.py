@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from actor_rig import Rig, virtual
 
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.workers import completion_merging as completions_module
 from cluster.actors.workers.completion_merging import COMPLETE_MANY_LEVEL, CompletionReport
 from cluster.consensus import Role

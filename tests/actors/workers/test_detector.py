@@ -7,8 +7,8 @@ import asyncio
 from actor_rig import GRACE_MS, SPEC, TTL_MS, FakeSink, Rig, virtual
 from msgspec.structs import replace
 
-from cluster.actors.services_for_api import AttemptError
 from cluster.actors.time.timekeeper import Timekeeper
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.actors.workers.failure_detector import DEFERRED_MAX_MS, LOSSES_PER_BATCH
 from cluster.actors.workers.long_polls import PollingWorkers
 from cluster.actors.workers.registry import REPORT_GRACE_MS

@@ -6,7 +6,7 @@ import asyncio
 
 from actor_rig import FakeSink, Rig, virtual
 
-from cluster.actors.services_for_api import AttemptError
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.actors.workers.registry import DEPRIORITISE_AFTER_FAILURES, DEPRIORITISED_S
 
 

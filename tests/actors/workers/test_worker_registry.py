@@ -7,9 +7,11 @@ import asyncio
 import pytest
 from actor_rig import GRACE_MS, SPEC, FakeSink, Rig, virtual
 
-from cluster.actors.services_for_api import AttemptError, NotLeader
+from cluster.actors.errors import NotLeader
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.actors.workers.registry import REDIRECT_DELAY_S
 from cluster.consensus import PeerStatus, Role
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.commands import (
     CancelJobs,
     DrainWorker,
@@ -19,7 +21,6 @@ from cluster.machine.commands import (
 )
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec, RetrySpec
-from cluster.schedule_timing_types import TimingPlan, Trigger
 
 
 async def leading() -> Rig:

@@ -12,7 +12,7 @@ import pytest
 from acceptor_rig import JOB, Served, post
 from api_fakes import Api
 
-from cluster.actors.services_for_api import AttemptError
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.api.access import auth_middleware
 from cluster.api.access.principals import Keyring
 from cluster.api.nodes.peer_history_client import PeerHistoryClient

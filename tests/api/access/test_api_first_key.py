@@ -16,7 +16,7 @@ from cluster.api.access.bootstrap_admin_key import (
     read_first_key,
 )
 from cluster.machine.feature_level_support import LEVEL_6
-from cluster.preflight import NodeStartError
+from cluster.startup.preflight import NodeStartError
 
 KEY = "qrt_0_" + "5e" * 32
 

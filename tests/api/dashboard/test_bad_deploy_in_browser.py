@@ -14,7 +14,7 @@ from browser import IN_SHARED_BROWSER, browsing, expect
 from dashboard_shop import ask
 
 from cluster import Node, Settings
-from cluster.actors.services_for_api import AttemptError
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.api.jobs.dead_letters import dead_letter_routes
 from quorate import Client
 from quorate.testing import free_port

@@ -10,7 +10,7 @@ import pytest
 from api_fakes import Answer, Api
 from tenants_rig import Tenants
 
-from cluster.actors.services_for_api import AttemptError
+from cluster.actors.workers.connection_types import AttemptError
 
 SECRET = "It's a Secret to Everybody"
 HOOK: dict[str, Any] = {

@@ -2,7 +2,8 @@
 
 import pytest
 
-from cluster.actors.services_for_api import AttemptError, Overloaded
+from cluster.actors.errors import Overloaded
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.api.jobs import write_route_helpers
 from cluster.api.jobs.many import bulk_cancel_retry_status
 from cluster.machine import views

@@ -9,7 +9,7 @@ from acceptor_rig import RawClient, Served, post
 from aiohttp.test_utils import unused_port
 from api_fakes import ScriptedNode, until
 
-from cluster.api_server import ApiServers
+from cluster.api.server import ApiServers
 from cluster.consensus import ProposalOutcome
 
 

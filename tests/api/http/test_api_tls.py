@@ -16,8 +16,8 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from cluster.api.http.tls import ServerCertificate, peer_ssl_context
-from cluster.preflight import NodeStartError
 from cluster.settings import Settings, SettingsError
+from cluster.startup.preflight import NodeStartError
 from quorate.cli.access.certificates import Pair, issue, make_authority
 
 YEAR = timedelta(days=365)

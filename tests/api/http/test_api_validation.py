@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from api_fakes import serving, until
 
-from cluster.actors.services_for_api import DiskFull, LevelTooLow, Overloaded
+from cluster.actors.errors import DiskFull, LevelTooLow, Overloaded
 from cluster.actors.time_slicing import SLICE_STEPS
 from cluster.api.endpoint_framework import BODY_BYTES_MAX
 from cluster.api.errors import (

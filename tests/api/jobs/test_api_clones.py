@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from api_fakes import Api
 
-from cluster.actors.services_for_api import AttemptError
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.history.job_rows_to_records import needs_bytes
 from cluster.machine.jobs.ending.side_data_for_history import needs_of
 from cluster.machine.jobs.links.commands import Needs

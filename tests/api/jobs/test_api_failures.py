@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from cluster.actors.services_for_api import AttemptError
 from cluster.actors.time_slicing import SLICE_MS
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.api.jobs.dead_letters.grouping_by_cause import (
     STALE_MS_MIN,
     ScanCache,

@@ -6,7 +6,7 @@ from typing import Any
 
 from api_fakes import Api, FakeWorker
 
-from cluster.actors.services_for_api import AttemptError
+from cluster.actors.workers.connection_types import AttemptError
 
 SECOND_MS = 1_000
 

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 from api_fakes import until
 
-from cluster.actors.services_for_api import AttemptError
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine.feature_level_support import LEVEL_6
 
 

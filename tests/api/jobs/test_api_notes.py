@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from api_fakes import Api
 
-from cluster.actors.services_for_api import AttemptError
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_9
 
 NOTES = {"description": "Invoice of May, über 5 €", "metadata": {"order": "42", "a b": 'x"=:&\n'}}

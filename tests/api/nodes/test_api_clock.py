@@ -10,9 +10,9 @@ from api_fakes import NOW_MS, Api, ScriptedNode
 from cluster.actors.time.clock_skew_monitor import ClockAnswer, PeerClockError
 from cluster.api.nodes.peer_clock_client import READING_PATH, PeerClockClient
 from cluster.clock import ClockTrust, host_id
-from cluster.consensus_settings import release
 from cluster.machine.feature_level_support import LEVEL_5
 from cluster.policy.timing import TIMING_VERSIONS
+from cluster.startup.consensus_settings import release
 
 HOUR_MS = 3_600_000
 

@@ -11,9 +11,9 @@ import pytest
 from api_fakes import Api, ScriptedNode, serving
 
 from cluster.api.nodes import debug
-from cluster.consensus_settings import release
 from cluster.settings import HIDDEN, Settings
 from cluster.settings.file_env_and_flags import is_secret
+from cluster.startup.consensus_settings import release
 
 SECRET = 'quote" and \\ slash and ümlaut'
 

@@ -10,9 +10,9 @@ import msgspec
 import pytest
 from api_fakes import Api, ScriptedNode
 
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.commands import PutCalendar, PutSchedule
 from cluster.machine.shared_value_types import JobSpec
-from cluster.schedule_timing_types import TimingPlan, Trigger
 
 EVE, DAY, BOXING = "2026-12-24", "2026-12-25", "2026-12-26"
 

@@ -6,7 +6,7 @@ import pytest
 from api_fakes import serving
 
 from cluster.actors.schedules.scheduler import decide_launches, fire_command
-from cluster.actors.services_for_api import AttemptError
+from cluster.actors.workers.connection_types import AttemptError
 from cluster.machine import snapshot
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.commands import CompleteJobs

@@ -9,7 +9,7 @@ import pytest
 from api_fakes import Api
 from test_api_worker_stream import linked
 
-from cluster.actors.services_for_api import Overloaded
+from cluster.actors.errors import Overloaded
 from quorate.clients.response_types import read
 from quorate.wire.durable import StepsAnswer
 from quorate.worker.durable_step_frames import _empty_journal

@@ -10,7 +10,7 @@ import pytest
 from aiohttp import WSMsgType
 from api_fakes import serving, until
 
-from cluster.actors.services_for_api import Overloaded
+from cluster.actors.errors import Overloaded
 from cluster.api.workers import result_commits, stream_websocket
 from cluster.api.workers.frame_codec import REGISTER_BYTES_MAX, BadFrame, decode
 from cluster.consensus import ProposalOutcome

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.policy.timing.tzdata_and_calendar_versions import InputVersions, VersionChange
-from cluster.schedule_timing_types import TimingPlan, Trigger
 
 RELEASES = "tzdata 2026.2, croniter 7.0.0"
 BASIS = InputVersions.of(RELEASES, {"de": 3, "a: b%": 1})

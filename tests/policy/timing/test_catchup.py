@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from cluster.machine.base.schedule_timing_types import MissedRange, TimeSpan, TimingPlan, Trigger
 from cluster.policy.timing.catchup import COUNTED_MAX, RECORDS_MAX, CatchupDecision, decide_catchup
-from cluster.schedule_timing_types import MissedRange, TimeSpan, TimingPlan, Trigger
 
 MINUTE_MS, HOUR_MS, DAY_MS = 60_000, 3_600_000, 86_400_000
 START_MS = 1_767_225_600_000  # 2026-01-01T00:00:00Z

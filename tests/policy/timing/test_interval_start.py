@@ -7,9 +7,9 @@ from random import Random
 import pytest
 from random_crons import ZONES, expression, instant_s
 
+from cluster.machine.base.schedule_timing_types import TimeSpan, TimingPlan, Trigger, Window
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.policy.timing import Occurrence, interval_start, walk_in_steps
-from cluster.schedule_timing_types import TimeSpan, TimingPlan, Trigger, Window
 
 DAY_MS = 86_400_000
 

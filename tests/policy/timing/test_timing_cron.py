@@ -11,9 +11,9 @@ import random_crons
 from croniter import croniter
 from timing_helpers import NO_CALENDARS, ahead, at, cron, shown
 
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.policy.timing import TimingError, validate_plan
 from cluster.policy.timing.plan_in_english import describe_plan
-from cluster.schedule_timing_types import TimingPlan, Trigger
 from quorate.wire.parsing.cron import fields
 from quorate.wire.parsing.cron.days import DAY_MAX, _next_extended, next_matching_day
 from quorate.wire.parsing.cron.parse import parse_cron

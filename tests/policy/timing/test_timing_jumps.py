@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from cluster.machine.base.schedule_timing_types import TimeSpan, TimingPlan, Trigger, Window
 from cluster.policy.timing import (
     Occurrence,
     TimingError,
@@ -20,7 +21,6 @@ from cluster.policy.timing import (
     walk_in_steps,
 )
 from cluster.policy.timing.catchup import CatchupDecision, decide_catchup
-from cluster.schedule_timing_types import TimeSpan, TimingPlan, Trigger, Window
 from quorate.wire.parsing.cron.errors import GaveUp
 from tests import nightly
 

@@ -9,9 +9,9 @@ import pytest
 from timing_helpers import DAY_MS, HOUR_MS, MINUTE_MS, NO_CALENDARS, ahead, at, cron, days, shown
 from timing_helpers import steps as walked
 
+from cluster.machine.base.schedule_timing_types import TimeSpan, TimingPlan, Trigger, Window
 from cluster.policy.timing import OFF_PEAK, Occurrence, TimingError, next_occurrence, validate_plan
 from cluster.policy.timing.skip_or_move_on_holidays import holiday_group
-from cluster.schedule_timing_types import TimeSpan, TimingPlan, Trigger, Window
 from quorate.wire.parsing.cron.days import weekday
 
 BERLIN = "Europe/Berlin"

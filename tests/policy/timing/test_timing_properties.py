@@ -9,8 +9,8 @@ import pytest
 import random_crons
 from timing_helpers import DAY_MS, HOUR_MS, NO_CALENDARS
 
+from cluster.machine.base.schedule_timing_types import TimeSpan, TimingPlan, Trigger, Window
 from cluster.policy.timing import Occurrence, TimingError, iter_instants, next_occurrence
-from cluster.schedule_timing_types import TimeSpan, TimingPlan, Trigger, Window
 from tests import nightly
 
 PLANS = 120

@@ -7,6 +7,7 @@ from datetime import UTC, date, datetime
 from itertools import islice
 from typing import Any
 
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.policy.timing import (
     Occurrence,
     OmittedInstant,
@@ -14,7 +15,6 @@ from cluster.policy.timing import (
     iter_instants,
     next_occurrence,
 )
-from cluster.schedule_timing_types import TimingPlan, Trigger
 
 MINUTE_MS = 60_000
 HOUR_MS = 60 * MINUTE_MS

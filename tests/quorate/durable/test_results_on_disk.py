@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from cluster import scratch_files
 from cluster.backup.__main__ import main
 from cluster.history import pruning_and_merging as upkeep
+from cluster.utils import scratch_files
 from quorate import Client, Context, NotFound, QuorateError, Scheduler, Worker
 from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.testing import free_port, local_node

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from cronsim import CronSim
 
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.policy.timing import Occurrence, iter_instants
-from cluster.schedule_timing_types import TimingPlan, Trigger
 from quorate.contrib.importers.crontab import has_user_column, read
 from quorate.contrib.importers.import_plan import PlannedSchedule, RefusedEntry
 

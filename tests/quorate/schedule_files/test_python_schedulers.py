@@ -19,8 +19,8 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
+from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.policy.timing import Occurrence, TimingError, iter_instants
-from cluster.schedule_timing_types import TimingPlan, Trigger
 from quorate import Scheduler
 from quorate.contrib.importers import celery_beat
 from quorate.contrib.importers import safe_pickle as pickled

@@ -25,11 +25,11 @@ from cluster.actors.dispatch.queues.key_blocked_jobs import (
 from cluster.actors.dispatch.queues.lanes import Lane, due_ms
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.queue_position import is_still_in_lane, jobs_before
+from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.jobs.keys.limit_key_table import KeyRow
 from cluster.machine.jobs.storage.waiting_job_ranges import HeadKey, QueueEntry, ids_of
 from cluster.machine.tables import Job
 from cluster.machine.workers.job_requirements import Wants
-from cluster.schedule_timing_types import COUNT_MAX
 
 STALE_MIN = 1_024
 

@@ -12,13 +12,13 @@ from operator import is_
 from typing import cast
 
 from cluster.actors.dispatch.queues.aging_and_deadline_lanes import QueueOrdering
+from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.jobs.assignment_limit_checks import LimitCheck, key_limit_checks, limit_checks
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, KeyUsages, SubjectCosts
 from cluster.machine.jobs.storage.waiting_job_ranges import ids_of
 from cluster.machine.limits.table import MS_NS, LimitSubject
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.schedule_timing_types import COUNT_MAX
 
 LaneKey = tuple[str, str]
 NO_TENANT = "default"  # The name under which queues without a tenant are weighted.

@@ -9,8 +9,9 @@ import msgspec
 from msgspec import Raw
 from msgspec.structs import replace
 
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.audit_context import SIGNER, single_audit_entry
-from cluster.actors.services_for_api import NotLeader, OutcomeUnknown, Overloaded, Services
+from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.errors import ProblemError

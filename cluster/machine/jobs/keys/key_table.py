@@ -27,9 +27,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 from sortedcontainers import SortedList
 
-from cluster.fast_zlib import compress, decompress
 from cluster.machine.base.cold_values import ColdBytes
 from cluster.machine.base.yielding_generators import Yielding
+from cluster.utils.fast_zlib import compress, decompress
 
 PAGE_WEIGHT = 128
 BUFFER_WEIGHT = 4 * PAGE_WEIGHT

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 from msgspec import Meta, Struct
 
 from cluster.machine.base.column_validation import check_same_length
+from cluster.machine.base.schedule_timing_types import Count
 from cluster.machine.base.snapshot_record_splitting import DictRecords
 from cluster.machine.limits.table import LimitSubject, Name, SubjectKind
 from cluster.machine.workers.job_requirements import (
@@ -22,7 +23,6 @@ from cluster.machine.workers.job_requirements import (
     release_of,
     with_release,
 )
-from cluster.schedule_timing_types import Count
 from quorate.wire.parsing import size_limits as limits
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from msgspec import Meta, Struct
 
+from cluster.machine.base.schedule_timing_types import Count
 from cluster.machine.command_results import Rejected, Submitted
-from cluster.schedule_timing_types import Count
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects

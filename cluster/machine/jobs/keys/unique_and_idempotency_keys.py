@@ -12,11 +12,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12, LEVEL_13
+from cluster.machine.base.schedule_timing_types import KEY_BUCKET_MS
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.jobs.keys.key_table import KeyRecord, UniqueRecord
 from cluster.machine.jobs.keys.outbox_deduplication import NUMBERED_PREFIX, Relays
-from cluster.schedule_timing_types import KEY_BUCKET_MS
 
 if TYPE_CHECKING:
     from cluster.machine.commands import SubmitJobs

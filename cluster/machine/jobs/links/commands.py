@@ -6,11 +6,11 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from cluster.machine.base.schedule_timing_types import Count, Ms
 from cluster.machine.jobs.description_and_metadata import NoteText
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.shared_value_types import JobSpec
-from cluster.schedule_timing_types import Count, Ms
 from quorate.wire.parsing import size_limits as limits
 from quorate.wire.schedule_logical_time import LogicalTime
 

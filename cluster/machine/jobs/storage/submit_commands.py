@@ -9,8 +9,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.column_validation import check_same_length
+from cluster.machine.base.schedule_timing_types import Ms
 from cluster.machine.shared_value_types import PRIORITY_MAX, PRIORITY_MIN, JobSpec
-from cluster.schedule_timing_types import Ms
 
 ON_CONFLICT_RETURN, ON_CONFLICT_REJECT, ON_CONFLICT_REPLACE = 0, 1, 2
 # See `jobs/keys/in_order_and_debounce.py`.

@@ -14,7 +14,7 @@ from cluster.machine.base.named_resources import (
     ResourceName,
     named_resource_type,
 )
-from cluster.schedule_timing_types import Count, Ms
+from cluster.machine.base.schedule_timing_types import Count, Ms
 
 if TYPE_CHECKING:
     from cluster.machine.state import State

@@ -24,13 +24,13 @@ from typing import Any
 from msgspec import Raw, Struct, msgpack
 from msgspec.structs import force_setattr, replace
 
-from cluster.fast_zlib import compress, decompress
 from cluster.machine.base.cold_values import ColdField, WarmRows
 from cluster.machine.cold_fields import all_fields, take_warm_fields
 from cluster.machine.durable.step_journal import Record
 from cluster.machine.shared_value_types import Attempt, text_length
 from cluster.machine.state import State
-from cluster.scratch_files import ScratchFiles, SpilledBytes, hide_from_collector
+from cluster.utils.fast_zlib import compress, decompress
+from cluster.utils.scratch_files import ScratchFiles, SpilledBytes, hide_from_collector
 
 log = logging.getLogger("quorate.spilling")
 

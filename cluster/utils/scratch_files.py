@@ -25,7 +25,7 @@ from itertools import accumulate, pairwise, repeat
 from pathlib import Path
 from typing import Any, SupportsBytes
 
-from cluster.fast_zlib import crc32
+from cluster.utils.fast_zlib import crc32
 
 # Space returns a file at a time, so a file is full at a small part of the size of all files.
 FILE_DIVISOR, FILE_BYTES_MIN, FILE_BYTES = 16, 4 << 20, 64 << 20

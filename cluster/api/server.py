@@ -27,8 +27,8 @@ from cluster.api.http.fast_connection_acceptor import Acceptor
 from cluster.api.http.tls import CHECK_INTERVAL_S, ServerCertificate
 from cluster.api.workers.stream_websocket import CONNECTIONS
 from cluster.machine.access.api_keys import Key
-from cluster.preflight import NodeStartError, explain_bind_error
 from cluster.settings import Settings, parse_address
+from cluster.startup.preflight import NodeStartError, explain_bind_error
 
 # These web servers have the same default port as a node's API.
 WEB_SERVERS = ("uvicorn", "gunicorn", "hypercorn", "daphne", "granian")

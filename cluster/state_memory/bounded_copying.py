@@ -18,8 +18,8 @@ from typing import Any, BinaryIO
 
 from msgspec import DecodeError, msgpack
 
-from cluster.dict_cursor import DictCursor
 from cluster.machine.base.snapshot_record_splitting import ROWS_PER_RECORD, DictRecords
+from cluster.utils.dict_cursor import DictCursor
 
 DESCRIPTOR_MAX = 8_192
 

@@ -1,0 +1,1 @@
+"""Bounds the memory that the replicated state needs, in the node and during a snapshot."""
