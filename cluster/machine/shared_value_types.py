@@ -1,7 +1,8 @@
 """Immutable values that commands carry and rows store, such as the options of a job.
 
 The values are shared: a thousand jobs with the same options point to one `JobSpec`. Fields are
-appended with defaults and never reordered, because old logs must replay.
+appended with defaults and never reordered, because old logs must replay. To compute a checksum or
+a size of these values, encode them with `jobs/stable_encoding.py`.
 """
 
 from __future__ import annotations

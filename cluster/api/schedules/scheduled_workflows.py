@@ -35,6 +35,7 @@ from cluster.api.templates.lookup import find, version_of
 from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.api.workflows.workflow_routes import require_supported_features
 from cluster.machine.jobs.created_by_tag import split_tags
+from cluster.machine.jobs.stable_encoding import encode_stable
 from cluster.machine.schedules.commands import ScheduledWorkflow
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.views import ScheduleView
@@ -141,7 +142,7 @@ async def _build(
     _refuse_job_options(request, workflow.name, queue)
     tags = spec_of(CallbackRequest(name="workflow", tags=request.tags), services.settings).tags
     timeout_ms = to_ms(workflow.timeout_seconds or 0)
-    digest = hashlib.blake2b(msgspec.msgpack.encode((steps, timeout_ms)), digest_size=6).digest()
+    digest = hashlib.blake2b(encode_stable((steps, timeout_ms)), digest_size=6).digest()
     version = "" if request.template_version is None else str(request.template_version)
     scheduled = ScheduledWorkflow(
         steps, timeout_ms, int.from_bytes(digest), request.template or "", version

@@ -9,8 +9,6 @@ from __future__ import annotations
 import zlib
 from typing import TYPE_CHECKING, NamedTuple
 
-import msgspec
-
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.command_results import DONE, PerJobCodes, Rejected, Result
@@ -29,6 +27,7 @@ from cluster.machine.jobs.links.priority_inheritance import (
     raise_priority,
     withdraw_ready_job,
 )
+from cluster.machine.jobs.stable_encoding import encode_stable
 from cluster.machine.shared_value_types import JobChanges, changed_spec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
@@ -43,9 +42,6 @@ if TYPE_CHECKING:
     from cluster.machine.workers.job_requirements import Wants
 
 
-_encode = msgspec.msgpack.Encoder().encode
-
-
 def job_version(state: State, job: Job) -> int:
     """Return a job's version: a nonzero checksum of its changeable fields and its attempt
     number."""
@@ -54,7 +50,7 @@ def job_version(state: State, job: Job) -> int:
     notes = filter(None, (state.tables.job_notes.of(job.id),))
     key_set = keys.keys if keys is not None else None
     fields = (job.spec_row.spec, job.run_at_ms, job.attempt, key_set, *notes)
-    return (zlib.crc32(_encode(fields), zlib.crc32(bytes(job.payload))) >> 1) or 1
+    return (zlib.crc32(encode_stable(fields), zlib.crc32(bytes(job.payload))) >> 1) or 1
 
 
 @reduces(ChangeJob)

@@ -7,14 +7,13 @@ from collections import deque
 from collections.abc import Iterable
 from zlib import crc32
 
-import msgspec
-
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_8
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.worker_gone import is_crash_suspect
 from cluster.machine.jobs.lock_queues import SUFFIX_SEPARATOR, Turn
+from cluster.machine.jobs.stable_encoding import encode_stable
 from cluster.machine.locks import release_job_hold, take_for_job
 from cluster.machine.state import State
 from cluster.machine.tables import Job, single_jobs
@@ -128,7 +127,7 @@ def _lane_suffix(state: State, job: Job) -> str:
     row = state.tables.job_keys.jobs.get(job.id)
     if row is None:
         return ""
-    keys, wants = map(msgspec.msgpack.encode, (row.keys.keys, row.wants))
+    keys, wants = map(encode_stable, (row.keys.keys, row.wants))
     return (
         f"{SUFFIX_SEPARATOR}{crc32(keys) % KEY_PARTITIONS} {crc32(wants) % REQUIREMENT_PARTITIONS}"
     )

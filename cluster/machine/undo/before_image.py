@@ -13,7 +13,6 @@ from zlib import crc32
 import msgspec
 from msgspec import Struct
 
-from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.base.feature_levels import LEVEL_11
 from cluster.machine.durable.child_call_table import CALLS, Caller
 from cluster.machine.durable.step_journal import Function
@@ -28,6 +27,7 @@ from cluster.machine.jobs.has_side_table_entries import has_any, have_side_data
 from cluster.machine.jobs.links.commands import Needs
 from cluster.machine.jobs.links.tables import CALLBACKS, Callbacks, Dependents
 from cluster.machine.jobs.per_job_cost_totals import SpentByJob
+from cluster.machine.jobs.stable_encoding import encode_stable
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.table import WORKFLOWS
 
@@ -36,8 +36,6 @@ if TYPE_CHECKING:
     from cluster.machine.tables import Job
 
 SKIPPED = "dependency"
-
-_encode = msgspec.msgpack.Encoder().encode
 
 
 class BeforeImage(Struct, array_like=True, gc=False):
@@ -77,7 +75,7 @@ class BeforeImage(Struct, array_like=True, gc=False):
     def encoded(self) -> bytes:
         """Encode the image. Empty `spent` and `called` are omitted, as in earlier releases."""
         fields = msgspec.structs.astuple(self)
-        return encode_with_values(fields if self.called else fields[: -1 if self.spent else -2])
+        return encode_stable(fields if self.called else fields[: -1 if self.spent else -2])
 
     def only(self, job_ids: Collection[int]) -> BeforeImage:
         """Return a copy that lists only these jobs."""
@@ -148,7 +146,7 @@ def as_dead_letters(jobs: Iterable[Job], now_ms: int, error_type: str) -> list[D
 
 def job_checksum(job: Job) -> int:
     """Return a checksum of a job's spec and payload, to detect later changes."""
-    return crc32(_encode(job.spec_row.spec), crc32(bytes(job.payload)))
+    return crc32(encode_stable(job.spec_row.spec), crc32(bytes(job.payload)))
 
 
 def before_image_of(

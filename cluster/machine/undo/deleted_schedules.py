@@ -9,6 +9,7 @@ from msgspec import Struct
 from msgspec.structs import astuple
 
 from cluster.machine.command_results import Rejected
+from cluster.machine.jobs.stable_encoding import encode_stable
 from cluster.machine.schedules.commands import Omissions, ScheduledWorkflow
 from cluster.machine.schedules.recent_history import record_event
 from cluster.machine.schedules.run_outcome_tracking import catch_up_after_deletion
@@ -38,7 +39,6 @@ class ScheduleBeforeImage(Struct, array_like=True, gc=False):
 # A page that needs none of the later fields leaves them out, so that old logs give the same bytes.
 LEGACY_FIELD_COUNT = ScheduleEntry.__struct_fields__.index("starts")
 
-_encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(ScheduleBeforeImage).decode
 
 
@@ -50,10 +50,12 @@ def record_deleted_schedule(state: State, undo_id: int, row: ScheduleRow) -> Non
     workflow = state.tables.schedule_workflows.find(row.id)
     runs = state.tables.run_index.by_id.get(row.id)
     if workflow or runs or entry.starts or entry.backfill_runs:
-        data = _encode(ScheduleBeforeImage(entry, links, omissions, workflow, runs))
+        data = encode_stable(ScheduleBeforeImage(entry, links, omissions, workflow, runs))
     else:
         legacy_fields = astuple(entry)[:LEGACY_FIELD_COUNT]
-        data = _encode((legacy_fields, links, omissions) if omissions else (legacy_fields, links))
+        data = encode_stable(
+            (legacy_fields, links, omissions) if omissions else (legacy_fields, links)
+        )
     log.write_page(UndoPage(0, 0, "schedule", 1, data))
 
 

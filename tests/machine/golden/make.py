@@ -17,7 +17,6 @@ import struct
 import sys
 from pathlib import Path
 
-import msgspec
 from machine_moves import KINDS, _alert, _cells, pass_time
 from machine_replicas import Script, dump, live
 from machine_values import NUMBER_MAX, Move
@@ -26,6 +25,7 @@ from test_golden_log import BYTES, SAMPLES
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
 from cluster.machine.command_results import Registered, Result, Settled, Submitted
+from cluster.machine.jobs.stable_encoding import encode_stable
 from cluster.machine.limits.table import rate_of
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
@@ -103,7 +103,7 @@ def main(name: str, first_seed: int) -> None:
     (HERE / f"{name}.bin").write_bytes(log)
     (HERE / f"{name}.snapshot").write_bytes(dump(state))  # of the last run
     (HERE / f"{name}.json").write_text(json.dumps(ends, indent=1) + "\n")
-    new = {type(each).__name__: msgspec.msgpack.encode(each).hex() for each in SAMPLES}
+    new = {type(each).__name__: encode_stable(each).hex() for each in SAMPLES}
     (HERE / "commands.json").write_text(json.dumps(BYTES | new | BYTES, indent=1) + "\n")
 
 

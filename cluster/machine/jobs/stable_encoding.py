@@ -1,0 +1,64 @@
+"""Encodes a job's options so that the bytes stay the same when a release adds an option.
+
+MessagePack writes every field of a struct, including a new field that no job uses. A checksum or a
+size of those bytes would differ between releases, and so would the decisions that depend on it.
+Use `encode_stable` for any such bytes.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec import Struct
+from msgspec.structs import astuple
+
+from cluster.machine.base.cold_values import encode_with_values
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
+from cluster.machine.jobs.links.commands import Callback, Needs
+from cluster.machine.shared_value_types import JobSpec, RetrySpec
+from cluster.machine.workers.job_requirements import Wants
+from cluster.machine.workflows.commands import Edge, StepPlan, Wait
+
+# The fields that the checksums in released logs cover. Never extend an entry: a field that was
+# appended later is encoded as soon as it differs from its default.
+ALWAYS_ENCODED: dict[type[Struct], str] = {
+    JobSpec: "name queue priority max_retries retry timeout_ms tags",
+    RetrySpec: "strategy base_ms max_ms jitter",
+    JobKey: "name value cost",
+    KeySet: "keys wants",
+    Wants: "resources requires avoids prefers",
+    Needs: "locks keys notes",
+    Callback: "spec opening queue_timeout_ms total_timeout_ms on_success on_failure needs",
+    Edge: "step on at_least when",
+    Wait: "event limit_ms until_ms takes",
+    StepPlan: "id spec texts inputs after join each items max_parallel awaited_counts "
+    "queue_timeout_ms total_timeout_ms undo needs wait is_whole on_success on_failure",
+}
+# For each type, the defaults of its later fields, last field first.
+_LATER_DEFAULTS = {
+    kind: kind.__struct_defaults__[::-1][: len(kind.__struct_fields__) - len(names.split())]
+    for kind, names in ALWAYS_ENCODED.items()
+}
+_SCALARS = frozenset((int, str, bytes, bool, type(None)))
+
+
+def encode_stable(value: object) -> bytes:
+    """Return MessagePack without the unused later fields. It decodes to the same value."""
+    return encode_with_values(_trimmed(value))
+
+
+def _trimmed(value: Any) -> Any:
+    kind = type(value)
+    if kind is dict:
+        return dict(zip(value, _trimmed([*value.values()]), strict=True))
+    if isinstance(value, Struct) and (config := value.__struct_config__).array_like:
+        value = astuple(value) if config.tag is None else (config.tag, *astuple(value))
+        for default in _LATER_DEFAULTS.get(kind, ()):
+            if value[-1] != default:
+                break
+            value = value[:-1]
+    elif not isinstance(value, (list, tuple)):
+        return value
+    if _SCALARS.issuperset(map(type, value)):
+        return value
+    return [each if type(each) in _SCALARS else _trimmed(each) for each in value]
