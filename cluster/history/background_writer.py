@@ -29,7 +29,12 @@ from typing import Protocol, Self, TypeVar
 from cluster.clock import Clock, SystemClock
 from cluster.history import hourly_and_daily_totals
 from cluster.history.chunks.inserts import BAND_BITS
-from cluster.history.job_rows_to_records import FinishedBatch, size_bytes, to_history_record
+from cluster.history.job_rows_to_records import (
+    FinishedBatch,
+    job_ids_of,
+    size_bytes,
+    to_history_record,
+)
 from cluster.history.pool_size_samples import WorkerCountHistory
 from cluster.history.pruning_and_merging import HistoryMaintenance
 from cluster.history.record_types import (
@@ -558,7 +563,7 @@ class History:
             while len(parts) > 1:  # Only the last part advances `complete_to`.
                 part = parts.pop(0)
                 batch = self._prepare(part, replaying)
-                job_ids = [each.job.id for _, jobs in part for each in jobs] if journals else []
+                job_ids = [i for _, jobs in part for i in job_ids_of(jobs)] if journals else []
                 steps = functools.partial(self.step_journals.write, job_ids=job_ids)
                 part_last = max(index for index, _ in part)
                 self._writer_store.write(batch, part_last, durable=False, also=[steps])
@@ -698,7 +703,7 @@ class WriteBuffer:
             index, jobs = pending.pop()
             size = size_bytes(jobs)
             if journals:
-                size += sum(journals.get(each.job.id, 0) for each in jobs)
+                size += sum(filter(None, map(journals.get, job_ids_of(jobs))))
             if size > bytes_max and (half := len(jobs) // 2):
                 pending += (index, jobs[half:]), (index, jobs[:half])
                 continue

@@ -7,7 +7,7 @@ creating one object per job.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import lru_cache
 from itertools import chain, repeat
 from operator import attrgetter
@@ -31,6 +31,7 @@ from cluster.utils.scratch_files import read_all
 
 NO_EXTRA = JobExtra()
 UNKNOWN_COST = Spent(-1)
+ROW_BYTES, LAZY_ROW_BYTES = 500, 50  # The memory of a finished job, apart from its texts.
 
 _STATES = {status: state for state, status in STATUS.items()}
 _encode = msgspec.msgpack.Encoder().encode
@@ -220,7 +221,7 @@ class PartitionedBatch(FinishedBatch):
         return sum(
             FinishedBatch([*part.rows], []).cold_bytes(0, len(part.rows))
             if part.together is None
-            else len(part.together.first().job.payload) * len(part.ids)
+            else part.together.some.payload_bytes(part.ids)
             for part in self._between(start, stop)
         )
 
@@ -277,10 +278,13 @@ def _parts_of(entries: Collection[tuple[int, Sequence[Finished]]]) -> list[Batch
     return parts
 
 
+def _segments(jobs: Sequence[Finished]) -> Iterable[tuple[Sequence[Finished], object]]:
+    """Returns rows and lazy runs in turn. Iterating over `jobs` would build a row for each job."""
+    return jobs.segments() if isinstance(jobs, EndedJobs) and jobs.lazy_runs else [(jobs, None)]
+
+
 def _parts_of_entry(index: int, entry_jobs: Sequence[Finished]) -> Iterator[BatchPart]:
-    for rows, lazy_run in (
-        entry_jobs.segments() if isinstance(entry_jobs, EndedJobs) else [(entry_jobs, None)]
-    ):
+    for rows, lazy_run in _segments(entry_jobs):
         if isinstance(lazy_run, EndedRun):
             yield BatchPart(index, lazy_run.ids, (), lazy_run)
         elif rows:
@@ -388,9 +392,22 @@ def _attempt(past: PastAttempt) -> Attempt:
 
 def size_bytes(finished: Sequence[Finished]) -> int:
     """Estimates the memory that these jobs use."""
-    return sum(
-        len(each.job.payload) + len(each.output or b"") + len(each.log) + 500 for each in finished
-    )
+    size = 0
+    for rows, lazy_run in _segments(finished):
+        if isinstance(lazy_run, EndedRun):
+            size += lazy_run.some.payload_bytes(lazy_run.ids) + LAZY_ROW_BYTES * len(lazy_run.ids)
+            size += sum(map(len, filter(None, lazy_run.outputs)))
+        for each in rows:
+            size += len(each.job.payload) + len(each.output or b"") + len(each.log) + ROW_BYTES
+            if (extra := each.job.extra) is not None and extra.attempts:
+                size += text_length(extra.attempts)
+    return size
+
+
+def job_ids_of(finished: Sequence[Finished]) -> list[int]:
+    if isinstance(finished, EndedJobs):
+        return finished.job_ids()
+    return [each.job.id for each in finished]
 
 
 @lru_cache(maxsize=1024)

@@ -100,6 +100,8 @@ class SimilarJobs(Protocol):
     def blob_of(self, ids: Sequence[int]) -> tuple[bytes, Sequence[int]]:
         """Return the concatenated payloads of these jobs and the length of each."""
 
+    def payload_bytes(self, ids: Sequence[int]) -> int: ...
+
 
 class EndedRun(Struct, frozen=True, gc=False):
     """A lazy entry of `EndedJobs` for similar jobs that ended in the same way. `outputs` and

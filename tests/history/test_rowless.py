@@ -6,6 +6,7 @@ import random
 
 import pytest
 
+from cluster.history.background_writer import WriteBuffer
 from cluster.history.chunks import chunk_codec
 from cluster.history.job_rows_to_records import FinishedBatch, PartitionedBatch
 from cluster.machine.apply import apply
@@ -79,6 +80,15 @@ def test_slices_and_rows_encode_the_same(seed: int, ends_in_order: bool) -> None
     assert ([*rowless.ids], rowless.indexes()) == (rows.ids, rows.indexes())
     assert rowless.runs() == rows.runs()
     cut = len(rows) // 3
+    assert rowless.cold_bytes(cut, len(rows)) == rows.cold_bytes(cut, len(rows))
     assert _encoded(rowless, cut) == _encoded(rows, cut)
     some = range(1, len(rows), 2)
     assert _encoded(rowless.select(some), 9) == _encoded(rows.select(some), 9)
+
+
+def test_measuring_and_splitting_the_buffer_builds_no_rows() -> None:
+    buffer = WriteBuffer([*_lots(random.Random(0), ends_in_order=True)])
+    lazy_runs = [len(lot.lazy_runs) for _, lot in buffer.batches]
+    assert len(buffer.split(buffer.size() - 1, {1: 1})) == 2
+    assert [len(lot.lazy_runs) for _, lot in buffer.batches] == lazy_runs
+    assert any(lazy_runs)

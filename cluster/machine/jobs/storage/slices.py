@@ -74,6 +74,15 @@ class Slice(Struct, gc=False):
         blob = self.payloads[ends[0] - self.skipped : ends[-1] - self.skipped]
         return bytes(blob), lengths_of(ends)
 
+    def payload_bytes(self, ids: Sequence[int]) -> int:
+        """Return the total length of these jobs' payloads, without reading them."""
+        first, ends = self.template.id, self.ends
+        if isinstance(ends, range):
+            return ends.step * len(ids)
+        if are_consecutive(ids):
+            return ends[ids[-1] - first + 1] - ends[ids[0] - first]
+        return sum([ends[job_id - first + 1] - ends[job_id - first] for job_id in ids])
+
     def row(self, job_id: int, state: int) -> Job:
         """Build a new row for one job."""
         template, index = self.template, job_id - self.template.id
