@@ -14,11 +14,8 @@ from typing import Any, cast
 import msgspec
 
 from cluster.api.access.payload_redaction import visible_error
-from cluster.api.access.queue_scope import unique_key_of
 from cluster.api.access.tenant_name_prefixes import without_tenant
-from cluster.api.jobs.unique_key_format import key_without_task
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.jobs.description_and_metadata import decode_notes
 from cluster.machine.jobs.ending.outcome_json_for_dependents import output_as_json
 from cluster.machine.shared_value_types import RetrySpec
@@ -29,6 +26,10 @@ from cluster.policy.dispatch import blocking_gates
 from cluster.projections.gate_facts_from_job_view import gate_inputs_of
 from quorate.wire import jobs as wire
 from quorate.wire.jobs import TimelineEvent
+from quorate.wire.parsing.encoded_attributes import (
+    given_key,
+    split_creator,
+)
 
 NULL = msgspec.Raw(b"null")
 EPOCH_ORDINAL = date(1970, 1, 1).toordinal()
@@ -104,7 +105,7 @@ def render_job(
 ) -> wire.JobView:
     """Returns a live job, dead letter or finished job as clients see it."""
     spec, state = view.spec, view.state
-    tags, creator = split_tags(spec)
+    tags, creator = split_creator(spec.tags)
     text_id = str(view.id)
     is_delayed = state in (lifecycle.SCHEDULED, lifecycle.RETRYING)
     due = time_field(view.run_at_ms)
@@ -131,7 +132,7 @@ def render_job(
         visible_error(view.error_message) or None,
         view.error_type or None,
         output_json(view.output),
-        unique_key_of(spec.queue, key_without_task(view.unique_key)) or None,
+        given_key(spec.queue, view.unique_key) or None,
         without_tenant(view.schedule_id) or None,
         time_field(view.nominal_ms),
         spec.timeout_ms / 1000,

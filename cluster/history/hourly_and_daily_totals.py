@@ -29,6 +29,7 @@ from cluster.history.chunks.weighted_rows_for_aggregation import (
 )
 from cluster.history.record_types import HistoryDamagedError
 from cluster.machine.workers.attempt_cost import PAID_MAX, Spent
+from quorate.wire.parsing.encoded_attributes import PER_RUN_TAGS
 
 # -- retry and arrival totals ----------------------------------------------------------------------
 # Aggregates for retries and arrivals: how often jobs were retried and when they first became
@@ -116,8 +117,6 @@ def first_due_histogram(rows: WeightedRows, positions: Sequence[int]) -> dict[in
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 HOURS_KEPT = 49
 TASK_HOURS_KEPT = 15 * 24  # The totals of tasks stay longer, for scaling by the weekly pattern.
-# Tags that are not aggregated, because each workflow run and each calling function has its own.
-PER_RUN_TAGS = ("workflow:", "\x1eby=job ")
 CHUNKS_PER_STEP = 16  # in one step
 BYTES_PER_STEP = 8 << 20  # of decoded chunks; such a step is written at once
 CHUNKS_PER_WRITE = 64  # chunks per write; each write rewrites the affected hour and day

@@ -14,6 +14,7 @@ from msgspec import Meta, Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.schedule_timing_types import Count, Ms
+from quorate.wire.parsing.encoded_attributes import creator_tags, split_creator
 
 PRIORITY_MIN, PRIORITY_MAX, PRIORITY_DEFAULT = 1, 10, 5
 Priority = Annotated[int, Meta(ge=PRIORITY_MIN, le=PRIORITY_MAX)]
@@ -41,6 +42,17 @@ class JobSpec(Struct, array_like=True, frozen=True, gc=False, cache_hash=True):
     retry: RetrySpec = RetrySpec()
     timeout_ms: Ms = 3_600_000
     tags: tuple[str, ...] = ()
+
+    @property
+    def visible_tags(self) -> tuple[str, ...]:
+        return split_creator(self.tags)[0]
+
+    @property
+    def created_by(self) -> str | None:
+        return split_creator(self.tags)[1]
+
+    def with_creator(self, creator: str | None) -> JobSpec:
+        return replace(self, tags=self.visible_tags + creator_tags(creator))
 
 
 class JobChanges(Struct, array_like=True, frozen=True, gc=False):

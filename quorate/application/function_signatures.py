@@ -23,7 +23,7 @@ from ..clients.job_request_builder import SubmitOptions
 from ..clients.values.codec import Codec
 from ..errors import TaskDefinitionError
 from ..utils.lazy_annotations import ANNOTATION_ATTRIBUTES, header_of
-from ..wire.parsing.flags_encoded_as_whitespace import (
+from ..wire.parsing.encoded_attributes import (
     NAMED_ARGUMENTS,
     SINGLE_ARGUMENT,
     with_argument_mark,

@@ -4,7 +4,7 @@ A function with one parameter receives the payload itself. A function with sever
 fields of an object. So the payload changes its form when a function gains or loses its second
 parameter, and jobs of both forms exist during the deploy. A worker therefore reads both forms.
 
-The submitter marks which form an object has (see `parsing.flags_encoded_as_whitespace`). For an
+The submitter marks which form an object has (see `parsing.encoded_attributes`). For an
 unmarked object, the worker tries the form of its own function first.
 """
 
@@ -23,13 +23,14 @@ import msgspec
 from ..clients import payloads
 from ..clients.response_types import EndedJob
 from ..errors import PayloadInvalid, RetryLater
-from ..wire.parsing.flags_encoded_as_whitespace import (
+from ..wire.parsing.encoded_attributes import (
     ARGUMENT_MARKS,
     EXPLICIT_NULL,
-    MARK_BYTES,
-    NAMED_ARGUMENTS,
     NO_PAYLOAD,
     SINGLE_ARGUMENT,
+    argument_mark_of,
+    has_named_arguments,
+    is_single_argument,
 )
 from ..wire.parsing.size_limits import ATTEMPTS_SKIPPED_MIN
 from .context import CURRENT, Context
@@ -109,9 +110,9 @@ def _prefer_single_argument(
     as that argument, and also accepts an object of named arguments."""
 
     def read(raw: bytes) -> dict[str, Any]:
-        if raw[:1] != b"{" or raw[:MARK_BYTES] == SINGLE_ARGUMENT:
+        if is_single_argument(raw):
             return as_single(raw)
-        if raw[:MARK_BYTES] == NAMED_ARGUMENTS:
+        if has_named_arguments(raw):
             return _decode_named(by_name, raw, (name,))
         if not takes_object:
             fields = _fields_of(raw)
@@ -132,11 +133,11 @@ def _prefer_named_arguments(
     """Returns the decoder for a function whose parameters after the first all have defaults."""
 
     def read(raw: bytes) -> dict[str, Any]:
-        if raw[:MARK_BYTES] == NAMED_ARGUMENTS:
+        if has_named_arguments(raw):
             return _decode_named(by_name, raw, names)
         if raw in (b"", NO_PAYLOAD):
             return by_name(raw)
-        if raw[:1] != b"{" or raw[:MARK_BYTES] == SINGLE_ARGUMENT:
+        if is_single_argument(raw):
             return as_single(raw)
         try:
             return by_name(raw)
@@ -153,10 +154,10 @@ def _names_only(by_name: ArgumentDecoder, names: Sequence[str]) -> ArgumentDecod
     """Returns the decoder for a function whose arguments must come by name."""
 
     def read(raw: bytes) -> dict[str, Any]:
-        if raw[:MARK_BYTES] == NAMED_ARGUMENTS:
+        if has_named_arguments(raw):
             return _decode_named(by_name, raw, names)
         # The object is one argument, whatever its fields are called.
-        if raw[:MARK_BYTES] == SINGLE_ARGUMENT:
+        if argument_mark_of(raw) == SINGLE_ARGUMENT:
             raise PayloadInvalid(
                 "the job was submitted with one argument, but the function needs "
                 f"{', '.join(names)}: pass these by name"
@@ -256,7 +257,7 @@ def _without_ended_job(raw: bytes) -> bytes:
 
 def _bind_nothing(raw: bytes) -> dict[str, Any]:
     if raw in (b"", NO_PAYLOAD, EXPLICIT_NULL, b"{}") or (
-        raw[:MARK_BYTES] in ARGUMENT_MARKS and not _fields_of(raw)
+        argument_mark_of(raw) in ARGUMENT_MARKS and not _fields_of(raw)
     ):
         return {}
     if _without_ended_job(raw) == b"{}":
@@ -267,12 +268,12 @@ def _bind_nothing(raw: bytes) -> dict[str, Any]:
 def _read_nothing(raw: bytes) -> dict[str, Any]:
     """Decodes the payload for a function without parameters. A single value may be meant for a
     newer release that has a parameter, so it defers the job."""
-    if raw[:MARK_BYTES] == NAMED_ARGUMENTS:
+    if has_named_arguments(raw):
         return _decode_named(_bind_nothing, raw, ())
     try:
         return _bind_nothing(raw)
     except PayloadInvalid as error:
-        if raw[:1] != b"{" or raw[:MARK_BYTES] == SINGLE_ARGUMENT:
+        if is_single_argument(raw):
             _defer("no argument", error)
         raise
 

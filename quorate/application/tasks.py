@@ -33,8 +33,8 @@ from ..clients.sync import SyncHandle
 from ..clients.values.comparison import SCALARS
 from ..errors import PayloadInvalid, QuorateError, ValidationError
 from ..utils.lazy_annotations import header_of
+from ..wire.parsing.encoded_attributes import NO_PAYLOAD, mark_explicit_null
 from ..wire.parsing.fast_byte_search import any_contains
-from ..wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD, mark_explicit_null
 from .compensation import Undoable
 from .computed_limit_keys import COMPUTED, compute_keys, is_computed
 from .durable.calls_from_sync_functions import called_directly

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 
 from ..errors import NotFound, PayloadTooLarge
 from ..wire.large_value_store import StoreView
-from ..wire.parsing.flags_encoded_as_whitespace import argument_mark_of, with_argument_mark
+from ..wire.parsing.encoded_attributes import argument_mark_of, with_argument_mark
 from ..wire.parsing.stored_secret_references import secret_names_in
 from . import payloads, secret_reference
 from .connection.sync_async_bridge import call_blocking, switch_to_loop

@@ -14,7 +14,7 @@ from ..application.durable.asyncio_hooks import observed
 from ..application.payload_binding import AMBIGUOUS_FIRST_BYTES
 from ..application.tasks import Task
 from ..clients.payloads import LARGE_BYTES
-from ..wire.parsing.flags_encoded_as_whitespace import MARK_BYTES, SINGLE_ARGUMENT
+from ..wire.parsing.encoded_attributes import MARK_BYTES, SINGLE_ARGUMENT
 from .base import Executor, Tools
 from .cpu_and_memory_metering import LoopMeter
 

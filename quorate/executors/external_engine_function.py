@@ -47,6 +47,6 @@ class DelegatedFunction(Executor):
 
     def start(self, payload: bytes, get_context: GetContext) -> Awaitable[Any]:
         """Starts the program. The payload is passed as unchanged text, because its whitespace
-        carries flags (see `wire.parsing.flags_encoded_as_whitespace`)."""
+        carries flags (see `wire.parsing.encoded_attributes`)."""
         request = {**self._base_request, "payload": bytes(payload).decode()}
         return self._engine_executor.start(msgspec.json.encode(request), get_context)

@@ -24,7 +24,7 @@ from msgspec import UNSET
 
 from ..application.tasks import Task
 from ..clients import payloads
-from ..wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD, mark_explicit_null
+from ..wire.parsing.encoded_attributes import NO_PAYLOAD, mark_explicit_null
 from .eager_cluster import FakeCluster, InlineLoop, SubmittedJob, SubmittedJobs
 from .incident_replay import check_incident
 from .mocked_steps import StepScript

@@ -30,7 +30,7 @@ from ..application.durable.step_threads import STEP
 from ..clients import payloads
 from ..clients.wait_reports_for_deadlocks import LOCK_OWNERS
 from ..errors import BeginAgain, NonRetryable, RetryLater
-from ..wire.parsing.flags_encoded_as_whitespace import mark_explicit_null
+from ..wire.parsing.encoded_attributes import mark_explicit_null
 from .memory_step_store import MemoryStepStore
 from .run_single_attempt import run_in_own_task
 from .stub_context import ContextStub, HasLeft

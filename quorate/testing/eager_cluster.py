@@ -40,8 +40,8 @@ from ..clients.transport import Response, error_from_response
 from ..errors import BatchRefused, NonRetryable, QuorateError
 from ..wire.bulk_operations import TAKES_HEADER
 from ..wire.locks import TTL_SECONDS_MAX
+from ..wire.parsing.encoded_attributes import split_traceparent
 from ..wire.parsing.stored_secret_references import EXPLICIT_SECRET, secret_names_in
-from ..wire.parsing.trace_context_in_payload import split_traceparent
 from . import fake_questions
 from .eager_attempt_runner import CompletedAttempt, EagerOutcome, FailedAttempt, Run, has_loop
 from .user_code_locations import record_unkeyed_submit

@@ -25,7 +25,7 @@ from ..clients import payloads
 from ..clients.values.comparison import SCALARS
 from ..executors.async_function import AsyncFunction
 from ..executors.base import NeverStarted
-from ..wire.parsing.trace_context_in_payload import split_traceparent
+from ..wire.parsing.encoded_attributes import split_traceparent
 from .attempt_result_reporting import OutcomeReporter
 from .frame_decoding import AttemptKey
 from .job_context_backend import JobPort

@@ -20,8 +20,8 @@ from ..clients.response_types import read
 from ..clients.texts.secret_masking import SecretMask
 from ..errors import NotFound, PayloadInvalid, RetryLater, Unavailable
 from ..utils.minimal_thread_pool import run_in_thread
+from ..wire.parsing.encoded_attributes import TRACEPARENT_MARK as ORIGIN_MARK
 from ..wire.parsing.stored_secret_references import MARK as SECRET_MARK
-from ..wire.parsing.trace_context_in_payload import TRACEPARENT_MARK as ORIGIN_MARK
 from ..wire.workers import OutputLimitAnswer
 from .frame_decoding import AttemptKey
 from .secrets import SecretReader

@@ -30,8 +30,7 @@ from ..errors import (
 )
 from ..wire.frames import ALL_REPORTS, SECRETS, STORED
 from ..wire.frames.from_node import Assignment
-from ..wire.parsing.flags_encoded_as_whitespace import mark_explicit_null
-from ..wire.parsing.trace_context_in_payload import with_traceparent
+from ..wire.parsing.encoded_attributes import mark_explicit_null, with_traceparent
 from ..wire.schedule_logical_time import LogicalTime
 from ..wire.workers import (
     AssignmentAnswer,

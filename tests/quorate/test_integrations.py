@@ -27,7 +27,7 @@ from quorate.clients.texts.secret_masking import SecretMask
 from quorate.integrations.logging import JobFields, job_fields
 from quorate.testing import ContextStub, eager, local_node, run_task
 from quorate.wire.frames.from_node import Assignment, HomogeneousJobs
-from quorate.wire.parsing.trace_context_in_payload import split_traceparent, with_traceparent
+from quorate.wire.parsing.encoded_attributes import split_traceparent, with_traceparent
 
 pytestmark = pytest.mark.usefixtures("forked")
 

@@ -17,7 +17,7 @@ from quorate.cli.command_line import build_parser
 from quorate.cli.jobs import submit
 from quorate.cli.schedules import flags
 from quorate.testing import local_node, run_task
-from quorate.wire.parsing.flags_encoded_as_whitespace import (
+from quorate.wire.parsing.encoded_attributes import (
     EXPLICIT_NULL,
     NO_PAYLOAD,
     mark_explicit_null,

@@ -12,7 +12,7 @@ import pytest
 from quorate import Context, EndedJob, PayloadInvalid, RetryLater, Scheduler, Task
 from quorate.application.context import CURRENT
 from quorate.testing import ContextStub
-from quorate.wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD, mark_explicit_null
+from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD, mark_explicit_null
 
 
 class Order(msgspec.Struct):

@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-import re
-
 from cluster.machine.workflows.job_tags import results_tag
 from cluster.machine.workflows.table import RUNNING
 from cluster.raft_state import RaftState
-
-_STEP_TAG = re.compile(r"workflow:([0-9]{1,18})/")
+from quorate.wire.parsing.encoded_attributes import step_in
 
 
 def is_result_needed(raft: RaftState, tag: str) -> bool:
     """Return whether jobs with this tag are items of a map step whose results a step may still
     receive. The history's thread calls this, so it only makes single reads of the state."""
-    match = _STEP_TAG.match(tag)
-    if match is None:
+    step = step_in(tag)
+    if step is None:
         return False
     table = raft.state.tables.workflows
-    workflow = table.by_id.get(int(match[1]))
+    workflow = table.by_id.get(step[0])
     if workflow is None:
         return not raft.caught_up  # The log that is being replayed may create it.
     if workflow.state != RUNNING and workflow.id not in table.held:

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
-from quorate.wire.parsing.flags_encoded_as_whitespace import EXPLICIT_NULL, NO_PAYLOAD
+from quorate.wire.parsing.encoded_attributes import EXPLICIT_NULL, NO_PAYLOAD
 from quorate.wire.parsing.stored_secret_references import escape_secret_refs
 from quorate.wire.schedule_logical_time import quote_placeholders
 

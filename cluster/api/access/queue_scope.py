@@ -29,9 +29,9 @@ from cluster.machine.schedules.commands import CancelBackfill
 from cluster.machine.state import State
 from cluster.machine.views import JobFilter
 from cluster.machine.workflows.commands import MarkStep, RerunSteps, RetryWorkflow, StepPlan
+from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR, queue_scoped_key
 
 ANY = "*"
-SCOPE_SEPARATOR = "\x1f"  # A separator that cannot occur in a queue name.
 
 
 def queue_access_error(queue: str) -> ProblemError | None:
@@ -129,15 +129,6 @@ def scope_unique_keys(group: JobGroup) -> JobGroup:
     )
 
 
-def queue_scoped_key(queue: str, key: str) -> str:
-    return _unique_key_prefix(queue) + key
-
-
-def unique_key_of(queue: str, stored: str) -> str:
-    """Returns a stored unique key as the user gave it, without the queue prefix."""
-    return stored.removeprefix(_unique_key_prefix(queue)) if SCOPE_SEPARATOR in stored else stored
-
-
 def request_key_of(key: str) -> str:
     """Prefixes an idempotency key with the id of a queue-scoped API key, so that the caller cannot
     get another caller's stored response."""
@@ -168,10 +159,6 @@ def require_schedule_access(services: Services, schedule_id: str) -> None:
             f"schedule {schedule_id!r:.130} uses a queue that this key is not for: choose another "
             "id, or use a key for all its queues",
         )
-
-
-def _unique_key_prefix(queue: str) -> str:
-    return f"{queue}{SCOPE_SEPARATOR}"
 
 
 def _listed(queues: frozenset[str]) -> str:

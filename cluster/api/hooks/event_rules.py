@@ -13,7 +13,7 @@ from cluster.actors.payloads.command_encryption import queues_in
 from cluster.actors.payloads.tenant_key_cache import tenant_of
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.queue_scope import follow_up_queues, queue_scoped_key, require_queue_access
+from cluster.api.access.queue_scope import follow_up_queues, require_queue_access
 from cluster.api.access.quota_enforcement import TRIGGER_RESOURCES_MAX, require_below_count_limit
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import DEFINE_QUEUE, OPERATE_TENANT, READ_TENANT
@@ -52,6 +52,7 @@ from cluster.machine.published_event_table import Event
 from cluster.machine.workflows.output_conditions import Condition, unmet_conditions
 from quorate.wire.base import Page
 from quorate.wire.event_rules import RuleRequest, RuleView
+from quorate.wire.parsing.encoded_attributes import RULE_TAG, queue_scoped_key
 from quorate.wire.parsing.job_fields import Label
 from quorate.wire.workflows import Condition as ConditionView
 
@@ -114,7 +115,7 @@ async def put_rule(call: ApiRequest[RuleRequest, Query]) -> RuleView:
     if not principal.may(OPERATE_TENANT):
         _require_own_rule(services, name, old)
     require_below_count_limit("rules", name, table.by_name, TRIGGER_RESOURCES_MAX)
-    definition = validated_definition(services, request.job, f"rule:{without_tenant(name)}")
+    definition = validated_definition(services, request.job, f"{RULE_TAG}{without_tenant(name)}")
     # The jobs of a tenant's rule always have their unique keys per queue.
     is_confined = bool(principal.queues) and not principal.tenant
     options = TriggeredJobOptions(
@@ -217,7 +218,7 @@ async def start_jobs(
             PRINCIPAL.set(submitting_principal("rule", row.name, row.tenant))
             definition, options = decode_triggered_job(row)
             request = triggered_job_request(
-                definition, without_tenant(event), body, f"rule:{without_tenant(row.name)}"
+                definition, without_tenant(event), body, f"{RULE_TAG}{without_tenant(row.name)}"
             )
             report_missing_key(services, f"rule {row.name}", definition, request)
             request = with_defaults_within(services, request, options.queues)

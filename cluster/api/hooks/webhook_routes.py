@@ -75,6 +75,7 @@ from cluster.machine.incoming_webhooks import (
 from cluster.machine.jobs import lifecycle
 from quorate.wire.base import Page
 from quorate.wire.hooks import HookDelivery, HookRequest, HookView
+from quorate.wire.parsing.encoded_attributes import HOOK_TAG
 from quorate.wire.parsing.job_fields import AddressName
 from quorate.wire.parsing.substitute_secrets_in_urls import OWN_REFERENCE, fill_secrets_in_text
 
@@ -136,7 +137,7 @@ async def put_hook(call: ApiRequest[HookRequest, Query]) -> HookView:
     table = hooks(services.raft.state)
     require_below_count_limit("hooks", name, table.by_name, TRIGGER_RESOURCES_MAX)
     sent_secrets = [each for each in (request.secret, request.old_secret) if each is not None]
-    definition = validated_definition(services, request.job, f"hook:{without_tenant(name)}")
+    definition = validated_definition(services, request.job, f"{HOOK_TAG}{without_tenant(name)}")
     options = TriggeredJobOptions(request.deduplicate_by, request.headers)
     job = encode_triggered_job(services, definition, options, "`deduplicate_by` and `headers` need")
     secrets = tuple(OWN_REFERENCE.sub(_with_tenant_reference, each) for each in sent_secrets)
@@ -259,7 +260,7 @@ async def _start(
     definition, options = decode_triggered_job(row)
     headers = documented_headers(row.sender, received) if options.headers else None
     request = triggered_job_request(
-        definition, delivery.event, received.data, f"hook:{without_tenant(row.name)}", headers
+        definition, delivery.event, received.data, f"{HOOK_TAG}{without_tenant(row.name)}", headers
     )
     lacks_key = report_missing_key(services, f"hook {row.name}", definition, request)
     delivery_id = body_id(row.sender, received) if options.deduplicate_by == "body" else delivery.id

@@ -52,6 +52,7 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     output_as_json,
 )
 from quorate.wire import durable as wire
+from quorate.wire.parsing.encoded_attributes import caller_as_creator
 from quorate.wire.parsing.job_fields import METADATA_MAX
 
 REJECTION_ERRORS = {
@@ -108,7 +109,7 @@ def acting_as_job(services: Services, queue: str, caller: int) -> Iterator[None]
     """Sets the current principal to act for the job `caller`. A shared worker runs the jobs of
     several tenants, and each job's calls, events and questions must stay within its own tenant."""
     principal = PRINCIPAL.get()
-    job_principal = principal._replace(label=f"job {caller}")
+    job_principal = principal._replace(label=caller_as_creator(caller))
     tenant = services.data_keys.owner_of(queue)
     if not principal.tenant and tenant != NO_TENANT:
         prefix = prefix_for_tenant(tenant)

@@ -26,12 +26,11 @@ from msgspec.structs import asdict, replace
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL, prefix_for_tenant
-from cluster.api.access.queue_scope import ANY, queue_scoped_key
+from cluster.api.access.queue_scope import ANY
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.keys_and_worker_requirements import are_fast_decoded
 from cluster.api.jobs.many.batch_body import CompactBatch, take_payloads
 from cluster.api.jobs.request_to_job_groups import priority_of, retry_spec_of, to_ms
-from cluster.api.jobs.unique_key_format import stored_key
 from cluster.machine import views
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.feature_level_support import LEVEL_12
@@ -40,6 +39,7 @@ from cluster.machine.task_declarations import Declaration, declarations, row_nam
 from cluster.machine.workers.remembered_pools import is_or_was_served
 from quorate.wire import decoders
 from quorate.wire.jobs import JobRequest
+from quorate.wire.parsing.encoded_attributes import ORIGIN_TAGS, queue_scoped_key, stored_key
 from quorate.wire.parsing.job_fields import TAGS_MAX, CallbackRequest, LaterRequest, TaskOptions
 
 R = TypeVar("R", bound=JobRequest | LaterRequest)
@@ -49,8 +49,6 @@ OPTIONS = TaskOptions.__struct_fields__
 FOLLOW_UPS = ("on_success", "on_failure")
 # The options that are part of a `JobSpec`, which the fast path can fill in after it has read a job.
 SPEC_OPTIONS = frozenset(("queue", "priority", "max_retries", "retry", "timeout_seconds", "tags"))
-# Tags that say where a job came from. They are added to the declared tags and do not replace them.
-ORIGIN_TAGS = ("hook:", "rule:", "template:")
 CHAIN_MAX = 3  # a follow-up job this many links from the first job gets no declared follow-ups
 JOBS_AT_ONCE = 100
 NO_LIMIT = 1 << 62

@@ -61,7 +61,7 @@ from cluster.policy.retry_backoff import retry_delay_ms
 from cluster.state_memory.spilling import load_spilled
 from quorate.wire import decoders
 from quorate.wire import durable as wire
-from quorate.wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD
+from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD
 
 routes = Routes("jobs")
 

@@ -10,7 +10,7 @@ from msgspec.structs import asdict, replace
 
 from cluster.actors.payloads.tenant_key_cache import tenant_of
 from cluster.actors.services_for_api import Services
-from cluster.api.access.created_by_tag import with_current_creator
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_queue_access, restrict_to_visible
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import (
@@ -467,7 +467,9 @@ async def group_for_clone(
     )
     check_payload(payload, services.settings)
     group = JobGroup(
-        with_current_creator(changed_spec(view.spec, job_changes)), [payload], command.run_at_ms
+        changed_spec(view.spec, job_changes).with_creator(PRINCIPAL.get().label),
+        [payload],
+        command.run_at_ms,
     )
     logical = await _logical_time_of(services, view)
     if not view.locks and logical is None:

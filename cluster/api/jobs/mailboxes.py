@@ -55,7 +55,7 @@ from cluster.machine.mailboxes.table import TOPIC_PREFIX, Mailbox, Message, Publ
 from quorate.wire import mailboxes as wire
 from quorate.wire.base import WAIT_SECONDS_MAX, Page
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.flags_encoded_as_whitespace import EXPLICIT_NULL, NO_PAYLOAD
+from quorate.wire.parsing.encoded_attributes import EXPLICIT_NULL, NO_PAYLOAD
 from quorate.wire.parsing.stored_secret_references import escape_secret_refs
 
 routes = Routes("mailboxes", path_parameters={"name": wire.Name})

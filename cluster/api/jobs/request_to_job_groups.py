@@ -12,7 +12,7 @@ from datetime import datetime
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
-from cluster.api.access.created_by_tag import creator_tag
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_queue_access
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.errors import ProblemError, enforce_rules
@@ -50,10 +50,12 @@ from cluster.machine.shared_value_types import JobSpec, RetrySpec
 from cluster.machine.time.correct_one_timestamp import mark_as_computed
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.flags_encoded_as_whitespace import (
+from quorate.wire.parsing.encoded_attributes import (
     EXPLICIT_NULL,
     NO_PAYLOAD,
+    creator_tags,
     mark_explicit_null,
+    with_traceparent,
 )
 from quorate.wire.parsing.job_fields import (
     BUILT_IN_OPTIONS,
@@ -65,7 +67,6 @@ from quorate.wire.parsing.job_fields import (
 )
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, SHALLOW_BYTES, is_too_deep
 from quorate.wire.parsing.stored_secret_references import restore_secret_escapes
-from quorate.wire.parsing.trace_context_in_payload import with_traceparent
 from quorate.wire.schedule_logical_time import LogicalTime
 from quorate.wire.schedules import ScheduleRequest
 
@@ -202,7 +203,8 @@ def spec_of(request: DefinitionRequest, settings: Settings) -> JobSpec:
         DEFAULT_RETRIES if retries is UNSET else retries,
         DEFAULT_RETRY if request.retry is None else retry_spec_of(request.retry),
         to_ms(timeout_seconds),
-        (tags_of(request) if request.tags or request.command is not None else ()) + creator_tag(),
+        (tags_of(request) if request.tags or request.command is not None else ())
+        + creator_tags(PRINCIPAL.get().label),
     )
 
 

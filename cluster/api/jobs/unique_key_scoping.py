@@ -13,18 +13,21 @@ from msgspec.structs import force_setattr
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.queue_scope import queue_scoped_key, unique_key_of
 from cluster.api.errors import require_level
 from cluster.api.jobs.lookup_and_listing import finished_view
-from cluster.api.jobs.unique_key_format import stored_key
 from cluster.machine import views
 from cluster.machine.commands import IN_ORDER_POLICIES, JobGroup
 from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10, LEVEL_12
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import CACHE_KEY_SUFFIX
 from cluster.machine.jobs.storage.submit_commands import (
     ON_CONFLICT_CACHE,
     ON_CONFLICT_REPLACE,
     ON_CONFLICT_RETURN,
+)
+from quorate.wire.parsing.encoded_attributes import (
+    CACHE_KEY_SUFFIX,
+    queue_scoped_key,
+    stored_key,
+    unique_key_of,
 )
 
 

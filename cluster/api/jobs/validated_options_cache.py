@@ -30,11 +30,10 @@ from cluster.machine.commands import JobGroup
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.task_declarations import Declarations
 from quorate.wire import decoders
-from quorate.wire.parsing.flags_encoded_as_whitespace import EXPLICIT_NULL, NO_PAYLOAD
+from quorate.wire.parsing.encoded_attributes import EXPLICIT_NULL, NO_PAYLOAD, with_traceparent
 from quorate.wire.parsing.job_fields import RetryRequest, Traceparent
 from quorate.wire.parsing.nesting_depth import SHALLOW_BYTES, is_too_deep
 from quorate.wire.parsing.stored_secret_references import EXPLICIT_SECRET
-from quorate.wire.parsing.trace_context_in_payload import with_traceparent
 
 PLANS_MAX = 1_024
 OPTIONS_BYTES_MAX = 2_048  # Of a request without its payload. With PLANS_MAX, it bounds the memory.

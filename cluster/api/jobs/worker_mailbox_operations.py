@@ -22,7 +22,7 @@ from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.mailboxes.table import TOPIC_PREFIX
 from quorate.wire.durable import Move
 from quorate.wire.mailboxes import NAME_PATTERN, NAME_RULE, VALUE_BYTES_MAX
-from quorate.wire.parsing.flags_encoded_as_whitespace import EXPLICIT_NULL
+from quorate.wire.parsing.encoded_attributes import EXPLICIT_NULL
 from quorate.wire.parsing.nesting_depth import is_too_deep
 from quorate.wire.parsing.stored_secret_references import escape_secret_refs
 

@@ -31,10 +31,10 @@ from cluster.history.hourly_and_daily_totals import (
     uncounted_ms,
 )
 from cluster.machine.access import views
-from cluster.machine.jobs.created_by_tag import HIDDEN_TAG_START
 from cluster.machine.workers.attempt_cost import PER_MICRO, Spent, to_micros
 from cluster.vitals.throttle_background_threads import ThreadThrottle
 from quorate.wire.outcome_and_cost_report import By, Order, ReportAnswer, ReportRow, Span
+from quorate.wire.parsing.encoded_attributes import printable_tag
 
 routes = Routes("stats")
 
@@ -211,7 +211,7 @@ def _name(by: str, key: TotalsKey, tenants: set[str]) -> str:
     if by == "tenant":
         tenant = key.queue.partition(".")[0]
         return tenant if tenant in tenants else "default"
-    return key.name.removeprefix(HIDDEN_TAG_START)  # A job's creator is stored as a tag.
+    return printable_tag(key.name)
 
 
 def _row(name: str, group: _Group) -> ReportRow:

@@ -17,7 +17,6 @@ from cluster.api.job_rendering import render_retry_policy, seconds_or_none
 from cluster.api.jobs.request_to_job_groups import callback_of, locks_keys_and_notes
 from cluster.machine.commands import PutLinkedSchedule, PutSchedule
 from cluster.machine.feature_level_support import LEVEL_6
-from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.jobs.description_and_metadata import decode_notes
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.schedules.commands import PutPipelineSchedule, ScheduledWorkflow
@@ -100,7 +99,7 @@ def _without_creator(callback: Callback | None) -> Callback | None:
         return None
     return replace(
         callback,
-        spec=replace(callback.spec, tags=split_tags(callback.spec)[0]),
+        spec=callback.spec.with_creator(None),
         opening=escape_plaintext(callback.opening),
         on_success=_without_creator(callback.on_success),
         on_failure=_without_creator(callback.on_failure),
@@ -122,7 +121,7 @@ def render_callback(callback: Callback | None) -> Any:
         timeout_seconds=spec.timeout_ms / 1000,
         queue_timeout_seconds=seconds_or_none(callback.queue_timeout_ms),
         total_timeout_seconds=seconds_or_none(callback.total_timeout_ms),
-        tags=split_tags(spec)[0],
+        tags=spec.visible_tags,
         **render_requirements(callback.needs),
         on_success=render_callback(callback.on_success),
         on_failure=render_callback(callback.on_failure),

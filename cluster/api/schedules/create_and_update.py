@@ -22,7 +22,6 @@ from cluster.actors.errors import NotLeader, OutcomeUnknown
 from cluster.actors.payloads.encryption_envelopes import escape_plaintext
 from cluster.actors.proposals.audit_context import audit_old_definition
 from cluster.actors.services_for_api import Services
-from cluster.api.access.created_by_tag import with_creator_of
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_queue_access
 from cluster.api.access.quota_enforcement import reserve_schedule_quota
@@ -85,7 +84,7 @@ from cluster.machine.templates import templates
 from cluster.machine.views import ScheduleView
 from cluster.policy.timing import Occurrence, TimingError, needs_feature_level_5
 from quorate.wire import schedules as wire
-from quorate.wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD
+from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD
 from quorate.wire.parsing.schedule_fields import KEEP_RUNS_DEFAULT
 from quorate.wire.parsing.stored_secret_references import restore_secret_escapes
 from quorate.wire.schedule_logical_time import PLACEHOLDER
@@ -257,7 +256,7 @@ async def draft_command(
         spec, payload, workflow = await _work_of(services, request, stored)
     put = PutSchedule(
         schedule_id,
-        spec if stored is None else with_creator_of(spec, stored.spec),
+        spec if stored is None else spec.with_creator(stored.spec.created_by),
         payload,
         "",
         0,

@@ -25,7 +25,6 @@ from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.api.access.created_by_tag import with_creator_of
 from cluster.api.access.principals import ANYBODY, PRINCIPAL, prefix_for_tenant
 from cluster.api.access.queue_scope import ANY, require_queue_access
 from cluster.api.errors import ProblemError
@@ -33,7 +32,6 @@ from cluster.api.http.request_body_decoding import BodyDecoder, encode_json
 from cluster.api.jobs.declared_task_defaults import (
     FOLLOW_UPS,
     OPTIONS,
-    ORIGIN_TAGS,
     find_declaration,
     given_options,
     with_defaults,
@@ -51,7 +49,6 @@ from cluster.machine import views
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import PutSchedule
 from cluster.machine.feature_level_support import LEVEL_12
-from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.schedules.commands import (
     Omissions,
@@ -63,6 +60,7 @@ from cluster.machine.schedules.side_tables import ScheduleOmissionTable
 from cluster.machine.templates import templates
 from cluster.machine.views import ScheduleView
 from quorate.wire import schedules as wire
+from quorate.wire.parsing.encoded_attributes import ORIGIN_TAGS
 from quorate.wire.parsing.job_fields import CallbackRequest
 
 log = logging.getLogger("quorate.schedules")
@@ -267,16 +265,16 @@ def with_current_defaults(
 ) -> PutOpenSchedule:
     """Returns the command with the declared options in place of those that were left out. Raises
     ProblemError and KeyMissing."""
-    with acting_as_author(omissions, split_tags(put.spec)[1] or ""):
+    with acting_as_author(omissions, put.spec.created_by or ""):
         bare = _only_given(explicit_request(put), omissions.given)
         request = _with_recorded_defaults(services, bare)
-        spec = with_creator_of(spec_of(request, services.settings), put.spec)
+        spec = spec_of(request, services.settings).with_creator(put.spec.created_by)
         owner_of = services.data_keys.owner_of
         if not PRINCIPAL.get().sees(spec.queue) or owner_of(spec.queue) != owner_of(put.spec.queue):
             # The key may not use `default`, or the queue is another tenant's: stay in the queue.
             in_same_queue = replace(bare, queue=explicit_request(put).queue)
             request = _with_recorded_defaults(services, in_same_queue)
-            spec = with_creator_of(spec_of(request, services.settings), put.spec)
+            spec = spec_of(request, services.settings).with_creator(put.spec.created_by)
         require_queue_access(spec.queue)
         fields = {name: getattr(put, name) for name in PutSchedule.__struct_fields__}
         changed = replace(
@@ -297,7 +295,7 @@ async def _with_current_workflow(
     Raises ProblemError and KeyMissing."""
     from cluster.api.schedules.scheduled_workflows import build, without_job_options
 
-    with acting_as_author(omissions, split_tags(put.spec)[1] or ""):
+    with acting_as_author(omissions, put.spec.created_by or ""):
         bare = _only_given(without_job_options(explicit_request(put)), omissions.given)
         request = _with_recorded_defaults(services, bare)
         spec, _, workflow = await build(services, request, stored)

@@ -37,7 +37,6 @@ from cluster.machine.base.schedule_timing_types import (
     Window,
 )
 from cluster.machine.commands import PutSchedule
-from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.jobs.lifecycle import STATUS
 from cluster.machine.views import ScheduleView
 from cluster.policy.timing.plan_in_english import describe_plan
@@ -89,7 +88,7 @@ def schedule_definition(view: ScheduleView | PutSchedule) -> wire.ScheduleDefini
         timeout_seconds=spec.timeout_ms / 1000,
         queue_timeout_seconds=seconds_or_none(view.queue_timeout_ms),
         total_timeout_seconds=seconds_or_none(view.total_timeout_ms),
-        tags=list(split_tags(spec)[0]),
+        tags=list(spec.visible_tags),
         **{**EMPTY_NEEDS_FIELDS, **render_requirements(needs)},
         on_success=render_callback(on_success),
         on_failure=render_callback(on_failure),
@@ -200,7 +199,7 @@ def _fields(view: ScheduleView) -> dict[str, Any]:
         "job_id": without_tenant(view.id),
         "status": view.status,
         "ended_reason": view.ended or None,
-        "created_by": split_tags(view.spec)[1],
+        "created_by": view.spec.created_by,
         "starts": None if view.workflow is None else "workflow",
         "paused": view.paused,
         "note": view.note or None,

@@ -34,7 +34,6 @@ from cluster.api.templates import validation_and_filling as template_content
 from cluster.api.templates.lookup import find, version_of
 from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.api.workflows.workflow_routes import require_supported_features
-from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.jobs.stable_encoding import encode_stable
 from cluster.machine.schedules.commands import ScheduledWorkflow
 from cluster.machine.shared_value_types import JobSpec
@@ -107,7 +106,7 @@ async def build(
     Raises ProblemError."""
     principal = PRINCIPAL.get()
     token = PRINCIPAL.set(
-        principal if stored is None else principal._replace(label=split_tags(stored.spec)[1] or "")
+        principal if stored is None else principal._replace(label=stored.spec.created_by or "")
     )
     try:
         return await _build(services, request, stored)

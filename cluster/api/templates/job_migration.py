@@ -15,14 +15,8 @@ from cluster.actors.payloads.tenant_key_cache import TenantsMixed, tenant_of
 from cluster.actors.proposals.audit_context import single_audit_entry
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.api.access.created_by_tag import with_creator_of
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.queue_scope import (
-    queue_access_error,
-    queue_scoped_key,
-    restrict_to_visible,
-    unique_key_of,
-)
+from cluster.api.access.queue_scope import queue_access_error, restrict_to_visible
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.errors import ProblemError, problem_from_rejection
@@ -33,7 +27,6 @@ from cluster.api.jobs.description_and_metadata import notes_of
 from cluster.api.jobs.keys_and_worker_requirements import keys_of
 from cluster.api.jobs.lookup_and_listing import live_ids, matching_specs
 from cluster.api.jobs.request_to_job_groups import PRIORITIES, check_payload, single_job_group
-from cluster.api.jobs.unique_key_format import key_without_task, stored_key
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.schedules.callback_and_lock_conversion import decrypt_schedule
 from cluster.api.schedules.create_and_update import VersionPrecondition, partial_update, update
@@ -49,7 +42,6 @@ from cluster.api.templates.validation_and_filling import (
 from cluster.machine import views
 from cluster.machine.command_results import PerJobCodes, Rejected
 from cluster.machine.jobs.commands import HoldJobs, Remade, RemakeJobs
-from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.jobs.description_and_metadata import decode_notes
 from cluster.machine.jobs.edit_pending_jobs import CurrentDefinition, current_definition, spec_of
 from cluster.machine.jobs.keys.limit_key_table import KeySet
@@ -60,9 +52,13 @@ from cluster.machine.workers.job_requirements import AMOUNT_SCALE, release_of
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
-from quorate.wire.parsing.flags_encoded_as_whitespace import argument_mark_of, with_argument_mark
+from quorate.wire.parsing.encoded_attributes import (
+    argument_mark_of,
+    parse_unique_key,
+    split_traceparent,
+    with_argument_mark,
+)
 from quorate.wire.parsing.stored_secret_references import TEXT
-from quorate.wire.parsing.trace_context_in_payload import split_traceparent
 from quorate.wire.template_parameters import (
     PARAM,
     VALUE,
@@ -356,7 +352,7 @@ def _migrated_spec(spec: JobSpec, before: JobSpec) -> JobSpec:
             "the job cannot move to the new template version, because that version's queue "
             "belongs to another tenant",
         )
-    return with_creator_of(spec, before)
+    return spec.with_creator(before.created_by)
 
 
 def _reason_of(error: Unfit | ProblemError) -> str:
@@ -372,10 +368,8 @@ def _new_unique_key(job: CurrentDefinition, spec: JobSpec) -> str:
     the task and, for queue-scoped API keys, the queue."""
     if not job.unique_key:
         return ""
-    key = key_without_task(job.unique_key)
-    if (client_key := unique_key_of(job.spec.queue, key)) != key:
-        key = queue_scoped_key(spec.queue, client_key)
-    stored = stored_key(key, spec.name)
+    parts = parse_unique_key(job.unique_key, job.spec.queue)
+    stored = parts._replace(task=spec.name, scope=parts.scope and spec.queue).stored
     return stored if stored != job.unique_key else ""
 
 
@@ -570,7 +564,7 @@ def _request_fields(current: CurrentDefinition, payload: bytes) -> dict[str, Any
             "max_seconds": retry.max_ms / 1000,
             "jitter": retry.jitter,
         },
-        "tags": list(split_tags(spec)[0]),
+        "tags": list(spec.visible_tags),
         **dict.fromkeys(
             ("command", "keys", "costs", "resources", "release", *NOTE_FIELDS, *PLACEMENT)
         ),

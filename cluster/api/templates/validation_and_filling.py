@@ -29,6 +29,7 @@ from cluster.settings import Settings
 from quorate.wire import decoders
 from quorate.wire.parsing import secret_references_in_requests as markers
 from quorate.wire.parsing import stored_secret_references as references
+from quorate.wire.parsing.encoded_attributes import TEMPLATE_TAG
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, TAGS_MAX
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
 from quorate.wire.template_digest import REQUESTS, canonical_content
@@ -65,7 +66,7 @@ async def run_off_loop(size: int, work: Callable[..., T], *arguments: Any) -> T:
 def template_tag(name: str, number: int) -> str:
     """Returns the tag of the jobs that a version of a template makes. A name that is too long for a
     tag is cut, and a digest keeps it distinct from other names with the same beginning."""
-    tag = f"template:{name}@{number}"
+    tag = f"{TEMPLATE_TAG}{name}@{number}"
     if len(tag) <= LABEL_CHARACTERS_MAX:
         return tag
     end = f"~{hashlib.blake2b(name.encode(), digest_size=DIGEST_BYTES).hexdigest()}@{number}"

@@ -26,9 +26,13 @@ from quorate.wire.frames.from_worker import (
     Incoming,
     Released,
 )
+from quorate.wire.parsing.encoded_attributes import (
+    EXPLICIT_NULL,
+    NO_PAYLOAD,
+    TRACEPARENT_MARK,
+    split_traceparent,
+)
 from quorate.wire.parsing.fast_byte_search import any_contains
-from quorate.wire.parsing.flags_encoded_as_whitespace import EXPLICIT_NULL, NO_PAYLOAD
-from quorate.wire.parsing.trace_context_in_payload import TRACEPARENT_MARK, split_traceparent
 
 # The most payload bytes in one frame. Workers accept 64 MiB, but each frame is a copy in memory.
 JOBS_BYTES_MAX = 4 << 20

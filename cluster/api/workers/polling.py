@@ -37,9 +37,8 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import WorkerSpec
 from quorate.wire.frames.from_node import Assignment
 from quorate.wire.frames.from_worker import LABEL_CHARACTERS_MAX, STEP_BYTES_MAX, PiecesItem
-from quorate.wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD
+from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD, split_traceparent
 from quorate.wire.parsing.size_limits import CHECKPOINT_BYTES_MAX
-from quorate.wire.parsing.trace_context_in_payload import split_traceparent
 from quorate.wire.workers import (
     AssignmentAnswer,
     AttemptAnswer,

@@ -20,14 +20,15 @@ from cluster.api.job_rendering import seconds_or_none, time_text
 from cluster.api.schedules.callback_and_lock_conversion import render_callback
 from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.machine.base.yielding_generators import run_to_end
-from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.commands import MAP_ITEM_REF, Edge, StepPlan, SubmitWorkflow, Wait
 from cluster.settings import Settings
 from quorate.wire import decoders
-from quorate.wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD
-from quorate.wire.parsing.trace_context_in_payload import split_traceparent
+from quorate.wire.parsing.encoded_attributes import (
+    NO_PAYLOAD,
+    split_traceparent,
+)
 from quorate.wire.workflows import WorkflowRequest
 
 Fields = dict[str, Any]
@@ -99,7 +100,7 @@ def _comparable(plans: Sequence[StepPlan], decrypt: Decrypt) -> list[StepPlan]:
 
 
 def _without_creator(spec: JobSpec) -> JobSpec:
-    return replace(spec, tags=split_tags(spec)[0])
+    return spec.with_creator(None)
 
 
 def _payload(plan: StepPlan, plans: Sequence[StepPlan]) -> bytes:

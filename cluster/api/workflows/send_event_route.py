@@ -35,7 +35,7 @@ from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.published_event_table import Event, MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.workflows.event_delivery import has_room, stored_result
 from quorate.wire import events as wire
-from quorate.wire.parsing.flags_encoded_as_whitespace import EXPLICIT_NULL, NO_PAYLOAD
+from quorate.wire.parsing.encoded_attributes import EXPLICIT_NULL, NO_PAYLOAD
 from quorate.wire.parsing.job_fields import Label
 from quorate.wire.parsing.stored_secret_references import escape_secret_refs
 

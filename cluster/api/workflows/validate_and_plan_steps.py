@@ -29,10 +29,9 @@ from cluster.machine.shared_value_types import PRIORITY_MAX, JobSpec
 from cluster.machine.workflows.commands import MAP_ITEM_REF, Edge, StepPlan, Wait, outcome_ref
 from cluster.machine.workflows.output_conditions import Condition
 from cluster.settings import Settings
-from quorate.wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD
+from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD, with_traceparent
 from quorate.wire.parsing.nesting_depth import NESTED_MAX
 from quorate.wire.parsing.size_limits import STEPS_MAX
-from quorate.wire.parsing.trace_context_in_payload import with_traceparent
 from quorate.wire.workflows import (
     STEP_ID,
     STEP_ID_RULE,

@@ -61,13 +61,13 @@ from cluster.machine.workflows.commands import (
 from cluster.machine.workflows.views import EdgeView, StepView, WorkflowView
 from quorate.wire import workflows as wire
 from quorate.wire.base import Page
+from quorate.wire.parsing.encoded_attributes import split_traceparent
 from quorate.wire.parsing.job_fields import Instant
 from quorate.wire.parsing.stored_secret_references import (
     MARK,
     escape_refs_in_strings,
     strings_with_refs,
 )
-from quorate.wire.parsing.trace_context_in_payload import split_traceparent
 from quorate.wire.workflows import StepRequest, WorkflowRequest
 
 routes = Routes("workflows")

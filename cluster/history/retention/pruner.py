@@ -23,10 +23,11 @@ from cluster.history.chunks.inserts import STATUS_BITS, STATUSES_SQL
 from cluster.history.chunks.job_index_upkeep import shrink_index
 from cluster.history.retention.file_space import FileSpace
 from cluster.history.retention.policy import Dropped, Retention
-from cluster.history.retention.row_removal import WORKFLOW_TAG, RowRemover
+from cluster.history.retention.row_removal import RowRemover
 from cluster.history.schema import pruning_transaction
 from cluster.history.sqlite_store import HistoryDatabase
 from cluster.vitals.budgets import MIB
+from quorate.wire.parsing.encoded_attributes import WORKFLOW_TAG
 
 EXPIRED_CHUNKS_MIN, EXPIRED_CHUNKS_MAX = 16, 4096  # per step; adapts to STEP_SECONDS
 STEP_SECONDS = 0.02

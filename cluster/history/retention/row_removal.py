@@ -15,8 +15,8 @@ from cluster.history.record_types import HistoryDamagedError
 from cluster.history.retention.policy import Dropped
 from cluster.history.schema import pruning_transaction
 from cluster.history.sqlite_store import HistoryDatabase
+from quorate.wire.parsing.encoded_attributes import WORKFLOW_TAG
 
-WORKFLOW_TAG = "workflow:"
 DECODED_BYTES_MAX = 8 << 20  # per transaction
 IN_LIST = "IN (SELECT value FROM json_each(?))"
 

@@ -22,8 +22,12 @@ from cluster.history.chunks.inserts import BAND_BITS
 from cluster.history.record_types import FinishedJob
 from cluster.history.sqlite_store import HistoryDatabase
 from cluster.insight.forecast.arrival_prediction import Lane
-from cluster.machine.jobs.created_by_tag import CREATOR_TAG_PREFIX
 from cluster.machine.state import State
+from quorate.wire.parsing.encoded_attributes import (
+    SCOPE_SEPARATOR,
+    caller_in,
+    step_in,
+)
 
 READ_S = 0.3  # CPU time for all schedules together; this thread competes with the event loop
 RUNS_PER_SCHEDULE = 2  # completed runs read per schedule
@@ -32,11 +36,12 @@ LIVE_MAX = 1_000  # runs that are under way
 SCAN_AFTER_RUN_MS = 10_000  # minimum time scanned after a run, to recognise unrelated jobs
 CONCURRENT_ID_DISTANCE = 1 << BAND_BITS  # id distance within which other runs count as concurrent
 NO_END = 1 << 62
-CALLER_TAG, WORKFLOW_TAG = f"{CREATOR_TAG_PREFIX}job ", "workflow:"
+
 
 # A key from a caller that is restricted to some queues is stored with a prefix.
-_PARENT_ID_PATTERN = re.compile(r"(?:[^\x1f]*\x1f)?([0-9]{1,18})(?![^\W_])")
-_STEP_TAG_PATTERN = re.compile(rf"{WORKFLOW_TAG}([0-9]{{1,18}})/(.*)")
+_PARENT_ID_PATTERN = re.compile(
+    rf"(?:[^{SCOPE_SEPARATOR}]*{SCOPE_SEPARATOR})?([0-9]{{1,18}})(?![^\W_])"
+)
 
 
 class ChildRelation(NamedTuple):
@@ -210,10 +215,10 @@ def _origin(trace: RunTrace, lane: Lane, tags: Sequence[str], key: str) -> Child
     they belong to another run."""
     parent_id, is_called = parent_id_of(key), False
     for tag in tags:
-        if step := _STEP_TAG_PATTERN.match(tag):
-            return ChildRelation(lane, workflow=int(step[1]), step=step[2])
-        if tag.startswith(CALLER_TAG):
-            parent_id, is_called = parent_id_of(tag.removeprefix(CALLER_TAG)), True
+        if step := step_in(tag):
+            return ChildRelation(lane, workflow=step[0], step=step[1])
+        if caller := caller_in(tag):
+            parent_id, is_called = caller, True
     if parent_id == trace.job_id:
         return ChildRelation(lane, True, is_called)
     return (

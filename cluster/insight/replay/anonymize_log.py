@@ -24,9 +24,9 @@ from cluster.machine.audit.trail import Entry, NoteAct, Signed
 from cluster.machine.cells import CopyDirectory
 from cluster.machine.commands import Batch, Unreadable, decode_command
 from cluster.machine.jobs.commands import ChangeJob, Remade
-from cluster.machine.jobs.created_by_tag import CREATOR_TAG_PREFIX
 from cluster.machine.jobs.keys.key_table import PageEntry
 from cluster.machine.jobs.storage.snapshot_columns import NUMBER_FIELDS, split_payloads
+from quorate.wire.parsing.encoded_attributes import creator_tags, split_creator
 
 T = TypeVar("T")
 
@@ -121,8 +121,8 @@ class Pseudonymizer:
         return self._last_masked[1]
 
     def text(self, value: str) -> str:
-        if value.startswith(CREATOR_TAG_PREFIX):  # a tag that names a job's submitter
-            return CREATOR_TAG_PREFIX + self.text(value.removeprefix(CREATOR_TAG_PREFIX))
+        if creator := split_creator((value,))[1]:  # a tag that names a job's submitter
+            return creator_tags(self.text(creator))[0]
         # a tag with a job's template and version
         if (match := TEMPLATE.fullmatch(value)) is not None:
             return f"{match[1]}{self.text(match[2])}{match[3]}"

@@ -16,7 +16,6 @@ from msgspec.structs import replace
 
 from cluster.machine import views
 from cluster.machine.ids_after_restore import ID_SKIP_UNIT
-from cluster.machine.jobs.created_by_tag import split_tags
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 
@@ -60,7 +59,7 @@ class SubmissionCounter:
             self._minutes.append((minute, Counter()))
         for spec, jobs, schedule in _specs(self._state, first, self._next_id):
             if self._resource.matches(spec):
-                submitter = split_tags(spec)[1] or self._implicit_submitter(schedule)
+                submitter = spec.created_by or self._implicit_submitter(schedule)
                 self._minutes[-1][1][submitter, spec.name] += jobs
 
     def _implicit_submitter(self, schedule: str) -> str:

@@ -28,6 +28,7 @@ from cluster.machine.undo.deleted_schedules import decode_schedule
 from cluster.machine.undo.log import LIST_ONLY_KINDS, Undo, UndoEntry
 from cluster.machine.workers.table import RegisterWorker, RemoveWorker
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
+from quorate.wire.parsing.encoded_attributes import templates_in
 
 from .condition_language import NamedResource
 from .recorded_log import AppliedEntry
@@ -262,14 +263,10 @@ def _templates(state: State, resource: NamedResource) -> Iterator[NamedResource]
     for spec in islice(state.tables.specs, SPECS_SCANNED_MAX):
         if resource.matches(spec):
             tenant, dot, _ = spec.queue.partition(".")
-            for tag in spec.tags:
-                kind, _, version = tag.partition(":")
-                if kind == "template":
-                    name = version.rpartition("@")[0]
-                    yield from (
-                        NamedResource(kind, name),
-                        NamedResource(kind, f"{tenant}{dot}{name}"),
-                    )
+            for version in templates_in(spec.tags):
+                name = version.rpartition("@")[0]
+                yield NamedResource("template", name)
+                yield NamedResource("template", f"{tenant}{dot}{name}")
 
 
 def _from_audit_entry(

@@ -7,6 +7,8 @@ from typing import Annotated, Protocol
 
 from msgspec import Meta, Struct
 
+from quorate.wire.parsing.encoded_attributes import given_key
+
 END_MS = 1 << 53
 BoundMs = Annotated[int, Meta(ge=0, le=END_MS)]
 ALWAYS = (0, END_MS)
@@ -17,11 +19,6 @@ class NamedValue(Protocol):
     def name(self) -> str: ...
     @property
     def value(self) -> str: ...
-
-
-def given_key(queue: str, stored: str) -> str:
-    """Return a stored unique key as it was submitted, without its task and its queue."""
-    return stored.partition("\n")[0].removeprefix(f"{queue}\x1f")
 
 
 class KeysAndDates(Struct, frozen=True, gc=False):

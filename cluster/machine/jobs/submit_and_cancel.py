@@ -36,6 +36,7 @@ from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.jobs.storage.rows import shared_number
 from cluster.machine.state import NO_JOBS, State
 from cluster.machine.tables import Job
+from quorate.wire.parsing.encoded_attributes import is_cache_key
 
 CREATIONS_PER_YIELD = 200  # groups, or jobs with unique keys, between yields
 CANCELLATIONS_PER_YIELD = 500
@@ -123,11 +124,7 @@ def _create_one_unique(
             is_running = old.state == lifecycle.RUNNING or steps_kept_on_retry.has_begun(
                 state, old.id
             )
-            if (
-                is_running
-                or (has_predecessor and is_linked)
-                or key.endswith(unique_and_idempotency_keys.CACHE_KEY_SUFFIX)
-            ):
+            if is_running or (has_predecessor and is_linked) or is_cache_key(key):
                 # Never replace a started job, a queued one by a job with dependencies, or a job
                 # whose result other callers share.
                 return unique_record.job_id

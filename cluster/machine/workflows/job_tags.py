@@ -7,19 +7,20 @@ from msgspec.structs import replace
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.table import Workflow
+from quorate.wire.parsing.encoded_attributes import workflow_tag
 
 
 def with_workflow_tags(spec: JobSpec, flow: Workflow, plan: StepPlan) -> JobSpec:
     """Return the spec with the tags by which the jobs of a workflow or step can be listed."""
     workflow_tags = dict.fromkeys(
-        (f"workflow:{flow.id}", step_tag(flow, plan), results_tag(flow, plan))
+        (workflow_tag(flow.id), step_tag(flow, plan), results_tag(flow, plan))
     )
     return replace(spec, tags=(*spec.tags, *workflow_tags))
 
 
 def step_tag(flow: Workflow, plan: StepPlan) -> str:
     """Return the tag that all jobs of a step carry."""
-    return f"workflow:{flow.id}/{plan.id}"
+    return workflow_tag(flow.id, plan.id)
 
 
 def results_tag(flow: Workflow, plan: StepPlan) -> str:

@@ -15,6 +15,7 @@ from cluster.machine.workflows.step_readiness import map_step_output, output_of
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
 from cluster.machine.workflows.unique_keys import stored_key
 from cluster.machine.workflows.which_failures_are_handled import FAILED_STATES, unhandled_failures
+from quorate.wire.parsing.encoded_attributes import templates_in
 from quorate.wire.schedule_logical_time import LogicalTime
 
 
@@ -128,7 +129,7 @@ def template_of(state: State, workflow_id: int) -> str:
     flow = state.tables.workflows.by_id.get(workflow_id)
     plans = flow.plans if flow is not None else ()
     tags = next((plan.spec.tags for plan in plans if plan.has_job), ())
-    return next((tag.partition(":")[2] for tag in tags[::-1] if tag.startswith("template:")), "")
+    return next(reversed(templates_in(tags)), "")
 
 
 def end_of_key(state: State, key: str) -> tuple[str, Sequence[tuple[str, int]]]:

@@ -21,7 +21,7 @@ from ...clients.durations import Duration
 from ...clients.strict_mode import warn_once, warn_or_raise
 from ...errors import BeginAgain, NonRetryable, QuorateError, ReplayDiverged
 from ...wire.durable import CUT_OFF, MoveAnswer, StepView
-from ...wire.parsing.flags_encoded_as_whitespace import mark_explicit_null
+from ...wire.parsing.encoded_attributes import mark_explicit_null
 from . import saved_errors
 from . import step_names as names
 from .asyncio_hooks import observed

@@ -15,11 +15,11 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from cluster.api.jobs.unique_key_format import key_without_task
 from cluster.machine.jobs import lifecycle
+from quorate.wire.parsing.encoded_attributes import key_without_task
 
 from ...clients.durations import Duration, to_seconds
-from ...wire.parsing.trace_context_in_payload import split_traceparent
+from ...wire.parsing.encoded_attributes import split_traceparent
 from .cluster import AppCluster
 from .deterministic_threads import SimulatedLoopThread
 from .global_patches import simulated_environment

@@ -12,8 +12,8 @@ from typing import Annotated, Any, Literal
 from msgspec import UNSET, Meta, Raw, Struct, UnsetType
 
 from ..cross_field_rules import ABSENT, GIVEN, NULL, FieldRule, FieldRules, RuleViolation, is_given
+from .encoded_attributes import TRACEPARENT_PATTERN
 from .size_limits import AMOUNT_MAX, COUNT_MAX, KEYS_MAX, LOCKS_MAX, WANTS_MAX
-from .trace_context_in_payload import TRACEPARENT_PATTERN
 
 LABEL_CHARACTERS_MAX = 128
 KEY_CHARACTERS_MAX = 255

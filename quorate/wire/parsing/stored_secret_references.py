@@ -24,7 +24,7 @@ from collections.abc import Container
 import msgspec
 from msgspec import Raw
 
-from .flags_encoded_as_whitespace import argument_mark_of
+from .encoded_attributes import argument_mark_of
 
 MARK = b"secret:"  # in every payload that has a reference: searching for it is almost free
 SECRET_CHARACTERS_MIN, SECRET_BYTES_MAX = 8, 16 << 10

@@ -17,7 +17,7 @@ from cluster.api.jobs.many import replay_payload_patch
 from cluster.api.jobs.many.replay_payload_patch import merge_patch, merged_payload
 from cluster.clock import ManualClock
 from cluster.machine.state import State
-from quorate.wire.parsing.flags_encoded_as_whitespace import NAMED_ARGUMENTS, SINGLE_ARGUMENT
+from quorate.wire.parsing.encoded_attributes import NAMED_ARGUMENTS, SINGLE_ARGUMENT
 
 
 @pytest.fixture

@@ -50,7 +50,7 @@ from quorate.wire.bulk_operations import (
     BatchRequest,
 )
 from quorate.wire.jobs import JobRequest
-from quorate.wire.parsing.flags_encoded_as_whitespace import NO_PAYLOAD, mark_explicit_null
+from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD, mark_explicit_null
 
 # -- homogeneous batch -----------------------------------------------------------------------------
 # Optimises homogeneous batches, the common case in which jobs differ only in their payloads.

@@ -23,7 +23,7 @@ from cluster.machine import views
 from cluster.machine.command_results import PerJobCodes, Rejected
 from cluster.machine.commands import JobChanges, RetryJobs
 from cluster.machine.jobs import lifecycle
-from quorate.wire.parsing.flags_encoded_as_whitespace import (
+from quorate.wire.parsing.encoded_attributes import (
     NO_PAYLOAD,
     argument_mark_of,
     with_argument_mark,

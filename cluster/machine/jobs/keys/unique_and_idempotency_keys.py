@@ -17,6 +17,7 @@ from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.jobs.keys.key_table import KeyRecord, UniqueRecord
 from cluster.machine.jobs.keys.outbox_deduplication import NUMBERED_PREFIX, Relays
+from quorate.wire.parsing.encoded_attributes import is_cache_key
 
 if TYPE_CHECKING:
     from cluster.machine.commands import SubmitJobs
@@ -25,7 +26,6 @@ if TYPE_CHECKING:
 
 
 REQUEST, UNIQUE = "r:", "u:"
-CACHE_KEY_SUFFIX = "\n\ncache"  # Neither a key nor a task name can contain a newline.
 # Keys with a shorter lifetime are not worth packing. The SDK's own idempotency keys are among them.
 PACKED_LIFETIME_MS = {REQUEST: 900_000, UNIQUE: 60_000}
 KEYS_PER_YIELD = 500
@@ -83,7 +83,7 @@ def reacquire_unique(state: State, key: str, job_id: int) -> None:
 def drop_cache_key(state: State, extra: JobExtra | None, job_id: int) -> None:
     """Take away the cache key of a job that gets another payload, because the key stands for the
     old arguments."""
-    if extra is not None and extra.unique_key.endswith(CACHE_KEY_SUFFIX):
+    if extra is not None and is_cache_key(extra.unique_key):
         release_unique(state, extra, job_id)
         extra.unique_key = ""
 
@@ -96,9 +96,7 @@ def release_unique(state: State, extra: JobExtra, job_id: int, has_completed: bo
         return
     if predecessor_id := live_predecessor(state, extra.unique_key, job_id):
         acquire_unique(state, extra.unique_key, predecessor_id)
-    elif extra.unique_ttl_ms <= 0 or (
-        not has_completed and extra.unique_key.endswith(CACHE_KEY_SUFFIX)
-    ):
+    elif extra.unique_ttl_ms <= 0 or (not has_completed and is_cache_key(extra.unique_key)):
         del state.tables.uniques[extra.unique_key]
     else:
         record = UniqueRecord(job_id, state.now_ms + extra.unique_ttl_ms)
