@@ -24,9 +24,9 @@ from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import ApiRequest, Empty, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import seconds_or_none, time_field
+from cluster.api.jobs.job_options import to_ms
 from cluster.api.jobs.lookup_and_listing import job_id_of, make_cursor, parse_cursor
 from cluster.api.jobs.name_validation import validation_error
-from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.pagination import collect_in_slices
 from cluster.api.shared_query_types import PageQuery

@@ -20,8 +20,8 @@ from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import seconds_or_none, time_field
+from cluster.api.jobs.job_options import to_ms
 from cluster.api.jobs.name_validation import validation_error
-from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.pagination import NamesQuery, page_of_rows, row_named_in_url
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger

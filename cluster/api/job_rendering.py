@@ -12,23 +12,25 @@ from functools import lru_cache
 from typing import Any, cast
 
 import msgspec
+from msgspec.structs import replace
 
 from cluster.api.access.payload_redaction import visible_error
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import without_tenant
+from cluster.api.jobs.job_options import placement_fields, spec_fields
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.description_and_metadata import decode_notes
 from cluster.machine.jobs.ending.outcome_json_for_dependents import output_as_json
-from cluster.machine.shared_value_types import RetrySpec
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.views import JobView
 from cluster.machine.workers.attempt_cost import Spent, to_micros
-from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants
+from cluster.machine.workers.job_requirements import Wants
 from cluster.policy.dispatch import blocking_gates
 from cluster.projections.gate_facts_from_job_view import gate_inputs_of
 from quorate.wire import jobs as wire
 from quorate.wire.jobs import TimelineEvent
 from quorate.wire.parsing.encoded_attributes import (
     given_key,
-    split_creator,
 )
 
 NULL = msgspec.Raw(b"null")
@@ -74,14 +76,6 @@ def output_json(output: bytes | None) -> msgspec.Raw:
     return NULL if output is None else msgspec.Raw(output_as_json(output))
 
 
-@lru_cache(maxsize=1024)
-def render_retry_policy(retry: RetrySpec) -> Any:
-    """Returns the API form of a retry policy, which clients read as a `dict`."""
-    return wire.RetryAnswer(
-        retry.strategy, retry.base_ms / 1000, retry.max_ms / 1000, bool(retry.jitter)
-    )
-
-
 def _total_seconds(view: JobView) -> float | None:
     """Reconstructs the submitted total timeout. It is rounded, because the deadline was computed a
     few ms before the job was created."""
@@ -105,46 +99,45 @@ def render_job(
 ) -> wire.JobView:
     """Returns a live job, dead letter or finished job as clients see it."""
     spec, state = view.spec, view.state
-    tags, creator = split_creator(spec.tags)
     text_id = str(view.id)
     is_delayed = state in (lifecycle.SCHEDULED, lifecycle.RETRYING)
     due = time_field(view.run_at_ms)
-    return wire.JobView(
-        text_id,
-        text_id,
-        spec.name,
-        without_tenant(spec.queue),
-        spec.priority,
-        lifecycle.STATUS[state],
-        pending_reason(view),
-        view.attempt,
-        view.failures,
-        spec.max_retries,
-        render_retry_policy(spec.retry),
-        msgspec.Raw(view.payload.rstrip()) if view.payload else NULL,
-        tags,  # type: ignore[arg-type]  # a tuple is written like a list
-        time_field(view.created_ms),
-        due,
-        due if is_delayed else None,
-        time_field(view.started_ms),
-        time_field(view.finished_ms),
-        format_worker_id(view.worker_id),
-        visible_error(view.error_message) or None,
-        view.error_type or None,
-        output_json(view.output),
-        given_key(spec.queue, view.unique_key) or None,
-        without_tenant(view.schedule_id) or None,
-        time_field(view.nominal_ms),
-        spec.timeout_ms / 1000,
-        time_field(view.expires_at_ms),
-        _total_seconds(view),
-        wire.Progress(*progress, time_field(ends_ms)) if progress is not None else None,
-        creator,
-        {without_tenant(key.name): key.value for key in view.keys} or None,
-        None if view.wants is None else _placement(view.wants, view.unmet),
-        *_description_and_metadata(view.notes),
-        _cost(view) if view.spent is not None or view.uses else None,
+    description, metadata = _description_and_metadata(view.notes)
+    return replace(
+        _view_of_spec(spec, PRINCIPAL.get().prefix),
+        job_id=text_id,
+        id=text_id,
+        status=lifecycle.STATUS[state],
+        reason=pending_reason(view),
+        attempt=view.attempt,
+        failures=view.failures,
+        payload=msgspec.Raw(view.payload.rstrip()) if view.payload else NULL,
+        created_at=time_field(view.created_ms),
+        scheduled_at=due,
+        next_run=due if is_delayed else None,
+        started_at=time_field(view.started_ms),
+        finished_at=time_field(view.finished_ms),
+        worker_id=format_worker_id(view.worker_id),
+        error_message=visible_error(view.error_message) or None,
+        error_type=view.error_type or None,
+        output=output_json(view.output),
+        unique_key=given_key(spec.queue, view.unique_key) if view.unique_key else None,
+        schedule_id=without_tenant(view.schedule_id) or None,
+        nominal_at=time_field(view.nominal_ms),
+        expires_at=time_field(view.expires_at_ms),
+        total_timeout_seconds=_total_seconds(view),
+        progress=wire.Progress(*progress, time_field(ends_ms)) if progress is not None else None,
+        keys={without_tenant(key.name): key.value for key in view.keys} or None,
+        placement=None if view.wants is None else _placement(view.wants, view.unmet),
+        description=description,
+        metadata=metadata,
+        cost=_cost(view) if view.spent is not None or view.uses else None,
     )
+
+
+@lru_cache(maxsize=1024)
+def _view_of_spec(spec: JobSpec, prefix: str) -> wire.JobView:
+    return wire.JobView("", created_by=spec.created_by, **spec_fields(spec, prefix))
 
 
 def _cost(view: JobView) -> Any:
@@ -162,9 +155,7 @@ def _description_and_metadata(text: bytes) -> tuple[str | None, dict[str, str] |
 
 
 def _placement(wants: Wants, unmet: str) -> Any:
-    resources = {name: amount / AMOUNT_SCALE for name, amount in wants.resources}
-    requires, avoids, prefers = map(dict, (wants.requires, wants.avoids, wants.prefers))
-    return wire.PlacementAnswer(resources, requires, avoids, prefers, unmet or None)
+    return wire.PlacementAnswer(**placement_fields(wants), unmet=unmet or None)
 
 
 def timeline(view: JobView) -> list[TimelineEvent]:

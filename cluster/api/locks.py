@@ -17,9 +17,9 @@ from cluster.api.errors import ProblemError
 from cluster.api.http.client_disconnect import while_connected
 from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.job_dependencies import require_links_level
+from cluster.api.jobs.job_options import to_ms
 from cluster.api.jobs.lookup_and_listing import make_cursor, parse_cursor
 from cluster.api.jobs.name_validation import check_label
-from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.shared_query_types import PageQuery
 from cluster.machine import locks as views

@@ -12,29 +12,20 @@ from .parsing.job_fields import (
     KEY_CHARACTERS_MAX,
     YEAR_SECONDS,
     CallbackRequest,
-    CommandLine,
     Costs,
     Description,
     Instant,
-    JobPriority,
-    JobQueue,
-    JobRetries,
     Keys,
-    LockNames,
+    LaterRequest,
     LogicalTimeRequest,
     Metadata,
     Payload,
     Priority,
     QueueName,
-    QueueTimeout,
     Release,
     Resources,
     Retries,
-    RetryRequest,
-    Tags,
-    TaskName,
     Timeout,
-    TotalTimeout,
     Traceparent,
     WorkerLabels,
     work,
@@ -95,7 +86,7 @@ def _conflict_with_dependencies(request: Any) -> RuleViolation | None:
     return "/depends_on", message
 
 
-class JobRequest(Request, gc=False):
+class JobRequest(LaterRequest, omit_defaults=True, kw_only=True):
     """One job. Give `delay_seconds`, `run_at` or `schedule`, or none of them to run it now."""
 
     TAKES_MANY: ClassVar[str] = "POST /v1/jobs/batch takes many jobs"
@@ -131,10 +122,6 @@ class JobRequest(Request, gc=False):
         ),
     )
 
-    name: TaskName | UnsetType = UNSET
-    payload: Payload = UNSET
-    queue: JobQueue = UNSET
-    priority: JobPriority = UNSET
     delay_seconds: Delay | None = None
     run_at: Instant | None = None
     schedule: Annotated[
@@ -143,13 +130,7 @@ class JobRequest(Request, gc=False):
     timezone: Annotated[
         str | None, Meta(description="The IANA time zone of `schedule`. Default: UTC.")
     ] = None
-    command: CommandLine | None = None
-    max_retries: JobRetries = UNSET
-    retry: RetryRequest | None = None
-    timeout_seconds: Timeout | None = None
     expires_at: Instant | None = None
-    queue_timeout_seconds: QueueTimeout | None = None
-    total_timeout_seconds: TotalTimeout | None = None
     unique_key: UniqueKey | None = None
     on_conflict: OnConflict = "return"
     delay_max_seconds: DelayMax | None = None
@@ -165,7 +146,6 @@ class JobRequest(Request, gc=False):
         ]
         | None
     ) = None
-    tags: Tags | None = None
     depends_on: (
         Annotated[
             list[JobId],
@@ -176,21 +156,12 @@ class JobRequest(Request, gc=False):
         ]
         | None
     ) = None
-    keys: Keys | None = None
-    costs: Costs | None = None
-    locks: LockNames | None = None
     on_success: CallbackRequest | None = None
     on_failure: Annotated[
         CallbackRequest | None,
         Meta(description="A job to submit if this job ends without completing."),
     ] = None
-    resources: Resources | None = None
-    requires: WorkerLabels | None = None
-    avoids: WorkerLabels | None = None
-    prefers: WorkerLabels | None = None
     release: Release | None = None
-    description: Description | None = None
-    metadata: Metadata | None = None
     traceparent: Traceparent | None = None
     logical_time: LogicalTimeRequest | None = None
 

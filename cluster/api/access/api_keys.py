@@ -21,8 +21,8 @@ from cluster.api.access.tenant_name_prefixes import reject_reserved_tenant
 from cluster.api.endpoint_framework import ApiRequest, Empty, Query, Routes
 from cluster.api.errors import ProblemError, problem_from_rejection, require_level
 from cluster.api.job_rendering import time_field
+from cluster.api.jobs.job_options import to_ms
 from cluster.api.jobs.name_validation import check_label, validation_error
-from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.pagination import collect_in_slices
 from cluster.api.workers.list_and_drain_routes import is_without_key

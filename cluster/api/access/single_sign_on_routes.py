@@ -33,8 +33,8 @@ from cluster.api.access.tenant_name_prefixes import reject_reserved_tenant
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.http.cross_site_protection import scheme_of
+from cluster.api.jobs.job_options import to_ms
 from cluster.api.jobs.name_validation import validation_error
-from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.machine.access import views
 from cluster.machine.access.api_keys import AddKey, Key

@@ -28,8 +28,9 @@ from cluster.api.jobs.child_job_submission import (
     rejected_move_answer,
     retry_call_with_history,
 )
+from cluster.api.jobs.job_options import to_ms
 from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id, parse_worker_id
-from cluster.api.jobs.request_to_job_groups import payload_of, to_ms
+from cluster.api.jobs.request_to_job_groups import payload_of
 from cluster.api.jobs.secret_reference_escaping import with_data_quoted
 from cluster.api.jobs.step_journal_queries import find_step_journal, records_before_step
 from cluster.api.jobs.worker_mailbox_operations import MAILBOX_KINDS, mailbox_operation

@@ -37,6 +37,7 @@ from cluster.api.jobs.finished_job_peer_lookup import (
     ForgottenJob,
     NotInLocalHistoryError,
 )
+from cluster.api.jobs.job_options import job_changes_of, to_ms
 from cluster.api.jobs.keys_and_worker_requirements import requested_release
 from cluster.api.jobs.lookup_and_listing import (
     build_keys_and_dates,
@@ -52,14 +53,7 @@ from cluster.api.jobs.lookup_and_listing import (
     parse_job_id,
     require_visible,
 )
-from cluster.api.jobs.name_validation import check_label
-from cluster.api.jobs.request_to_job_groups import (
-    check_payload,
-    payload_of,
-    priority_of,
-    single_job_group,
-    to_ms,
-)
+from cluster.api.jobs.request_to_job_groups import check_payload, payload_of, single_job_group
 from cluster.api.jobs.step_journal_queries import (
     add_waited_event,
     copy_steps_command,
@@ -91,7 +85,7 @@ from cluster.history import HistoryError
 from cluster.machine import views
 from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
 from cluster.machine.command_results import PerJobCodes, Rejected, Submitted
-from cluster.machine.commands import CancelJobs, JobChanges, JobGroup, RetryJobs
+from cluster.machine.commands import CancelJobs, JobGroup, RetryJobs
 from cluster.machine.durable.steps_kept_on_retry import KEEP, REPEAT
 from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle, wait_reasons
@@ -408,13 +402,7 @@ def retry_command(
     return RetryJobs(
         job_ids,
         run_at_ms,
-        JobChanges(
-            payload,
-            None if changes.queue is None else with_tenant(check_label(changes.queue, "/queue")),
-            None if changes.priority is None else priority_of(changes.priority),
-            changes.max_retries,
-            None if changes.timeout_seconds is None else to_ms(changes.timeout_seconds),
-        ),
+        job_changes_of(changes, payload),
         release=requested_release(changes) if sets_release else None,
     )
 
@@ -447,8 +435,8 @@ async def clone_job(call: ApiRequest[RepeatRequest, Query]) -> web.Response:
 async def group_for_clone(
     services: Services, view: JobView, changes: JobChangesRequest
 ) -> JobGroup:
-    """Builds the group for a clone of `view`. The unique key, dependencies and follow-up jobs are
-    not copied."""
+    """Builds the group for a clone of `view`. The unique key, start time, deadlines, dependencies
+    and follow-up jobs are not copied."""
     command = retry_command(services, [], changes, view)
     job_changes = command.changes
     tenant = tenant_of(view.spec.queue)

@@ -25,7 +25,7 @@ SIDE_TABLE_FIELDS = (*NEEDS, "description", "metadata")
 _side_table_values, _NONE = attrgetter(*SIDE_TABLE_FIELDS), (None,) * len(SIDE_TABLE_FIELDS)
 _needs, _NO_NEEDS = attrgetter(*NEEDS), (None,) * len(NEEDS)
 
-Keyed = JobRequest | LaterRequest | JobPatchRequest
+Keyed = LaterRequest | JobPatchRequest
 
 
 def has_side_table_fields(request: JobRequest) -> bool:
@@ -167,7 +167,9 @@ def requirements_of(request: Keyed) -> Wants | None:
     """Returns the request's worker requirements, or None if it has none. Raises ProblemError."""
     resources, requires = request.resources or {}, request.requires or {}
     avoids = request.avoids or {}
-    if not isinstance(request, LaterRequest) and (release := requested_release(request)):
+    if isinstance(request, JobRequest | JobPatchRequest) and (
+        release := requested_release(request)
+    ):
         requires = {**requires, RELEASE_LABEL: release}
     for name, value in requires.items():
         if avoids.get(name) == value:

@@ -26,8 +26,8 @@ from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.job_rendering import time_field, time_text
+from cluster.api.jobs.job_options import to_ms
 from cluster.api.jobs.lookup_and_listing import job_id_of, make_cursor, parse_cursor
-from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.shared_query_types import PageQuery
 from cluster.machine import views
 from cluster.machine.alerts.channels import channels

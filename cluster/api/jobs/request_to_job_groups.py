@@ -12,12 +12,15 @@ from datetime import datetime
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
-from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_queue_access
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.errors import ProblemError, enforce_rules
 from cluster.api.http.request_body_decoding import BodyDecoder, encode_json
 from cluster.api.jobs.description_and_metadata import keys_and_notes_of, notes_of
+from cluster.api.jobs.job_options import priority_of as priority_of  # noqa: PLC0414
+from cluster.api.jobs.job_options import retry_spec_of as retry_spec_of  # noqa: PLC0414
+from cluster.api.jobs.job_options import spec_of
+from cluster.api.jobs.job_options import to_ms as to_ms  # noqa: PLC0414
 from cluster.api.jobs.keys_and_worker_requirements import (
     are_valid_keys,
     clear_side_table_fields,
@@ -46,36 +49,29 @@ from cluster.machine.commands import (
 )
 from cluster.machine.jobs.links.commands import Callback, DatedGroup, Dependency, LinkedGroup, Needs
 from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_CACHE
-from cluster.machine.shared_value_types import JobSpec, RetrySpec
 from cluster.machine.time.correct_one_timestamp import mark_as_computed
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.encoded_attributes import (
     EXPLICIT_NULL,
     NO_PAYLOAD,
-    creator_tags,
     mark_explicit_null,
     with_traceparent,
 )
 from quorate.wire.parsing.job_fields import (
-    BUILT_IN_OPTIONS,
-    TAGS_MAX,
     CallbackRequest,
     LaterRequest,
     LogicalTimeRequest,
-    RetryRequest,
 )
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, SHALLOW_BYTES, is_too_deep
 from quorate.wire.parsing.stored_secret_references import restore_secret_escapes
 from quorate.wire.schedule_logical_time import LogicalTime
-from quorate.wire.schedules import ScheduleRequest
 
 # Advice for a payload that is too large. Clients can offload only job and workflow payloads.
 ADVICE_USE_STORE = "set QUORATE_LARGE_OUTPUTS"
 ADVICE_SEND_ADDRESS = "store the data elsewhere and put its address in the payload"
 INSTANT_MS_END = 253_076_227_200_000  # 9989-09-01; earlier times are valid in every time zone
 PAST_SLACK_MS = 1_000  # allows for the transit time of a run_at of "now"
-PRIORITIES = {"critical": 1, "high": 3, "normal": 5, "low": 8}
 ON_CONFLICT = {
     "return": ON_CONFLICT_RETURN,
     "reject": ON_CONFLICT_REJECT,
@@ -89,17 +85,7 @@ ON_CONFLICT = {
 # creating a group costs as much as 1 KiB.
 BYTES_AT_ONCE, GROUP_COSTS_BYTES, PRIORITY_COSTS_BYTES = 64 << 10, 1 << 10, 64
 decode_job = BodyDecoder(JobRequest, optional=False).decode
-DEFAULT_RETRY = RetrySpec()
-DEFAULT_PRIORITY: int = BUILT_IN_OPTIONS["priority"]
-DEFAULT_RETRIES: int = BUILT_IN_OPTIONS["max_retries"]
 _fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
-
-DefinitionRequest = JobRequest | ScheduleRequest | LaterRequest
-
-
-def to_ms(seconds: float) -> int:
-    """Converts seconds to whole milliseconds. A positive value never becomes 0."""
-    return round(seconds * 1000) or (1 if seconds > 0 else 0)
 
 
 def to_epoch_ms(instant: datetime, pointer: str) -> int:
@@ -111,12 +97,6 @@ def to_epoch_ms(instant: datetime, pointer: str) -> int:
             pointer, "this time is beyond the supported range; choose one before 9989-09-01"
         )
     return epoch_ms
-
-
-def priority_of(value: int | str | UnsetType | None) -> int:
-    if value is UNSET or value is None:
-        return DEFAULT_PRIORITY
-    return value if isinstance(value, int) else PRIORITIES[value]
 
 
 def payload_of(
@@ -142,31 +122,8 @@ def check_payload(text: bytes, settings: Settings, advice: str = ADVICE_SEND_ADD
         )
 
 
-def name_of(request: DefinitionRequest) -> str:
-    """Returns the task name, which is `command` for a request that uses the `command` shorthand."""
-    if request.command is not None:
-        return "command"
-    assert isinstance(request.name, str)  # guaranteed by request validation
-    return check_label(request.name, "/name")
-
-
-def tags_of(request: DefinitionRequest) -> tuple[str, ...]:
-    """Returns the request's tags. With the `command` shorthand, `name` becomes a tag too."""
-    tags = [check_label(tag, f"/tags/{n}") for n, tag in enumerate(request.tags or ())]
-    if request.command is not None and isinstance(request.name, str):
-        name = check_label(request.name, "/name")
-        if name != "command" and name not in tags:
-            tags.append(name)
-    if len(tags) > TAGS_MAX:
-        raise validation_error(
-            "/tags",
-            f"{TAGS_MAX} tags are allowed, and with `command` the name counts as one of them",
-        )
-    return tuple(tags)
-
-
 def definition_payload(
-    request: DefinitionRequest, settings: Settings, advice: str = ADVICE_USE_STORE
+    request: LaterRequest, settings: Settings, advice: str = ADVICE_USE_STORE
 ) -> bytes:
     if request.command is None:
         return payload_of(request.payload, settings, advice)
@@ -177,35 +134,6 @@ def definition_payload(
 
 def _command_payload(command: str | list[str]) -> bytes:
     return encode_json({"command": command})
-
-
-def retry_spec_of(request: RetryRequest) -> RetrySpec:
-    if request.max_seconds < request.base_seconds:
-        raise validation_error(
-            "/retry/max_seconds",
-            "max_seconds must not be less than base_seconds",
-        )
-    return RetrySpec(
-        request.strategy, to_ms(request.base_seconds), to_ms(request.max_seconds), request.jitter
-    )
-
-
-def spec_of(request: DefinitionRequest, settings: Settings) -> JobSpec:
-    """Builds the `JobSpec` that jobs with these options share. Raises ProblemError."""
-    timeout_seconds = request.timeout_seconds
-    if timeout_seconds is None:
-        timeout_seconds = settings.job_timeout_seconds
-    queue, retries = request.queue, request.max_retries
-    return JobSpec(
-        name_of(request),
-        with_tenant("default" if queue is UNSET else check_label(queue, "/queue")),
-        priority_of(request.priority),
-        DEFAULT_RETRIES if retries is UNSET else retries,
-        DEFAULT_RETRY if request.retry is None else retry_spec_of(request.retry),
-        to_ms(timeout_seconds),
-        (tags_of(request) if request.tags or request.command is not None else ())
-        + creator_tags(PRINCIPAL.get().label),
-    )
 
 
 def due_ms(request: JobRequest, now_ms: int) -> int:
@@ -556,7 +484,7 @@ def _apply_mixed_priorities(groups: list[JobGroup], priorities: bytearray | None
 # Reads the locks, keys and notes of a job request.
 
 
-def locks_of(request: JobRequest | LaterRequest) -> tuple[str, ...]:
+def locks_of(request: LaterRequest) -> tuple[str, ...]:
     """Returns the request's lock names. A lock that is named n times takes n of its permits."""
     return tuple(
         with_tenant(check_label(name, f"/locks/{n}")) for n, name in enumerate(request.locks or ())

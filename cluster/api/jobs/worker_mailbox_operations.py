@@ -8,7 +8,7 @@ from msgspec import UNSET
 
 from cluster.actors.services_for_api import Services
 from cluster.api.errors import ProblemError, require_level
-from cluster.api.jobs.request_to_job_groups import to_ms
+from cluster.api.jobs.job_options import to_ms
 from cluster.machine.durable.step_journal import (
     Await,
     CloseMailbox,

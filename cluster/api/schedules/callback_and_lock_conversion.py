@@ -1,38 +1,26 @@
 """Converts a schedule's follow-up jobs and requirements (keys, locks, resources) from the request
-to the command, and back to a response that is also a valid request."""
+to the command."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from msgspec import Raw
 from msgspec.structs import replace
 
 from cluster.actors.payloads.encryption_envelopes import escape_plaintext
 from cluster.actors.services_for_api import Services
 from cluster.api.access.response_decryption import decrypt_payload
-from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.errors import require_level
-from cluster.api.job_rendering import render_retry_policy, seconds_or_none
 from cluster.api.jobs.request_to_job_groups import callback_of, locks_keys_and_notes
 from cluster.machine.commands import PutLinkedSchedule, PutSchedule
 from cluster.machine.feature_level_support import LEVEL_6
-from cluster.machine.jobs.description_and_metadata import decode_notes
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.schedules.commands import PutPipelineSchedule, ScheduledWorkflow
 from cluster.machine.views import ScheduleView
-from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants
 from quorate.wire import schedules as wire
 
 Links = tuple[Callback | None, Callback | None, Needs | None]
 WithRunIndex = PutPipelineSchedule | ScheduleView
-NO_NEEDS = Needs()
-EMPTY_NEEDS_FIELDS: dict[str, None] = dict.fromkeys(
-    (
-        *("keys", "costs", "locks", "resources", "requires", "avoids", "prefers"),
-        *("description", "metadata"),
-    )
-)
 
 
 def links_of(definition: PutSchedule | ScheduleView) -> Links:
@@ -104,45 +92,3 @@ def _without_creator(callback: Callback | None) -> Callback | None:
         on_success=_without_creator(callback.on_success),
         on_failure=_without_creator(callback.on_failure),
     )
-
-
-def render_callback(callback: Callback | None) -> Any:
-    """Builds the response for a follow-up job. The public type of this field is `dict`."""
-    if callback is None:
-        return None
-    spec = callback.spec
-    return wire.CallbackAnswer(
-        name=spec.name,
-        payload=Raw(callback.opening.removesuffix(b",") + b"}"),
-        queue=without_tenant(spec.queue),
-        priority=spec.priority,
-        max_retries=spec.max_retries,
-        retry=render_retry_policy(spec.retry),
-        timeout_seconds=spec.timeout_ms / 1000,
-        queue_timeout_seconds=seconds_or_none(callback.queue_timeout_ms),
-        total_timeout_seconds=seconds_or_none(callback.total_timeout_ms),
-        tags=spec.visible_tags,
-        **render_requirements(callback.needs),
-        on_success=render_callback(callback.on_success),
-        on_failure=render_callback(callback.on_failure),
-    )
-
-
-def render_requirements(needs: Needs | None) -> dict[str, Any]:
-    """Returns the requirements as request fields, without the empty fields."""
-    needs = needs or NO_NEEDS
-    keys = needs.keys.keys if needs.keys is not None else ()
-    wants = (needs.keys.wants if needs.keys is not None else None) or Wants()
-    notes = decode_notes(needs.notes)
-    fields: dict[str, Any] = {
-        "keys": {without_tenant(key.name): key.value for key in keys},
-        "costs": {without_tenant(key.name): key.cost for key in keys if key.cost != 1},
-        "locks": [*map(without_tenant, needs.locks)],
-        "resources": {name: amount / AMOUNT_SCALE for name, amount in wants.resources},
-        "requires": dict(wants.requires),
-        "avoids": dict(wants.avoids),
-        "prefers": dict(wants.prefers),
-        "description": notes.description,
-        "metadata": notes.metadata,
-    }
-    return {name: value for name, value in fields.items() if value}

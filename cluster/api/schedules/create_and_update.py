@@ -35,13 +35,12 @@ from cluster.api.jobs.declared_task_defaults import (
     given_options,
     with_defaults,
 )
+from cluster.api.jobs.job_options import spec_of, to_ms
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import (
     ADVICE_SEND_ADDRESS,
     definition_payload,
-    spec_of,
     to_epoch_ms,
-    to_ms,
 )
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.schedules.callback_and_lock_conversion import (

@@ -36,7 +36,7 @@ from cluster.api.jobs.declared_task_defaults import (
     given_options,
     with_defaults,
 )
-from cluster.api.jobs.request_to_job_groups import spec_of, to_ms
+from cluster.api.jobs.job_options import spec_of, to_ms
 from cluster.api.schedules.callback_and_lock_conversion import (
     decrypt_schedule,
     keep_runs_of,

@@ -15,12 +15,8 @@ from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.http.request_body_decoding import BodyDecoder
 from cluster.api.job_rendering import time_field
-from cluster.api.jobs.request_to_job_groups import (
-    callback_of,
-    locks_keys_and_notes,
-    spec_of,
-    to_epoch_ms,
-)
+from cluster.api.jobs.job_options import spec_of
+from cluster.api.jobs.request_to_job_groups import callback_of, locks_keys_and_notes, to_epoch_ms
 from cluster.api.schedules.create_and_update import find, patched_request, put_schedule_command
 from cluster.api.schedules.query_parameters import DiffQuery, NextQuery
 from cluster.api.schedules.render import (

@@ -14,17 +14,12 @@ from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.http.request_body_decoding import decode_any_numbers, encode_json
 from cluster.api.job_rendering import (
     NULL,
-    render_retry_policy,
-    seconds_or_none,
     time_field,
     time_text,
 )
+from cluster.api.jobs.job_options import request_fields
 from cluster.api.schedules.callback_and_lock_conversion import (
-    EMPTY_NEEDS_FIELDS,
     keep_runs_of,
-    links_of,
-    render_callback,
-    render_requirements,
     workflow_of,
 )
 from cluster.api.schedules.request_to_plan import WEEKDAYS, has_hashed_fields
@@ -50,15 +45,14 @@ NO_TRIGGER = wire.TriggerAnswer()
 
 def schedule_definition(view: ScheduleView | PutSchedule) -> wire.ScheduleDefinition:
     """Returns the definition that would create this schedule."""
-    plan, spec = view.plan, view.spec
+    plan = view.plan
     assert plan is not None  # Only commands in old logs have no plan.
-    on_success, on_failure, needs = links_of(view)
     single_trigger = _trigger(plan.triggers[0]) if len(plan.triggers) == 1 else NO_TRIGGER
     payload, workflow = msgspec.Raw(view.payload) if view.payload else NULL, workflow_of(view)
     template = workflow.template if workflow is not None else ""
     version = workflow.template_version if workflow is not None else ""
     return wire.ScheduleDefinition(
-        name=spec.name,
+        **request_fields(view),
         schedule=single_trigger.schedule,
         every_seconds=single_trigger.every_seconds,
         anchor=single_trigger.anchor,
@@ -81,17 +75,6 @@ def schedule_definition(view: ScheduleView | PutSchedule) -> wire.ScheduleDefini
         catchup_window_seconds=plan.catchup_window_ms / 1000,
         catchup_max_runs=plan.catchup_max,
         payload=payload if workflow is None else NULL,
-        queue=without_tenant(spec.queue),
-        priority=spec.priority,
-        max_retries=spec.max_retries,
-        retry=render_retry_policy(spec.retry),
-        timeout_seconds=spec.timeout_ms / 1000,
-        queue_timeout_seconds=seconds_or_none(view.queue_timeout_ms),
-        total_timeout_seconds=seconds_or_none(view.total_timeout_ms),
-        tags=list(spec.visible_tags),
-        **{**EMPTY_NEEDS_FIELDS, **render_requirements(needs)},
-        on_success=render_callback(on_success),
-        on_failure=render_callback(on_failure),
         workflow=payload if workflow is not None and not template else None,
         template=template or None,
         template_version=int(version) if version.isdecimal() else version or None,

@@ -13,8 +13,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from cluster.api.errors import ProblemError
+from cluster.api.jobs.job_options import to_ms
 from cluster.api.jobs.name_validation import validation_error
-from cluster.api.jobs.request_to_job_groups import INSTANT_MS_END, to_epoch_ms, to_ms
+from cluster.api.jobs.request_to_job_groups import INSTANT_MS_END, to_epoch_ms
 from cluster.machine.base.schedule_timing_types import TimeSpan, TimingPlan, Trigger, Window
 from cluster.policy.timing import TimingError
 from quorate.wire import schedules as wire

@@ -28,12 +28,14 @@ from cluster.api.jobs.declared_task_defaults import (
     find_declaration,
     with_defaults,
 )
+from cluster.api.jobs.job_options import request_fields, spec_of, to_ms
 from cluster.api.jobs.name_validation import validation_error
-from cluster.api.jobs.request_to_job_groups import check_payload, spec_of, to_ms
+from cluster.api.jobs.request_to_job_groups import check_payload
 from cluster.api.templates import validation_and_filling as template_content
 from cluster.api.templates.lookup import find, version_of
 from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.api.workflows.workflow_routes import require_supported_features
+from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.jobs.stable_encoding import encode_stable
 from cluster.machine.schedules.commands import ScheduledWorkflow
 from cluster.machine.shared_value_types import JobSpec
@@ -56,13 +58,7 @@ from quorate.wire.workflows import WorkflowRequest
 # The options of a job that mean nothing for a whole workflow, and the values that the schedule's
 # answer shows for them. A definition that was read from the API can thus be sent back.
 STEP_OPTIONS = tuple(name for name in OPTIONS if name not in ("tags", *FOLLOW_UPS))
-NO_SPEC = JobSpec("")
-SHOWN_OPTIONS: dict[str, Any] = {
-    "priority": NO_SPEC.priority,
-    "max_retries": NO_SPEC.max_retries,
-    "retry": RetryRequest(),
-    "timeout_seconds": NO_SPEC.timeout_ms / 1000,
-}
+SHOWN_OPTIONS = request_fields(Callback(JobSpec(""))) | {"retry": RetryRequest()}
 OMITTED_VALUES = {name: getattr(CallbackRequest(), name) for name in STEP_OPTIONS}
 
 

@@ -24,8 +24,9 @@ from cluster.api.endpoint_framework import (
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.admission import admit, reserve_job_quota
-from cluster.api.jobs.name_validation import check_label, validation_error
-from cluster.api.jobs.request_to_job_groups import payload_of, priority_of, to_ms
+from cluster.api.jobs.job_options import job_changes_of
+from cluster.api.jobs.name_validation import validation_error
+from cluster.api.jobs.request_to_job_groups import payload_of
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.schedules.create_and_update import (
     IF_MATCH,
@@ -117,16 +118,9 @@ def _changes(request: wire.TriggerNowRequest, services: Services, stored: bytes)
     """Returns the job options that the request overrides. `stored` is the schedule's own
     payload."""
     payload = None if request.payload is UNSET else payload_of(request.payload, services.settings)
-    timeout_s = request.timeout_seconds
     if request.queue is not None:
         require_queue_access(with_tenant(request.queue))
-    return JobChanges(
-        payload and restore_secret_escapes(payload, stored),
-        None if request.queue is None else with_tenant(check_label(request.queue, "/queue")),
-        None if request.priority is None else priority_of(request.priority),
-        request.max_retries,
-        None if timeout_s is None else to_ms(timeout_s),
-    )
+    return job_changes_of(request, payload and restore_secret_escapes(payload, stored))
 
 
 @routes.add(

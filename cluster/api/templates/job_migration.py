@@ -24,9 +24,10 @@ from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.admission import reserve_job_quota
 from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.description_and_metadata import notes_of
+from cluster.api.jobs.job_options import PRIORITIES, request_fields
 from cluster.api.jobs.keys_and_worker_requirements import keys_of
 from cluster.api.jobs.lookup_and_listing import live_ids, matching_specs
-from cluster.api.jobs.request_to_job_groups import PRIORITIES, check_payload, single_job_group
+from cluster.api.jobs.request_to_job_groups import check_payload, single_job_group
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.schedules.callback_and_lock_conversion import decrypt_schedule
 from cluster.api.schedules.create_and_update import VersionPrecondition, partial_update, update
@@ -42,13 +43,12 @@ from cluster.api.templates.validation_and_filling import (
 from cluster.machine import views
 from cluster.machine.command_results import PerJobCodes, Rejected
 from cluster.machine.jobs.commands import HoldJobs, Remade, RemakeJobs
-from cluster.machine.jobs.description_and_metadata import decode_notes
 from cluster.machine.jobs.edit_pending_jobs import CurrentDefinition, current_definition, spec_of
 from cluster.machine.jobs.keys.limit_key_table import KeySet
+from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.templates import Template, TemplateVersion
 from cluster.machine.views import JobFilter, ScheduleView
-from cluster.machine.workers.job_requirements import AMOUNT_SCALE, release_of
 from cluster.settings import Settings
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
@@ -399,7 +399,6 @@ JOB_FIELDS = frozenset(JobRequest.__struct_fields__) - {
 NOTE_FIELDS = frozenset(("description", "metadata"))
 CACHED_DEFINITIONS_MAX = 1_000
 RESUBMIT_ADVICE = "cancel it, and submit it again"
-PLACEMENT = ("requires", "avoids", "prefers")
 PRIORITY_NAMES = {number: name for name, number in PRIORITIES.items()}
 decode_value = msgspec.json.Decoder().decode
 
@@ -533,7 +532,7 @@ class VersionConverter:
         self, current: CurrentDefinition, payload: bytes, now_ms: int, services: Services
     ) -> MigratedDefinition:
         """Returns the job's definition under the new version. Raises Unfit and ProblemError."""
-        return self._job.job(_request_fields(current, payload), now_ms, services)
+        return self._job.job(_placeholder_fields(current, payload), now_ms, services)
 
     def schedule(self, fields: dict[str, Any], settings: Settings) -> Any:
         """Returns the schedule's request under the new version. Raises Unfit and ProblemError."""
@@ -547,45 +546,18 @@ def _as_integer(value: Any) -> Any:
     return int(value) if isinstance(value, float) and value.is_integer() else value
 
 
-def _request_fields(current: CurrentDefinition, payload: bytes) -> dict[str, Any]:
-    """Rebuilds a job's request, with the fields in which a template can have placeholders."""
-    spec, value = current.spec, decode_value(split_traceparent(payload)[0] or b"null")
-    retry = spec.retry
-    fields: dict[str, Any] = {
-        "name": spec.name,
-        "payload": value,
-        "queue": without_tenant(spec.queue),
-        "priority": spec.priority,
-        "max_retries": spec.max_retries,
-        "timeout_seconds": spec.timeout_ms / 1000,
-        "retry": {
-            "strategy": retry.strategy,
-            "base_seconds": retry.base_ms / 1000,
-            "max_seconds": retry.max_ms / 1000,
-            "jitter": retry.jitter,
-        },
-        "tags": list(spec.visible_tags),
-        **dict.fromkeys(
-            ("command", "keys", "costs", "resources", "release", *NOTE_FIELDS, *PLACEMENT)
-        ),
-    }
-    if spec.name == "command" and isinstance(value, dict) and "command" in value:
-        fields["command"] = value["command"]
-    if current.notes:
-        notes = decode_notes(current.notes)
-        fields["description"], fields["metadata"] = (
-            notes.description or None,
-            notes.metadata or None,
-        )
+def _placeholder_fields(current: CurrentDefinition, payload: bytes) -> dict[str, Any]:
+    """Returns a job's request with the values that it implies, such as a cost of 1, because the
+    template may have a placeholder in their place."""
+    needs = Needs((), KeySet(current.keys, current.wants), current.notes)
+    fields: dict[str, Any] = dict.fromkeys(JOB_FIELDS - LINK_FIELDS - TIME_FIELDS) | {"tags": []}
+    fields |= msgspec.to_builtins(request_fields(Callback(current.spec, needs=needs)))
+    fields["payload"] = value = decode_value(payload or b"null")
+    if current.spec.name == "command" and isinstance(value, dict):
+        fields["command"] = value.get("command")
     if current.keys:
-        fields["keys"] = {without_tenant(key.name): key.value for key in current.keys}
-        fields["costs"] = {without_tenant(key.name): key.cost for key in current.keys}
-    if current.wants is not None:
-        fields["resources"] = {
-            name: parts / AMOUNT_SCALE for name, parts in current.wants.resources
-        } or None
-        for name in PLACEMENT:
-            labels = {k: v for k, v in getattr(current.wants, name) if k != RELEASE_LABEL}
-            fields[name] = labels or None
-        fields["release"] = release_of(current.wants) or None
+        fields["costs"] = dict.fromkeys(fields["keys"], 1) | (fields["costs"] or {})
+    if requires := fields["requires"]:
+        fields["release"] = requires.pop(RELEASE_LABEL, None)
+        fields["requires"] = requires or None
     return fields

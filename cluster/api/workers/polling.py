@@ -24,9 +24,9 @@ from cluster.api.endpoint_framework import ApiRequest, Query, Routes, respond
 from cluster.api.errors import ProblemError
 from cluster.api.http.client_disconnect import on_client_disconnect
 from cluster.api.job_rendering import time_field
+from cluster.api.jobs.job_options import to_ms
 from cluster.api.jobs.lookup_and_listing import parse_job_id, parse_worker_id, unknown_job
 from cluster.api.jobs.output_limits import TOO_LARGE, OutputChecker
-from cluster.api.jobs.request_to_job_groups import to_ms
 from cluster.api.workers.capabilities import polling_worker_labels
 from cluster.api.workers.frame_codec import MESSAGE_CHARACTERS_MAX, truncate_log
 from cluster.api.workers.list_and_drain_routes import unknown_worker, visible_worker_id

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from cluster.api.errors import ProblemError
 from cluster.api.job_rendering import seconds_or_none, time_text
-from cluster.api.schedules.callback_and_lock_conversion import render_callback
+from cluster.api.jobs.job_options import render_callback, request_fields
 from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.jobs.links.commands import Callback
@@ -35,7 +35,6 @@ Fields = dict[str, Any]
 Decrypt = Callable[[bytes], bytes]
 
 PAYLOAD_BYTES_MAX = 4 << 20  # The cluster applies its own limit when the request is submitted.
-_fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
 
 
 def rebuild_request(command: SubmitWorkflow, decrypt: Decrypt) -> Fields | None:
@@ -156,12 +155,7 @@ def _wait(plan: StepPlan, wait: Wait) -> Fields:
 
 
 def _job(plan: StepPlan, plans: Sequence[StepPlan], prefix: str) -> Fields:
-    options = Callback(
-        plan.spec, b"{", plan.queue_timeout_ms, plan.total_timeout_ms, plan.on_success,
-        plan.on_failure, plan.needs,
-    )  # fmt: skip
-    fields: Fields = _fields_of(msgspec.json.encode(render_callback(options)))
-    del fields["payload"]
+    fields = request_fields(plan)
     if plan.texts[0] != NO_PAYLOAD:
         fields["payload"] = Raw(plan.texts[0])
     if plan.each is not None:

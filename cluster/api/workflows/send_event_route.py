@@ -17,8 +17,9 @@ from cluster.api.hooks.event_rules import match_rules, rules_for, start_for_new_
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.job_dependencies import require_links_level
+from cluster.api.jobs.job_options import to_ms
 from cluster.api.jobs.name_validation import check_label
-from cluster.api.jobs.request_to_job_groups import payload_of, to_ms
+from cluster.api.jobs.request_to_job_groups import payload_of
 from cluster.api.jobs.write_route_helpers import (
     IDEMPOTENCY_KEY,
     KEY_NUMBER,

@@ -15,14 +15,13 @@ from msgspec.structs import replace
 from cluster.api.access.queue_scope import require_queue_access
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.errors import ProblemError, enforce_rules, require_pattern
+from cluster.api.jobs.job_options import spec_of, to_ms
 from cluster.api.jobs.name_validation import check_label, validation_error
 from cluster.api.jobs.request_to_job_groups import (
     callback_of,
     definition_payload,
     locks_keys_and_notes,
-    spec_of,
     to_epoch_ms,
-    to_ms,
 )
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.shared_value_types import PRIORITY_MAX, JobSpec

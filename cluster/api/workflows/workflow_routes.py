@@ -30,13 +30,14 @@ from cluster.api.job_rendering import output_json, pending_reason, time_field
 from cluster.api.jobs.admission import admit, reserve_job_quota
 from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.job_dependencies import require_links_level
+from cluster.api.jobs.job_options import to_ms
 from cluster.api.jobs.lookup_and_listing import (
     decode_cursor,
     encode_cursor,
     find_job_on_any_node,
     truncated_text,
 )
-from cluster.api.jobs.request_to_job_groups import logical_time_of, to_ms
+from cluster.api.jobs.request_to_job_groups import logical_time_of
 from cluster.api.jobs.write_route_helpers import (
     IDEMPOTENCY_KEY,
     KEY_TTL,

@@ -213,17 +213,9 @@ LockNames = Annotated[
 ]
 
 
-class LaterRequest(Struct, forbid_unknown_fields=True, gc=False, kw_only=True):
-    """A job that the cluster submits later, such as a schedule's run or a follow-up job."""
+class CommonOptions(Struct, forbid_unknown_fields=True, gc=False, kw_only=True):
+    """The options of every request that defines jobs, and of a task's defaults."""
 
-    RULES = FieldRules(work())
-
-    name: TaskName | UnsetType = UNSET
-    payload: Payload = UNSET
-    queue: JobQueue = UNSET
-    priority: JobPriority = UNSET
-    command: CommandLine | None = None
-    max_retries: JobRetries = UNSET
     retry: RetryRequest | None = None
     timeout_seconds: Timeout | None = None
     queue_timeout_seconds: QueueTimeout | None = None
@@ -238,6 +230,19 @@ class LaterRequest(Struct, forbid_unknown_fields=True, gc=False, kw_only=True):
     prefers: WorkerLabels | None = None
     description: Description | None = None
     metadata: Metadata | None = None
+
+
+class LaterRequest(CommonOptions):
+    """The task, payload and options of a job, without a start time or a unique key."""
+
+    RULES = FieldRules(work())
+
+    name: TaskName | UnsetType = UNSET
+    payload: Payload = UNSET
+    queue: JobQueue = UNSET
+    priority: JobPriority = UNSET
+    command: CommandLine | None = None
+    max_retries: JobRetries = UNSET
 
 
 class CallbackRequest(LaterRequest, forbid_unknown_fields=True, gc=False, kw_only=True):
@@ -249,25 +254,11 @@ class CallbackRequest(LaterRequest, forbid_unknown_fields=True, gc=False, kw_onl
     on_failure: CallbackRequest | None = None
 
 
-class TaskOptions(Struct, forbid_unknown_fields=True, omit_defaults=True):
+class TaskOptions(CommonOptions, omit_defaults=True):
     """The defaults of a task's jobs. The fields are those of POST /v1/jobs."""
 
     queue: QueueName | None = None
     priority: Priority | None = None
     max_retries: Retries | None = None
-    retry: RetryRequest | None = None
-    timeout_seconds: Timeout | None = None
-    queue_timeout_seconds: QueueTimeout | None = None
-    total_timeout_seconds: TotalTimeout | None = None
-    tags: Tags | None = None
-    keys: Keys | None = None
-    costs: Costs | None = None
-    locks: LockNames | None = None
-    resources: Resources | None = None
-    requires: WorkerLabels | None = None
-    avoids: WorkerLabels | None = None
-    prefers: WorkerLabels | None = None
-    description: Description | None = None
-    metadata: Metadata | None = None
     on_success: CallbackRequest | None = None
     on_failure: CallbackRequest | None = None
