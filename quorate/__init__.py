@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from .clients.client import Client
     from .clients.handle import Handle
     from .clients.job_request_builder import JobRequest, Retry
+    from .clients.job_tenant import outside_tenant
     from .clients.resources.job_output_stream import Gap, Restart, Stream
     from .clients.resources.mailbox_messages import ByKey
     from .clients.response_types import (
@@ -107,6 +108,7 @@ _DEFINING_MODULES = {
     "Handle": "quorate.clients.handle",
     "JobRequest": "quorate.clients.job_request_builder",
     "Retry": "quorate.clients.job_request_builder",
+    "outside_tenant": "quorate.clients.job_tenant",
     "ByKey": "quorate.clients.resources.mailbox_messages",
     "Message": "quorate.application.durable.mailbox",
     "Gap": "quorate.clients.resources.job_output_stream",
@@ -217,4 +219,5 @@ __all__ = [
     "attach",
     "current",
     "embedded",
+    "outside_tenant",
 ]

@@ -18,6 +18,7 @@ from ..errors import ClientClosed, QuorateError
 from .connection.sync_async_bridge import RUNNER
 from .current_job import CURRENT, RunningJob
 from .job_request_builder import JobRequest
+from .job_tenant import outside_tenant
 from .submission_batching import is_new, submit_all
 from .transport import Transport
 
@@ -57,7 +58,8 @@ class ChildJobs:
         task.add_done_callback(_cancel_tasks.discard)
 
     async def _cancel_all(self, ids: list[str]) -> None:
-        with suppress(QuorateError):
+        # The caller of `end` may be another job, and a child may be outside the tenant.
+        with suppress(QuorateError), outside_tenant():
             await self._cancel(ids)
 
 

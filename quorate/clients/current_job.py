@@ -18,6 +18,7 @@ class RunningJob(Protocol):
     """The part of `Context` that clients use."""
 
     attempt: int
+    queue: str
     offspring: dict[Any, Any]  # The child jobs, by the function that cancels them.
     logical_time: Any  # a `LogicalTime`, or None
 

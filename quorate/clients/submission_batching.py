@@ -31,6 +31,7 @@ from ..wire.bulk_operations import TAKES_COMPACT_BATCH, TAKES_HEADER, BatchAnswe
 from ..wire.parsing.locate_unpaired_surrogate import HALF_CHARACTER, find_lone_surrogate
 from ..wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
 from .job_request_builder import EncodedBatch, JobRequest, encode_requests, encoded_size
+from .job_tenant import job_tenant
 from .transport import Transport
 
 COALESCE_JOBS_MAX = 1_000
@@ -299,14 +300,20 @@ class BatchingSubmitter:
     towards the call's retry time. A call whose time is used up fails with that request's error.
     """
 
-    def __init__(self, transport: Transport) -> None:
+    def __init__(self, transport: Transport, tenant: str = "") -> None:
         self._transport = transport
+        self._tenant = tenant
+        self._by_tenant: dict[str, BatchingSubmitter] = {}  # A request acts for one tenant.
         self._pending: list[_PendingSubmission] = []
         self._sender: asyncio.Task[None] | None = None
         self._outage_since = math.inf  # Start of the current outage; infinite if there is none.
 
     async def submit(self, request: JobRequest) -> str:
         """Submits a job and returns its id. Raises only errors that concern this job."""
+        if (tenant := job_tenant()) != self._tenant:
+            if tenant not in self._by_tenant:
+                self._by_tenant[tenant] = BatchingSubmitter(self._transport, tenant)
+            return await self._by_tenant[tenant].submit(request)
         self._transport.session()  # raises ClientClosed
         loop = asyncio.get_running_loop()
         future: asyncio.Future[str] = loop.create_future()

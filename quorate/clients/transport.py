@@ -57,6 +57,8 @@ from .connection.per_loop_connections import (
 from .connection.signal_exceptions import reraise_if_from_caller
 from .connection.sync_async_bridge import is_blocking
 from .connection.url_paths import path_of
+from .current_job import CURRENT
+from .job_tenant import ProcessJob, tenant_headers
 from .texts.secret_masking import mask_urls
 
 # How fresh a read is: the contacted node's state, the leader's, or all acknowledged writes.
@@ -154,6 +156,8 @@ class Transport:
     Any node can serve a request, but followers forward writes, which costs an extra hop. `nodes`
     starts as the configured list and then tracks the cluster's members.
     """
+
+    _acts_for_jobs = True  # Whether a request from inside a job acts for that job's tenant.
 
     def __init__(
         self,
@@ -321,7 +325,9 @@ class Transport:
             QuorateError: The cluster refused the request. The subclass matches the error code.
         """
         body, request_headers = (None, {}) if body is None else _body_and_headers(body)
-        request_headers.update(headers or ())
+        request_headers |= headers or {}
+        if (CURRENT.get(None) or ProcessJob.queue) and self._acts_for_jobs:
+            request_headers |= tenant_headers()
         query = _query_of(params) if params else {}
         if method == "GET" and self.consistency is not None:
             query.setdefault("consistency", self.consistency)
@@ -461,7 +467,7 @@ class Transport:
         timeout: Timeout,
     ) -> Response | _Failure:
         try:
-            if not sync_async_bridge.is_blocking():
+            if not is_blocking():
                 raw_response = await self._loop_connections().ask(
                     method, node, path, body=body, query=query, head=head, timeout=timeout
                 )
@@ -469,7 +475,8 @@ class Transport:
                 target = target_of(path, query)
                 raw_response = self._open_sockets().ask(method, node, target, body, head, timeout)
             response = Response(*raw_response)
-            self.hides_payloads |= response.headers.get(PAYLOADS_HEADER) == "hidden"
+            if response.headers.get(PAYLOADS_HEADER) == "hidden":
+                self.hides_payloads = True
         except NOT_SENT as error:
             message = f"cannot reach {node}: {error}"
             if "CERTIFICATE_VERIFY_FAILED" in message and not self.credentials.tls.ca:
@@ -607,9 +614,10 @@ def _body_and_headers(body: bytes) -> tuple[bytes, dict[str, str]]:
 
 
 def _query_of(params: Mapping[str, Any]) -> dict[str, Any]:
-    present = {name: value for name, value in params.items() if value is not None}
     return {
-        name: value if isinstance(value, list) else str(value) for name, value in present.items()
+        name: value if isinstance(value, list) else str(value)
+        for name, value in params.items()
+        if value is not None
     }
 
 

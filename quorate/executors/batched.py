@@ -16,6 +16,7 @@ import msgspec
 
 from ..application.context import GetContext
 from ..application.tasks import Task
+from ..clients.job_tenant import job_tenant
 from ..errors import PayloadInvalid
 from .async_function import AsyncFunction
 from .base import Executor, NeverStarted, Tools
@@ -81,6 +82,7 @@ class Batched(Executor):
         loop = asyncio.get_running_loop()
         context, started_at = get_context(), loop.time()
         member = _Member(context.job_number, context.admit, item, loop.create_future())
+        key = job_tenant(), key  # One call acts for one tenant.
         group = self._groups.get(key)
         if group is None:
             group = self._groups[key] = _Group(contextvars.copy_context())

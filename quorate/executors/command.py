@@ -177,6 +177,7 @@ def _spawn(
         raise NonRetryable(f"the working directory {request.cwd!r} does not exist")
     env = _login_env() | {name: os.environ[name] for name in PASSED_ON if name in os.environ}
     env |= {"QUORATE_JOB_ID": context.job_id, "QUORATE_ATTEMPT": str(context.attempt)}
+    env["QUORATE_QUEUE"] = context.queue
     if context.traceparent:
         env["TRACEPARENT"] = context.traceparent
     if policy is not None:

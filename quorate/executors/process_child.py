@@ -46,6 +46,7 @@ from ..application.find_scheduler_in_app import scheduler_of
 from ..application.tasks import Task
 from ..application.telemetry_observers import notify_failed
 from ..application.workflow_functions import TaskStep
+from ..clients.job_tenant import ProcessJob
 from ..clients.payloads import encode_payload
 from ..clients.texts import escape_surrogates, make_stdout_lenient
 from ..clients.texts.log_masking import register_log_mask
@@ -255,6 +256,7 @@ class Process:
         self._mask.add(job.secrets)
         meter = ProcessMeter() if self._measures else None
         token = CURRENT.set(lambda: context)
+        ProcessJob.queue = job.queue
         try:
             signature = task.signature()
             arguments = signature.bind(job.payload)
@@ -280,6 +282,7 @@ class Process:
                 context.has_used(*meter.read())
             self._context = self._port.store = None
             CURRENT.reset(token)
+            ProcessJob.queue = ""
 
 
 def _call_and_finish(function: Callable[[], Any], context: Context) -> Any:

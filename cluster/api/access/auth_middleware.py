@@ -27,11 +27,12 @@ from cluster.api.access.principals import (
     UNAUTHENTICATED,
     Keyring,
     Principal,
+    for_job_of,
     request_api_key,
 )
 from cluster.api.access.queue_scope import require_schedule_access
 from cluster.api.access.quota_enforcement import SubmissionQuotas
-from cluster.api.access.role_permissions import RequiredPermission
+from cluster.api.access.role_permissions import OPEN, RequiredPermission
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import Endpoint, EndpointHandler
 from cluster.api.errors import ProblemError
@@ -42,6 +43,7 @@ from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
+from quorate.wire.cluster import TENANT_HEADER
 
 log = logging.getLogger("quorate.access")
 
@@ -120,14 +122,16 @@ class AuthMiddleware:
                 handler = _until_keys_are_on(keyring, endpoint_handler, handler)
                 handler = self._checked_afterwards(endpoint_handler.endpoint, handler)
         if not keyring.is_on or not isinstance(endpoint_handler, EndpointHandler):
-            PRINCIPAL.set(ANYBODY)  # Requests on one connection share a context.
+            # Requests on one connection share a context.
+            is_from_job = TENANT_HEADER in request.headers
+            PRINCIPAL.set(_for_job(request, keyring, ANYBODY) if is_from_job else ANYBODY)
             SIGNER.set("")
             return await handler(request)
         need = endpoint_handler.endpoint.need
         principal = await self._identify(request, need, keyring)
         if not need.is_open and not principal.may(need):
             await self._refuse(request, principal, need)
-        PRINCIPAL.set(principal)
+        PRINCIPAL.set(principal := _for_job(request, keyring, principal))
         if (cells := self._services.cells) is not None:
             if (forwarded := await cells.forward(request, endpoint_handler, principal)) is not None:
                 return cast(web.StreamResponse, forwarded)
@@ -202,7 +206,7 @@ class AuthMiddleware:
         principal = await self._identify(request, need, self._keyring)
         if not principal.may(need):
             await self._refuse(request, principal, need)
-        if principal != PRINCIPAL.get():
+        if _for_job(request, self._keyring, principal) != PRINCIPAL.get():
             raise keys_changed_error()
 
     async def _refuse(
@@ -297,6 +301,25 @@ def access_state(request: web.Request, services: Services) -> State:
     """Returns the state with whose keys this request was checked. Read only its access tables."""
     keyring = request.get(LOCAL_KEYRING)
     return services.raft.state if keyring is None else keyring.state
+
+
+def _for_job(request: web.Request, keyring: Keyring, principal: Principal) -> Principal:
+    """Lets a job's request act for the job's tenant, unless the route concerns the whole cluster.
+    Raises ProblemError if the API key may use no queue of that tenant."""
+    if not (tenant := request.headers.get(TENANT_HEADER)):
+        return principal
+    endpoint_handler = getattr(request.match_info.handler, "__self__", None)
+    need = endpoint_handler.endpoint.need if isinstance(endpoint_handler, EndpointHandler) else OPEN
+    if need.is_open or not (need.by_queue or need.by_tenant):
+        return principal
+    acting = for_job_of(keyring.state, principal, tenant)
+    if not acting.may(need):
+        raise _forbidden(
+            f"This request acts for the tenant {acting.tenant}, because one of its jobs sent it, "
+            "but the API key may use no queue of that tenant. Use a key that may, or send the "
+            "request inside `with quorate.outside_tenant():`."
+        )
+    return acting
 
 
 def _is_checked_only_here(

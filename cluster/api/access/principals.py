@@ -10,25 +10,29 @@ import hmac
 import secrets
 from collections.abc import Collection, Mapping
 from contextvars import ContextVar
+from functools import lru_cache
 from typing import TYPE_CHECKING, NamedTuple, Protocol, Self
 
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import ROLES, AccessRight, RequiredPermission
 from cluster.machine import cells, views
 from cluster.machine.access.api_keys import Key
 from cluster.machine.access.role_types import Role
 from cluster.machine.queue_and_task_controls import QueueSet
+from quorate.wire.cluster import TENANT_HEADER
 
 if TYPE_CHECKING:
     from cluster.clock import Clock
     from cluster.machine.state import State
 
 KEY_HEADER = "X-Quorate-Key"  # For deployments in which a proxy uses Authorization.
-KEY_HEADERS = ("Authorization", KEY_HEADER)
+KEY_HEADERS = ("Authorization", KEY_HEADER, TENANT_HEADER)
 KEY_PREFIX, NODE_PREFIX = "qrt_", "qrn_"
 SECRET_BYTES = 32
 CACHED_PRINCIPALS_MAX = 10_000
 FOR_EVER_MS = 1 << 62
+NO_QUEUE = frozenset(("",))  # An empty set would mean all queues.
 
 
 class Principal(NamedTuple):
@@ -53,6 +57,8 @@ class Principal(NamedTuple):
     cell: str = ""  # The cell that serves this caller, if the cluster has cells.
     is_pinned: bool = False  # The caller chose the cell, by ending its key with `@cell`.
     is_foreign: bool = False  # Its requests need the router, so they must not take a fast path.
+    # In a request that a job sends for its tenant, the API key's own principal, without a tenant.
+    shared_key: Principal | None = None
 
     def sees(self, queue: str) -> bool:
         return not self.queues or queue in self.queues or queue.startswith(self.beginnings)
@@ -76,7 +82,9 @@ class Principal(NamedTuple):
 
     @property
     def has_tenant(self) -> bool:
-        """Whether this key covers all queues of a tenant."""
+        """Whether this key covers all queues of a tenant, and the tenant's other resources."""
+        if self.shared_key is not None:
+            return not self.shared_key.queues  # Acting for a tenant never adds a right.
         return bool(self.tenant) and f"{self.prefix}*" in self.queues
 
 
@@ -124,6 +132,39 @@ def request_api_key(headers: Mapping[str, str]) -> str:
     if scheme.lower() == "bearer" and (token := rest.strip()).startswith((KEY_PREFIX, NODE_PREFIX)):
         return token
     return headers.get(KEY_HEADER, "").strip()
+
+
+def within_tenant(principal: Principal, tenant: str) -> Principal:
+    """Confines a principal without a tenant to those queues of `tenant` that it may use."""
+    prefix = prefix_for_tenant(tenant)
+    queues = frozenset((f"{prefix}*",))
+    if principal.queues and not prefix.startswith(principal.beginnings):
+        queues = frozenset(each for each in principal.queues if each.startswith(prefix)) or NO_QUEUE
+    beginnings = tuple(each[:-1] for each in queues if each.endswith("*"))
+    return principal._replace(tenant=tenant, prefix=prefix, queues=queues, beginnings=beginnings)
+
+
+def for_job_of(state: State, principal: Principal, tenant: str) -> Principal:
+    """Returns the principal of a request that a job of `tenant` has sent. An API key of a tenant
+    stays in its own tenant, and a name that is no tenant's changes nothing."""
+    tables = state.tables
+    exists = tenant in tables.keys.tenants or tables.payload_keys.find(tenant) is not None
+    if principal.tenant or not exists or tenant == NO_TENANT or "read" not in principal.rights:
+        return principal
+    acting = _acting_principal(principal, tenant)
+    if not principal.cell:
+        return acting
+    return _with_cell(state, acting, principal.cell if principal.is_pinned else "")
+
+
+@lru_cache(maxsize=CACHED_PRINCIPALS_MAX)
+def _acting_principal(principal: Principal, tenant: str) -> Principal:
+    acting = within_tenant(principal, tenant)
+    return acting._replace(
+        shared_key=principal,
+        rights=frozenset() if acting.queues == NO_QUEUE else principal.rights,
+        quota_identity=f"{principal.quota_identity} for {tenant}",
+    )
 
 
 class StateSource(Protocol):
@@ -200,8 +241,13 @@ class Keyring:
 
     def principal_for(self, credential: str) -> Principal | None:
         """Returns the principal for a request's API key, which may be empty. Returns None if access
-        control is on and the caller is not accepted.
+        control is on and the caller is not accepted. If a job has sent the request, a space and the
+        name of the job's tenant may follow the key.
         """
+        if " " in credential:
+            key, _, tenant = credential.partition(" ")
+            principal = self.principal_for(key)
+            return principal and for_job_of(self._raft.state, principal, tenant)
         if not self.is_on:
             return ANYBODY
         return self.find(credential) if credential else self.guest()

@@ -133,6 +133,8 @@ def request_key_of(key: str) -> str:
     """Prefixes an idempotency key with the id of a queue-scoped API key, so that the caller cannot
     get another caller's stored response."""
     principal = PRINCIPAL.get()
+    if principal.shared_key:
+        key = principal.prefix + key
     return f"{principal.id}{SCOPE_SEPARATOR}{key}" if principal.queues else key
 
 

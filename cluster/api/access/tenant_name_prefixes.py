@@ -28,9 +28,12 @@ def reject_reserved_tenant(name: str, pointer: str) -> None:
 
 
 def with_tenant(name: str) -> str:
-    """Adds the caller's tenant prefix to a name from a request. An empty name stays empty."""
-    prefix = PRINCIPAL.get().prefix
-    return prefix + name if name else name
+    """Adds the caller's tenant prefix to a name from a request. An empty name stays empty. A job on
+    a shared worker may also give a full name, such as that of its own queue."""
+    principal = PRINCIPAL.get()
+    if not name or (principal.shared_key and name.startswith(principal.prefix)):
+        return name
+    return principal.prefix + name
 
 
 def task_name_for_caller(name: str) -> str:

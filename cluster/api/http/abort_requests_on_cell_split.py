@@ -13,9 +13,10 @@ from typing import Any
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from cluster.api.access.principals import Keyring, request_api_key
+from cluster.api.access.principals import Keyring, for_job_of, request_api_key
 from cluster.machine.cell_split_table import splits
 from cluster.raft_state import RaftState
+from quorate.wire.cluster import TENANT_HEADER
 
 READS = ("GET", "HEAD")
 UNROUTED = ("/v1/cells", "/v1/cluster")
@@ -64,7 +65,10 @@ class RequestInterrupter:
     def _tenant_of(self, request: web.Request) -> str:
         credential = request_api_key(request.headers)
         principal = self._keyring.find(credential, or_ended=True) if credential else None
-        return "" if principal is None else principal.tenant
+        if principal is None:
+            return ""
+        named = request.headers.get(TENANT_HEADER, "")
+        return for_job_of(self._keyring.state, principal, named).tenant
 
 
 def _abort(request: web.Request, task: asyncio.Task[Any] | None) -> None:

@@ -18,12 +18,14 @@ from typing import NamedTuple
 from aiohttp.http import SERVER_SOFTWARE
 
 from quorate.wire.base import WAIT_SECONDS_MAX
+from quorate.wire.cluster import TENANT_HEADER
 
 LEADER_HEADER, INDEX_HEADER = "X-Quorate-Leader", "X-Quorate-Index"
 BACKLOG = 1_024  # connections that wait to be accepted
 HEAD_BYTES_MAX = 1_024
 HEAD_END = b"\r\n\r\n"
 BEARER = "Bearer "
+_TENANT = TENANT_HEADER.lower().encode()
 
 _HEADER_LINE = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]{1,64}):[ \t]*([\x21-\x7e][\x20-\x7e\t]*)?")
 # The accepted values of significant headers. Any other value goes to aiohttp's parser.
@@ -32,6 +34,7 @@ _ALLOWED_VALUES = {
     b"connection": re.compile(rb"keep-alive", re.IGNORECASE),
     b"prefer": re.compile(rb"return=minimal"),  # has no effect on the response for one job
     b"x-quorate-key-ttl": re.compile(rb"[1-9][0-9]{0,8}"),
+    _TENANT: re.compile(rb"[a-z0-9_-]{1,40}"),
     b"authorization": re.compile(rb"Bearer qrt_[0-9a-f_]{1,128}"),
 }
 # None of these changes what a POST does.
@@ -137,6 +140,8 @@ def _parse_headers(lines: bytes) -> tuple[str, str, bool, int] | None:
     if fields is None or b"host" not in fields:
         return None
     credential = fields.get(b"authorization", b"").decode("ascii").removeprefix(BEARER)
+    if _TENANT in fields:
+        credential += " " + fields[_TENANT].decode("ascii")  # see `Keyring.principal_for`
     key_ttl_s = int(fields.get(b"x-quorate-key-ttl", 0))
     return fields[b"host"].decode("ascii"), credential, b"prefer" in fields, key_ttl_s
 

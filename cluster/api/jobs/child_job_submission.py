@@ -15,7 +15,7 @@ from cluster.actors.history.cluster_reads import (
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.services_for_api import Services
-from cluster.api.access.principals import PRINCIPAL, prefix_for_tenant
+from cluster.api.access.principals import PRINCIPAL, within_tenant
 from cluster.api.access.queue_scope import scope_unique_keys
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.tenant_name_prefixes import without_tenant
@@ -84,7 +84,6 @@ REJECTION_ERRORS = {
         "an earlier step in this request was refused; send this one again",
     ),
 }
-NO_QUEUE = frozenset(("",))  # an empty set would mean all queues
 _decode_call_request = BodyDecoder(wire.CallRequest, optional=False).decode
 
 
@@ -112,17 +111,7 @@ def acting_as_job(services: Services, queue: str, caller: int) -> Iterator[None]
     job_principal = principal._replace(label=caller_as_creator(caller))
     tenant = services.data_keys.owner_of(queue)
     if not principal.tenant and tenant != NO_TENANT:
-        prefix = prefix_for_tenant(tenant)
-        queues = frozenset((f"{prefix}*",))
-        if principal.queues and not prefix.startswith(principal.beginnings):
-            # The worker's key is limited to some of the tenant's queues, and so are its jobs.
-            queues = (
-                frozenset(each for each in principal.queues if each.startswith(prefix)) or NO_QUEUE
-            )
-        queue_prefixes = tuple(each[:-1] for each in queues if each.endswith("*"))
-        job_principal = job_principal._replace(
-            tenant=tenant, prefix=prefix, queues=queues, beginnings=queue_prefixes
-        )
+        job_principal = within_tenant(job_principal, tenant)
     token = PRINCIPAL.set(job_principal)
     try:
         yield

@@ -123,8 +123,11 @@ def variant_for_queue(variants: DeclaredVariants, queue: str) -> DeclaredVariant
 def tenant_and_queue(services: Services, queue: str) -> tuple[str, str]:
     """Splits a queue name as the current principal writes it. A principal without a tenant names
     the queues of tenants in full: `red.mail`."""
-    if (tenant := PRINCIPAL.get().tenant) or "." not in queue:
-        return tenant, queue
+    principal = PRINCIPAL.get()
+    if principal.shared_key:
+        return principal.tenant, queue.removeprefix(principal.prefix)
+    if principal.tenant or "." not in queue:
+        return principal.tenant, queue
     owner = services.data_keys.owner_of(queue)
     return ("", queue) if owner == NO_TENANT else (owner, queue.removeprefix(f"{owner}."))
 

@@ -13,6 +13,7 @@ import msgspec
 from ...errors import Unavailable
 from ...wire import decoders
 from ...wire.parsing.log_tail_diff import appended_text
+from ..job_tenant import tenant_headers
 from ..response_types import JobView, Progress
 from ..transport import CONNECT_TIMEOUT_SECONDS, Response, Transport, error_from_response
 
@@ -110,7 +111,8 @@ async def stream_events(
     while True:
         yield CONNECTED, b""
         node, error_text = transport.node, ""
-        headers = {"Last-Event-ID": seen.last_id} if seen is not None and seen.last_id else None
+        headers = {"Last-Event-ID": seen.last_id} if seen is not None and seen.last_id else {}
+        headers |= tenant_headers()
         has_received = False
         try:
             async with transport.session().get(

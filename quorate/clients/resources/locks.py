@@ -13,7 +13,7 @@ import threading
 from asyncio.tasks import sleep  # A test may have replaced `asyncio.sleep` with a mock.
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
@@ -272,6 +272,7 @@ class _Lease:
         self._ttl_seconds = to_seconds(ttl)
         self._wait_seconds = None if wait is None else to_seconds(wait)
         self._owner = _new_owner()
+        self._variables = copy_context()  # A job of another tenant may call `release_soon`.
         self._is_withdrawn = False
         self._entering_task: asyncio.Task[object] | None = None
         self._renew_task: asyncio.Task[None] | None = None
@@ -421,7 +422,9 @@ class _Lease:
         self.holder = None
         if self._renew_task is not None and not self._renew_task.done():
             loop = self._renew_task.get_loop()
-            loop.call_soon_threadsafe(lambda: _in_background(self._release()))
+            loop.call_soon_threadsafe(
+                lambda: _in_background(self._release()), context=self._variables
+            )
 
     async def _release(self) -> None:
         if self._renew_task is not None:

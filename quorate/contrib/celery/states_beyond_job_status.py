@@ -24,12 +24,13 @@ import logging
 import re
 import sys
 from collections.abc import Coroutine, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import msgspec
 
+from ... import outside_tenant
 from ...aliases import current_name, stored_name
 from ...clients.job_request_builder import JobRequest, job_request
 from ...clients.response_types import JobView
@@ -272,7 +273,8 @@ class Store:
 
     async def jobs_of(self, task_id: str) -> list[JobView]:
         """Returns the latest jobs and records of a task, newest first."""
-        page = await self.client.jobs.list(tag=ids.task_tag(task_id), limit=100)
+        with outside_tenant() if self._prefix else nullcontext():  # to get full queue names
+            page = await self.client.jobs.list(tag=ids.task_tag(task_id), limit=100)
         return [job for job in page.items if job.queue.startswith(self._prefix)]
 
     async def is_revoked(self, task_id: str, job_id: str) -> bool:
