@@ -21,6 +21,7 @@ from ..clients.durations import Duration, to_seconds
 from ..clients.handle import Handle
 from ..clients.job_request_builder import (
     JobRequest,
+    NeedsOptions,
     Priority,
     Retry,
     SubmitOptions,
@@ -223,29 +224,11 @@ class Scheduler:
             raise TaskDefinitionError(
                 "the decorator was not called: write @app.task() with parentheses"
             )
-        job_options = {
-            "queue": queue,
-            "priority": priority,
-            "max_retries": max_retries,
-            "retry": retry,
-            "timeout": timeout,
-            "total_timeout": total_timeout,
-            "queue_timeout": queue_timeout,
-            "tags": tags,
-            "keys": keys,
-            "costs": costs,
-            "resources": resources,
-            "requires": requires,
-            "avoids": avoids,
-            "prefers": prefers,
-            "release": release,
-            "description": description,
-            "metadata": metadata,
-            "locks": locks,
-            "on_success": on_success,
-            "on_failure": on_failure,
+        options = {
+            option: value
+            for option, value in [*locals().items()]
+            if option in NeedsOptions.__annotations__ and value is not None
         }
-        options = {option: value for option, value in job_options.items() if value is not None}
         if batch is not None:
             from .batch_task_option import check_batch
 

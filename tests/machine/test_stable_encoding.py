@@ -10,6 +10,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from cluster.machine.feature_level_support import FIELD_LEVELS
 from cluster.machine.jobs.stable_encoding import ALWAYS_ENCODED
 
 ROOT = Path(__file__).parents[2]
@@ -30,10 +31,12 @@ golden.test_a_golden_snapshot_is_written_back_unchanged()
 
 
 @pytest.mark.parametrize("kind", ALWAYS_ENCODED, ids=lambda kind: kind.__name__)
-def test_new_fields_are_appended_with_plain_defaults(kind: type[msgspec.Struct]) -> None:
+def test_new_fields_are_appended_with_a_default_and_a_level(kind: type[msgspec.Struct]) -> None:
     names, fields = ALWAYS_ENCODED[kind].split(), msgspec.structs.fields(kind)
     assert [field.name for field in fields[: len(names)]] == names
-    assert all(field.default is not msgspec.NODEFAULT for field in fields[len(names) :])
+    for field in fields[len(names) :]:
+        assert field.default is not msgspec.NODEFAULT
+        assert f"{kind.__name__}.{field.name}" in FIELD_LEVELS
 
 
 @pytest.mark.slow

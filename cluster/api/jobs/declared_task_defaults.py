@@ -28,9 +28,9 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL, prefix_for_tenant
 from cluster.api.access.queue_scope import ANY
 from cluster.api.errors import ProblemError
+from cluster.api.jobs.job_options import SPEC_OPTIONS, spec_attributes, to_ms
 from cluster.api.jobs.keys_and_worker_requirements import are_fast_decoded
 from cluster.api.jobs.many.batch_body import CompactBatch, take_payloads
-from cluster.api.jobs.request_to_job_groups import priority_of, retry_spec_of, to_ms
 from cluster.machine import views
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.feature_level_support import LEVEL_12
@@ -42,13 +42,11 @@ from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.encoded_attributes import ORIGIN_TAGS, queue_scoped_key, stored_key
 from quorate.wire.parsing.job_fields import TAGS_MAX, CallbackRequest, LaterRequest, TaskOptions
 
-R = TypeVar("R", bound=JobRequest | LaterRequest)
+R = TypeVar("R", bound=LaterRequest)
 
 DEFAULT_QUEUE = "default"
 OPTIONS = TaskOptions.__struct_fields__
 FOLLOW_UPS = ("on_success", "on_failure")
-# The options that are part of a `JobSpec`, which the fast path can fill in after it has read a job.
-SPEC_OPTIONS = frozenset(("queue", "priority", "max_retries", "retry", "timeout_seconds", "tags"))
 CHAIN_MAX = 3  # a follow-up job this many links from the first job gets no declared follow-ups
 JOBS_AT_ONCE = 100
 NO_LIMIT = 1 << 62
@@ -285,7 +283,7 @@ def _changes(
             inner = _changes(services, follow_up, (*chain, task), may_extend=not variant.confined)
             if (allowed := _allowed_follow_ups(replace(follow_up, **inner))) is not None:
                 changes[name] = allowed
-    if not defaults.keys() <= SPEC_OPTIONS or "tags" in defaults:
+    if not defaults.keys() <= SPEC_OPTIONS.keys():
         _reconcile(services, request, defaults)
     return changes | defaults
 
@@ -441,14 +439,7 @@ def _filled_spec(
 ) -> JobSpec | None:
     defaults = {} if variant is None else _declared_options(variant)
     defaults = {name: value for name, value in defaults.items() if name not in explicit_options}
-    if not defaults.keys() <= SPEC_OPTIONS or len(defaults.get("tags", ())) >= TAGS_MAX:
+    tags = defaults.pop("tags", ())
+    if not defaults.keys() <= SPEC_OPTIONS.keys() or len(tags) >= TAGS_MAX:
         return None
-    return replace(
-        spec,
-        queue=queue,
-        priority=priority_of(defaults.get("priority", spec.priority)),
-        max_retries=defaults.get("max_retries", spec.max_retries),
-        retry=retry_spec_of(defaults["retry"]) if "retry" in defaults else spec.retry,
-        timeout_ms=to_ms(defaults.get("timeout_seconds", 0)) or spec.timeout_ms,
-        tags=(*defaults.get("tags", ()), *spec.tags),
-    )
+    return replace(spec, queue=queue, tags=(*tags, *spec.tags), **spec_attributes(defaults.items()))

@@ -17,10 +17,7 @@ from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.errors import ProblemError, enforce_rules
 from cluster.api.http.request_body_decoding import BodyDecoder, encode_json
 from cluster.api.jobs.description_and_metadata import keys_and_notes_of, notes_of
-from cluster.api.jobs.job_options import priority_of as priority_of  # noqa: PLC0414
-from cluster.api.jobs.job_options import retry_spec_of as retry_spec_of  # noqa: PLC0414
-from cluster.api.jobs.job_options import spec_of
-from cluster.api.jobs.job_options import to_ms as to_ms  # noqa: PLC0414
+from cluster.api.jobs.job_options import priority_of, spec_of, to_ms
 from cluster.api.jobs.keys_and_worker_requirements import (
     are_valid_keys,
     clear_side_table_fields,

@@ -472,7 +472,9 @@ class RequestConverter:
         return migrated
 
     def _values(self, fields: dict[str, Any]) -> dict[str, Any]:
-        found, old, names = extract_parameters(self._old_placeholders, fields), *self._versions[::2]
+        old, names = self._versions.old, self._versions.names
+        own_tags = [tag for tag in fields.get("tags") or () if tag != names[0]]
+        found = extract_parameters(self._old_placeholders, fields | {"tags": own_tags})
         values = {}
         for name, path in self._new_placeholders:
             new = self._content.parameters[name]
@@ -550,7 +552,7 @@ def _placeholder_fields(current: CurrentDefinition, payload: bytes) -> dict[str,
     """Returns a job's request with the values that it implies, such as a cost of 1, because the
     template may have a placeholder in their place."""
     needs = Needs((), KeySet(current.keys, current.wants), current.notes)
-    fields: dict[str, Any] = dict.fromkeys(JOB_FIELDS - LINK_FIELDS - TIME_FIELDS) | {"tags": []}
+    fields: dict[str, Any] = dict.fromkeys(JOB_FIELDS - LINK_FIELDS - TIME_FIELDS)
     fields |= msgspec.to_builtins(request_fields(Callback(current.spec, needs=needs)))
     fields["payload"] = value = decode_value(payload or b"null")
     if current.spec.name == "command" and isinstance(value, dict):
