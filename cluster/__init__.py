@@ -38,14 +38,16 @@ if TYPE_CHECKING:
 __all__ = ["Node", "Settings", "SettingsError"]
 
 
-def __getattr__(name: str) -> Any:
-    """Load the public names on first use, so that `import cluster` costs nothing."""
-    if name == "Node":
-        from cluster.node import Node
+if not TYPE_CHECKING:  # With `__getattr__`, a type checker would accept misspelt names.
 
-        return Node
-    if name in ("Settings", "SettingsError"):
-        from cluster import settings
+    def __getattr__(name: str) -> Any:
+        """Load the public names on first use, so that `import cluster` costs nothing."""
+        if name == "Node":
+            from cluster.node import Node
 
-        return getattr(settings, name)
-    raise AttributeError(f"module 'cluster' has no attribute {name!r}")
+            return Node
+        if name in ("Settings", "SettingsError"):
+            from cluster import settings
+
+            return getattr(settings, name)
+        raise AttributeError(f"module 'cluster' has no attribute {name!r}")

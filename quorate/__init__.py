@@ -10,7 +10,7 @@ The packages are layers, and each imports only from those on its left:
 
     utils < wire < clients < application < executors < worker < cli < testing
 
-`contrib` holds the extensions, which the layers reach only through `extend`.
+`contrib` holds the extensions, which the layers reach only through `extension_registry`.
 """
 
 from __future__ import annotations
@@ -28,6 +28,9 @@ if TYPE_CHECKING:
     from .application.context import Context, current
     from .application.durable.interruptible_thread_call import ThreadStopped
     from .application.durable.mailbox import Message
+    from .application.durable.questions import Answer
+    from .application.durable.saved_errors import StepFailed
+    from .application.durable.step_result_encoding import StepRefused
     from .application.durable.sync_context import SyncContext
     from .application.tasks import Task
     from .attached import Attached, attach
@@ -111,6 +114,9 @@ _DEFINING_MODULES = {
     "outside_tenant": "quorate.clients.job_tenant",
     "ByKey": "quorate.clients.resources.mailbox_messages",
     "Message": "quorate.application.durable.mailbox",
+    "Answer": "quorate.application.durable.questions",
+    "StepFailed": "quorate.application.durable.saved_errors",
+    "StepRefused": "quorate.application.durable.step_result_encoding",
     "Gap": "quorate.clients.resources.job_output_stream",
     "Restart": "quorate.clients.resources.job_output_stream",
     "Stream": "quorate.clients.resources.job_output_stream",
@@ -131,19 +137,21 @@ _DEFINING_MODULES = {
 }
 
 
-def __getattr__(name: str) -> Any:
-    if name not in __all__:
-        path = f"quorate.{name}"
-        if path in sys.modules or aliases.current_name(path) != path:
-            # Earlier releases imported some moved modules as a side effect, such as `outbox`.
-            return importlib.import_module(aliases.current_name(path))
-        raise AttributeError(f"module 'quorate' has no attribute {name!r}")
-    module_name = _DEFINING_MODULES.get(name, "quorate.errors")
-    from .wire.fork_safety import import_module
+if not TYPE_CHECKING:  # With `__getattr__`, a type checker would accept misspelt names.
 
-    value = getattr(import_module(module_name), name)
-    globals()[name] = value
-    return value
+    def __getattr__(name: str) -> Any:
+        if name not in __all__:
+            path = f"quorate.{name}"
+            if path in sys.modules or aliases.current_name(path) != path:
+                # Earlier releases imported some moved modules as a side effect, such as `outbox`.
+                return importlib.import_module(aliases.current_name(path))
+            raise AttributeError(f"module 'quorate' has no attribute {name!r}")
+        module_name = _DEFINING_MODULES.get(name, "quorate.errors")
+        from .wire.fork_safety import import_module
+
+        value = getattr(import_module(module_name), name)
+        globals()[name] = value
+        return value
 
 
 def __dir__() -> list[str]:
@@ -152,6 +160,7 @@ def __dir__() -> list[str]:
 
 __all__ = [
     "AccessDenied",
+    "Answer",
     "Attached",
     "Batch",
     "BatchRefused",
@@ -201,6 +210,8 @@ __all__ = [
     "Scheduler",
     "Secret",
     "StaleAttempt",
+    "StepFailed",
+    "StepRefused",
     "Stream",
     "SyncClient",
     "SyncContext",

@@ -1,7 +1,10 @@
 """Keeps old import paths and names working after modules have moved.
 
 Importing an old name gives the same module object as importing the current name. Type checkers do
-not run this code; the folder `quorate-stubs` gives them the old names that programs use.
+not run this code. For them, each path that the manual teaches has a small module that calls
+`redirect`, and the folder `quorate-stubs` has the other paths that programs use.
+
+Only public names get new entries. `tests/quorate/released_names.txt` lists the public names.
 """
 
 from __future__ import annotations
@@ -709,6 +712,12 @@ class _AliasFinder:
 
         real = find_spec(current)
         return None if real is None else _AliasSpec(name, real)
+
+
+def redirect(name: str) -> None:
+    """Replaces the module that is being imported as `name` with the module that it stands for. This
+    runs only if another import hook, such as pytest's, has found the file before `_AliasFinder`."""
+    sys.modules[name] = import_module(current_name(name))
 
 
 def install() -> None:

@@ -5,10 +5,10 @@ This module checks only that values can be encoded. The server validates ranges 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
-from typing import Any, Literal, Protocol, TypedDict, overload
+from typing import TYPE_CHECKING, Any, Literal, Protocol, TypedDict, overload
 
 import msgspec
 from msgspec.structs import replace
@@ -38,7 +38,13 @@ class HasId(Protocol):
 class JobRequestSource(Protocol):
     """An object that can build a job request, such as a task."""
 
-    def job(self) -> JobRequest: ...
+    if TYPE_CHECKING:  # A typed task has `job` as a property, and pyright tells the two apart.
+
+        @property
+        def job(self) -> Callable[[], JobRequest]: ...
+    else:
+
+        def job(self) -> JobRequest: ...
 
 
 class Retry(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):

@@ -1,5 +1,6 @@
 """Generates the type stubs of `SyncClient` and `SyncContext` from their async counterparts:
-`quorate/clients/sync_types.pyi` and `quorate/application/durable/plain_calls.pyi`.
+`quorate/clients/sync_types.py` and `quorate/application/durable/plain_calls.py`.
+They are not .pyi files, because pyright ignores those in a package that has a stub package.
 
 python tests/quorate/make_sync_types.py        # after changing the API of `Client` or `Context`
 """
@@ -13,9 +14,9 @@ from pathlib import Path
 from types import MappingProxyType
 
 ROOT = Path(__file__).parents[2]
-TARGET = ROOT / "quorate/clients/sync_types.pyi"
+TARGET = ROOT / "quorate/clients/sync_types.py"
 CALLS = ROOT / "quorate/application/durable/context_methods.py"
-PLAIN_CALLS = CALLS.with_name("plain_calls.pyi")
+PLAIN_CALLS = CALLS.with_name("plain_calls.py")
 BUILT_IN = {"str", "int", "float", "bool", "bytes", "dict", "list", "tuple", "type", "object"}
 REPLACED = {"AsyncIterator": "Iterator", "Handle": "SyncHandle", "Run": "SyncRun"}
 HOMES = {
@@ -184,7 +185,7 @@ def resources(client: ast.ClassDef) -> Iterator[tuple[str, str]]:
 
 
 def text() -> str:
-    """Returns the text of `sync_types.pyi`."""
+    """Returns the text of `sync_types.py`."""
     client = Source("quorate.clients.client")
     needed: dict[str, set[str]] = {"typing": {"Any"}}
     classes: list[str] = []
@@ -245,7 +246,7 @@ def plain_methods(item: ast.ClassDef, names: Mapping[str, str]) -> Iterator[ast.
 
 
 def plain_calls() -> str:
-    """Returns the text of `plain_calls.pyi`: the context's calls in a synchronous function."""
+    """Returns the text of `plain_calls.py`: the context's calls in a synchronous function."""
     tree = ast.parse(CALLS.read_text(encoding="utf-8"))
     classes = [item for item in tree.body if isinstance(item, ast.ClassDef) and item.decorator_list]
     names = {item.name: f"Plain{item.name}" for item in classes}

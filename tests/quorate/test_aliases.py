@@ -9,12 +9,14 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from code_rules import module_name
 
 from quorate.aliases import MERGED, MOVED, RENAMED, SHORT_NAMES, current_name, stored_name
 
 ROOT = Path(__file__).parents[2]
 RELEASED = Path(__file__).with_name("released_modules.txt").read_text().split()
 STUBS = sorted((ROOT / "quorate-stubs").rglob("*.pyi"))
+REDIRECTS = {p for p in ROOT.glob("quorate/**/*.py") if b".redirect(__name__)" in p.read_bytes()}
 
 IMPORT_ALL = """
 import sys
@@ -117,7 +119,18 @@ def test_stored_names_are_the_released_ones() -> None:
 def test_no_alias_hides_a_file() -> None:
     """A branch that was begun before a move may add a file under the old name."""
     paths = [ROOT / old.replace(".", "/") for old in MOVED | MERGED]
-    assert [p for p in paths if p.with_suffix(".py").exists() or any(p.rglob("*.py"))] == []
+    files = {file for path in paths for file in (path.with_suffix(".py"), *path.rglob("*.py"))}
+    assert {file for file in files if file.exists()} == REDIRECTS
+
+
+def test_a_public_path_gives_the_module_itself_if_another_import_hook_comes_first() -> None:
+    python(
+        "-c",
+        "import importlib.machinery, sys, quorate;"
+        "sys.meta_path.insert(0, importlib.machinery.PathFinder);"
+        "import quorate.sensors, quorate.contrib.sensors;"
+        "assert quorate.sensors is quorate.contrib.sensors",
+    )
 
 
 def test_every_alias_leads_straight_to_a_module() -> None:
@@ -139,6 +152,7 @@ def test_every_stub_names_the_module_of_its_path() -> None:
 def test_type_checkers_find_every_moved_module_that_has_public_names() -> None:
     lines = Path(__file__).with_name("released_names.txt").read_text().splitlines()
     moved = {name for name, *_ in map(str.split, lines) if current_name(name) != name}
+    moved -= {*map(module_name, REDIRECTS)}
     paths = {ROOT.joinpath("quorate-stubs", *name.split(".")[1:]) for name in moved}
     assert (
         sorted(p for p in paths if not {p.with_suffix(".pyi"), p / "__init__.pyi"} & {*STUBS}) == []

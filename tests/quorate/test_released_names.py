@@ -1,12 +1,17 @@
-"""Tests that every public name of a released version still exists, with all of its arguments.
+"""Guards the public API with a snapshot, `released_names.txt`.
 
-`released_names.txt` lists the names of the documented modules, and the classes that their functions
-return. Run this file at a release to add the names that the listed modules have gained."""
+The public API consists of the names in the Python reference and in `__all__` of the `DOCUMENTED`
+modules. The snapshot has these names, and those that earlier releases offered. Every line must
+keep working, with all of its arguments. `make api` adds lines, and never removes one."""
 
 from __future__ import annotations
 
 import dis
 import inspect
+import pkgutil
+import re
+import runpy
+import sys
 from collections.abc import Iterator
 from functools import cache
 from importlib import import_module
@@ -15,6 +20,13 @@ from typing import Any, get_type_hints, is_typeddict
 
 import pytest
 
+ROOT = Path(__file__).parents[2]
+DOCUMENTED = (
+    "quorate", "quorate.celery", "quorate.celery.exceptions", "quorate.cli", "quorate.executors",
+    "quorate.extend", "quorate.node", "quorate.outbox", "quorate.sensors", "quorate.tables",
+    "quorate.testing", "quorate.wire.outgoing", "quorate.django",
+)  # fmt: skip
+NEEDS_A_PROJECT = "quorate.django"  # Its names can be loaded only after Django is configured.
 RELEASED = Path(__file__).with_name("released_names.txt")
 MODULES = sorted({line.split()[0] for line in RELEASED.read_text().splitlines()})
 OPTIONAL_PACKAGES = {
@@ -55,27 +67,45 @@ def _members(kind: type) -> list[str]:
     return [each for each in found if not each.startswith("_") and each not in inherited]
 
 
-def names(module: str) -> Iterator[str]:
-    """Yields a line for each function, class, class member and set of constants."""
-    found = import_module(module)
-    if module == "quorate":  # Its names are described in the modules that define them.
-        yield from (f"{module} {name}" for name in found.__all__)
-        return
-    for name, value in sorted(vars(found).items()):
-        if name.startswith("_") or getattr(value, "__module__", module) != module:
-            continue
-        if isinstance(value, type):
-            arguments = [] if is_typeddict(value) else _arguments(value)
-            yield " ".join([module, name, *arguments])
-            told = {each.strip("*/=") for each in arguments}
-            for each in sorted({*_members(value)} - told):
-                member = getattr(value, each, None)
-                arguments = _arguments(member) if inspect.isroutine(member) else []
-                yield " ".join([module, f"{name}.{each}", *arguments])
-        elif inspect.isfunction(value):
-            yield " ".join([module, name, *_arguments(value)])
-        elif isinstance(value, frozenset):
-            yield f"{module} {name}"
+def _describe(module: str, name: str, value: Any, omitted: list[str]) -> Iterator[str]:
+    """Yields the lines of a function, or of a class and its members."""
+    arguments = [] if is_typeddict(value) else _arguments(value)
+    yield " ".join([module, name, *arguments])
+    if isinstance(value, type):
+        for each in {*_members(value)} - {each.strip("*/=") for each in arguments} - {*omitted}:
+            member = getattr(value, each, None)
+            signature = _arguments(member) if inspect.isroutine(member) else []
+            yield " ".join([module, f"{name}.{each}", *signature])
+
+
+def unrecorded_lines() -> list[str]:
+    """Returns the lines of today's public API that the snapshot lacks. An object with several names
+    is described once, under the name by which the snapshot knows it."""
+    recorded = RELEASED.read_text().splitlines()
+    known = {(module, path.partition(".")[0]) for module, path, *_ in map(str.split, recorded)}
+    exported = [(module, name) for module in DOCUMENTED for name in import_module(module).__all__]
+    reference = runpy.run_path(str(ROOT / "docs/tools/reference_pages.py"))
+    pages = [page.read_text(encoding="utf-8") for page in ROOT.glob("docs/reference/python/*.md")]
+    public = exported + re.findall(r"(?m)^::: (\S+)\.(\w+)$", reference["expand"]("".join(pages)))
+
+    def load(place: tuple[str, str]) -> Any:
+        return None if place[0] == NEEDS_A_PROJECT else pkgutil.resolve_name(":".join(place))
+
+    described = {
+        (module, path.partition(".")[0])
+        for module, path, *arguments in map(str.split, recorded)
+        if arguments or "." in path
+    }
+    places = {id(load(place)): place for place in reversed([*sorted(described), *public])}
+    lines = {" ".join(place) for place in exported if place not in known}
+    for value in map(load, public):
+        if inspect.isfunction(value) or inspect.isclass(value):
+            omitted = reference["internal_members"](value)
+            for base in getattr(value, "__mro__", ())[1:]:
+                if id(base) in places or base.__module__ == "builtins":
+                    omitted += {*_members(base)} - vars(value).keys()
+            lines.update(_describe(*places[id(value)], value, omitted))
+    return sorted(lines - {*recorded})
 
 
 def _lost(before: list[str], now: list[str]) -> list[str]:
@@ -100,6 +130,8 @@ def _lost(before: list[str], now: list[str]) -> list[str]:
 def _fault(line: str) -> str:
     module, path, *before = line.split()
     found = import_module(module)
+    if module == NEEDS_A_PROJECT:
+        return "" if path in found.__all__ else "is gone"
     source = inspect.getsource(found)
     name, _, member = path.partition(".")
     value = getattr(found, name, None)
@@ -125,6 +157,14 @@ def test_released_names_and_arguments_still_exist(module: str) -> None:
     assert [f"{line}: {fault}" for line in lines if (fault := _fault(line))] == []
 
 
+@pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="the snapshot is that of Python 3.11")
+def test_the_snapshot_has_the_whole_public_api() -> None:
+    """If these names are meant to be public and to stay, run `make api`."""
+    for package in OPTIONAL_PACKAGES.values():
+        pytest.importorskip(package)
+    assert unrecorded_lines() == []
+
+
 @pytest.mark.parametrize(
     ("before", "now", "faults"),
     [
@@ -142,5 +182,5 @@ def test_a_lost_argument_is_found(before: list[str], now: list[str], faults: int
 
 
 if __name__ == "__main__":
-    lines = {*RELEASED.read_text().splitlines()}.union(*map(names, MODULES))
+    lines = [*RELEASED.read_text().splitlines(), *unrecorded_lines()]
     RELEASED.write_text("\n".join(sorted(lines)) + "\n")

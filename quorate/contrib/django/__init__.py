@@ -21,10 +21,12 @@ if TYPE_CHECKING:
 _MODULE_BY_NAME = {"TaskBackend": "backend", "job_options": "options", "app": "worker_app"}
 
 
-def __getattr__(name: str) -> Any:
-    if name not in _MODULE_BY_NAME:
-        raise AttributeError(f"module 'quorate.django' has no attribute {name!r}")
-    return getattr(importlib.import_module(f".{_MODULE_BY_NAME[name]}", __name__), name)
+if not TYPE_CHECKING:  # With `__getattr__`, a type checker would accept misspelt names.
+
+    def __getattr__(name: str) -> Any:
+        if name not in _MODULE_BY_NAME:
+            raise AttributeError(f"module 'quorate.django' has no attribute {name!r}")
+        return getattr(importlib.import_module(f".{_MODULE_BY_NAME[name]}", __name__), name)
 
 
 __all__ = ["TaskBackend", "app", "job_options"]

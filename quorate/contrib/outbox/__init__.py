@@ -29,12 +29,14 @@ _MODULE_BY_NAME = {
 }
 
 
-def __getattr__(name: str) -> Any:
-    if name not in _MODULE_BY_NAME:
-        raise AttributeError(f"module 'quorate.outbox' has no attribute {name!r}")
-    value = getattr(importlib.import_module(f".{_MODULE_BY_NAME[name]}", __name__), name)
-    globals()[name] = value
-    return value
+if not TYPE_CHECKING:  # With `__getattr__`, a type checker would accept misspelt names.
+
+    def __getattr__(name: str) -> Any:
+        if name not in _MODULE_BY_NAME:
+            raise AttributeError(f"module 'quorate.outbox' has no attribute {name!r}")
+        value = getattr(importlib.import_module(f".{_MODULE_BY_NAME[name]}", __name__), name)
+        globals()[name] = value
+        return value
 
 
 __all__ = [

@@ -1,0 +1,10 @@
+"""The public import path of `quorate.contrib.integrations.prometheus`."""
+
+from typing import TYPE_CHECKING
+
+from quorate import aliases as _aliases
+
+if TYPE_CHECKING:
+    from quorate.contrib.integrations.prometheus import *  # noqa: F403
+
+_aliases.redirect(__name__)
