@@ -4,24 +4,25 @@ PYTHON ?= $(shell for each in python3 python3.14 python3.13 python3.12 python3.1
 VENV   := .venv
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
+INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check --constraint requirements.lock
 
 .DEFAULT_GOAL := help
 # The tests of one subject, in every layer: its folders, and its files in other folders.
 ROOM_TESTS = $(shell find tests -name 'test_*$(ROOM)*.py' -o -path '*/$(ROOM)/*' -name 'test_*.py')
 
-.PHONY: help setup demo up lab style check test quick room nightly sim chaos bench peers docs dist clean
+.PHONY: help setup demo up lab style check test quick room nightly sim chaos bench peers docs dist lock api clean
 
 help:  ## this list
 	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 10
 
 setup: $(STAMP)  ## create .venv with everything the other targets need
 
-$(STAMP): pyproject.toml
+$(STAMP): pyproject.toml requirements.lock
 	$(if $(PYTHON),,$(error Quorate needs Python 3.11 or newer with venv (Debian: apt install python3-venv). To name one: make PYTHON=/path/to/python3 $(MAKECMDGOALS)))
 	@$(BIN)/python $(IS_RIGHT) && $(BIN)/python -m pip --version >/dev/null 2>&1 || $(PYTHON) -m venv --clear $(VENV)
 	@echo "installing into $(VENV), which takes a minute ..."
 	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --upgrade 'pip>=25.1'
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable . --group dev
+	@$(INSTALL) --editable . --group dev
 	@touch $@
 
 demo: setup  ## three nodes, two workers, kill -9 of a worker and of the leader; exits 0 if nothing was lost
@@ -72,10 +73,24 @@ MARKS = not nightly$(if $(SLOW),, and not slow)
 
 test: style  ## make check and the tests, in 6 to 12 minutes; SLOW=yes adds the slow ones, as CI does
 	@echo "Running the checks and the tests. This takes $(if $(SLOW),10 to 20,6 to 12) minutes on two cores, depending on their speed."
-	@$(MAKE) $(SIDE_BY_SIDE) $(addprefix test-,$(TEST_PARTS)) check
+	@$(MAKE) $(SIDE_BY_SIDE) $(addprefix test-,$(MORE_PARTS) $(TEST_PARTS)) check
 
 test-%: setup
 	@echo "make $@$(if $(SLOW), SLOW=yes)"; $(PYTEST) -m "$(MARKS)" $(if $(filter $(IN_TWO_PROCESSES),$*),-n 2 --dist loadfile) $(TESTS_$*)
+
+# CI adds these two parts. `.ci/install newest lowest` installs what they need.
+test-newest:
+	@echo "make $@"; $(IN_MEMORY) build/newest/bin/python -m pytest --hypothesis-profile=ci -m "not nightly and not slow" tests/quorate
+
+# The tests that exercise the dependencies most: codecs, the HTTP server, time zones and metrics.
+TESTS_lowest = tests/api/http/test_api_msgpack_json.py tests/api/http/test_api_validation.py \
+	tests/api/workers/test_api_worker_stream.py tests/api/test_openapi_names.py \
+	tests/machine/test_golden_log.py tests/policy/timing/test_timing_zones.py tests/projections \
+	tests/test_fast_zlib.py tests/quorate/test_values.py tests/quorate/test_tasks.py \
+	tests/quorate/test_real_node.py tests/quorate/durable/test_event_loops.py
+test-lowest: setup
+	@test -d build/lowest || { echo 'The lowest versions are not installed. Run: .ci/install lowest'; exit 2; }
+	@echo "make $@"; PYTHONPATH="$(CURDIR)/build/lowest" $(PYTEST) -m "not nightly and not slow" $(TESTS_lowest)
 
 quick: style  ## ruff, and the tests of the state machine, actors, API and consensus, in 2 to 4 minutes
 	@$(MAKE) $(SIDE_BY_SIDE) test-api test-machine test-consensus IN_TWO_PROCESSES=api
@@ -101,15 +116,25 @@ peers: setup  ## the same work on other queues, side by side: ROUNDS=3 FILL=yes 
 	@$(BIN)/python -m bench.peers --rounds $(or $(ROUNDS),1) $(if $(ONLY),--only $(ONLY)) $(if $(FILL),--fill)
 
 docs: setup  ## build the manual as a site in build/site
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --group docs
+	@$(INSTALL) --group docs
 	@$(BIN)/python -m mkdocs build
 	@echo "To read it at http://127.0.0.1:8080, run: python3 -m http.server 8080 --bind 127.0.0.1 --directory build/site"
 
 dist: setup  ## build the wheel and the sdist in dist/, and try the wheel in a fresh virtual environment
-	@$(BIN)/python -m pip install --quiet --disable-pip-version-check --group dist
+	@$(INSTALL) --group dist
 	@rm -rf dist
 	@$(BIN)/python -m build
 	@$(BIN)/python tests/check_dist.py dist
+
+# This target does not depend on `setup`, which fails while the lock file contradicts pyproject.toml.
+lock:  ## update requirements.lock after a change of pyproject.toml; UPGRADE=yes takes the newest versions
+	@test -x build/lock/bin/uv || { $(PYTHON) -m venv build/lock && build/lock/bin/pip install --quiet --disable-pip-version-check 'uv>=0.9'; }
+	@build/lock/bin/uv pip compile --quiet --universal --python-version 3.11 --no-annotate --custom-compile-command 'make lock' \
+		$(if $(UPGRADE),--upgrade) pyproject.toml $(addprefix --group ,ci dist profile) --output-file requirements.lock
+
+api: setup  ## add new public names to the snapshot of the API, tests/quorate/released_names.txt
+	@$(INSTALL) --group sdk
+	@$(BIN)/python tests/quorate/test_released_names.py
 
 clean:  ## remove .venv and everything generated
 	rm -rf $(VENV) .demo .up .peers .mypy_cache .ruff_cache .pytest_cache .hypothesis build dist

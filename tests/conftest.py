@@ -21,15 +21,16 @@ from chaos.live import processes
 from quorate import pytest_plugin
 from quorate.clients.connection import default_retry_duration
 from quorate.clients.sync import LoopThread
+from tests.allowed_skips import pytest_make_collect_report, pytest_runtest_makereport
 from tests.clock_jumps import pytest_runtest_protocol
 from tests.databases import mariadb, mariadb_server, postgresql, postgresql_server
 from tests.e2e.forked_programs import forked
 from tests.stopped_clock import StoppedClock, clock_without_pauses
 
-# pytest finds these fixtures and this hook through the names that this module imports.
+# pytest finds these fixtures and hooks through the names that this module imports.
 __all__ = [
     "forked", "mariadb", "mariadb_server", "postgresql", "postgresql_server",
-    "pytest_runtest_protocol",
+    "pytest_make_collect_report", "pytest_runtest_makereport", "pytest_runtest_protocol",
 ]  # fmt: skip
 
 # Compiling all tests takes longer than running those of one subject, so bytecode is written even if

@@ -184,7 +184,9 @@ def test_profile_shares_exclude_waiting_for_the_disk() -> None:
     assert shares_of(samples) == {"node to node": 0.75, "ready queues": 0.25}
 
 
-@pytest.mark.skipif(not Path("/proc/self/schedstat").exists(), reason="needs Linux's /proc")
+@pytest.mark.skipif(
+    not Path("/proc/self/schedstat").exists(), reason="/proc has no scheduler statistics"
+)
 def test_cpu_time_of_this_process_grows_while_it_works() -> None:
     import os
 
@@ -193,7 +195,9 @@ def test_cpu_time_of_this_process_grows_while_it_works() -> None:
     assert (usage_of(os.getpid()) - before).loop_cpu_s > 0
 
 
-@pytest.mark.skipif(not Path("/proc/self/schedstat").exists(), reason="needs Linux's /proc")
+@pytest.mark.skipif(
+    not Path("/proc/self/schedstat").exists(), reason="/proc has no scheduler statistics"
+)
 def test_cpu_time_includes_children_that_have_exited() -> None:
     import os
     import subprocess

@@ -112,7 +112,9 @@ def test_forks_count_where_they_exceed_their_reserve(
     assert vitals.memory.is_exhausted == is_exhausted
 
 
-@pytest.mark.skipif(not Path("/proc/thread-self/children").exists(), reason="It needs Linux.")
+@pytest.mark.skipif(
+    not Path("/proc/thread-self/children").exists(), reason="/proc does not list children"
+)
 def test_pages_that_the_node_changes_after_a_fork_are_counted() -> None:
     data, (source, sink) = bytearray(b"x") * (30 << 20), os.pipe()
     if not (child := os.fork()):
