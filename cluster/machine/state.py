@@ -53,6 +53,8 @@ class State:
         self.data_folder: Callable[[], str | None] = _no_folder  # this node's: see `SplitOff`
         self.is_splitting = False  # tenants are leaving, and the node has not reacted yet
         self.is_split_off = False  # this replica is to found a new cell, and applies nothing more
+        # Only in the replay of `cluster.recovery`: the outcome that each new follow-up job got.
+        self.follow_up_causes: dict[int, bytes] | None = None
         self.level = BASE_LEVEL
         self.next_job_id = FIRST_ID
         self.next_worker_id = FIRST_ID

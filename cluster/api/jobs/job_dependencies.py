@@ -119,7 +119,7 @@ async def with_resolved_dependencies(
         return group
     for position, each in enumerate(group.depends_on):
         if each.job_id not in dependencies_by_id:
-            dependencies_by_id[each.job_id] = await _resolve_dependency(
+            dependencies_by_id[each.job_id] = await resolve_dependency(
                 services, each.job_id, position
             )
     return replace(
@@ -127,7 +127,7 @@ async def with_resolved_dependencies(
     )
 
 
-async def _resolve_dependency(services: Services, job_id: int, position: int) -> Dependency:
+async def resolve_dependency(services: Services, job_id: int, position: int) -> Dependency:
     try:
         view = await find_job_on_any_node(services, job_id)
     except ProblemError as problem:

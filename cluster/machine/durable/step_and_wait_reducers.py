@@ -317,7 +317,7 @@ def _open_wait(
         if retention.report_loss(state, row, wait):
             return Rejected.EVENTS_LOST
     table.open(row, wait if question is None else store_question(state, job, wait, question))
-    _deliver_past_event(state, row, row.waits[-1], effects)
+    deliver_past_event(state, row, row.waits[-1], effects)
     return 0
 
 
@@ -330,7 +330,7 @@ def _check_limits(table: Functions, row: Function, size: int, level: int) -> Rej
     return None if table.has_room(row, size, level) else Rejected.FULL
 
 
-def _deliver_past_event(state: State, row: Function, wait: Wait, effects: Effects) -> None:
+def deliver_past_event(state: State, row: Function, wait: Wait, effects: Effects) -> None:
     """End a new wait at once if one of its events has arrived since the job was created."""
     found = [event for name in wait.events if (event := next_event(state, row, name)) is not None]
     if found:

@@ -213,7 +213,7 @@ def send_message(state: State, command: SendMessage, effects: Effects) -> Result
     if is_new:
         rejection = mailbox_limit_refusal(state, None, command.queue, size)
     else:
-        rejection = _refusal(state, job_id, command.queue, size)
+        rejection = why_not_deliverable(state, job_id, command.queue, size)
     if rejection:
         return rejection
     if is_new:
@@ -248,7 +248,7 @@ def recipient(state: State, group: JobGroup) -> int:
     return 0 if has_ended and group.on_conflict == ON_CONFLICT_REPLACE else unique_record.job_id
 
 
-def _refusal(state: State, job_id: int, queue: str, size: int) -> Rejected | None:
+def why_not_deliverable(state: State, job_id: int, queue: str, size: int) -> Rejected | None:
     """Return why an existing job cannot take a message of this size, or None."""
     job = state.tables.jobs.get(job_id)
     if job is None:

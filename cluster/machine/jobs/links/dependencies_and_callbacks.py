@@ -152,7 +152,7 @@ def _link(state: State, group: LinkedGroup, ids: range, effects: Effects) -> Non
     waiting = Dependents(first, count, open_ids, group.run_at_ms, group.queue_timeout_ms)
     failed = next((each for each in ended_dependencies if each.status != "completed"), None)
     if failed is not None:
-        _skip(state, waiting, failed.reason, effects)
+        skip_dependents(state, waiting, failed.reason, effects)
     elif open_ids:
         table.put(waiting)
     else:
@@ -170,7 +170,7 @@ def dependency_ended(
     row = table.get(watcher.id)
     table.drop(row)
     if finished.job.state != lifecycle.COMPLETED:
-        _skip(state, row, root_cause(finished), effects)
+        skip_dependents(state, row, root_cause(finished), effects)
         return
     open_ids = tuple(job_id for job_id in row.open if job_id != finished.job.id)
     if open_ids:
@@ -241,7 +241,7 @@ def _release(state: State, row: Dependents, effects: Effects) -> None:
             extra.expire_timer = state.timers.add(extra.expires_at_ms, EXPIRE, [job.id])
 
 
-def _skip(state: State, row: Dependents, reason: str, effects: Effects) -> None:
+def skip_dependents(state: State, row: Dependents, reason: str, effects: Effects) -> None:
     undo_log, waiting = state.tables.undo_log, _take_waiting_jobs(state, row)
     if undo_log.current_entry_id:
         run_to_end(undo_log.record_live(state, jobs := [*waiting], [row]))
@@ -334,6 +334,9 @@ def create_callbacks(
 
 def _group_of(state: State, callback: Callback, outcomes: Iterable[bytes]) -> JobGroup:
     now_ms, wait_ms, total_ms = state.now_ms, callback.queue_timeout_ms, callback.total_timeout_ms
+    if state.follow_up_causes is not None:
+        outcomes = [*outcomes]
+        state.follow_up_causes.update(enumerate(outcomes, state.next_job_id))
     return JobGroup(
         callback.spec,
         [
