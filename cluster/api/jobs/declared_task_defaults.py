@@ -52,6 +52,11 @@ JOBS_AT_ONCE = 100
 NO_LIMIT = 1 << 62
 
 _options_of = attrgetter(*OPTIONS)
+# The values of these fields differ from job to job, and do not affect the defaults.
+_PER_JOB = ("payload", "unique_key", "traceparent", "keys", "description", "metadata")
+_shared_fields = attrgetter(
+    *(name for name in JobRequest.__struct_fields__ if name not in _PER_JOB)
+)
 _name_of = attrgetter("name")
 
 
@@ -246,7 +251,7 @@ def _apply_changes(request: Any, changes: dict[str, Any]) -> Any:
         return request
     if isinstance(request, LaterRequest) or changes.keys() <= set(request.__struct_fields__):
         return replace(request, **changes)
-    return JobRequest(**{**asdict(request), **changes})  # it was read as a type with few fields
+    return JobRequest(**asdict(request) | changes)  # it was read as a type with few fields
 
 
 def _changes(
@@ -377,14 +382,24 @@ def batch_with_defaults(
         items = [*items.as_requests()]
     previous_options: Any = None
     changes: dict[str, Any] = {}
+    principal = PRINCIPAL.get()
     for position, job in enumerate(items):
         if position % JOBS_AT_ONCE == 0:
             yield
         if isinstance(job, ProblemError):
             continue
-        # The queue may depend on the unique key only where such keys count per queue.
-        key = job.unique_key if PRINCIPAL.get().queues and job.queue is UNSET else None
-        options = replace(job, payload=UNSET, unique_key=key)
+        queue = ""  # The queue may depend on the unique key only where such keys count per queue.
+        if principal.queues and job.unique_key and job.queue is UNSET and job.name:
+            variants = declared_variants(services, principal.tenant, job.name)
+            queue = _queue_with_key(services, job.name, variants, job.unique_key)
+        key_names = job.keys and [*job.keys]
+        options = (
+            _shared_fields(job),
+            queue,
+            key_names,
+            job.description is None,
+            job.metadata is None,
+        )
         if options != previous_options:
             previous_options, changes = options, _changes(services, job, ())
         items[position] = _apply_changes(job, changes)

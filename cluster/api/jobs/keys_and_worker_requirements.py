@@ -5,7 +5,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from operator import attrgetter
-from typing import Any, cast
 
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.errors import ProblemError
@@ -17,13 +16,13 @@ from cluster.machine.workers.job_requirements import AMOUNT_SCALE, Wants, releas
 from quorate.wire.jobs import JobChangesRequest, JobPatchRequest, JobRequest
 from quorate.wire.parsing.app_release_label import ANY, RELEASE_LABEL, SAME
 from quorate.wire.parsing.job_fields import LaterRequest
-from quorate.wire.parsing.name_validation import is_printable
 
-CHARACTERS_AT_ONCE = 1 << 20
-NEEDS = "keys", "costs", "resources", "requires", "avoids", "prefers", "release"
+PLACEMENT = Wants.__struct_fields__
+NEEDS = ("keys", "costs", *PLACEMENT, "release")
 SIDE_TABLE_FIELDS = (*NEEDS, "description", "metadata")
 _side_table_values, _NONE = attrgetter(*SIDE_TABLE_FIELDS), (None,) * len(SIDE_TABLE_FIELDS)
 _needs, _NO_NEEDS = attrgetter(*NEEDS), (None,) * len(NEEDS)
+_placement, _NO_PLACEMENT = attrgetter(*PLACEMENT), (None,) * len(PLACEMENT)
 
 Keyed = LaterRequest | JobPatchRequest
 
@@ -60,64 +59,14 @@ def transpose_keys(keys: Sequence[Mapping[str, str]]) -> Yielding[dict[str, list
     return columns
 
 
-def take_keys(
-    requests: Sequence[JobRequest | ProblemError],
-) -> Yielding[dict[int, Any]]:
-    """Removes the keys from the requests and returns them by position, so that the jobs can share a
-    group. Returns {} and changes nothing if the jobs may have other requirements, differ in their
-    key names, or have values that must be checked individually."""
-    if not are_fast_decoded(requests):
-        return {}
-    jobs = cast(Sequence[JobRequest], requests)
-    if not jobs[0].keys or None in (keys := [job.keys for job in jobs]):
-        return {}
-    columns = (yield from transpose_keys(cast(list[Mapping[str, str]], keys))) or {}
-    for name, values in columns.items():
-        yield
-        text = "|".join([name, *values])
-        if len(text) > CHARACTERS_AT_ONCE or not text.isprintable() or text != text.strip():
-            return {}
-        if " |" in text or "| " in text:
-            return {}
-    if not columns:
-        return {}
-    yield
-    for job in jobs:
-        job.keys = None
-    return dict(enumerate(keys))
-
-
-def are_valid_keys(keys: Mapping[str, str]) -> bool:
-    """Returns whether `keys` is not empty and all of its names and values are valid."""
-    for name, value in keys.items():
-        if (
-            not (is_printable(name) and is_printable(value))
-            or value != value.strip()
-            or name != name.strip()
-        ):
-            return False
-    return bool(keys)
-
-
-def only_keys(request: JobRequest) -> dict[str, str] | None:
-    """Returns the request's keys if they are valid and it has no requirements or notes."""
-    keys, request.keys = request.keys, None
-    has_key_options = has_side_table_fields(request)
-    request.keys = keys
-    return None if has_key_options or keys is None or not are_valid_keys(keys) else keys
-
-
-def clear_side_table_fields(request: JobRequest) -> None:
-    """Clears the request's keys, requirements and notes, so that it can be compared for
-    grouping."""
-    for name in SIDE_TABLE_FIELDS:
-        if getattr(request, name) is not None:  # Reduced-field requests lack some fields.
-            setattr(request, name, None)
-
-
 def keys_of(request: Keyed) -> KeySet | None:
     """Returns the request's keys and worker requirements, or None. Raises ProblemError."""
-    keys, wants = job_keys_of(request.keys or {}, request.costs or {}), requirements_of(request)
+    return key_set_of(request, requirements_of(request))
+
+
+def key_set_of(request: Keyed, wants: Wants | None) -> KeySet | None:
+    """Returns the request's keys with requirements that are already validated."""
+    keys = job_keys_of(request.keys or {}, request.costs or {})
     return KeySet(keys, wants) if keys or wants is not None else None
 
 
@@ -165,6 +114,8 @@ def key_set_of_clone(view: JobView, changes: JobChangesRequest) -> KeySet | None
 
 def requirements_of(request: Keyed) -> Wants | None:
     """Returns the request's worker requirements, or None if it has none. Raises ProblemError."""
+    if _placement(request) == _NO_PLACEMENT and getattr(request, "release", None) is None:
+        return None
     resources, requires = request.resources or {}, request.requires or {}
     avoids = request.avoids or {}
     if isinstance(request, JobRequest | JobPatchRequest) and (
@@ -177,7 +128,7 @@ def requirements_of(request: Keyed) -> Wants | None:
                 f"/avoids/{name}",
                 "the job both requires and avoids this label, so no worker can run it",
             )
-    for field in ("resources", "requires", "avoids", "prefers"):
+    for field in PLACEMENT:
         for name, value in (getattr(request, field) or {}).items():
             check_label(name, f"/{field}")
             if isinstance(value, str):

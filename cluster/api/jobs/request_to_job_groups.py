@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Generator, Sequence
 from datetime import datetime
+from typing import cast
 
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
@@ -16,14 +17,10 @@ from cluster.api.access.queue_scope import require_queue_access
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.errors import ProblemError, enforce_rules
 from cluster.api.http.request_body_decoding import BodyDecoder, encode_json
-from cluster.api.jobs.description_and_metadata import keys_and_notes_of, notes_of
+from cluster.api.jobs.description_and_metadata import notes_of
 from cluster.api.jobs.job_options import priority_of, spec_of, to_ms
 from cluster.api.jobs.keys_and_worker_requirements import (
-    are_valid_keys,
-    clear_side_table_fields,
-    has_side_table_fields,
     keys_of,
-    only_keys,
 )
 from cluster.api.jobs.lookup_and_listing import parse_job_id
 from cluster.api.jobs.many.batch_body import (
@@ -333,9 +330,9 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
     """
     grouped = GroupedBatch()
     errors, unchecked_max = grouped.errors, min(settings.payload_max_bytes, SHALLOW_BYTES)
-    if (homogeneous := (yield from take_homogeneous(grouped, requests, unchecked_max))) is not None:
-        return _group_homogeneous(grouped, *homogeneous, now_ms, settings)
-    requests = requests.as_requests() if isinstance(requests, CompactBatch) else requests
+    requests, texts = yield from take_homogeneous(grouped, requests, unchecked_max)
+    if texts is not None:
+        return _group_homogeneous(grouped, cast(JobRequest, requests[0]), texts, now_ms, settings)
     head: JobRequest | None = None
     payloads: list[bytes] = []
     keys: list[str] | None = None
@@ -353,25 +350,9 @@ def group_jobs(  # noqa: PLR0912, PLR0915 - a call more would cost each job
         if key is not None:
             request.unique_key = "+"
         if request != head:
-            fits_group, job_keys = False, request.keys
+            fits_group = False
             if request.traceparent is not None:
                 payload = _with_origin(payload, request)
-                fits_group = job_keys is None and request == head
-            if job_keys is not None:
-                request.keys = None  # usually only the keys differ
-                fits_group = request == head and are_valid_keys(job_keys)
-            if fits_group and job_keys is not None:
-                work_bytes += PRIORITY_COSTS_BYTES * len(job_keys)
-                grouped.keys[position] = job_keys
-            elif job_keys is not None or has_side_table_fields(request):
-                request.keys = job_keys
-                try:
-                    work_bytes += GROUP_COSTS_BYTES
-                    grouped.keys[position] = only_keys(request) or keys_and_notes_of(request)
-                except ProblemError as error:
-                    errors[position] = error
-                    continue
-                clear_side_table_fields(request)
                 fits_group = request == head
             if (
                 not fits_group

@@ -12,8 +12,8 @@ import pytest
 from cluster.api.access.principals import ANYBODY, PRINCIPAL
 from cluster.api.errors import ProblemError
 from cluster.api.jobs import request_to_job_groups
-from cluster.api.jobs.description_and_metadata import KeysAndNotes, encode_notes
-from cluster.api.jobs.keys_and_worker_requirements import job_keys_of
+from cluster.api.jobs.description_and_metadata import KeysAndNotes, encode_notes, notes_of
+from cluster.api.jobs.keys_and_worker_requirements import job_keys_of, keys_of
 from cluster.api.jobs.many import batch_body as alike
 from cluster.api.jobs.many.batch_body import GroupedBatch, decode_batch
 from cluster.api.jobs.many.batch_submission import accepted_response
@@ -30,7 +30,10 @@ FIELDS: dict[str, list[Any]] = {
     "priority": [5, 1],
     "tags": [["a"]],
     "unique_key": ["u1"],
-    "keys": [{"customer": "c1"}, {}],
+    "keys": [{"customer": "c1"}, {}, {"region": "eu"}, {"customer": "c1 "}],
+    "costs": [{"customer": 2}],
+    "requires": [{"zone": "eu"}, {"zone": "us"}, {}],
+    "avoids": [{"zone": "eu"}],
     "description": ["why"],
     "metadata": [{"order": "1"}, {}, {"a:b": "1"}],
     "delay_seconds": [5],
@@ -118,6 +121,18 @@ def test_keys_and_notes_of_a_job_are_the_same_alone_and_in_a_batch() -> None:
             assert (at in together.errors) == (0 in alone.errors)
             if at not in together.errors:
                 assert beside(together, at) == beside(alone, 0)
+                request = request_to_job_groups.decode_job(json.dumps(job).encode(), None)
+                assert beside(together, at) == (keys_of(request), notes_of(request))
+
+
+@pytest.mark.parametrize("noted", [0, 4_999])
+def test_a_long_batch_keeps_keys_and_notes_that_only_one_part_has(noted: int) -> None:
+    """The parts of a long body are decoded to different types."""
+    jobs = [{"name": "mail", "payload": "x" * 200, "keys": {"c": f"{n}"}} for n in range(5_000)]
+    jobs[noted]["metadata"] = {"order": "1"}
+    keys = KeySet(job_keys_of({"c": f"{noted}"}, {}))
+    found = grouped(json.dumps(jobs).encode())
+    assert beside(found, noted) == (keys, encode_notes(None, {"order": "1"}))
 
 
 @pytest.mark.parametrize("count", [1, 12])

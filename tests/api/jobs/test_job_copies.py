@@ -230,6 +230,17 @@ async def task_defaults(call: Caller, job: Body) -> None:
     await call("jobs", {"name": "t"})
 
 
+async def task_defaults_in_batch(call: Caller, job: Body) -> None:
+    """The last job must not get the defaults that were computed for the jobs before it."""
+    await declare(call, job)
+    own: list[Body] = [{"metadata": {}}, {"description": "own"}, {"keys": {"own": "1"}}]
+    stored = []
+    for fields in own:
+        await call("jobs/batch", [{"name": "t", **fields}, {"name": "t"}])
+        stored.append(call.newest_job())
+    assert stored == stored[:1] * len(own)
+
+
 async def task_defaults_in_schedule(call: Caller, job: Body) -> None:
     await call("schedules/a", {"name": "t", **YEARLY}, "PUT")
     await declare(call, job)
@@ -278,6 +289,7 @@ WAYS = [
     Way(patched_schedule, LATER),
     Way(exported_schedule, LATER),
     Way(task_defaults, DECLARED),
+    Way(task_defaults_in_batch, {*DECLARED} - {"locks"}),
     Way(task_defaults_in_schedule, DECLARED),
     Way(event_rule, {*StartedRequest.__struct_fields__} - UNIQUE - {"payload", "command"}),
     Way(template),

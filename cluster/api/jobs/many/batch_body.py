@@ -31,11 +31,10 @@ from cluster.api.http.request_body_decoding import (
     validation_problem,
 )
 from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes
-from cluster.api.jobs.description_and_metadata import take_notes
+from cluster.api.jobs.description_and_metadata import take_keys_and_notes
 from cluster.api.jobs.keys_and_worker_requirements import (
     are_fast_decoded,
     has_side_table_fields,
-    take_keys,
 )
 from cluster.api.msgpack_to_json import to_json
 from cluster.machine.base.yielding_generators import Yielding
@@ -126,22 +125,27 @@ class CompactBatch:
 
 def take_homogeneous(
     grouped: GroupedBatch, requests: Requests | CompactBatch, bytes_max: int
-) -> Yielding[tuple[JobRequest, list[bytes]] | None]:
-    """Returns the shared request and the payloads of a homogeneous batch, and stores the jobs' keys
-    and notes in `grouped`. Returns None if any job must be checked individually."""
+) -> Yielding[tuple[Requests, list[bytes] | None]]:
+    """Moves the jobs' keys and notes to `grouped`. Returns the requests, with errors in place of
+    invalid ones. If the batch is homogeneous, also returns its payloads, and only the first request
+    counts."""
+    errors: dict[int, ProblemError] = {}
     if isinstance(requests, CompactBatch):
-        heads, texts = [requests.head], requests.texts(bytes_max)
-        if texts is None or not are_fast_decoded(heads) or heads[0].unique_key is not None:
-            return None
-        attachments = yield from take_notes(heads, (yield from take_keys(heads)))
-        if has_side_table_fields(heads[0]):
-            return None
-        grouped.keys = dict.fromkeys(range(len(texts)), attachments[0]) if attachments else {}
-        return heads[0], texts
-    if (texts := take_payloads(requests, bytes_max)) is None:
-        grouped.keys = yield from take_notes(requests, (yield from take_keys(requests)))
-        texts = take_payloads(requests, bytes_max) if grouped.keys else None
-    return None if texts is None else (cast(JobRequest, requests[0]), texts)
+        heads = [requests.head]
+        if has_side_table_fields(requests.head):
+            shared = yield from take_keys_and_notes(heads, errors)
+            if errors:
+                return [errors[0]] * len(requests), None
+            grouped.keys = dict.fromkeys(range(len(requests)), shared[0]) if shared else {}
+        is_plain = are_fast_decoded(heads) and requests.head.unique_key is None
+        texts = requests.texts(bytes_max) if is_plain else None
+        return (requests.as_requests() if texts is None else heads), texts
+    if (texts := take_payloads(requests, bytes_max)) is not None:
+        return requests, texts
+    grouped.keys = yield from take_keys_and_notes(requests, errors)
+    if errors:
+        return [errors.get(position, each) for position, each in enumerate(requests)], None
+    return requests, take_payloads(requests, bytes_max) if grouped.keys else None
 
 
 def take_payloads(requests: Requests, bytes_max: int) -> list[bytes] | None:
