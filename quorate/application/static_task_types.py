@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-    from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypedDict, TypeVar, overload
+    from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
 
     from ..clients.durations import Duration
     from ..clients.handle import Handle
-    from ..clients.job_request_builder import JobRequest, Priority, Retry, Successor
+    from ..clients.job_request_builder import JobOptions, JobRequest, Successor
     from ..clients.sync import SyncHandle
     from .context import Context
     from .durable.sync_context import SyncContext
@@ -98,19 +98,11 @@ if TYPE_CHECKING:
             self, function: Callable[[list[A]], list[R]], /
         ) -> BatchTask[R, Callable[[A], R]]: ...
 
-    class TaskOptions(TypedDict, total=False):
+    class TaskOptions(JobOptions, total=False):
         """The keyword options of `app.task`."""
 
-        queue: str | None
-        priority: Priority | None
-        max_retries: int | None
-        retry: Retry | str | Mapping[str, Any] | None
-        timeout: Duration | None
-        total_timeout: Duration | None
-        queue_timeout: Duration | None
         kind: Kind | None
         runs_in: Mapping[str, Any] | None
-        tags: Sequence[str] | None
         keys: Mapping[str, Any] | None
         costs: Mapping[str, Any] | None
         resources: Mapping[str, float] | None

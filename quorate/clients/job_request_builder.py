@@ -59,14 +59,14 @@ class Retry(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 class JobOptions(TypedDict, total=False):
     """The basic options of a job: queue, priority, retries, timeouts and tags."""
 
-    queue: str
-    priority: Priority
-    max_retries: int
-    retry: Retry | str | Mapping[str, Any]
-    timeout: Duration
-    total_timeout: Duration
-    queue_timeout: Duration
-    tags: Sequence[str]
+    queue: str | None
+    priority: Priority | None
+    max_retries: int | None
+    retry: Retry | str | Mapping[str, Any] | None
+    timeout: Duration | None
+    total_timeout: Duration | None
+    queue_timeout: Duration | None
+    tags: Sequence[str] | None
 
 
 class NeedsOptions(JobOptions, total=False):
@@ -288,20 +288,17 @@ Dependencies = str | HasId | Iterable[str | HasId]
 _check_json_syntax = msgspec.json.Decoder(msgspec.Raw).decode
 _encoder = msgspec.json.Encoder(enc_hook=to_plain)
 
-# Python option -> (field on the wire, conversion)
-_PASS_THROUGH_OPTIONS = (
-    "queue", "priority", "max_retries", "on_conflict", "keys", "costs", "resources", "requires",
-    "avoids", "prefers", "description", "metadata",
-)  # fmt: skip
-DURATION_FIELDS = {
-    "delay": "delay_seconds",
-    "delay_max": "delay_max_seconds",
-    "timeout": "timeout_seconds",
-    "total_timeout": "total_timeout_seconds",
-    "queue_timeout": "queue_timeout_seconds",
-    "key_ttl": "unique_ttl_seconds",
+# An option for which there is a field `<option>_seconds` is a duration. Any other option is sent
+# unchanged as the field of the same name, unless `option_fields` converts it.
+DURATION_FIELDS = {"key_ttl": "unique_ttl_seconds"} | {
+    option: f"{option}_seconds"
+    for option in SubmitOptions.__annotations__
+    if f"{option}_seconds" in JobRequest.__struct_fields__
 }
 _TIMESTAMP_OPTIONS = ("run_at", "expires_at")
+_PASS_THROUGH_OPTIONS = (SubmitOptions.__annotations__.keys() & JobRequest.__struct_fields__) - {
+    *_TIMESTAMP_OPTIONS, "tags", "locks", "depends_on", "on_success", "on_failure", "retry",
+}  # fmt: skip
 _HINTS = {
     "cache": " here: only jobs that your code submits are cached",
     "outbox": ": give it to submit or submit_many of a task or an application",

@@ -13,6 +13,9 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from types import MappingProxyType
 
+from quorate.application import submit_type_overloads
+from quorate.clients.job_request_builder import SubmitOptions
+
 ROOT = Path(__file__).parents[2]
 TARGET = ROOT / "quorate/clients/sync_types.py"
 CALLS = ROOT / "quorate/application/durable/context_methods.py"
@@ -27,6 +30,7 @@ HOMES = {
 }
 METHODS = {"list", "set"}
 NO_BASES = {"Generic", "Protocol"}
+OVERLOADS = Path(submit_type_overloads.__file__)
 HEAD = '''"""`Client` with blocking methods. Made by tests/quorate/make_sync_types.py."""
 
 '''
@@ -260,6 +264,20 @@ def plain_calls() -> str:
     )
 
 
+def submit_overloads() -> str:
+    """Returns the text of `submit_type_overloads.py`, with overloads for any new job option."""
+    source = OVERLOADS.read_text(encoding="utf-8")
+    last = "        @overload\n        def __call__(self: SubmitCall[F, X], a: ArgumentOf"
+    for option, hint in SubmitOptions.__annotations__.items():
+        if f", {option}: " not in source:
+            kind = hint.__forward_arg__.replace("Duration", "Time")
+            for start in ("One[A, X], a: A = ..., /, *", "Two[A, B, X], a: A, b: B, /, *d: Any"):
+                call = f"def __call__(self: {start}, {option}: {kind}, **c: Any) -> X: ..."
+                source = source.replace(last, f"        @overload\n        {call}\n{last}")
+    return source
+
+
 if __name__ == "__main__":
+    OVERLOADS.write_text(submit_overloads(), encoding="utf-8")
     TARGET.write_text(text(), encoding="utf-8")
     PLAIN_CALLS.write_text(plain_calls(), encoding="utf-8")

@@ -224,3 +224,5 @@ def test_the_generated_types_of_the_blocking_client_are_current() -> None:
     assert make_sync_types.TARGET.read_text(encoding="utf-8") == make_sync_types.text()
     made = make_sync_types.PLAIN_CALLS.read_text(encoding="utf-8")
     assert made == make_sync_types.plain_calls()
+    overloads = make_sync_types.OVERLOADS.read_text(encoding="utf-8")
+    assert overloads == make_sync_types.submit_overloads()

@@ -539,9 +539,9 @@ class VersionConverter:
     def schedule(self, fields: dict[str, Any], settings: Settings) -> Any:
         """Returns the schedule's request under the new version. Raises Unfit and ProblemError."""
         assert self._schedule is not None
-        request_fields = self._schedule.convert_request(fields, settings)
-        request_fields.pop("id", None)
-        return decode_request("schedule", request_fields)
+        converted = self._schedule.convert_request(fields, settings)
+        converted.pop("id", None)
+        return decode_request("schedule", converted)
 
 
 def _as_integer(value: Any) -> Any:
