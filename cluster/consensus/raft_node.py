@@ -33,6 +33,7 @@ from .members.member_list import NO_MEMBERS, MemberList, VoterStatus
 from .members.refused_connection_messages import explain_refusal
 from .members.run_membership_change import RETRY_S, change_members
 from .network.listener import split_address
+from .network.mesh import Mesh
 from .public_types import (
     ConsensusConfig,
     ConsensusError,
@@ -52,6 +53,7 @@ from .public_types import (
 from .pysyncobj_patches import now
 from .pysyncobj_safety_guards import SafetyGuards
 from .raft_protocol import RaftCore
+from .regions.emptied_node_fencing import EmptiedNodeFencing
 from .replication.leadership_transfer import transfer_leadership, transfer_or_step_down
 from .replication.replicator import call_after_delay
 from .snapshots.file import SnapshotFile
@@ -312,7 +314,7 @@ class Consensus:
             later=call_after_delay,
         )
         core.on_diverged = folder.mark_diverged
-        core.regions.fencing.mark_folder = folder.fence
+        self._attach_fencing(core, identity, folder)
         core.regions.placement.meta_of = self._mesh.meta
         if isinstance(self._machine, KnowsRegions):
             core.regions.attach_machine(self._machine)
@@ -335,6 +337,13 @@ class Consensus:
         core.replicator.on_suspect_snapshot = self._snapshotter.verify_rejected
         if snapshot is not None:
             self._snapshotter.record_newest(snapshot)
+
+    def _attach_fencing(self, core: RaftCore, identity: FolderIdentity, folder: DataFolder) -> None:
+        core.regions.fencing.mark_folder = folder.fence
+        if isinstance(self._mesh, Mesh):
+            fencing = EmptiedNodeFencing(core, identity, folder)
+            self._mesh.complete_hello = fencing.complete_hello
+            self._mesh.stop_if_replaced = fencing.stop_if_replaced
 
     async def stop(self) -> None:
         """Fail pending proposals, flush the journal and close everything. This is idempotent."""
@@ -546,12 +555,12 @@ class Consensus:
         this, and it need not hold the lease. Errors are as for `add_member`.
 
         A failover waits for the lease only if one of its voters knows it. So this returns only when
-        a majority of every region has the new period on disk. Lifting the lease does not wait."""
+        a majority of the successor has the new period on disk. Lifting the lease does not wait."""
         core, deadline = self._require_running(), now() + timeout_ms / 1000
         change = functools.partial(core.regions.set_lease, lease_ms)
         await change_members(core, self.wake, change, timeout_ms)
         index, term = core.member_tracker.index, core.engine.term
-        while lease_ms and (unaware := core.regions.members_lacking(index)):
+        while lease_ms and (unaware := core.regions.members_lacking(index, core.lease.regions())):
             await asyncio.sleep(RETRY_S)
             is_leading = core.engine.is_leader and core.engine.term == term and not core.halted
             if not is_leading or now() > deadline:
@@ -581,6 +590,12 @@ class Consensus:
         return await fail_over(
             core, region, ignore_obstacles=ignore_obstacles, at_ms=at_ms, by=by, approve=approve
         )
+
+    async def preview_failover(self, region: str, *, ignore_obstacles: bool) -> FailoverResult:
+        """Return what `fail_over` would do, and change nothing. Raises MembershipError."""
+        from .regions.failover import preview
+
+        return await preview(self._require_running(), region, ignore_obstacles=ignore_obstacles)
 
     def _require_running(self) -> RaftCore:
         if self._running_core is None:

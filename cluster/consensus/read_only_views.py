@@ -52,6 +52,15 @@ def regions_of(consensus: Consensus) -> RegionCoordinator | None:
     return core.regions if core is not None and core.regions.is_in_use else None
 
 
+def other_clusters(consensus: Consensus) -> list[str]:
+    """Return the addresses of present or left-out members at which another cluster has answered."""
+    if (core := consensus._core) is None:
+        return []
+    guests = core.regions.layout.guests
+    peers = (peer for peer in core.member_tracker.peers_to_connect if peer not in guests)
+    return [*filter(core.doubts.is_other_cluster, peers)]
+
+
 def applied_members(consensus: Consensus) -> MemberList:
     """Return the last configuration that this node applied. It is committed but may be stale."""
     core = consensus._core

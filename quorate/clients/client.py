@@ -263,9 +263,11 @@ class Client:
         await switch_to_loop()
         return await switch_over(self, region, timeout_seconds)
 
-    async def fail_over(self, region: str, *, force: bool = False) -> dict[str, Any]:
+    async def fail_over(
+        self, region: str, *, force: bool = False, dry_run: bool = False
+    ) -> dict[str, Any]:
         """Makes the standby `region` the primary after the loss of the primary region. Writes that
-        the standby lacks are lost, and the result describes them.
+        the standby lacks are lost, and the result describes them. `dry_run` changes nothing.
 
         Raises:
             Conflict: The failover would be unsafe, for example because the primary still answers.
@@ -273,7 +275,7 @@ class Client:
         from .switchover_and_failover import fail_over
 
         await switch_to_loop()
-        return await fail_over(self, region, force=force)
+        return await fail_over(self, region, force=force, dry_run=dry_run)
 
     async def upgrade(self, to: int | None = None, *, dry_run: bool = False) -> dict[str, Any]:
         """Raises the feature level to `to`, or to the highest level that any node supports. This

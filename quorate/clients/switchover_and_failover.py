@@ -41,7 +41,9 @@ async def switch_over(client: Client, region: str, timeout_seconds: float = 60.0
             raise NotCaughtUp(
                 f"the wait timed out, and the switchover to the region {region} is not finished. "
                 "The cluster continues the switchover: check in `quorate cluster members` that "
-                "all members of that region are connected"
+                "all members of that region are connected. If that region is lost and the "
+                "cluster has no leader, stop that region's nodes, and run `quorate cluster "
+                "failover --to OLD_REGION --force`"
             )
         await asyncio.sleep(POLL_SECONDS)
 
@@ -149,7 +151,9 @@ def _lease_seconds(view: View) -> float:
     return (view.get("regions") or {}).get("lease_seconds") or 0.0
 
 
-async def fail_over(client: Client, region: str, *, force: bool = False) -> View:
+async def fail_over(
+    client: Client, region: str, *, force: bool = False, dry_run: bool = False
+) -> View:
     """Makes the standby in `region` the primary, and returns the node's description of the loss.
     Raises Conflict if that would be unsafe."""
     refusals: dict[str, QuorateError] = {}
@@ -179,9 +183,10 @@ async def fail_over(client: Client, region: str, *, force: bool = False) -> View
             f"--to {region}`. If not, stop the primary's nodes first, or accept with --force that "
             "both regions run jobs until the network is back"
         )
+    body = {"to": region, "force": force} | ({"dry_run": True} if dry_run else {})
     async with single_node_client(client, url) as node_client:
         response: View = await node_client.transport.json(
-            "POST", "/v1/cluster/failover", {"to": region, "force": force},
+            "POST", "/v1/cluster/failover", body,
             replayable=False, answer_seconds=FAILOVER_SECONDS + 3 * lease_seconds,
         )  # fmt: skip
     return response

@@ -15,7 +15,7 @@ from io import StringIO
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock, patch
 
 import pytest
 from msgspec.structs import replace
@@ -26,7 +26,7 @@ from cluster.api.workflows.rebuild_submit_request import rebuild_request
 from cluster.backup.open_compressed_backup import open_backup_file
 from cluster.backup.restore import restore
 from cluster.consensus import MembershipError
-from cluster.consensus.members.member_list import after_failover, config_entry
+from cluster.consensus.members.member_list import Member, MemberList, after_failover, config_entry
 from cluster.consensus.members.regions_and_generations import FailoverRecord, RegionLayout
 from cluster.consensus.read_only_views import applied_members, regions_of
 from cluster.consensus.regions import failover, lease, switchover_decisions
@@ -323,6 +323,82 @@ async def test_the_old_primary_of_an_interrupted_switchover_does_not_fail_over(
     assert (await fail_over(site.client, "us"))["failover"]["generation"] == 1
 
 
+@pytest.mark.parametrize("has_other_peers", [False, True])
+async def test_an_emptied_node_of_the_old_primary_is_fenced_until_it_joins(
+    site: Site, has_other_peers: bool
+) -> None:
+    primary, standby = [await site.start(each, cluster_secret="s" * 20) for each in ("eu", "us")]
+    await primary.stop()
+    await fail_over(site.client, "us")
+    address, peers = primary.settings.advertise, (f"127.0.0.1:{free_port()}",) * has_other_peers
+    emptied = replace(primary.settings, data=site.folder / "emptied", peers=peers)
+    await start_and_be_fenced(site, Mock(settings=emptied))
+    with pytest.raises(NodeStartError, match="started as a new cluster"):
+        await site.run(emptied)
+    await until(lambda: f"another cluster has answered at {address}" in warnings_of(standby))
+    assert "is not connected" in (await site.command("add", address, "--learner"))[2]
+    peers = (standby.settings.advertise,)
+    joined = await site.run(replace(emptied, data=site.folder / "new", join=True, peers=peers))
+    await until(lambda: region_of(joined) == "eu" and not warnings_of(standby))
+
+
+async def test_only_the_successor_counts_for_the_lease(site: Site) -> None:
+    primary, successor, other = [await site.start(region) for region in ("eu", "us", "ap")]
+    await other.stop()
+    await primary.raft.consensus.set_lease(1_000, 30_000)
+    held = regions_of(primary.raft.consensus).lease
+    first_end = held._expires_at
+    await until(lambda: held._expires_at > first_end + 1)
+    await site.client.submit("t")
+    await successor.stop()
+    await until(lambda: primary.raft.lacks_lease)
+
+
+async def test_a_standby_below_its_feature_level_is_reported(site: Site) -> None:
+    primary = await site.start("eu", feature_level_max=11)
+    assert not warnings_of(primary)
+    address, peers = f"127.0.0.1:{free_port()}", (primary.settings.advertise,)
+    await site.run(
+        Settings(
+            http=f"127.0.0.1:{free_port()}", listen=address, data=site.folder / "us", region="us",
+            join=True, peers=peers, drain_seconds=0.1,
+        )
+    )  # fmt: skip
+    await site.client.members.add(address, learner=True)
+    await until(lambda: all("needs feature level 12" in warnings_of(n) for n in site.nodes))
+
+
+async def test_a_dry_run_counts_the_silence_from_before_a_restart(site: Site) -> None:
+    primary, standby = await site.start("eu"), await site.start("us")
+    await site.client.submit("t")
+    await until(lambda: standby.raft.state.totals.submitted)
+    await standby.stop()
+    await primary.stop()
+    replicated_ms, standby = standby.raft.state.now_ms, await site.run(standby.settings)
+    with patch.object(standby.services, "clock", Mock(now_ms=lambda: replicated_ms + 900_000)):
+        code, preview, _ = await site.command("failover", "--to", "us", "--dry-run")
+    assert (code, preview["dry_run"], round(preview["silent_seconds"], -2)) == (0, True, 900)
+    assert standby.raft.consensus.term < 10**10
+    done = await fail_over(site.client, "us")
+    assert done["failover"]["last_index"] == preview["failover"]["last_index"]
+
+
+def test_a_switchover_promotes_and_demotes_in_turn_while_the_target_is_healthy() -> None:
+    ids = [f"{region}{number}" for region in ("eu", "us") for number in range(3)]
+    members = tuple(Member(each, "voter" if each < "us" else "learner") for each in ids)
+    layout = RegionLayout(tuple((each, each[:2]) for each in ids), moving_to="us")
+    placement = switchover_decisions.RegionPlacement(MagicMock(), Mock(), Mock())
+    placement._config = Mock(node_id="eu0")
+    tracker = placement._member_tracker = Mock(current=MemberList(1, members, layout=layout))
+    votes = []
+    while (following := placement._next_configuration()) is not None:
+        with patch.object(placement, "is_healthy", lambda each: each != "us0"):
+            assert placement._next_configuration() is None
+        tracker.current = following
+        votes.append("".join(each[0] for each in following.voters))
+    assert votes == ["eeeu", "eeu", "eeuu", "euu", "euuu"]
+
+
 async def test_a_voter_that_misses_the_failover_is_named(site: Site) -> None:
     primary, *present, absent = [await site.start(region) for region in ("eu", "us", "us", "us")]
     await until(lambda: len({node.raft.members_epoch for node in site.nodes}) == 1)
@@ -612,11 +688,8 @@ async def test_of_two_rival_failovers_the_later_survives_and_lost_returns_the_ot
     def dialled() -> set[str]:
         return {*survivor.raft.consensus.members().layout.possible_rivals}
 
-    if order[1] == "ap":
-        assert (await site.command("remove", loser.settings.advertise))[0] == 0
-        assert dialled() == {primary.settings.advertise}
-    else:
-        assert not dialled()
+    assert (await site.command("remove", loser.settings.advertise))[0] == 0
+    assert dialled() == {primary.settings.advertise}
 
 
 async def start_and_be_fenced(site: Site, node: Node) -> None:

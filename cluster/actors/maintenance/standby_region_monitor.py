@@ -17,8 +17,9 @@ from cluster.actors.proposals.proposer import (
     Proposer,
 )
 from cluster.consensus import Role
-from cluster.consensus.read_only_views import regions_of
+from cluster.consensus.read_only_views import other_clusters, regions_of
 from cluster.machine.access import views
+from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
 
@@ -130,12 +131,34 @@ class RegionMonitor(Actor):
                 f"a switchover to {regions.layout.moving_to} is in progress; it needs every member "
                 "of that region to be up"
             )
+        if regions.layout.moving_to and self._raft.leader_id is None:
+            found.append(
+                "the switchover has no leader: start the missing voters. If their region is lost, "
+                "make sure that its nodes are stopped, and run `quorate cluster failover --to "
+                f"{self._settings.region} --force`"
+            )
         if self._raft.lacks_lease:
             found.append(
                 "the standby lease has expired, so no job is accepted or started: if the standby "
                 "is down and has not taken over, run `quorate cluster lease off`"
             )
+        found += [
+            f"a node of another cluster has answered at {peer}: move its data folder away, start "
+            f"it with --join and run `quorate cluster add {peer} --learner`, or give the address "
+            f"up with `quorate cluster remove {peer}`"
+            for peer in other_clusters(self._raft.consensus)
+        ]
+        found += self._level_warnings(regions)
         return found + self._founder_warnings() + self._learner_warnings()
+
+    def _level_warnings(self, regions: RegionCoordinator) -> list[str]:
+        level, members = self._raft.feature_level, self._raft.consensus.members().ids
+        if level >= LEVEL_12 or len({*map(regions.placement.region_of, members)}) < 2:
+            return []
+        return [
+            f"no other region can take over, because a failover needs feature level {LEVEL_12} and "
+            f"the cluster is at level {level}: run `quorate cluster upgrade`"
+        ]
 
     def _founder_warnings(self) -> list[str]:
         if (regions := self._regions_if_leader()) is None or not regions.layout.foundings:

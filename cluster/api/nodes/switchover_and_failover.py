@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
+
+import msgspec
 
 from cluster.actors.errors import NotLeader
 from cluster.actors.proposals.audit_context import SIGNER
@@ -16,7 +19,9 @@ from cluster.api.http.forwarding import SESSION
 from cluster.api.job_rendering import time_field
 from cluster.api.nodes.members import CHANGE_TIMEOUT_MS, failover_view, regions_view
 from cluster.consensus import MembershipError
+from cluster.consensus.read_only_views import log_tail
 from cluster.consensus.regions.region_coordinator import NO_REGIONS
+from cluster.machine.commands import decode_batch
 from quorate.wire.cluster import (
     LEASE_SECONDS_MIN,
     FailoverAnswer,
@@ -36,6 +41,15 @@ def _require_regions(services: Services) -> RegionsView:
     if (view := regions_view(services)) is None:
         raise ProblemError("region_refused", NO_REGIONS)
     return view
+
+
+def _last_replicated_ms(services: Services) -> int:
+    """Return the time of the last log entry. A node that has restarted may not have applied it."""
+    raft = services.raft
+    if unapplied := log_tail(raft.consensus, raft.consensus.applied_index).entries:
+        with contextlib.suppress(msgspec.DecodeError):
+            return decode_batch(bytes(unapplied[-1][1])).now_ms
+    return raft.state.now_ms
 
 
 def _problem(services: Services, error: MembershipError) -> Exception:
@@ -83,10 +97,10 @@ async def fail_over(call: ApiRequest[FailoverRequest, Query]) -> FailoverAnswer:
     raft, had_lease = services.raft, _require_regions(services).lease_seconds is not None
     if services.region_watch is not None:
         services.region_watch.check()
-    replicated_ms = raft.state.now_ms
-    log.warning(
-        "a failover to the region %s is requested by %s", request.to, SIGNER.get() or "an operator"
-    )
+    replicated_ms = _last_replicated_ms(services)
+    if not request.dry_run:
+        caller = SIGNER.get() or "an operator"
+        log.warning("a failover to the region %s is requested by %s", request.to, caller)
 
     async def require_permission() -> None:
         """Refuse a request without a key unless access control is off on the other nodes too. The
@@ -96,16 +110,24 @@ async def fail_over(call: ApiRequest[FailoverRequest, Query]) -> FailoverAnswer:
             await app[AUTH_MIDDLEWARE].unapplied.require_off_everywhere(app[SESSION])
 
     try:
-        result = await raft.consensus.fail_over(
-            request.to, ignore_obstacles=request.force, at_ms=services.clock.now_ms(),
-            by=SIGNER.get(), approve=require_permission,
-        )  # fmt: skip
+        if request.dry_run:
+            result = await raft.consensus.preview_failover(
+                request.to, ignore_obstacles=request.force
+            )
+            await require_permission()
+        else:
+            result = await raft.consensus.fail_over(
+                request.to, ignore_obstacles=request.force, at_ms=services.clock.now_ms(),
+                by=SIGNER.get(), approve=require_permission,
+            )  # fmt: skip
     except MembershipError as error:
         code = "failover_unfinished" if error.code == "unknown" else "region_refused"
         raise ProblemError(code, str(error)) from None
+    if (silent_s := result.silent_s) is None:
+        silent_s = max(0, services.clock.now_ms() - replicated_ms) / 1000
     return FailoverAnswer(
         request.to, failover_view(result.founding), time_field(replicated_ms),
-        round(result.silent_s, 3), had_lease, list(result.absent),
+        round(silent_s, 3), had_lease, list(result.absent), dry_run=request.dry_run,
         awaits_cells=services.cells is not None or services.settings.restore_awaits_cells,
     )  # fmt: skip
 

@@ -39,6 +39,7 @@ DIVERGED_FILE = (
     "parted"  # Exists if this node's log has diverged from the others'; holds the reason.
 )
 FENCED_FILE = "fenced"  # Exists if a failover has left this node behind; holds a `FenceMark`.
+REPLACED_FILE = "replaced"  # Exists if this node's address belongs to another cluster; says why.
 
 
 class FenceMark(msgspec.Struct):
@@ -131,9 +132,16 @@ class DataFolder:
 
     def fence(self, founding: FailoverRecord, reason: str) -> None:
         """Mark the folder as left behind by a failover, so that no node starts from it again."""
-        path = self.root / FENCED_FILE
+        self._write_fence(FENCED_FILE, msgspec.json.encode(FenceMark(founding, reason)))
+
+    def mark_replaced(self, reason: str) -> None:
+        """Mark the folder as that of a cluster that was started at another cluster's address."""
+        self._write_fence(REPLACED_FILE, reason.encode(errors="replace"))
+
+    def _write_fence(self, name: str, content: bytes) -> None:
+        path = self.root / name
         try:
-            write_atomically(self._storage, path, msgspec.json.encode(FenceMark(founding, reason)))
+            write_atomically(self._storage, path, content)
         except OSError as error:
             logger.error(
                 "%s cannot be written: %s. This file records that a failover has replaced this "
@@ -143,6 +151,8 @@ class DataFolder:
             )
 
     def _refuse_fenced(self) -> None:
+        if self._storage.exists(path := self.root / REPLACED_FILE):
+            raise ConsensusStartError(self._storage.read(path).decode(errors="replace"))
         path = self.root / FENCED_FILE
         if not self._storage.exists(path):
             return

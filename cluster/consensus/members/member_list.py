@@ -167,7 +167,7 @@ def with_member(old: MemberList, node_id: str, standing: VoterStatus) -> MemberL
 
 
 def without_member(old: MemberList, node_id: str) -> MemberList:
-    """Return the configuration without this node, which is either a member or a node that a forced
+    """Return the configuration without this node, which is either a member or a node that a
     failover left out (see `RegionLayout.possible_rivals`).
     """
     member = old.find(node_id)
@@ -225,7 +225,7 @@ def after_failover(old: MemberList, founding: FailoverRecord) -> MemberList:
     old_layout = _layout_of(old, voters) or NO_LAYOUT
     guests = [m for m in old.members if m.id in old_layout.guests and m.standing == "learner"]
     new_members = {member.id: member for member in (*guests, *voters)}
-    left_out = [each for each in old.ids if founding.rank and each not in new_members]
+    left_out = [each for each in old.ids if each not in new_members]
     layout = RegionLayout(
         old_layout.regions,
         foundings=(*old_layout.foundings, founding)[-FOUNDING_HISTORY_MAX:],

@@ -101,8 +101,8 @@ class RegionLayout(msgspec.Struct, frozen=True, array_like=True):
     `regions` has a (member id, region) pair for each member that has a region and has caught up
     once. `moving_to` is the target of a switchover in progress. `lease_ms` is 0 without a lease.
     `foundings` are oldest first. `successor` is the only region that may fail over without force;
-    it is "" while the cluster has one region. `possible_rivals` are the nodes that a forced
-    failover left out. All members keep dialling them, because rivals would otherwise never meet.
+    it is "" while the cluster has one region. `possible_rivals` are the nodes that a failover left
+    out. All members keep dialling them, to find a rival generation or a new, empty cluster there.
 
     `guests` are learners that copy the log in order to start another cluster. A guest belongs to no
     region, so it counts for no lease, switchover or failover. It stays a learner after a failover.

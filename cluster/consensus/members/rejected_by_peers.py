@@ -62,6 +62,11 @@ class PeerRejections(RaftComponent):
             return FATAL_MESSAGES[event.reason].format(event.peer)
         return None
 
+    def is_other_cluster(self, peer: str) -> bool:
+        """Return whether the last node that answered at this address was of another cluster."""
+        refusal = self._counters.refusals.get(peer)
+        return peer in self._other_incarnation_peers or refusal == "other_cluster"
+
     def on_connected(self, peer: str) -> None:
         self._other_incarnation_peers.discard(peer)
 

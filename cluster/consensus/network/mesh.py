@@ -19,6 +19,7 @@ from typing import Generic, Protocol, TypeVar
 import msgspec
 
 from cluster.consensus.counters import RaftCounters
+from cluster.consensus.members.incarnation import OTHER_INCARNATION
 from cluster.consensus.members.refused_connection_messages import REPORTED_REASONS, log_refusal
 from cluster.consensus.public_types import ConsensusConfig
 from cluster.consensus.pysyncobj_patches import now, random_bytes, uniform
@@ -188,6 +189,8 @@ class Mesh:
         )
         self.note: Callable[[MessageReceived], bool] = lambda event: False
         self.arrived = wake
+        self.complete_hello: Callable[[Hello, str], Hello] = lambda hello, peer: hello
+        self.stop_if_replaced: Callable[[Hello], bool] = lambda hello: False
         self.certificates: TlsContexts | None = None
         self.node_id = config.node_id
         self.counters = counters
@@ -350,6 +353,8 @@ class Mesh:
             return "other_protocol"
         if not self._cluster_id:
             return self._learn_cluster_id(hello)
+        if self.stop_if_replaced(hello):
+            return OTHER_INCARNATION
         if hello.cluster_id != self._cluster_id:
             return "other_cluster" if hello.cluster_id else "introduction"
         if hello.node_id == self.node_id:

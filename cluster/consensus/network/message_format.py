@@ -47,6 +47,9 @@ class Hello(msgspec.Struct, tag=1, array_like=True, frozen=True):
     meta: dict[str, str]
     # The incarnation id (see `incarnation.py`); None from an earlier release.
     incarnation: str | None = None
+    # A dialling node sets these two, for `regions/emptied_node_fencing.py`.
+    leads_generation: Natural = 0  # 0 unless the sender is the leader.
+    is_left_out: bool = False  # A failover has left the dialled address out.
 
 
 class Ping(msgspec.Struct, tag=2, array_like=True, frozen=True):
@@ -211,6 +214,7 @@ class MemberStatusReply(msgspec.Struct, tag=41, array_like=True, frozen=True):
     must_wait: bool
     obstacle: str
     successor: str = ""
+    has_heard_leader: bool = True  # Otherwise `silent_ms` counts from the member's start.
 
 
 class StartFailover(msgspec.Struct, tag=42, array_like=True, frozen=True):

@@ -135,6 +135,8 @@ class PeerLink(asyncio.Protocol):
     def send_hello(self) -> None:
         """Send this node's `Hello`."""
         hello = self._mesh.hello()
+        if self.dialed_peer is not None:
+            hello = self._mesh.complete_hello(hello, self.dialed_peer)
         self.announced_incarnation = hello.incarnation
         self.send(hello)
 

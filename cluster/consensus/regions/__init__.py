@@ -10,6 +10,7 @@ A standby is a set of learners in another region. `RegionCoordinator` connects t
   of regions.
 * `failover` decides whether such an election (a *founding*) is safe, and which member starts it.
 * `old_generation_fencing` stops the nodes that a founding has left behind.
+* `emptied_node_fencing` stops a new cluster that forms at the addresses of those nodes.
 * `lease` stops the previous generation before the next one can start.
 
 Invariants:

@@ -41,11 +41,12 @@ Replies = dict[str, MemberStatusReply]
 
 
 class FailoverResult(NamedTuple):
-    """A finished failover. `silent_s` is the time since the standby last heard the old leader.
-    `absent` are the new voters to which this node is not connected."""
+    """A finished failover. `silent_s` is the time since the standby last heard the old leader, or
+    None if all its members have restarted since. `absent` are the new voters to which this node is
+    not connected."""
 
     founding: FailoverRecord
-    silent_s: float
+    silent_s: float | None
     absent: tuple[str, ...]
 
 
@@ -65,14 +66,8 @@ async def fail_over(
     Raises MembershipError. Its code is "unsafe" if nothing was changed, and "unknown" if the
     founding was started and should be repeated.
     """
-    founders, node_id = core.regions.require_region(region), core.config.node_id
-    if node_id not in founders:
-        raise MembershipError(
-            "unsafe",
-            f"the failover was not started, because this node is not in the region {region}: "
-            "send the request to a member in that region",
-        )
-    earlier_foundings, contact_at = _applied_foundings(core), now() - core.regions.lease.silent_s()
+    _require_own_region(core, region)
+    earlier_foundings, contact_at = _applied_foundings(core), None
     began_at = now()
 
     def is_done() -> bool:
@@ -89,7 +84,7 @@ async def fail_over(
                 raise
             raise _unfinished_error(str(error)) from None
         if replies and not attempt:
-            contact_at = now() - min(reply.silent_ms for reply in replies.values()) / 1000
+            contact_at = _last_contact_at(replies)
         if replies:
             order = StartFailover(_next_term(replies), region, at_ms + _ms_since(began_at), by)
             _trigger_election(core, order, replies, by_commit=attempt % 2 == 1)
@@ -98,7 +93,40 @@ async def fail_over(
         if attempt + 1 == ELECTION_ATTEMPTS_MAX:
             raise _unfinished_error(f"the members in the region {region} did not elect a leader")
     absent = tuple(peer for peer in core.member_tracker.voters if not core.network.epoch(peer))
-    return FailoverResult(_applied_foundings(core)[-1], now() - contact_at, absent)
+    return FailoverResult(_applied_foundings(core)[-1], _age_s(contact_at), absent)
+
+
+async def preview(core: RaftCore, region: str, *, ignore_obstacles: bool) -> FailoverResult:
+    """Return the result that a failover would have now. This does not wait for the lease. Raises
+    MembershipError if the failover would be refused."""
+    founders = _require_own_region(core, region)
+    replies = await _until_safe(
+        core, region, lambda: False, ignore_obstacles=ignore_obstacles, awaits_lease=False
+    )
+    best = max(replies.values(), key=lambda r: (r.generation, r.last_term, r.last_index))
+    founding = FailoverRecord(_next_term(replies), founders, best.commit_index, best.last_index)
+    absent = tuple(peer for peer in founders if peer not in replies)
+    return FailoverResult(founding, _age_s(_last_contact_at(replies)), absent)
+
+
+def _require_own_region(core: RaftCore, region: str) -> tuple[str, ...]:
+    founders = core.regions.require_region(region)
+    if core.config.node_id not in founders:
+        raise MembershipError(
+            "unsafe",
+            f"the failover was not started, because this node is not in the region {region}: "
+            "send the request to a member in that region",
+        )
+    return founders
+
+
+def _last_contact_at(replies: Replies) -> float | None:
+    silences_ms = [reply.silent_ms for reply in replies.values() if reply.has_heard_leader]
+    return now() - min(silences_ms) / 1000 if silences_ms else None
+
+
+def _age_s(at: float | None) -> float | None:
+    return None if at is None else now() - at
 
 
 def _ms_since(at: float) -> int:
@@ -118,7 +146,12 @@ def _unfinished_error(reason: str) -> MembershipError:
 
 
 async def _until_safe(
-    core: RaftCore, region: str, is_done: Callable[[], bool], *, ignore_obstacles: bool
+    core: RaftCore,
+    region: str,
+    is_done: Callable[[], bool],
+    *,
+    ignore_obstacles: bool,
+    awaits_lease: bool = True,
 ) -> Replies:
     """Wait until a founding may start, and return the replies of the region's members. The result
     is empty if a founding has succeeded in the meantime."""
@@ -135,7 +168,8 @@ async def _until_safe(
             reason = _competing_failover_reason(region, region_replies) or _describe_blockers(
                 region_replies
             )
-        if not reason and not any(reply.must_wait for reply in region_replies.values()):
+        must_wait = awaits_lease and any(reply.must_wait for reply in region_replies.values())
+        if not reason and not must_wait:
             return region_replies
         if not reason:  # One late reply during the wait for the lease must not end that wait.
             last_safe_at = now()

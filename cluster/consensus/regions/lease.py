@@ -2,9 +2,10 @@
 
 The leader asks all members for a grant several times per lease period. A grant counts from the time
 at which the leader *sent* the request, and for less if the member lags. The leader holds the lease
-while a majority of *every* region has granted it. A founding needs the votes of a majority of one
-region, so at least one of its voters has given such a grant. That member does not vote before the
-lease has expired, counted from the time at which it *received* the request.
+while a majority of the successor, and of each region with voters, has granted it. A founding needs
+the votes of a majority of one region, so at least one of its voters has given such a grant. That
+member does not vote before the lease has expired, counted from the time at which it *received* the
+request. Further standbys do not count, because they fail over only by force.
 
 Only the rates of the clocks matter. They may differ by DRIFT.
 """
@@ -40,6 +41,7 @@ class StandbyLease(RaftComponent):
         self._expires_at = -math.inf
         self._grants: dict[str, float] = {}  # The time from which each member's grant counts.
         self._granted_at = now()  # An earlier process may have granted the lease just now.
+        self._started_at = self._granted_at
 
     def _layout_period_ms(self) -> int:
         return (self._member_tracker.current.layout or NO_LAYOUT).lease_ms
@@ -71,10 +73,18 @@ class StandbyLease(RaftComponent):
         self._grants[peer] = max(since, self._grants.get(peer, since))
         self.extend()
 
+    def regions(self) -> list[str]:
+        """Return the regions whose grants the leader needs."""
+        members = self._member_tracker.current
+        layout = members.layout or NO_LAYOUT
+        if layout.successor not in layout.names:  # The next successor is not recorded yet.
+            return layout.names
+        return sorted({layout.successor, *map(layout.region_of, members.voters)} - {""})
+
     def extend(self) -> None:
         layout = self._member_tracker.current.layout or NO_LAYOUT
         self._grants[self._config.node_id] = since = now()
-        for region in layout.names:
+        for region in self.regions():
             times = sorted(self._grants.get(each, -math.inf) for each in layout.members_in(region))
             since = min(since, times[-majority(len(times))])
         self._expires_at = max(self._expires_at, since + self.period_ms / 1000)
@@ -109,6 +119,11 @@ class StandbyLease(RaftComponent):
         if self._engine.is_leader:
             return 0.0
         return now() - max(self._election.last_contact, self._granted_at)
+
+    @property
+    def has_heard_leader(self) -> bool:
+        """False if `silent_s` counts from this node's start."""
+        return self._election.last_contact > self._started_at
 
     def wait_s(self) -> float:
         """Return how much longer this node refuses to vote for a failover."""

@@ -9,8 +9,8 @@ Any other node of an earlier generation, such as a founder that was down or an e
 joins, moves to the new generation. So does a guest (see `RegionLayout`), which may hold the only
 copy of the data with which it is to start another cluster.
 
-With force, two regions can found the same generation. A region that was not the successor therefore
-keeps dialling the nodes that it left out. When the rivals meet, both compute the same
+With force, two regions can found the same generation. They meet, because each keeps dialling the
+nodes that it left out. Both rivals then compute the same
 `failover_precedence` from the same two histories, and the lesser one is fenced.
 """
 

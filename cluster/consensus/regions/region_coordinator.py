@@ -7,7 +7,7 @@ whether anything keeps it from leading. The leader's surveys also renew the leas
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from msgspec.structs import replace
@@ -177,6 +177,7 @@ class RegionCoordinator(RaftComponent):
             survey, grants, engine.term, self._member_tracker.current.generation, journal.last_term,
             journal.last_index, engine.commit_index, int(lease.silent_s() * 1000),
             lease.wait_s() > 0, self.leadership_blocker, self.layout.successor,
+            lease.has_heard_leader,
         )  # fmt: skip
 
     def _on_survey(self, peer: str, message: MemberStatusRequest) -> None:
@@ -280,7 +281,7 @@ class RegionCoordinator(RaftComponent):
                 "the standby lease was not set, because it needs all voters in one region, and "
                 "a standby in another",
             )
-        for region in layout.names if lease_ms else ():
+        for region in self.lease.regions() if lease_ms else ():
             members = layout.members_in(region)
             unhealthy = [each for each in members if not self.placement.is_healthy(each)]
             if 2 * len(unhealthy) >= len(members):
@@ -292,12 +293,12 @@ class RegionCoordinator(RaftComponent):
                 )
         self._change(replace(layout, lease_ms=lease_ms), callback)
 
-    def members_lacking(self, index: int) -> list[str]:
+    def members_lacking(self, index: int, regions: Sequence[str] = ()) -> list[str]:
         """Return the members that keep the entry at `index` from being on a majority of the disks
-        in every region.
+        in each of `regions`, by default in every region.
         """
         blocking_members = []
-        for region in self.layout.names:
+        for region in regions or self.layout.names:
             members = self.layout.members_in(region)
             lacking = [each for each in members if self._durable_index(each) < index]
             if 2 * len(lacking) >= len(members):

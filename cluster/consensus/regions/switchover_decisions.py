@@ -1,9 +1,10 @@
 """Decides on the leader which members to promote or demote, and where to transfer leadership,
 during a switchover between regions.
 
-A switchover is a sequence of single membership changes: promote every member of the target region,
-transfer leadership there, and demote all other voters. Its target is replicated, and each step
-follows from the current configuration. So whoever leads next continues it.
+A switchover is a sequence of single membership changes: promote a member of the target region and
+demote another voter in turn, transfer leadership, and demote the remaining voters. The regions then
+have equally many votes for one step only. The target is replicated, and each step follows from the
+current configuration. So whoever leads next continues the switchover.
 """
 
 from __future__ import annotations
@@ -120,8 +121,7 @@ class RegionPlacement(RaftComponent):
             return None
         targets = layout.members_in(layout.moving_to)
         if to_promote := [each for each in targets if each not in current.voters]:
-            ready = next(filter(self.is_healthy, to_promote), None)
-            return None if ready is None else with_voter(current, ready)
+            return self._promote_or_demote(targets, to_promote)
         to_demote = [
             m.id for m in current.members if m.id not in targets and m.standing != "learner"
         ]
@@ -133,6 +133,18 @@ class RegionPlacement(RaftComponent):
         return with_learner(
             current, min(to_demote, key=self.is_healthy)
         )  # Unreachable voters go first.
+
+    def _promote_or_demote(
+        self, targets: tuple[str, ...], to_promote: list[str]
+    ) -> MemberList | None:
+        current = self._member_tracker.current
+        if not all(map(self.is_healthy, targets)):
+            return None  # The region may be failing, so it gets no larger share of the votes.
+        leaving = [each for each in current.voters if each not in targets]
+        if len(to_promote) < min(len(targets), len(leaving)):
+            followers = (each for each in leaving if each != self._config.node_id)
+            return with_learner(current, min(followers, key=self.is_healthy))
+        return with_voter(current, to_promote[0])
 
     def is_healthy(self, node_id: str) -> bool:
         return node_id == self._config.node_id or self._membership.has_caught_up(node_id)

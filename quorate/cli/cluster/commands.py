@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
 MEMBER_COLUMNS = ("id", "standing", "role", "connected", "match_index", "http")
 LEADER_SECONDS = 2.0
+CONNECT_CHECKS, CONNECT_CHECK_SECONDS = 10, 0.2
 PEER_COLUMNS = ("id", "skew_seconds", "round_trip_ms", "age_seconds", "refused", "releases")
 
 
@@ -233,8 +234,23 @@ async def run_add(client: Client, args: Namespace) -> Printer:
     if not args.learner:
         member = await client.members.wait_voting(args.id, args.timeout, on_silence=complain)
         standing = member.standing
+    elif not await _connects_soon(client, args.id):
+        complain(
+            f"{args.id} is not connected, so it copies nothing yet. Start it with an empty data "
+            "folder and --join, and check `quorate cluster status`"
+        )
     text = "joining as a voter" if standing == "joining" else f"a {standing}"
     return text_printer(f"{args.id} is {text}", {"id": args.id, "standing": standing})
+
+
+async def _connects_soon(client: Client, member_id: str) -> bool:
+    import asyncio
+
+    for _ in range(CONNECT_CHECKS):
+        if any(each.id == member_id and each.connected for each in await client.members.list()):
+            return True
+        await asyncio.sleep(CONNECT_CHECK_SECONDS)
+    return False
 
 
 async def run_remove(client: Client, args: Namespace) -> Printer:

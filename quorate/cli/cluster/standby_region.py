@@ -65,6 +65,8 @@ def add(verbs: Subparsers) -> None:
         "keys, or if the primary is reachable from here and has no standby lease; two "
         "regions may then both run jobs",
     )
+    text = "show what the failover would lose, and change nothing"
+    failover.add_argument("--dry-run", action="store_true", help=text)
     lease = add_client_command(
         verbs, "lease", run_lease, "stop the primary whenever the standby falls behind"
     )
@@ -122,8 +124,15 @@ async def run_switchover(client: Client, args: Namespace) -> Printer:
 
 async def run_failover(client: Client, args: Namespace) -> Printer:
     """Runs `quorate cluster failover`."""
-    response = await client.fail_over(args.to, force=args.force)
+    response = await client.fail_over(args.to, force=args.force, dry_run=args.dry_run)
     failover = response["failover"]
+    if args.dry_run:
+        return text_printer(
+            f"Dry run: {args.to} has the log up to entry {failover['last_index']}, and last heard "
+            f"the primary {response['silent_seconds']:.1f} s ago. A failover may lose the writes "
+            f"after {response['replicated_until']}. Nothing was changed.",
+            response,
+        )
     lines = [
         f"{args.to} is the primary region of generation {failover['generation']}, with the voters "
         f"{', '.join(failover['voters'])}.",
