@@ -390,7 +390,7 @@ class Node:
         if services.cells is None and is_needed:
             from cluster.cells.node_integration import CellRuntime
 
-            services.cells = CellRuntime(services, self.serving.check_workers)
+            services.cells = CellRuntime(services, self.serving.check_workers, self._on_directory)
         return services.cells
 
     def _watch_directory(self) -> None:

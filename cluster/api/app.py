@@ -36,6 +36,7 @@ from cluster.api.endpoint_framework import (
 )
 from cluster.api.errors import ProblemError, method_not_allowed, problem_from_exception
 from cluster.api.http.abort_requests_on_cell_split import INTERRUPTION, RequestInterrupter
+from cluster.api.http.cluster_identity import require_expected_cluster
 from cluster.api.http.connection_timeouts import HANDLER_ARGS
 from cluster.api.http.cross_site_protection import OriginChecker
 from cluster.api.http.forwarding import ForwardingMiddleware, session_context
@@ -94,6 +95,7 @@ class _Edge:
     """The outermost middlewares, and the hook that adds the common response headers."""
 
     def __init__(self, services: Services) -> None:
+        self._services = services
         self._raft = services.raft
         self._history = services.history
         self._overload = services.proposer.overload
@@ -122,6 +124,7 @@ class _Edge:
             if isinstance(endpoint_handler, EndpointHandler) and not endpoint_handler.is_loaded:
                 await endpoint_handler.load()
             _require_uncompressed(request)
+            require_expected_cluster(request, self._services)
             if self._overload.stage >= QUERY_DELAY_STAGE and _reads_history(request):
                 await asyncio.sleep(QUERY_DELAY_S)
             return await handler(request)

@@ -6,6 +6,7 @@ cells, the placement of tenants, the API keys and the sign-ons (`cluster.machine
 
 * `directory_replication` lets each cell's leader long-poll `home` and commit the differences to its
   own log. Every cell thus authenticates and routes by itself, also while `home` is down.
+* `cluster_registry` records which cluster each cell is, so that a replaced cluster stops serving.
 * `router` decides which cell a request concerns, and forwards the request there.
 * `peer_cell_client` chooses a node of another cell, and sends requests to it.
 * `node_integration` connects these parts, and keeps a restored cell idle until its directory is

@@ -22,7 +22,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.api.errors import ProblemError
+from cluster.cells.cluster_registry import KnownClusters
 from cluster.clock import Clock
 from cluster.machine import cells as tables
 from cluster.machine import views
@@ -86,7 +86,6 @@ class DirectoryPublisher:
     async def answer(self, request: SyncRequest) -> SyncResponse:
         """Answer a poll, after a wait if the cell is up to date. Raises ProblemError."""
         name = request.cell.name
-        self._require_registered(request)
         if (command := command_for_newer_rows(self._state(), request)) is not None:
             await self._propose(command)
         row = tables.cells(self._state()).find(name)
@@ -106,25 +105,6 @@ class DirectoryPublisher:
             async with asyncio.timeout(LONG_POLL_SECONDS):
                 await changed.wait()
         return await self._build_answer(request)
-
-    def _require_registered(self, request: SyncRequest) -> None:
-        """Refuse a cluster that only claims to be a cell, such as a restored copy in a drill."""
-        claimed = request.cell
-        row = tables.cells(self._state()).find(claimed.name)
-        if row is None or claimed.version > row.version:
-            row = claimed  # `home` was restored, and has lost the latest changes of this row.
-        if row.name == HOME or row.number != claimed.number:
-            raise ProblemError(
-                "conflict",
-                f"Another cluster has become the cell {row.name}, so the home cell refuses to "
-                "sync with this cluster under that name.",
-            )
-        if row.urls and not set(row.urls).intersection(request.urls):
-            raise ProblemError(
-                "conflict",
-                f"The cell {row.name} is registered at {', '.join(row.urls)}. If it has moved to "
-                f"this cluster, run `quorate cells add {row.name} {','.join(request.urls)}`.",
-            )
 
     async def _build_answer(self, request: SyncRequest) -> SyncResponse:
         async with self._lock:
@@ -156,6 +136,25 @@ class DirectoryPublisher:
                 while any(silence_s < ABSENT_SECONDS for silence_s in behind().values()):
                     await self._progressed.wait()
         return list(behind())
+
+
+def unregistered_reason(state: State, request: SyncRequest) -> str:
+    """Return why a cluster only claims to be a cell, like a restored copy in a drill, or ""."""
+    claimed = request.cell
+    row = tables.cells(state).find(claimed.name)
+    if row is None or claimed.version > row.version:
+        row = claimed  # `home` was restored, and has lost the latest changes of this row.
+    if row.name == HOME or row.number != claimed.number:
+        return (
+            f"Another cluster has become the cell {row.name}, so the home cell refuses to "
+            "sync with this cluster under that name."
+        )
+    if row.urls and not set(row.urls).intersection(request.urls):
+        return (
+            f"The cell {row.name} is registered at {', '.join(row.urls)}. If it has moved to "
+            f"this cluster, run `quorate cells add {row.name} {','.join(request.urls)}`."
+        )
+    return ""
 
 
 class DirectorySubscriber:
@@ -239,6 +238,7 @@ class SyncRequest(Struct):
     receipt: str = ""
     cells: Annotated[list[Cell], Meta(max_length=tables.CELL_NUMBER_MAX + 1)] = []
     placements: Annotated[list[Placement], Meta(max_length=COMMAND_ROWS)] = []
+    clusters: KnownClusters | None = None  # None from an earlier release.
 
 
 class SyncResponse(Struct):
@@ -254,6 +254,8 @@ class SyncResponse(Struct):
     admin: Key | None = None
     receipt: str = ""
     is_confirmed: bool = True
+    clusters: KnownClusters | None = None
+    is_replaced: bool = False  # The cell that asked must stop serving, and gets no directory.
 
 
 class DirectoryDiff(Struct):

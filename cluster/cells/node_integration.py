@@ -3,11 +3,14 @@
 A restored cell has an outdated directory: it may accept revoked keys, and hold the jobs of tenants
 that have moved away since. It therefore stays *unconfirmed*, and neither serves nor starts jobs,
 until it has compared its directory with `home`. A restored `home` waits for all other cells.
+
+A cell that another cluster has *replaced* does not serve either (see `cluster_registry`).
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
 import logging
 from collections.abc import Callable
@@ -19,16 +22,20 @@ from aiohttp.typedefs import Handler
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.api.access.principals import Keyring, Principal, request_api_key
+from cluster.api.access.principals import PRINCIPAL, Keyring, Principal, request_api_key
 from cluster.api.endpoint_framework import Endpoint, EndpointHandler
 from cluster.api.errors import PROBLEM_TYPE, ProblemError, problem_from_exception
+from cluster.api.http.cluster_identity import ExpectedCluster
+from cluster.api.http.minimal_http import INDEX_HEADER
 from cluster.api.jobs.write_route_helpers import propose
+from cluster.cells.cluster_registry import ClusterRegistry, KnownClusters
 from cluster.cells.directory_replication import (
     ABSENT_SECONDS,
     DirectoryPublisher,
     DirectorySubscriber,
     SyncRequest,
     SyncResponse,
+    unregistered_reason,
 )
 from cluster.cells.peer_cell_client import PeerCellClient, own_urls
 from cluster.cells.router import (
@@ -48,6 +55,7 @@ from cluster.machine.commands import Command
 from cluster.machine.state import State
 from quorate.wire import decoders
 from quorate.wire.cluster import OWN_CELL_HEADER
+from quorate.wire.cluster_identity import ALL_CELLS_HEADER
 
 log = logging.getLogger("quorate.cells")
 
@@ -57,6 +65,8 @@ RETRY_SECONDS = 0.25
 CHECK_SECONDS = 1.0
 DELETION_SECONDS = 25.0
 NAMES_PER_YIELD = 500
+SILENT_SECONDS = 2.0  # `home` contacts a cell that has not polled for this long.
+FIRST_CONTACT_SECONDS = 2.0  # How long a cell that starts waits to hear whether it was replaced.
 
 
 def departed_tenants(state: State) -> Yielding[list[str]]:
@@ -84,15 +94,27 @@ class CellRuntime:
     """Routes this node's requests and, on the leader, keeps the directory in sync.
 
     `check_workers` closes the connections of workers whose keys are no longer valid.
+    `on_change` is called when `is_ready` may have changed without a change of the state.
     """
 
-    def __init__(self, services: Services, check_workers: Callable[[], None]) -> None:
+    def __init__(
+        self, services: Services, check_workers: Callable[[], None], on_change: Callable[[], None]
+    ) -> None:
+        self._on_change = on_change
         self._services = services
         self._raft = services.raft
         self._check_workers = check_workers
         self._keyring = Keyring.of(services)
         self.peers = PeerCellClient(services.settings)
-        self._router = CellRouter(services, self.peers)
+        self.registry = ClusterRegistry(services)
+        self._router = CellRouter(services, self.peers, self.registry)
+        self._is_told_replaced = False
+        self._was_replaced = False  # As of the last `update`.
+        self._replaced_pollers: dict[str, tuple[tuple[str, ...], float]] = {}  # URLs, last poll
+        # Set once the other cells had a chance to say that this cluster was replaced.
+        self._first_contact = asyncio.Event()
+        if services.raft.is_leader and len(tables.cells(services.raft.state)) < 2:
+            self._first_contact.set()
         self.splitter = SplitCoordinator(services, self.peers)
         self.publisher: DirectoryPublisher | None = None  # Set on the leader of `home`.
         self._subscriber: DirectorySubscriber | None = None  # Set on the leader of any other cell.
@@ -106,8 +128,17 @@ class CellRuntime:
         return tables.own_cell(self._raft.state)
 
     @property
+    def is_replaced(self) -> bool:
+        return self._is_told_replaced or self.registry.is_replaced(self.registry.own)
+
+    @property
     def is_ready(self) -> bool:
         """Whether this cell may serve requests and start jobs."""
+        is_starting = self._raft.is_leader and not self._first_contact.is_set()
+        return self.is_confirmed and not is_starting and not self.is_replaced
+
+    @property
+    def is_confirmed(self) -> bool:
         state = self._raft.state
         if tables.identity(state) is None:
             return not (
@@ -123,16 +154,29 @@ class CellRuntime:
         """Return another cell's response, or None if this cell has to answer."""
         if principal.rights == {"node"}:
             return None
-        if (
-            not is_about_cluster(endpoint_handler.endpoint)
-            and (problem := self.unready()) is not None
-        ):
+        if self._task is not None:
+            await self._first_contact.wait()
+        endpoint = endpoint_handler.endpoint
+        if not is_about_cluster(endpoint) and (problem := self.unready()) is not None:
             raise problem
+        if endpoint.path == "/v1/cluster/members" and self.is_replaced:
+            raise self.replaced_problem()  # Clients must discover their nodes elsewhere.
         return await self._router.forward(request, endpoint_handler, principal)
+
+    def replaced_problem(self) -> ProblemError:
+        return ProblemError(
+            "not_ready",
+            f"Another cluster has replaced this one as the cell {self.name}, so this one accepts "
+            "and starts no jobs. Stop its nodes, and keep their data folders or a backup if you "
+            "need its last jobs.",
+            headers={INDEX_HEADER: "0"},  # Keeps this cluster's leader out of the response.
+        )
 
     def unready(self) -> ProblemError | None:
         if self.is_ready:
             return None
+        if self.is_replaced:
+            return self.replaced_problem()
         return ProblemError(
             "not_ready",
             f"The cell {self.name} is new, was restored or has failed over, and has not yet "
@@ -167,6 +211,9 @@ class CellRuntime:
         """
         response = await handler(request)
         response.headers[OWN_CELL_HEADER] = self.name
+        if not PRINCIPAL.get().tenant and PRINCIPAL.get().id:
+            active = tables.cells(self._raft.state).active()
+            response.headers[ALL_CELLS_HEADER] = ",".join(row.name for row in active)
         return response
 
     async def _publish(self, handler: Handler, request: web.Request) -> web.StreamResponse:
@@ -209,8 +256,8 @@ class CellRuntime:
     async def _delete_in(self, cell: str, request: web.Request) -> web.Response | None:
         reply = await self.peers.call(
             cell, self.urls_of(cell), ("DELETE", request.rel_url.raw_path),
-            key=request_api_key(request.headers), headers={ROUTED_TO: cell},
-            seconds=DELETION_SECONDS,
+            key=request_api_key(request.headers), seconds=DELETION_SECONDS,
+            headers={ROUTED_TO: cell, **self.registry.expected(cell).header()},
         )  # fmt: skip
         if reply.status < 300:
             return None
@@ -225,6 +272,10 @@ class CellRuntime:
     def update(self) -> None:
         """Start or stop the leader's work. Call this when leadership or the directory changes."""
         is_leader, is_home = self._raft.is_leader and not self._is_closed, self.name == HOME
+        was_replaced, self._was_replaced = self._was_replaced, self.is_replaced
+        if self._was_replaced and not was_replaced:
+            log.error("%s", self.replaced_problem().detail)
+            self._services.registry.disconnect_all()
         self.splitter.update(may_lead=is_leader and self.is_ready)
         if self.publisher is not None:
             self.publisher.wake()
@@ -238,7 +289,16 @@ class CellRuntime:
                 self.publisher = DirectoryPublisher(*arguments)
             else:
                 self._subscriber = DirectorySubscriber(*arguments, self._ask_home)
+            if not self._first_contact.is_set():
+                asyncio.get_running_loop().call_later(FIRST_CONTACT_SECONDS, self._note_contact)
             self._task = asyncio.create_task(self._run(), context=contextvars.Context())
+
+    def _note_contact(self) -> None:
+        """End the wait after the start, and act on what the other cells have said."""
+        has_changed = not self._first_contact.is_set() or self.is_replaced != self._was_replaced
+        self._first_contact.set()
+        if has_changed and not self._is_closed:
+            self._on_change()
 
     async def close(self) -> None:
         task, self._is_closed = self._task, True
@@ -262,19 +322,28 @@ class CellRuntime:
                         exc_info=not problem,
                     )
                 self._last_error = message
+            self._note_contact()
             await asyncio.sleep(pause_s)
 
     async def _round(self) -> float:
         """Do one round of the leader's work. Return the seconds until the next."""
         urls = own_urls(self._raft, self.urls_of(self.name))
         if (subscriber := self._subscriber) is not None:
-            if await subscriber.poll(urls) and not self.is_ready:
+            if await subscriber.poll(urls) and not self.is_confirmed:
                 await self.confirm()
             return CHECK_SECONDS if subscriber.is_stuck else 0.0
         assert self.publisher is not None
         if tables.identity(self._raft.state) is None:
             return CHECK_SECONDS
-        if not self.is_ready and not self.publisher.unsynced_cells() and not self._may_lack_cells():
+        publisher = self.publisher
+        asks_all = not self._first_contact.is_set()
+        silent = [
+            name for name, s in publisher.silences_s().items() if asks_all or s > SILENT_SECONDS
+        ]
+        await asyncio.gather(*map(self._exchange_clusters, silent))
+        if self.is_replaced:
+            return CHECK_SECONDS
+        if not self.is_confirmed and not publisher.unsynced_cells() and not self._may_lack_cells():
             await self.confirm()
         if self.is_ready and self.publisher.other_cells() and urls != self.urls_of(HOME):
             await self._propose(PutCell(HOME, urls))
@@ -288,11 +357,54 @@ class CellRuntime:
         is_expected = self._services.settings.restore_awaits_cells or splits(state).current
         return bool(is_expected) and len(tables.cells(state).active()) < 2
 
+    async def _exchange_clusters(self, cell: str) -> None:
+        """Contact a cell that does not poll. It may follow an older or a newer `home`."""
+        with contextlib.suppress(ProblemError, msgspec.DecodeError):
+            reply = await self.peers.call(
+                cell, self.urls_of(cell), ("POST", "/v1/cells/clusters"),
+                key=self._keyring.node_token() or "", headers=self.headers_for(cell),
+                body=msgspec.msgpack.encode(self.registry.known()),
+            )  # fmt: skip
+            if reply.status == 200:
+                await self.registry.learn(decoders.decode_msgpack(reply.body, type=KnownClusters))
+
+    def headers_for(self, cell: str) -> dict[str, str]:
+        """Return the headers of this node's own requests to a cell. Unlike a forwarded request,
+        they also reach a restored cluster that is not registered yet."""
+        expected = ExpectedCluster(cell=self.registry.expected(cell).cell)
+        return {"Content-Type": MSGPACK, **expected.header()}
+
+    async def answer_poll(
+        self, publisher: DirectoryPublisher, request: SyncRequest
+    ) -> SyncResponse:
+        """Check both clusters' registrations, and answer a cell's poll. Raises ProblemError."""
+        registry, known = self.registry, request.clusters
+        reason = unregistered_reason(self._raft.state, request)
+        if known is not None and not reason:
+            await registry.learn(known)
+        if self.is_replaced:
+            raise self.replaced_problem()
+        # A cluster that was replaced before it could be registered has no id on record.
+        was_the_cell = not {*request.cell.urls}.isdisjoint(request.urls)
+        if known is not None and (registry.is_replaced(known.sender) or (reason and was_the_cell)):
+            now_s = asyncio.get_running_loop().time()
+            self._replaced_pollers[request.cell.name] = request.urls, now_s
+            return SyncResponse(clusters=registry.known(), is_replaced=True)
+        if reason:
+            raise ProblemError("conflict", reason)
+        if known is not None:
+            await registry.register(known.sender)
+            await registry.register(registry.own)
+        answer = await publisher.answer(request)
+        answer.clusters = registry.known()
+        return answer
+
     async def _ask_home(self, request: SyncRequest) -> SyncResponse:
+        request.clusters = self.registry.known()
         reply = await self.peers.call(
             HOME, self.urls_of(HOME), ("POST", "/v1/cells/sync"),
             key=self._keyring.node_token() or "", body=msgspec.msgpack.encode(request),
-            headers={"Content-Type": MSGPACK},
+            headers=self.headers_for(HOME),
         )  # fmt: skip
         if reply.status == 401:
             raise ProblemError(
@@ -301,7 +413,13 @@ class CellRuntime:
             )
         if reply.status != 200:
             raise ProblemError("conflict", reply.problem[1])
-        return decoders.decode_msgpack(reply.body, type=SyncResponse)
+        answer = decoders.decode_msgpack(reply.body, type=SyncResponse)
+        self._is_told_replaced = answer.is_replaced
+        if answer.clusters is not None:
+            await self.registry.learn(answer.clusters)
+        if answer.is_replaced:
+            raise self.replaced_problem()
+        return answer
 
     async def _propose(self, command: Command) -> None:
         await propose(self._services, command)
@@ -331,13 +449,21 @@ class CellRuntime:
         return {} if self.publisher is None else self.publisher.silences_s()
 
     def warnings(self) -> list[str]:
+        if self.is_replaced:
+            return [self.replaced_problem().detail]
         messages = [
             f"The cell {name} has not copied the directory of tenants and API keys from the home "
             f"cell for {age_s:.0f} s, so it still accepts keys that were revoked since."
             for name, age_s in self.ages_s().items()
             if age_s > ABSENT_SECONDS
         ]
-        if not self.is_ready:
+        messages += [
+            f"A cluster that was replaced as the cell {name} still runs at {', '.join(urls)}. It "
+            "has been told to stop serving. Stop its nodes."
+            for name, (urls, polled_s) in self._replaced_pollers.items()
+            if asyncio.get_running_loop().time() - polled_s < ABSENT_SECONDS
+        ]
+        if not self.is_confirmed:
             messages.append(
                 f"The cell {self.name} is new, was restored or has failed over, and starts no jobs "
                 "until it has compared its directory with the other cells. If they are gone for "

@@ -38,6 +38,7 @@ from cluster.api.http.forwarding import (
 from cluster.api.http.minimal_http import INDEX_HEADER
 from cluster.api.http.request_body_decoding import MSGPACK_TYPES, NDJSON_TYPES, media_type
 from cluster.api.jobs.finished_job_peer_lookup import SAFE_METHODS
+from cluster.cells.cluster_registry import ClusterRegistry
 from cluster.cells.peer_cell_client import PeerCellClient, unreachable_problem
 from cluster.machine import cells as tables
 from cluster.machine.cells import HOME, ID_RANGE_BITS
@@ -52,7 +53,10 @@ HOPS_MAX = 2
 class CellRouter:
     """Forwards the requests of one node. `forwarded` counts them by cell."""
 
-    def __init__(self, services: Services, peers: PeerCellClient) -> None:
+    def __init__(
+        self, services: Services, peers: PeerCellClient, registry: ClusterRegistry
+    ) -> None:
+        self._registry = registry
         self._services = services
         self._peers = peers
         self._in_flight: Counter[str] = Counter()
@@ -140,7 +144,7 @@ class CellRouter:
         is_safe_method = request.method in SAFE_METHODS
         if is_safe_method and request.body_exists:
             await request.read()
-        headers, reason = _headers(request, cell), "the cell has been removed"
+        headers, reason = self._headers(request, cell), "the cell has been removed"
         self._in_flight[cell] += 1
         self.forwarded[cell] += 1
         try:
@@ -181,7 +185,7 @@ class CellRouter:
             index_header = {INDEX_HEADER: str(self._services.raft.applied_index)}
             text = f"This worker must connect to the cell {cell}."
             raise ProblemError("not_leader", text, leader=None, headers=index_header)
-        headers = _headers(request, cell)
+        headers = self._headers(request, cell)
         headers[RELAY_HEADER] = "1"
         for url in self._urls(cell):
             try:
@@ -199,12 +203,12 @@ class CellRouter:
         row = tables.cells(raft.state).find(cell)
         return self._peers.ranked_urls(cell, () if row is None else row.urls)
 
-
-def _headers(request: web.Request, cell: str) -> CIMultiDict[str]:
-    headers = end_to_end(request.headers)
-    headers.popall(FORWARDED_BY, None)  # Each cell counts the hops to its leader by itself.
-    headers.add(ROUTED_TO, cell)
-    return headers
+    def _headers(self, request: web.Request, cell: str) -> CIMultiDict[str]:
+        headers = end_to_end(request.headers)
+        headers.popall(FORWARDED_BY, None)  # Each cell counts the hops to its leader by itself.
+        headers.add(ROUTED_TO, cell)
+        headers.update(self._registry.expected(cell).header())
+        return headers
 
 
 # -- target cell lookup ----------------------------------------------------------------------------

@@ -26,6 +26,7 @@ from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.nodes.cluster_status_and_leadership import ClusterQuery
 from cluster.api.nodes.health import node_warnings
 from cluster.api.pagination import collect_in_slices
+from cluster.cells.cluster_registry import ClusterRegistry, KnownClusters
 from cluster.cells.directory_replication import SyncRequest
 from cluster.cells.node_integration import MSGPACK, CellRuntime
 from cluster.cells.peer_cell_client import PeerCellClient, own_urls
@@ -71,6 +72,7 @@ class JoinRequest(Struct):
     node_secret: Annotated[bytes, Meta(max_length=64)]
     proof: bytes
     home: Cell | None = None
+    clusters: KnownClusters | None = None
 
 
 class JoinResponse(Struct):
@@ -78,10 +80,21 @@ class JoinResponse(Struct):
 
     urls: Urls
     number: CellNumber
+    clusters: KnownClusters | None = None
 
 
 def _runtime(services: Services) -> CellRuntime | None:
     return services.cells if isinstance(services.cells, CellRuntime) else None
+
+
+def _registry(services: Services) -> ClusterRegistry:
+    runtime = _runtime(services)
+    return ClusterRegistry(services) if runtime is None else runtime.registry
+
+
+def _require_not_replaced(services: Services) -> None:
+    if (runtime := _runtime(services)) is not None and runtime.is_replaced:
+        raise ProblemError("conflict", runtime.replaced_problem().detail)
 
 
 def _active_cells(services: Services) -> list[Cell]:
@@ -102,8 +115,11 @@ def _own_view(services: Services) -> CellView:
     raft, runtime = services.raft, _runtime(services)
     state, name = raft.state, tables.own_cell(raft.state)
     jobs = views.jobs_by_status(state)
+    status = "ready"
+    if runtime is not None and not runtime.is_ready:
+        status = "replaced" if runtime.is_replaced else "unconfirmed"
     return CellView(
-        name, "ready" if runtime is None or runtime.is_ready else "unconfirmed", own_urls(raft),
+        name, status, own_urls(raft),
         raft.leader_http, len(_tenants_by_cell(services).get(name, ())), jobs["pending"],
         jobs["running"], views.dead_count(state), views.active_worker_count(state),
         tuple(node_warnings(services)),
@@ -119,7 +135,9 @@ async def _view_of(services: Services, cell: Cell) -> CellView:
     request, token = ("GET", f"/v1/cells/{cell.name}"), Keyring.of(services).node_token() or ""
     urls = [services.raft.own_url] if is_own else cell.urls
     try:
-        reply = await runtime.peers.call(cell.name, urls, request, key=token)
+        reply = await runtime.peers.call(
+            cell.name, urls, request, key=token, headers=runtime.headers_for(cell.name)
+        )
         if reply.status == 200:
             return decoders.decode(reply.body, type=CellView)
         reason = reply.problem[1]
@@ -166,6 +184,7 @@ async def put_cell(call: ApiRequest[CellRequest, Query]) -> CellView:
     services, name, raft = call.services, call.path("name"), call.services.raft
     require_access_control(services)
     require_level(raft.feature_level, LEVEL_12, "cells need")
+    _require_not_replaced(services)
     if name in (HOME, "all"):
         raise ProblemError("conflict", f"The cell name {name} is reserved. Choose another.")
     scheme = raft.own_url.partition("://")[0]
@@ -185,7 +204,15 @@ async def put_cell(call: ApiRequest[CellRequest, Query]) -> CellView:
             await propose(services, PutCell(cell, urls, is_new))
     added = table.find(name)
     assert added is not None
-    await _invite(call, replace(invitation, cell=added, home=table.find(HOME)))
+    registry = _registry(services)
+    if (known := join_answer.clusters) is not None:
+        await registry.learn(known)
+        _require_not_replaced(services)
+        await registry.register(replace(known.sender, name=name))
+        await registry.register(registry.own)
+    await _invite(
+        call, replace(invitation, cell=added, home=table.find(HOME), clusters=registry.known())
+    )
     view = await _view_of(services, added)
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(JOIN_SECONDS):
@@ -231,6 +258,13 @@ async def _invite(call: ApiRequest[CellRequest, Query], invitation: JoinRequest)
 
 def _require_no_conflict(services: Services, name: str, join_answer: JoinResponse) -> None:
     """Raise ProblemError if the cluster that was found would take the place of another cell."""
+    registry, known = _registry(services), join_answer.clusters
+    if known and registry.is_registered(known.sender) and registry.is_replaced(known.sender):
+        raise ProblemError(
+            "conflict",
+            f"These nodes are a former primary of the cell {name}, which has failed over since. "
+            "Give an address of its new primary.",
+        )
     for row in tables.cells(services.raft.state).rows():
         shares_urls = not set(row.urls).isdisjoint(join_answer.urls)
         if row.name != name and shares_urls:
@@ -270,7 +304,8 @@ async def confirm_cell(call: ApiRequest[Empty, Query]) -> CellView:
     """The cell then trusts the directory in its backup. It accepts keys that were revoked since,
     and runs the jobs of tenants that have moved away."""
     runtime = _runtime(call.services)
-    if runtime is not None and not runtime.is_ready:
+    _require_not_replaced(call.services)
+    if runtime is not None and not runtime.is_confirmed:
         await runtime.confirm()
     return _own_view(call.services)
 
@@ -316,9 +351,23 @@ async def join_cells(call: ApiRequest[None, Query]) -> web.Response:
         if stored_home is not None and stored_home.urls != home.urls:
             home = replace(home, version=max(home.version, stored_home.version + 1))
         await propose(services, CopyDirectory((home, request.cell)))
-    return _msgpack_response(
-        JoinResponse(own_urls(raft), 0 if identity is None else identity.number)
-    )
+    registry = _registry(services)
+    if request.clusters is not None:
+        await registry.learn(request.clusters)
+    number = 0 if identity is None else identity.number
+    return _msgpack_response(JoinResponse(own_urls(raft), number, registry.known()))
+
+
+@routes.add(
+    "POST", "/v1/cells/clusters", "Compare which cluster each cell is (called by home)", need=NODE,
+    **BETWEEN_CELLS,
+)  # fmt: skip
+async def exchange_clusters(call: ApiRequest[None, Query]) -> web.Response:
+    known: KnownClusters = _decode_body(call, KnownClusters)
+    if (runtime := _runtime(call.services)) is None:
+        raise ProblemError("conflict", "This cluster is not a cell.")
+    await runtime.registry.learn(known)
+    return _msgpack_response(runtime.registry.known())
 
 
 @routes.add(
@@ -338,7 +387,7 @@ async def sync_cell(call: ApiRequest[None, Query]) -> web.Response:
     runtime = _runtime(services)
     if runtime is None or runtime.publisher is None:
         raise ProblemError("not_ready", "This node is not the leader of the home cell. Try again.")
-    return _msgpack_response(await runtime.publisher.answer(request))
+    return _msgpack_response(await runtime.answer_poll(runtime.publisher, request))
 
 
 @routes.add("GET", "/v1/placements", "List the tenants with their cells", need=READ)

@@ -28,6 +28,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import Keyring
 from cluster.api.errors import ProblemError, problem_from_exception
 from cluster.api.jobs.write_route_helpers import propose
+from cluster.cells.cluster_registry import ClusterRegistry
 from cluster.cells.peer_cell_client import PeerCellClient
 from cluster.consensus import MembershipError
 from cluster.consensus.read_only_views import regions_of
@@ -314,10 +315,11 @@ class SplitCoordinator:
             await apply_reservation(self._services, row.cell, reservation)
             return
         home = tables.cells(state).find(HOME)
+        expected = ClusterRegistry(self._services).expected(HOME)
         reply = await self._peers.call(
             HOME, home.urls if home else (), ("PUT", f"/v1/cells/{row.cell}/reservation"),
             key=self._token(), body=msgspec.json.encode(reservation),
-            headers={"Content-Type": "application/json"},
+            headers={"Content-Type": "application/json", **expected.header()},
         )  # fmt: skip
         if reply.status >= 300:
             raise SplitBlockedError(reply.problem[1])

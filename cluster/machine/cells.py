@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from cluster.machine.access.api_keys import Key, KeyId, Opening
 from cluster.machine.access.role_types import TenantName
 from cluster.machine.access.trusted_sso_issuers import SignOn, SignOns
-from cluster.machine.base.feature_levels import LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
 from cluster.machine.base.reducer_registry import KeyedTable, reduces
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.schedule_timing_types import Count
@@ -37,9 +37,11 @@ CELL_NUMBER_MAX = 255  # Ids and lock tokens stay below 2**52, so JavaScript rea
 ID_RANGE_BITS = 44
 PLACEMENTS_MAX = 50_000  # The row of a deleted tenant stays, because it carries the version.
 UNCONFIRMED = -1
+REPLACED_MAX = 16
 
 CellName = TenantName
 Urls = Annotated[tuple[Annotated[str, Meta(max_length=300)], ...], Meta(max_length=64)]
+ClusterId = Annotated[str, Meta(max_length=32)]
 CellNumber = Annotated[int, Meta(ge=0, le=CELL_NUMBER_MAX)]
 
 
@@ -70,6 +72,27 @@ class Placement(Struct, array_like=True, frozen=True, gc=False):
     tenant: TenantName
     cell: CellName
     version: Count = 1
+
+
+class CellCluster(Struct, array_like=True, frozen=True, gc=False):
+    """The cluster that is the cell `name`, with the highest generation that it has reached.
+    `replaced` has the ids of the clusters that were this cell before. Of two rows, the one with the
+    higher `version`, and then the higher `generation`, wins."""
+
+    name: CellName
+    id: ClusterId
+    generation: Count = 0
+    version: Annotated[int, Meta(ge=0, le=1 << 53)] = 0
+    replaced: Annotated[tuple[ClusterId, ...], Meta(max_length=REPLACED_MAX)] = ()
+
+    def supersedes(self, old: CellCluster | None) -> bool:
+        return old is None or (self.version, self.generation) > (old.version, old.generation)
+
+    def replaces(self, cluster_id: str, generation: int) -> bool:
+        """Return whether that cluster was this cell, and no longer is."""
+        return (
+            generation < self.generation if cluster_id == self.id else cluster_id in self.replaced
+        )
 
 
 class PutCell(Struct, array_like=True, frozen=True, gc=False, tag=300):
@@ -111,6 +134,12 @@ class CopyDirectory(Struct, array_like=True, frozen=True, gc=False, tag=303):
 
 class ConfirmDirectory(Struct, array_like=True, frozen=True, gc=False, tag=304):
     """Record that the directory is current, so that a new or restored cell may begin to work."""
+
+
+class RecordCellClusters(Struct, array_like=True, frozen=True, gc=False, tag=310):
+    """Store those of the rows that are newer than the stored ones."""
+
+    rows: tuple[CellCluster, ...]
 
 
 class Identities:
@@ -169,6 +198,19 @@ class Placements(KeyedTable[str, Placement]):
 
     def put(self, row: Placement) -> None:
         self._rows[row.tenant] = row
+
+
+class CellClusters(KeyedTable[str, CellCluster]):
+    """The table that says which cluster each cell is, by the cell's name."""
+
+    section = "cell_clusters"
+    row = CellCluster
+
+    def find(self, name: str) -> CellCluster | None:
+        return self._rows.get(name)
+
+    def put(self, row: CellCluster) -> None:
+        self._rows[row.name] = row
 
 
 def identity(state: State) -> Identity | None:
@@ -352,6 +394,17 @@ def confirm_directory(state: State, command: ConfirmDirectory, effects: Effects)
     return DONE
 
 
+@reduces(RecordCellClusters)
+def record_cell_clusters(state: State, command: RecordCellClusters, effects: Effects) -> Result:
+    table = state.tables[CellClusters]
+    for row in command.rows:
+        old = table.find(row.name)
+        if row.supersedes(old) and (old is not None or len(table) <= CELL_NUMBER_MAX):
+            table.put(row)
+    effects.cells_changed = True
+    return DONE
+
+
 def _audit_view(state: State, command: Any) -> tuple[str, Any]:
     if isinstance(command, PlaceTenant):
         return f"placement {command.tenant}", {"cell": cell_of(state, command.tenant)}
@@ -366,8 +419,9 @@ RESOURCE_TYPE = ResourceType(
     name="cell",
     level=LEVEL_12,
     counts_as="definitions",
-    tables=(Identities, Cells, Placements),
-    commands=(JoinCells, CopyDirectory),
+    tables=(Identities, Cells, Placements, CellClusters),
+    commands=(JoinCells, CopyDirectory, RecordCellClusters),
+    later={LEVEL_13: (CellClusters, RecordCellClusters)},
     audited={PutCell: "change", PlaceTenant: "change", ConfirmDirectory: "confirm"},
     audit_view=_audit_view,
     refusals={

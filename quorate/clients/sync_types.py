@@ -812,8 +812,8 @@ class SyncCalls:
     def switch_over(self, region: str, timeout_seconds: float=60.0) -> dict[str, Any]:
         """Makes the standby `region` the primary without loss, and returns the cluster's status."""
         ...
-    def fail_over(self, region: str, *, force: bool=False) -> dict[str, Any]:
-        """Makes the standby `region` the primary after the loss of the primary region. Writes that the standby lacks are lost, and the result describes them."""
+    def fail_over(self, region: str, *, force: bool=False, dry_run: bool=False) -> dict[str, Any]:
+        """Makes the standby `region` the primary after the loss of the primary region. Writes that the standby lacks are lost, and the result describes them. `dry_run` changes nothing."""
         ...
     def upgrade(self, to: int | None=None, *, dry_run: bool=False) -> dict[str, Any]:
         """Raises the feature level to `to`, or to the highest level that any node supports. This cannot be undone."""

@@ -36,19 +36,27 @@ from ..errors import (
     error_from_problem,
 )
 from ..wire.cluster import CELL_HEADER
+from ..wire.cluster_identity import COMPARE_HEADER
 from ..wire.parsing import secret_references_in_requests as markers
 from ..wire.parsing.env_value_cleanup import strip_quotes
 from ..wire.parsing.retry_after import retry_after_seconds
 from . import payloads, secret_reference
 from .connection import sync_async_bridge
-from .connection.addresses import NodeAddresses, is_url
+from .connection.addresses import NodeAddresses, TwoClustersError, is_url
 from .connection.blocking_sockets import SocketPool
 from .connection.credentials import Credentials
 from .connection.default_retry_duration import default_seconds
 from .connection.event_loop_local import LoopLocal
 from .connection.host_rotation import UNAVAILABLE, RotatingConnector
 from .connection.http1 import NOT_SENT, Timeout, target_of
-from .connection.member_discovery import LEADER_HEADER, DiscoveryTask, DiscoveryThread
+from .connection.member_discovery import (
+    LEADER_HEADER,
+    DiscoveryTask,
+    DiscoveryThread,
+    compare_clusters,
+    session_get,
+    socket_get,
+)
 from .connection.per_loop_connections import (
     LoopConnections,
     no_resend_middleware,
@@ -179,6 +187,8 @@ class Transport:
         self._follow_members = follow_members
         self._on_trouble = on_trouble
         self._node = self.nodes[0]
+        self._compares = follow_members and len(self.nodes) > 1
+        self._compared_node = ""  # This node is known to belong to the cluster in use.
         self._connections_by_loop = LoopLocal(self._connect, LoopConnections.hang_up)
         self._sockets = SocketPool(self.credentials)
         self._discovery_thread: DiscoveryThread | None = None
@@ -422,6 +432,8 @@ class Transport:
         else:
             self._addresses.answered(node)
             self._has_responded = True
+            if node != self._compared_node and not path.startswith("/v1/cluster"):
+                self._compared_node = self._addresses.last_used = node
             leader = outcome.headers.get(LEADER_HEADER)
             if leader != self._node:
                 is_routed = CELL_HEADER in outcome.headers  # Another cell has answered.
@@ -448,6 +460,7 @@ class Transport:
         now = time.monotonic()
         self._addresses.record_failure(node, now, is_silent=is_silent)
         if self._node == node:
+            self._compared_node = ""
             self._node = self._addresses.in_turn(now)[0]
 
     def _follow_leader(self, leader: str | None) -> None:
@@ -466,6 +479,8 @@ class Transport:
         head: Mapping[str, str],
         timeout: Timeout,
     ) -> Response | _Failure:
+        if self._compares and node != self._compared_node:
+            head = {**head, COMPARE_HEADER: "1"}
         try:
             if not is_blocking():
                 raw_response = await self._loop_connections().ask(
@@ -500,7 +515,28 @@ class Transport:
         self._check_sender(node, response)
         if response.status < 300 or response.status == 304:
             return response
+        if (
+            COMPARE_HEADER in response.headers
+            and COMPARE_HEADER in head
+            and await self._compare(node)
+        ):
+            self._compared_node = node
+            head = {name: value for name, value in head.items() if name != COMPARE_HEADER}
+            return await self._send_once(
+                node, method, path, body=body, query=query, head=head, timeout=timeout
+            )
         return _classify_error(response, path)
+
+    async def _compare(self, node: str) -> bool:
+        """Compares the clusters at all addresses, and returns whether `node` may be used."""
+        get = socket_get(self._open_sockets()) if is_blocking() else session_get(self.session())
+        try:
+            is_known = await compare_clusters(
+                self._addresses, get, node, in_parallel=not is_blocking()
+            )
+        except TwoClustersError as error:
+            raise Unavailable(f"{error}. Nothing was applied") from None
+        return is_known and node not in self._addresses.superseded
 
     def _check_sender(self, node: str, response: Response) -> None:
         """Lets a subclass reject a response that did not come from a node."""

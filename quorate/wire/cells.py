@@ -14,10 +14,11 @@ NodeUrl = Annotated[str, Meta(max_length=300, pattern=r"^https?://[A-Za-z0-9._:\
 
 class CellView(Answer):
     """A cell and its load. An `unconfirmed` cell is new or restored, and has not yet compared its
-    directory with the other cells. The counts of an `unreachable` cell are null."""
+    directory with the other cells. The counts of an `unreachable` cell are null. A `replaced`
+    cluster no longer serves, because another has become the cell."""
 
     name: str
-    status: Annotated[str, choice("ready", "unconfirmed", "unreachable")] = "ready"
+    status: Annotated[str, choice("ready", "unconfirmed", "unreachable", "replaced")] = "ready"
     nodes: tuple[str, ...] = ()
     leader: str | None = None
     tenants: int | None = None

@@ -7,6 +7,7 @@ from typing import Annotated, Any, ClassVar
 from msgspec import Meta
 
 from .base import Answer, Request, Time, choice
+from .cluster_identity import ClusterIdentity
 
 # Control characters are listed explicitly, because regex dialects disagree about whitespace.
 ADDRESS = r"^(\[[0-9A-Fa-f:.]+\]|[^\x00-\x20\x7f-\xa0\s:/@\[\]]+):[1-9][0-9]{0,4}$(?!\n)"
@@ -48,6 +49,7 @@ class MembersAnswer(Answer):
     epoch: int
     members: list[MemberView] = []
     generation: int = 0
+    identity: ClusterIdentity | None = None
 
 
 class FailoverView(Answer):
@@ -88,15 +90,18 @@ class SwitchoverRequest(Request):
 
 class FailoverRequest(Request):
     """Makes the region `to` the primary. With `force`, it need not be the designated successor,
-    and may lack encryption keys. If two regions fail over, both run jobs until they meet."""
+    and may lack encryption keys. If two regions fail over, both run jobs until they meet. With
+    `dry_run`, the response describes the failover, and nothing changes."""
 
     to: Region
     force: bool = False
+    dry_run: bool = False
 
 
 class FailoverAnswer(Answer):
     """A finished failover. The old primary's writes after `replicated_until` may be lost.
-    `silent_seconds` is the time since the standby last heard the old leader. `absent_voters` are
+    `silent_seconds` is the time since the standby last heard the old leader. If the whole standby
+    has restarted since, it is the age of the last replicated entry. `absent_voters` are
     the new voters that are not connected. With `awaits_cells`, the cluster is a cell, and starts no
     job until it has compared its directory with the other cells."""
 
@@ -107,6 +112,7 @@ class FailoverAnswer(Answer):
     lease_lifted: bool = False
     absent_voters: list[str] = []
     awaits_cells: bool = False
+    dry_run: bool = False
 
 
 class LeaseRequest(Request):
@@ -176,6 +182,7 @@ class ClusterAnswer(Answer):
     generation: int = 0  # The number of failovers that led to this node's cluster.
     regions: RegionsView | None = None
     storage: StorageView | None = None  # None for tenants, and right after the node's start.
+    identity: ClusterIdentity | None = None
 
 
 class TransferRequest(Request):

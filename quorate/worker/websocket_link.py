@@ -14,13 +14,14 @@ from typing import Any, NamedTuple
 import aiohttp
 import msgspec
 
-from ..clients.connection.addresses import NodeAddresses
+from ..clients.connection.addresses import NodeAddresses, NodeReport, TwoClustersError
 from ..clients.connection.credentials import is_auth_failure
 from ..clients.connection.host_rotation import HostRotation, RotatingConnector
-from ..clients.connection.member_discovery import read_cluster_body
+from ..clients.connection.member_discovery import chosen_report, read_cluster_body, session_get
 from ..clients.texts.secret_masking import mask_urls
 from ..errors import WorkerRefused
-from ..wire import frames
+from ..wire import decoders, frames
+from ..wire.cluster_identity import ClusterIdentity
 from ..wire.frames import from_node, from_worker
 from ..wire.parsing import trace_ids as traces
 from .connection_failure_logging import OutageLog
@@ -51,6 +52,7 @@ class WebSocketLink:
 
     def __init__(self, parts: LinkParts) -> None:
         self._parts = parts
+        self._cluster: ClusterIdentity | None = None  # The cluster that issued the worker id.
         self._finder = LeaderFinder(parts.nodes, has_tls_files=parts.credentials.tls.is_configured)
         self._session: aiohttp.ClientSession | None = None
         self._ttl_seconds = 10.0
@@ -128,6 +130,10 @@ class WebSocketLink:
     # -- one connection ------------------------------------------------------------------------
 
     async def _serve(self, route: LeaderRoute) -> None:
+        before, cluster = self._cluster, self._finder.addresses.identity
+        if before and cluster and before.id != cluster.id and cluster.began_empty:
+            self._parts.identity.worker_id = None  # There, this id may be another worker's.
+        self._cluster = cluster
         self._registered_key = self._parts.credentials.key()
         socket = await self._connect(route)
         try:
@@ -505,7 +511,7 @@ class LeaderFinder:
             leader = leader.get("http")
         if not isinstance(leader, str) or not leader:
             return None
-        if not self._update_members(view, node):
+        if not await self._update_members(view, node):
             raise ValueError(
                 f"the worker does not connect through {node}, because that node belongs to a "
                 "former primary region that a failover has replaced"
@@ -523,9 +529,10 @@ class LeaderFinder:
             raise ValueError(f"{node} is not a Quorate node")
         return view
 
-    def _update_members(self, view: dict[str, Any], node: str) -> bool:
+    async def _update_members(self, view: dict[str, Any], node: str) -> bool:
         """Updates the member addresses from the view of a node that knows a leader. Returns False
-        if the node's generation is outdated, and it is not a member of the current one."""
+        if the node's generation is outdated, and it is not a member of the current one, or if the
+        node belongs to another cluster."""
         members = view.get("members")
         rows = (
             [row for row in members if isinstance(row, dict)] if isinstance(members, list) else []
@@ -534,5 +541,21 @@ class LeaderFinder:
         urls = [(member_id, url if isinstance(url, str) else None) for member_id, url in listed]
         generation = view.get("generation")
         generation = generation if isinstance(generation, int) else 0
+        if view.get("identity"):
+            assert self.session is not None
+            identity = decoders.convert(view["identity"], ClusterIdentity)
+            report, get = NodeReport(node, identity, generation, urls), session_get(self.session)
+            is_first = self.addresses.identity is None
+            try:
+                best = await chosen_report(
+                    self.addresses, get, report, in_parallel=True, is_news=is_first
+                )
+            except TwoClustersError as error:
+                raise LinkLost(str(error)) from None
+            if best is not report:
+                self.addresses.learn_of_generation(
+                    best.generation, best.members, best.url, time.monotonic()
+                )
+                return False
         is_current = self.addresses.learn_of_generation(generation, urls, node, time.monotonic())
         return is_current or node not in self.addresses.superseded

@@ -68,7 +68,10 @@ def write_certificate(folder: Path) -> dict[str, Path]:
 class Cells:
     """Starts clusters and calls them. `nodes` has the first node of each cell."""
 
-    def __init__(self, folder: Path, stack: AsyncExitStack, *, has_tls: bool) -> None:
+    def __init__(
+        self, folder: Path, stack: AsyncExitStack, *, has_tls: bool, **settings: Any
+    ) -> None:
+        self._settings = settings
         self.folder, self._stack = folder, stack
         self.nodes: dict[str, Node] = {}
         self._tls = write_certificate(folder) if has_tls else {}
@@ -90,7 +93,7 @@ class Cells:
             "drain_seconds": 0.05,
             "loop_stall_warn_ms": 0,
         }
-        return Settings(**usual | self._tls | more)
+        return Settings(**usual | self._tls | self._settings | more)
 
     async def start(self, settings: Settings) -> Node:
         return await self._stack.enter_async_context(Node(settings))

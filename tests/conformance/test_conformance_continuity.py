@@ -274,7 +274,10 @@ async def settings_that_are_read_later(caller: Caller) -> AsyncIterator[None]:
 NO_WORK = "No work waits on it; test_snapshot shows that it is stored and loaded."
 UNUSED: dict[str, str] = {
     **dict.fromkeys(("audit_shares", "audit_definitions", "sign_ons", "spending"), NO_WORK),
-    **dict.fromkeys(("cell_identity", "cells", "placements"), "It needs cells; see tests/cells."),
+    **dict.fromkeys(
+        ("cell_identity", "cells", "cell_clusters", "placements"),
+        "It needs cells; see tests/cells.",
+    ),
     "splits": "Only a split writes it, which is one of the disturbances.",
     "calendars": "Only keys of no tenant write it; test_api_calendars plans schedules by it.",
     "incidents": "Only the leader opens incidents; see test_restored and test_alerts_failover.",

@@ -59,6 +59,7 @@ EXEMPT = {
     "GET /v1/cells/{name}/member": "Only nodes call it; see tests/cells.",
     "PUT /v1/cells/{name}/reservation": "Only nodes call it; see tests/cells.",
     "POST /v1/cells/join": "Only cells call it, with MessagePack; see tests/cells.",
+    "POST /v1/cells/clusters": "Only cells call it, with MessagePack; see tests/cells.",
     "POST /v1/cells/sync": "Only cells call it, with MessagePack; see tests/cells.",
 }
 # Routes that are varied although this node cannot accept any request to them, and why.

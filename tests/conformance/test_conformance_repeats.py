@@ -32,6 +32,7 @@ EXEMPT: dict[str, str] = {
             "POST /v1/cluster/clock/correct", "POST /v1/cluster/switchover",
             "POST /v1/cluster/failover", "POST /v1/cluster/lease",
             "POST /v1/cells/confirm", "POST /v1/cells/join", "POST /v1/cells/sync",
+            "POST /v1/cells/clusters",
         ),
         OF_CLUSTER,
     ),

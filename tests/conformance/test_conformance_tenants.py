@@ -131,7 +131,7 @@ NOT_FILLED: dict[str, str] = {
     ),
     "callers": OF_JOBS,
     **dict.fromkeys(("access", "calendars", "payload_keys", "sign_ons", "tenants"), OF_ADMINS),
-    **dict.fromkeys(("cell_identity", "cells", "placements", "splits"), OF_ADMINS),
+    **dict.fromkeys(("cell_identity", "cells", "cell_clusters", "placements", "splits"), OF_ADMINS),
     "schedule_links": "It has no limit of its own: a row belongs to a schedule.",
     "schedule_workflows": "It has no limit of its own: a row belongs to a schedule.",
     "schedule_runs": "A full index refuses nothing; see test_api_pipeline_isolation for shares.",

@@ -390,7 +390,7 @@ def test_a_switchover_promotes_and_demotes_in_turn_while_the_target_is_healthy()
     placement = switchover_decisions.RegionPlacement(MagicMock(), Mock(), Mock())
     placement._config = Mock(node_id="eu0")
     tracker = placement._member_tracker = Mock(current=MemberList(1, members, layout=layout))
-    votes = []
+    placement.is_healthy, votes = bool, []
     while (following := placement._next_configuration()) is not None:
         with patch.object(placement, "is_healthy", lambda each: each != "us0"):
             assert placement._next_configuration() is None

@@ -359,6 +359,8 @@ def _cells(state: State, m: Move) -> c.Command:
             return cells.PutCell(name, urls, m.d == 0)
         case 2:
             return cells.PlaceTenant(("red", "blue")[m.d % 2], name)
+        case 3 if m.c % 2:
+            return cells.RecordCellClusters((cells.CellCluster(name, f"i{m.c}", m.a, m.d),))
         case 3:
             return cells.JoinCells(cell, cells.Cell("home", 0, urls), b"nodes")
         case 4:

@@ -231,6 +231,7 @@ SAMPLES: list[Command] = [
         (CELL,), (cells.Placement("red", "c2", 2),), (KEY,), ("k2",), (SignOn("ci", "https://i"),)
     ),
     cells.ConfirmDirectory(),
+    cells.RecordCellClusters((cells.CellCluster("c2", "b2", 1, 7, ("a1",)),)),
     cell_split_table.BeginSplit("c2", ("blue", "red"), ("a:7001", "b:7001")),
     cell_split_table.SplitOff(1, ("00ff", "11ee")),
     cell_split_table.CancelSplit("c2"),

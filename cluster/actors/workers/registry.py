@@ -506,6 +506,12 @@ class WorkerRegistry:
         elif self._to_redirect:
             asyncio.get_running_loop().call_later(REDIRECT_DELAY_S, self._redirect_workers)
 
+    def disconnect_all(self) -> None:
+        """Make all workers look for their leader again."""
+        for session in [*self.sessions.values()]:
+            if session.sink is not None:
+                session.sink.close_moved(None)
+
     def _redirect_workers(self) -> None:
         """Redirect this former leader's workers to the new leader."""
         sinks, self._to_redirect = self._to_redirect, []

@@ -33,6 +33,7 @@ from cluster.api.endpoint_framework import (
 )
 from cluster.api.errors import ProblemError, no_leader, outcome_unknown
 from cluster.api.http.client_disconnect import ClientDisconnectedError, while_connected
+from cluster.api.http.cluster_identity import ExpectedCluster, own_generation, own_id
 from cluster.api.http.consistency import LEVELS, read_barrier
 from cluster.api.http.tls import peer_ssl_context
 from cluster.api.jobs.finished_job_peer_lookup import (
@@ -245,6 +246,8 @@ class ForwardingMiddleware:
             raise no_leader()
         headers = end_to_end(request.headers)
         headers.add(FORWARDED_BY, node_id)
+        raft = self._services.raft
+        headers.update(ExpectedCluster(own_id(raft), own_generation(raft)).header())
         return headers
 
     async def _wait_for_leader(self, failed: str | None) -> str | None:

@@ -9,6 +9,7 @@ from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import ADMIN, READ_QUEUE, RequiredPermission
 from cluster.api.endpoint_framework import ApiRequest, Consistency, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
+from cluster.api.http.cluster_identity import identity_view
 from cluster.api.nodes.health import failing_checks, node_warnings
 from cluster.api.nodes.members import current_generation, members_view, regions_view
 from cluster.consensus import TransferError
@@ -42,11 +43,11 @@ _TOP_LEVEL_FIELDS = frozenset(ClusterAnswer.__struct_fields__) | {"leader_http",
 )
 async def get_cluster(call: ApiRequest[None, ClusterQuery]) -> ClusterAnswer:
     raft = call.services.raft
-    status = raft.status()
+    status, cells = raft.status(), call.services.cells
     return ClusterAnswer(
         node_id=raft.node_id,
         leader_id=raft.leader_id,
-        leader=raft.leader_http,
+        leader=None if cells is not None and cells.is_replaced else raft.leader_http,
         role=status["role"],
         is_leader=raft.is_leader,
         has_quorum=raft.leader_id is not None,
@@ -64,6 +65,7 @@ async def get_cluster(call: ApiRequest[None, ClusterQuery]) -> ClusterAnswer:
         warnings=node_warnings(call.services),
         consensus={name: value for name, value in status.items() if name not in _TOP_LEVEL_FIELDS},
         generation=current_generation(call.services),
+        identity=identity_view(raft),
         regions=regions_view(call.services),
         storage=None if PRINCIPAL.get().tenant else call.services.storage.view(),
     )

@@ -91,6 +91,8 @@ def readiness_checks(services: Services) -> dict[str, str]:
     }
     if services.settings.access_key_file is not None:
         checks["first_key_known"] = _first_key_known(services)
+    if services.cells is not None and services.cells.is_replaced:
+        checks["not_replaced"] = "another cluster has replaced this cell"
     return checks
 
 

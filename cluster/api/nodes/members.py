@@ -20,6 +20,7 @@ from cluster.api.access.role_permissions import READ_QUEUE, RequiredPermission
 from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes, respond
 from cluster.api.errors import ProblemError, outcome_unknown
 from cluster.api.http.client_disconnect import while_connected
+from cluster.api.http.cluster_identity import identity_view
 from cluster.api.http.forwarding import HANDED_OVER
 from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES
 from cluster.consensus import ConsensusStartError, MembershipError, TransferError
@@ -56,7 +57,12 @@ _CODES = {
 
 def _answer(services: Services) -> MembersAnswer:
     rows = sorted(members_view(services), key=lambda row: row.id)
-    return MembersAnswer(services.raft.members_epoch, rows, current_generation(services))
+    return MembersAnswer(
+        services.raft.members_epoch,
+        rows,
+        current_generation(services),
+        identity_view(services.raft),
+    )
 
 
 def _regions(services: Services) -> RegionCoordinator | None:

@@ -306,7 +306,16 @@ REMOVAL_STEPS: dict[Callable[[TenantRemoval], Iterator[None]], tuple[str, ...]] 
 # The sections that both cells keep, and why.
 KEPT_SECTIONS = {
     **dict.fromkeys(
-        ("access", "keys", "sign_ons", "cell_identity", "cells", "placements", "splits"),
+        (
+            "access",
+            "keys",
+            "sign_ons",
+            "cell_identity",
+            "cells",
+            "cell_clusters",
+            "placements",
+            "splits",
+        ),
         "Every cell has the directory, and authenticates every key.",
     ),
     **dict.fromkeys(

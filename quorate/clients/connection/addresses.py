@@ -3,19 +3,27 @@
 Machines are replaced while clients and workers run. Configured addresses always remain as a
 fallback. A discovered address is used once it has responded, and is forgotten when its member
 leaves. This module does no I/O, and callers pass in the time.
+
+An address may come to lead to another cluster. If the known cluster is gone, as after a restore or
+when a developer empties a node, the new one is adopted. Two clusters are never used side by side.
 """
 
 from __future__ import annotations
 
 import ipaddress
+import logging
 import random
 import re
 from collections.abc import Callable, Iterable, Sequence
 from functools import wraps
-from typing import Concatenate, ParamSpec, TypeVar
+from typing import Concatenate, NamedTuple, ParamSpec, TypeVar
 from urllib.parse import urlsplit
 
+from ...wire.cluster_identity import ClusterIdentity
 from ...wire.fork_safety import ProcessLock
+from ..texts.secret_masking import mask_urls
+
+logger = logging.getLogger("quorate.discovery")
 
 # A node that did not respond is avoided for this long. The time doubles with each failure.
 AVOID_SECONDS = 10.0
@@ -25,6 +33,7 @@ MEMBERS_MAX = 64  # as many as a cluster can have
 # If no node of the newest generation is found for this long, any generation is accepted again. A
 # cluster that is restored from a backup starts at generation 0.
 GENERATION_SECONDS = 300.0
+FOREIGN_SECONDS = 90.0  # The same for a rival cluster. This exceeds the time between two polls.
 
 
 _INVALID_URL_PART = re.compile(
@@ -47,6 +56,24 @@ def is_url(text: str) -> bool:
         "tcp",
     )  # all are asked over HTTP
     return bool(has_host and is_known_scheme and not _INVALID_URL_PART.search(text))
+
+
+class NodeReport(NamedTuple):
+    """What the node at `url`, which knows a leader, says about its cluster."""
+
+    url: str
+    identity: ClusterIdentity
+    generation: int
+    members: list[tuple[str, str | None]]
+
+
+class TwoClustersError(Exception):
+    """The addresses lead to unrelated clusters, and nothing shows which of them is meant."""
+
+
+def _are_rivals(one: ClusterIdentity, other: ClusterIdentity) -> bool:
+    are_two_cells = one.cell and other.cell and one.cell != other.cell
+    return one.id != other.id and not are_two_cells
 
 
 P = ParamSpec("P")
@@ -81,7 +108,57 @@ class NodeAddresses:
         self._generation_missing_since: float | None = (
             None  # Since when that generation has not been found.
         )
-        self.superseded: frozenset[str] = frozenset()  # The nodes of earlier generations.
+        # The nodes of earlier generations and of other clusters.
+        self.superseded: frozenset[str] = frozenset()
+        self.identity: ClusterIdentity | None = None  # The cluster in use.
+        self.last_used = ""  # The node that answered a request last.
+        self._foreign: frozenset[str] = frozenset()  # The nodes of other clusters.
+        self._missing_since: float | None = None  # Since when the cluster in use is not found.
+
+    # -- which cluster is meant ------------------------------------------------------------------
+
+    @_synchronized
+    def to_compare(self, report: NodeReport, *, is_news: bool = True) -> list[str]:
+        """Returns the other nodes whose reports `choose_cluster` needs. Normally there are none."""
+        if self._foreign or (self.identity is not None and self.identity.id != report.identity.id):
+            return sorted({*self.nodes, *self._foreign} - {report.url})
+        outsiders = self._configured - {url for _, url in report.members} - {report.url}
+        return sorted(outsiders) if is_news else []
+
+    @_synchronized
+    def choose_cluster(self, reports: Sequence[NodeReport]) -> NodeReport:
+        """Returns a report of the cluster to use, and stops using the nodes of its rivals. Raises
+        TwoClustersError."""
+        known, first = self.identity, reports[0]
+        candidates = [
+            each for each in reports
+            if each.identity.id == first.identity.id or _are_rivals(each.identity, first.identity)
+        ]  # fmt: skip
+
+        def rank(report: NodeReport) -> tuple[int, bool, bool]:
+            is_known = known is not None and report.identity.id == known.id
+            urls = {report.url, *(url for _, url in report.members)}
+            return report.generation, is_known, self.last_used in urls
+
+        best = max(candidates, key=rank)
+        rivals = [each for each in reports if _are_rivals(each.identity, best.identity)]
+        if tied := [each for each in rivals if rank(each) == rank(best)]:
+            raise TwoClustersError(_two_clusters_text(best.url, tied[0].url))
+        if known is not None and known.id != best.identity.id:
+            if _are_rivals(known, best.identity):
+                if best.generation < self._generation:
+                    return best  # `learn_of_generation` refuses it.
+                text = "%s now belongs to a restored or new cluster, which is used from now on"
+                logger.warning(text, mask_urls(best.url))
+            self._generation = 0
+        foreign = frozenset(each.url for each in rivals)
+        for url in sorted(foreign - self._foreign):
+            logger.warning("%s. Only the first is used", _two_clusters_text(best.url, url))
+        former, self._foreign = self._foreign, foreign
+        self._readmit(former)
+        self._supersede({*foreign})
+        self.identity, self._missing_since = best.identity, None
+        return best
 
     # -- what the cluster tells ------------------------------------------------------------------
 
@@ -111,9 +188,17 @@ class NodeAddresses:
             self.superseded |= urls
 
     def _readmit(self, urls: Iterable[str]) -> None:
-        readmitted = self.superseded.intersection(urls)
+        readmitted = self.superseded.intersection(urls) - self._foreign
         self.superseded -= readmitted
         self.nodes += sorted((readmitted & self._configured) - {*self.nodes})
+
+    def _expire_foreign(self, now: float) -> None:
+        """Tries the other cluster's nodes again if the cluster in use stays away."""
+        if self._missing_since is None:
+            self._missing_since = now
+        elif now - self._missing_since > FOREIGN_SECONDS:
+            former, self._foreign = self._foreign, frozenset()
+            self._readmit(former)
 
     def _expire_generation(self, now: float) -> None:
         if self._generation_missing_since is None:
@@ -155,7 +240,7 @@ class NodeAddresses:
     @_synchronized
     def prove(self, member_id: str, url: str) -> None:
         """Makes `url` usable, after the node there has identified itself as this member."""
-        if self._member_urls.get(member_id) == url and url not in self.nodes:
+        if self._member_urls.get(member_id) == url and url not in (*self.nodes, *self._foreign):
             self.nodes.append(url)
 
     # -- whom to ask -----------------------------------------------------------------------------
@@ -189,6 +274,7 @@ class NodeAddresses:
     def record_failure(self, node: str, now: float, *, is_silent: bool) -> None:
         """Records that `node` refused a request or, if `is_silent`, did not respond."""
         self._failed_at[node] = now
+        self._expire_foreign(now)
         self._expire_generation(now)
         until, previous_backoff = self._avoided.get(node, (0.0, AVOID_SECONDS / 2))
         if is_silent and now >= until:  # many requests may have failed together
@@ -216,6 +302,13 @@ class NodeAddresses:
     def _is_avoided(self, node: str, now: float) -> bool:
         until, _ = self._avoided.get(node, (0.0, 0.0))
         return now < until
+
+
+def _two_clusters_text(one: str, other: str) -> str:
+    return mask_urls(
+        f"{one} and {other} belong to two different clusters. List the nodes of only one cluster, "
+        "or stop the node that was started with an empty data folder"
+    )
 
 
 def _usable_url(url: str, reporter_url: str) -> str | None:

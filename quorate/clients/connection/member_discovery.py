@@ -13,7 +13,7 @@ import random
 import threading
 import time
 import weakref
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context as Variables
 from typing import Any
 
@@ -23,7 +23,7 @@ import msgspec
 from ...errors import ClientClosed
 from ...wire import decoders
 from ...wire.cluster import MembersAnswer
-from .addresses import NodeAddresses
+from .addresses import NodeAddresses, NodeReport, TwoClustersError
 from .blocking_sockets import SocketPool
 from .credentials import Credentials
 from .http1 import NOT_SENT, Answer, Timeout, target_of
@@ -39,7 +39,75 @@ VIEW_BYTES_MAX = 1 << 20
 LEADER_HEADER = "X-Quorate-Leader"
 
 Get = Callable[[str, str, Timeout], Awaitable[Answer]]  # Takes a node, and a path with its query.
-_FAILURES = (aiohttp.ClientError, TimeoutError, OSError, ValueError)
+_FAILURES = (aiohttp.ClientError, TimeoutError, OSError, ValueError, TwoClustersError)
+MEMBERS_PATH = "/v1/cluster/members"
+COMPARE_TIMEOUT = Timeout(2.0, 1.0)
+
+
+async def fetch_reports(get: Get, nodes: Sequence[str], *, in_parallel: bool) -> list[NodeReport]:
+    """Asks nodes which cluster they belong to. Those that do not answer, know no leader or run an
+    earlier release are left out."""
+
+    async def ask(node: str) -> NodeReport | None:
+        with contextlib.suppress(*_FAILURES):
+            response = await get(node, f"{MEMBERS_PATH}?consistency=stale", COMPARE_TIMEOUT)
+            if response.status == 200 and LEADER_HEADER in response.headers:
+                return _report_of(node, decoders.decode(response.body, type=MembersAnswer))
+        return None
+
+    if in_parallel:
+        return [*filter(None, await asyncio.gather(*map(ask, nodes)))]
+    return [report for node in nodes if (report := await ask(node))]
+
+
+def _report_of(node: str, answer: MembersAnswer) -> NodeReport | None:
+    members = [(member.id, member.http) for member in answer.members]
+    if answer.identity is None:
+        return None
+    return NodeReport(node, answer.identity, answer.generation, members)
+
+
+async def chosen_report(
+    addresses: NodeAddresses,
+    get: Get,
+    report: NodeReport,
+    *,
+    in_parallel: bool,
+    is_news: bool = True,
+) -> NodeReport:
+    """Compares a node's cluster with those at the other addresses, and returns a report of the
+    cluster to use. Raises TwoClustersError."""
+    others = addresses.to_compare(report, is_news=is_news)
+    reports = await fetch_reports(get, others, in_parallel=in_parallel) if others else []
+    return addresses.choose_cluster([report, *reports])
+
+
+async def compare_clusters(
+    addresses: NodeAddresses, get: Get, node: str, *, in_parallel: bool
+) -> bool:
+    """Chooses the cluster to use before a request goes to `node`. Returns False if that node cannot
+    say which cluster it belongs to. Raises TwoClustersError."""
+    reports = await fetch_reports(get, [node], in_parallel=False)
+    if reports:
+        best = await chosen_report(addresses, get, reports[0], in_parallel=in_parallel)
+        addresses.learn_of_generation(best.generation, best.members, best.url, time.monotonic())
+    return bool(reports)
+
+
+def session_get(session: aiohttp.ClientSession) -> Get:
+    async def get(node: str, target: str, timeout: Timeout) -> Answer:
+        client_timeout = aiohttp.ClientTimeout(total=timeout.total, sock_connect=timeout.connect)
+        async with session.get(node + target, timeout=client_timeout) as response:
+            return Answer(response.status, response.headers, await read_cluster_body(response))
+
+    return get
+
+
+def socket_get(sockets: SocketPool) -> Get:
+    async def get(node: str, target: str, timeout: Timeout) -> Answer:
+        return sockets.ask("GET", node, target, None, {}, timeout)
+
+    return get
 
 
 async def read_cluster_body(answer: aiohttp.ClientResponse) -> bytes:
@@ -61,15 +129,7 @@ class DiscoveryTask:
         self, owner: object, session: aiohttp.ClientSession, addresses: NodeAddresses
     ) -> None:
         loop = asyncio.get_running_loop()
-
-        async def get(node: str, target: str, timeout: Timeout) -> Answer:
-            client_timeout = aiohttp.ClientTimeout(
-                total=timeout.total, sock_connect=timeout.connect
-            )
-            async with session.get(node + target, timeout=client_timeout) as response:
-                return Answer(response.status, response.headers, await read_cluster_body(response))
-
-        discovery = _DiscoveryLoop(addresses, get, asyncio.sleep, in_parallel=True)
+        discovery = _DiscoveryLoop(addresses, session_get(session), asyncio.sleep, in_parallel=True)
         task = self._task = loop.create_task(
             discovery.run(), name="quorate-members", context=Variables()
         )
@@ -98,9 +158,7 @@ class DiscoveryThread:
         sockets = SocketPool(credentials, answer_bytes_max=VIEW_BYTES_MAX)
         stop_signal = threading.Lock()  # Unlike an Event, it is safe to signal from a finalizer.
         stop_signal.acquire()
-
-        async def get(node: str, target: str, timeout: Timeout) -> Answer:
-            return sockets.ask("GET", node, target, None, {}, timeout)
+        get = socket_get(sockets)
 
         async def sleep(seconds: float) -> None:
             if stop_signal.acquire(timeout=seconds):
@@ -183,7 +241,7 @@ class _DiscoveryLoop:
             params |= {"epoch": self._epoch, "wait": self._long_poll_seconds}
         timeout = Timeout(self._long_poll_seconds + 10.0, CONNECT_SECONDS)
         try:
-            response = await self._get(node, target_of("/v1/cluster/members", params), timeout)
+            response = await self._get(node, target_of(MEMBERS_PATH, params), timeout)
         except NOT_SENT:
             addresses.record_failure(node, time.monotonic(), is_silent=True)
             raise
@@ -200,7 +258,13 @@ class _DiscoveryLoop:
                 f"the node {node} knows no leader, so its member list may be out of date"
             )
         members = [(member.id, member.http) for member in reported.members]
-        if not addresses.learn_of_generation(reported.generation, members, node, time.monotonic()):
+        generation = reported.generation
+        if (report := _report_of(node, reported)) is not None:
+            node, _, generation, members = await chosen_report(
+                addresses, self._get, report, in_parallel=self._in_parallel,
+                is_news=reported.epoch != self._epoch,
+            )  # fmt: skip
+        if not addresses.learn_of_generation(generation, members, node, time.monotonic()):
             raise ValueError(
                 f"the member list of the node {node} is ignored, because the node belongs to a "
                 "former primary region that a failover has replaced"

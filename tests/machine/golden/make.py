@@ -11,6 +11,7 @@ by the release of that level, at each level from 5 on at which operators could h
 
 from __future__ import annotations
 
+import itertools
 import json
 import random
 import struct
@@ -84,7 +85,7 @@ def main(name: str, first_seed: int) -> None:
     """Writes several runs, each from an empty state, so that no single time jump dominates."""
     items.READ_AT_ONCE = 2  # lists are short here
     log, ends = bytearray(), []
-    for seed in range(first_seed, first_seed + LIVES):
+    for seed in itertools.count(first_seed):
         state, entries = live(script(seed))
         entries += start_late(state)
         for entry in entries:
@@ -97,9 +98,8 @@ def main(name: str, first_seed: int) -> None:
                 "dead": len(state.tables.dead),
             }
         )
-    assert len(state.tables.jobs) and len(state.tables.dead), (
-        "the last life shows little: give another number"
-    )
+        if len(ends) >= LIVES and len(state.tables.jobs) and len(state.tables.dead):
+            break  # The last run gives the snapshot, so it needs jobs and dead letters.
     (HERE / f"{name}.bin").write_bytes(log)
     (HERE / f"{name}.snapshot").write_bytes(dump(state))  # of the last run
     (HERE / f"{name}.json").write_text(json.dumps(ends, indent=1) + "\n")

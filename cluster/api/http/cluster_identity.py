@@ -1,0 +1,106 @@
+"""This cluster's identity, and the check that a request has reached the cluster it is meant for.
+
+The check comes before authentication, because a cluster that was started empty may have no keys.
+It only refuses requests: nothing is learned from a header, which anybody can send.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from functools import lru_cache
+
+import msgspec
+from aiohttp import web
+
+from cluster.actors.services_for_api import Services
+from cluster.api.errors import ProblemError
+from cluster.api.http.minimal_http import INDEX_HEADER
+from cluster.consensus.members.regions_and_generations import NO_LAYOUT, generation_of
+from cluster.machine import cells, views
+from cluster.machine.state import State
+from cluster.raft_state import RaftState
+from quorate.wire import decoders
+from quorate.wire.cluster_identity import COMPARE_HEADER, EXPECTED_CLUSTER_HEADER, ClusterIdentity
+
+
+class ExpectedCluster(msgspec.Struct, frozen=True, omit_defaults=True):
+    """What the sender knows of its target. An empty field matches any cluster, and `generation` is
+    the lowest that matches. `cell` is a `cell_tag`."""
+
+    id: str = ""
+    generation: int = 0
+    cell: str = ""
+
+    def header(self) -> dict[str, str]:
+        return {EXPECTED_CLUSTER_HEADER: msgspec.json.encode(self).decode()}
+
+
+@lru_cache(maxsize=256)
+def _public_name(*secrets: object) -> str:
+    return hashlib.sha256(repr(("quorate identity", *secrets)).encode()).hexdigest()[:16]
+
+
+def own_id(raft: RaftState) -> str:
+    """Return the public id of this incarnation, or "" before its first leader. It is a hash,
+    because the names of tenants' stored files are derived from the incarnation id."""
+    incarnation = raft.consensus.members().incarnation
+    return incarnation and _public_name(incarnation)
+
+
+def own_generation(raft: RaftState) -> int:
+    return generation_of(raft.state.epoch)
+
+
+def cell_tag(state: State, number: int) -> str:
+    """Identify the cell with this number among all groups of cells. A restore keeps the tag."""
+    activation = views.access_activation(state)
+    return "" if activation is None else _public_name(activation.node_secret, number)
+
+
+def identity_view(raft: RaftState) -> ClusterIdentity | None:
+    state, cell = raft.state, cells.identity(raft.state)
+    if not (cluster_id := own_id(raft)):
+        return None
+    has_past = state.first_id_after_restore or state.awaits_incarnation or (cell and cell.number)
+    return ClusterIdentity(cluster_id, "" if cell is None else cell.name, not has_past)
+
+
+def require_expected_cluster(request: web.Request, services: Services) -> None:
+    """Raise ProblemError if the request is meant for another cluster, or may be."""
+    raft, expected = services.raft, request.headers.get(EXPECTED_CLUSTER_HEADER)
+    if expected is not None:
+        if not _matches(raft, expected):
+            raise ProblemError(
+                "not_ready",
+                "This request was forwarded to a node that does not belong to the expected cluster "
+                "or cell. That node may have been restarted with another data folder. Nothing was "
+                "applied. See `quorate cluster status` and `quorate cells list`.",
+                headers={INDEX_HEADER: "0"},  # Keeps this cluster's leader out of the response.
+            )
+    elif services.settings.region and COMPARE_HEADER in request.headers:
+        # Emptied nodes of a former primary have a region, and know no other. Only such a cluster
+        # asks for the comparison, so that the clients of all others start without that delay.
+        layout = raft.consensus.members().layout or NO_LAYOUT
+        is_status = request.method == "GET" and request.path.startswith("/v1/cluster")
+        if len(layout.names) < 2 and not layout.generation and not is_status:
+            raise ProblemError(
+                "not_ready",
+                "The client has not confirmed that all its addresses lead to this cluster, which "
+                "may have no leader. Nothing was applied. See `quorate cluster status`.",
+                headers={COMPARE_HEADER: "1"},
+            )
+
+
+def _matches(raft: RaftState, header: str) -> bool:
+    try:
+        expected = decoders.decode(header.encode(errors="replace"), type=ExpectedCluster)
+    except (msgspec.DecodeError, RecursionError):
+        raise ProblemError(
+            "bad_request", f"Leave out {EXPECTED_CLUSTER_HEADER}: only nodes set this header."
+        ) from None
+    cell = cells.identity(raft.state)
+    return (
+        expected.id in ("", own_id(raft))
+        and expected.generation <= own_generation(raft)
+        and expected.cell in ("", cell_tag(raft.state, 0 if cell is None else cell.number))
+    )

@@ -1,0 +1,111 @@
+"""Records which cluster each cell is, so that a cluster that was replaced stops serving.
+
+`home` registers a cluster when an operator adds it, or when a restored cell polls from the cell's
+registered addresses. A failover raises the registered generation. The rows travel both ways with
+every poll, and `home` sends them to each cell that has stopped polling.
+
+A restored copy that was never registered, as in a drill, neither replaces a cell nor is replaced.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Annotated
+
+from msgspec import Meta, Struct
+from msgspec.structs import replace
+
+from cluster.actors.services_for_api import Services
+from cluster.api.http.cluster_identity import ExpectedCluster, cell_tag, own_generation, own_id
+from cluster.api.jobs.write_route_helpers import propose
+from cluster.machine import cells as tables
+from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.cells import REPLACED_MAX, CellCluster, CellClusters, RecordCellClusters
+
+
+class KnownClusters(Struct):
+    """The sender's own cluster, and the registrations that it knows."""
+
+    sender: CellCluster
+    rows: Annotated[list[CellCluster], Meta(max_length=tables.CELL_NUMBER_MAX + 1)] = []
+
+
+class ClusterRegistry:
+    """One node's access to the registrations. Below feature level 13 they cannot be replicated, so
+    the leader keeps them in memory, and the next leader learns them from the other cells."""
+
+    def __init__(self, services: Services) -> None:
+        self._services = services
+        self._raft = services.raft
+        self._unreplicated: dict[str, CellCluster] = {}
+
+    def _stored(self, name: str) -> CellCluster | None:
+        return self._raft.state.tables[CellClusters].find(name)
+
+    def find(self, name: str) -> CellCluster | None:
+        stored = self._stored(name)
+        return self._unreplicated.get(name) if stored is None and self._raft.is_leader else stored
+
+    @property
+    def own(self) -> CellCluster:
+        """This cluster as it really is, whether or not it is registered."""
+        raft = self._raft
+        return CellCluster(tables.own_cell(raft.state), own_id(raft), own_generation(raft))
+
+    def is_replaced(self, cluster: CellCluster) -> bool:
+        row = self.find(cluster.name)
+        return row is not None and row.replaces(cluster.id, cluster.generation)
+
+    def is_registered(self, cluster: CellCluster) -> bool:
+        row = self.find(cluster.name)
+        return row is not None and row.id == cluster.id
+
+    def known(self) -> KnownClusters:
+        names = {tables.HOME, *(row.name for row in tables.cells(self._raft.state).rows())}
+        return KnownClusters(self.own, [*filter(None, map(self.find, sorted(names)))])
+
+    def expected(self, name: str) -> ExpectedCluster:
+        """Return what a node must be to take a request that is forwarded to this cell."""
+        state = self._raft.state
+        cell, row = tables.cells(state).find(name), self.find(name)
+        if cell is None or name == tables.own_cell(state):
+            return ExpectedCluster()
+        tag = cell_tag(state, cell.number)
+        return (
+            ExpectedCluster(cell=tag)
+            if row is None
+            else ExpectedCluster(row.id, row.generation, tag)
+        )
+
+    async def learn(self, known: KnownClusters) -> None:
+        """Take newer registrations from another cell, and note if that cell has failed over."""
+        await self._store(known.rows)
+        if self.is_registered(known.sender):
+            await self.register(known.sender)
+
+    async def register(self, cluster: CellCluster) -> None:
+        """Make `cluster` its cell, in place of any other cluster. Raises ProblemError."""
+        old = self.find(cluster.name)
+        if not cluster.id:
+            return
+        # A restored `home` has lost versions, so only the time is above all of them.
+        now_ms = self._services.clock.now_ms()
+        if old is None:
+            row = replace(cluster, version=now_ms, replaced=())
+        elif old.id == cluster.id:
+            row = replace(old, generation=max(old.generation, cluster.generation))
+        else:
+            version = max(old.version + 1, now_ms)
+            replaced = (*(each for each in old.replaced if each != cluster.id), old.id)
+            row = replace(cluster, version=version, replaced=replaced[-REPLACED_MAX:])
+        await self._store([row])
+
+    async def _store(self, rows: Iterable[CellCluster]) -> None:
+        newest: dict[str, CellCluster] = {}
+        for row in (*self._unreplicated.values(), *rows):
+            if row.supersedes(newest.get(row.name) or self._stored(row.name)):
+                newest[row.name] = row
+        if self._raft.feature_level < LEVEL_13:
+            self._unreplicated = newest
+        elif newest:
+            await propose(self._services, RecordCellClusters(tuple(newest.values())))

@@ -1,0 +1,22 @@
+"""How a cluster tells clients and other nodes who it is. An address does not tell that, because
+a node can be restarted there with an empty or a restored data folder."""
+
+from __future__ import annotations
+
+from .base import Answer
+
+# In a request from another node: the cluster for which the request is meant.
+EXPECTED_CLUSTER_HEADER = "X-Quorate-Expected-Cluster"
+# In a request: the client has not compared the clusters at its addresses. In a 503: it has to.
+COMPARE_HEADER = "X-Quorate-Compare-Clusters"
+ALL_CELLS_HEADER = "X-Quorate-Cells"  # In `GET /v1/access`, for a key without a tenant.
+
+
+class ClusterIdentity(Answer):
+    """`id` changes when the cluster is restored or started with empty data folders, but not in a
+    failover. `cell` is empty in a cluster without cells. With `began_empty`, the cluster's job ids
+    and worker ids count from 1."""
+
+    id: str
+    cell: str = ""
+    began_empty: bool = False

@@ -1,0 +1,108 @@
+"""An address is no identity: cells that are emptied, restored elsewhere or failed over."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+from cell_rig import Cells, until
+
+from cluster.consensus.regions import lease
+from cluster.machine import cells as tables
+from cluster.node import Node
+from quorate.testing import free_port
+
+pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
+
+JOB = {"name": "send"}
+NOT_READY = (503, "not_ready")
+
+
+@pytest.fixture(params=[12, 13])
+async def cells(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[Cells]:
+    async with AsyncExitStack() as stack:
+        cells = Cells(tmp_path, stack, has_tls=False, feature_level_max=request.param)
+        await cells.cluster("home", region="eu")
+        await cells.add("c2", region="eu")
+        yield cells
+
+
+async def until_served(cells: Cells, via: str, key: str) -> None:
+    async def is_served() -> bool:
+        return (await cells.call(via, "POST", "/v1/jobs", JOB, key)).status == 201
+
+    await until(is_served)
+
+
+async def assert_replaced(cells: Cells, node: Node, key: str) -> None:
+    url = node.raft.own_url
+    answer = await cells.call(url, "POST", "/v1/jobs", JOB, key)
+    assert answer.refusal == NOT_READY and "has replaced" in answer.json["detail"]
+    assert not node.leader_duties.is_running
+    assert (await cells.must(url, "GET", "/v1/cluster"))["leader"] is None
+    for path in ("/readyz", "/v1/cluster/members"):
+        assert (await cells.call(url, "GET", path, key=key)).refusal == NOT_READY
+    assert (await cells.call(url, "POST", "/v1/cells/confirm")).status == 409
+
+
+@pytest.mark.parametrize(("cell", "via"), [("c2", "home"), ("home", "c2")])
+async def test_an_emptied_cell_takes_no_forwarded_request(
+    cells: Cells, cell: str, via: str
+) -> None:
+    red, old = await cells.tenant("red", cell), cells.nodes[cell]
+    await old.stop()
+    emptied = await cells.cluster("emptied", http=old.settings.http, access_key_file=None)
+    for method, body in (("GET", None), ("POST", JOB)):
+        assert (await cells.call(via, method, "/v1/jobs", body, red)).refusal == NOT_READY
+    assert not emptied.raft.state.totals.submitted and emptied.services.cells is None
+    if cell == "c2":
+        await cells.must("home", "PUT", "/v1/cells/c2", {"nodes": [cells.url("emptied")]})
+        await until_served(cells, "home", red)
+
+
+@pytest.mark.parametrize(("cell", "other"), [("c2", "home"), ("home", "c2")])
+async def test_a_cell_that_was_restored_elsewhere_does_not_serve_when_it_returns(
+    cells: Cells, cell: str, other: str, no_pauses: object
+) -> None:
+    red, old = await cells.tenant("red", cell), cells.nodes[cell]
+    await cells.restore(cell, await cells.backup(cell), http=f"127.0.0.1:{free_port()}")
+    await cells.must("home", "PUT", "/v1/cells/c2", {"nodes": [cells.url("c2")]})
+    await until_served(cells, other, red)
+    old = await cells.start(old.settings)
+    await until(lambda: old.raft.is_leader)
+    await assert_replaced(cells, old, red)
+    await cells.must(other, "POST", "/v1/jobs", JOB, red)
+    if cell == "c2":
+        assert f"still runs at {old.raft.own_url}" in str(
+            await cells.must("home", "GET", "/v1/cells")
+        )
+    if old.raft.feature_level > 12:  # It remembers without any other cell.
+        await asyncio.gather(old.stop(), cells.nodes[other].stop())
+        old = await cells.start(old.settings)
+        await until(lambda: old.raft.is_leader)
+        await assert_replaced(cells, old, red)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("cell", "other"), [("c2", "home"), ("home", "c2")])
+async def test_cells_follow_a_failover_although_the_old_primary_answers(
+    cells: Cells, cell: str, other: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lease, "SILENCE_MIN_S", 0.2)
+    red, old = await cells.tenant("red", cell), cells.nodes[cell]
+    new = await cells.start(cells.settings("us", join=True, peers=(old.raft.node_id,), region="us"))
+    await old.raft.add_member(new.raft.node_id, 30_000, is_learner=True)
+    await until(lambda: getattr(new.raft.consensus.members().layout, "successor", "") == "us")
+    await until(lambda: len(tables.cells(cells.nodes[other].raft.state).find(cell).urls) == 2)
+    for mesh in (old.raft.consensus._mesh, new.raft.consensus._mesh):
+        mesh.reason_to_refuse = lambda *_: "the link is cut"
+        mesh.revalidate_peers()
+    await cells.must(new.raft.own_url, "POST", "/v1/cluster/failover", {"to": "us"})
+    await until_served(cells, new.raft.own_url, red)
+    await until(lambda: not old.leader_duties.is_running)
+    await assert_replaced(cells, old, red)
+    await until_served(cells, other, red)
+    assert (old.raft.state.totals.submitted, new.raft.state.totals.submitted) == (0, 2)
