@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
+from collections import Counter, OrderedDict
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -136,6 +136,8 @@ class Services:
     full_scan_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     # Held while a pool is scaled in, so that concurrent requests do not choose the same workers.
     scale_in_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    # The stored forms that the latest requests have chosen for their keys; see `key_namespaces`.
+    key_choices: OrderedDict[object, str] = field(default_factory=OrderedDict)
     draining: bool = False
     log_readers: int = 0  # The number of log replays in progress.
     # When each rule or hook was last logged for starting a job without its key.

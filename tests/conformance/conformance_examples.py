@@ -76,7 +76,7 @@ async def worker(caller: Caller, task: str = "") -> Names:
     return {"worker_id": (await caller.must("POST", "/v1/workers", offer))["worker_id"]}
 
 
-async def _taken(caller: Caller, task: str) -> Names:
+async def taken(caller: Caller, task: str) -> Names:
     names = await worker(caller, task)
     polled = await caller.must("POST", f"/v1/workers/{names['worker_id']}/poll", {"wait": 20})
     (job,) = polled["jobs"]
@@ -84,7 +84,7 @@ async def _taken(caller: Caller, task: str) -> Names:
 
 
 async def running_job(caller: Caller, **fields: Any) -> Names:
-    return await _taken(caller, (await pending_job(caller, **fields))["task"])
+    return await taken(caller, (await pending_job(caller, **fields))["task"])
 
 
 async def _failed(caller: Caller, names: Names) -> Names:
@@ -109,7 +109,7 @@ async def workflow(caller: Caller) -> Names:
 
 async def failed_workflow(caller: Caller) -> Names:
     names = await workflow(caller)
-    return names | await _failed(caller, await _taken(caller, names["task"]))
+    return names | await _failed(caller, await taken(caller, names["task"]))
 
 
 async def question(caller: Caller) -> Names:

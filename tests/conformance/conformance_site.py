@@ -21,9 +21,13 @@ from cluster.machine.feature_level_support import OWN_SUPPORT, LevelSupport
 from cluster.node import Node
 from cluster.settings import Settings
 from quorate.testing import free_port
+from quorate.wire.cluster import TENANT_HEADER
 
 ENCRYPTED = "sealedtenant"  # the tenant for which the nodes have an encryption key
 ENCRYPTION_KEYS = f"{'ab' * 32}\n{ENCRYPTED}={'cd' * 32}\n"
+# The ways to use a tenant's resources: with its key, with two of its keys in turn, by full names
+# with a key without a tenant, and with such a key from inside a job on a shared worker.
+WAYS = ("one key", "two keys", "no tenant", "inside a job")
 
 
 class ShortLogNode(Node):
@@ -48,11 +52,18 @@ class Caller:
 
     def __init__(self, site: Site, key: str, tenant: str = "", queue: str = "mail") -> None:
         self.site, self.key, self.tenant, self.queue = site, key, tenant, queue
+        self.other_key = ""  # takes turns with `key`
+        self.job_tenant = ""  # the tenant of the job that sends the requests
+        self.prefix = ""  # what a key without a tenant puts before the names of a tenant
 
     async def request(
         self, method: str, path: str, body: Any = None, headers: dict[str, str] | None = None
     ) -> Answer:
         sent = {"Authorization": f"Bearer {self.key}"} if self.key else {}
+        if self.other_key:
+            self.key, self.other_key = self.other_key, self.key
+        if self.job_tenant:
+            sent[TENANT_HEADER] = self.job_tenant
         if body is not None:
             sent["Content-Type"] = "application/json"
         data = body if body is None or isinstance(body, bytes) else msgspec.json.encode(body)
@@ -70,7 +81,10 @@ class Caller:
         return answer.json if answer.raw else None
 
     def new_name(self) -> str:
-        return f"n{next(self.site.numbers)}"
+        return self.named(f"n{next(self.site.numbers)}")
+
+    def named(self, name: str) -> str:
+        return self.prefix + name
 
 
 class Site:
@@ -78,6 +92,7 @@ class Site:
 
     node: Node
     admin: Caller
+    way = WAYS[0]  # how the callers from `tenant` act
     receiver: str  # the address of a server that accepts the messages of channels
 
     def __init__(self, folder: Path, session: aiohttp.ClientSession, stack: AsyncExitStack) -> None:
@@ -111,12 +126,20 @@ class Site:
         body = {"name": "k", "role": role, **({"tenant": tenant} if tenant else {}), **fields}
         return Caller(self, (await self.admin.must("POST", "/v1/keys", body))["key"], tenant)
 
-    async def tenant(self, name: str) -> Caller:
+    async def tenant(self, name: str, way: str = "") -> Caller:
         """The admin of a new tenant, who may submit as often as it likes."""
         caller = await self.caller(tenant=name)
         await self.admin.must("PUT", f"/v1/tenants/{name}", {"submissions_per_minute": None})
         if name == ENCRYPTED:
             await self.admin.must("PUT", f"/v1/tenants/{name}/encryption", {})
+        way = way or self.way
+        if way == "two keys":
+            caller.other_key = (await self.caller(tenant=name)).key
+        elif way == "no tenant":
+            caller = Caller(self, self.admin.key, "", f"{name}.mail")
+            caller.prefix = f"{name}."
+        elif way == "inside a job":
+            caller.key, caller.job_tenant = self.admin.key, name
         return caller
 
     async def split(self, tenant: str) -> Node:
@@ -158,15 +181,15 @@ async def _accept(request: web.BaseRequest) -> web.Response:
 
 
 @asynccontextmanager
-async def running_site(folder: Path) -> AsyncIterator[Site]:
+async def running_site(folder: Path, level: int = Node.highest_level) -> AsyncIterator[Site]:
     """Runs a site of one node that requires API keys."""
     async with AsyncExitStack() as stack:
         site = Site(folder, await stack.enter_async_context(aiohttp.ClientSession()), stack)
         receiver = await stack.enter_async_context(RawTestServer(_accept))
         site.receiver = str(receiver.make_url("/"))
-        site.node = await site.start(site.settings("first"))
+        site.node = await site.start(site.settings("first", feature_level_max=level))
         await site.node.ready()
-        await until(lambda: site.node.raft.feature_level == Node.highest_level)
+        await until(lambda: site.node.raft.feature_level == level)
         first = await Caller(site, "").must("POST", "/v1/access/init", {"grace_seconds": 0})
         site.admin = Caller(site, first["key"])
         await site.admin.must("PUT", "/v1/tenants/default", {"submissions_per_minute": None})

@@ -11,9 +11,10 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from conformance_site import Site, running_site
+from conformance_site import WAYS, Site, running_site
 
 from cluster.machine.apply import Strictness
+from tests import nightly
 
 
 @pytest.fixture
@@ -21,3 +22,9 @@ async def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator
     monkeypatch.setattr(Strictness, "raise_bugs", True)
     async with running_site(tmp_path) as running:
         yield running
+
+
+@pytest.fixture(params=nightly.first(1, WAYS))
+def every_way(site: Site, request: pytest.FixtureRequest) -> None:
+    """Runs a check once for each way in which callers use a tenant's resources."""
+    site.way = request.param

@@ -15,13 +15,14 @@ from typing import Any
 
 import pytest
 from conformance_examples import FAR, HOOK_SECRET
-from conformance_site import ENCRYPTED, Caller, Site, require_none, until
+from conformance_site import ENCRYPTED, WAYS, Caller, Site, require_none, until
 
 from cluster.backup.open_compressed_backup import open_backup_file
 from cluster.backup.restore import restore
 from cluster.machine.event_rules import Rules
 from cluster.machine.resource_types import RESOURCE_TYPES
 from quorate import Context, Scheduler, Worker
+from tests import nightly
 
 QUEUE = "work"
 app = Scheduler()
@@ -347,7 +348,11 @@ async def continuity_faults(
     async with AsyncExitStack() as workers:
 
         async def start_worker(*queues: str) -> None:
-            worker = Worker(app, nodes=site.url, key=caller.key, queues=queues, grace=0)
+            key = caller.key
+            if caller.job_tenant:  # a shared worker, in the cell that has the tenant
+                queues = tuple(f"{caller.job_tenant}.{queue}" for queue in queues)
+                key += "@c2" * (disturb is split_off and len(queues) > 1)
+            worker = Worker(app, nodes=site.url, key=key, queues=queues, grace=0)
             await workers.enter_async_context(worker)
 
         await start_worker(QUEUE)
@@ -375,6 +380,11 @@ async def continuity_faults(
 @pytest.mark.parametrize(
     "disturb", [restart, new_member, snapshot_install, restore_backup, split_off, split_off_another]
 )
+# The kinds of work use short names, which a key without a tenant cannot use for a tenant.
+@pytest.mark.parametrize(
+    "every_way", nightly.first(1, [way for way in WAYS if way != "no tenant"]), indirect=True
+)
+@pytest.mark.usefixtures("every_way")
 async def test_work_in_progress_continues_to_its_end(
     site: Site, disturb: Callable[[Site], Awaitable[None]]
 ) -> None:

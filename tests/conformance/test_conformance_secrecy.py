@@ -144,6 +144,7 @@ async def disk_faults(site: Site, tenant: str, only: str = "") -> dict[str, list
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("every_way")
 async def test_no_text_of_an_encrypted_tenant_is_readable_on_disk(site: Site) -> None:
     faults = await disk_faults(site, ENCRYPTED)
     assert not faults, "\n".join(f"{place} is in {media}" for place, media in faults.items())
@@ -198,6 +199,7 @@ async def viewer_faults(site: Site, tenant: str, only: str = "") -> dict[str, li
 
 @pytest.mark.slow
 @pytest.mark.parametrize("tenant", nightly.first(1, ["plaintenant", ENCRYPTED]))
+@pytest.mark.usefixtures("every_way")
 async def test_a_key_that_may_not_read_payloads_sees_no_text(site: Site, tenant: str) -> None:
     faults = await viewer_faults(site, tenant)
     assert not faults, "\n".join(f"{place} is in {paths}" for place, paths in faults.items())

@@ -212,6 +212,7 @@ async def share_faults(
 @pytest.mark.parametrize(
     ("section", "filling"), fillings(), ids=[f"{name}: {each.route}" for name, each in fillings()]
 )
+@pytest.mark.usefixtures("every_way")
 async def test_a_tenant_that_fills_a_table_takes_nothing_from_another(
     site: Site, section: str, filling: Filling, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -305,6 +306,7 @@ def _is_list(path: str) -> bool:
 
 
 @pytest.mark.parametrize("tenant", ["plaintenant", ENCRYPTED])
+@pytest.mark.usefixtures("every_way")
 async def test_a_deleted_tenant_leaves_nothing_that_undo_brings_back(
     site: Site, tenant: str
 ) -> None:

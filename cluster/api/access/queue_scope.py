@@ -12,12 +12,11 @@ from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
+from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.errors import ProblemError
 from cluster.machine import views
 from cluster.machine.commands import (
     Command,
-    JobGroup,
     ResumeSchedule,
     RetryJobs,
     StartBackfill,
@@ -29,7 +28,6 @@ from cluster.machine.schedules.commands import CancelBackfill
 from cluster.machine.state import State
 from cluster.machine.views import JobFilter
 from cluster.machine.workflows.commands import MarkStep, RerunSteps, RetryWorkflow, StepPlan
-from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR, queue_scoped_key
 
 ANY = "*"
 
@@ -116,36 +114,6 @@ def hide_invisible_ids(services: Services, job_ids: Sequence[int | None]) -> lis
         return queue is None or principal.sees(queue)
 
     return [i if i is not None and is_visible(i) else None for i in job_ids]
-
-
-def scope_unique_keys(group: JobGroup) -> JobGroup:
-    """Prefixes the unique keys with the queue if the caller's API key is queue-scoped. Otherwise
-    the caller could find and replace jobs in other queues."""
-    if group.unique_keys is None or not PRINCIPAL.get().queues:
-        return group
-    queue = group.spec.queue
-    return replace(
-        group, unique_keys=[key and queue_scoped_key(queue, key) for key in group.unique_keys]
-    )
-
-
-def request_key_of(key: str) -> str:
-    """Prefixes an idempotency key with the id of a queue-scoped API key, so that the caller cannot
-    get another caller's stored response."""
-    principal = PRINCIPAL.get()
-    if principal.shared_key:
-        key = principal.prefix + key
-    return f"{principal.id}{SCOPE_SEPARATOR}{key}" if principal.queues else key
-
-
-def stored_workflow_key(key: str) -> str:
-    """Returns the stored form of a workflow's key. Each tenant and each queue-scoped API key has
-    its own namespace."""
-    return with_tenant(key) if PRINCIPAL.get().prefix or not key else request_key_of(key)
-
-
-def key_as_given(stored: str) -> str:
-    return without_tenant(stored).rpartition(SCOPE_SEPARATOR)[2]
 
 
 def require_schedule_access(services: Services, schedule_id: str) -> None:

@@ -32,6 +32,7 @@ from cluster.machine.workflows.output_conditions import value_at
 from quorate.wire import decoders
 from quorate.wire.hooks import DeduplicateBy
 from quorate.wire.jobs import JobRequest
+from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR
 from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, LABEL_CHARACTERS_MAX, TAGS_MAX
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
 from quorate.wire.parsing.stored_secret_references import escape_secret_refs
@@ -138,8 +139,9 @@ def _key_of(value: Any) -> str | None:
     if value is None:
         return None
     text = value if isinstance(value, str) else encode_json(value).decode()
-    is_short = 0 < len(text) <= KEY_CHARACTERS_MAX
-    return text if is_short else hashlib.sha256(text.encode(errors="replace")).hexdigest()
+    # With the separator, the sender could name the key of a job in another queue.
+    is_plain = 0 < len(text) <= KEY_CHARACTERS_MAX and SCOPE_SEPARATOR not in text
+    return text if is_plain else hashlib.sha256(text.encode(errors="replace")).hexdigest()
 
 
 def _request(job: StartedRequest, payload: bytes) -> JobRequest:

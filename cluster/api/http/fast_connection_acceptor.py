@@ -19,8 +19,8 @@ from aiohttp import web
 from cluster.actors.errors import NotLeader
 from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.services_for_api import Services
+from cluster.api.access.key_namespaces import stored_request_key
 from cluster.api.access.principals import PRINCIPAL, Keyring, Principal
-from cluster.api.access.queue_scope import request_key_of
 from cluster.api.access.quota_enforcement import SubmissionQuotas
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.endpoint_framework import JSON_HEADERS
@@ -228,7 +228,9 @@ class Acceptor:
         ):
             return False
         self._rate_limits.require(services, principal, head.length)
-        key, fingerprint = request_key_of(head.request_key), fingerprint_of(_POST_BATCH, body)
+        key, fingerprint = head.request_key, fingerprint_of(_POST_BATCH, body)
+        if principal.queues or services.raft.state.tables.keys.limited:
+            key = stored_request_key(services, key, fingerprint, (group.spec.queue,))
         command = SubmitJobs([group], key, fingerprint, head.key_ttl_ms(self._key_ttl_max_s))
         if quotas and not services.quota_reservations.try_reserve(quotas):
             return False

@@ -19,8 +19,10 @@ from aiohttp import web
 
 from cluster.actors.proposals.proposer import IDEMPOTENCY_RECORD, IdempotencyRecord
 from cluster.actors.services_for_api import Services
+from cluster.api.access.key_namespaces import namespace
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.errors import KINDS, ProblemError, problem_from_exception, problem_from_rejection
+from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import SubmitJobs
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_prior_result
@@ -43,11 +45,32 @@ def idempotency_key(request: web.Request) -> str:
     return key or ""
 
 
+def _stored_key(services: Services, path: str, client_key: str) -> str:
+    """Returns the stored form of a key, which the API keys of one tenant with the same queues
+    share. A response with a new API key is only for its caller."""
+
+    def hashed(owner: str) -> str:
+        scope = "\n".join((owner, path, client_key))
+        return "\x1f" + hashlib.sha256(scope.encode(errors="replace")).hexdigest()[:32]
+
+    principal, state = PRINCIPAL.get(), services.raft.state
+    personal = hashed(principal.id + (principal.prefix if principal.shared_key else ""))
+    if state.level < LEVEL_13 or path.startswith("/v1/keys") or personal in state.tables.requests:
+        return personal
+    return namespace(principal.tenant, principal.queues) + hashed("")
+
+
+def _audience() -> tuple[str, bool]:
+    """Returns the rights that decide what a response shows."""
+    return PRINCIPAL.get().role, PRINCIPAL.get().sees_payloads
+
+
 class _CachedResponse(NamedTuple):
     """The cached outcome of a request that proposed a command or got a response."""
 
     fingerprint: int
     expires_ms: int
+    audience: tuple[str, bool]
     status: int = UNKNOWN
     headers: tuple[tuple[str, str], ...] = ()
     body: bytes = b""
@@ -71,8 +94,7 @@ class IdempotentResponses:
         """Runs `handle` once per idempotency key. A repeat gets the first response again."""
         if not (client_key := idempotency_key(request)):
             return await handle()
-        scope = "\n".join((PRINCIPAL.get().id, request.path, client_key))
-        key = "\x1f" + hashlib.sha256(scope.encode(errors="replace")).hexdigest()[:32]
+        key = _stored_key(services, request.path, client_key)
         while (running := self._running.get(key)) is not None:
             await running.wait()
         fingerprint = zlib.crc32(body, zlib.crc32(request.rel_url.raw_query_string.encode()))
@@ -93,7 +115,9 @@ class IdempotentResponses:
     ) -> web.Response:
         key = key_command.request_key
         outcome = _CachedResponse(
-            key_command.fingerprint, services.clock.now_ms() + key_command.request_ttl_ms
+            key_command.fingerprint,
+            services.clock.now_ms() + key_command.request_ttl_ms,
+            _audience(),
         )
         pending = IdempotencyRecord(key_command)
         token = IDEMPOTENCY_RECORD.set(pending)
@@ -125,12 +149,15 @@ class IdempotentResponses:
         """Returns the response to repeat, or None if the request should be handled. Raises
         ProblemError if the request was already applied and its response is gone."""
         cached = self._by_key.get(key_command.request_key)
+        is_recorded = key_command.request_key in services.raft.state.tables.requests
+        if cached is not None and cached.status > UNKNOWN and not is_recorded:
+            cached = None  # The tenant has been deleted, and its name may have a new owner.
         if cached is not None and cached.expires_ms > services.clock.now_ms():
             if cached.fingerprint != key_command.fingerprint:
                 raise problem_from_rejection(Rejected.KEY_MISMATCH)
             if cached.status == REFUSED:
                 return None
-            if cached.status != UNKNOWN:
+            if cached.status != UNKNOWN and cached.audience == _audience():
                 headers = dict(cached.headers) | REPLAYED
                 return web.Response(status=cached.status, headers=headers, body=cached.body)
             # The earlier entry may still be on its way. It is settled once a later one is applied.

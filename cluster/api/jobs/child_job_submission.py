@@ -16,7 +16,6 @@ from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL, within_tenant
-from cluster.api.access.queue_scope import scope_unique_keys
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.errors import ProblemError, enforce_rules, problem_from_rejection
@@ -32,7 +31,7 @@ from cluster.api.jobs.lookup_and_listing import (
 )
 from cluster.api.jobs.request_to_job_groups import callback_of, single_job_group
 from cluster.api.jobs.secret_reference_escaping import with_data_quoted
-from cluster.api.jobs.unique_key_scoping import scope_keys_to_tasks
+from cluster.api.jobs.unique_key_scoping import scope_unique_keys
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.machine import views
 from cluster.machine.command_results import PerJobCodes, Rejected
@@ -126,10 +125,10 @@ async def _call_command(services: Services, move: wire.Move) -> Call:
     request.job = with_defaults(services, request.job)
     request.undo = request.undo and with_defaults(services, request.undo)
     _inherit(services, parse_job_id(move.job_id), request)
-    group = scope_unique_keys(single_job_group(request.job, services.clock.now_ms(), settings))
-    admit(services, count_by_queue([group]))
-    await scope_keys_to_tasks(services, [group])
-    linked = await with_resolved_dependencies(services, group, {})
+    groups = [single_job_group(request.job, services.clock.now_ms(), settings)]
+    admit(services, count_by_queue(groups))
+    await scope_unique_keys(services, groups)
+    linked = await with_resolved_dependencies(services, groups[0], {})
     wait = Wait(move.wait, bytes(move.name), 0, (), move.began)
     undo = callback_of(request.undo, "/undo", settings)
     move_identity = parse_job_id(move.job_id), move.attempt, move.number

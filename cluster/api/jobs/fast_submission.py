@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import TYPE_CHECKING, cast
 
 from msgspec import Struct
@@ -12,7 +13,7 @@ from msgspec.structs import replace
 
 from cluster.actors.proposals.submission_merging import is_mergeable
 from cluster.actors.services_for_api import Services
-from cluster.api.access.queue_scope import request_key_of
+from cluster.api.access.key_namespaces import stored_request_key
 from cluster.api.endpoint_framework import BODY_BYTES_MAX
 from cluster.api.errors import ProblemError
 from cluster.api.http.minimal_http import JOBS_PATH, SubmissionHead
@@ -47,6 +48,7 @@ HETEROGENEOUS_BYTES_MAX = 64 << 10  # A larger body takes the fast path only if 
 # The groups, the first request of each group, and each job's keys and notes. An empty list of
 # groups means that the fast path cannot handle the request.
 ParsedJobs = tuple[list[JobGroup], Sequence[JobRequest], Sequence[KeysOrNotes]]
+_queue_of = attrgetter("spec.queue")
 
 
 class FastSubmission(Struct, array_like=True):
@@ -164,5 +166,6 @@ def _propose(services: Services, submission: FastSubmission) -> Submitting:
     )
     if key:
         ttl_ms = submission.head.key_ttl_ms(services.settings.idempotency_ttl_seconds)
-        command = SubmitJobs(groups, request_key_of(key), submission.fingerprint, ttl_ms)
+        key = stored_request_key(services, key, submission.fingerprint, map(_queue_of, groups))
+        command = SubmitJobs(groups, key, submission.fingerprint, ttl_ms)
     return cast("Submitting", services.submissions.submit_command(command, *attachments))

@@ -66,9 +66,9 @@ from cluster.api.jobs.write_route_helpers import (
     CAPACITY_ERRORS,
     IDEMPOTENCY_KEY,
     KEY_TTL,
-    IdempotencyKey,
     earlier_result,
     propose,
+    queues_named,
     request_key,
     submit,
     submitted_ids,
@@ -127,11 +127,12 @@ TIME_DEPENDENT_ERRORS = CAPACITY_ERRORS | {"validation"}
 )
 async def submit_job(call: ApiRequest[JobRequest, Query]) -> web.StreamResponse:
     request, services = call.body, call.services
-    key = request_key(call.request, call.raw, services)
     if request.schedule is not None:
+        key = request_key(call.request, call.raw, services)
         return await schedule_routes.create_from_job(call, request, key)
+    request = with_defaults(services, request)
+    key = request_key(call.request, call.raw, services, queues_named([request]))
     try:
-        request = with_defaults(services, request)
         group = single_job_group(request, services.clock.now_ms(), services.settings)
         result = await submit(services, [group], key, [keys_and_notes_of(request)])
     except ProblemError as problem:
@@ -419,9 +420,9 @@ def retry_command(
 )
 async def clone_job(call: ApiRequest[RepeatRequest, Query]) -> web.Response:
     services = call.services
-    key: IdempotencyKey = request_key(call.request, call.raw, services)
     view = await find_job_on_any_node(services, parse_job_id(call.path("job_id")))
     group = await group_for_clone(services, view, call.body)
+    key = request_key(call.request, call.raw, services, [group.spec.queue])
     steps = None
     if call.body.from_step is not None:
         row = await find_step_journal(services, view)

@@ -16,7 +16,7 @@ from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.queue_scope import require_queue_access, scope_unique_keys
+from cluster.api.access.queue_scope import require_queue_access
 from cluster.api.access.role_permissions import READ_QUEUE, READ_QUEUE_PAYLOADS, SUBMIT_JOBS
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes, respond
@@ -38,8 +38,18 @@ from cluster.api.jobs.lookup_and_listing import (
 )
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import payload_of, single_job_group
-from cluster.api.jobs.unique_key_scoping import scope_keys_to_tasks, unique_key_holders
-from cluster.api.jobs.write_route_helpers import IDEMPOTENCY_KEY, KEY_NUMBER, KEY_TTL, request_key
+from cluster.api.jobs.unique_key_scoping import (
+    queue_of_finished,
+    scope_unique_keys,
+    unique_key_holders,
+)
+from cluster.api.jobs.write_route_helpers import (
+    IDEMPOTENCY_KEY,
+    KEY_NUMBER,
+    KEY_TTL,
+    queues_named,
+    request_key,
+)
 from cluster.api.shared_query_types import PageQuery, WaitQuery
 from cluster.machine import views
 from cluster.machine.base.tenant_row_quotas import table_full_message
@@ -87,10 +97,14 @@ class SendQuery(Query, forbid_unknown_fields=True, frozen=True):
 @routes.add("POST", "/v1/jobs/{job_id}/messages", "Send a message to a job", **SEND_ROUTE_OPTIONS)
 async def send_to_job(call: ApiRequest[wire.MessageRequest, SendQuery]) -> web.Response:
     """The function receives the message once, with `ctx.receive`."""
-    command, services = _command(call), call.services
+    services, job_id = call.services, parse_job_id(call.path("job_id"))
+    queue = views.queue_of(services.raft.state, job_id)
+    if queue is None and PRINCIPAL.get().id:  # A repeat must find the namespace of its key.
+        queue = await queue_of_finished(services, job_id)
+    command = _command(call, [queue] if queue else [])
     result = _earlier_result(services, command)
     if result is None:
-        view = await find_job(services, parse_job_id(call.path("job_id")))
+        view = await find_job(services, job_id)
         command = replace(command, job_id=view.id, queue=view.spec.queue)
         result = await services.proposer.propose(command)
     return await _answer(call, command, result)
@@ -104,17 +118,20 @@ async def send_to_job(call: ApiRequest[wire.MessageRequest, SendQuery]) -> web.R
 )
 async def send_by_key(call: ApiRequest[wire.AddressedMessageRequest, SendQuery]) -> web.Response:
     """Give either `task` and `unique_key`, or `job`."""
-    command, services, body = _command(call), call.services, call.body
+    services, body = call.services, call.body
+    job = body.job and with_defaults(services, body.job)
+    named = [with_tenant(body.queue)] if body.queue else []
+    command = _command(call, named if job is None else queues_named([job]))
     result = _earlier_result(services, command)
-    if result is None and body.job is not None:
-        command, result = await _submit_or_send(services, command, body.job)
+    if result is None and job is not None:
+        command, result = await _submit_or_send(services, command, job)
     elif result is None:
         command = _address_to_live_job(services, command, body)
         result = await services.proposer.propose(command)
     return await _answer(call, command, result)
 
 
-def _command(call: ApiRequest[Any, SendQuery]) -> SendMessage:
+def _command(call: ApiRequest[Any, SendQuery], queues: Iterable[str]) -> SendMessage:
     """Builds the `SendMessage` command, without a recipient yet. Raises ProblemError."""
     services, body = call.services, call.body
     require_level(services.raft.feature_level, LEVEL_12, "mailboxes need")
@@ -129,7 +146,7 @@ def _command(call: ApiRequest[Any, SendQuery]) -> SendMessage:
         )
         raise ProblemError("payload_too_large", text, pointer="/payload")
     payload = EXPLICIT_NULL if payload == NO_PAYLOAD else escape_secret_refs(payload)
-    key = request_key(call.request, call.raw, services)
+    key = request_key(call.request, call.raw, services, queues)
     return SendMessage(0, "", body.topic, payload, body.expects_reply or call.query.wait > 0, *key)
 
 
@@ -143,25 +160,29 @@ def _address_to_live_job(
     services: Services, command: SendMessage, body: wire.AddressedMessageRequest
 ) -> SendMessage:
     assert body.task is not None and body.unique_key is not None  # validated earlier
-    queue_by_job = {
-        view.id: view.spec.queue
-        for job_id in unique_key_holders(services, body.unique_key, body.task)
+    named = with_tenant(body.queue or "")
+    holders = [*unique_key_holders(services, body.unique_key, body.task, named, in_tenants=False)]
+    job_by_queue = {
+        view.spec.queue: view.id
+        for job_id in reversed(holders)  # An earlier release may have left two in one queue.
         if job_id in services.raft.state.tables.jobs
         and (view := views.job(services.raft.state, job_id)) is not None
         and view.spec.name == body.task
         and PRINCIPAL.get().sees(view.spec.queue)
-        and (body.queue is None or view.spec.queue == with_tenant(body.queue))
+        and named in ("", view.spec.queue)
     }
-    if not queue_by_job:
+    if not job_by_queue:
         text = (
             f"No live job of task {body.task!r} has this unique key, so the message was not stored."
         )
+        if not (named or PRINCIPAL.get().queues) and services.raft.state.tables.keys.tenants:
+            text += " If the job belongs to a tenant, name its queue."
         raise ProblemError("unknown_job", text)
-    if len(queue_by_job) > 1:
+    if len(job_by_queue) > 1:
         raise validation_error(
             "/queue", "Jobs in several queues have this unique key. Name the queue."
         )
-    ((job_id, queue),) = queue_by_job.items()
+    ((queue, job_id),) = job_by_queue.items()
     return replace(command, job_id=job_id, queue=queue)
 
 
@@ -173,7 +194,6 @@ async def _submit_or_send(
     The state machine decides which happens. The key is checked here only so that a full queue does
     not reject a message for an existing job.
     """
-    job = with_defaults(services, job)
     group = await _group_of(services, job)
     keys, notes = keys_of(job), notes_of(job)
     for _ in range(TRIES):
@@ -211,14 +231,14 @@ async def _submit_or_send(
 async def _group_of(services: Services, job: JobRequest) -> LinkedGroup:
     """Builds the group for the job that submit-or-send may create. Raises ProblemError."""
     try:
-        group = scope_unique_keys(single_job_group(job, services.clock.now_ms(), services.settings))
+        group = single_job_group(job, services.clock.now_ms(), services.settings)
     except ProblemError as problem:
         raise problem.with_pointer_prefix("/job") from None
     require_queue_access(group.spec.queue)
     if not job.unique_ttl_seconds:  # A finished job keeps its key only with an explicit TTL.
         group = replace(group, on_conflict=ON_CONFLICT_REPLACE)
-    await scope_keys_to_tasks(services, [group])
-    return await with_resolved_dependencies(services, group, {})
+    await scope_unique_keys(services, groups := [group])
+    return await with_resolved_dependencies(services, groups[0], {})
 
 
 async def _answer(

@@ -1,25 +1,35 @@
-"""Scopes unique keys by task: the same key for two tasks counts as two keys.
+"""Chooses the stored form of the unique keys and cache keys of jobs.
 
-The state has one table of keys, so from feature level 6 on, the task name is stored with the
-key. A key that an older release stored has no name, and still applies to the task of its job.
+A stored key is either *scoped* to one queue, or *wide*. The keys in a tenant's queues are scoped,
+and so are those from an API key that is limited to queues. Any other key is wide: it covers all
+queues without a tenant. Below feature level 13, an unlimited API key stores wide keys for tenants
+too.
+
+Invariant: within a queue, a key finds the same job whichever form holds it. This module looks up
+both forms, also for finished jobs. `form_in_use` in the state machine settles concurrent requests.
+
+From level 6 on, the task name is stored with the key. A key that an older release stored has no
+name, and still applies to the task of its job.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 
-from msgspec.structs import force_setattr
+from msgspec.structs import force_setattr, replace
 
+from cluster.actors.history.cluster_reads import HistoryRead, read_history
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.errors import require_level
-from cluster.api.jobs.lookup_and_listing import finished_view
 from cluster.machine import views
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_10, LEVEL_12, LEVEL_13
 from cluster.machine.commands import IN_ORDER_POLICIES, JobGroup
-from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10, LEVEL_12
 from cluster.machine.jobs.storage.submit_commands import (
     ON_CONFLICT_CACHE,
+    ON_CONFLICT_REJECT,
     ON_CONFLICT_REPLACE,
     ON_CONFLICT_RETURN,
 )
@@ -30,25 +40,109 @@ from quorate.wire.parsing.encoded_attributes import (
     unique_key_of,
 )
 
+# The policies for which it matters that a finished job still holds the key.
+FINDS_FINISHED = (ON_CONFLICT_RETURN, ON_CONFLICT_REJECT, ON_CONFLICT_CACHE)
 
-async def scope_keys_to_tasks(services: Services, groups: list[JobGroup]) -> None:
-    """Rewrites the groups' unique keys in place to their stored form, with the task name."""
-    level = services.raft.feature_level
-    if level < LEVEL_12 and any(group.on_conflict == ON_CONFLICT_CACHE for group in groups):
-        require_level(level, LEVEL_12, "the result cache needs")
-    if level < LEVEL_6:
-        return
+
+async def scope_unique_keys(services: Services, groups: list[JobGroup]) -> None:
+    """Rewrites the groups' unique keys in place to their stored form. A job is rejected if the
+    holder of its key has been moved to a queue that the caller may not use."""
+    level, scoped = services.raft.feature_level, list[JobGroup]()
     for group in groups:
-        if group.on_conflict in IN_ORDER_POLICIES:
+        if group.on_conflict in IN_ORDER_POLICIES and level >= LEVEL_6:
             require_level(level, LEVEL_10, "ordering jobs by their unique key needs")
-        keys = group.unique_keys
-        if keys and group.on_conflict == ON_CONFLICT_CACHE:
-            await _use_cache(services, group, keys)
+        if not (keys := group.unique_keys):
+            scoped.append(group)
             continue
-        for position, key in enumerate(keys or ()):
-            assert keys is not None
-            if key and not await _is_legacy_key_held(services, key, group.spec.name):
-                keys[position] = stored_key(key, group.spec.name)
+        if group.on_conflict == ON_CONFLICT_CACHE:
+            require_level(level, LEVEL_12, "the result cache needs")
+            await _use_cache(services, group, keys)
+        else:
+            suffix = stored_key("", group.spec.name) if level >= LEVEL_6 else ""
+            await _store_keys(services, group, keys, suffix)
+        scoped += _rejecting_hidden(services, group, keys) if PRINCIPAL.get().queues else (group,)
+    groups[:] = scoped
+
+
+async def _store_keys(services: Services, group: JobGroup, keys: list[str], suffix: str) -> None:
+    state, queue = services.raft.state, group.spec.queue
+    table, scope = state.tables.uniques, queue_scoped_key(queue, "")
+    is_limited = bool(PRINCIPAL.get().queues)
+    if not is_limited and all(key.startswith(scope) for key in keys):  # a limited key's rule
+        is_limited, keys[:] = True, [unique_key_of(queue, key) for key in keys]
+    has_tenant = "." in queue and services.data_keys.owner_of(queue) != NO_TENANT
+    is_scoped = is_limited or (has_tenant and state.level >= LEVEL_13)
+    own, other = (scope, "") if is_scoped else ("", scope)
+    earlier = scope if is_limited else ""
+    has_tenants = bool(state.tables.keys.tenants) or services.data_keys.is_on
+    has_both_forms = is_scoped or has_tenants or state.tables.keys.usage.total
+    checks_owner = has_tenants and not is_scoped
+    find = table.get if table.packed_count else table.plain.get
+    find_wide = find if has_tenant else table.plain.get
+    for position, key in enumerate(keys):
+        if not key:
+            continue
+        wide = key + suffix
+        if find(earlier + key) and await _is_legacy_key_held(services, earlier + key, group):
+            keys[position] = earlier + key
+        elif has_both_forms and (find(other + wide) or (checks_owner and find_wide(wide))):
+            is_wide = await _matches_wide(services, group, wide, is_limited=is_limited)
+            keys[position] = wide if is_wide else scope + wide
+            find = table.get  # Keys may have been packed meanwhile.
+        else:
+            keys[position] = own + wide
+
+
+async def _matches_wide(
+    services: Services, group: JobGroup, wide: str, *, is_limited: bool
+) -> bool:
+    """Returns whether the holder of a wide key is the job that this submission means."""
+    state, queue, owner_of = services.raft.state, group.spec.queue, services.data_keys.owner_of
+    if not (holder := views.key_holder(state, wide)):
+        return False
+    has_scoped = bool(views.key_holder(state, queue_scoped_key(queue, wide)))
+    finds_finished = group.on_conflict in FINDS_FINISHED
+    if is_limited and (has_scoped or (state.level >= LEVEL_13 and not finds_finished)):
+        return False  # The state machine finds a live holder, and checks its queue atomically.
+    its_queue = views.queue_of(state, holder)
+    if its_queue is None:
+        if not finds_finished:
+            return not (is_limited or has_scoped) and (
+                state.level < LEVEL_13 or owner_of(queue) == NO_TENANT
+            )
+        its_queue = await queue_of_finished(services, holder)
+    if its_queue is None:  # Nobody knows the job. Only a caller who may read every job gets its id.
+        return not (is_limited or has_scoped or group.on_conflict == ON_CONFLICT_CACHE)
+    if is_limited or has_scoped:
+        return its_queue == queue
+    return owner_of(its_queue) == owner_of(queue)
+
+
+async def queue_of_finished(services: Services, job_id: int) -> str | None:
+    """Returns the queue of a finished job, or None if no node's history has the job."""
+    await services.raft.between_entries()
+    if (row := await services.history.lookup(job_id)) is not None:
+        return row.queue
+    rows = (await read_history(services, HistoryRead("job", job_id))).rows
+    return rows[0].queue if rows else None
+
+
+def _rejecting_hidden(services: Services, group: JobGroup, keys: list[str]) -> list[JobGroup]:
+    """Returns the group, with the policy `reject` for each key that a hidden job holds."""
+    state, principal = services.raft.state, PRINCIPAL.get()
+    live = state.tables.uniques.plain
+    hidden = {
+        key
+        for key in filter(live.__contains__, keys)
+        if not principal.sees(views.queue_of(state, live[key].job_id) or group.spec.queue)
+    }
+    if not hidden:
+        return [group]
+    rejecting = replace(group, on_conflict=ON_CONFLICT_REJECT)
+    return [
+        replace(rejecting if key in hidden else group, payloads=[payload], unique_keys=[key])
+        for key, payload in zip(keys, group.payloads, strict=True)
+    ]
 
 
 async def _use_cache(services: Services, group: JobGroup, keys: list[str]) -> None:
@@ -56,46 +150,59 @@ async def _use_cache(services: Services, group: JobGroup, keys: list[str]) -> No
     replaces finished jobs instead of returning them."""
     queue, state, mode = group.spec.queue, services.raft.state, ON_CONFLICT_RETURN
     envelopes, slicer = services.data_keys.cipher_for_sealing(queue), TimeSlicer(services.clock)
+    if envelopes is not None:  # A plain hash of the arguments would let a reader test guesses.
+        for position, key in enumerate(keys):
+            await slicer.step()
+            given = unique_key_of(queue, key)
+            keys[position] = f"{key.removesuffix(given)}cache:{envelopes.digest(given)}"
+    await _store_keys(services, group, keys, stored_key("", group.spec.name) + CACHE_KEY_SUFFIX)
+    owner_of, scope = services.data_keys.owner_of, queue_scoped_key(queue, "")
     for position, key in enumerate(keys):
         await slicer.step()
-        client_key = unique_key_of(queue, key)
-        # A plain hash of the arguments would let a reader of the log test guesses.
-        hashed_key = client_key if envelopes is None else f"cache:{envelopes.digest(client_key)}"
-        keys[position] = (
-            stored_key(key.removesuffix(client_key) + hashed_key, group.spec.name)
-            + CACHE_KEY_SUFFIX
-        )
-        holder = views.key_holder(state, keys[position])
-        if holder and mode == ON_CONFLICT_RETURN and views.job(state, holder) is None:
+        holder = views.key_holder(state, key)
+        if holder and mode == ON_CONFLICT_RETURN and views.queue_of(state, holder) is None:
             await services.raft.between_entries()
-            if await services.history.lookup(holder) is None:
+            if (row := await services.history.lookup(holder)) is None:
                 mode = ON_CONFLICT_REPLACE
+            elif not key.startswith(scope) and owner_of(row.queue) != owner_of(queue):
+                keys[position] = scope + key
     force_setattr(group, "on_conflict", mode)
 
 
-async def _is_legacy_key_held(services: Services, key: str, name: str) -> bool:
+async def _is_legacy_key_held(services: Services, key: str, group: JobGroup) -> bool:
     """Returns whether a job of this task holds the key in the old form, without a task name."""
     holder = views.key_holder(services.raft.state, key)
-    if not holder:
+    if not holder or group.on_conflict == ON_CONFLICT_CACHE:
         return False
     live = views.job(services.raft.state, holder)
     if live is not None:
-        return live.spec.name == name
+        return live.spec.name == group.spec.name
     ended = await services.history.lookup(holder)
     # An unknown holder may belong to the same task. Assume so, to avoid running a job twice.
-    return ended is None or finished_view(ended).spec.name == name
+    return ended is None or ended.name == group.spec.name
 
 
 def unique_key_holders(
-    services: Services, key: str, name: str, in_queue: str = ""
+    services: Services, key: str, name: str, in_queue: str = "", *, in_tenants: bool = True
 ) -> Iterator[int]:
-    """Yields the ids of the jobs that hold this task's unique key. For an API key that is limited
-    to some queues, each queue can have its own holder. With `in_queue`, holders are found whether
-    or not the submitter's key was limited, and the caller must drop the jobs of other queues."""
-    state = services.raft.state
-    queues = ["", in_queue] if in_queue else [""]
-    if PRINCIPAL.get().queues and not in_queue:
-        queues = [*filter(PRINCIPAL.get().sees, state.tables.queues)]
+    """Yields the ids of the jobs that hold this task's unique key, in the caller's own form first.
+    The caller must drop the jobs of other queues, and those that it may not read. For an unlimited
+    API key without `in_queue`, `in_tenants` says whether the queues of tenants are searched."""
+    state, principal = services.raft.state, PRINCIPAL.get()
+    tables, wide = state.tables, stored_key(key, name)
+    if principal.queues:
+        queues = [in_queue, ""] if in_queue else [*filter(principal.sees, tables.queues), ""]
+    elif in_queue:
+        queues = ["", in_queue]
+    elif views.key_holder(state, wide) in tables.jobs:
+        queues = [""]
+    else:
+        queues = [""] + [
+            queue
+            for queue in (tables.queues if principal.id or services.data_keys.is_on else ())
+            if queue_scoped_key(queue, wide) in tables.uniques.plain
+            and (in_tenants or services.data_keys.owner_of(queue) == NO_TENANT)
+        ]
     for queue in queues:
         scoped_key = queue_scoped_key(queue, key) if queue else key
         for stored in (stored_key(scoped_key, name), scoped_key):

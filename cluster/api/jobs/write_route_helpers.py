@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import re
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Annotated, Any, NamedTuple, cast
 
 from aiohttp import web
@@ -16,8 +16,9 @@ from cluster.actors.proposals.audit_context import single_audit_entry
 from cluster.actors.proposals.submission_merging import is_mergeable
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.key_namespaces import earlier_request_key, stored_request_key
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.queue_scope import request_key_of, require_follow_ups, scope_unique_keys
+from cluster.api.access.queue_scope import require_follow_ups
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import Header
 from cluster.api.errors import ProblemError, problem_from_rejection
@@ -25,7 +26,7 @@ from cluster.api.http.idempotency import idempotency_key
 from cluster.api.jobs.admission import admit, count_by_queue, quotas_of
 from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes, key_and_note_commands
 from cluster.api.jobs.job_dependencies import submit_linked
-from cluster.api.jobs.unique_key_scoping import scope_keys_to_tasks
+from cluster.api.jobs.unique_key_scoping import scope_unique_keys
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import (
     CancelJobs,
@@ -41,6 +42,7 @@ from cluster.machine.jobs.keys.outbox_deduplication import NUMBERED_PREFIX, numb
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_prior_result
 from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup
 from cluster.machine.jobs.storage.bulk_request_costs import ROW_COST, cancel_cost
+from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, PRINTABLE
 
 IDEMPOTENCY_KEY = Header(
@@ -95,8 +97,15 @@ BULK_TIMEOUT_S = 60.0  # the timeout of clients and forwarding nodes for a bulk 
 _NUMBERED_KEY = re.compile(r"([0-9A-Za-z_-]{1,100})\.(0|[1-9][0-9]{0,14})")
 
 
-def request_key(request: web.Request, raw: bytes, services: Services) -> IdempotencyKey:
-    """Returns the request's idempotency key. Raises ProblemError when a header is malformed."""
+def request_key(
+    request: web.Request,
+    raw: bytes,
+    services: Services,
+    queues: Iterable[str] = (),
+    event: str = "",
+) -> IdempotencyKey:
+    """Returns the request's idempotency key, in the namespace of the tenant that owns its `queues`
+    or its `event`. Raises ProblemError when a header is malformed."""
     ttl_ms, key = _ttl_ms(request, services), idempotency_key(request)
     if not key:
         return NO_KEY
@@ -104,7 +113,14 @@ def request_key(request: web.Request, raw: bytes, services: Services) -> Idempot
     if number is not None:
         return _parse_numbered_key(key, number, ttl_ms, services)
     fingerprint = fingerprint_of(f"{request.method} {request.path}", raw)
-    return IdempotencyKey(request_key_of(key), fingerprint, ttl_ms)
+    stored = stored_request_key(services, key, fingerprint, queues, event)
+    return IdempotencyKey(stored, fingerprint, ttl_ms)
+
+
+def queues_named(requests: Iterable[JobRequest | ProblemError]) -> Iterator[str]:
+    """Yields the stored names of the queues of the readable requests."""
+    for queue in {each.queue for each in requests if not isinstance(each, ProblemError)}:
+        yield with_tenant(queue or "default")
 
 
 def fingerprint_of(method_and_path: str, raw: bytes) -> int:
@@ -123,7 +139,7 @@ def _parse_numbered_key(key: str, number: str, ttl_ms: int, services: Services) 
             f"with the header X-Quorate-Key-Number, Idempotency-Key must end in .{number}, "
             "after letters and digits",
         )
-    ordinary = AtomicBatchKey(request_key_of(key), 0, ttl_ms)
+    ordinary = AtomicBatchKey(earlier_request_key(PRINCIPAL.get(), key), 0, ttl_ms)
     if (
         services.raft.feature_level < LEVEL_10
         or earlier_local_result(services, ordinary) is not None
@@ -218,11 +234,11 @@ async def submit_admitted(
     if len(groups) > PART_JOBS:
         await asyncio.sleep(0)  # Admission has just scanned the groups too, so yield.
     quotas = quotas_of(services, sum(jobs_by_queue.values()), jobs_by_queue)
-    if not quotas and not PRINCIPAL.get().queues:
+    if not quotas:
         return await _create(services, groups, key, keys, steps)
     try:
         async with services.quota_reservations.reserved(quotas):
-            return await _create(services, [*map(scope_unique_keys, groups)], key, keys, steps)
+            return await _create(services, groups, key, keys, steps)
     except ProblemError as problem:
         if (earlier := await earlier_result_if_full(services, key, problem)) is None:
             raise
@@ -247,7 +263,7 @@ async def _create(
         await asyncio.sleep(0)  # Encoding the keys takes as long again, so yield.
     result: Result
     if any(group.unique_keys is not None for group in groups):
-        await scope_keys_to_tasks(services, groups)
+        await scope_unique_keys(services, groups)
     kinds = set(map(type, groups))
     is_linked = LinkedGroup in kinds or DatedGroup in kinds
     if is_linked or services.raft.feature_level < COMMAND_LEVELS[SubmitMixed]:

@@ -13,6 +13,7 @@ from msgspec import Raw
 from cluster.actors.proposals.audit_context import audit_old_definition
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.key_namespaces import earlier_request_key, key_as_given
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
@@ -131,6 +132,10 @@ async def create_idempotently(
     under an id derived from the key.
     """
     schedule_id = with_tenant(request.id or (_id_of(key.key) if key.key else ""))
+    if key.key and not request.id:
+        earlier = earlier_request_key(PRINCIPAL.get(), key_as_given(key.key))
+        if find_or_none(services, earlier_id := with_tenant(_id_of(earlier))) is not None:
+            schedule_id = earlier_id
     if key.key and (known := await _already_created(services, request, schedule_id)):
         return known, True
     if not schedule_id and (PRINCIPAL.get().tenant or needs_final_id(plan_of(request, 0))):

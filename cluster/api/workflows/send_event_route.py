@@ -20,6 +20,7 @@ from cluster.api.jobs.job_dependencies import require_links_level
 from cluster.api.jobs.job_options import to_ms
 from cluster.api.jobs.name_validation import check_label
 from cluster.api.jobs.request_to_job_groups import payload_of
+from cluster.api.jobs.unique_key_scoping import queue_of_finished
 from cluster.api.jobs.write_route_helpers import (
     IDEMPOTENCY_KEY,
     KEY_NUMBER,
@@ -27,7 +28,7 @@ from cluster.api.jobs.write_route_helpers import (
     IdempotencyKey,
     request_key,
 )
-from cluster.machine import published_event_table
+from cluster.machine import published_event_table, views
 from cluster.machine.base.tenant_row_quotas import table_full_message
 from cluster.machine.command_results import EventAlreadyDelivered, EventDelivered, Rejected, Result
 from cluster.machine.durable import event_retention as retention
@@ -63,12 +64,12 @@ async def send_event(call: ApiRequest[wire.EventRequest, Query]) -> web.Response
     services, state = call.services, call.services.raft.state
     name = with_tenant(check_label(call.path("name"), "/name"))
     require_links_level(services)
-    payload, ttl_ms, key = _payload(call), to_ms(call.body.ttl_seconds), _key(call)
+    payload, ttl_ms, key = _payload(call), to_ms(call.body.ttl_seconds), _key(call, name)
     # The state machine checks this, too, but a repetition must not start the job of a new rule.
     if key.key and (earlier := stored_result(state, key.key, key.fingerprint)) is not None:
         if isinstance(earlier, Rejected):
             raise problem_from_rejection(earlier)
-        return _answer(name, earlier, earlier.job_ids)
+        return _answer(name, earlier, await _readable(services, earlier.job_ids))
     rules = rules_for(services, name)
     matching_rules = match_rules(services, rules, payload)
     # The jobs start first, because a full queue refuses the event as a whole. If the leader fails
@@ -83,10 +84,24 @@ async def send_event(call: ApiRequest[wire.EventRequest, Query]) -> web.Response
         command = PublishEvent(name, payload, ttl_ms, key.key, key.fingerprint, key.ttl_ms, job_ids)
     result = await _propose(services, command)
     if isinstance(result, EventAlreadyDelivered):
-        return _answer(name, result, result.job_ids)
+        return _answer(name, result, await _readable(services, result.job_ids))
     assert isinstance(result, EventDelivered)
     event = Event(name, payload, result.expires_ms - ttl_ms, result.expires_ms)
     return _answer(name, result, [*job_ids, *await start_for_new_rules(services, rules, event)])
+
+
+async def _readable(services: Services, job_ids: Iterable[int]) -> list[int]:
+    """Drops the jobs that the caller may not read. Another API key may have sent the event."""
+    principal, state = PRINCIPAL.get(), services.raft.state
+    if not principal.queues or principal.has_tenant:
+        return [*job_ids]
+    return [
+        each
+        for each in job_ids
+        if principal.sees(
+            views.queue_of(state, each) or await queue_of_finished(services, each) or ""
+        )
+    ]
 
 
 def _payload(call: ApiRequest[wire.EventRequest, Query]) -> bytes:
@@ -101,11 +116,11 @@ def _payload(call: ApiRequest[wire.EventRequest, Query]) -> bytes:
     return EXPLICIT_NULL if payload == NO_PAYLOAD else payload
 
 
-def _key(call: ApiRequest[wire.EventRequest, Query]) -> IdempotencyKey:
+def _key(call: ApiRequest[wire.EventRequest, Query], name: str) -> IdempotencyKey:
     if KEY_NUMBER.name in call.request.headers:
         text = f"{KEY_NUMBER.name} is only for batches of jobs. Send the event without it."
         raise ProblemError("validation", text)
-    return request_key(call.request, call.raw, call.services)
+    return request_key(call.request, call.raw, call.services, event=name)
 
 
 def _count_jobs(call: ApiRequest[wire.EventRequest, Query], job_bytes: int) -> None:

@@ -16,9 +16,10 @@ from msgspec import UNSET, Meta, Raw
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.key_namespaces import key_as_given, stored_workflow_key
 from cluster.api.access.payload_redaction import visible_cause
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.queue_scope import key_as_given, require_follow_ups, stored_workflow_key
+from cluster.api.access.queue_scope import require_follow_ups
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
@@ -107,13 +108,14 @@ class WorkflowsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
 async def submit_workflow(call: ApiRequest[wire.WorkflowRequest, Query]) -> web.Response:
     request, services = call.body, call.services
     require_links_level(services)
-    key = request_key(call.request, call.raw, services)
     quote_event_data(services, request)
     fill = partial(with_defaults, services)
     plans = await TimeSlicer(services.clock).run(build_step_plans(request, services.settings, fill))
     require_supported_features(services, request, plans)
+    queues = (plan.spec.queue for plan in plans if plan.has_job)
+    key = request_key(call.request, call.raw, services, queues)
     command = SubmitWorkflow(
-        request.name, plans, stored_workflow_key(request.key or ""), *key,
+        request.name, plans, await stored_workflow_key(services, request.key or "", plans), *key,
         timeout_ms=to_ms(request.timeout_seconds or 0), key_ttl_ms=_key_ttl_ms(services, request),
     )  # fmt: skip
     if request.logical_time is not None:

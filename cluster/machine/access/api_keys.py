@@ -115,6 +115,7 @@ class Keys(KeyedTable[str, Key]):
         self.cache_token = object()
         self.usage = TenantUsage()
         self.tenants: dict[str, int] = {}  # the number of keys of each tenant that has any
+        self.limited: set[str] = set()  # the ids of the keys of tenants, and of those with queues
 
     def find(self, key_id: str) -> Key | None:
         return self._rows.get(key_id)
@@ -123,10 +124,12 @@ class Keys(KeyedTable[str, Key]):
         if row.id not in self._rows:
             self._count(row.tenant, 1)
         self._rows[row.id] = row
+        (self.limited.add if row.queues else self.limited.discard)(row.id)
         self.cache_token = object()
 
     def drop(self, key_id: str) -> None:
         self._count(self._rows.pop(key_id).tenant, -1)
+        self.limited.discard(key_id)
         self.cache_token = object()
 
     def _count(self, tenant: str, change: int) -> None:

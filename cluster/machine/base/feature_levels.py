@@ -66,6 +66,7 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     LEVEL_13: "every durable function that has begun is resumed for its cancellation; "
     "events that rules have handled make room for new events; snapshots are compressed; "
     "a dead letter keeps its workflow; "
+    "unique keys and idempotency keys belong to the tenant of their resource; "
     "cells record which cluster each cell is; "
     "finished work is kept within byte budgets",
 }

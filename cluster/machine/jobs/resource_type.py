@@ -44,11 +44,13 @@ from cluster.machine.jobs.description_and_metadata import JobNotes, NoteJobs
 from cluster.machine.jobs.ending.stopping_jobs_table import StoppingJobs
 from cluster.machine.jobs.keys.limit_key_table import JobKeys, KeyColumns, KeyJobs
 from cluster.machine.jobs.keys.outbox_deduplication import Relays, forget_relays
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import RECEIPT_PREFIX
 from cluster.machine.jobs.links.commands import AssignNext, SubmitDated, SubmitLinked
 from cluster.machine.jobs.links.tables import CallbackTable, DependentTable
 from cluster.machine.jobs.lock_queues import LockQueues
 from cluster.machine.jobs.per_job_cost_totals import Spending
 from cluster.machine.jobs.storage.submit_commands import SubmitJobs, SubmitMixed
+from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
@@ -76,7 +78,7 @@ def _audit_view(state: State, command: Any) -> tuple[str, Any]:
 
 
 def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator[None]:
-    """Delete a deleted tenant's relays, idle queues and leftover unique keys. Such a key would give
+    """Delete a deleted tenant's relays, idle queues and leftover keys. Such a key would give
     a new tenant of that name an old job in place of a new one."""
     yield from forget_relays(state, tenant, effects)
     tables, prefix = state.tables, f"{tenant}."
@@ -88,6 +90,11 @@ def _delete_tenant_rows(state: State, tenant: str, effects: Effects) -> Iterator
     yield from tables.uniques.erase(
         lambda key, record: key.startswith(prefix) and record.expires_ms > 0
     )
+    if state.level >= LEVEL_13:
+        beginnings = prefix, RECEIPT_PREFIX + prefix
+        yield from tables.requests.erase(
+            lambda key, _: key.startswith(beginnings) and SCOPE_SEPARATOR in key
+        )
 
 
 RESOURCE_TYPE = ResourceType(

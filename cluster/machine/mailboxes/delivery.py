@@ -28,6 +28,7 @@ from cluster.machine.effects import Effects
 from cluster.machine.jobs.ending.failed_attempts import cancellation_reason
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
     find_prior_result,
+    form_in_use,
     remember_request,
 )
 from cluster.machine.jobs.links.commands import SubmitLinked
@@ -241,7 +242,9 @@ def recipient(state: State, group: JobGroup) -> int:
     letter does not, because it may have unread messages for its retry.
     """
     tables = state.tables
-    unique_record = tables.uniques.get(group.unique_keys[0]) if group.unique_keys else None
+    if not group.unique_keys:
+        return 0
+    unique_record = tables.uniques.get(form_in_use(state, group.spec.queue, group.unique_keys[0]))
     if unique_record is None:
         return 0
     has_ended = unique_record.job_id not in tables.jobs and unique_record.job_id not in tables.dead

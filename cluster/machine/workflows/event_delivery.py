@@ -19,7 +19,11 @@ from cluster.machine.durable.wakeups import deliver_event
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_9, LEVEL_10, LEVEL_12
 from cluster.machine.jobs.keys.key_table import KeyRecord
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import REQUEST, keep_until_expiry
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
+    RECEIPT_PREFIX,
+    REQUEST,
+    keep_until_expiry,
+)
 from cluster.machine.published_event_table import PREFIX as EVENT
 from cluster.machine.published_event_table import Event, MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.state import State
@@ -37,7 +41,6 @@ OUTAGE_THRESHOLD_MS = (
 OUTAGE_GRACE_MS = 60_000  # extra time for an event to arrive after an outage
 # Prefix of an event's idempotency key. The bare key is used for the jobs that the event's rules
 # create. Users' keys are printable, so they cannot collide with this prefix.
-RECEIPT_PREFIX = "\x1devent "
 
 
 @reduces(SendEvent)

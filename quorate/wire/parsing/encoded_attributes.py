@@ -167,9 +167,13 @@ def parse_unique_key(stored: str, queue: str) -> UniqueKeyParts:
 
 
 def given_key(queue: str, stored: str) -> str:
-    """Returns `parse_unique_key(stored, queue).key`, with less work."""
+    """Returns `parse_unique_key(stored, queue).key`, with less work. For a job that was moved
+    within its tenant, it also removes the scope of the job's first queue."""
     text = stored.removesuffix(CACHE_KEY_SUFFIX).rsplit("\n", 1)[0]
-    return text.removeprefix(queue + SCOPE_SEPARATOR)
+    if SCOPE_SEPARATOR not in text:
+        return text
+    scope, _, key = text.partition(SCOPE_SEPARATOR)
+    return key if scope.partition(".")[0] == queue.partition(".")[0] else text
 
 
 def stored_key(key: str, task: str) -> str:

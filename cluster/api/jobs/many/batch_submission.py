@@ -29,7 +29,12 @@ from cluster.api.jobs.admission import admission_errors, count_by_queue
 from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes
 from cluster.api.jobs.declared_task_defaults import batch_with_defaults, has_declarations
 from cluster.api.jobs.job_dependencies import UnknownJobs
-from cluster.api.jobs.many.batch_body import GroupedBatch, check_batch_size, decode_batch
+from cluster.api.jobs.many.batch_body import (
+    CompactBatch,
+    GroupedBatch,
+    check_batch_size,
+    decode_batch,
+)
 from cluster.api.jobs.request_to_job_groups import group_jobs
 from cluster.api.jobs.write_route_helpers import (
     IDEMPOTENCY_KEY,
@@ -40,6 +45,7 @@ from cluster.api.jobs.write_route_helpers import (
     earlier_local_result,
     earlier_result,
     propose,
+    queues_named,
     request_key,
     submit_admitted,
     submitted_ids,
@@ -96,7 +102,6 @@ LAST_DIGITS = [f"{n:03}" for n in range(1_000)]
 )
 async def submit_batch(call: ApiRequest[None, Query]) -> web.Response:
     services, request = call.services, call.request
-    key = request_key(request, call.raw, services)
     slicer = TimeSlicer(services.clock)
     content_type = request.headers.get("Content-Type")
     items, pointer = await slicer.run(
@@ -105,6 +110,8 @@ async def submit_batch(call: ApiRequest[None, Query]) -> web.Response:
     check_batch_size(len(items), pointer)
     if has_declarations(services):
         items = await slicer.run(batch_with_defaults(services, items))
+    queues = queues_named([items.head] if isinstance(items, CompactBatch) else items)
+    key = request_key(request, call.raw, services, queues)
     grouped = await slicer.run(group_jobs(items, services.clock.now_ms(), services.settings))
     admission_problems = await slicer.run(_refuse_overflow(services, grouped))
     warnings: list[str] = []

@@ -49,7 +49,9 @@ async def clone_jobs(call: ApiRequest[ClonesRequest, Query]) -> ClonesAnswer:
     """Jobs are cloned newest first. Each request submits all of its clones or none. If an original
     was scheduled for a time that is still in the future, its clone runs at that time."""
     services, request = call.services, call.body
-    key, selector = request_key(call.request, call.raw, services), request.filter
+    selector = request.filter
+    queues = [with_tenant(selector.queue)] if selector.queue else []
+    key = request_key(call.request, call.raw, services, queues)
     notes_search = build_notes_search(selector.metadata, selector.description)
     filter_fields = (
         selector.status or "",

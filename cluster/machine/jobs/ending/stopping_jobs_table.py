@@ -86,6 +86,9 @@ class StoppingJobs:
             if not self._by_workflow[row.workflow_id]:
                 del self._by_workflow[row.workflow_id]
 
+    def has_key(self, key: str) -> bool:
+        return key in self._by_key
+
     def last_of_key(self, key: str, before: int) -> int:
         """Return the newest stopping job with this unique key and an id below `before`, or 0."""
         return max((i for i in self._by_key.get(key, ()) if i < before), default=0)

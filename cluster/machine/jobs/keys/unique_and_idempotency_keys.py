@@ -17,7 +17,7 @@ from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.jobs.keys.key_table import KeyRecord, UniqueRecord
 from cluster.machine.jobs.keys.outbox_deduplication import NUMBERED_PREFIX, Relays
-from quorate.wire.parsing.encoded_attributes import is_cache_key
+from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR, is_cache_key
 
 if TYPE_CHECKING:
     from cluster.machine.commands import SubmitJobs
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
 
 
 REQUEST, UNIQUE = "r:", "u:"
+RECEIPT_PREFIX = "\x1devent "  # precedes the idempotency key of an event that was delivered
 # Keys with a shorter lifetime are not worth packing. The SDK's own idempotency keys are among them.
 PACKED_LIFETIME_MS = {REQUEST: 900_000, UNIQUE: 60_000}
 KEYS_PER_YIELD = 500
@@ -57,6 +58,39 @@ def remember_request(state: State, command: SubmitJobs, result: Submitted) -> No
     expires_ms = max(state.now_ms + command.request_ttl_ms, 1)  # 0 would mean never
     record = KeyRecord(command.fingerprint, result.first, result.count, result.ids, expires_ms)
     keep_until_expiry(state, REQUEST, command.request_key, record)
+
+
+def form_in_use(state: State, queue: str, key: str) -> str:
+    """Return the form of a unique key that an unfinished job of this queue has, or else `key`.
+
+    A key is stored with or without its queue, depending on the submitter's API key. Two requests
+    that were in flight together may have chosen different forms.
+    """
+    if state.level < LEVEL_13:
+        return key
+    scope = queue + SCOPE_SEPARATOR
+    other = key.removeprefix(scope) if key.startswith(scope) else scope + key
+    tables = state.tables
+    if other not in tables.uniques.plain and not (
+        tables.dead.has_key(other) or tables.stopping.has_key(other)
+    ):
+        return key
+    return other if _is_used_in(state, queue, other) and not _is_used_in(state, queue, key) else key
+
+
+def _is_used_in(state: State, queue: str, key: str) -> bool:
+    """Return whether the key leads to a live job, stopping job or dead letter of this queue."""
+    tables = state.tables
+    job_id = tables.stopping.last_of_key(key, state.next_job_id) or tables.dead.last_of_key(
+        key, state.next_job_id
+    )
+    if record := tables.uniques.get(key) if job_id else tables.uniques.plain.get(key):
+        job_id = record.job_id
+    if (entry := tables.jobs.find(job_id)) is not None:
+        return entry.spec_row.spec.queue == queue
+    stopping = tables.stopping.by_job.get(job_id)
+    letter = tables.dead.get(job_id) if stopping is None else stopping.letter
+    return letter is not None and letter.job.spec_row.spec.queue == queue
 
 
 def acquire_unique(state: State, key: str, job_id: int) -> None:
