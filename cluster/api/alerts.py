@@ -15,8 +15,10 @@ from cluster.actors.alerts.conditions_and_transitions import (
     describe_scope,
 )
 from cluster.actors.alerts.incident_commands import acknowledge_command, deletion_commands
+from cluster.actors.alerts.schedule_health import without_cause
 from cluster.actors.alerts.watched_values import RUN_FAILED
 from cluster.actors.services_for_api import Services
+from cluster.api.access.payload_redaction import may_see_errors
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.quota_enforcement import require_below_count_limit
 from cluster.api.access.role_permissions import OPERATE_TENANT, READ_TENANT
@@ -89,6 +91,7 @@ def _incident_view(services: Services, row: Incident) -> IncidentView:
     job_ids = () if PRINCIPAL.get().tenant else row.job_ids
     quotes_output = row.text.startswith(f"{RUN_FAILED}: ")  # the message of a check-in
     text = RUN_FAILED if quotes_output and not PRINCIPAL.get().sees_payloads else row.text
+    text = text if may_see_errors() else without_cause(text)
     return IncidentView(
         str(row.id), without_tenant(row.alert), without_tenant(row.subject) or None, text,
         time_field(row.began_ms), time_field(row.fired_ms), time_field(row.notified_ms),

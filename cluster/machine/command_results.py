@@ -54,6 +54,8 @@ class Rejected(IntEnum):
     TOO_MANY_STATES = 101  # names under which one function publishes
     STEPS_FOLLOWED = 102  # steps followed a failed step of a function, and may be its compensation
     CALLS_STOPPING = 103  # calls of a failed function still run, and may have to be undone
+    SUPERSEDED = 120  # a later run of the schedule has replaced this run
+    PAST_UNFINISHED = 121  # the schedule's previous interval has not succeeded
 
 
 class Done(Struct, array_like=True, frozen=True, gc=False):

@@ -59,6 +59,7 @@ from cluster.machine.mailboxes.table import Mailboxes
 from cluster.machine.published_event_table import Events, HandledEvents
 from cluster.machine.queue_and_task_controls import Controls
 from cluster.machine.resource_types import RESOURCE_TYPES
+from cluster.machine.schedules.ledger import Ledgers
 from cluster.machine.schedules.runs_by_occurrence import RunIndex
 from cluster.machine.schedules.side_tables import (
     ScheduleLinkTable,
@@ -323,6 +324,7 @@ class Tables:
         self.events.warm = self[Backlogs].warm = self.undo_log.warm = self.warm
         self.audit, self.schedule_links = self[Audit], self[ScheduleLinkTable]
         self.schedule_workflows, self.run_index = self[ScheduleWorkflowTable], self[RunIndex]
+        self.ledgers = self[Ledgers]
         # A table enters the digest only from its own level on, so that a release with more tables
         # computes the same digests as older ones until the level is raised.
         self.by_level = [*zip(_FIRST_LEVELS, tables, strict=True)][SEPARATELY_COUNTED:]

@@ -98,7 +98,8 @@ Blackout periods of a schedule | | wire.parsing.schedule_fields.BLACKOUTS_MAX
 Calendars of a schedule | | wire.parsing.schedule_fields.CALENDARS_MAX
 Highest value of `catchup_max_runs` | | wire.parsing.schedule_fields.CATCHUP_RUNS_MAX
 Highest value of `keep_runs` | | wire.parsing.schedule_fields.KEEP_RUNS_MAX
-Remembered runs of all schedules together | | machine.schedules.runs_by_occurrence.RECORDS_MAX
+Intervals of all schedules with `keep_runs` | | machine.schedules.ledger.INTERVALS_MAX
+Intervals in the ledger of any other schedule | | machine.schedules.ledger.DEFAULT_MAX
 Highest `max_parallel` of a backfill | | wire.schedules.PARALLEL_MAX
 Runs in one backfill | | api.schedules.trigger_and_backfill.BACKFILL_RUNS_MAX
 Unfinished backfills of a schedule | | machine.schedules.start_and_stop_backfills.OPEN_MAX

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import sys
-from argparse import Namespace
+from argparse import ArgumentTypeError, Namespace
 from typing import TYPE_CHECKING, get_args
 
-from ..wire.alerts import WATCHED
+from ..wire.alerts import WATCHED, seconds_of_day
 from ..wire.channels import Kind
 from .command_helpers import Printer, add_client_command, table_printer, text_printer
 from .generated_crud_commands import add_delete, add_list
@@ -39,7 +39,7 @@ def add(verbs: Subparsers) -> None:
     set_parser.add_argument(
         "limit",
         type=_parse_threshold,
-        help="the threshold at which the alert fires, e.g. 3, 0.05, 5%%, 10min, 3x",
+        help="the threshold at which the alert fires, e.g. 3, 0.05, 5%%, 10min, 3x, 07:00",
     )
     for scope in ("queue", "task", "schedule", "checkin"):
         option(
@@ -130,7 +130,12 @@ def add_channels(verbs: Subparsers) -> None:
 
 
 def _parse_threshold(text: str) -> float:
-    """Parses a threshold: a number, a factor, a percentage or a duration."""
+    """Parses a threshold: a number, a factor, a percentage, a duration or a time of day."""
+    if ":" in text:
+        try:
+            return seconds_of_day(text)
+        except ValueError as error:
+            raise ArgumentTypeError(str(error)) from None
     try:
         if text.endswith("x"):
             return float(text.removesuffix("x"))

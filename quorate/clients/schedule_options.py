@@ -53,6 +53,7 @@ class TimingOptions(NeedsOptions, total=False):
     catchup_window: Duration
     catchup_max_runs: int
     keep_runs: int
+    depends_on_past: bool
 
 
 class ScheduleOptions(TimingOptions, total=False):
@@ -211,5 +212,5 @@ _SCHEDULE_OPTIONS = {
     *_CONVERTERS,
     *("name", "id", "schedule", "every_seconds", "timezone", "dst", "on_holiday", "outside_window"),
     *("max_executions", "overlap", "catchup", "catchup_max_runs", "paused", "note", "payload"),
-    *("workflow", "template", "template_version", "parameters", "keep_runs"),
+    *("workflow", "template", "template_version", "parameters", "keep_runs", "depends_on_past"),
 }

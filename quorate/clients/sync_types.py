@@ -139,7 +139,7 @@ class SyncSchedules:
     def trigger(self, schedule_id: str, *, payload: Any=None, queue: str | None=None, priority: Priority | None=None, max_retries: int | None=None, timeout: Duration | None=None, overlap: Overlap | None=None) -> str | None:
         """Runs the schedule once now, optionally with other options. Returns the id of the job or the workflow, or None if the `overlap` policy (default allow_all) buffers or skips it."""
         ...
-    def backfill(self, schedule_id: str, start: date | str, end: date | str, *, overlap: Overlap | None=None, per_minute: int | None=None, note: str | None=None, dry_run: bool=False, max_parallel: int | None=None, order: BackfillOrder | None=None, skip_succeeded: bool=False) -> Backfill:
+    def backfill(self, schedule_id: str, start: date | str, end: date | str, *, overlap: Overlap | None=None, per_minute: int | None=None, note: str | None=None, dry_run: bool=False, max_parallel: int | None=None, order: BackfillOrder | None=None, skip_succeeded: bool=False, current_timing: bool=False) -> Backfill:
         """Runs the schedule's past occurrences from `start` to `end`."""
         ...
     def rerun(self, schedule_id: str, start: date | str, end: date | str, *steps: str, downstream: bool=True, only_failed: bool=False, ignore_missing: bool=False, dry_run: bool=False, max_parallel: int=...) -> RerunAnswer:
@@ -155,7 +155,7 @@ class SyncSchedules:
         """Stops a backfill from starting further runs. `cancel_runs` also cancels those that have started."""
         ...
     def dates(self, schedule_id: str, start: date | str | None=None, end: date | str | None=None, *, status: str | None=None, steps: bool=False, limit: int | None=None, cursor: str | None=None, consistency: Consistency | None=None) -> RunDates:
-        """Returns a page of the occurrences that have run, newest first, each with its latest run. Both dates are included. `steps` adds the status of each step of a workflow."""
+        """Returns a page of the intervals, newest first, each with its latest run or as `missing`. Both dates are included. `steps` adds the status of each step of a workflow."""
         ...
     def next(self, schedule_id: str, count: int | None=None, *, after: Moment | None=None, omitted: bool=False, consistency: Consistency | None=None) -> Forecast:
         """Returns the next runs, with a reason for each irregular one. `omitted` also includes occurrences that will be skipped."""
@@ -309,7 +309,7 @@ class SyncAlerts:
     def list(self, *, consistency: Consistency | None=None) -> Sequence[AlertView]:
         """Returns all items, ordered by name."""
         ...
-    def set(self, name: str, watch: str, limit: float, *, queue: str | None=None, task: str | None=None, schedule: str | None=None, notify: Sequence[str]=..., window: Duration | None=None, lasting: Duration=0, quiet: Duration=300, note: str='', checkin: str | None=None, escalate_to: Sequence[str]=..., escalate_after: Duration | None=None) -> AlertView:
+    def set(self, name: str, watch: str, limit: float | str, *, queue: str | None=None, task: str | None=None, schedule: str | None=None, notify: Sequence[str]=..., window: Duration | None=None, lasting: Duration=0, quiet: Duration=300, note: str='', checkin: str | None=None, escalate_to: Sequence[str]=..., escalate_after: Duration | None=None) -> AlertView:
         """Creates or replaces an alert. It fires after the value `watch` has reached `limit` for `lasting`, and resolves after it has not for `quiet`. `notify` lists channel names."""
         ...
     def incidents(self) -> Iterator[IncidentView]:

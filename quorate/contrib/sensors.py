@@ -14,11 +14,14 @@ from __future__ import annotations
 import asyncio
 import glob
 import inspect
+import logging
 import os
+import threading
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import closing
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, suppress
 from datetime import date, datetime, timedelta
+from functools import cache
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from ..application.context import current
@@ -38,7 +41,10 @@ T = TypeVar("T")
 CHECKPOINT = "quorate.sensor"  # the name under which the start of the wait is saved
 FAILURE_STATUSES = ("failed", "cancelled")
 REQUEST_SECONDS = 30.0
-MYSQL_QUERY_SECONDS = 600
+QUERY_SECONDS_MAX = 600
+LOCK_SECONDS = 1  # A query waits so long for a lock. Then the job gives its slot back.
+# The error codes of PostgreSQL, MySQL and MariaDB.
+LOCK_CODES, TIMEOUT_CODES = ("55P03", 1205), ("57014", 3024, 1969)
 LOCKED = ("database is locked", "Could not set lock on file")  # in errors of SQLite and DuckDB
 NOT_YET = frozenset({404, 408, 425, 429})  # HTTP statuses below 500 that may pass
 
@@ -79,7 +85,7 @@ class Sensor(Generic[T]):
         Raises:
             SensorTimeout: The job has waited for `timeout`, counted from its first check.
         """
-        durations = _seconds(timeout, every)
+        durations = self._begin(timeout, every)
         try:
             is_async = inspect.iscoroutinefunction(self._check)
             result = self._check() if is_async else await run_in_thread(self._check)
@@ -90,23 +96,27 @@ class Sensor(Generic[T]):
 
     def wait_sync(self, *, timeout: Duration, every: Duration = 60) -> T:
         """Waits like `wait`, in a plain function."""
-        durations = _seconds(timeout, every)
+        durations = self._begin(timeout, every)
         try:
             result = self._check_sync()
         except NotReady as not_ready:
             result = not_ready
         return self._result(result, *durations)
 
+    def _begin(self, timeout: Duration, every: Duration) -> tuple[float, float, float]:
+        """Returns the timeout and the interval in seconds, and the time of this check."""
+        return (*_seconds(timeout, every), time.time())
+
     def _check_sync(self) -> Any:
         result = self._check()
         return asyncio.run(result) if inspect.iscoroutine(result) else result
 
-    def _result(self, found: Any, timeout: float, every: float) -> T:
+    def _result(self, found: Any, timeout: float, every: float, began: float) -> T:
         if not (found is None or found is False or isinstance(found, NotReady)):
             return cast(T, found)
         saved, now = current().step(CHECKPOINT), time.time()
         if saved.cursor is None:
-            saved.cursor = now
+            saved.cursor = began
         reason = f" ({found})" if isinstance(found, NotReady) else ""
         if (remaining := saved.cursor + timeout - now) > 0:
             raise RetryLater(min(every, remaining), f"waiting for {self.what}{reason}")
@@ -129,7 +139,7 @@ def file(path: str | os.PathLike[str], **storage_options: Any) -> Sensor[list[st
 
     Args:
         path: A path on the worker, or an fsspec URL such as `s3://bucket/day/_SUCCESS`. It may
-            contain the wildcards `*`, `?`, `[...]` and `**`.
+            contain the wildcards `*`, `?`, `[...]` and `**`. A final `**` matches only files.
         **storage_options: The options of the URL's fsspec file system, such as credentials.
     """
     pattern = os.fspath(path)
@@ -138,10 +148,14 @@ def file(path: str | os.PathLike[str], **storage_options: Any) -> Sensor[list[st
             f"{pattern} is a local path, so it takes no storage options "
             f"({', '.join(storage_options)})."
         )
+    only_files = pattern.endswith("**")  # It also matches its own folder, even an empty one.
 
     def check() -> list[str] | None:
         if "://" not in pattern:
-            return sorted(glob.glob(pattern, recursive=True)) or None  # noqa: PTH207
+            paths = set(glob.glob(pattern, recursive=True))  # noqa: PTH207
+            if pattern.endswith("**/"):
+                paths -= set(glob.glob(pattern.removesuffix("**/")))  # noqa: PTH207
+            return sorted(filter(os.path.isfile if only_files else os.path.exists, paths)) or None
         try:
             import fsspec
 
@@ -153,7 +167,13 @@ def file(path: str | os.PathLike[str], **storage_options: Any) -> Sensor[list[st
             raise NonRetryable(
                 f"{error}. Install 'quorate[stores]' and the fsspec package for this URL scheme."
             ) from None
-        return sorted(map(filesystem.unstrip_protocol, filesystem.glob(inner_path))) or None
+        is_there = filesystem.isfile if only_files else filesystem.exists
+        names = (
+            name
+            for name, info in filesystem.glob(inner_path, detail=True).items()
+            if (is_there(name) if info.get("islink") else not only_files or info["type"] == "file")
+        )
+        return sorted(map(filesystem.unstrip_protocol, names)) or None
 
     return Sensor(strip_credentials(pattern), check)
 
@@ -170,21 +190,69 @@ def sql(
             `%s` for the others.
         parameters: The values for the placeholders, as a mapping if the placeholders have names.
     """
+    return _SqlSensor(database, query, parameters)
 
-    def check() -> tuple[Any, ...] | None:
-        values = dict(parameters) if isinstance(parameters, Mapping) else tuple(parameters or ())
+
+class _SqlSensor(Sensor[tuple[Any, ...]]):
+    """The sensor that `sql` returns. Its query may not take longer than the whole wait."""
+
+    def __init__(
+        self, database: str, query: str, parameters: Sequence[Any] | Mapping[str, Any]
+    ) -> None:
+        super().__init__(f"a query on {strip_credentials(database)}", self._first_row)
+        self._database, self._query = database, query
+        self._values = (
+            dict(parameters) if isinstance(parameters, Mapping) else tuple(parameters or ())
+        )
+        self._query_seconds: float = QUERY_SECONDS_MAX
+
+    def _begin(self, timeout: Duration, every: Duration) -> tuple[float, float, float]:
+        times = super()._begin(timeout, every)
+        self._query_seconds = min(max(times[0] or QUERY_SECONDS_MAX, 2 * LOCK_SECONDS), 86_400)
+        return times
+
+    def _first_row(self) -> tuple[Any, ...] | None:
+        seconds = self._query_seconds
         try:
-            with closing(_connect(database)) as connection:
-                cursor = connection.cursor()
-                cursor.execute(query, *([values] if values else []))
+            with closing(_connect(self._database)) as db, _limited_cursor(db, seconds) as cursor:
+                cursor.execute(self._query, *([self._values] if self._values else []))
                 row = cursor.fetchone()
         except Exception as error:  # Each driver has its own exception classes.
-            if any(text in str(error) for text in LOCKED):
+            code = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
+            codes = (code, *error.args[:1])
+            if any(each in LOCK_CODES for each in codes) or any(t in str(error) for t in LOCKED):
                 raise NotReady("another connection has locked the database") from None
+            is_interrupted = str(error).lower().startswith("interrupt")  # SQLite and DuckDB
+            if is_interrupted or any(each in TIMEOUT_CODES for each in codes):
+                raise NotReady(f"the query did not finish within {seconds:g} seconds") from None
             raise
         return tuple(row) if row and _is_true(row[0]) else None
 
-    return Sensor(f"a query on {strip_credentials(database)}", check)
+
+@contextmanager
+def _limited_cursor(connection: Any, seconds: float) -> Iterator[Any]:
+    """Yields a cursor whose query is stopped after `seconds`, or sooner if it waits for a lock."""
+    cursor, milliseconds, timer = connection.cursor(), round(seconds * 1000), None
+    if hasattr(type(connection), "interrupt"):
+        if not hasattr(cursor, "interrupt"):  # A cursor of DuckDB is a connection of its own.
+            cursor.execute(f"PRAGMA busy_timeout = {LOCK_SECONDS * 1000}")
+        timer = threading.Timer(seconds, getattr(cursor, "interrupt", connection.interrupt))
+        timer.daemon = True
+        timer.start()
+    elif hasattr(connection, "get_server_info"):
+        is_mariadb = "MariaDB" in connection.get_server_info()
+        limit = f"statement_time = {seconds}" if is_mariadb else f"execution_time = {milliseconds}"
+        cursor.execute(f"SET SESSION lock_wait_timeout = {LOCK_SECONDS}, SESSION max_{limit}")
+    else:
+        if connection.autocommit:  # Local settings do not stay on a pooler's connection.
+            cursor.execute("BEGIN")
+        cursor.execute(f"SET LOCAL lock_timeout = {LOCK_SECONDS * 1000}")
+        cursor.execute(f"SET LOCAL statement_timeout = {milliseconds}")
+    try:
+        yield cursor
+    finally:
+        if timer is not None:
+            timer.cancel()
 
 
 def _is_true(value: object) -> bool:
@@ -201,7 +269,7 @@ def _connect(database: str) -> Any:
             return open_store(database, waits=False).connection
         from .outbox.database_drivers import database_at
 
-        return database_at(database, read_seconds=MYSQL_QUERY_SECONDS).connect()
+        return database_at(database, read_seconds=QUERY_SECONDS_MAX).connect()
     except ValueError as error:
         raise NonRetryable(str(error)) from None
 
@@ -268,8 +336,8 @@ class _HttpSensor(Sensor[Any]):
             raise NotReady("the response does not meet the sensor's condition")
         return (body,)
 
-    def _result(self, found: Any, timeout: float, every: float) -> Any:
-        return super()._result(found, timeout, every)[0]
+    def _result(self, found: Any, timeout: float, every: float, began: float) -> Any:
+        return super()._result(found, timeout, every, began)[0]
 
 
 def schedule_run(
@@ -290,6 +358,15 @@ def schedule_run(
     return _RunSensor(app, schedule_id, when, fail_fast)
 
 
+@cache
+def _warn_of_own_schedule(schedule_id: str) -> None:
+    logging.getLogger("quorate").warning(
+        "a sensor of the schedule %s waits for that same schedule. A rerun from a later step skips "
+        "the sensor, so the dates run together: set depends_on_past=True on the schedule instead",
+        schedule_id,
+    )
+
+
 class _RunSensor(Sensor[list["RunDate"]]):
     """The sensor that `schedule_run` returns.
 
@@ -308,6 +385,12 @@ class _RunSensor(Sensor[list["RunDate"]]):
             )
         super().__init__(f"the run of {schedule_id} for {when.isoformat()}", self._check_async)
         self._app, self._id, self._when, self._fail_fast = app, schedule_id, when, fail_fast
+
+    def _result(self, found: Any, timeout: float, every: float, began: float) -> list[RunDate]:
+        with suppress(LookupError):  # There is no current job.
+            if current().schedule_id == self._id:
+                _warn_of_own_schedule(self._id)
+        return super()._result(found, timeout, every, began)
 
     async def _check_async(self) -> list[RunDate]:
         return await self._runs(self._app.client)
@@ -333,7 +416,8 @@ class _RunSensor(Sensor[list["RunDate"]]):
         if not runs:
             raise NotReady("the schedule's run has not started")
         if unfinished := [run for run in runs if run.status != "completed"]:
-            raise NotReady(f"the status of the schedule's run is {unfinished[0].status}")
+            why = f": {unfinished[0].text}" if unfinished[0].reason else ""
+            raise NotReady(f"the status of the schedule's run is {unfinished[0].status}{why}")
         if not_started:
             raise NotReady(f"the schedule's run of {not_started[0].isoformat()} has not started")
         return runs[::-1]

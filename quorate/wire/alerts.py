@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Literal
 
 from msgspec import Meta
@@ -26,6 +27,8 @@ WATCHED = {
     "undos": "failed workflows in which an undo (compensation) has also failed permanently",
     "silence": "seconds without a job that succeeded",
     "checkins": "check-ins that are late, have failed or run for too long",
+    "deadline": "the time of day by which a schedule's runs must have succeeded, in seconds after "
+    "midnight in its time zone",
 }
 Watch = Literal[
     "failures",
@@ -40,7 +43,16 @@ Watch = Literal[
     "slowdown",
     "failure_spike",
     "workers_lost",
+    "deadline",
 ]
+
+
+def seconds_of_day(text: str) -> float:
+    """Converts a time of day such as `07:00` to the threshold of a `deadline` alert."""
+    if not (match := re.fullmatch(r"([01]?[0-9]|2[0-3]|24(?=:00)):([0-5][0-9])", text)):
+        raise ValueError(f"{text!r:.40} is not a time of day: write it like 07:00")
+    return int(match[1]) * 3600 + int(match[2]) * 60 or 86_400
+
 
 Of = Annotated[str, Meta(min_length=1, max_length=200)]
 Pause = Annotated[float, Meta(ge=0, le=30 * 86_400)]

@@ -111,6 +111,13 @@ class BackfillRequest(Request, kw_only=True):
     skip_succeeded: Annotated[
         bool, Meta(description="Leaves out the occurrences whose latest run has completed.")
     ] = False
+    current_timing: Annotated[
+        bool,
+        Meta(
+            description="Divides the range by the schedule's current timing, instead of repeating "
+            "the recorded intervals. The new runs supersede those that they overlap."
+        ),
+    ] = False
 
 
 class RerunDatesRequest(RerunRequest, kw_only=True):
@@ -230,6 +237,7 @@ class ScheduleDefinition(Answer, kw_only=True):
     template_version: int | str | None = None
     parameters: JsonValue = None
     keep_runs: int | None = None
+    depends_on_past: bool | None = None
 
 
 class Outcome(Answer):
@@ -299,6 +307,9 @@ class ScheduleChange(ScheduleView, kw_only=True):
     outcome: Annotated[str, choice("created", "changed", "unchanged")] = ""
     changes: list[FieldChange] = []
     change_explanation: str = ""
+    warning: Annotated[
+        str | None, Meta(description="Set if a worker's next start will revert this change.")
+    ] = None
 
 
 class ScheduleResumed(ScheduleView, kw_only=True):
@@ -442,15 +453,16 @@ class BackfillProgress(Answer, kw_only=True):
 
 
 class RunDate(Answer, kw_only=True):
-    """An occurrence that has run, with its latest run. `date` is the date of `nominal_at` in the
-    time zone that the run was planned in, and `runs` counts the runs that the occurrence has
-    had."""
+    """An interval of a schedule, with its latest run if it has one. `date` is the date of
+    `nominal_at` in the time zone that it was planned in, and `runs` counts its runs so far."""
 
     date: str
     nominal_at: Time | None = None
     interval_start: Time | None = None
     interval_end: Time | None = None
-    status: Annotated[str, choice("running", "completed", "failed", "cancelled")] = ""
+    status: Annotated[
+        str, choice("running", "completed", "failed", "cancelled", "missing", "superseded")
+    ] = ""
     workflow_id: str | None = None
     job_id: str | None = None
     kind: Annotated[
@@ -464,10 +476,22 @@ class RunDate(Answer, kw_only=True):
         dict[str, str] | None,
         Meta(description="The status of each step, if asked for and the workflow is still kept."),
     ] = None
+    reason: Annotated[
+        str | None, Meta(description="Why it has no run, such as `paused` or `overlap`.")
+    ] = None
+    text: Annotated[str | None, Meta(description="Why it has not succeeded, in words.")] = None
+    superseded: Annotated[
+        list[str],
+        Meta(description="The ids of its last ten earlier runs, which cannot be retried."),
+    ] = []
+    is_range: Annotated[
+        bool,
+        Meta(description="It stands for over 1,000 missing intervals. Ask for a shorter period."),
+    ] = False
 
 
 class RunDates(Answer, kw_only=True):
-    """A page of a schedule's occurrences that have run, newest first."""
+    """A page of a schedule's intervals, newest first."""
 
     timezone: str = "UTC"
     items: list[RunDate] = []

@@ -9,7 +9,8 @@ from msgspec.structs import astuple
 
 from cluster.machine import commands as c
 from cluster.machine.base.feature_levels import LEVEL_12
-from cluster.machine.base.schedule_timing_types import MissedRange, TimingPlan, Trigger
+from cluster.machine.base.schedule_timing_types import Gap, MissedRange, TimingPlan, Trigger
+from cluster.machine.feature_level_support import LEVEL_13
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.jobs.links.commands import Callback, DatedGroup, Needs, SubmitDated
 from cluster.machine.schedules.commands import (
@@ -70,6 +71,7 @@ def _put_plan(state: State, m: Move) -> c.Command:
     if state.level >= LEVEL_12 and m.b % 4 > 1:
         made, workflow = PutPipelineSchedule, _workflow(m) if m.d % 4 else None
         links = (*(links or (None,) * 3), Omissions(), None, workflow, 1 + m.c)
+        links = (*links, state.level >= LEVEL_13 and (m.a + m.d) % 3 == 0)
     return made(
         name, spec_of(m.b), b"{}", "", 0, fire_ms, m.c != 1, 0, (0, 0, 900)[m.d % 3],
         HOLIDAYS if m.b > 8 else PLAIN, OVERLAPS[m.c % 6], (0, 0, 0, 1, 3)[m.b % 5],
@@ -138,7 +140,10 @@ def _fire_plan(state: State, m: Move) -> c.Command:
     )  # fmt: skip
     if state.level < LEVEL_12 or m.b == 3:
         return command
-    return FireDatedSchedule(*astuple(command), [max(each - 1, 0) for each in (*late, *launches)])
+    bounds = [max(state.now_ms - back, 0) for back in (m.c + 5, 4, m.d)]
+    gaps = (Gap("changed", bounds, m.c == 2),) if state.level >= LEVEL_13 and m.a % 2 else ()
+    starts = [max(each - 1 - m.d, 0) for each in (*late, *launches)]
+    return FireDatedSchedule(*astuple(command), starts, gaps)
 
 
 def _trigger(state: State, m: Move) -> c.Command:
@@ -156,7 +161,7 @@ def _backfill(state: State, m: Move) -> c.Command:
     )
     if state.level < LEVEL_12 or m.a % 4 == 0:
         return command
-    starts = [max(each - 1, 0) for each in nominals]
+    starts = [max(each - 1 - m.b % 3, 0) for each in nominals]
     return StartDatedBackfill(*astuple(command), starts, m.b % 4, m.c % 2 == 0, m.d % 3 == 0)
 
 

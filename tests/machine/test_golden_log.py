@@ -503,7 +503,8 @@ def test_the_encoding_of_attempts_and_batches_is_unchanged() -> None:
 
 @pytest.mark.parametrize("name", BYTES)
 def test_fields_of_a_newer_release_are_ignored(name: str) -> None:
-    fields = msgspec.msgpack.decode(bytes.fromhex(BYTES[name]))
+    current = msgspec.msgpack.decode(bytes.fromhex(BYTES[name]), type=Command)
+    fields = msgspec.msgpack.decode(msgspec.msgpack.encode(current))
     newer = msgspec.msgpack.encode([1, 2, [[*fields, "new", [1, [2]]]], 0, "new"])
     (command,) = c.decode_batch(newer).commands
     assert encode_stable(command).hex() == BYTES[name]
@@ -525,4 +526,5 @@ def test_refusals_keep_their_numbers() -> None:
         (98, "MAILBOX_CLOSED"), (99, "MAILBOX_FULL"), (100, "MAILBOXES_FULL"),
         (101, "TOO_MANY_STATES"),
         (102, "STEPS_FOLLOWED"), (103, "CALLS_STOPPING"),
+        (120, "SUPERSEDED"), (121, "PAST_UNFINISHED"),
     ]  # fmt: skip

@@ -60,6 +60,20 @@ async def test_a_file_sensor_returns_the_matching_paths(tmp_path: Path, scheme: 
     assert await check(exact) == [f"{scheme}{tmp_path}/day/a.csv"]
 
 
+@pytest.mark.parametrize("scheme", ["", "file://"])
+async def test_a_recursive_pattern_waits_for_a_file(tmp_path: Path, scheme: str) -> None:
+    if scheme:
+        pytest.importorskip("fsspec")
+    sensor = sensors.file(f"{scheme}{tmp_path}/day/**")
+    assert "waiting for" in await check(sensor)
+    (tmp_path / "day/eu").mkdir(parents=True)
+    (tmp_path / "day/link").symlink_to("nowhere")
+    assert "waiting for" in await check(sensor)
+    assert "waiting for" in await check(sensors.file(f"{scheme}{tmp_path}/day/l*"))
+    (tmp_path / "day/eu/a.csv").touch()
+    assert await check(sensor) == [f"{scheme}{tmp_path}/day/eu/a.csv"]
+
+
 async def test_an_sql_sensor_waits_for_a_true_value(tmp_path: Path) -> None:
     address = f"sqlite:///{tmp_path}/shop.db"
     sensor = sensors.sql(address, "SELECT count(*) FROM orders WHERE day = ?", ["monday"])
@@ -103,6 +117,7 @@ async def test_an_sql_sensor_waits_while_duckdb_is_locked(
 @pytest.fixture
 def mysql_connect(monkeypatch: pytest.MonkeyPatch) -> Mock:
     connect = Mock()
+    connect().get_server_info.return_value = "8.4.0"
     connect().cursor().fetchone.return_value = None
     monkeypatch.setattr(pytest.importorskip("pymysql"), "connect", connect)
     return connect

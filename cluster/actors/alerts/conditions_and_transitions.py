@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from cluster.machine.alerts.table import Alert, AlertTransition, Incident
-from cluster.machine.feature_level_support import LEVEL_12
+from cluster.machine.feature_level_support import LEVEL_12, LEVEL_13
 from cluster.projections.outcome_counts_for_alerts import TENANT_TASK
 
 REMINDER_MS = 86_400_000
@@ -63,6 +63,7 @@ WATCHES: dict[str, AlertMetric] = {
     "checkins": AlertMetric(("checkin",), 1),
     "silence": AlertMetric(("schedule", "task", "queue"), 1, each=False, is_subject_optional=False,
     ),
+    "deadline": AlertMetric(("schedule",), 1, 86_400, is_subject_optional=False, level=LEVEL_13),
 }  # fmt: skip
 
 

@@ -92,12 +92,13 @@ class Rankings:
     def __init__(self, measures: AlertMeasurements, slicer: TimeSlicer) -> None:
         self._measures = measures
         self._slicer = slicer
-        self._cache: dict[tuple[str, str, int, bool], Ranking] = {}
+        self._cache: dict[tuple[str, str, float, bool], Ranking] = {}
 
     async def reached(self, alert: Alert) -> Iterator[str]:
         """Return the subjects that have reached the threshold of a wildcard alert."""
         # Alerts with the same key share a ranking.
-        cache_key = (alert.watch, alert.scope, alert.window_ms, alert.for_ms > 0)
+        period = alert.limit if alert.watch == "deadline" else alert.window_ms
+        cache_key = (alert.watch, alert.scope, period, alert.for_ms > 0)
         ranking = self._cache.get(cache_key)
         if ranking is None:
             values = {}

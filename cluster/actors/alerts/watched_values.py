@@ -8,14 +8,14 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from cluster.actors.alerts.conditions_and_transitions import MetricReading
+from cluster.actors.alerts.schedule_health import failed_intervals, missed_deadline
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.payloads.encryption_envelopes import MARK
 from cluster.machine import views
 from cluster.machine.alerts.table import Alert
 from cluster.machine.checkins import PROBLEM_CONDITIONS, Checkin, checkins
-from cluster.machine.jobs import lifecycle
 from cluster.machine.queue_and_task_controls import NOTIFICATION_LANE
-from cluster.machine.schedules.recent_history import outcomes
+from cluster.machine.schedules.ledger_updates import ledger_of
 from cluster.machine.state import State
 from cluster.machine.tables import QueueRow
 from cluster.projections.outcome_counts_for_alerts import AlertSubject, OutcomeTracker
@@ -30,7 +30,6 @@ RATE_JOBS_MIN = 10  # With fewer finished jobs, the failure rate is reported as 
 SUCCESS_INTERVAL_FRACTION, SUCCESS_INTERVAL_MIN_MS = 0.02, 10_000
 RUN_FAILED = "its last run failed"
 NAMED_MAX = 20
-ERROR_CHARACTERS_MAX = 300
 REPORT_GRACE_MS = 30_000  # After a failover, check-in clients retry within this time.
 UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"))
 
@@ -84,10 +83,7 @@ class AlertMeasurements:
         if alert.scope != "schedule":
             return self._outcomes.find((alert.scope, alert.subject)).succeeded_ms
         row = self._state.tables.schedules.get(alert.subject)
-        ended = () if row is None else outcomes(row)
-        return max(
-            (at_ms for _, status, _, at_ms in ended if status == lifecycle.COMPLETED), default=0
-        )
+        return 0 if row is None else ledger_of(self._state, row).fresh_ms
 
     def _failures(self, alert: Alert, subject: str) -> MetricReading | None:
         if alert.scope == "schedule":
@@ -106,30 +102,13 @@ class AlertMeasurements:
         row = self._state.tables.schedules.get(schedule_id)
         if row is None:
             return MetricReading(0, "the schedule no longer exists")
-        if row.recent is None:
-            return None
-        failed: list[int] = []  # newest first
-        for job_id, status, _, _ in reversed(list(outcomes(row))):
-            if status == lifecycle.COMPLETED:
-                break
-            if status == lifecycle.FAILED:
-                failed.append(job_id)
-        if not failed:
-            return MetricReading(0, "the last run succeeded")
-        runs = "run" if len(failed) == 1 else f"{len(failed)} runs"
-        return MetricReading(
-            len(failed), f"the last {runs} failed{self._describe_failure(failed[0])}"
-        )
+        return failed_intervals(self._state, row)
 
-    def _describe_failure(self, job_id: int) -> str:
-        """Describe a job's failure. The error is left out if the dead letter no longer exists."""
-        dead_letter = self._state.tables.dead.get(job_id)
-        error_text = " ".join(str(dead_letter.error_message).split()) if dead_letter else ""
-        return (
-            f": {error_text[:ERROR_CHARACTERS_MAX]} (job {job_id})"
-            if error_text
-            else f" (job {job_id})"
-        )
+    def _deadline(self, alert: Alert, subject: str) -> MetricReading:
+        row = self._state.tables.schedules.get(subject)
+        if row is None:
+            return MetricReading(0, "the schedule no longer exists")
+        return missed_deadline(self._state, row, alert.limit, self._now_ms)
 
     def _failure_rate(self, alert: Alert, subject: str) -> MetricReading:
         record = self._outcomes.find((alert.scope, subject))

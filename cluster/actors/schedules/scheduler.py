@@ -22,11 +22,12 @@ from typing import Any, NamedTuple
 from cluster.actors.actor import Actor
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
+from cluster.actors.schedules.interval_planning import IntervalPlanner, gaps_of
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.clock import Clock
 from cluster.machine import views
 from cluster.machine.access import views as access_views
-from cluster.machine.base.feature_levels import LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
 from cluster.machine.base.schedule_timing_types import MissedRange
 from cluster.machine.command_results import Result
 from cluster.machine.commands import FireSchedule
@@ -207,13 +208,18 @@ def decide_launches(
     launches = [*decision.late, *decision.launches]
     if launches and _is_at_quota(state, row.spec.queue):
         missed = MissedRange(QUOTA_REASON, min(launches), max(launches), len(launches))
-        return decision._replace(launches=[], late=[], missed=[*decision.missed, missed])
+        decision = decision._replace(launches=[], late=[], missed=[*decision.missed, missed])
+        launches = []
     if state.level < LEVEL_12:
         return decision
     if launches == [row.next_nominal_ms] and 0 < row.last_nominal_ms == row.accounted_ms:
         return decision._replace(starts=(row.last_nominal_ms,))  # The previous occurrence has run.
     starts: list[int] = []
-    for guess_ms, nominal_ms in pairwise([0, *launches]):
+    if state.level >= LEVEL_13:
+        planner, first_ms = IntervalPlanner(state, row), launches[0] if launches else 0
+        missing, start_ms = yield from planner.before_launch(decision.missed, first_ms)
+        decision, starts = decision._replace(gaps=gaps_of(missing)), [start_ms] if launches else []
+    for guess_ms, nominal_ms in pairwise([0, *launches][len(starts) :]):
         starts.append((yield from interval_start(row.plan, row.id, nominal_ms, days, guess_ms)))
     return decision._replace(starts=tuple(starts))
 
@@ -233,8 +239,8 @@ def fire_command(
         return FireSchedule(row.id, row.next_fire_ms, 0, version=row.version, ended=end_reason)
     next_occurrence = decision.next
     command_type: Callable[..., FireSchedule] = FireSchedule
-    if decision.starts:
-        command_type = partial(FireDatedSchedule, starts=[*decision.starts])
+    if decision.starts or decision.gaps:
+        command_type = partial(FireDatedSchedule, starts=[*decision.starts], gaps=decision.gaps)
     return command_type(
         row.id,
         row.next_fire_ms,

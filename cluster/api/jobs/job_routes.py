@@ -92,6 +92,7 @@ from cluster.machine.jobs import lifecycle, wait_reasons
 from cluster.machine.jobs.commands import CancelWithoutCleanUp, ChangeJob
 from cluster.machine.jobs.dead_letters import RetryFunctions
 from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup
+from cluster.machine.schedules.ledger_updates import ledger_of
 from cluster.machine.shared_value_types import changed_spec
 from cluster.machine.views import JobFilter, JobView
 from quorate.wire import jobs as wire
@@ -480,8 +481,9 @@ async def _logical_time_of(services: Services, view: JobView) -> LogicalTime | N
     row = tables.schedules.get(view.schedule_id) if view.schedule_id else None
     if row is None or services.raft.feature_level < LEVEL_12:
         return None
-    run = tables.run_index.find(row.id, view.nominal_ms)
+    ledger = ledger_of(services.raft.state, row)
+    run = ledger.find_run(view.id, view.nominal_ms) or ledger.find(view.nominal_ms)
     if run is not None:
-        return LogicalTime(run.nominal_ms, run.start_ms, run.timezone or row.plan.timezone, row.id)
+        return LogicalTime(run.nominal_ms, run.start_ms, run.timezone, row.id)
     start_ms = await services.planner.interval_start(row.plan, row.id, view.nominal_ms)
     return LogicalTime(view.nominal_ms, start_ms, row.plan.timezone, row.id)

@@ -16,12 +16,14 @@ from typing import Annotated, Any, Literal, NamedTuple
 import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, Raw
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from cluster.actors.errors import NotLeader, OutcomeUnknown
 from cluster.actors.payloads.encryption_envelopes import escape_plaintext
 from cluster.actors.proposals.audit_context import audit_old_definition
+from cluster.actors.schedules.interval_planning import IntervalPlanner, gaps_of
 from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_queue_access
 from cluster.api.access.quota_enforcement import reserve_schedule_quota
@@ -45,6 +47,7 @@ from cluster.api.jobs.request_to_job_groups import (
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.schedules.callback_and_lock_conversion import (
     decrypt_schedule,
+    depends_on_past,
     keep_runs_of,
     links_of,
     with_callbacks_and_requirements,
@@ -58,7 +61,6 @@ from cluster.api.schedules.inherited_task_options import (
     with_current_defaults,
     with_defaults_and_omissions,
     with_omissions,
-    with_run_index,
 )
 from cluster.api.schedules.render import cache_time_texts, full_definition, schedule_definition
 from cluster.api.schedules.request_to_plan import (
@@ -71,11 +73,12 @@ from cluster.machine import views
 from cluster.machine.base.schedule_timing_types import COUNT_MAX, MissedRange, TimingPlan
 from cluster.machine.command_results import Rejected, Result, ScheduleSaved, ScheduleVersioned
 from cluster.machine.commands import PauseSchedule, PutSchedule, ResumeSchedule
-from cluster.machine.feature_level_support import LEVEL_5, LEVEL_12
+from cluster.machine.feature_level_support import LEVEL_5, LEVEL_12, LEVEL_13
 from cluster.machine.schedules.commands import (
     NoteOmissions,
     Omissions,
     PutOpenSchedule,
+    PutPipelineSchedule,
     ScheduledWorkflow,
 )
 from cluster.machine.shared_value_types import JobSpec
@@ -272,11 +275,21 @@ async def draft_command(
         expected_version=stored.version if stored is not None else 0,
     )
     put = with_callbacks_and_requirements(services, put, request, stored)
-    keep_runs = request.keep_runs or (KEEP_RUNS_DEFAULT if workflow else 0)
+    if is_ordered := bool(request.depends_on_past):
+        require_level(services.raft.feature_level, LEVEL_13, "`depends_on_past` needs")
+        if request.overlap not in ("skip", "buffer_all"):
+            raise validation_error(
+                "/overlap",
+                "with `depends_on_past`, each run waits for the previous one: leave `overlap` out",
+            )
+    keep_runs = request.keep_runs or (KEEP_RUNS_DEFAULT if workflow or is_ordered else 0)
     if not keep_runs:
         return put
     require_level(services.raft.feature_level, LEVEL_12, "`keep_runs` needs")
-    return with_run_index(with_omissions(put, Omissions()), workflow, keep_runs)
+    fields = asdict(with_omissions(put, Omissions()))
+    return PutPipelineSchedule(
+        **fields, workflow=workflow, keep_runs=keep_runs, depends_on_past=is_ordered
+    )
 
 
 async def _work_of(
@@ -422,6 +435,7 @@ def _as_stored(view: ScheduleView, command: PutSchedule, version: int) -> Schedu
         needs=needs,
         workflow=workflow_of(command),
         keep_runs=keep_runs_of(command),
+        depends_on_past=depends_on_past(command),
     )
 
 
@@ -474,6 +488,11 @@ async def resume(services: Services, view: ScheduleView, version: int = 0) -> li
     next_fire_ms, next_nominal_ms = (first.fire_ms, first.nominal_ms) if first else (0, 0)
     missed = decision.missed
     command = ResumeSchedule(view.id, next_fire_ms, next_nominal_ms, missed, version)
+    state = services.raft.state
+    if state.level >= LEVEL_13 and (row := state.tables.schedules.get(view.id)) is not None:
+        until_ms = min(now_ms, next_nominal_ms - 1) if next_nominal_ms else now_ms
+        paused = await TimeSlicer(services.clock).run(IntervalPlanner(state, row).paused(until_ms))
+        command = replace(command, gaps=gaps_of(paused))
     await propose(services, command)
     return missed
 
@@ -484,6 +503,7 @@ def is_unchanged(view: ScheduleView, command: PutSchedule) -> bool:
         view.spec == command.spec
         and same_work(view, command)
         and view.keep_runs == keep_runs_of(command)
+        and view.depends_on_past == depends_on_past(command)
         and view.plan == command.plan
         and view.overlap == command.overlap
         and view.max_executions == command.max_executions

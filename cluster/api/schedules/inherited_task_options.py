@@ -39,6 +39,7 @@ from cluster.api.jobs.declared_task_defaults import (
 from cluster.api.jobs.job_options import spec_of, to_ms
 from cluster.api.schedules.callback_and_lock_conversion import (
     decrypt_schedule,
+    depends_on_past,
     keep_runs_of,
     links_of,
     with_callbacks_and_requirements,
@@ -192,18 +193,22 @@ def with_omissions(put: PutSchedule, omissions: Omissions) -> PutOpenSchedule:
     command = PutOpenSchedule(
         **fields, on_success=on_success, on_failure=on_failure, needs=needs, omissions=omissions
     )
-    return with_run_index(command, workflow_of(put), keep_runs_of(put))
+    return with_ledger(command, workflow_of(put), put)
 
 
-def with_run_index(
-    put: PutOpenSchedule, workflow: ScheduledWorkflow | None, keep_runs: int
+def with_ledger(
+    put: PutOpenSchedule, workflow: ScheduledWorkflow | None, like: PutSchedule | ScheduleView
 ) -> PutOpenSchedule:
-    """Adds `keep_runs`, the number of runs that are indexed by date, and the workflow to the
-    command that stores a schedule. If `keep_runs` is 0, the command is returned unchanged.
-    """
-    if not keep_runs:
+    """Adds the workflow, and the ledger options of `like`, to the command that stores a schedule.
+    Without `keep_runs`, the command is returned unchanged."""
+    if not (keep_runs := keep_runs_of(like)):
         return put
-    return PutPipelineSchedule(**{**asdict(put), "workflow": workflow, "keep_runs": keep_runs})
+    options = {
+        "workflow": workflow,
+        "keep_runs": keep_runs,
+        "depends_on_past": depends_on_past(like),
+    }
+    return PutPipelineSchedule(**{**asdict(put), **options})
 
 
 # -- computing the options again -------------------------------------------------------------------
@@ -285,7 +290,7 @@ def with_current_defaults(
         )
         changed = with_callbacks_and_requirements(services, changed, request, stored)
     command = with_omissions(changed, replace(omissions, has_defaults=request is not bare))
-    return with_run_index(command, None, keep_runs_of(put))
+    return with_ledger(command, None, put)
 
 
 async def _with_current_workflow(
@@ -302,7 +307,7 @@ async def _with_current_workflow(
         changed = with_callbacks_and_requirements(
             services, replace(put, spec=spec), request, stored
         )
-    return with_run_index(with_omissions(changed, omissions), workflow, stored.keep_runs)
+    return with_ledger(with_omissions(changed, omissions), workflow, stored)
 
 
 def _options(definition: ScheduleView | PutSchedule) -> tuple[object, ...]:
@@ -324,7 +329,7 @@ async def _refresh_command(services: Services, schedule_id: str) -> PutOpenSched
         expected_version=view.version, reason=REASON,
         on_success=view.on_success, on_failure=view.on_failure, needs=view.needs,
     )  # fmt: skip
-    stored = with_run_index(stored, view.workflow, view.keep_runs)
+    stored = with_ledger(stored, view.workflow, view)
     if view.workflow is None:
         command = with_current_defaults(services, stored, omissions, view)
     else:

@@ -19,6 +19,7 @@ from cluster.api.job_rendering import (
 )
 from cluster.api.jobs.job_options import request_fields
 from cluster.api.schedules.callback_and_lock_conversion import (
+    depends_on_past,
     keep_runs_of,
     workflow_of,
 )
@@ -80,6 +81,7 @@ def schedule_definition(view: ScheduleView | PutSchedule) -> wire.ScheduleDefini
         template_version=int(version) if version.isdecimal() else version or None,
         parameters=payload if template else None,
         keep_runs=keep_runs_of(view) or None,
+        depends_on_past=depends_on_past(view) or None,
     )
 
 

@@ -14,6 +14,7 @@ from cluster.actors.history.cluster_reads import (
     HistoryRead,
     read_history,
 )
+from cluster.actors.schedules.reason_texts import REASONS
 from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.endpoint_framework import ApiRequest, Routes
@@ -32,6 +33,7 @@ from cluster.api.schedules.query_parameters import RunsQuery, TimelineQuery
 from cluster.history import ScheduleEventRecord
 from cluster.machine import views
 from cluster.machine.base.schedule_timing_types import TIME_MS_MAX
+from cluster.machine.schedules.ledger_updates import ledger_of
 from cluster.machine.schedules.recent_history import LAUNCH_KINDS, NOT_RUN_KINDS
 from cluster.machine.shared_value_types import ScheduleEvent
 from cluster.machine.views import JobView
@@ -39,33 +41,6 @@ from quorate.wire import schedules as wire
 
 routes = Routes("schedules")
 
-REASONS = {
-    "overlap": "another run was still active",
-    "buffer_full": "the buffer of waiting runs was full",
-    "replaced": "a newer occurrence took its place",
-    "max_executions": "the schedule had reached its maximum number of runs",
-    "backlog_full": "the backlog of late runs was full",
-    "deleted": "the schedule was deleted",
-    "too_old": "older than catchup_window_seconds",
-    "catchup_skip": "missed during an outage, and catchup is `skip`",
-    "merged": "missed during an outage, and replaced by one catch-up run",
-    "bound": "more were missed than catchup_max_runs",
-    "gap": "this local time did not exist",
-    "holiday": "the day is in the schedule's calendar",
-    "blackout": "in a blackout",
-    "window": "outside its windows",
-    "excluded": "excluded by `except`",
-    "paused": "the schedule was paused",
-    "quota": "the tenant had reached its quota of pending jobs",
-    "too_many_workflows": "the cluster or the tenant had reached its limit of running workflows",
-    "already_running": "a run of this occurrence was still active",
-    "already_succeeded": "a run of this occurrence had succeeded",
-    "ran_ahead": "it had run already, while the cluster's time was too far ahead",
-    "uncounted": "at least one run, in a period too long to count the runs",
-    "exhausted": "the schedule has no further occurrences",
-    "asked": "they were asked to stop",
-    "terminated": "they were stopped at once",
-}
 KINDS = {
     "launched": "started",
     "skipped": "left out",
@@ -107,10 +82,16 @@ def _workflow_runs(
     """Returns the latest workflow of each occurrence in the form of a job, newest first."""
     tables = services.raft.state.tables
     times = (0, TIME_MS_MAX) if nominal_ms is None else (nominal_ms, nominal_ms + 1)
+    if (row := tables.schedules.get(schedule_id)) is None:
+        return []
+    ledger = ledger_of(services.raft.state, row)
     records = [
         each
-        for each in tables.run_index.between(schedule_id, *times)
-        if each.is_workflow and not 0 < before_id <= each.run_id
+        for each in (*ledger.between(*times), *ledger.unplanned)
+        if each.is_workflow
+        and each.run_id
+        and each.nominal_ms in range(*times)
+        and not 0 < before_id <= each.run_id
     ]
     return [
         JobView(

@@ -1,14 +1,13 @@
-"""Finds a schedule's runs by date: one record for each occurrence, with its latest run.
+"""Reads a schedule's ledger by date, for the list of dates, for backfills and for reruns.
 
-The replicated run index has the records of workflows, and of jobs whose schedule sets `keep_runs`.
-The records of other jobs are derived from the live jobs and from this node's history.
+The schedule's plan divides the time that the ledger does not cover. For a schedule of jobs, the job
+history may still have the runs of that time.
 """
 
 from __future__ import annotations
 
 import re
-from bisect import bisect_left
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from datetime import date
 from itertools import pairwise
@@ -21,8 +20,12 @@ from cluster.actors.history.cluster_reads import (
     HistoryRead,
     read_history,
 )
+from cluster.actors.schedules.interval_planning import OMITTED, IntervalPlanner, counting_backwards
+from cluster.actors.schedules.reason_texts import cause_of, name_of
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.payload_redaction import may_see_errors
+from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.endpoint_framework import ApiRequest, ReadQuery, Routes
 from cluster.api.job_rendering import time_field
@@ -35,7 +38,16 @@ from cluster.api.schedules.request_to_plan import timestamp_ms
 from cluster.machine import views
 from cluster.machine.base.schedule_timing_types import TIME_MS_MAX
 from cluster.machine.jobs import lifecycle
-from cluster.machine.schedules.runs_by_occurrence import RunRecord
+from cluster.machine.schedules.ledger import (
+    MISSING,
+    SUPERSEDED,
+    UNRECORDED,
+    WAITING,
+    Interval,
+    Ledger,
+    by_time,
+)
+from cluster.machine.schedules.recent_history import NOT_RUN_KINDS
 from cluster.machine.schedules.views import ScheduleView, unstarted_runs
 from cluster.machine.workflows.views import step_statuses
 from quorate.wire import schedules as wire
@@ -43,145 +55,14 @@ from quorate.wire.parsing.cron.zones import load_zone
 from quorate.wire.parsing.timestamps import parse_timestamp
 from quorate.wire.schedule_logical_time import local_time
 
-# -- run occurrence matching -----------------------------------------------------------------------
-# Matches the runs of one date to the occurrences that the schedule's current plan has on it.
-#
-# After a change of the timing or the time zone, a date's earlier runs have nominal times that the
-# plan no longer has. Each such run is assigned to one occurrence of the same date. It stands for
-# that occurrence until a later run supersedes it. A triggered run stands for no occurrence.
-
-HOUR_MS = 3_600_000
-DAY_MS = 24 * HOUR_MS
-CLOCK_CHANGE_MS = 90 * 60_000  # A clock change alters the length of an interval by less than this.
-
-
-class MatchedRuns(NamedTuple):
-    """The runs of one date, matched to the occurrences of the schedule's current plan.
-
-    `runs` are the date's runs that are not superseded, oldest first. `by_occurrence` maps a nominal
-    time of the plan to the runs that stand for it, and omits those that have not run.
-    """
-
-    runs: list[RunRecord]
-    by_occurrence: dict[int, list[RunRecord]]
-
-
-def is_regular(runs: Sequence[RunRecord]) -> bool:
-    """Returns whether these runs of a date, oldest first, follow each other at one interval. If
-    they do, none supersedes another, and the plan need not be evaluated."""
-    planned = [run for run in runs if run.kind != "triggered"]
-    return all(
-        later.nominal_ms - later.start_ms == run.nominal_ms - run.start_ms
-        and later.start_ms == run.nominal_ms
-        for run, later in pairwise(planned)
-    )
-
-
-def match_occurrences(
-    runs: Sequence[RunRecord], starts: dict[int, int], timezone: str
-) -> MatchedRuns:
-    """Matches the runs of a date to its occurrences. `starts` maps the date's occurrences, in
-    order, to the starts of their data intervals."""
-    nominals = list(starts)
-    times = [_time_of_day(each, timezone) for each in nominals]
-
-    def is_current(run: RunRecord) -> bool:
-        return run.nominal_ms in starts and run.start_ms in (0, starts[run.nominal_ms])
-
-    def is_triggered(run: RunRecord) -> bool:
-        # The job history does not record the kind, but cron times are whole seconds.
-        is_unplanned = run.nominal_ms not in starts and run.nominal_ms % 1000 != 0
-        return run.kind == "triggered" or (not run.kind and is_unplanned)
-
-    groups: dict[int, list[RunRecord]] = {}
-    triggered = []
-    for run in sorted(runs, key=lambda each: (each.started_ms, each.run_id)):
-        if is_triggered(run):
-            triggered.append(run)
-            continue
-        nominal_ms = run.nominal_ms if run.nominal_ms in starts else 0
-        if nominals and not nominal_ms:
-            nominal_ms = nominals[_occurrence_index(run, times)]
-        group, kept, count = groups.get(nominal_ms, []), [], run.count
-        for earlier in group:
-            if is_current(run) or _overlap(earlier, run):
-                count += earlier.count
-            else:
-                kept.append(earlier)
-        groups[nominal_ms] = [*kept, replace(run, count=count)]
-
-    current_runs = [run for group in groups.values() for run in group]
-    outdated = [run for run in current_runs if not is_current(run)]
-    covers_date = _covers(outdated, DAY_MS)
-    by_occurrence = {}
-    for nominal_ms, start_ms in starts.items():
-        group = groups.get(nominal_ms, [])
-        if any(not run.start_ms for run in group) or _covers(
-            group, _interval_length_ms(start_ms, nominal_ms)
-        ):
-            by_occurrence[nominal_ms] = group
-        elif covering := [
-            r for r in outdated if 0 < r.start_ms <= start_ms and nominal_ms <= r.nominal_ms
-        ]:
-            by_occurrence[nominal_ms] = group + covering
-        elif covers_date:
-            by_occurrence[nominal_ms] = group + outdated
-    return MatchedRuns(
-        sorted(current_runs + triggered, key=lambda run: run.nominal_ms), by_occurrence
-    )
-
-
-def _time_of_day(instant_ms: int, timezone: str) -> int:
-    time = local_time(instant_ms, timezone)
-    return ((time.hour * 60 + time.minute) * 60 + time.second) * 1000
-
-
-def _occurrence_index(run: RunRecord, times: Sequence[int]) -> int:
-    """Returns the index of the occurrence to which a run of an earlier plan is assigned. If the
-    plan has only moved its times, the run keeps its position in the day. Otherwise it goes to the
-    nearest occurrence."""
-    time, part_ms = _time_of_day(run.nominal_ms, run.timezone), DAY_MS / len(times)
-    position = int(time // part_ms)
-    difference_ms = (
-        abs(_interval_length_ms(run.start_ms, run.nominal_ms) - part_ms) if run.start_ms else 0
-    )
-    if times[position] // part_ms == position and difference_ms < part_ms / 4:
-        return position
-    after = bisect_left(times, time)
-    neighbours = (max(after - 1, 0), min(after, len(times) - 1))
-    return min(neighbours, key=lambda index: abs(times[index] - time))
-
-
-def _overlap(one: RunRecord, other: RunRecord) -> bool:
-    """Returns whether two data intervals overlap. Runs of one plan never do."""
-    return 0 < one.start_ms < other.nominal_ms and 0 < other.start_ms < one.nominal_ms
-
-
-def _interval_length_ms(start_ms: int, nominal_ms: int) -> int:
-    """Returns the length of a run's data interval, without whole days that have no run."""
-    length_ms = nominal_ms - start_ms
-    if length_ms <= DAY_MS + CLOCK_CHANGE_MS:
-        return length_ms
-    return (length_ms - CLOCK_CHANGE_MS) % DAY_MS + CLOCK_CHANGE_MS
-
-
-def _covers(runs: Sequence[RunRecord], length_ms: int) -> bool:
-    """Returns whether the data intervals of these runs add up to about `length_ms` or more, so that
-    no run is missing from that period.
-    """
-    lengths = [_interval_length_ms(run.start_ms, run.nominal_ms) for run in runs if run.start_ms]
-    return bool(lengths) and sum(lengths) + min(min(lengths) // 2, CLOCK_CHANGE_MS) >= length_ms
-
-
-# -- runs by date ----------------------------------------------------------------------------------
-
 routes = Routes("schedules")
 
 PAGE_RUNS = 1_000  # runs that are read from the history at once
 SCANNED_MAX = 20_000  # A search by status returns a cursor after so many runs.
-MARGIN_MS = 52 * HOUR_MS  # Two runs of one date are at most this far apart, in any two time zones.
-MATCHED_MAX = 1_500  # On a date with more occurrences, a run counts only for its own nominal time.
+MARGIN_MS = 26 * 3_600_000  # Two time zones differ by at most this much.
+LISTED_MAX = 1_000  # More missing intervals in a row are listed as one range.
 OCCURRENCES_MAX = 90_000  # one each second on the longest day
+TEXT_CHARACTERS_MAX = 300
 _DATE = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
 
 
@@ -190,7 +71,7 @@ class DatesQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
 
     from_: wire.DateOrTime = field(name="from", default="")
     to: wire.DateOrTime = ""
-    status: Literal["", "running", "completed", "failed", "cancelled"] = ""
+    status: Literal["", "running", "completed", "failed", "cancelled", "missing", "superseded"] = ""
     steps: bool = False
     limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
     cursor: Annotated[str, Meta(max_length=256)] = ""
@@ -259,101 +140,149 @@ def period_of(timezone: str, from_: str, to: str) -> RunPeriod:
     return RunPeriod(*time_range(timezone, from_, to), *dates)
 
 
-def date_of_run(run: RunRecord) -> str:
+def date_of_run(run: Interval) -> str:
     return date_of(run.nominal_ms, run.timezone)
 
 
-async def latest_runs(services: Services, view: ScheduleView, period: RunPeriod) -> list[RunRecord]:
-    """Returns the runs of a period that no later run has superseded, oldest first."""
-    found = [run async for run in _latest_runs(services, view, period) if not isinstance(run, int)]
-    return found[::-1]
+class LedgerReader:
+    """Reads the intervals of one schedule. Raises ProblemError if the schedule does not exist.
 
+    With `whole_plan`, the plan's intervals before and after the ledger are included as missing.
+    With `backwards`, an `every` trigger also has occurrences before its anchor. More than
+    `count_max` missing intervals in a row are given as one range.
+    """
 
-async def _latest_runs(
-    services: Services, view: ScheduleView, period: RunPeriod, before_ms: int = TIME_MS_MAX
-) -> AsyncGenerator[RunRecord | int, None]:
-    """Yields the runs before `before_ms` that are not superseded, newest first. If older runs may
-    follow a page, it also yields the time down to which it has searched."""
-    slicer = TimeSlicer(services.clock)
-    async for by_date, next_page_ms in _pages(services, view, period, before_ms):
-        found: list[RunRecord] = []
-        for day, all_runs in by_date.items():
-            await slicer.step()
-            runs = all_runs
-            if not is_regular(runs):
-                starts, is_complete = await _occurrences(services, view, day, MATCHED_MAX)
-                runs = (
-                    match_occurrences(runs, starts, view.plan.timezone).runs
-                    if is_complete
-                    else runs
-                )
-            found += (
-                r for r in runs if r.nominal_ms < before_ms and period.contains(r.nominal_ms, day)
-            )
-        for run in sorted(found, key=lambda each: each.nominal_ms, reverse=True):
-            yield run
-        if next_page_ms:
-            yield next_page_ms
+    def __init__(
+        self,
+        services: Services,
+        schedule_id: str,
+        count_max: int = LISTED_MAX,
+        *,
+        whole_plan: bool = False,
+        backwards: bool = True,
+    ) -> None:
+        state = services.raft.state
+        if (row := state.tables.schedules.get(schedule_id)) is None:
+            raise unknown_schedule(schedule_id)
+        self._services, self._slicer, self._row = services, TimeSlicer(services.clock), row
+        self._count_max, self._whole_plan = count_max, whole_plan
+        self._planner = IntervalPlanner(
+            state, row, counting_backwards(row.plan) if backwards else None
+        )
+        self._pending = IntervalPlanner(state, row)
+        stored = self._planner.ledger  # It may change while this reader waits.
+        self.ledger = replace(stored, intervals=[*stored.intervals])
+        self._planner.ledger = self._pending.ledger = self.ledger
 
+    async def oldest_first(self, period: RunPeriod, before_ms: int = TIME_MS_MAX) -> list[Interval]:
+        """Returns the intervals and triggered runs of a period. If there are more than `count_max`,
+        only one more is returned."""
+        found = []
+        async with aclosing(self.newest_first(period, before_ms)) as intervals:
+            async for each in intervals:
+                found.append(each)
+                if len(found) > self._count_max:
+                    break
+        return found[::-1]
 
-async def _pages(
-    services: Services, view: ScheduleView, period: RunPeriod, before_ms: int = TIME_MS_MAX
-) -> AsyncIterator[tuple[dict[str, list[RunRecord]], int]]:
-    """Yields pages of runs by date, and the time at which the next page begins, or 0. A date that
-    is partly in the period comes with its other runs too, because they may supersede."""
-    margin_ms = 0 if period.first and not view.keep_runs else MARGIN_MS
-    from_ms, until_ms = max(period.from_ms - margin_ms, 0), min(period.until_ms, before_ms)
-    page_end_ms, slicer = min(until_ms + MARGIN_MS, TIME_MS_MAX), TimeSlicer(services.clock)
-    if period.last and not view.keep_runs and until_ms == period.until_ms:
-        page_end_ms = until_ms  # The history has no time zones, so no run lies outside its date.
-    while page_end_ms > period.from_ms:
-        page, page_end_ms = await _newest_runs(services, view.id, from_ms, page_end_ms)
-        if page_end_ms >= until_ms > from_ms:
-            page_end_ms = until_ms  # The margin alone fills a page, so it is left out.
-            continue
-        by_date: dict[str, list[RunRecord]] = {}
-        for run in reversed(page):
-            await slicer.step()
-            dated = run if run.timezone else replace(run, timezone=view.plan.timezone)
-            by_date.setdefault(date_of_run(dated), []).append(dated)
-        first, last = period.first, period.last or "9999"
-        by_date = {day: runs for day, runs in by_date.items() if first <= day <= last}
-        yield by_date, page_end_ms if page_end_ms > period.from_ms else 0
+    async def newest_first(
+        self, period: RunPeriod, before_ms: int
+    ) -> AsyncGenerator[Interval, None]:
+        """Yields the intervals and triggered runs of a period, one for each nominal time."""
 
+        def is_wanted(each: Interval) -> bool:
+            at_ms = each.nominal_ms
+            return at_ms in near and period.contains(at_ms, date_of_run(each))
 
-async def _occurrences(
-    services: Services, view: ScheduleView, day: str, count_max: int
-) -> tuple[dict[int, int], bool]:
-    """Returns the occurrences of a date with their interval starts, and whether these are all."""
-    plan, planner = view.plan, services.planner
-    from_ms, until_ms = (bound_ms(plan.timezone, day, "/from", later) for later in (0, 1))
-    nominals, is_complete = await planner.nominals(plan, view.id, from_ms, until_ms, count_max)
-    first_ms = await planner.interval_start(plan, view.id, nominals[0]) if nominals else 0
-    return dict(zip(nominals, (first_ms, *nominals), strict=False)), is_complete
+        times = range(period.from_ms, min(period.until_ms, before_ms))
+        near = range(times.start - MARGIN_MS, min(period.until_ms + MARGIN_MS, before_ms))
+        unplanned = [*{each.nominal_ms: each for each in self.ledger.unplanned}.values()]
+        async with aclosing(self._intervals(times, near)) as intervals:
+            async for each in intervals:
+                while unplanned and unplanned[-1].nominal_ms >= each.nominal_ms:
+                    await self._slicer.step()
+                    if (run := unplanned.pop()).nominal_ms > each.nominal_ms and is_wanted(run):
+                        yield run
+                await self._slicer.step()
+                if is_wanted(each):
+                    yield each
+        for run in reversed(unplanned):
+            await self._slicer.step()
+            if is_wanted(run):
+                yield run
 
+    async def _intervals(self, times: range, near: range) -> AsyncGenerator[Interval, None]:
+        """Yields the recorded intervals in `near`, and the others in `times`, newest first."""
+        ledger, now_ms = self.ledger, self._services.planner.now_ms
+        ledger.intervals += await self._slicer.run(self._pending.not_yet_recorded(now_ms))
+        ledger.intervals.sort(key=by_time)
+        first, last = ledger.position(near.start), ledger.position(near.stop)
+        padded = [None, *ledger.intervals, None][first : last + 2]
+        for later, earlier in pairwise(reversed(padded)):
+            if later is not None and later.is_range:
+                parts = await self._slicer.run(self._planner.divide(later, times, self._count_max))
+                for each in reversed(parts):
+                    yield each
+            elif later is not None:
+                yield later
+            from_ms = max(times.start, earlier.nominal_ms + 1 if earlier else 0)
+            until_ms = min(times.stop, later.begin_ms + 1 if later else TIME_MS_MAX)
+            while from_ms < until_ms:
+                found, until_ms = await self._page_of_hole(earlier, later, from_ms, until_ms)
+                for each in sorted(found, key=by_time, reverse=True):
+                    yield each
 
-async def runs_by_occurrence(
-    services: Services, view: ScheduleView, first: str, last: str
-) -> dict[int, list[RunRecord]]:
-    """Returns the runs that stand for the current plan's occurrences between two dates. An
-    occurrence that has not run is left out."""
-    by_date: dict[str, list[RunRecord]] = {}
-    async for page, _ in _pages(services, view, period_of(view.plan.timezone, first, last)):
-        for day, runs in page.items():
-            by_date.setdefault(day, []).extend(runs)
-    found: dict[int, list[RunRecord]] = {}
-    for day, runs in by_date.items():
-        starts, is_complete = await _occurrences(services, view, day, MATCHED_MAX)
-        if is_complete:
-            found |= match_occurrences(runs, starts, view.plan.timezone).by_occurrence
-        else:
-            found |= {run.nominal_ms: [run] for run in runs}
-    return found
+    async def _page_of_hole(
+        self, earlier: Interval | None, later: Interval | None, from_ms: int, until_ms: int
+    ) -> tuple[list[Interval], int]:
+        """Returns the newest intervals of a hole, and the time down to which they are complete."""
+        runs, from_ms = await self._jobs(from_ms, until_ms)
+        if self._whole_plan or (earlier and later):
+            work = self._planner.between(earlier, later, range(from_ms, until_ms), self._count_max)
+            for each in await self._slicer.run(work):
+                if each.nominal_ms in runs and not each.is_range:
+                    runs[each.nominal_ms].start_ms = each.start_ms
+                elif self._whole_plan or not (each.is_range and runs):
+                    runs[each.nominal_ms] = replace(each, reason=self._reason_in_events(each))
+        return [*runs.values()], from_ms
+
+    def _reason_in_events(self, interval: Interval) -> str:
+        """Returns why an occurrence from before the ledger was not run, if that is still known."""
+        for event in self._row.events or ():
+            is_dropped = event.kind in NOT_RUN_KINDS and event.reason not in OMITTED
+            if is_dropped and event.nominal_ms <= interval.nominal_ms <= event.last_ms:
+                return str(event.reason)
+        return UNRECORDED
+
+    async def _jobs(self, from_ms: int, until_ms: int) -> tuple[dict[int, Interval], int]:
+        """Returns a page of the schedule's live and finished jobs by nominal time, and the time
+        down to which it is complete."""
+        services, row, found = self._services, self._row, dict[int, Interval]()
+        if row.id in services.raft.state.tables.schedule_workflows.by_id:
+            return found, from_ms
+        # Read the state before and after the history, so that no run that ends is missed.
+        jobs = {job.id: job for job in views.schedule_runs(services.raft.state, row.id)}
+        read = HistoryRead(
+            "runs_by_date", schedule_id=row.id, between_ms=(from_ms, until_ms), limit=PAGE_RUNS
+        )
+        rows = (await read_history(services, read)).rows
+        from_ms = rows[-1].nominal_ms if len(rows) == PAGE_RUNS else from_ms
+        jobs |= {each.job_id: finished_view(each) for each in rows}
+        jobs |= {job.id: job for job in views.schedule_runs(services.raft.state, row.id)}
+        for run_id in sorted(jobs.keys() - {each.run_id for each in self.ledger.unplanned}):
+            job = jobs[run_id]
+            if from_ms <= job.nominal_ms < until_ms:
+                state = job.state if lifecycle.is_finished(job.state) else lifecycle.RUNNING
+                count = found[job.nominal_ms].count + 1 if job.nominal_ms in found else 1
+                found[job.nominal_ms] = Interval(
+                    job.nominal_ms, 0, row.plan.timezone, state, run_id, "", job.created_ms, count,
+                    ended_ms=job.finished_ms,
+                )  # fmt: skip
+        return found, from_ms
 
 
 async def _not_started(services: Services, view: ScheduleView, day: str) -> list[int]:
     """Returns the occurrences of a date that have not run, or that wait to run again."""
-    # The waiting runs are read first, so that a run that starts meanwhile is in one of the lists.
     period = period_of(view.plan.timezone, day, day)
     near = range(period.from_ms - MARGIN_MS, period.until_ms + MARGIN_MS)
     found = {
@@ -361,51 +290,11 @@ async def _not_started(services: Services, view: ScheduleView, day: str) -> list
         for each in unstarted_runs(services.raft.state, view.id)
         if each.nominal_ms in near and each.run_date.isoformat() == day
     }
-    planned, _ = await _occurrences(services, view, day, OCCURRENCES_MAX)
-    if found <= planned.keys():  # Otherwise, runs of an earlier plan are about to cover the date.
-        runs_by_nominal = await runs_by_occurrence(services, view, day, day)
-        found.update(
-            at for at in planned if at not in runs_by_nominal or 0 < view.next_nominal_ms <= at
-        )
+    if view.next_nominal_ms and period.from_ms <= view.next_nominal_ms < period.until_ms:
+        found.add(view.next_nominal_ms)
+    reader = LedgerReader(services, view.id, OCCURRENCES_MAX, whole_plan=True, backwards=False)
+    found.update(each.nominal_ms for each in await reader.oldest_first(period) if not each.run_id)
     return sorted(found)[:PAGE_RUNS]
-
-
-async def _newest_runs(
-    services: Services, schedule_id: str, from_ms: int, until_ms: int
-) -> tuple[list[RunRecord], int]:
-    """Returns a schedule's latest run of each occurrence in a time range, newest first, and the
-    time down to which the list is complete.
-    """
-    tables, found = services.raft.state.tables, dict[int, RunRecord]()
-    if schedule_id not in tables.schedule_workflows.by_id:
-        # Read the state before and after the history, so that no run that ends is missed.
-        jobs = {job.id: job for job in views.schedule_runs(services.raft.state, schedule_id)}
-        read = HistoryRead(
-            "runs_by_date", schedule_id=schedule_id, between_ms=(from_ms, until_ms), limit=PAGE_RUNS
-        )
-        rows = (await read_history(services, read)).rows
-        from_ms = rows[-1].nominal_ms if len(rows) == PAGE_RUNS else from_ms
-        jobs |= {row.job_id: finished_view(row) for row in rows}
-        jobs |= {job.id: job for job in views.schedule_runs(services.raft.state, schedule_id)}
-        for _, job in sorted(jobs.items()):
-            if from_ms <= job.nominal_ms < until_ms:
-                earlier = found.get(job.nominal_ms)
-                found[job.nominal_ms] = _of_job(job, earlier.count + 1 if earlier else 1)
-    tables = services.raft.state.tables
-    active = tables.runs.get(schedule_id, ())
-    for record in tables.run_index.between(schedule_id, from_ms, until_ms):
-        is_retried = record.ended_ms and record.run_id in active  # a replayed dead letter
-        found[record.nominal_ms] = (
-            replace(record, state=lifecycle.RUNNING, ended_ms=0) if is_retried else record
-        )
-    return [found[nominal_ms] for nominal_ms in sorted(found, reverse=True)], from_ms
-
-
-def _of_job(job: views.JobView, count: int) -> RunRecord:
-    state = job.state if lifecycle.is_finished(job.state) else lifecycle.RUNNING
-    return RunRecord(
-        job.nominal_ms, 0, job.id, state, "", job.created_ms, job.finished_ms, 0, count
-    )
 
 
 @routes.add(
@@ -417,15 +306,15 @@ def _of_job(job: views.JobView, count: int) -> RunRecord:
     problems=("history_unavailable",),
 )
 async def list_dates(call: ApiRequest[None, DatesQuery]) -> wire.RunDates:
-    """Each item is an occurrence that has run, with the status of its latest run. A short page may
-    still have a `next_cursor`. If `from` and `to` are the same date, the first page also has
-    `not_started`."""
+    """Each item is an interval of the schedule's ledger, or a triggered run. It has the status of
+    its latest run, or is `missing` with a reason. A short page may still have a `next_cursor`. If
+    `from` and `to` are the same date, the first page also has `not_started`."""
     services, query, schedule_id = call.services, call.query, call.path("schedule_id")
     view = views.schedule(services.raft.state, schedule_id)
     if view is None:
         raise unknown_schedule(schedule_id)
     timezone, before_ms = view.plan.timezone, TIME_MS_MAX
-    period, slicer = period_of(timezone, query.from_, query.to), TimeSlicer(services.clock)
+    period = period_of(timezone, query.from_, query.to)
     answer = wire.RunDates(timezone=timezone)
     if query.cursor:
         if not (query.cursor.isascii() and query.cursor.isdigit() and len(query.cursor) < 17):
@@ -439,33 +328,67 @@ async def list_dates(call: ApiRequest[None, DatesQuery]) -> wire.RunDates:
         waiting = await _not_started(services, view, period.first)
         answer = replace(answer, not_started=[*map(timestamp_text, waiting)])
     items, scanned = list[wire.RunDate](), 0
-    async with aclosing(_latest_runs(services, view, period, before_ms)) as runs:
-        async for run in runs:
-            await slicer.step()
-            if isinstance(run, int):
-                scanned += PAGE_RUNS
-                if scanned >= SCANNED_MAX:
-                    return replace(answer, items=items, next_cursor=str(run))
-            elif query.status in ("", lifecycle.STATUS[run.state]):
-                if len(items) == query.limit:
-                    return replace(answer, items=items, next_cursor=str(run.nominal_ms + 1))
-                items.append(_answer(services, run, with_steps=query.steps))
+    reader = LedgerReader(services, schedule_id)
+    queued = {each.nominal_ms for each in unstarted_runs(services.raft.state, schedule_id)}
+    async with aclosing(reader.newest_first(period, before_ms)) as intervals:
+        async for each in intervals:
+            is_match, scanned = query.status in ("", _status(each)), scanned + 1
+            if scanned > SCANNED_MAX or (is_match and len(items) == query.limit):
+                return replace(answer, items=items, next_cursor=str(each.nominal_ms + 1))
+            if is_match:
+                waits = each.state == MISSING and each.nominal_ms in queued
+                shown = replace(each, reason=WAITING) if waits else each
+                items.append(_answer(services, reader.ledger, shown, with_steps=query.steps))
     return replace(answer, items=items)
 
 
-def _answer(services: Services, record: RunRecord, *, with_steps: bool) -> wire.RunDate:
+def _status(interval: Interval) -> str:
+    if interval.state == MISSING:
+        return SUPERSEDED if interval.reason == SUPERSEDED else "missing"
+    return lifecycle.STATUS[interval.state]
+
+
+def _text(services: Services, ledger: Ledger, interval: Interval) -> str:
+    """Explains why an interval has not succeeded."""
+    state = services.raft.state
+    flow = state.tables.workflows.by_id.get(interval.run_id)
+    waits = flow.is_queued if flow else interval.state == MISSING and interval.reason == WAITING
+    if waits and ledger.depends_on_past and (previous := ledger.unfinished_before(interval)):
+        return f"it waits until {name_of(previous)} has succeeded (depends_on_past)"
+    if interval.state == MISSING:
+        return cause_of(state, interval)
+    # A key may read the schedule without being allowed to read the queues of its earlier runs.
+    letter = state.tables.dead.get(interval.run_id)
+    specs = (
+        [plan.spec for plan in flow.plans] if flow else [letter.job.spec_row.spec] if letter else []
+    )
+    if may_see_errors() and all(PRINCIPAL.get().sees(spec.queue) for spec in specs):
+        return cause_of(state, interval)[:TEXT_CHARACTERS_MAX]
+    return cause_of(state, replace(interval, run_id=0))
+
+
+def _answer(
+    services: Services, ledger: Ledger, record: Interval, *, with_steps: bool
+) -> wire.RunDate:
+    run_id = str(record.run_id) if record.run_id else None
     return wire.RunDate(
         date=date_of_run(record),
         nominal_at=time_field(record.nominal_ms),
         interval_start=time_field(record.start_ms),
         interval_end=time_field(record.nominal_ms),
-        status=lifecycle.STATUS[record.state],
-        workflow_id=str(record.run_id) if record.is_workflow else None,
-        job_id=None if record.is_workflow else str(record.run_id),
+        status=_status(record),
+        workflow_id=run_id if record.is_workflow else None,
+        job_id=None if record.is_workflow else run_id,
         kind=record.kind or None,
         backfill_id=record.backfill_id or None,
         runs=record.count,
         started_at=time_field(record.started_ms),
         finished_at=time_field(record.ended_ms),
         steps=step_statuses(services.raft.state, record.run_id) if with_steps else None,
+        reason=record.reason if record.state == MISSING else None,
+        text=_text(services, ledger, record) or None
+        if record.state != lifecycle.COMPLETED
+        else None,
+        superseded=[*map(str, record.superseded)],
+        is_range=record.is_range,
     )

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 from aiohttp import web
 from msgspec import Raw
+from msgspec.structs import replace
 
 from cluster.actors.proposals.audit_context import audit_old_definition
 from cluster.actors.services_for_api import Services
@@ -75,6 +76,7 @@ from quorate.wire import schedules as wire
 from quorate.wire.base import Page
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.schedule_fields import SCHEDULE_ID, SCHEDULE_ID_RULE
+from quorate.wire.templates import DECLARED
 
 routes = Routes("schedules")
 
@@ -274,15 +276,30 @@ async def change_schedule(call: ApiRequest[None, Query]) -> web.Response:
         return patched_request(call.services, view, fields)
 
     return _change_response(
-        await update(call.services, schedule_id, build, precondition_of(call.request))
+        await update(call.services, schedule_id, build, precondition_of(call.request)),
+        is_patch=True,
     )
 
 
-def _change_response(stored: UpdateResult) -> web.Response:
+def _revert_warning(stored: UpdateResult, *, is_patch: bool) -> str | None:
+    """Returns a warning if code declares the schedule, and the change did not come from there."""
+    tags = stored.before.spec.tags if stored.before else ()
+    tag = next((each for each in tags if each.startswith(DECLARED)), None)
+    if tag is None or (tag in stored.view.spec.tags and not is_patch):
+        return None
+    return (
+        f"This schedule is declared in the code of {tag.removeprefix(DECLARED)}. The next worker "
+        "that starts will revert this change, so make it in the code too."
+    )
+
+
+def _change_response(stored: UpdateResult, *, is_patch: bool = False) -> web.Response:
     headers = etag(stored.view)
     if stored.outcome == "created":
         headers["Location"] = f"/v1/schedules/{without_tenant(stored.view.id)}"
     answer: wire.ScheduleChange = render_changed(stored.outcome, stored.view, stored.before)
+    if answer.changes:
+        answer = replace(answer, warning=_revert_warning(stored, is_patch=is_patch))
     return respond(answer, 201 if stored.outcome == "created" else 200, headers)
 
 

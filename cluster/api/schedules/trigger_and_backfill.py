@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import Any
 
 from aiohttp import web
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
+from cluster.actors.schedules.interval_planning import counting_backwards
+from cluster.actors.schedules.reason_texts import REASONS
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.queue_scope import require_queue_access
@@ -35,13 +38,13 @@ from cluster.api.schedules.create_and_update import (
     unknown_schedule,
 )
 from cluster.api.schedules.render import count_waiting_runs, timestamp_text
-from cluster.api.schedules.run_history import REASONS
 from cluster.api.schedules.runs_by_date import (
+    LedgerReader,
     bound_ms,
     date_of,
+    date_of_run,
     is_date,
-    runs_by_occurrence,
-    time_range,
+    period_of,
 )
 from cluster.machine import views
 from cluster.machine.command_results import BackfillStarted, ScheduleFired
@@ -53,6 +56,7 @@ from cluster.machine.schedules.commands import (
     StartDatedBackfill,
     TriggerDatedSchedule,
 )
+from cluster.machine.schedules.ledger import MISSING, TRIGGERED, Interval
 from cluster.machine.schedules.overlap import CATCHUP_RUNS_MAX
 from cluster.machine.views import BackfillView, ScheduleView
 from quorate.wire import schedules as wire
@@ -140,19 +144,25 @@ def _changes(request: wire.TriggerNowRequest, services: Services, stored: bytes)
     problems=("version_mismatch",),
 )
 async def backfill_schedule(call: ApiRequest[wire.BackfillRequest, Query]) -> web.Response:
-    """The occurrences come from the current plan, regardless of what ran at the time. A range that
-    ends today covers the occurrences so far. A dry run only lists them and returns 200."""
+    """Intervals that the ledger has keep their bounds, and the current plan divides the other time.
+    A range that ends today covers the occurrences so far. A dry run only lists them and returns
+    200."""
     services, request = call.services, call.body
     schedule_id = call.path("schedule_id")
     checked_version(services, call.request, schedule_id)
     view = find(services, schedule_id)
     max_parallel = _max_parallel(services, view, request)
-    planned = await _nominals(services, view, request)
-    nominals = await _not_succeeded(services, view, planned) if request.skip_succeeded else planned
+    planned = await _intervals(services, view, request)
+    chosen = [
+        each
+        for each in planned
+        if not (request.skip_succeeded and each.state == lifecycle.COMPLETED)
+    ]
+    nominals = [each.nominal_ms for each in chosen]
     occurrences, dates, slicer = list[Any](), list[str](), TimeSlicer(services.clock)
-    for at_ms in nominals:
-        occurrences.append(timestamp_text(at_ms))
-        dates.append(date_of(at_ms, view.plan.timezone))
+    for each in chosen:
+        occurrences.append(timestamp_text(each.nominal_ms))
+        dates.append(date_of_run(each))
         await slicer.step()
     overlap = "allow_all" if max_parallel else request.overlap or "buffer_all"
     answer = wire.Backfill(
@@ -173,14 +183,17 @@ async def backfill_schedule(call: ApiRequest[wire.BackfillRequest, Query]) -> we
     if request.dry_run or (planned and not nominals):
         return respond(answer, 200)
     if not nominals:
-        raise validation_error(
-            "/from", "the schedule has no occurrence in this range, so there is nothing to backfill"
-        )
+        problem = "the schedule has no occurrence in this range, so there is nothing to backfill"
+        if view.plan.start_ms:
+            problem += f"; it has none before its `start_at`, {time_text(view.plan.start_ms)}"
+        elif any(each.every_ms for each in view.plan.triggers) and not _is_by_date(view, request):
+            problem += "; to count back from its `anchor`, give dates instead of timestamps"
+        raise validation_error("/from", problem)
     command = StartBackfill(schedule_id, nominals, overlap, request.per_minute, request.note)
-    if first_ms := await _interval_start(services, view, planned[0]):
-        starts = dict(zip(planned, (first_ms, *planned), strict=False))
+    if services.raft.feature_level >= LEVEL_12:
+        starts = [e.start_ms or await _interval_start(services, view, e.nominal_ms) for e in chosen]
         command = StartDatedBackfill(
-            **asdict(command), starts=[starts[at] for at in nominals], max_parallel=max_parallel,
+            **asdict(command), starts=starts, max_parallel=max_parallel,
             newest_first=request.order == "newest_first", skip_succeeded=request.skip_succeeded,
         )  # fmt: skip
     # With a rate, `allow_all` starts each run however many earlier ones are unfinished.
@@ -208,26 +221,74 @@ def _max_parallel(services: Services, view: ScheduleView, request: wire.Backfill
     level = services.raft.feature_level
     if request.max_parallel or request.skip_succeeded or request.order != "oldest_first":
         require_level(level, LEVEL_12, "`max_parallel`, `order` and `skip_succeeded` need")
+    if view.depends_on_past:
+        if request.order != "oldest_first" or request.overlap or (request.max_parallel or 1) > 1:
+            raise validation_error(
+                "/order"
+                if request.order != "oldest_first"
+                else "/overlap"
+                if request.overlap
+                else "/max_parallel",
+                "this schedule has `depends_on_past`, so its dates run one at a time, oldest "
+                "first: leave this option out",
+            )
+        return 1
     if request.max_parallel or request.overlap is not None or level < LEVEL_12:
         return request.max_parallel or 0
-    is_pipeline = view.workflow is not None or is_date(request.from_) or is_date(request.to)
-    return wire.PARALLEL_DEFAULT if is_pipeline else 0
+    return wire.PARALLEL_DEFAULT if _is_by_date(view, request) else 0
 
 
-async def _nominals(
+def _is_by_date(view: ScheduleView, request: wire.BackfillRequest) -> bool:
+    return view.workflow is not None or is_date(request.from_) or is_date(request.to)
+
+
+async def _intervals(
     services: Services, view: ScheduleView, request: wire.BackfillRequest
-) -> list[int]:
+) -> list[Interval]:
+    """Returns the intervals of a backfill's range, oldest first. Raises ProblemError."""
     timezone, now_ms = view.plan.timezone, services.clock.now_ms()
     begins_ms = bound_ms(timezone, request.to, "/to")
     bound_ms(timezone, request.from_, "/from")  # refuses an empty text
-    from_ms, until_ms = time_range(timezone, request.from_, request.to)
+    period = period_of(timezone, request.from_, request.to)
     if begins_ms > now_ms:
         what = "date" if is_date(request.to) else "time"
         raise validation_error(
             "/to", f"this {what} is in the future, and a backfill only covers the past"
         )
+    by_date = _is_by_date(view, request)
+    by_plan = request.current_timing or not (by_date or view.keep_runs)
+    reader = LedgerReader(
+        services, view.id, BACKFILL_RUNS_MAX, whole_plan=not by_plan, backwards=by_date
+    )
+    recorded = (
+        await reader.oldest_first(period, now_ms) if request.skip_succeeded or not by_plan else []
+    )
+    is_complete = len(recorded) <= BACKFILL_RUNS_MAX and not any(e.is_range for e in recorded)
+    if is_complete and not by_plan:
+        # A job that only the history has, at a time that the plan lacks, stands for no interval.
+        return [e for e in recorded if e.kind != TRIGGERED and (e.start_ms or e.kind)]
+    view = replace(view, plan=counting_backwards(view.plan)) if by_date else view
+    nominals = await _nominals(services, view, period.from_ms, min(period.until_ms, now_ms))
+    if not by_plan:
+        raise validation_error("/to", "the range has too many runs for one backfill: split it")
+    first_ms = await _interval_start(services, view, nominals[0]) if nominals else 0
+    states = {(each.start_ms, each.nominal_ms): each.state for each in recorded}
+    return [
+        Interval(
+            at_ms,
+            start_ms,
+            timezone,
+            states.get((start_ms, at_ms), states.get((0, at_ms), MISSING)),
+        )
+        for start_ms, at_ms in pairwise((first_ms, *nominals))
+    ]
+
+
+async def _nominals(
+    services: Services, view: ScheduleView, from_ms: int, until_ms: int
+) -> list[int]:
     found, complete = await services.planner.nominals(
-        view.plan, view.id, from_ms, min(until_ms, now_ms), BACKFILL_RUNS_MAX
+        view.plan, view.id, from_ms, until_ms, BACKFILL_RUNS_MAX
     )
     if not complete:
         raise validation_error(
@@ -237,18 +298,6 @@ async def _nominals(
             f"{time_text(found[-1] + 1) if found else 'an earlier time'}",
         )
     return found
-
-
-async def _not_succeeded(services: Services, view: ScheduleView, planned: list[int]) -> list[int]:
-    if not planned:
-        return []
-    first, last = (date_of(planned[at], view.plan.timezone) for at in (0, -1))
-    runs = await runs_by_occurrence(services, view, first, last)
-    return [
-        each
-        for each in planned
-        if each not in runs or any(run.state != lifecycle.COMPLETED for run in runs[each])
-    ]
 
 
 @routes.add(

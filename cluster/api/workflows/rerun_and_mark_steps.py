@@ -25,13 +25,11 @@ from cluster.api.jobs.admission import reserve_job_quota
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.schedules.create_and_update import find as find_schedule
 from cluster.api.schedules.runs_by_date import (
+    LedgerReader,
     RunPeriod,
     bound_ms,
-    date_of,
     date_of_run,
-    latest_runs,
     period_of,
-    runs_by_occurrence,
 )
 from cluster.api.workflows.workflow_routes import find_workflow, render_workflow
 from cluster.history.record_types import HistoryQuery
@@ -177,15 +175,15 @@ async def _runs_in(
     services: Services, schedule: ScheduleView, period: RunPeriod, request: RerunDatesRequest
 ) -> tuple[list[Workflow], list[str]]:
     """Returns the workflows of a schedule in a range, and warnings about dates that have none."""
-    timezone, now_ms = schedule.plan.timezone, services.clock.now_ms()
-    past_range = min(period.from_ms, now_ms), min(period.until_ms, now_ms)
-    planned, _ = await services.planner.nominals(schedule.plan, schedule.id, *past_range, RUNS_MAX)
-    records, runs_by_nominal = [], {}
+    intervals = []
     if schedule.keep_runs:
-        records = [run for run in await latest_runs(services, schedule, period) if run.is_workflow]
-    if records and planned:
-        first, last = (date_of(planned[at], timezone) for at in (0, -1))
-        runs_by_nominal = await runs_by_occurrence(services, schedule, first, last)
+        reader = LedgerReader(
+            services, schedule.id, STEPS_IN_RUNS_MAX, whole_plan=True, backwards=False
+        )
+        intervals = await reader.oldest_first(period, services.planner.now_ms + 1)
+    if len(intervals) > STEPS_IN_RUNS_MAX:
+        raise validation_error("/to", "The range has too many occurrences. Split the range.")
+    records = [each for each in intervals if each.is_workflow and each.run_id]
     tables, principal = services.raft.state.tables, PRINCIPAL.get()
     if not records and schedule.workflow is None:
         detail = "This schedule starts jobs, which have no steps. Backfill the dates instead."
@@ -223,7 +221,9 @@ async def _runs_in(
     if evicted := dates(date_of_run(r) for r in selected if r.run_id not in tables.workflows.by_id):
         problem = f"The cluster no longer keeps the runs of {evicted}."
         warnings.append(_warn_or_raise(request, problem, "Backfill these dates instead"))
-    if unknown := dates(date_of(each, timezone) for each in planned if each not in runs_by_nominal):
+    if unknown := dates(
+        map(date_of_run, [each for each in intervals if not each.run_id][:RUNS_MAX])
+    ):
         warnings.append(f"No run is on record for {unknown}. Backfill these dates to run them.")
     return workflows, warnings
 

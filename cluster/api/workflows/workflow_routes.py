@@ -346,6 +346,8 @@ async def _propose_change(
         detail = problem_from_rejection(result).detail
         message = f"A failed job of this workflow cannot simply be retried. {detail}"
         raise ProblemError("conflict", message)
+    if result is Rejected.SUPERSEDED or result is Rejected.PAST_UNFINISHED:
+        raise problem_from_rejection(result)
     if result is Rejected.UNKNOWN_JOB:
         raise _unknown_workflow(str(workflow_id))
     return await render_workflow(services, find_workflow(services, str(workflow_id)))

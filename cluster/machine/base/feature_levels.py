@@ -65,6 +65,7 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "single jobs share their assignment",
     LEVEL_13: "every durable function that has begun is resumed for its cancellation; "
     "events that rules have handled make room for new events; snapshots are compressed; "
+    "schedules have a ledger of intervals, and `depends_on_past`; "
     "a dead letter keeps its workflow; "
     "unique keys and idempotency keys belong to the tenant of their resource; "
     "cells record which cluster each cell is; "

@@ -97,6 +97,15 @@ class TimingPlan(Struct, array_like=True, frozen=True, gc=False, cache_hash=True
     catchup_max: Count = CATCHUP_MAX_DEFAULT
 
 
+class Gap(Struct, array_like=True, frozen=True, gc=False):
+    """Consecutive intervals that have no run, for the ledger. `bounds` has the start of the first
+    interval, and the end of each. With `is_range`, each stands for many occurrences."""
+
+    reason: str
+    bounds: list[Ms]
+    is_range: bool = False
+
+
 class MissedRange(Struct, array_like=True, frozen=True, gc=False):
     """A run of `count` consecutive occurrences that were not launched, all for the same reason. The
     times are the nominal fire times."""

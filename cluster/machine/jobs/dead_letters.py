@@ -51,6 +51,7 @@ from cluster.machine.jobs.storage.snapshot_columns import (
     row_at,
 )
 from cluster.machine.mailboxes.table import start_retention as retire_mailbox
+from cluster.machine.schedules.ledger_updates import job_refusal, record_reopening
 from cluster.machine.shared_value_types import JobChanges, JobSpec, changed_spec
 from cluster.machine.time.correct_one_timestamp import is_user_chosen, set_extra_back
 from cluster.machine.time.replicated_timers import DUE, EXPIRE
@@ -324,6 +325,8 @@ def replay_refusal(state: State, dead: DeadJob, command: RetryJobs) -> Rejected 
     job_id, extra = dead.job.id, dead.job.extra
     if state.tables.watched and notify_dependents_of_job_end.is_retry_vetoed(state, job_id):
         return Rejected.UNDONE
+    if extra is not None and (refusal := job_refusal(state, dead.job)):
+        return refusal
     if extra is not None and not can_reacquire(state, extra, job_id):
         return Rejected.CONFLICT
     if state.tables.callers.stopping_calls(job_id):
@@ -380,7 +383,7 @@ def revive_dead_letter(
         if job.extra.unique_key:
             reacquire_unique(state, job.extra.unique_key, job.id)
         if job.extra.schedule_id:
-            tables.add_run(job.extra.schedule_id, job.id)
+            record_reopening(state, job.extra.schedule_id, job.id, job.extra.nominal_ms)
     tables.jobs.add_restored(job)
     key = job.extra.unique_key if job.extra is not None and state.level >= LEVEL_10 else ""
     stopping_id = tables.stopping.last_of_key(key, state.next_job_id) if key else 0

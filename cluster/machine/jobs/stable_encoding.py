@@ -15,6 +15,11 @@ from msgspec.structs import astuple
 from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.jobs.links.commands import Callback, Needs
+from cluster.machine.schedules.commands import (
+    FireDatedSchedule,
+    PutPipelineSchedule,
+    ResumeSchedule,
+)
 from cluster.machine.shared_value_types import JobSpec, RetrySpec
 from cluster.machine.workers.job_requirements import Wants
 from cluster.machine.workflows.commands import Edge, StepPlan, Wait
@@ -33,6 +38,13 @@ ALWAYS_ENCODED: dict[type[Struct], str] = {
     Wait: "event limit_ms until_ms takes",
     StepPlan: "id spec texts inputs after join each items max_parallel awaited_counts "
     "queue_timeout_ms total_timeout_ms undo needs wait is_whole on_success on_failure",
+    ResumeSchedule: "schedule_id next_fire_ms next_nominal_ms missed expected_version",
+    FireDatedSchedule: "schedule_id expected_fire_ms next_fire_ms skipped next_nominal_ms "
+    "launches late missed version ended starts",
+    PutPipelineSchedule: "schedule_id spec payload cron every_ms next_fire_ms replace "
+    "queue_timeout_ms total_timeout_ms plan overlap max_executions "
+    "next_nominal_ms paused note expected_version reason on_success "
+    "on_failure needs omissions expected_omissions workflow keep_runs",
 }
 # For each type, the defaults of its later fields, last field first.
 _LATER_DEFAULTS = {

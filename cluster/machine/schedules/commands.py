@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from cluster.machine.base.column_validation import is_increasing
-from cluster.machine.base.schedule_timing_types import Count, Id, MissedRange, Ms, TimingPlan
+from cluster.machine.base.schedule_timing_types import Count, Gap, Id, MissedRange, Ms, TimingPlan
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.shared_value_types import JobChanges, JobSpec, Overlap
 from cluster.machine.workflows.commands import StepPlan, SubmitWorkflow
@@ -88,11 +88,12 @@ class PutOpenSchedule(PutLinkedSchedule, array_like=True, frozen=True, gc=False,
 
 
 class PutPipelineSchedule(PutOpenSchedule, array_like=True, frozen=True, gc=False, tag=260):
-    """Stores a schedule with a run index of `keep_runs` records. With `workflow`, each run is a
+    """Stores a schedule whose ledger keeps `keep_runs` intervals. With `workflow`, each run is a
     workflow."""
 
     workflow: ScheduledWorkflow | None = None
     keep_runs: Count = 0
+    depends_on_past: bool = False
 
 
 class NoteOmissions(Struct, array_like=True, frozen=True, gc=False, tag=252):
@@ -118,6 +119,7 @@ class ResumeSchedule(Struct, array_like=True, frozen=True, gc=False, tag=11):
     next_nominal_ms: Ms = 0
     missed: list[MissedRange] = []
     expected_version: Count = 0  # 0: any
+    gaps: tuple[Gap, ...] = ()
 
 
 class FireSchedule(Struct, array_like=True, frozen=True, gc=False, tag=12):
@@ -147,6 +149,7 @@ class FireDatedSchedule(FireSchedule, array_like=True, frozen=True, gc=False, ta
     """A `FireSchedule` with the start of the data interval for each of `late` and `launches`."""
 
     starts: list[Ms] = []
+    gaps: tuple[Gap, ...] = ()
 
 
 class TriggerSchedule(Struct, array_like=True, frozen=True, gc=False, tag=13):

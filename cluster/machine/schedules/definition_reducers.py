@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.reducer_registry import reduces
+from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.command_results import (
     DONE,
     Rejected,
@@ -43,12 +44,14 @@ from cluster.machine.schedules.launching import (
     legacy_plan,
     set_next_occurrence,
 )
+from cluster.machine.schedules.ledger_updates import record_gaps, stored_ledger
 from cluster.machine.schedules.overlap import offer_manual
 from cluster.machine.schedules.recent_history import record_event, record_missed
 from cluster.machine.schedules.side_tables import ScheduleOmissionTable
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow
 from cluster.machine.undo.deleted_schedules import record_deleted_schedule
+from cluster.machine.workflows.advancing import start_queued_reruns
 
 MANUAL_MAX = 100  # waiting manual runs per schedule
 
@@ -98,9 +101,24 @@ def put_schedule(state: State, command: PutSchedule, effects: Effects) -> Result
         state.needs_replan[schedule_id] = (
             None  # The next occurrence was computed with a wrong clock.
         )
+    if pipeline is not None or schedule_id in state.tables.ledgers.by_id:
+        _configure_ledger(state, row, pipeline, effects)
     if state.level < LEVEL_5:
         return ScheduleSaved(schedule_id)
     return ScheduleVersioned(schedule_id, row.version)
+
+
+def _configure_ledger(
+    state: State, row: ScheduleRow, command: PutPipelineSchedule | None, effects: Effects
+) -> None:
+    if (ledger := stored_ledger(state, row)) is None:
+        return
+    was_ordered = ledger.depends_on_past
+    ledger.keep = command.keep_runs if command else 0
+    ledger.depends_on_past = command is not None and command.depends_on_past
+    state.tables.ledgers.trim(state, ledger)
+    if was_ordered:
+        run_to_end(start_queued_reruns(state, row.id, effects))
 
 
 def _put_refusal(state: State, command: PutSchedule, old: ScheduleRow | None) -> Rejected | None:
@@ -273,6 +291,8 @@ def resume_schedule(state: State, command: ResumeSchedule, effects: Effects) -> 
     row.accounted_ms = floor_ms
     row.paused, row.note = False, ""
     record_missed(state, row, command.missed, effects)
+    if command.gaps:
+        record_gaps(state, row, command.gaps)
     record_event(state, row, effects, "resumed", nominal_ms=command.next_nominal_ms)
     if row.ended != MAX_EXECUTIONS:
         _plan_first(state, row, command.next_fire_ms, command.next_nominal_ms, effects)
@@ -316,6 +336,10 @@ def delete_schedule(state: State, command: DeleteSchedule, effects: Effects) -> 
     state.tables[ScheduleOmissionTable].store(row.id, None)
     state.tables.schedule_workflows.store(row.id, None)
     state.tables.run_index.drop(row.id)
+    was_ordered = state.tables.ledgers.depends_on_past(row.id)
+    state.tables.ledgers.drop(row.id)
+    if was_ordered:
+        run_to_end(start_queued_reruns(state, row.id, effects))
     state.forget_version(row.version)
     clear_next_occurrence(state, row)
     _unlink_calendars(state, row)

@@ -21,6 +21,8 @@ from cluster.machine.schedules.launching import (
     forget_used_starts,
     set_next_occurrence,
 )
+from cluster.machine.schedules.ledger import CHANGED, WAITING, Interval
+from cluster.machine.schedules.ledger_updates import record_gaps, record_missing
 from cluster.machine.schedules.overlap import (
     NON_QUEUEING_POLICIES,
     offer_planned,
@@ -60,6 +62,10 @@ def fire_schedule(state: State, command: FireSchedule, effects: Effects) -> Resu
     if isinstance(command, FireDatedSchedule):
         starts = dict(zip((*late, *launches), command.starts, strict=False))
         row.starts = row.starts | starts if row.starts else starts
+        may_wait = row.overlap != "allow_all" and row.id in state.tables.runs
+        may_wait = may_wait or row.id in state.tables.run_index.by_id
+        if may_wait or late or command.gaps or len(launches) > 1 or row.ran_ahead:
+            _record_intervals(state, row, command, starts, effects)
     if row.ran_ahead is not None:
         launches = _not_run_yet(state, row, launches, effects)
         late = _not_run_yet(state, row, late, effects)
@@ -75,6 +81,26 @@ def fire_schedule(state: State, command: FireSchedule, effects: Effects) -> Resu
         else:
             end_schedule(state, row, command.ended or EXHAUSTED, effects)
     return ScheduleFired(first_id)
+
+
+def _record_intervals(
+    state: State,
+    row: ScheduleRow,
+    command: FireDatedSchedule,
+    starts: dict[int, int],
+    effects: Effects,
+) -> None:
+    """Enter the missed and due intervals in the ledger. A launch or a skip then updates them."""
+    if command.gaps:
+        record_gaps(state, row, command.gaps)
+    for gap in command.gaps:
+        if gap.reason == CHANGED and (times := gap.bounds[1:]):
+            record_event(
+                state, row, effects, "missed",
+                nominal_ms=times[0], last_ms=times[-1], count=len(times), reason=CHANGED,
+            )  # fmt: skip
+    zone = row.plan.timezone
+    record_missing(state, row, [Interval(*each, zone, reason=WAITING) for each in starts.items()])
 
 
 def _not_run_yet(

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from cluster.machine.base.column_validation import is_increasing
 from cluster.machine.feature_level_support import LEVEL_6
+from cluster.machine.jobs import lifecycle
 from cluster.machine.schedules.definition_reducers import MANUAL_MAX
+from cluster.machine.schedules.depends_on_past import next_turn
 from cluster.machine.schedules.launching import MAX_EXECUTIONS, is_used_up
 from cluster.machine.schedules.overlap import (
     BUFFERED_MAX,
@@ -28,11 +30,13 @@ def check_schedules(state: State) -> None:
     )
     linked = {row.schedule_id for row in state.tables.schedule_links.rows()}
     linked |= {*state.tables.schedule_workflows.by_id, *state.tables.run_index.by_id}
+    linked |= state.tables.ledgers.by_id.keys()
     assert linked <= set(state.tables.schedules), "a deleted schedule has links"
     for schedule_id, row in state.tables.schedules.items():
         assert row.id == schedule_id, f"schedule {schedule_id}: wrong id"
         _check_plan(state, row)
         _check_recent_history(row)
+        _check_ledger(state, row)
         if row.waiting is not None:
             _check_waiting(state, row, row.waiting)
 
@@ -86,6 +90,19 @@ def _check_plan(state: State, row: ScheduleRow) -> None:
     assert ahead is None or list(ahead) == sorted(ahead), f"{name}: ran_ahead is not sorted"
 
 
+def _check_ledger(state: State, row: ScheduleRow) -> None:
+    if (ledger := state.tables.ledgers.by_id.get(row.id)) is None:
+        return
+    name, active = f"schedule {row.id}", state.tables.runs.get(row.id, ())
+    for each in (*ledger.intervals, *ledger.unplanned):
+        assert (each.state == lifecycle.RUNNING) == (each.run_id in active), (
+            f"{name}: the ledger has a wrong state for run {each.run_id}"
+        )
+    assert not ledger.depends_on_past or next_turn(state, row) is None, (
+        f"{name}: a run waits although it is its turn"
+    )
+
+
 def _check_recent_history(row: ScheduleRow) -> None:
     recent_outcomes = list(outcomes(row))
     assert len(recent_outcomes) <= OUTCOMES_MAX, (
@@ -109,7 +126,8 @@ def _check_waiting(state: State, row: ScheduleRow, waiting: Waiting) -> None:
         )
     if waiting.late or waiting.buffer:
         assert row.ended != MAX_EXECUTIONS, f"{name}: occurrences wait after max_executions"
-        assert row.paused or not has_room(state, row, row.overlap), (
+        is_held = row.paused or state.tables.ledgers.depends_on_past(row.id)
+        assert is_held or not has_room(state, row, row.overlap), (
             f"{name}: an occurrence waits although it could start"
         )
     assert not waiting.manual or row.id in state.tables.runs, (
@@ -140,7 +158,8 @@ def _check_backfill(state: State, row: ScheduleRow, backfill: Backfill) -> None:
             is_done = is_done and (runs.is_stopped or not runs.active)
     assert is_done == (backfill.finished_ms > 0), f"{name}: wrong finished_ms"
     active = {run_nominal_ms(state, each) for each in state.tables.runs.get(row.id, ())}
-    assert next_backfill_position(state, row, backfill, active) is None, (
+    is_ordered = state.tables.ledgers.depends_on_past(row.id)
+    assert is_ordered or next_backfill_position(state, row, backfill, active) is None, (
         f"{name}: an occurrence waits although it could start"
     )
     needs_timer = bool(backfill.per_minute and backfill.waiting)

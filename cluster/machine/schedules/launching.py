@@ -12,7 +12,10 @@ from cluster.machine.jobs.create_cancel_expire import (
     create_schedule_run,
     extra_of,
 )
+from cluster.machine.schedules.ledger import TRIGGERED, Interval, Ledger
+from cluster.machine.schedules.ledger_updates import record_run, stored_ledger
 from cluster.machine.schedules.recent_history import record_event
+from cluster.machine.schedules.run_outcome_tracking import retire_dead_letters
 from cluster.machine.schedules.runs_by_occurrence import RunRecord
 from cluster.machine.schedules.side_tables import attach_links
 from cluster.machine.shared_value_types import changed_spec
@@ -41,29 +44,24 @@ def launch(
     changes: JobChanges = UNCHANGED,
     backfill: Backfill | None = None,
 ) -> int:
-    """Create the job or the workflow for an occurrence and return its id. If the cluster has no
-    room for another workflow, record the occurrence as skipped and return 0."""
+    """Create the job or the workflow for an occurrence and return its id. If the workflow
+    cannot start, record the occurrence as skipped and return 0."""
     tables = state.tables
-    runs = backfill.runs if backfill is not None else None
-    if backfill is None:
-        start_ms = row.starts.get(nominal_ms, 0) if row.starts else 0
-        timezone = row.zones.get(nominal_ms) if row.zones else None
-    else:
-        start_ms = runs.starts.pop(nominal_ms, 0) if runs is not None else 0
-        timezone = runs.timezone if runs is not None else None
-    logical, workflow = (
-        LogicalTime(nominal_ms, start_ms, timezone or row.plan.timezone, row.id),
-        None,
-    )
+    ledger = tables.ledgers.by_id.get(row.id) or stored_ledger(state, row)
+    start_ms, timezone, workflow = 0, row.plan.timezone, None
+    if backfill is not None or row.starts:
+        start_ms, timezone = _start_and_zone(row, ledger, nominal_ms, kind, backfill)
+    logical = LogicalTime(nominal_ms, start_ms, timezone, row.id)
     if row.id not in tables.schedule_workflows.by_id:
         run_id = _create_job(state, row, logical, changes, effects)
-    elif (workflow := _create_workflow(state, row, logical)) is not None:
-        run_id = workflow.id
-    else:
+    elif reason := _why_no_workflow(state, ledger, logical, kind):
         if backfill is not None:
-            backfill.count_skip(nominal_ms, NO_WORKFLOW_ROOM)
-        record_event(state, row, effects, "skipped", nominal_ms=nominal_ms, reason=NO_WORKFLOW_ROOM)
+            backfill.count_skip(nominal_ms, reason)
+        record_event(state, row, effects, "skipped", nominal_ms=nominal_ms, reason=reason)
         return 0
+    else:
+        workflow = _create_workflow(state, row, logical)
+        run_id = workflow.id
     row.last_fire_ms, row.last_job_id = nominal_ms, run_id
     row.run_count += 1
     record_event(state, row, effects, kind, nominal_ms=nominal_ms, job_id=run_id)
@@ -71,9 +69,15 @@ def launch(
         _count_execution(state, row, nominal_ms, effects)
     if backfill is not None:
         backfill.launched += 1
-    if runs is not None:
-        runs.active[run_id] = None
-    if row.id in tables.run_index.by_id:
+        if backfill.runs is not None:
+            backfill.runs.active[run_id] = None
+    if ledger is not None:
+        interval = Interval(
+            nominal_ms, start_ms, timezone, lifecycle.RUNNING, run_id, kind, state.now_ms, 1,
+            workflow is not None, backfill.id if backfill else 0,
+        )  # fmt: skip
+        _enter_run(state, ledger, interval)
+    elif row.id in tables.run_index.by_id:
         run = RunRecord(nominal_ms, start_ms, run_id, lifecycle.RUNNING, kind, state.now_ms)
         run.backfill_id, run.is_workflow = backfill.id if backfill else 0, workflow is not None
         run.timezone = logical.timezone
@@ -83,10 +87,43 @@ def launch(
     return run_id
 
 
-def _create_workflow(state: State, row: ScheduleRow, logical: LogicalTime) -> Workflow | None:
+def _start_and_zone(
+    row: ScheduleRow, ledger: Ledger | None, nominal_ms: int, kind: str, backfill: Backfill | None
+) -> tuple[int, str]:
+    """Return the start of a run's interval, and the time zone of its date."""
+    if backfill is not None:
+        runs, zone = backfill.runs, ledger.zone_at(nominal_ms) if ledger is not None else ""
+        if runs is None:
+            return 0, zone or row.plan.timezone
+        return runs.starts.pop(nominal_ms, 0), zone or runs.timezone or row.plan.timezone
+    start_ms = row.starts.get(nominal_ms, 0) if row.starts else 0
+    if ledger is not None and ledger.intervals and ledger.intervals[-1].nominal_ms > start_ms:
+        recorded = ledger.find(nominal_ms) if kind != TRIGGERED else None
+        start_ms = recorded.start_ms if recorded and not recorded.is_range else start_ms
+    return start_ms, row.zones.get(
+        nominal_ms, row.plan.timezone
+    ) if row.zones else row.plan.timezone
+
+
+def _enter_run(state: State, ledger: Ledger, interval: Interval) -> None:
+    for replaced in record_run(ledger, interval):
+        retire_dead_letters(state, replaced.run_id)
+    state.tables.ledgers.trim(state, ledger)
+
+
+def _why_no_workflow(state: State, ledger: Ledger | None, logical: LogicalTime, kind: str) -> str:
+    """Return why a workflow cannot start, or "". Two workflows never work on the same time, because
+    the superseded one could write last."""
+    if ledger is not None and kind != TRIGGERED:
+        positions = ledger.overlapped_by(Interval(logical.nominal_ms, logical.start_ms, ""))
+        if any(each.state == lifecycle.RUNNING for each in ledger.intervals[positions]):
+            return "already_running"
+    steps = state.tables.schedule_workflows.by_id[logical.schedule_id].workflow.steps
+    return "" if state.tables.workflows.has_room(state, steps) else NO_WORKFLOW_ROOM
+
+
+def _create_workflow(state: State, row: ScheduleRow, logical: LogicalTime) -> Workflow:
     stored = state.tables.schedule_workflows.by_id[row.id].workflow
-    if not state.tables.workflows.has_room(state, stored.steps):
-        return None
     request = SubmitWorkflow(row.spec.name, stored.steps, timeout_ms=stored.timeout_ms)
     workflow = add_workflow(state, request)
     workflow.schedule_id, workflow.logical = row.id, logical

@@ -26,7 +26,9 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one, extra_of
 from cluster.machine.jobs.ending.cancel_while_running import release_schedule_run
 from cluster.machine.jobs.ending.failed_attempts import cancellation_reason
+from cluster.machine.schedules.depends_on_past import next_turn
 from cluster.machine.schedules.launching import MAX_EXECUTIONS, UNCHANGED, drop_planned, launch
+from cluster.machine.schedules.ledger_updates import stored_ledger
 from cluster.machine.schedules.recent_history import record_event
 from cluster.machine.schedules.run_outcome_tracking import (
     created_ms_of,
@@ -37,6 +39,7 @@ from cluster.machine.schedules.run_outcome_tracking import (
 from cluster.machine.state import State
 from cluster.machine.tables import Backfill, ManualRun, ScheduleRow, Waiting, new_waiting
 from cluster.machine.time.replicated_timers import BACKFILL, STOP
+from cluster.machine.workflows.advancing import start_rerun
 from cluster.machine.workflows.commands import CancelWorkflow
 from cluster.machine.workflows.submit_pause_cancel_retry import cancel_workflow
 
@@ -248,10 +251,22 @@ def offer_planned(state: State, row: ScheduleRow, nominal_ms: int, effects: Effe
     if row.ended == MAX_EXECUTIONS:
         record_event(state, row, effects, "skipped", nominal_ms=nominal_ms, reason=MAX_EXECUTIONS)
         return 0
+    if row.id in state.tables.run_index.by_id and state.tables.ledgers.depends_on_past(row.id):
+        return _offer_in_order(state, row, nominal_ms, effects)
     if row.overlap == "allow_all" or not overlapping_runs(state, row):
         return launch(state, row, nominal_ms, effects, "launched")
     queue = ensure_waiting(row).buffer
     return POLICIES[row.overlap](state, Offer(row, "launched", nominal_ms, queue), effects)
+
+
+def _offer_in_order(state: State, row: ScheduleRow, nominal_ms: int, effects: Effects) -> int:
+    queue = ensure_waiting(row).buffer
+    queue.append(nominal_ms)
+    turn = next_turn(state, row)
+    offer = Offer(row, "launched", queue.pop(), queue)
+    if turn is not None and turn.queue is queue and not queue:
+        return offer.launch(state, effects)
+    return _buffer_all(state, offer, effects)
 
 
 def offer_manual(
@@ -307,19 +322,39 @@ def _record_ends(state: State) -> None:
 def release(state: State, row: ScheduleRow, effects: Effects) -> None:
     """Start waiting runs while there is room: manual runs, then planned occurrences, then
     backfills. A pause holds back only the planned occurrences."""
-    waiting = row.waiting
+    is_ordered = state.tables.ledgers.depends_on_past(row.id)
+    waiting = ensure_waiting(row) if is_ordered else row.waiting
     if waiting is None:
         return
     while waiting.manual and not overlapping_runs(state, row):
         manual = waiting.manual.pop(0)
         launch(state, row, manual.nominal_ms, effects, "triggered", manual.changes)
+    (_release_in_order if is_ordered else _release_by_policy)(state, row, waiting, effects)
+    if not (waiting.late or waiting.buffer or waiting.manual or waiting.backfills):
+        row.waiting = None
+
+
+def _release_by_policy(state: State, row: ScheduleRow, waiting: Waiting, effects: Effects) -> None:
     while not row.paused and (waiting.late or waiting.buffer) and has_room(state, row, row.overlap):
         queue, kind = _next_queue(row, waiting)
         launch(state, row, queue.pop(0), effects, kind)
     for backfill in waiting.backfills.values():
         _start_backfill_runs(state, row, backfill, effects)
-    if not (waiting.late or waiting.buffer or waiting.manual or waiting.backfills):
-        row.waiting = None
+
+
+def _release_in_order(state: State, row: ScheduleRow, waiting: Waiting, effects: Effects) -> None:
+    while (turn := next_turn(state, row)) is not None:
+        if turn.rerun is not None:
+            run_to_end(start_rerun(state, turn.rerun, effects))
+            continue
+        offer = Offer(row, turn.kind, turn.nominal_ms, turn.queue, backfill=turn.backfill)
+        offer.line.remove(turn.nominal_ms)
+        if reason := _skip_reason(state, offer, ()):
+            offer.skip(state, effects, reason)
+        else:
+            offer.launch(state, effects)
+    for backfill in waiting.backfills.values():
+        finish_if_done(state, row, backfill, effects)
 
 
 def has_room(state: State, row: ScheduleRow, overlap: str) -> bool:
@@ -388,7 +423,8 @@ def _skip_reason(state: State, offer: Offer, active: Container[int]) -> str:
     if offer.nominal_ms in active:
         return "already_running"
     if runs is not None and runs.skip_succeeded:
-        latest = state.tables.run_index.find(offer.row.id, offer.nominal_ms)
+        ledger, at_ms = stored_ledger(state, offer.row), offer.nominal_ms
+        latest = ledger.find(at_ms) if ledger else state.tables.run_index.find(offer.row.id, at_ms)
         start_ms = runs.starts.get(offer.nominal_ms)  # An earlier plan may have had another.
         if latest and latest.state == lifecycle.COMPLETED and latest.start_ms == start_ms:
             return "already_succeeded"
@@ -405,7 +441,7 @@ def advance_backfill(state: State, row: ScheduleRow, backfill: Backfill, effects
     backfill.timer, backfill.next_ms = None, 0
     nominal_ms = backfill.waiting.pop(0)
     offer = Offer(row, "backfilled", nominal_ms, backfill.buffer, backfill=backfill)
-    if backfill.max_parallel:
+    if backfill.max_parallel or state.tables.ledgers.depends_on_past(row.id):
         backfill.buffer.append(nominal_ms)
         state.schedules_freed[row.id] = None
     elif reason := _skip_reason(state, offer, ()):

@@ -14,6 +14,7 @@ from cluster.machine.base.schedule_timing_types import MissedRange
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import LEVEL_5
 from cluster.machine.jobs import lifecycle
+from cluster.machine.schedules.ledger_updates import record_skip
 from cluster.machine.shared_value_types import ScheduleEvent
 from cluster.machine.state import State
 from cluster.machine.tables import ScheduleRow, nominal_times
@@ -54,6 +55,8 @@ def record_event(
     if kind in NOT_RUN_KINDS:
         row.skipped_count += count
         _count_missed(state, reason, count)
+        if (ledger := state.tables.ledgers.by_id.get(row.id)) is not None:
+            record_skip(ledger, nominal_ms, event.last_ms, reason)
     _store_event(row, event, keeps_catchup=state.level >= LEVEL_5)
 
 
@@ -117,14 +120,15 @@ def record_outcome(
         row.recent = nominal_times()
     recent = row.recent
     code = run_id << _STATE_BITS | (outcome - lifecycle.COMPLETED)
-    for index in range(0, len(recent), _FIELDS):
+    is_new = max(recent[::_FIELDS], default=0) >> _STATE_BITS < run_id
+    for index in () if is_new else range(0, len(recent), _FIELDS):
         if recent[index] >> _STATE_BITS == run_id:
             recent[index], recent[index + 2] = code, ended_ms
             return
     recent.extend((code, nominal_ms, ended_ms))
     if len(recent) > OUTCOMES_MAX * _FIELDS:
-        states = [each & ((1 << _STATE_BITS) - 1) for each in recent[::_FIELDS]]
-        first = _FIELDS if keeps_success and not states[0] and all(states[1:]) else 0
+        states = (each & ((1 << _STATE_BITS) - 1) for each in recent[::_FIELDS])
+        first = _FIELDS if keeps_success and not next(states) and all(states) else 0
         del recent[first : first + _FIELDS]
 
 

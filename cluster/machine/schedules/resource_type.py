@@ -7,7 +7,14 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import to_builtins
 
-from cluster.machine.base.feature_levels import BASE_LEVEL, LEVEL_5, LEVEL_6, LEVEL_10, LEVEL_12
+from cluster.machine.base.feature_levels import (
+    BASE_LEVEL,
+    LEVEL_5,
+    LEVEL_6,
+    LEVEL_10,
+    LEVEL_12,
+    LEVEL_13,
+)
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
 from cluster.machine.schedules.commands import (
@@ -30,6 +37,7 @@ from cluster.machine.schedules.commands import (
     TriggerDatedSchedule,
     TriggerSchedule,
 )
+from cluster.machine.schedules.ledger import Ledgers
 from cluster.machine.schedules.runs_by_occurrence import RunIndex
 from cluster.machine.schedules.side_tables import (
     ScheduleLinkTable,
@@ -76,9 +84,13 @@ RESOURCE_TYPE = ResourceType(
             *(ScheduleWorkflowTable, RunIndex, PutPipelineSchedule, FireDatedSchedule),
             *(TriggerDatedSchedule, StartDatedBackfill, CancelBackfill),
         ),
+        LEVEL_13: (
+            *(Ledgers, "PutPipelineSchedule.depends_on_past"),
+            *("FireDatedSchedule.gaps", "ResumeSchedule.gaps"),
+        ),
     },
     counts_as="schedules",
-    tables=(ScheduleLinkTable, ScheduleOmissionTable, ScheduleWorkflowTable, RunIndex),
+    tables=(ScheduleLinkTable, ScheduleOmissionTable, ScheduleWorkflowTable, RunIndex, Ledgers),
     commands=(FireSchedule, FireDatedSchedule, ReplanSchedule, SetReleases, NoteOmissions),
     audited={
         PutSchedule: "store",
@@ -107,6 +119,16 @@ RESOURCE_TYPE = ResourceType(
         Rejected.STALE_FIRE: (
             "conflict",
             "this occurrence of the schedule has already started a run",
+        ),
+        Rejected.SUPERSEDED: (
+            "conflict",
+            "a later run of the same date has superseded this run, so it would write outdated "
+            "data: use the run that `quorate schedules dates` lists, or backfill the date",
+        ),
+        Rejected.PAST_UNFINISHED: (
+            "conflict",
+            "this run's schedule has `depends_on_past`, and the previous date has not succeeded: "
+            "repair that date first",
         ),
         Rejected.PAUSED: ("conflict", "the schedule is paused"),
         Rejected.ENDED: (

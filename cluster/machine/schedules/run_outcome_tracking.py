@@ -1,4 +1,4 @@
-"""Keeps a schedule's recent outcomes, run index and backfill progress in step with its runs."""
+"""Keeps a schedule's recent outcomes, ledger and backfill progress in step with its runs."""
 
 from __future__ import annotations
 
@@ -9,14 +9,19 @@ import msgspec
 from cluster.machine.base.feature_levels import LEVEL_9
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.dead_letters import delete_dead_letter
 from cluster.machine.jobs.ending.outcome_json_for_dependents import JobEnd, encode_outcome
 from cluster.machine.jobs.links.dependencies_and_callbacks import start_callback
+from cluster.machine.jobs.links.notify_dependents_of_job_end import notify_purged
+from cluster.machine.schedules.ledger import MISSING, UNRECORDED, Ledger
+from cluster.machine.schedules.ledger_updates import record_end, record_reopening, stored_ledger
 from cluster.machine.schedules.recent_history import record_outcome
 from cluster.machine.schedules.runs_by_occurrence import ScheduleRuns
 from cluster.machine.state import State
 from cluster.machine.tables import BackfillRuns, ScheduleRow
 from cluster.machine.workflows.table import Workflow
 from cluster.machine.workflows.views import end_reason
+from cluster.machine.workflows.which_failures_are_handled import unhandled_failures
 
 NULL = msgspec.Raw(b"null")
 
@@ -69,14 +74,31 @@ def on_run_ended(
     row = state.tables.schedules.get(schedule_id)
     if row is None:
         return
+    if (ledger := stored_ledger(state, row)) is not None:
+        record_end(state, row, ledger, run_id, outcome, nominal_ms)
+        if ledger.depends_on_past:
+            state.schedules_freed[schedule_id] = None
+    elif schedule_id in state.tables.run_index.by_id:
+        _update_run_index(state, schedule_id, run_id, outcome, nominal_ms)
     keeps_success = state.level >= LEVEL_9
     record_outcome(row, run_id, outcome, nominal_ms, state.now_ms, keeps_success=keeps_success)
-    if schedule_id in state.tables.run_index.by_id:
-        _update_run_index(state, schedule_id, run_id, outcome, nominal_ms)
     if row.waiting is not None:
         for runs in _backfill_runs(row):
             runs.count_end(run_id, outcome)
         state.schedules_freed[schedule_id] = None
+
+
+def retire_dead_letters(state: State, run_id: int) -> None:
+    """Delete the dead letters of a superseded run. Those of undo steps stay, because somebody has
+    to look at them."""
+    if (flow := state.tables.workflows.by_id.get(run_id)) is not None:
+        flow.is_superseded = True
+        for step in flow.steps:
+            for job_id in (step.job_id, *step.bad):
+                delete_dead_letter(state, job_id)
+        state.tables.workflows.update_hold(flow)
+    elif (letter := delete_dead_letter(state, run_id)) is not None:
+        notify_purged(state, run_id, letter.job.payload)
 
 
 def _update_run_index(
@@ -101,6 +123,12 @@ def on_workflow_ended(state: State, workflow: Workflow, effects: Effects) -> Non
     on_run_ended(
         state, workflow.schedule_id, workflow.id, workflow.state, workflow.logical.nominal_ms
     )
+    ledger = state.tables.ledgers.by_id.get(workflow.schedule_id)
+    if ledger is not None and workflow.state == lifecycle.FAILED:
+        interval = ledger.find_run(workflow.id, workflow.logical.nominal_ms)
+        graph = state.tables.workflows.graphs.get(workflow.id)
+        if interval and graph and (failed := unhandled_failures(workflow, graph)):
+            interval.reason = workflow.plans[failed[0]].id
     links = state.tables.schedule_links.find(workflow.schedule_id)
     callback = links.on_success if workflow.state == lifecycle.COMPLETED else links.on_failure
     if callback is not None:
@@ -112,14 +140,18 @@ def on_workflow_ended(state: State, workflow: Workflow, effects: Effects) -> Non
 def on_workflow_reopened(state: State, workflow: Workflow) -> None:
     """Count a retried workflow as an active run of its schedule again."""
     assert workflow.logical is not None
-    state.tables.add_run(workflow.schedule_id, workflow.id)
+    record_reopening(state, workflow.schedule_id, workflow.id, workflow.logical.nominal_ms)
+    if state.tables.ledgers.depends_on_past(workflow.schedule_id):
+        state.schedules_freed[workflow.schedule_id] = None
     _update_run_index(
         state, workflow.schedule_id, workflow.id, lifecycle.RUNNING, workflow.logical.nominal_ms
     )
 
 
-def catch_up_after_deletion(state: State, row: ScheduleRow, index: ScheduleRuns | None) -> None:
-    """Restore the run index of a schedule whose deletion is undone, and account for the runs that
+def catch_up_after_deletion(
+    state: State, row: ScheduleRow, index: ScheduleRuns | None, ledger: Ledger | None
+) -> None:
+    """Restore the ledger of a schedule whose deletion is undone, and account for the runs that
     ended in between. If a run's outcome is no longer known, its record is dropped."""
     active, workflows = state.tables.runs.get(row.id, ()), state.tables.workflows.by_id
     for runs in _backfill_runs(row):
@@ -127,6 +159,18 @@ def catch_up_after_deletion(state: State, row: ScheduleRow, index: ScheduleRuns 
             runs.count_end(
                 run_id, workflows[run_id].state if run_id in workflows else lifecycle.CANCELLED
             )
+    if ledger is not None:
+        for each in (*ledger.intervals, *ledger.unplanned):
+            if (workflow := workflows.get(each.run_id)) is not None:
+                each.state, each.ended_ms = workflow.state, workflow.ended_ms
+            elif each.run_id in active:
+                each.state, each.ended_ms = lifecycle.RUNNING, 0
+            elif (letter := state.tables.dead.get(each.run_id)) is not None:
+                each.state, each.ended_ms = lifecycle.FAILED, letter.finished_ms
+            elif each.state == lifecycle.RUNNING:
+                each.state, each.run_id, each.reason = MISSING, 0, UNRECORDED
+        ledger.unplanned = tuple(each for each in ledger.unplanned if each.run_id)
+        state.tables.ledgers.put(ledger)
     if index is None:
         return
     for record in index.records:

@@ -1,7 +1,6 @@
-"""The run index: the latest run of each occurrence of a schedule, and how it ended.
+"""The run index: the latest run of each occurrence, as feature level 12 records it.
 
-Finished jobs and workflows are kept for days, but a pipeline's owner asks about the last year. The
-index therefore has a small record per occurrence. Only schedules with `keep_runs` have records.
+From level 13 on, the records move to the schedule's ledger, and a row only holds `keep_runs`.
 """
 
 from __future__ import annotations
@@ -87,17 +86,14 @@ class RunIndex(KeyedTable[str, ScheduleRuns]):
         elif row is None or row.keep != keep:
             self.put(ScheduleRuns(schedule_id, keep, row.records[-keep:] if row else []))
 
-    def find(self, schedule_id: str, nominal_ms: int) -> RunRecord | None:
-        found = self.between(schedule_id, nominal_ms, nominal_ms + 1)
-        return found[0] if found else None
+    def clear(self, schedule_id: str) -> None:
+        if keep := self.keep_of(schedule_id):
+            self.put(ScheduleRuns(schedule_id, keep, []))
 
-    def between(self, schedule_id: str, from_ms: int, until_ms: int) -> list[RunRecord]:
-        """Return the records with nominal times in [from_ms, until_ms), oldest first."""
-        row = self._rows.get(schedule_id)
-        if row is None:
-            return []
-        first = bisect_left(row.records, from_ms, key=_nominal_ms)
-        return row.records[first : bisect_left(row.records, until_ms, key=_nominal_ms)]
+    def find(self, schedule_id: str, nominal_ms: int) -> RunRecord | None:
+        records = self._rows[schedule_id].records if schedule_id in self._rows else []
+        at = bisect_left(records, nominal_ms, key=_nominal_ms)
+        return records[at] if at < len(records) and records[at].nominal_ms == nominal_ms else None
 
     def add(self, state: State, schedule_id: str, record: RunRecord) -> None:
         """Record a new run, in place of an earlier run of the same occurrence."""

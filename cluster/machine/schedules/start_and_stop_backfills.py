@@ -7,10 +7,12 @@ from cluster.machine.command_results import DONE, BackfillStarted, Rejected, Res
 from cluster.machine.commands import StartBackfill, StopBackfill
 from cluster.machine.effects import Effects
 from cluster.machine.schedules.commands import CancelBackfill, StartDatedBackfill
+from cluster.machine.schedules.ledger import IN_BACKFILL, Interval
+from cluster.machine.schedules.ledger_updates import record_missing, stored_ledger
 from cluster.machine.schedules.overlap import advance_backfill, cancel_run, ensure_waiting
 from cluster.machine.schedules.recent_history import record_event
 from cluster.machine.state import State
-from cluster.machine.tables import Backfill, BackfillRuns, Waiting, nominal_times
+from cluster.machine.tables import Backfill, BackfillRuns, ScheduleRow, Waiting, nominal_times
 
 OPEN_MAX = 5
 KEPT_MAX = 10  # per schedule; finished backfills are evicted first
@@ -41,6 +43,7 @@ def start_backfill(state: State, command: StartBackfill, effects: Effects) -> Re
             command.max_parallel, command.newest_first, command.skip_succeeded,
             timezone=row.plan.timezone,
         )  # fmt: skip
+        _reserve_intervals(state, row, command)
     row.next_backfill_id += 1
     waiting.backfills[backfill.id] = backfill
     record_event(
@@ -51,6 +54,22 @@ def start_backfill(state: State, command: StartBackfill, effects: Effects) -> Re
         advance_backfill(state, row, backfill, effects)
     state.schedules_freed[row.id] = None
     return BackfillStarted(backfill.id)
+
+
+def _reserve_intervals(state: State, row: ScheduleRow, command: StartDatedBackfill) -> None:
+    """Enter the backfill's new intervals in the ledger, so that later ones join them even if the
+    timing changes first."""
+    ledger = stored_ledger(state, row)
+    if ledger is not None and ledger.keep:
+        intervals = [
+            Interval(
+                at_ms, start_ms, ledger.zone_at(at_ms) or row.plan.timezone, reason=IN_BACKFILL
+            )
+            for at_ms, start_ms in [*zip(command.nominals, command.starts, strict=True)][
+                -ledger.keep :
+            ]
+        ]
+        record_missing(state, row, intervals)
 
 
 def _evict_finished(waiting: Waiting) -> None:
@@ -84,4 +103,6 @@ def stop_backfill(state: State, command: StopBackfill, effects: Effects) -> Resu
     record_event(state, row, effects, "backfill_stopped", count=remaining, reason=backfill.note)
     for run_id in cancelled:
         cancel_run(state, run_id, f"backfill {backfill.id} was cancelled", effects)
+    if state.tables.ledgers.depends_on_past(row.id):
+        state.schedules_freed[row.id] = None
     return DONE

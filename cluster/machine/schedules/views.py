@@ -10,10 +10,10 @@ from msgspec import Struct
 from cluster.machine.base.dict_with_sorted_index import YieldingSearch
 from cluster.machine.base.pagination import first_rows_by
 from cluster.machine.base.schedule_timing_types import TimingPlan
-from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.schedules.commands import ScheduledWorkflow
+from cluster.machine.schedules.ledger_updates import ledger_of_outcomes
 from cluster.machine.schedules.recent_history import outcomes
 from cluster.machine.shared_value_types import JobSpec, ScheduleEvent
 from cluster.machine.state import State
@@ -75,6 +75,7 @@ class ScheduleView(Struct, gc=False):
     needs: Needs | None
     workflow: ScheduledWorkflow | None = None
     keep_runs: int = 0
+    depends_on_past: bool = False
 
     @property
     def status(self) -> str:
@@ -158,6 +159,7 @@ def _schedule(state: State, row: ScheduleRow) -> ScheduleView:
         [OccurrenceOutcome(*each) for each in outcomes(row)], list(row.events or ()),
         links.on_success, links.on_failure, links.needs,
         state.tables.schedule_workflows.find(row.id), state.tables.run_index.keep_of(row.id),
+        state.tables.ledgers.depends_on_past(row.id),
     )  # fmt: skip
 
 
@@ -216,16 +218,14 @@ def last_successes(state: State) -> Callable[[], dict[str, tuple[int, int]]]:
     out.
     """
     rows = list(dict.values(state.tables.schedules))
+    ledgers = state.tables.ledgers.by_id
 
     def ended_ms() -> dict[str, tuple[int, int]]:
         found: dict[str, tuple[int, int]] = {}
         for row in rows:
-            success_times = [
-                at_ms if outcome == lifecycle.COMPLETED else 0
-                for _, outcome, _, at_ms in outcomes(row)
-            ]
-            if success_times:
-                found[row.id] = max(success_times), row.created_ms
+            if row.recent:
+                ledger = ledgers.get(row.id) or ledger_of_outcomes(row)
+                found[row.id] = ledger.fresh_ms, row.created_ms
         return found
 
     return ended_ms

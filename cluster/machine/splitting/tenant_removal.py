@@ -285,6 +285,7 @@ REMOVAL_STEPS: dict[Callable[[TenantRemoval], Iterator[None]], tuple[str, ...]] 
         "schedule_omissions",
         "schedule_workflows",
         "schedule_runs",
+        "schedule_ledgers",
     ),
     TenantRemoval.named_rows: (
         *("locks", "events", "alerts", "channels", "checkins", "hooks", "rules", "past_events"),

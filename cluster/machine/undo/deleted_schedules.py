@@ -11,6 +11,7 @@ from msgspec.structs import astuple
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs.stable_encoding import encode_stable
 from cluster.machine.schedules.commands import Omissions, ScheduledWorkflow
+from cluster.machine.schedules.ledger import Ledger
 from cluster.machine.schedules.recent_history import record_event
 from cluster.machine.schedules.run_outcome_tracking import catch_up_after_deletion
 from cluster.machine.schedules.runs_by_occurrence import ScheduleRuns
@@ -34,6 +35,7 @@ class ScheduleBeforeImage(Struct, array_like=True, gc=False):
     omissions: Omissions | None = None
     workflow: ScheduledWorkflow | None = None
     runs: ScheduleRuns | None = None
+    ledger: Ledger | None = None
 
 
 # A page that needs none of the later fields leaves them out, so that old logs give the same bytes.
@@ -49,8 +51,10 @@ def record_deleted_schedule(state: State, undo_id: int, row: ScheduleRow) -> Non
     entry, omissions = schedule_entry(row), state.tables[ScheduleOmissionTable].find(row.id)
     workflow = state.tables.schedule_workflows.find(row.id)
     runs = state.tables.run_index.by_id.get(row.id)
-    if workflow or runs or entry.starts or entry.backfill_runs:
-        data = encode_stable(ScheduleBeforeImage(entry, links, omissions, workflow, runs))
+    if (ledger := state.tables.ledgers.by_id.get(row.id)) is not None:
+        data = encode_stable(ScheduleBeforeImage(entry, links, omissions, workflow, runs, ledger))
+    elif workflow or runs or entry.starts or entry.backfill_runs:
+        data = encode_stable((entry, links, omissions, workflow, runs))
     else:
         legacy_fields = astuple(entry)[:LEGACY_FIELD_COUNT]
         data = encode_stable(
@@ -76,7 +80,7 @@ def restore_schedule(state: State, data: bytes, effects: Effects) -> Rejected | 
     state.tables.schedule_links.put(before_image.links)
     state.tables[ScheduleOmissionTable].store(row.id, before_image.omissions)
     state.tables.schedule_workflows.store(row.id, before_image.workflow)
-    catch_up_after_deletion(state, row, before_image.runs)
+    catch_up_after_deletion(state, row, before_image.runs, before_image.ledger)
     for name in row.plan.calendars:
         calendars[name].users[row.id] = None
     if row.next_fire_ms > state.now_ms:

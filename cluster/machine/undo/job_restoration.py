@@ -32,6 +32,7 @@ from cluster.machine.jobs.links.tables import CALLBACKS
 from cluster.machine.jobs.per_job_cost_totals import with_cost
 from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.mailboxes.table import WATCHER as MAILBOXES
+from cluster.machine.schedules.ledger_updates import job_refusal, record_reopening, workflow_refusal
 from cluster.machine.time.correct_one_timestamp import is_user_chosen, mark_as_computed
 from cluster.machine.time.replicated_timers import DEADLINE, EXPIRE
 from cluster.machine.undo.before_image import SKIPPED, BeforeImage, job_checksum, restored_due_ms
@@ -273,7 +274,7 @@ def _restore_timers(state: State, job: Job, extra: JobExtra, cancelled_for_ms: i
     if (key := extra.unique_key) and not _is_held_behind(state, key, job.id):
         acquire_unique(state, key, job.id)
     if extra.schedule_id:
-        state.tables.add_run(extra.schedule_id, job.id)
+        record_reopening(state, extra.schedule_id, job.id, extra.nominal_ms)
 
 
 def _records_to_keep(function: Function, since_ms: int | None) -> int:
@@ -489,6 +490,10 @@ def why_not_restorable(state: State, letter: DeadJob, side_data: UndoPageData) -
     if not _can_rejoin(state, job.id, side_data):
         return Rejected.UNDONE
     if extra is not None:
+        step = side_data.before_image.steps.get(job.id)
+        flow = tables.workflows.by_id.get(step[0]) if step is not None else None
+        if workflow_refusal(state, flow) if flow is not None else job_refusal(state, job):
+            return Rejected.UNDONE
         expires_ms = extra.expires_at_ms
         if (
             job.state != lifecycle.RUNNING

@@ -98,6 +98,8 @@ def advance(
 
 def start_queued_reruns(state: State, schedule_id: str, effects: Effects) -> Yielding[None]:
     """Start the queued reruns of a schedule, earliest date first, as far as their limits allow."""
+    if state.tables.ledgers.depends_on_past(schedule_id):
+        return  # The schedule starts them in turn with its other runs.
     by_id = state.tables.workflows.by_id
     while True:
         runs = filter(None, map(by_id.get, state.tables.runs.get(schedule_id, ())))
@@ -107,14 +109,16 @@ def start_queued_reruns(state: State, schedule_id: str, effects: Effects) -> Yie
         if not due:
             return
         flow = min(due, key=lambda each: (each.logical.nominal_ms if each.logical else 0, each.id))
-        flow.paused_ms = 0
-        dequeue_rerun(state, flow)
-        for step_index, step in enumerate(
-            flow.steps
-        ):  # A dead letter may have been retried meanwhile.
-            if step.state == RUNNING and flow.plans[step_index].is_group:
-                yield from create_item_jobs(state, flow, step_index, effects)
-        yield from _advance(state, flow, effects, None)
+        yield from start_rerun(state, flow, effects)
+
+
+def start_rerun(state: State, flow: Workflow, effects: Effects) -> Yielding[None]:
+    flow.paused_ms = 0
+    dequeue_rerun(state, flow)
+    for step_index, step in enumerate(flow.steps):  # A dead letter may have been retried meanwhile.
+        if step.state == RUNNING and flow.plans[step_index].is_group:
+            yield from create_item_jobs(state, flow, step_index, effects)
+    yield from _advance(state, flow, effects, None)
 
 
 def dequeue_rerun(state: State, flow: Workflow) -> None:

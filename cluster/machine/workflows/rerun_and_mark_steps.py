@@ -28,6 +28,7 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     encode_outcome,
     output_as_json,
 )
+from cluster.machine.schedules.ledger_updates import workflow_refusal
 from cluster.machine.state import State
 from cluster.machine.workflows.advancing import (
     advance,
@@ -125,6 +126,11 @@ def _affected_by(flow: Workflow, graph: Graph, roots: set[int], *, everything: b
 
 def refusal_reason(state: State, flow: Workflow, step_indexes: Collection[int]) -> str:
     """Return why these steps cannot be cleared or marked now, or "" if they can."""
+    if workflow_refusal(state, flow) is Rejected.SUPERSEDED:
+        return (
+            "A later run of the same date has superseded it. Use the run that `quorate schedules "
+            "dates` lists, or backfill the date."
+        )
     if flow.undoes:
         return (
             "Its completed steps were undone, or are being undone, so later steps cannot build on "
@@ -221,6 +227,7 @@ def _reopen(state: State, flow: Workflow, max_parallel: int) -> None:
         return
     if was_finished:
         flow.rerun_limit, flow.was_reopened = WORKFLOWS_MAX, True
+        max_parallel = max_parallel or int(state.tables.ledgers.depends_on_past(flow.schedule_id))
     if max_parallel and (flow.is_queued or not flow.paused_ms):
         flow.rerun_limit = max_parallel
         flow.is_queued = flow.unjudged = True

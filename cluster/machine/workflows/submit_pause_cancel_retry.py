@@ -21,6 +21,7 @@ from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
 )
 from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher
 from cluster.machine.jobs.storage.submit_commands import SubmitJobs
+from cluster.machine.schedules.ledger_updates import workflow_refusal
 from cluster.machine.state import State
 from cluster.machine.workflows.advancing import (
     advance,
@@ -124,8 +125,9 @@ def retry_workflow(state: State, command: RetryWorkflow, effects: Effects) -> Yi
         return Rejected.UNKNOWN_JOB
     if flow.state == RUNNING:
         return Rejected.NOT_READY
-    if state.level >= LEVEL_9 and holder(state, flow.key) not in (0, flow.id):
-        return Rejected.CONFLICT
+    has_lost_key = state.level >= LEVEL_9 and holder(state, flow.key) not in (0, flow.id)
+    if refusal := Rejected.CONFLICT if has_lost_key else workflow_refusal(state, flow):
+        return refusal
     failed = _steps_to_retry(state, flow)
     if command.failed_only and flow.state == lifecycle.COMPLETED and not failed:
         return Rejected.NOT_DEAD

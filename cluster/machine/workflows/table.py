@@ -119,6 +119,7 @@ class Workflow(Struct, array_like=True, gc=False):
     # Set for a finished run of a schedule that a rerun or a mark has reopened. It is then outside
     # the overlap policy.
     was_reopened: bool = False
+    is_superseded: bool = False  # A later run of its schedule has replaced it; from level 13 on.
 
     @property
     def owner(self) -> str:

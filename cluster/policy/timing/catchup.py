@@ -12,7 +12,7 @@ from collections.abc import Generator
 from itertools import islice
 from typing import NamedTuple
 
-from cluster.machine.base.schedule_timing_types import MissedRange, TimingPlan
+from cluster.machine.base.schedule_timing_types import Gap, MissedRange, TimingPlan
 from cluster.policy.timing.occurrence_iterator import (
     Occurrence,
     OmittedInstant,
@@ -82,6 +82,7 @@ class CatchupDecision(NamedTuple):
     missed: list[MissedRange]
     next: Occurrence | None
     starts: tuple[int, ...] = ()
+    gaps: tuple[Gap, ...] = ()  # the intervals to record as missing
 
 
 def decide_catchup(

@@ -22,8 +22,8 @@ POLL_SECONDS = 0.5
 PAGE = 1_000
 COUNTS = ("succeeded", "failed", "cancelled", "skipped", "running", "waiting")
 BACKFILL_COLUMNS = ("backfill_id", "status", "total", "launched", *COUNTS, "note")
-DATE_COLUMNS = ("date", "nominal_at", "status", "run", "runs", "started_at", "finished_at")
-STATUSES = ("running", "completed", "failed", "cancelled")
+DATE_COLUMNS = ("date", "nominal_at", "status", "run", "runs", "started_at", "finished_at", "why")
+STATUSES = ("running", "completed", "failed", "cancelled", "missing", "superseded")
 FIRST_DATE_HELP = "the first date in the schedule's time zone, or an RFC 3339 time"
 LAST = "the last date (included), or an RFC 3339 time (excluded)"
 
@@ -54,6 +54,11 @@ def add(verbs: Subparsers) -> None:
     backfill_option("--newest-first", action="store_true", help="begin with the last date")
     backfill_option(
         "--skip-succeeded", action="store_true", help="leave out dates whose latest run completed"
+    )
+    backfill_option(
+        "--current-timing",
+        action="store_true",
+        help="divide the range by the current timing, instead of repeating the recorded intervals",
     )
     backfill_option(
         "--overlap",
@@ -117,6 +122,7 @@ def run_backfill(args: Namespace) -> int:
         "per_minute": args.per_minute, "note": args.note, "dry_run": args.dry_run or None,
         "max_parallel": args.max_parallel, "skip_succeeded": args.skip_succeeded or None,
         "order": "newest_first" if args.newest_first else None,
+        "current_timing": args.current_timing or None,
     }  # fmt: skip
     request_body = {name: value for name, value in body.items() if value is not None}
 
@@ -226,5 +232,14 @@ async def run_dates(client: Client, args: Namespace) -> Printer:
         if page["next_cursor"] is None:
             break
     if not wants_json(args):
-        items = [{**each, "run": each["workflow_id"] or each["job_id"]} for each in items]
+        items = [
+            {**each, "run": each["workflow_id"] or each["job_id"], "why": _why(each)}
+            for each in items
+        ]
     return table_printer(items[:limit], DATE_COLUMNS)
+
+
+def _why(item: dict[str, Any]) -> str | None:
+    if item.get("is_range"):
+        return f"all since {item['interval_start']}: {item['text']}"
+    return item.get("text")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import sys
 from typing import TYPE_CHECKING, Any
 
 from ...clients.connection.url_paths import path_of
@@ -211,3 +212,5 @@ def _print_change(args: argparse.Namespace, view: dict[str, Any]) -> None:
         f"{view.get('outcome')} schedule {view['schedule_id']}: {view.get('change_explanation')}"
     )
     print_done(args, summary, view)
+    if view.get("warning"):
+        print(f"warning: {view['warning']}", file=sys.stderr)

@@ -131,6 +131,10 @@ _WORKFLOW: tuple[tuple[str, dict[str, Any]], ...] = (
             "help": "for how many dates the status is kept (default: 1000 for workflows)",
         },
     ),
+    (
+        "--depends-on-past",
+        {"action": "store_true", "help": "start each run only after the previous one succeeded"},
+    ),
 )
 # Options of `schedule_fields` that have the same name as their flag.
 _SAME_NAME_OPTIONS = (
@@ -204,6 +208,7 @@ def _flag_values(args: argparse.Namespace) -> list[tuple[str, Callable[[Any], An
         ("workflow", read_workflow, flag("workflow")),
         ("template_version", _number_or_name, flag("template_version")),
         ("parameters", _parameters, flag("param")),
+        ("depends_on_past", _unchanged, flag("depends_on_past") or None),
         ("paused", _unchanged, flag("paused") or None),
     ]
 

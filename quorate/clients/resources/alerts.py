@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 
-from ...wire.alerts import AlertRequest, AlertView, EscalationRequest, IncidentView
+from ...wire.alerts import AlertRequest, AlertView, EscalationRequest, IncidentView, seconds_of_day
 from ...wire.channels import ChannelRequest, ChannelView, DeliveryView
 from ..connection.url_paths import path_of
 from ..durations import Duration, to_seconds
@@ -25,7 +25,7 @@ class Alerts(Listable[AlertView], Readable[AlertView], Deletable[AlertView]):
         self,
         name: str,
         watch: str,
-        limit: float,
+        limit: float | str,
         *,
         queue: str | None = None,
         task: str | None = None,
@@ -44,7 +44,11 @@ class Alerts(Listable[AlertView], Readable[AlertView], Deletable[AlertView]):
 
         If nobody acknowledges an incident within `escalate_after`, the channels in `escalate_to`
         are notified too. Give both arguments or neither.
+
+        The `limit` of a `deadline` alert is a time of day, such as "07:00".
         """
+        if watch == "deadline" and isinstance(limit, str):
+            limit = seconds_of_day(limit)
         if bool(escalate_to) != (escalate_after is not None):
             raise ValueError(
                 "an alert's escalation needs both its channels and its delay: give escalate_to "

@@ -218,6 +218,7 @@ class Schedules(Resource[ScheduleView]):
         max_parallel: int | None = None,
         order: BackfillOrder | None = None,
         skip_succeeded: bool = False,
+        current_timing: bool = False,
     ) -> Backfill:
         """Runs the schedule's past occurrences from `start` to `end`.
 
@@ -232,11 +233,14 @@ class Schedules(Resource[ScheduleView]):
             order: "oldest_first" (default) or "newest_first".
             skip_succeeded: Leaves out the occurrences whose latest run has completed. If that
                 leaves none, the result's `backfill_id` is None.
+            current_timing: Divides the range by the schedule's current timing, instead of
+                repeating the intervals that the ledger has.
         """
         body: dict[str, Any] = {"from": to_date_or_time(start), "to": to_date_or_time(end)}
         optional_fields = {
             "overlap": overlap, "per_minute": per_minute, "note": note,
             "max_parallel": max_parallel, "order": order, "skip_succeeded": skip_succeeded or None,
+            "current_timing": current_timing or None,
         }  # fmt: skip
         body |= {name: value for name, value in optional_fields.items() if value is not None}
         if dry_run:
@@ -308,7 +312,7 @@ class Schedules(Resource[ScheduleView]):
         cursor: str | None = None,
         consistency: Consistency | None = None,
     ) -> RunDates:
-        """Returns a page of the occurrences that have run, newest first, each with its latest run.
+        """Returns a page of the intervals, newest first, each with its latest run or as `missing`.
         Both dates are included. `steps` adds the status of each step of a workflow."""
         params = {
             "from": None if start is None else to_date_or_time(start),

@@ -232,8 +232,8 @@ class ScheduleFields(LaterRequest, forbid_unknown_fields=True, kw_only=True):
     keep_runs: Annotated[
         Annotated[int, Meta(ge=1, le=KEEP_RUNS_MAX)] | None,
         Meta(
-            description="For how many occurrences the schedule remembers the status of the run. "
-            "Default: 1,000 for workflows, and as long as the history keeps them for jobs."
+            description="How many intervals the schedule's ledger keeps. Default: 1,000 for "
+            "workflows and with `depends_on_past`, and otherwise up to 100."
         ),
     ] = None
     on_success: Annotated[
@@ -247,3 +247,7 @@ class ScheduleFields(LaterRequest, forbid_unknown_fields=True, kw_only=True):
         bool | None, Meta(description="If omitted, a stored schedule keeps its state.")
     ] = None
     note: Annotated[Note | None, Meta(description="Why it is paused.")] = None
+    depends_on_past: Annotated[
+        bool | None,
+        Meta(description="Each run waits until the previous interval has succeeded."),
+    ] = None

@@ -119,11 +119,9 @@ async def test_each_schedule_that_fails_is_an_incident(tmp_path: Path) -> None:
         for name in ("a", "b"):
             await client.schedules.trigger(name)
         texts = sorted([(await people.next())["text"] for _ in range(2)])
-        assert texts[0].startswith(
-            "Alert: broken (schedule a): the last run failed: "
-            "nobody started it before expires_at (job 1)\n&lt;!channel&gt;"
-        )
-        assert "schedule b): the last run failed" in texts[1]
+        assert texts[0].startswith("Alert: broken (schedule a): the run of 20")
+        assert " failed: nobody started it before expires_at (job 1)\n&lt;!channel&gt;" in texts[0]
+        assert "schedule b): the run of 20" in texts[1]
         assert texts[0].endswith("/#schedules?schedule=a")  # a link to the dashboard
 
 

@@ -7,7 +7,7 @@ import pytest
 from api_fakes import serving
 from tenants_rig import Tenants
 
-from cluster.machine.schedules import runs_by_occurrence
+from cluster.machine.schedules import ledger
 
 X, RED_X = "/v1/schedules/x", "/v1/schedules/red.x"
 STEP = {"id": "a", "name": "t", "payload": "private text"}
@@ -131,15 +131,15 @@ async def test_a_backfill_with_only_a_rate_needs_room_for_all_its_runs(tenants):
     assert (await tenants("red", "POST", f"{X}/backfill", body)).status == 201
 
 
-async def test_a_tenant_keeps_its_share_of_a_run_index_that_another_has_filled(
+async def test_a_tenant_keeps_its_share_of_the_ledgers_that_another_has_filled(
     tenants, monkeypatch
 ):
-    for name, value in {"RECORDS_MAX": 40, "RECORDS_SHARE": 31, "SHARE_MIN": 1}.items():
-        monkeypatch.setattr(runs_by_occurrence, name, value)
+    for name, value in {"INTERVALS_MAX": 40, "INTERVALS_SHARE": 31, "SHARE_MIN": 1}.items():
+        monkeypatch.setattr(ledger, name, value)
     for tenant, path in (("blue", X), ("blue", f"{X}2"), ("red", X)):
         await tenants(tenant, "PUT", path, nightly(STEP))
         await tenants(tenant, "POST", f"{path}/backfill", {**MARCH, "max_parallel": 31})
-    index = tenants.api.node.raft.state.tables.run_index
+    index = tenants.api.node.raft.state.tables.ledgers
     index.check()
-    kept = {name: len(row.records) for name, row in index.by_id.items()}
+    kept = {name: len(row.intervals) for name, row in index.by_id.items()}
     assert kept == {"blue.x": 31, "blue.x2": 20, "red.x": 31}

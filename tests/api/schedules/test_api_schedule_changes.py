@@ -91,26 +91,25 @@ async def test_a_rerun_selects_one_run_of_a_date_after_two_changes(api, worker):
         await backfill(api, worker, failing={0} if hour == 2 else ())
     await store(api, ONE_STEP, schedule="0 4 * * *")
     answer = (await api("POST", f"{X}/rerun", {**DAY, "dry_run": True})).json
-    assert [run["nominal_at"][11:13] for run in answer["runs"]] == ["02"]  # 03:00 in Berlin
+    assert [run["nominal_at"][11:13] for run in answer["runs"]] == ["01"]  # as first recorded
     assert answer["warnings"] == []
 
 
 @pytest.mark.parametrize(
     ("before", "until", "failing", "after", "missing", "repeated", "runs"),
     [
-        ("0 */6 * * *", "23", {1}, "30 */6 * * *", 0, 1, 4),
-        ("0 */6 * * *", "23", (), "0 5-23/6 * * *", 0, 0, 4),
-        ("0 */6 * * *", "07", (), "30 */6 * * *", 2, 2, 4),
+        ("0 */6 * * *", "23", {1}, "30 */6 * * *", 1, 2, 5),
+        ("0 */6 * * *", "23", (), "0 5-23/6 * * *", 1, 1, 5),
+        ("0 */6 * * *", "07", (), "30 */6 * * *", 3, 3, 5),
         ("0 */6 * * *", "23", (), "0 2 * * *", 0, 0, 4),
-        ("0 */6 * * *", "23", {3}, "0 2 * * *", 0, 1, 1),
-        ("0 */6 * * *", "07", (), "0 2 * * *", 1, 1, 1),
+        ("0 */6 * * *", "23", {3}, "0 2 * * *", 0, 1, 4),
+        ("0 */6 * * *", "07", (), "0 2 * * *", 0, 0, 2),
         ("0 */6 * * *", "23", (), "0 0 * * *", 0, 0, 4),
-        ("0 */6 * * *", "07", (), "0 0 * * *", 1, 1, 1),
-        ("0 2 * * *", "23", (), "0 */6 * * *", 0, 0, 1),
-        ("0 2 * * *", "23", {0}, "0 */6 * * *", 0, 4, 4),
+        ("0 2 * * *", "23", (), "0 */6 * * *", 3, 3, 4),
+        ("0 2 * * *", "23", {0}, "0 */6 * * *", 3, 4, 4),
     ],
 )
-async def test_several_runs_a_day_are_matched_to_the_new_times(
+async def test_new_times_continue_the_recorded_intervals(
     api, worker, before, until, failing, after, missing, repeated, runs
 ):
     await store(api, ONE_STEP, schedule=before)
@@ -119,13 +118,17 @@ async def test_several_runs_a_day_are_matched_to_the_new_times(
     assert (await listed(api))[1] == missing
     assert await backfill(api, worker, skip_succeeded=True) == repeated
     assert await listed(api) == (["completed"] * runs, 0)
+    await backfill(api, worker, {"from": DAYS[1], "to": DAYS[1]})
+    items = (await api.get(f"{X}/dates"))["items"]
+    assert {item["status"] for item in items} == {"completed"}
+    assert [i["interval_start"] for i in items[:-1]] == [i["interval_end"] for i in items[1:]]
 
 
 async def test_runs_keep_their_dates_when_the_time_zone_changes(api, worker):
     await store(api, ONE_STEP)
     await api("POST", f"{X}/backfill", {**MARCH, "max_parallel": 1})
     await api("PATCH", X, {"timezone": "UTC"})
-    assert await listed(api, DAYS[3]) == ([], 1)
+    assert await listed(api, DAYS[3]) == (["missing"], 1)
     for date in DAYS:
         (job,) = await take(worker)
         assert day(job) == date

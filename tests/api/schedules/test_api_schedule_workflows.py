@@ -81,8 +81,9 @@ async def finish(api, worker, job):
 
 
 async def statuses(api, query=""):
-    items = (await api.get(f"{X}/dates{query}"))["items"]
-    return {item["date"]: item["status"] for item in items}
+    """Returns the status of each date that has run."""
+    items = (await api.get(f"{X}/dates{query or '?limit=1000'}"))["items"]
+    return {item["date"]: item["status"] for item in items if item["runs"]}
 
 
 def day(job):
@@ -115,7 +116,8 @@ async def test_each_step_knows_the_run_and_the_schedule_waits_for_all_of_them(ap
     (alarm,) = await take(worker)
     assert (alarm.logical, json.loads(alarm.payload)["job"]["status"]) == (load.logical, "failed")
     assert [each["outcome"] for each in (await api.get(X))["recent"]] == ["failed"]
-    (item,) = (await api.get(f"{X}/dates?steps=true"))["items"]
+    dropped, item = (await api.get(f"{X}/dates?steps=true"))["items"]
+    assert (dropped["status"], dropped["reason"]) == ("missing", "overlap")
     assert item["steps"] == {"extract": "completed", "load": "failed"}
     workflow = await api.get(f"/v1/workflows/{item['workflow_id']}")
     assert (workflow["schedule_id"], workflow["run_date"]) == ("x", day(load))

@@ -7,6 +7,8 @@ import { usePoll } from "./live.js";
 import { Choice, Dialog, Given, Line, Time, link } from "./parts.js";
 
 const SCOPES = ["schedule", "task", "queue"];
+const clockOf = (seconds) => new Date(Number(seconds) * 1000).toISOString().slice(11, 16);
+const secondsOf = (clock) => Date.parse(`1970-01-01T${clock}Z`) / 1000 || 86_400;
 const part = (limit) => `${Number((limit * 100).toPrecision(3))} %`;
 // For each kind of alert: its text in the form, its possible scopes, and its text in the list.
 const WATCHES = {
@@ -21,6 +23,7 @@ const WATCHES = {
   utilisation: ["of all slots are taken (0.9: 90 %)", [""], (limit) => `${part(limit)} of all slots are taken`],
   undos: ["failed workflows are not completely undone", [""], (limit) => `${limit} failed workflows are not completely undone`],
   checkins: ["check-ins are late or have failed", ["checkin", ""], (limit) => `${limit} late or failed ${limit === 1 ? "check-in" : "check-ins"}`],
+  deadline: ["a date is not done by a time of day", ["schedule"], (limit) => `not done by ${clockOf(limit)}`],
   silence: ["seconds without a success", SCOPES, (limit) => `no success for ${duration(limit)}`],
 };
 const KINDS = { webhook: "Webhook", slack: "Slack", pagerduty: "PagerDuty", email: "E-mail" };
@@ -45,8 +48,9 @@ const scopeOf = (alert) => [...SCOPES, "checkin"].find((name) => alert[name]) ||
 
 function EditAlert({ close, channels, alert }) {
   const [fields, set] = useState(alert
-    ? { ...alert, scope: scopeOf(alert), subject: alert[scopeOf(alert)] || "", notify: alert.notify[0] || "" }
-    : { name: "", watch: "failures", limit: "1", scope: "schedule", subject: "*", notify: channels[0]?.name || "", note: "" });
+    ? { ...alert, by: alert.watch === "deadline" ? clockOf(alert.limit) : "07:00", scope: scopeOf(alert), subject: alert[scopeOf(alert)] || "", notify: alert.notify[0] || "" }
+    : { name: "", watch: "failures", limit: "1", by: "07:00", scope: "schedule", subject: "*", notify: channels[0]?.name || "", note: "" });
+  const isDeadline = fields.watch === "deadline";
   const scopes = WATCHES[fields.watch][1];
   const act = () => {
     const [, ...others] = alert?.notify || [];
@@ -54,17 +58,18 @@ function EditAlert({ close, channels, alert }) {
     const kept = alert && { for_seconds: alert.for_seconds, quiet_seconds: alert.quiet_seconds, escalation: alert.escalation,
       window_seconds: fields.watch === alert.watch ? alert.window_seconds : null };
     return change("PUT", `/v1/alerts/${encodeURIComponent(fields.name)}`, {
-      ...kept, watch: fields.watch, limit: Number(fields.limit), note: fields.note,
+      ...kept, watch: fields.watch, limit: isDeadline ? secondsOf(fields.by) : Number(fields.limit), note: fields.note,
       ...(fields.scope && { [fields.scope]: fields.subject }),
       notify: [...new Set([fields.notify, ...others].filter(Boolean))],
     });
   };
   const choose = (watch) => set({ ...fields, watch, scope: WATCHES[watch][1].includes(fields.scope) ? fields.scope : WATCHES[watch][1][0] });
-  return html`<${Dialog} title=${alert ? `Alert ${alert.name}` : "New alert"} verb=${alert ? "Set" : "Create"} act=${act} close=${close} isReady=${fields.name && fields.limit}>
+  return html`<${Dialog} title=${alert ? `Alert ${alert.name}` : "New alert"} verb=${alert ? "Set" : "Create"} act=${act} close=${close} isReady=${fields.name && (isDeadline ? fields.by : fields.limit)}>
     ${!alert && html`<${Line} title="Name" name="name" fields=${fields} set=${set} />`}
     <${Choice} title="When" name="watch" value=${fields.watch} onChoose=${choose}
       options=${Object.entries(WATCHES).map(([key, [text]]) => [key, `… ${text}`])} />
-    <${Line} title="Threshold" name="limit" type="number" min="0" step="any" fields=${fields} set=${set} />
+    ${isDeadline ? html`<${Line} title="Time in the schedule's zone" name="by" type="time" fields=${fields} set=${set} />`
+      : html`<${Line} title="Threshold" name="limit" type="number" min="0" step="any" fields=${fields} set=${set} />`}
     <${Choice} title="Scope" name="scope" value=${fields.scope} onChoose=${(scope) => set({ ...fields, scope })}
       options=${scopes.map((each) => [each, each || "the cluster"])} />
     ${fields.scope && html`<${Line} title=${`Name of the ${fields.scope}`} name="subject" placeholder="* checks each one separately" fields=${fields} set=${set} />`}

@@ -176,8 +176,10 @@ function ScheduleForm({ stored, close }) {
   const triggers = [["cron", "A cron expression"], ["interval", "A fixed interval"]];
   if (initial.trigger === "stored") triggers.push(["stored", "The stored times or triggers"]);
   const names = new Set([initial.template, ...usable.map((each) => each.name)]);
+  const declaredIn = stored.tags?.find((tag) => tag.startsWith("declared-in:"))?.replace("declared-in:", "");
   return html`<${Dialog} title=${stored.id ? `Edit schedule ${stored.id}` : "New schedule"} verb=${stored.id ? "Save changes" : "Create schedule"}
       act=${act} close=${close} labels=${LABELS} isWide>
+    ${declaredIn && html`<p class="warning">This schedule is declared in the code of ${declaredIn}. The next worker that starts will revert your changes, so make them in the code too.</p>`}
     <div class="two"><div>
       ${!stored.id && html`<${Line} title="Id" name="id" required placeholder="nightly-report" autocomplete="off" ...${bound} />
         <${Select} title="Starts" name="starts" options=${STARTS} ...${bound} />`}

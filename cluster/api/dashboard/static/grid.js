@@ -1,4 +1,4 @@
-// The grid of a schedule: one column for each run, and one row for each step.
+// The grid of a schedule: one column for each interval of its ledger, and one row for each step.
 import { useLayoutEffect, useMemo, useRef, useState } from "./hooks.js";
 import { now, query } from "./api.js";
 import { between, count, duration, minuteIn } from "./format.js";
@@ -7,13 +7,15 @@ import { usePoll } from "./live.js";
 import { Action, Chips, Given, Trouble, go, link, schedulePath } from "./parts.js";
 import { Backfill, Backfills, Rerun } from "./rerun.js";
 
-const STATUSES = ["running", "completed", "failed", "cancelled"];
+const STATUSES = ["running", "completed", "failed", "cancelled", "missing"];
 const SIZES = ["31", "100", "366"];
 const OUTLIER = 4; // times the median duration
 const CELLS_MAX = 20_000;
 const KINDS = { triggered: "▸", backfilled: "↺" };
 const MOVES = { ArrowLeft: [0, -1], ArrowRight: [0, 1], ArrowUp: [-1, 0], ArrowDown: [1, 0] };
 const month = new Intl.DateTimeFormat(undefined, { month: "short", year: "numeric", timeZone: "UTC" });
+
+const hasRun = (run) => Boolean(run.workflow_id || run.job_id);
 
 /** Returns the step ids of all runs. A step that only older runs have follows the step that preceded it there. */
 function stepsOf(newestFirst) {
@@ -31,12 +33,12 @@ function stepsOf(newestFirst) {
 function columnsOf(runs, timezone) {
   const columns = runs.map((run) => ({ run, time: minuteIn(run.nominal_at, timezone) }));
   const scheduled = columns.filter(({ run }) => run.kind !== "triggered");
-  const repeats = (length) => scheduled.length - new Set(scheduled.map(({ time }) => time.slice(0, length))).size;
+  const repeats = (length) => scheduled.length - new Set(scheduled.map(({ run, time }) => (length === 10 ? run.date : time.slice(0, length)))).size;
   const end = !repeats(10) ? 10 : repeats(13) <= 1 ? 13 : 16; // One hour repeats when the clocks go back.
   return columns.map(({ run, time }) => ({
     run,
     name: end === 10 && run.kind !== "triggered" ? run.date : time,
-    label: time.slice(end - 2, end),
+    label: (end === 10 ? run.date : time).slice(end - 2, end),
     group: { 10: month.format(new Date(run.date)), 13: run.date, 16: `${time.slice(0, 13)}:00` }[end],
     seconds: run.started_at ? Math.max(0, between(run.started_at, run.finished_at || new Date(now()).toISOString())) : 0,
   }));
@@ -65,11 +67,11 @@ function onGridKey(event) {
   event.preventDefault();
 }
 
-function Table({ columns, steps, chosenRun, chosenStep, rerunFrom }) {
+function Table({ columns, steps, chosenRun, chosenStep, rerunFrom, backfill }) {
   // A run that was rerun days later lasted for days. Its bar is cut off, so that the others remain comparable.
-  const durations = columns.map((each) => each.seconds).sort((a, b) => a - b);
-  const longest = Math.min(durations.at(-1), OUTLIER * durations[durations.length >> 1] || Infinity);
-  const open = (run, step = "") => go(run.workflow_id ? { workflow: run.workflow_id, step, job: "" } : { job: run.job_id });
+  const durations = columns.filter(({ run }) => hasRun(run)).map((each) => each.seconds).sort((a, b) => a - b);
+  const longest = Math.min(durations.at(-1) ?? 0, OUTLIER * durations[durations.length >> 1] || Infinity);
+  const open = (run, step = "") => !hasRun(run) ? backfill([run]) : go(run.workflow_id ? { workflow: run.workflow_id, step, job: "" } : { job: run.job_id });
   const classOf = (run, index) => `${chosenRun && chosenRun === (run.workflow_id || run.job_id) ? "chosen" : ""} ${
     index && columns[index - 1].group !== columns[index].group ? "first" : ""}`;
   const classes = columns.map(({ run }, index) => classOf(run, index));
@@ -77,7 +79,8 @@ function Table({ columns, steps, chosenRun, chosenStep, rerunFrom }) {
     <thead>
       <tr class="groups"><th />${groupsOf(columns).map(({ name, size }) => html`<th colspan=${size} title=${name}><span>${name}</span></th>`)}</tr>
       <tr data-row class="durations"><th><span>Duration</span> <span>${longest < durations.at(-1) && "≥ "}${duration(longest)}</span></th>${columns.map(({ run, name, label, seconds }, index) => {
-        const about = `Run ${name}: ${run.status}, ${duration(seconds)}${run.kind in KINDS ? `, ${run.kind}` : ""}`;
+        const about = !hasRun(run) ? `${name}: ${run.status}, ${run.text}` : `Run ${name}: ${run.status}, ${duration(seconds)}${run.kind in KINDS ? `, ${run.kind}` : ""}${
+          run.superseded.length ? `, supersedes ${run.superseded.join(", ")}` : ""}`;
         return html`<th key=${run.nominal_at} class=${classes[index]}><button title=${about} aria-label=${about}
             tabindex=${index === columns.length - 1 ? 0 : -1} onClick=${() => open(run)}>
           <i class=${`cell ${run.status}`} style=${{ height: `${14 + (longest ? 36 * Math.min(seconds / longest, 1) : 0)}px` }}>${run.status === "failed" ? "" : KINDS[run.kind]}</i>${label}</button></th>`;
@@ -85,16 +88,34 @@ function Table({ columns, steps, chosenRun, chosenStep, rerunFrom }) {
     <tbody>${steps.map((step) => html`<tr data-row key=${step} class=${step === chosenStep ? "chosen" : ""}>
       <th scope="row"><${Action} class="link" tabindex="-1" title=${`Rerun from ${step}`} onClick=${() => rerunFrom(step)}>${step}<//></th>
       ${columns.map(({ run, name }, index) => {
-        const status = run.steps && Object.hasOwn(run.steps, step) ? run.steps[step] : "";
-        const about = `${step}, ${name}: ${status}`;
+        const status = !hasRun(run) ? run.status : run.steps && Object.hasOwn(run.steps, step) ? run.steps[step] : "";
+        const about = `${step}, ${name}: ${status}${hasRun(run) ? "" : `, ${run.text}`}`;
         return html`<td key=${run.nominal_at} class=${classes[index]}>${status
           ? html`<button class=${`cell ${status}`} tabindex="-1" title=${about} aria-label=${about} onClick=${() => open(run, step)} />`
           : !run.steps && html`<span class="soft" title="The steps of this run are no longer kept.">·</span>`}</td>`;
       })}</tr>`)}</tbody></table>`;
 }
 
+/** Lists why dates have not succeeded. Neighbours with the same reason share a line. */
+function Reasons({ runs, timezone, backfill }) {
+  const groups = [];
+  const columns = columnsOf(runs, timezone);
+  columns.forEach((column, at) => {
+    if (!column.run.text) return;
+    if (column.run.text === columns[at - 1]?.run.text) groups.at(-1).unshift(column);
+    else groups.push([column]);
+  });
+  return groups.length > 0 && html`<ul class="date-reasons" aria-label="Dates that have not succeeded">${groups.map((group) => {
+    const [{ run, name }, last] = [group[0], group.at(-1).name];
+    const first = run.is_range ? minuteIn(run.interval_start, timezone) : name;
+    return html`<li key=${run.nominal_at}><i class=${`cell ${run.status}`} /><b>${first === last ? first : `${first} to ${last}`}</b>
+      <span>${hasRun(run) ? run.text : `${run.status}: ${run.text}`}</span>
+      ${!hasRun(run) && run.reason !== "waiting" && html`<${Action} class="link" onClick=${() => backfill(group.map((each) => each.run))}>Run…<//>`}</li>`;
+  })}</ul>`;
+}
+
 const Legend = () => html`<p class="legend soft">
-  ${["completed", "running", "failed", "cancelled", "skipped", "waiting"].map((status) => html`<span><i class=${`cell ${status}`} />${status}</span>`)}
+  ${["completed", "running", "failed", "cancelled", "skipped", "waiting", "missing"].map((status) => html`<span><i class=${`cell ${status}`} />${status}</span>`)}
   <span>↺ backfilled</span><span>▸ started by hand</span></p>`;
 
 /** The screen of one schedule's runs. `children` is a function of the schedule that returns further buttons. */
@@ -110,9 +131,12 @@ export function Grid({ id, fields, live, children }) {
   const matching = steps.filter((step) => step.toLowerCase().includes(search.toLowerCase()));
   const shown = matching.slice(0, Math.floor(CELLS_MAX / Math.max(runs.length, 1)));
   const chosen = fields.workflow || fields.job;
+  const backfill = ([first, ...rest]) => live.isReadOnly || open({ view: Backfill, range: {
+    from: first.is_range ? minuteIn(first.interval_start, poll.data.timezone).slice(0, 10) : first.date, to: (rest.at(-1) || first).date } });
+  const reasons = useMemo(() => html`<${Reasons} runs=${runs} timezone=${poll.data?.timezone} backfill=${backfill} />`, [poll.data, live.isReadOnly]);
   // The live counts render this screen twice a second, but the table has thousands of cells.
   const table = useMemo(() => runs.length > 0 && html`<${Table} columns=${columnsOf(runs.toReversed(), poll.data.timezone)} steps=${shown}
-    chosenRun=${chosen} chosenStep=${chosen && fields.step} rerunFrom=${(step) => open({ view: Rerun, step })} />`,
+    chosenRun=${chosen} chosenStep=${chosen && fields.step} rerunFrom=${(step) => open({ view: Rerun, step })} backfill=${backfill} />`,
   [poll.data, search, chosen, fields.step, live.isReadOnly]);
   const box = useRef(null);
   useLayoutEffect(() => {
@@ -123,7 +147,7 @@ export function Grid({ id, fields, live, children }) {
     if (cell.left < names.right || cell.right > frame.right) box.current.scrollBy({ left: cell.left - (names.right + frame.right) / 2 });
   }, [runs.length > 0, chosen]);
   const filter = (changes) => go({ ...changes, from: "" });
-  const date = (runs.find((run) => run.workflow_id === chosen) || runs[0])?.date;
+  const date = (runs.find((run) => run.workflow_id === chosen) || runs.find(hasRun))?.date;
   return html`<div class="runs">
     <header><h2><a href=${link("schedules")}>Schedules</a> / ${id}</h2>
       ${schedule && html`<div class="buttons">
@@ -142,11 +166,11 @@ export function Grid({ id, fields, live, children }) {
     <${Given} poll=${poll} empty=${fields.status || fields.to ? "No run matches." : "This schedule has not run yet. Use Backfill to run it for past dates."}>
       <div class="matrix" ref=${box}>${table}</div>
       ${shown.length < matching.length && html`<p class="soft">The first ${count(shown.length)} of ${count(matching.length)} steps are shown. Search for a step, or show fewer runs.</p>`}
-      <${Legend} /><//>
+      <${Legend} />${reasons}<//>
     <div class="pages">
       ${poll.data?.next_cursor && html`<button onClick=${() => go({ from: poll.data.next_cursor })}>Older</button>`}
       ${fields.from && html`<button onClick=${() => go({ from: "" })}>Newest</button>`}
     </div>
-    ${dialog && schedule && html`<${dialog.view} schedule=${schedule} steps=${steps} step=${dialog.step} from=${date} close=${() => open(null)} />`}
+    ${dialog && schedule && html`<${dialog.view} schedule=${schedule} steps=${steps} step=${dialog.step} from=${date} range=${dialog.range} close=${() => open(null)} />`}
   </div>`;
 }

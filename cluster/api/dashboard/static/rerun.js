@@ -24,10 +24,11 @@ const rangeOf = ({ from, to, max_parallel: most }) => from && to && { from, to, 
 
 // -- backfill ----------------------------------------------------------------------------------
 
-export function Backfill({ schedule, close }) {
+export function Backfill({ schedule, range, close }) {
   const today = dateIn(now(), schedule.timezone);
   const [fields, set] = useState({
-    from: daysBefore(today, 7), to: daysBefore(today, 1), max_parallel: "10", order: "oldest_first", skip_succeeded: true, note: "",
+    from: daysBefore(today, 7), to: daysBefore(today, 1), ...range,
+    max_parallel: schedule.depends_on_past ? "1" : "10", order: "oldest_first", skip_succeeded: true, note: "",
   });
   const path = `${schedulePath(schedule.id)}/backfill`;
   const body = rangeOf(fields) && { ...rangeOf(fields), order: fields.order, skip_succeeded: fields.skip_succeeded };

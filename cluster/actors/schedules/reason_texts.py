@@ -1,0 +1,62 @@
+"""Explains to people why an occurrence of a schedule has not run or has not succeeded."""
+
+from __future__ import annotations
+
+from cluster.machine.jobs import lifecycle
+from cluster.machine.schedules.ledger import MISSING, SHORTEST_DAY_MS, Interval
+from cluster.machine.state import State
+from cluster.machine.workflows.views import end_reason
+from quorate.wire.schedule_logical_time import local_time
+
+REASONS = {
+    "overlap": "another run was still active",
+    "buffer_full": "the buffer of waiting runs was full",
+    "replaced": "a newer occurrence took its place",
+    "max_executions": "the schedule had reached its maximum number of runs",
+    "backlog_full": "the backlog of late runs was full",
+    "deleted": "the schedule was deleted",
+    "too_old": "older than catchup_window_seconds",
+    "catchup_skip": "missed during an outage, and catchup is `skip`",
+    "merged": "missed during an outage, and replaced by one catch-up run",
+    "bound": "more were missed than catchup_max_runs",
+    "gap": "this local time did not exist",
+    "holiday": "the day is in the schedule's calendar",
+    "blackout": "in a blackout",
+    "window": "outside its windows",
+    "excluded": "excluded by `except`",
+    "paused": "the schedule was paused",
+    "quota": "the tenant had reached its quota of pending jobs",
+    "too_many_workflows": "the cluster or the tenant had reached its limit of running workflows",
+    "already_running": "a run of this occurrence was still active",
+    "already_succeeded": "a run of this occurrence had succeeded",
+    "ran_ahead": "it had run already, while the cluster's time was too far ahead",
+    "uncounted": "at least one run, in a period too long to count the runs",
+    "exhausted": "the schedule has no further occurrences",
+    "asked": "they were asked to stop",
+    "terminated": "they were stopped at once",
+    "changed": "the schedule's timing was changed",
+    "waiting": "it waits for its turn",
+    "backfill": "its backfill has not started it",
+    "superseded": "a run with another interval replaced a part of its run",
+    "unrecorded": "no run is on record",
+}
+
+
+def name_of(interval: Interval) -> str:
+    """Return an interval's date, with the time unless it is known to last for a day or more."""
+    is_long = interval.nominal_ms - interval.begin_ms >= SHORTEST_DAY_MS
+    time = local_time(interval.nominal_ms, interval.timezone)
+    return f"{time:%Y-%m-%d}" if is_long else f"{time:%Y-%m-%d %H:%M:%S}".removesuffix(":00")
+
+
+def cause_of(state: State, interval: Interval) -> str:
+    """Return why an interval has not succeeded, or "". A run's error is included for as long as
+    its workflow or dead letter is kept."""
+    if interval.state == MISSING:
+        return REASONS.get(interval.reason, interval.reason)
+    if (flow := state.tables.workflows.by_id.get(interval.run_id)) is not None:
+        return end_reason(state, flow)
+    if (letter := state.tables.dead.get(interval.run_id)) is not None:
+        return str(letter.error_message)
+    is_named = interval.state == lifecycle.FAILED and interval.reason
+    return f"step {interval.reason} failed" if is_named else ""

@@ -1,0 +1,280 @@
+"""The ledger of a schedule: its data intervals in order, each with its latest run or with the
+reason why it has none.
+
+An interval keeps its bounds when the schedule's timing changes, and the next interval starts where
+the last one ended. Lists, alerts, sensors and backfills read it, and `ledger_updates` writes it.
+
+Invariant: intervals do not overlap, unless they were recorded below feature level 13. Time that no
+interval covers is a *hole*, such as the months between a backfill and the schedule's creation.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
+from operator import attrgetter
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+
+from cluster.machine.base.snapshot_record_splitting import DictRecords, chunks_by_weight
+from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
+from cluster.machine.jobs.lifecycle import COMPLETED, FAILED
+
+if TYPE_CHECKING:
+    from cluster.machine.state import State
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
+
+# When the schedules with `keep_runs` have INTERVALS_MAX intervals, each is cut to an equal share,
+# unless its tenant has at most INTERVALS_SHARE.
+INTERVALS_MAX, INTERVALS_SHARE, SHARE_MIN = 1_000_000, 20_000, 10
+# The other schedules divide DEFAULT_TOTAL intervals equally, within these bounds for each.
+DEFAULT_TOTAL, DEFAULT_MIN, DEFAULT_MAX = 200_000, 2, 100
+SUPERSEDED_MAX = 10  # ids of earlier runs per interval
+ENCODED_BYTES = 90  # of an interval in a snapshot
+SHORTEST_DAY_MS = 23 * 3_600_000
+
+MISSING = -1  # the state of an interval without a run
+TRIGGERED = "triggered"
+# Reasons for a missing interval, besides those of the schedule's events.
+WAITING, IN_BACKFILL, SUPERSEDED = "waiting", "backfill", "superseded"
+CHANGED, UNRECORDED = "changed", "unrecorded"
+NOT_DROPPED = frozenset((WAITING, IN_BACKFILL, SUPERSEDED, UNRECORDED, "paused", "ran_ahead"))
+
+by_time = attrgetter("nominal_ms")
+
+
+class Interval(Struct, array_like=True, gc=False):
+    """The data interval that ends at `nominal_ms`, and its latest run.
+
+    `start_ms` is 0 if it is unknown. `timezone` is the zone in which the interval got its date.
+    `state` is a job state or MISSING. `kind` is the kind of the launch, and `count` the number of
+    runs so far. `reason` says why the interval is missing, or names the step that has failed.
+    """
+
+    nominal_ms: int
+    start_ms: int
+    timezone: str
+    state: int = MISSING
+    run_id: int = 0
+    kind: str = ""
+    started_ms: int = 0
+    count: int = 0
+    is_workflow: bool = False
+    backfill_id: int = 0
+    ended_ms: int = 0
+    reason: str = ""
+    superseded: tuple[int, ...] = ()
+    was_reopened: bool = False
+    had_failed: bool = False  # The run repairs a failure, which counts until a run succeeds.
+    is_range: bool = False  # It stands for more missing occurrences than were worth listing.
+
+    @property
+    def begin_ms(self) -> int:
+        """The start, for comparisons. An empty interval counts as its last millisecond."""
+        return self.start_ms if 0 < self.start_ms < self.nominal_ms else self.nominal_ms - 1
+
+
+class Ledger(Struct, array_like=True, gc=False):
+    """The intervals of one schedule, oldest first. `keep` is its `keep_runs`, or 0."""
+
+    schedule_id: str
+    intervals: list[Interval]
+    keep: int = 0
+    depends_on_past: bool = False
+    unplanned: tuple[Interval, ...] = ()  # runs that stand for no interval, such as triggered ones
+    fresh_ms: int = 0  # the last success, not counting repairs of old dates
+    counted: int = 0  # its part of the tenant's usage
+    # The summary of what was forgotten, so that alerts do not depend on the ledger's size: the
+    # newest nominal time, the newest one that succeeded, and the failures after that one.
+    forgotten_ms: int = 0
+    success_ms: int = 0
+    failures: int = 0
+    last_failure: Interval | None = None
+
+    def position(self, nominal_ms: int) -> int:
+        """Return the number of intervals that end before this time."""
+        return bisect_left(self.intervals, nominal_ms, key=by_time)
+
+    def between(self, from_ms: int, until_ms: int) -> list[Interval]:
+        """Return the intervals with nominal times in [from_ms, until_ms)."""
+        return self.intervals[self.position(from_ms) : self.position(until_ms)]
+
+    def covering(self, nominal_ms: int) -> Interval | None:
+        """Return the interval that contains the last moment before this time."""
+        at, intervals = self.position(nominal_ms), self.intervals
+        is_found = at < len(intervals) and intervals[at].begin_ms < nominal_ms
+        return intervals[at] if is_found else None
+
+    def find(self, nominal_ms: int) -> Interval | None:
+        found = self.covering(nominal_ms)
+        return found if found is not None and found.nominal_ms == nominal_ms else None
+
+    def zone_at(self, nominal_ms: int) -> str:
+        """Return the time zone of the interval that ends or starts at this time, or ""."""
+        at = self.position(nominal_ms)
+        for each in self.intervals[at : at + 1]:
+            if nominal_ms in (each.nominal_ms, each.start_ms):
+                return each.timezone
+        return ""
+
+    def find_run(self, run_id: int, nominal_ms: int) -> Interval | None:
+        if self.intervals and self.intervals[-1].run_id == run_id:
+            return self.intervals[-1]
+        found = self.covering(nominal_ms)
+        if found is not None and found.run_id == run_id:
+            return found
+        at = bisect_left(self.unplanned, nominal_ms, key=by_time)
+        return next((each for each in self.unplanned[at:] if each.run_id == run_id), None)
+
+    def overlapped_by(self, new: Interval) -> slice:
+        """Return the positions of the intervals that `new` would replace."""
+        intervals, end = self.intervals, self.position(new.nominal_ms)
+        if end < len(intervals) and intervals[end].begin_ms < new.nominal_ms:
+            old, end = intervals[end], end + 1
+            if (old.start_ms, old.nominal_ms) == (new.start_ms, new.nominal_ms):
+                return slice(end - 1, end)
+        return slice(bisect_right(intervals, new.begin_ms, key=by_time), end)
+
+    def is_superseded(self, run_id: int, nominal_ms: int) -> bool:
+        found = self.covering(nominal_ms)
+        if found is None or self.find_run(run_id, nominal_ms) is not None:
+            return False
+        return run_id in found.superseded or (found.nominal_ms == nominal_ms and found.run_id > 0)
+
+    def unfinished_before(self, interval: Interval) -> Interval | None:
+        """Return the previous interval if it has not succeeded. A hole counts as missing."""
+        at = self.position(interval.nominal_ms)
+        if not at:
+            failure = self.last_failure
+            return failure if failure and failure.nominal_ms < interval.nominal_ms else None
+        previous = self.intervals[at - 1]
+        if previous.nominal_ms < interval.start_ms:
+            return Interval(
+                interval.start_ms, previous.nominal_ms, interval.timezone, reason=UNRECORDED
+            )
+        return None if previous.state == COMPLETED else previous
+
+    def is_failure(self, interval: Interval) -> bool:
+        """Return whether an interval has failed or was dropped. A frequent schedule of jobs skips
+        occurrences routinely, so those count only if it sets `keep_runs`."""
+        if interval.state != MISSING:
+            return interval.state == FAILED or (interval.had_failed and interval.state != COMPLETED)
+        is_long = interval.nominal_ms - interval.begin_ms >= SHORTEST_DAY_MS
+        return interval.reason not in NOT_DROPPED and (is_long or self.keep > 0)
+
+    def forget(self, interval: Interval) -> None:
+        """Add an interval that the ledger does not keep to the summary."""
+        nominal_ms, failure = interval.nominal_ms, self.last_failure
+        if nominal_ms <= self.success_ms:
+            return
+        if interval.state == COMPLETED:
+            if not self.keep or interval.kind != TRIGGERED:
+                self.success_ms = nominal_ms
+            if failure is not None and failure.nominal_ms <= self.success_ms:
+                self.failures, self.last_failure = 0, None
+        elif self.is_failure(interval) or (self.depends_on_past and interval.kind != TRIGGERED):
+            self.failures += failure is None or failure.nominal_ms != nominal_ms
+            # With `depends_on_past`, the oldest one matters, because it holds back all others.
+            if failure is None or (nominal_ms <= failure.nominal_ms) == self.depends_on_past:
+                self.last_failure = interval
+
+
+class Ledgers:
+    """The table of ledgers, by schedule id. A schedule gets its row when it first needs one."""
+
+    section = "schedule_ledgers"
+    record = list[Ledger]
+
+    def __init__(self) -> None:
+        self.by_id: dict[str, Ledger] = {}
+        self._usage = TenantUsage()
+
+    def __len__(self) -> int:
+        return len(self.by_id)
+
+    def put(self, ledger: Ledger) -> None:
+        self.by_id[ledger.schedule_id] = ledger
+        self._usage.add(prefix_owner(ledger.schedule_id), ledger.counted)
+
+    def drop(self, schedule_id: str) -> None:
+        if (ledger := self.by_id.pop(schedule_id, None)) is not None:
+            self._usage.add(prefix_owner(schedule_id), -ledger.counted)
+
+    def depends_on_past(self, schedule_id: str) -> bool:
+        return schedule_id in self.by_id and self.by_id[schedule_id].depends_on_past
+
+    def capacity(self, state: State, ledger: Ledger) -> int:
+        """Return how many intervals the ledger may keep. It may keep as many unplanned runs."""
+        if not ledger.keep:
+            return min(max(DEFAULT_TOTAL // len(state.tables.schedules), DEFAULT_MIN), DEFAULT_MAX)
+        owner, added = prefix_owner(ledger.schedule_id), _size(ledger) - ledger.counted
+        if self._usage.has_room(state, owner, added, limit=INTERVALS_MAX, share=INTERVALS_SHARE):
+            return ledger.keep
+        share = max(INTERVALS_MAX // len(state.tables.run_index), SHARE_MIN)
+        return min(ledger.keep, max(share, len(ledger.intervals) - 2 * added))  # shrinks gradually
+
+    def trim(self, state: State, ledger: Ledger) -> None:
+        """Forget the oldest intervals beyond the capacity. Call this after a ledger has grown."""
+        capacity, intervals = self.capacity(state, ledger), ledger.intervals
+        while len(intervals) > capacity:
+            oldest = intervals.pop(0)
+            ledger.forgotten_ms = max(ledger.forgotten_ms, oldest.nominal_ms)
+            ledger.forget(oldest)
+        if ledger.unplanned:
+            for oldest in ledger.unplanned[:-capacity]:
+                ledger.forget(oldest)
+            ledger.unplanned = ledger.unplanned[-capacity:]
+        if ledger.keep or ledger.counted:
+            size = _size(ledger) if ledger.keep else 0
+            self._usage.add(prefix_owner(ledger.schedule_id), size - ledger.counted)
+            ledger.counted = size
+
+    def records_in_parts(self) -> DictRecords:
+        return DictRecords([self.by_id], lambda rows: chunks_by_weight(rows.values(), _bytes))
+
+    def records(self) -> Iterator[object]:
+        return iter(self.records_in_parts())
+
+    def load(self, record: list[Ledger]) -> None:
+        texts: dict[str, str] = {}  # A decoder makes a new string for each interval.
+        for ledger in record:
+            for each in ledger.intervals:
+                each.timezone = texts.setdefault(each.timezone, each.timezone)
+                each.kind = texts.setdefault(each.kind, each.kind)
+            self.put(ledger)
+
+    def set_back(self, shift: ClockCorrection) -> None:
+        """Remove the intervals that have not ended yet. Their runs saw no complete data, so they
+        stay only as unplanned runs."""
+        for ledger in self.by_id.values():
+            for each in (*ledger.intervals, *ledger.unplanned):
+                each.started_ms = shift.correct_past(each.started_ms)
+                each.ended_ms = shift.correct_past(each.ended_ms)
+            at = ledger.position(shift.to_ms + 1)
+            early = [each for each in ledger.intervals[at:] if each.run_id]
+            del ledger.intervals[at:]
+            ledger.unplanned = tuple(sorted((*ledger.unplanned, *early), key=by_time))
+            ledger.fresh_ms = shift.correct_past(ledger.fresh_ms)
+            ledger.forgotten_ms = min(ledger.forgotten_ms, shift.to_ms)
+            ledger.success_ms = min(ledger.success_ms, shift.to_ms)
+            if ledger.last_failure is not None and ledger.last_failure.nominal_ms > shift.to_ms:
+                ledger.failures, ledger.last_failure = 0, None
+
+    def check(self) -> None:
+        for ledger in self.by_id.values():
+            name, times = f"ledger {ledger.schedule_id}", [*map(by_time, ledger.intervals)]
+            assert times == sorted({*times}), f"{name}: unordered intervals"
+            assert len(times) <= (ledger.keep or DEFAULT_MAX), f"{name}: too many intervals"
+            for each in ledger.intervals:
+                assert (each.state == MISSING) == (not each.run_id), f"{name}: wrong state"
+        total = sum(ledger.counted for ledger in self.by_id.values())
+        assert total == self._usage.total, "wrong count of intervals"
+
+
+def _size(ledger: Ledger) -> int:
+    return len(ledger.intervals) + len(ledger.unplanned)
+
+
+def _bytes(ledgers: Sequence[Ledger]) -> int:
+    return ENCODED_BYTES * sum(map(_size, ledgers))
