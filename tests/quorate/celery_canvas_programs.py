@@ -15,8 +15,8 @@ import sys
 import threading
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from datetime import UTC, datetime, timedelta
+from contextlib import contextmanager, suppress
+from datetime import UTC, date, datetime, timedelta
 from typing import Any
 
 LIBRARY = sys.argv[1] if __name__ == "__main__" else "quorate.celery"
@@ -32,6 +32,7 @@ app = lib.Celery(
     timezone="America/New_York",
     task_default_queue="programs",
     task_queues={"programs": {}, "programs-slow": {"routing_key": "programs-slow"}},
+    task_routes={"routed.*": {"queue": "programs"}, "routed.exactly": {"queue": "programs-slow"}},
     worker_pool="solo",
     set_as_current=__name__ == "__main__",
 )
@@ -384,6 +385,103 @@ def results_can_be_forgotten_and_groups_saved() -> Any:
     saved = group([add.s(1, 1)]).delay()
     saved.save()
     return states, get(app.AsyncResult(result.id)), get(type(saved).restore(saved.id, app=app))
+
+
+def send_mails(task: Any, mails: list[str]) -> None:
+    failed = [""]  # Every retry gets this same list.
+    for failed[0] in mails:
+        if task.request.retries:
+            note([failed[0], task.request.retries, task.request.locale])
+        else:
+            task.retry(["send_mails", failed], countdown=0, throw=False)
+
+
+@expect([[mail, 1, "de"] for mail in "abcde"])
+def every_retry_of_a_run_is_sent() -> Any:
+    call.apply_async(("send_mails", [*"abcde"]), headers={"locale": "de"})
+    return sorted(settled(5))
+
+
+def catch_the_retry(task: Any, then: str) -> None:
+    if task.request.retries:
+        note(then)
+        return
+    with suppress(Exception):
+        task.retry(countdown=0)
+    if then != "return":
+        raise errors.Ignore if then == "ignore" else KeyError
+
+
+@expect(["fail", "ignore", "return"])
+def a_caught_retry_is_sent() -> Any:
+    for then in ("fail", "ignore", "return"):
+        call.delay("catch_the_retry", then)
+    return sorted(settled(3))
+
+
+class RetriesInHooks(lib.Task):
+    def on_failure(self, *details: Any) -> None:
+        if not self.request.retries:
+            self.retry(countdown=0, throw=False)
+
+    on_success = on_failure
+
+
+@app.task(base=RetriesInHooks)
+def invert(number: int) -> float:
+    return 1 / note(number)
+
+
+@expect([0, 0, 1, 1])
+def hooks_can_retry() -> Any:
+    invert.delay(0), invert.delay(1)
+    return sorted(settled(4))
+
+
+def work_off(task: Any, todo: list[str]) -> None:
+    while todo:
+        if todo[0] == "c" and not task.request.retries:
+            raise task.retry(args=["work_off", todo], countdown=0)
+        note(todo.pop(0))
+
+
+def turn_pages(task: Any, cursor: dict[str, int]) -> int:
+    cursor["page"] += 1
+    if cursor["page"] < 3:
+        raise task.retry(countdown=0)
+    return task.request.retries
+
+
+@expect([[*"abcd"], 2])
+def a_retry_gets_arguments_that_were_changed_in_place() -> Any:
+    get(call.delay("work_off", [*"abcd"]))
+    return settled(), get(call.delay("turn_pages", {"page": 0}))
+
+
+@expect([["datetime", "2026-01-02"], ["date", "2026-01-02"]])
+def subclasses_of_dates_arrive_as_dates() -> Any:
+    values = [get(same.delay(type("Own", (kind,), {})(2026, 1, 2))) for kind in (datetime, date)]
+    return [[type(value).__name__, str(value)[:10]] for value in values]
+
+
+def read_locale(task: Any) -> Any:
+    request = task.request
+    return getattr(request, "locale", "en"), request.get("locale", "en"), request.shadow
+
+
+@expect([["en", "en", None], ["de", "de", None]])
+def a_missing_header_is_no_attribute() -> Any:
+    return [get(call.apply_async(["read_locale"], headers=each)) for each in ({}, {"locale": "de"})]
+
+
+@app.task(bind=True, name="routed.exactly")
+def own_queue(self: Any) -> str:
+    return self.request.delivery_info["routing_key"]
+
+
+@expect("programs-slow")
+def an_exact_route_beats_an_earlier_pattern() -> Any:
+    return get(own_queue.delay())
 
 
 @expect("celery.task")

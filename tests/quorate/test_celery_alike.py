@@ -480,3 +480,48 @@ def test_an_eager_request_has_the_time_limits_of_its_task(lib: SimpleNamespace) 
         return self.request.timelimit, self.request.time_limit
 
     assert limits.delay().get() == ([50, 40], 50)
+
+
+def test_a_subclass_of_the_application_sets_the_base_and_the_settings(lib: SimpleNamespace) -> None:
+    class Base(lib.top.Task):
+        @classmethod
+        def settings(cls) -> Any:
+            conf = cls.app.conf
+            return cls._get_app().main, conf.timezone, hasattr(conf, "task_of_an_add_on")
+
+    class Application(lib.top.Celery):
+        task_cls = Base
+
+        def on_configure(self) -> None:
+            self.config_from_object({"timezone": "Asia/Tokyo"})
+
+    app = Application("own", set_as_current=False)
+
+    @app.task(shared=False)
+    def task() -> None: ...
+
+    assert task.settings() == ("own", "Asia/Tokyo", False)
+
+
+def test_a_factory_sets_the_base_after_the_tasks_are_declared(lib: SimpleNamespace) -> None:
+    app, tries = lib.app, [1, 0]
+
+    @app.task(shared=False)
+    def early() -> float:
+        return 1 / tries.pop()
+
+    @app.task(base=lib.top.Task, shared=False)
+    def with_own_base() -> int:
+        return 2
+
+    class InContext(app.Task):
+        autoretry_for = (ZeroDivisionError,)
+
+        def __init__(self) -> None:
+            self.context = "context"
+
+        def __call__(self) -> Any:
+            return self.context, self.run()
+
+    app.Task = InContext
+    assert (early.delay().get(), with_own_base.delay().get()) == (("context", 1), 2)

@@ -3,6 +3,8 @@
     from quorate.celery import Celery, shared_task, group, chain, chord
     from quorate.celery.schedules import crontab
 
+This package is frozen: `quorate.broker` runs Celery itself, and supports its add-ons.
+
 Celery itself is not needed. An unsupported feature raises an error where the program uses it.
 
 Each task call becomes a job whose payload is a `request.Message`. `canvas_submission.py` submits
@@ -12,7 +14,7 @@ states.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from .app import Celery, current_application
 from .app.task import Task
@@ -30,6 +32,7 @@ from .canvas import (
 )
 from .registry import shared_task
 from .request import current
+from .unsupported_attribute import missing_name
 from .utils import uuid
 
 
@@ -65,6 +68,13 @@ def _current_task() -> Task | None:
 
 current_app = _Proxy(current_application)
 current_task = _Proxy(_current_task)
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> Any:
+        internals = ("apps", "backends", "bin", "bootsteps", "concurrency", "platforms")
+        raise missing_name("celery", name, internals)
+
 
 __all__ = [
     "Celery",

@@ -32,9 +32,22 @@ from .job_request_builder import job_options
 from .request import Message
 from .schedules import is_custom, timing_of
 from .serialization import decode, encode
+from .unsupported_attribute import missing_name
 
 if TYPE_CHECKING:
     from .app import Celery
+else:
+
+    def __getattr__(name: str) -> Any:
+        classes = (
+            "PersistentScheduler",
+            "ScheduleEntry",
+            "Scheduler",
+            "SchedulingError",
+            "Service",
+        )
+        raise missing_name("celery.beat", name, classes)
+
 
 logger = logging.getLogger("quorate.celery")
 

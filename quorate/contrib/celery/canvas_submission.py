@@ -44,6 +44,7 @@ from .request import (
     current,
 )
 from .result import AsyncResult, GroupResult
+from .send_task_override import add_headers
 from .serialization import decode
 from .states_beyond_job_status import Store
 from .utils import uuid
@@ -59,18 +60,21 @@ RESEND_SECONDS = 90.0  # Longer than the minute after which a submission quota i
 MARGIN_SECONDS = 2.0  # Resending stops this long before the time limit.
 
 
-def send(node: Signature) -> Any:
-    """Sends a task or a canvas and returns its result."""
+def send(node: Signature, *, has_headers: bool = False) -> Any:
+    """Sends a task or a canvas and returns its result. `has_headers` means that the task comes from
+    `send_task`, where an override has already added its headers."""
     app = node.app
     if isinstance(node, group) and (links := listed(node.options.pop("link", None))):
         result = send(chord(node, group(links), app=app))  # The callbacks get all results.
         return result.parent
     if node.kind is None and not any(node.options.get(name) for name in LINKS):
         plan = [node]
+        add_headers(app, plan, only_links=has_headers)
     else:
         plan = plans.plan_of(node)
         is_lazy = bool(plan) and plans.is_lazy(plan[0])
         _check(app, plan[1:] if is_lazy else plan, is_part=is_lazy)
+        add_headers(app, plan[1:] if is_lazy else plan, only_links=has_headers)
     lineage: dict[str, Any] = {}
     if (running := current()) is not None and running[1].id is not None:
         lineage = {"parent_id": running[1].id, "root_id": running[1].root_id}
@@ -206,6 +210,7 @@ class Sender:
             steps = plans.steps_of(each)
             if is_lazy:
                 _check(self.app, steps, is_part=True)
+                add_headers(self.app, steps)
                 self._assign_ids(steps)
             group_position = {"group_id": header.id, "group_index": size - 1}
             self._add(steps, lineage | group_position, Member(token, size - 1))
@@ -305,6 +310,7 @@ class WorkerSender(Sender):
         self._key_counter = count()
         self._series: tuple[str, defaultdict[str, Iterator[int]]] | None = None
         self._retries_submission = True
+        self._continues_job = True
         self._retry_error: dict[str, Any] | None = None
         self.continue_from(message)
 
@@ -378,6 +384,7 @@ class WorkerSender(Sender):
     def replace(self, request: Request, sig: Signature) -> None:
         plan = plans.plan_of(sig)
         _check(self.app, plan, is_part=True)
+        add_headers(self.app, plan)
         if not plan or isinstance(plan[-1], group):
             plan.append(accumulate(self.message.queue or self.context.queue))
             if len(plan) == 1:
@@ -390,6 +397,19 @@ class WorkerSender(Sender):
         """Submits a new job that retries the task. Options that `sig` does not set keep their
         values.
         """
+        self._retry_error = error
+        self._hand_over(request, [self._with_inherited_options(request, sig)], request.parent_id)
+
+    def retry_separately(self, request: Request, sig: Signature) -> None:
+        """Submits a retry as a task of its own, which runs however this job ends."""
+        lineage = {"parent_id": request.id, "root_id": request.root_id}
+        self._continues_job = False
+        try:
+            self.send([self._with_inherited_options(request, sig)], lineage)
+        finally:
+            self._continues_job = True
+
+    def _with_inherited_options(self, request: Request, sig: Signature) -> Signature:
         message = self.message
         inherited_options = {
             "queue": message.queue or self.context.queue,
@@ -398,10 +418,7 @@ class WorkerSender(Sender):
             **decode(message.properties),
             **decode(message.job_options),
         }
-        self._retry_error = error
-        self._hand_over(
-            request, [sig.clone(**{**inherited_options, **sig.options})], request.parent_id
-        )
+        return sig.clone(**{**inherited_options, **sig.options})
 
     def _hand_over(self, request: Request, plan: Plan, parent_id: str | None) -> None:
         """Passes this task's id, callbacks and position on to the last task of the plan."""
@@ -426,13 +443,14 @@ class WorkerSender(Sender):
         assert member is not None
         plan = plans.plan_of(sig)
         _check(self.app, plan, is_part=True)
+        add_headers(self.app, plan)
         # Each added member needs an index of its own, which this job's id and a counter provide.
         index = ADDED - self.context.job_number * SENDS_MAX**2 - next(self._key_counter)
         lineage = {"parent_id": request.id, "root_id": request.root_id}
         return self.send(plan, lineage, Member(member.chord, index))
 
     def _new_message(self) -> Message:
-        return Message(is_continuation=True, retry_error=self._retry_error)
+        return Message(is_continuation=self._continues_job, retry_error=self._retry_error)
 
     def _claim_task_id(self, name: str, task_id: str) -> None:
         """Skips the check of a task id. Either the first sender has already checked the id, or the
@@ -459,7 +477,7 @@ class WorkerSender(Sender):
         or while a quota is used up.
         """
         job_id = self.context.job_id
-        for request in requests:
+        for request in requests if self._continues_job else ():
             request.depends_on = [*(request.depends_on or ()), job_id]
             if request.unique_key is None:
                 request.unique_key = f"after-{job_id}-{self._next_number(request.name)}"

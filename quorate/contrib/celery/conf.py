@@ -163,12 +163,18 @@ class Settings(MutableMapping[str, Any]):
     """The settings, readable by attribute or key. The source is loaded when the first setting is
     read, because Django's settings need a complete environment."""
 
-    def __init__(self, given: Mapping[str, Any], on_ready: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        given: Mapping[str, Any],
+        on_ready: Callable[[], None],
+        before_loading: Callable[[], None] | None = None,
+    ) -> None:
         self._values: dict[str, Any] = {}  # Set directly; these override the source.
         self._pending_source: tuple[Any, str] | None = None
         self._source = Source({}, "")
         self._warned: set[str] = set()
         self._on_ready = on_ready
+        self._before_loading = before_loading
         self._is_ready = False
         for name, value in given.items():
             self._put(name, value)
@@ -178,6 +184,9 @@ class Settings(MutableMapping[str, Any]):
         self._is_ready = False
 
     def _load_values(self) -> dict[str, Any]:
+        if (before_loading := self._before_loading) is not None:
+            self._before_loading = None  # It may read settings, or name their source.
+            before_loading()
         if not self._is_ready:
             self._is_ready = True
             if self._pending_source is not None:
@@ -254,6 +263,31 @@ PARTS = (
     *("elasticsearch_", "event_", "mongodb_", "redis_", "result_", "s3_", "security_", "task_"),
     *("worker_", "gcs_", "azureblockblob_", "arangodb_", "cosmosdbsql_"),
 )
+# Add-ons name their own settings with these prefixes, and test for them with `hasattr`. So under
+# these prefixes, only the names in USED and OTHER_SETTINGS exist by default.
+SHARED_PARTS = ("beat_", "task_", "worker_")
+OTHER_SETTINGS = frozenset({
+    "beat_enable_remote_control", "beat_remote_control_max_tick_age", "beat_schedule_filename",
+    "beat_scheduler", "beat_sync_every", "task_acks_on_failure", "task_acks_on_failure_or_timeout",
+    "task_acks_on_timeout", "task_allow_error_cb_on_chord_header", "task_compression",
+    "task_create_missing_queue_exchange_type", "task_create_missing_queue_type",
+    "task_create_missing_queues", "task_default_delivery_mode", "task_default_exchange",
+    "task_default_exchange_type", "task_default_queue_type", "task_default_routing_key",
+    "task_inherit_parent_priority", "task_protocol", "task_publish_retry",
+    "task_publish_retry_policy", "task_remote_tracebacks", "task_repr_maxlevels",
+    "task_retry_on_worker_lost", "task_send_sent_event", "task_store_eager_result",
+    "task_store_errors_even_if_ignored", "worker_agent", "worker_autoscaler",
+    "worker_cancel_long_running_tasks_on_connection_loss", "worker_consumer",
+    "worker_deduplicate_successful_tasks", "worker_detect_quorum_queues", "worker_direct",
+    "worker_disable_prefetch", "worker_enable_prefetch_count_reduction",
+    "worker_enable_remote_control", "worker_enable_soft_shutdown_on_idle", "worker_eta_task_limit",
+    "worker_hijack_root_logger", "worker_log_color", "worker_log_datefmt", "worker_log_format",
+    "worker_lost_wait", "worker_pool_putlocks", "worker_pool_restarts", "worker_pool_start_method",
+    "worker_prefetch_multiplier", "worker_proc_alive_timeout", "worker_redirect_stdouts",
+    "worker_redirect_stdouts_level", "worker_send_task_events", "worker_soft_shutdown_timeout",
+    "worker_state_db", "worker_task_log_datefmt", "worker_task_log_format", "worker_timer",
+    "worker_timer_precision",
+})  # fmt: skip
 
 
 def _is_celery_setting(name: str) -> bool:
@@ -264,7 +298,7 @@ def _default(name: str) -> Any:
     if name in USED:
         value = USED[name]
         return dict(value) if isinstance(value, dict) else value
-    if _is_celery_setting(name):
+    if name in OTHER_SETTINGS or (_is_celery_setting(name) and not name.startswith(SHARED_PARTS)):
         return None
     raise KeyError(name)
 

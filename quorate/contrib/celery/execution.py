@@ -1,7 +1,8 @@
 """Runs a task once with its hooks and signals, in a worker or eagerly.
 
 A job runs again only if its task asks for a retry. The job's checkpoint holds the number of retries
-and any changed arguments. A retry that changes more than that continues in a new job.
+and any changed arguments. A retry that changes more than that continues in a new job. If one run
+asks for several retries, one of them continues the job, and each other one gets its own job.
 
 If the cluster cannot accept the successors of a task that has returned, the checkpoint holds the
 result. The following attempts only send the successors, and do not call the task.
@@ -17,6 +18,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
+from copy import deepcopy
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -49,6 +51,7 @@ from .serialization import decode, encode
 
 if TYPE_CHECKING:
     from .app.task import Task
+    from .canvas import Signature
 
 logger = logging.getLogger("quorate.celery")
 
@@ -114,9 +117,11 @@ def _call_hook(request: Request, hook: Callable[..., Any], *args: Any) -> None:
     the task's outcome."""
     try:
         hook(*args)
-    except Exception:
+    except Exception as error:
         if request.is_eager:
             raise
+        if error in request.requested_retries:
+            return
         logger.exception(
             "A Celery handler of task %s[%s], such as on_failure, raised an exception.",
             request.task,
@@ -135,10 +140,10 @@ def _call(task: Task, request: Request) -> Outcome:
     limit = request.soft_time_limit or task.soft_time_limit or task.app.conf.task_soft_time_limit
     try:
         value = call_within(limit or task.app.conf.get(SOFT_TIME_LIMIT_FLAG), call)
-        if request.wanted_retry is not None:
-            raise request.wanted_retry
         if inspect.iscoroutine(value):  # Celery cannot run these
             value = asyncio.run(value)
+        if request.wanted_retry is not None:
+            raise request.wanted_retry
         return Outcome(states.SUCCESS, value)
     except Replaced as replaced:
         return Outcome(states.SUCCESS, replaced.value)
@@ -269,6 +274,8 @@ def _run(task: Task, sender: WorkerSender, request: Request, checkpoint: RetryCh
                 sender.send_successors(request, value)
 
     outcome = execute(task, request, on_return)
+    if request.requested_retries:
+        outcome = _settle_retries(sender, request, outcome)
     value = outcome.value
     if deferral is not None:
         raise deferral
@@ -277,7 +284,7 @@ def _run(task: Task, sender: WorkerSender, request: Request, checkpoint: RetryCh
     if outcome.state == states.IGNORED and message.is_workflow_step:
         return _custom_outcome(request)
     if isinstance(value, Retry):
-        _retry(sender, request, value, checkpoint)
+        _retry(task, sender, request, value, checkpoint)
     elif outcome.state == states.REJECTED and value.requeue:
         raise RetryLater(REQUEUE_SECONDS, f"the task raised Reject and is requeued: {value.reason}")
     if request.is_replaced:
@@ -287,6 +294,17 @@ def _run(task: Task, sender: WorkerSender, request: Request, checkpoint: RetryCh
     if outcome.state != states.RETRY:
         records.log_state(context, states.FAILURE, value)
     raise value
+
+
+def _settle_retries(sender: WorkerSender, request: Request, outcome: Outcome) -> Outcome:
+    """Chooses the retry that continues this job, submits the others, and returns the outcome."""
+    if outcome.state in (states.FAILURE, states.IGNORED) and not request.is_replaced:
+        outcome = Outcome(states.RETRY, request.requested_retries[-1])
+    for retry in request.requested_retries:
+        if retry is not outcome.value:
+            sig = retry.sig.clone(countdown=retry.when, retries=request.retries + 1)
+            sender.retry_separately(request, sig)
+    return outcome
 
 
 def _output(message: Message, request: Request, result: Any) -> Any:
@@ -352,7 +370,8 @@ def _revocation_reason(sender: WorkerSender, request: Request) -> str | None:
 
     This check covers the revocations that the cluster cannot apply by itself.
     """
-    if request.expires and datetime.fromisoformat(request.expires) <= datetime.now(UTC):
+    expires = sender.message.expires
+    if expires and datetime.fromisoformat(expires) <= datetime.now(UTC):
         return states.EXPIRED
     if sender.message.may_be_revoked or sender.context.attempt > 1:
         store = sender.store
@@ -397,7 +416,7 @@ def request_of_job(
         group_index=message.group_index,
         correlation_id=task_id,
         eta=datetime.fromtimestamp(kept.until, UTC).isoformat() if kept.until else message.eta,
-        expires=message.expires,
+        expires=_expiry(message, context),
         priority=message.priority,
         timelimit=[hard_limit, soft_limit],
         time_limit=hard_limit,
@@ -412,13 +431,21 @@ def request_of_job(
     )
 
 
+def _expiry(message: Message, context: Context) -> str | None:
+    """Returns `request.expires`. For a run of a schedule, it counts from the scheduled time."""
+    if (seconds := message.job_options.get("expires")) is None:
+        return message.expires
+    start = context.nominal_at or datetime.now(UTC)
+    return (start.astimezone(UTC) + timedelta(seconds=seconds)).isoformat()
+
+
 def _arguments(
     task: Task, message: Message, checkpoint: RetryCheckpoint
 ) -> tuple[list[Any], dict[str, Any]]:
     if checkpoint.args is not None:
         return decode(checkpoint.args), decode(checkpoint.kwargs or {})
     if message.event is not None:  # A webhook or an event rule has submitted the job.
-        fields = {"event": message.event, "body": message.body}
+        fields = {"event": message.event, "body": deepcopy(message.body)}
         fields |= {"headers": message.headers} if message.headers else {}
         try:
             task.check_arguments((), fields)
@@ -429,8 +456,19 @@ def _arguments(
     return args, decode(message.kwargs)
 
 
+def _changes_arguments(
+    task: Task, message: Message, request: Request, sig: Signature, checkpoint: RetryCheckpoint
+) -> bool:
+    """Returns whether a retry has other arguments than the stored ones. The request cannot show
+    that, because the task may have changed its arguments in place."""
+    if message.about is not None:  # The first arguments of this errback cannot be encoded.
+        return (list(sig.args), sig.kwargs) != (list(request.args), request.kwargs)
+    new, stored = ([*sig.args], sig.kwargs), _arguments(task, message, checkpoint)
+    return msgspec.json.encode(encode(new)) != msgspec.json.encode(encode(stored))
+
+
 def _retry(
-    sender: WorkerSender, request: Request, retry: Retry, checkpoint: RetryCheckpoint
+    task: Task, sender: WorkerSender, request: Request, retry: Retry, checkpoint: RetryCheckpoint
 ) -> None:
     """Prepares the next attempt of this job, or sends a new job if the retry needs one."""
     context, when = sender.context, retry.when or 0
@@ -446,7 +484,7 @@ def _retry(
         seconds > RETRY_LATER_SECONDS_MAX,
     )
     if (sig := retry.sig) is not None:
-        if (list(sig.args), sig.kwargs) != (list(request.args), request.kwargs):
+        if _changes_arguments(task, sender.message, request, sig, checkpoint):
             next_checkpoint.args, next_checkpoint.kwargs = encode(sig.args), encode(sig.kwargs)
         is_large = len(msgspec.json.encode(next_checkpoint)) > CHECKPOINT_BYTES_MAX - 1024
         has_changed = sig.options or (request.headers or {}) != decode(sender.message.headers)

@@ -14,6 +14,8 @@ from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
 from types import ModuleType
 
+from .unsupported_attribute import USE_TRANSPORT
+
 NAME = "celery"
 # Django apps that depend on Celery's internals, with the advice for the import error.
 GONE = {
@@ -43,12 +45,15 @@ class _AliasFinder(MetaPathFinder, Loader):
     def create_module(self, spec: ModuleSpec) -> ModuleType:
         target_name = spec.name.replace(self._name, self._target_package, 1)
         try:
+            if spec.name == "celery.worker":  # Our module of that name is not Celery's package.
+                raise ModuleNotFoundError(name=target_name)
             module = import_module(target_name)
         except ModuleNotFoundError as error:
             if error.name != target_name:
                 raise
             raise ModuleNotFoundError(
-                f"{spec.name} has no counterpart in quorate.celery{HINTS.get(spec.name, '')}",
+                f"{spec.name} has no counterpart in quorate.celery{HINTS.get(spec.name, '')}. "
+                f"{USE_TRANSPORT}",
                 name=spec.name,
             ) from None
         self._specs[spec.name] = module.__spec__
@@ -67,7 +72,7 @@ class _UnsupportedAppFinder(MetaPathFinder):
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         if name in GONE:
-            raise ImportError(f"{name} is not supported: {GONE[name]}", name=name)
+            raise ImportError(f"{name} is not supported: {GONE[name]}. {USE_TRANSPORT}", name=name)
         return None
 
 

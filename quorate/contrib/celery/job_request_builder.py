@@ -168,7 +168,7 @@ def job_options(
     }
     options = {option: value for option, value in options.items() if value is not None}
     return options | (
-        _schedule_timing_options(app, call_options)
+        _schedule_timing_options(app, call_options, message)
         if is_scheduled
         else _timing_options(app, call_options, message)
     )
@@ -228,11 +228,17 @@ def _timing_options(app: Celery, call_options: dict[str, Any], message: Message)
     return times
 
 
-def _schedule_timing_options(app: Celery, call_options: dict[str, Any]) -> dict[str, Any]:
+def _schedule_timing_options(
+    app: Celery, call_options: dict[str, Any], message: Message
+) -> dict[str, Any]:
     if (expires := call_options.get("expires")) is None:
         return {}
     is_relative = isinstance(expires, (int, float, timedelta))
     seconds = _seconds(expires) if is_relative else app.seconds_until(expires)
+    if is_relative:  # Older workers would refuse a new field of the message.
+        message.job_options["expires"] = seconds
+    else:
+        message.expires = app.aware(expires).isoformat()
     return {"queue_timeout": max(seconds, 0.001)}
 
 

@@ -48,6 +48,19 @@ class TaskRegistry(dict[str, Any]):
     def register(self, task: Any) -> None:
         self[task.name] = task
 
+    def change_default_base(self, base: type[Task]) -> None:
+        """Gives a new base class to the tasks that name none, unless they are already in use.
+        Celery creates a task at its first use, so a factory may assign `app.Task` late."""
+        for task in self._unannotated:
+            kind = type(task)
+            if vars(kind).get("_has_default_base"):
+                if task.autoretry_for:
+                    vars(task).pop("run", None)
+                task.__class__ = type(kind.__name__, (base,), dict(vars(kind)))
+                task.__init__()
+                if task.autoretry_for:
+                    task.run = retrying(task, task.run)
+
     def complete(self, app: Celery, shared: Shared) -> None:
         """Adds the shared tasks that are new, and applies `task_annotations` to all new tasks."""
         while self._shared_count < len(shared):
@@ -57,11 +70,11 @@ class TaskRegistry(dict[str, Any]):
         if self._unannotated:
             unannotated, self._unannotated = self._unannotated, []
             for task in unannotated:
-                for name, value in _annotations(app, task):
+                for name, value in annotations_of(app, task):
                     setattr(task, name, value)
 
 
-def _annotations(app: Celery, task: Any) -> list[tuple[str, Any]]:
+def annotations_of(app: Celery, task: Any) -> list[tuple[str, Any]]:
     """Returns a task's attributes from `task_annotations`. Later pairs override earlier ones."""
     configured = app.conf.task_annotations or ()
     attributes: list[tuple[str, Any]] = []
@@ -102,6 +115,7 @@ def make_task(app: Celery, function: Callable[..., Any], options: Mapping[str, A
         },
         "name": name,
         "_app": app,
+        "_has_default_base": not options.get("base"),
         "run": run if is_bound else staticmethod(run),
         "__doc__": function.__doc__,
         "__module__": function.__module__,

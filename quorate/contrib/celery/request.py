@@ -11,6 +11,7 @@ import msgspec
 
 if TYPE_CHECKING:
     from .app.task import Task
+    from .exceptions import Retry
 
 
 CHORD_UNLOCK, ON_FAILURE = "celery.chord_unlock", "celery.on_failure"
@@ -90,8 +91,17 @@ class Message(msgspec.Struct, omit_defaults=True, kw_only=True, forbid_unknown_f
         return self.protocol == 1 and self.root_id is not None and self.ignore_result is False
 
 
+# These attributes of a request are None unless they are set.
+OPTIONAL_ATTRIBUTES = frozenset({
+    "argsrepr", "children", "chord", "correlation_id", "errbacks", "eta", "expires", "group",
+    "group_index", "ignore_result", "kwargsrepr", "lang", "logfile", "loglevel", "origin",
+    "parent_id", "priority", "properties", "reply_to", "root_id", "shadow", "soft_time_limit",
+    "stamped_headers", "stamps", "task", "taskset", "time_limit", "timelimit", "utc",
+})  # fmt: skip
+
+
 class Request:
-    """The context of one run of a task. As in Celery, an attribute that is not set is None."""
+    """The context of one run of a task."""
 
     def __init__(self, **known: Any) -> None:
         self.id: str | None = None
@@ -106,7 +116,8 @@ class Request:
         self.callbacks: Any = None
         self.chain: Any = None
         self.is_entered = False  # The task function has been called.
-        self.wanted_retry: Exception | None = None  # Set by `retry(throw=False)`.
+        self.wanted_retry: Exception | None = None  # The retry that follows if the task returns.
+        self.requested_retries: list[Retry] = []  # In a worker, one for each call of `retry`.
         self.custom_state: tuple[str, Any] | None = None  # Set by `update_state`.
         self.replaced_task_nesting = 0
         self.is_replaced = False  # Another job has taken over the task id.
@@ -117,9 +128,10 @@ class Request:
 
     def __getattr__(self, name: str) -> Any:
         """Returns a custom header as an attribute of the request."""
-        if name.startswith("__"):
-            raise AttributeError(name)
-        return (self.__dict__.get("headers") or {}).get(name)
+        headers = self.__dict__.get("headers") or {}
+        if name in OPTIONAL_ATTRIBUTES or (name in headers and not name.startswith("__")):
+            return headers.get(name)
+        raise AttributeError(f"the task's request has no attribute or header {name!r}")
 
     @property
     def task_id(self) -> str | None:
@@ -131,7 +143,7 @@ class Request:
         return self.headers or {}
 
     def get(self, name: str, default: Any = None) -> Any:
-        value = getattr(self, name)
+        value = getattr(self, name, None)
         return default if value is None else value
 
     def __repr__(self) -> str:

@@ -62,9 +62,13 @@ def _function_router(router: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _pattern_router(pairs: Iterable[tuple[Any, Any]]) -> Callable[..., Any]:
-    table = [(_pattern(key), route) for key, route in pairs]
+    """As in Celery, a task's exact name takes precedence over all patterns."""
+    routes = dict(pairs)
+    table = [(_pattern(key), route) for key, route in routes.items()]
 
     def route_for(name: str, *more: Any) -> Any:
+        if name in routes:
+            return routes[name]
         return next((route for pattern, route in table if pattern.match(name)), None)
 
     return route_for

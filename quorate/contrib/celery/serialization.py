@@ -151,7 +151,8 @@ def _encode_key(name: Any) -> str:
 def _encode_tagged(value: Any) -> Any:
     match value:
         case datetime() | date() | time():
-            return {TYPE: type(value).__name__, VALUE: value.isoformat()}
+            base: Any = next(each for each in (datetime, date, time) if isinstance(value, each))
+            return {TYPE: base.__name__, VALUE: base.isoformat(value)}
         case timedelta():
             return {TYPE: "timedelta", VALUE: value.total_seconds()}
         case uuid.UUID():
@@ -166,7 +167,8 @@ def _encode_tagged(value: Any) -> Any:
         return str(value)
     raise EncodeError(
         f"Object of type {type(value).__name__} is not JSON serializable: pass its id or "
-        "a dict instead"
+        "a dict instead. Types from kombu's register_type() need Celery itself, with "
+        'broker_url="quorate://..."'
     )
 
 

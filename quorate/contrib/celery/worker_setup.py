@@ -21,6 +21,7 @@ from .internal_canvas_jobs import INTERNAL
 from .job_request_builder import LOSSES_MAX, NO_LIMIT_SECONDS
 from .request import Message
 from .routes import priority_of, queue_name, route_of
+from .startup_warnings import warn_of_other_applications
 from .worker_signals import Lifecycle, concurrency_of, run_django_checks
 
 if TYPE_CHECKING:
@@ -82,6 +83,7 @@ def equip(app: Celery, module: str) -> Scheduler:
     scheduler.app_module = scheduler.app_module or module
     app.finalize()
     run_django_checks()
+    warn_of_other_applications(app, scheduler.app_module)
     scheduler.load_tasks()
     if app.conf.task_always_eager:
         raise ImproperlyConfigured(

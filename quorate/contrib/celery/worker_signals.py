@@ -26,6 +26,7 @@ from . import rate_limits as limits
 from .exceptions import LOST, TIMEOUT, exception_of
 from .execution import ExceptionInfo, Outcome, RetryCheckpoint, request_of_job, signal_outcome
 from .request import Message, running
+from .startup_warnings import warn_of_differences
 
 if TYPE_CHECKING:
     from ...application.context import Context
@@ -93,6 +94,7 @@ class Lifecycle:
         self._is_main_process = True
         await asyncio.to_thread(self.initialise, WorkerFlags())
         app.conf.log_unused()
+        warn_of_differences(app)
         if self._has_processes and has_failure_handlers(app):
             watch(LostTaskReporter(app))
         await limits.store(app)

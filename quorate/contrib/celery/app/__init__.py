@@ -25,7 +25,9 @@ from ..exceptions import ImproperlyConfigured
 from ..registry import SHARED, TaskRegistry, make_task
 from ..request import Message, current
 from ..result import AsyncResult, GroupResult
+from ..send_task_override import ASKED_FOR
 from ..signals import Signal
+from ..utils import uuid
 from .task import Task as BaseTask
 from .task import retrying
 
@@ -44,6 +46,8 @@ INSTEAD = {
 
 class Celery:
     """A Celery application: its tasks and settings. QUORATE_NODES names its cluster."""
+
+    task_cls: Any = BaseTask
 
     def __init__(
         self,
@@ -64,13 +68,17 @@ class Celery:
         self.on_after_finalize = Signal("app.on_after_finalize")
         arguments = {"broker_url": broker, "result_backend": backend, "include": include}
         overrides = {name: value for name, value in arguments.items() if value is not None}
-        self.conf = Settings({**overrides, **(changes or {}), **settings}, self._on_configured)
+        self.conf = Settings(
+            {**overrides, **(changes or {}), **settings},
+            self._on_configured,
+            self._before_configure,
+        )
         if config_source is not None:
             self.config_from_object(config_source, namespace=namespace)
         self._tasks = TaskRegistry()
         self._pending_discoveries: list[tuple[Any, str | None]] = []
         self._is_finalized = False
-        self._task_cls = task_cls or BaseTask
+        self.task_cls = task_cls or self.task_cls
         if set_as_current:
             self.set_current()
         make_task(self, _map, {"name": MAP, "base": BaseTask})
@@ -85,11 +93,16 @@ class Celery:
             raise AttributeError(f"Celery's app.{name} has no counterpart: {INSTEAD[name]}")
         raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
 
+    def __setattr__(self, name: str, value: Any) -> None:
+        super().__setattr__(name, value)
+        if name == "Task" and "_tasks" in vars(self):
+            self._tasks.change_default_base(value)
+
     @cached_property
     def Task(self) -> Any:
         """The base class of this application's tasks. It is imported on first use, because its
         module often imports the application."""
-        return _import_if_path(self._task_cls)
+        return _import_if_path(self.task_cls)
 
     def set_current(self) -> None:
         """Makes this the application that `shared_task` and `current_app` refer to."""
@@ -132,6 +145,10 @@ class Celery:
                 f"the environment variable {variable_name} is not set. Set it to the name of the "
                 "module with your Celery settings"
             )
+
+    def _before_configure(self) -> None:
+        if callable(on_configure := getattr(self, "on_configure", None)):  # A subclass defines it.
+            on_configure()
 
     def _on_configured(self) -> None:
         self.on_after_configure.send(self, source=self.conf)
@@ -182,6 +199,8 @@ class Celery:
         task = task() if isinstance(task, type) else task
         task.name = task.name or self.gen_task_name(type(task).__name__, type(task).__module__)
         task._app = self
+        if type(task) is not BaseTask:
+            type(task)._app = self
         if task.autoretry_for and "run" not in vars(task):
             task.run = retrying(task, task.run)
         self._tasks[task.name] = task
@@ -259,7 +278,14 @@ class Celery:
         """Sends a task by name. The task does not have to be registered in this process."""
         from ..canvas_submission import send
 
-        return send(Signature(name, args, kwargs, options, app=self))
+        if (task := ASKED_FOR.get()) is not None and task.task == name:
+            task.set(headers=options.get("headers"))
+            return self.AsyncResult(task.id or uuid())
+        return send(Signature(name, args, kwargs, options, app=self), has_headers=True)
+
+    @property
+    def _overrides_send_task(self) -> bool:
+        return type(self).send_task is not Celery.send_task
 
     def signature(self, *args: Any, **options: Any) -> Any:
         return signature(*args, app=self, **options)

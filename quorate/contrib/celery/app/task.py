@@ -16,7 +16,8 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from ....extend import signature_of
 from ..exceptions import Ignore, ImproperlyConfigured, MaxRetriesExceededError, Reject, Retry
 from ..request import Request, request_of, running
-from ..unsupported_attribute import UnsupportedAttribute
+from ..serialization import decode, encode
+from ..unsupported_attribute import USE_TRANSPORT, UnsupportedAttribute
 
 if TYPE_CHECKING:
     from ..canvas import Signature, chunks
@@ -33,6 +34,17 @@ INSTEAD = {
 }
 _SET_REQUEST = "use task.apply(task_id=..., retries=..., headers=...) to set the request"
 _cached_signature = lru_cache(maxsize=1_024)(signature_of)  # Every `delay` checks its arguments.
+
+
+class _TaskApplication:
+    """`Task.app`. As in Celery, it can be read from a task and from the task's class."""
+
+    def __get__(self, task: Task | None, kind: type[Task]) -> Celery:
+        if (app := (kind if task is None else task)._app) is not None:
+            return app
+        from . import current_application
+
+        return current_application()
 
 
 class Task:
@@ -71,14 +83,12 @@ class Task:
     request_stack = UnsupportedAttribute(_SET_REQUEST)
 
     _app: Celery | None = None
+    app = _TaskApplication()
 
-    @property
-    def app(self) -> Celery:
-        if self._app is not None:
-            return self._app
-        from . import current_application
-
-        return current_application()
+    @classmethod
+    def _get_app(cls) -> Celery:
+        """Add-ons call this private method of Celery's tasks."""
+        return cls.app
 
     @classmethod
     def bind(cls, app: Celery) -> Celery:
@@ -247,8 +257,15 @@ class Task:
             countdown = max(self.app.seconds_until(eta), 0)
         delay = self.default_retry_delay if countdown is None else countdown
         set_options = {name: value for name, value in options.items() if value is not None}
-        sig = self.signature(*self._retry_arguments(args, kwargs), **set_options)
+        args, kwargs = self._retry_arguments(args, kwargs)
+        if request.sender is not None and request.sender.message.about is None:
+            # The task may change these objects before the retry is stored.
+            args, kwargs = decode(encode([*args])), decode(encode({**kwargs}))
+        sig = self.signature(args, kwargs, **set_options)
         retry = Retry(exc=exc, when=delay, is_eager=request.is_eager, sig=sig)
+        if request.sender is not None:  # As in Celery, the call counts even if nothing is raised.
+            request.requested_retries.append(retry)
+            request.wanted_retry = retry
         if throw:
             raise retry
         request.wanted_retry = retry
@@ -280,7 +297,7 @@ class Task:
         if task_id not in (None, request.id):
             raise ValueError(
                 "update_state() for another task is not supported. Leave out task_id, and keep "
-                "shared progress in your own database."
+                f"shared progress in your own database. {USE_TRANSPORT}"
             )
         request.custom_state = state or "PROGRESS", meta
         if request.sender is not None:
