@@ -1,10 +1,11 @@
 """The Helm chart renders what nodes and workers accept, and refuses bad values.
 
-The checks that need an installed release are in `chaos.live.kubernetes.helm`.
+Most checks that need an installed release are in `chaos.live.kubernetes.helm`.
 """
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import re
@@ -16,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from aiohttp import test_utils, web
 
 from cluster.api.access.bootstrap_admin_key import read_first_key
 from cluster.settings import Settings
@@ -277,3 +279,50 @@ def test_the_notes_of_a_cell_name_the_pools_that_serve_no_tenant() -> None:
     done = helm("install", "c2", "--dry-run=client", values=values)
     assert "exec first-0 -- quorate cells place TENANT c2" in done.stdout, done.stderr
     assert re.findall(r'The pool "(\w+)" has neither', done.stdout) == ["default"]
+
+
+@pytest.mark.parametrize(
+    ("ready", "values", "is_refused"),
+    [
+        (2, "image: {tag: new}", True),
+        (2, "nodes: {settings: {past_hours: 2}, confirmRestart: 7}", True),
+        (2, "nodes: {settings: {past_hours: 2}, confirmRestart: 1}", False),
+        (2, "nodes: {rejoin: [1]}", False),
+        (3, "image: {tag: new}", False),
+        (0, "image: {tag: new}", False),
+    ],
+)
+async def test_nodes_are_not_restarted_while_one_is_not_ready(
+    ready: int, values: str, is_refused: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("KUBECACHEDIR", str(tmp_path))
+    installed = {**render()["StatefulSet/quorate"], "status": {"readyReplicas": ready}}
+    answers = {"/apis/apps/v1/namespaces/shop/statefulsets/quorate": installed}
+    groups = {
+        "v1": ("ConfigMap", "Secret", "Service"),
+        "apps/v1": ("Deployment", "StatefulSet"),
+        "policy/v1": ("PodDisruptionBudget",),
+    }
+    for group, kinds in groups.items():
+        resources = [{"name": f"{k.lower()}s", "kind": k, "namespaced": True} for k in kinds]
+        path = "/api/v1" if group == "v1" else f"/apis/{group}"
+        answers[path] = {"groupVersion": group, "resources": resources}
+    answers["/version"] = {"major": "1", "minor": "33", "gitVersion": "v1.33.0"}
+    answers["/api"] = {"versions": ["v1"]}
+    answers["/apis"] = {
+        "groups": [
+            {"name": name, "versions": [{"groupVersion": f"{name}/v1", "version": "v1"}]}
+            for name in ("apps", "policy")
+        ]
+    }
+
+    async def kubernetes(request: web.BaseRequest) -> web.Response:
+        answer = answers.get(request.path)
+        return web.json_response(answer) if answer else web.Response(status=404)
+
+    async with test_utils.RawTestServer(kubernetes) as server:
+        flags = ["--dry-run=server", "--disable-openapi-validation", "--take-ownership"]
+        flags.append(f"--kube-apiserver=http://127.0.0.1:{server.port}")
+        done = await asyncio.to_thread(helm, "template", *flags, "quorate", values=values)
+    assert done.returncode == is_refused, done.stderr
+    assert ("Only 2 of 3 nodes are ready" in done.stderr) == is_refused

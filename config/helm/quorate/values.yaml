@@ -16,6 +16,9 @@ nodes:
   count: 3
   # Set this to the new count when you follow that procedure.
   confirmCount: 0
+  # An upgrade that restarts nodes is refused while a node is not ready. To allow it once, set this
+  # to the number that the refusal prints, which is the revision of that upgrade.
+  confirmRestart: 0
   # The count at installation. With 0 the chart reads it from the cluster. Set it only if you
   # render the chart without access to the cluster, as `helm template` and Argo CD do.
   initialCount: 0

@@ -91,3 +91,20 @@
 {{- end -}}
 {{- end -}}
 {{- end -}}
+
+{{/*
+With podManagementPolicy Parallel, a rolling update restarts a ready pod even while another pod is
+not ready. Takes the root and the checksum of the new pod template.
+*/}}
+{{- define "quorate.checkReady" -}}
+{{- $root := index . 0 -}}
+{{- $checksum := index . 1 -}}
+{{- with lookup "apps/v1" "StatefulSet" $root.Release.Namespace (include "quorate.name" $root) -}}
+{{- $ready := int (dig "status" "readyReplicas" 0 .) -}}
+{{- $count := int .spec.replicas -}}
+{{- $restarts := ne $checksum (dig "metadata" "annotations" "quorate/pod-checksum" "" .) -}}
+{{- if and $restarts (gt $ready 0) (lt $ready $count) (ne (int $root.Values.nodes.confirmRestart) $root.Release.Revision) -}}
+{{- fail (printf "Only %d of %d nodes are ready, and this upgrade restarts nodes, so the cluster could lose its quorum. Nothing was changed. Wait until all nodes are ready, or undo a failed upgrade with `helm rollback`. If this upgrade is the repair, repeat it with --set nodes.confirmRestart=%d and then delete the pods that are not ready." $ready $count $root.Release.Revision) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}

@@ -2,8 +2,8 @@
 {{- include "quorate.checkChanges" . -}}
 {{- $name := include "quorate.name" . -}}
 {{- $nodes := .Values.nodes -}}
-{{- $domain := include "quorate.domain" . -}}
-{{- $scheme := include "quorate.scheme" . | upper -}}
+{{- $pod := include "quorate.nodePod" . -}}
+{{- include "quorate.checkReady" (list . (sha256sum $pod)) -}}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -13,6 +13,7 @@ metadata:
     {{- include "quorate.labels" . | nindent 4 }}
   annotations:
     quorate/transport: {{ include "quorate.transport" . | quote }}
+    quorate/pod-checksum: {{ sha256sum $pod | quote }}
     quorate/storage: {{ toJson $nodes.storage | quote }}
 spec:
   serviceName: {{ $name }}-nodes
@@ -25,6 +26,40 @@ spec:
       {{- include "quorate.selector" . | nindent 6 }}
       app.kubernetes.io/component: node
   template:
+    {{- $pod }}
+  volumeClaimTemplates:
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata: {name: data}
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with $nodes.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources: {requests: {storage: {{ $nodes.storage.size }}}}
+{{- if $nodes.disruptionBudget }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $name }}
+  namespace: {{ .Release.Namespace | quote }}
+  labels:
+    {{- include "quorate.labels" . | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      {{- include "quorate.selector" . | nindent 6 }}
+      app.kubernetes.io/component: node
+{{- end }}
+
+{{- /* The pod template. A change of it restarts the nodes. */}}
+{{- define "quorate.nodePod" -}}
+{{- $name := include "quorate.name" . -}}
+{{- $nodes := .Values.nodes -}}
+{{- $domain := include "quorate.domain" . -}}
+{{- $scheme := include "quorate.scheme" . | upper }}
     metadata:
       labels:
         {{- include "quorate.selector" . | nindent 8 }}
@@ -137,29 +172,4 @@ spec:
         {{- end }}
         {{- end }}
         {{- with $nodes.volumes }}{{ toYaml . | nindent 8 }}{{ end }}
-  volumeClaimTemplates:
-    - apiVersion: v1
-      kind: PersistentVolumeClaim
-      metadata: {name: data}
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with $nodes.storage.className }}
-        storageClassName: {{ quote . }}
-        {{- end }}
-        resources: {requests: {storage: {{ $nodes.storage.size }}}}
-{{- if $nodes.disruptionBudget }}
----
-apiVersion: policy/v1
-kind: PodDisruptionBudget
-metadata:
-  name: {{ $name }}
-  namespace: {{ .Release.Namespace | quote }}
-  labels:
-    {{- include "quorate.labels" . | nindent 4 }}
-spec:
-  maxUnavailable: 1
-  selector:
-    matchLabels:
-      {{- include "quorate.selector" . | nindent 6 }}
-      app.kubernetes.io/component: node
 {{- end }}
