@@ -31,7 +31,7 @@ from cluster.api.access.role_permissions import RequiredPermission
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.errors import ProblemError, UnconfirmedChangeError, problem_from_rejection
 from cluster.api.http.consistency import run_with_leader_proof
-from cluster.api.http.idempotency import IdempotentResponses
+from cluster.api.http.idempotency import IdempotentResponses, idempotency_key
 from cluster.api.http.query_decoding import check_path_parameters, decode_query
 from cluster.api.http.request_body_decoding import BodyDecoder, encode_json
 from cluster.api.http.secret_references_in_body import needs_resolving, resolved_body
@@ -433,6 +433,7 @@ class EndpointHandler:
             return answer if _is_response(type(answer)) else respond(answer, endpoint.status)
 
         if callable(endpoint.needs_idempotency) and not endpoint.needs_idempotency(call.body):
+            idempotency_key(call.request)  # A malformed key is refused even if it is not needed.
             return await handle()
         return await call.singleton(IdempotentResponses).run_once(
             self._services, call.request, call.raw, handle

@@ -7,6 +7,7 @@ import re
 from typing import Any
 
 import pytest
+from api_fakes import Api
 from msgspec import defstruct
 
 from cluster.api.openapi import build_document, schemas_of
@@ -73,3 +74,28 @@ def test_no_request_expands_to_a_huge_union(document: Any) -> None:
     }
     assert sizes["JobRequest"] > 1
     assert {name: size for name, size in sizes.items() if size > 256} == {}
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body"),
+    [
+        ("put", "/v1/rules/{name}", {"event": "e", "job": {"name": "t"}}),
+        ("put", "/v1/hooks/{name}", {"sender": "token", "secret": "x" * 8, "job": {"name": "t"}}),
+        ("post", "/v1/events/{name}", {}),
+    ],
+)
+async def test_the_longest_name_is_that_of_the_schema(
+    document: Any, api: Api, method: str, path: str, body: Any
+) -> None:
+    name = "n" * parameters(document, method, path)["name"]["maxLength"]
+    assert (await api(method.upper(), path.format(name=name), body)).status < 300
+    assert (await api(method.upper(), path.format(name=f"{name}n"), body)).status == 422
+
+
+async def test_an_idempotency_key_is_checked_even_if_the_request_needs_none(
+    document: Any, api: Api
+) -> None:
+    key = "k" * parameters(document, "post", "/v1/jobs/cancel")["Idempotency-Key"]["maxLength"]
+    for each, status in ((key, 200), (f"{key}k", 422)):
+        answer = await api("POST", "/v1/jobs/cancel", {"ids": ["1"]}, Idempotency_Key=each)
+        assert answer.status == status, answer

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import partial
-from typing import Any
+from typing import Annotated, Any
 
 import msgspec
 from msgspec.structs import replace
@@ -53,7 +53,7 @@ from cluster.machine.workflows.output_conditions import Condition, unmet_conditi
 from quorate.wire.base import Page
 from quorate.wire.event_rules import RuleRequest, RuleView
 from quorate.wire.parsing.encoded_attributes import RULE_TAG, queue_scoped_key
-from quorate.wire.parsing.job_fields import Label
+from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, Label
 from quorate.wire.workflows import Condition as ConditionView
 
 # The prefix of idempotency keys for retained events. Users' keys are printable, so they cannot
@@ -65,6 +65,10 @@ RETAINED_EVENTS_MAX = 1_000  # The most retained events that a new rule starts j
 _packed = msgspec.msgpack.encode
 
 routes = Routes("events")
+# The name must fit into the tag that each job gets.
+NewName = Annotated[
+    str, msgspec.Meta(min_length=1, max_length=LABEL_CHARACTERS_MAX - len(RULE_TAG))
+]
 ITEM_ROUTE: dict[str, Any] = {"path": "/v1/rules/{name}", "path_parameters": {"name": Label}}
 
 
@@ -101,7 +105,13 @@ async def get_rule(call: ApiRequest[None, ReadQuery]) -> RuleView:
     )
 
 
-@routes.add("PUT", summary="Create or replace a rule", need=DEFINE_QUEUE, **ITEM_ROUTE)
+@routes.add(
+    "PUT",
+    summary="Create or replace a rule",
+    need=DEFINE_QUEUE,
+    path=ITEM_ROUTE["path"],
+    path_parameters={"name": NewName},
+)
 async def put_rule(call: ApiRequest[RuleRequest, Query]) -> RuleView:
     """Each matching event that is sent afterwards starts the rule's job. A queue-scoped key can
     only store and replace rules whose jobs, including follow-up jobs, are all in its queues."""

@@ -33,7 +33,7 @@ from quorate.wire import decoders
 from quorate.wire.hooks import DeduplicateBy
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR
-from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, LABEL_CHARACTERS_MAX, TAGS_MAX
+from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, TAGS_MAX
 from quorate.wire.parsing.nesting_depth import NESTED_MAX, is_too_deep
 from quorate.wire.parsing.stored_secret_references import escape_secret_refs
 from quorate.wire.triggered_jobs import StartedRequest
@@ -49,13 +49,6 @@ _decode = decoders.decoder(StartedRequest).decode
 def validated_definition(services: Services, job: StartedRequest, tag: str) -> bytes:
     """Validates the job of a rule or hook and returns its JSON definition. `tag` is the tag that
     each job will get. Raises ProblemError if such a job could not be submitted."""
-    if len(tag) > LABEL_CHARACTERS_MAX:
-        raise validation_error(
-            "/name",
-            f"The name of this event rule or webhook is {len(tag) - LABEL_CHARACTERS_MAX} "
-            f"characters too long for the tag that each job gets ({tag:.20}...). Choose a shorter "
-            "name.",
-        )
     if len(job.tags or ()) >= TAGS_MAX:
         detail = f"Give at most {TAGS_MAX - 1} tags, because each job also gets the tag {tag}."
         raise validation_error("/job/tags", detail)

@@ -10,8 +10,9 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from dataclasses import dataclass
-from typing import Any
+from typing import Annotated, Any
 
+import msgspec
 from aiohttp import web
 
 from cluster.actors.payloads.encryption_envelopes import MARK, escape_plaintext
@@ -76,7 +77,7 @@ from cluster.machine.jobs import lifecycle
 from quorate.wire.base import Page
 from quorate.wire.hooks import HookDelivery, HookRequest, HookView
 from quorate.wire.parsing.encoded_attributes import HOOK_TAG
-from quorate.wire.parsing.job_fields import AddressName
+from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, AddressName
 from quorate.wire.parsing.substitute_secrets_in_urls import OWN_REFERENCE, fill_secrets_in_text
 
 # How long deliveries are deduplicated. Senders retry for at most three days.
@@ -87,6 +88,10 @@ REFUSAL_PREFIX = "this delivery is refused: "
 INLINE_BYTES_MAX = 64 << 10  # Larger bodies are checked and parsed in a thread.
 
 routes = Routes("hooks")
+# The name must fit into the tag that each job gets.
+NewName = Annotated[
+    AddressName, msgspec.Meta(min_length=1, max_length=LABEL_CHARACTERS_MAX - len(HOOK_TAG))
+]
 ITEM_ROUTE: dict[str, Any] = {"path": "/v1/hooks/{name}", "path_parameters": {"name": AddressName}}
 
 
@@ -131,7 +136,13 @@ async def get_hook(call: ApiRequest[None, ReadQuery]) -> HookView:
     return _answer(call, row_named_in_url(call, hooks(call.services.raft.state)))
 
 
-@routes.add("PUT", summary="Create or replace a hook", need=OPERATE_TENANT, **ITEM_ROUTE)
+@routes.add(
+    "PUT",
+    summary="Create or replace a hook",
+    need=OPERATE_TENANT,
+    path=ITEM_ROUTE["path"],
+    path_parameters={"name": NewName},
+)
 async def put_hook(call: ApiRequest[HookRequest, Query]) -> HookView:
     request, name, services = call.body, with_tenant(call.path("name")), call.services
     table = hooks(services.raft.state)
