@@ -32,6 +32,7 @@ from cluster.machine.jobs.commands import CancelWithoutCleanUp
 from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group, extra_of
 from cluster.machine.jobs.keys import unique_and_idempotency_keys
 from cluster.machine.jobs.keys.in_order_and_debounce import replace_waiting_job, submit_in_order
+from cluster.machine.jobs.keys.key_table import UniqueRecord
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import form_in_use
 from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.jobs.storage.rows import shared_number
@@ -139,12 +140,15 @@ def _create_one_unique(
     )
     job_id = create_group(state, single_job, effects)[0]
     if key:
-        job = state.mutable_job(job_id)
+        job = state.tables.jobs.row(job_id)
         assert job is not None
         extra = extra_of(job)
         extra.unique_key, extra.unique_ttl_ms = key, shared_number(group.unique_ttl_ms)
         job_id = job.id  # The side tables then share this object.
-        unique_and_idempotency_keys.acquire_unique(state, key, job_id)
+        if unique_record is None:
+            state.tables.uniques.add(key, UniqueRecord(job_id, 0))
+        else:
+            unique_and_idempotency_keys.acquire_unique(state, key, job_id)
     return job_id
 
 

@@ -208,6 +208,10 @@ class KeyTable(Generic[R]):
             self._discard_packed(key)
         self.plain[key] = record
 
+    def add(self, key: str, record: R) -> None:
+        """Store a plain key that `get` has just not found, without searching the pages again."""
+        self.plain[key] = record
+
     def __delitem__(self, key: str) -> None:
         if self.plain.pop(key, None) is None:
             self._discard_packed(key)
