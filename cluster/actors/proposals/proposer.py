@@ -24,7 +24,7 @@ from cluster.actors.payloads.command_encryption import PayloadSealer
 from cluster.actors.proposals.audit_context import SIGNER, with_audit_identity
 from cluster.consensus import BUSY, DISK_FULL, ProposalOutcome
 from cluster.machine.command_results import Rejected, Result
-from cluster.machine.commands import Command, SubmitJobs
+from cluster.machine.commands import Command, JobGroup, SubmitJobs
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, level_needed
 from cluster.policy.load_shedding import STAGES, LoadShedder
 from cluster.raft_state import RaftState
@@ -178,7 +178,7 @@ class Proposer:
 
     def propose_lazily(self, lazy: LazyProposals) -> None:
         """Propose like `propose_together`, but build the commands only when their entry is built.
-        The caller must encrypt their payloads."""
+        The caller must encrypt their payloads and check their feature level."""
         self._require_leader_and_capacity()
         deadline = asyncio.get_running_loop().time() + QUEUE_WAIT_S
         self._enqueue(QueuedCommands(lazy, [], [], 0, deadline))
@@ -209,6 +209,11 @@ class Proposer:
             raise Overloaded(
                 "the proposal queue is full: too many commands are waiting to be written to the log"
             )
+
+    def require_known_options(self, group: JobGroup) -> None:
+        """Raise LevelTooLow if these jobs use an option that some member would ignore."""
+        if self._raft.feature_level < HIGHEST_LEVEL:
+            self._require_level([SubmitJobs([group])])
 
     def _require_level(self, commands: Sequence[Command]) -> None:
         """Raise LevelTooLow if a command needs a higher feature level than the cluster has."""

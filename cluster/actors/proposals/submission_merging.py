@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, cast
 
 from msgspec.structs import replace
 
-from cluster.actors.errors import NotLeader, Overloaded
+from cluster.actors.errors import LevelTooLow, NotLeader, Overloaded
 from cluster.actors.proposals.proposer import (
     IDEMPOTENCY_RECORD,
     FutureCallback,
@@ -27,6 +27,7 @@ from cluster.actors.proposals.proposer import (
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import Command, JobGroup, SubmitJobs, SubmitLinked, SubmitMixed
 from cluster.machine.durable.step_journal import AdvanceFunctions
+from cluster.machine.feature_level_support import FIELD_LEVELS
 from cluster.machine.jobs.description_and_metadata import NoteJobs
 from cluster.machine.jobs.keys.limit_key_table import KeyCommand
 from cluster.machine.jobs.links.commands import SubmitDated
@@ -38,6 +39,7 @@ MERGED_JOBS_MAX = 500
 MERGED_BYTES_MAX = 256 << 10
 WAITING_BYTES_MAX = 64 << 20
 MERGEABLE_JOBS_MAX = 20
+HAS_LATER_OPTIONS = any(name.startswith(("JobSpec.", "RetrySpec.")) for name in FIELD_LEVELS)
 
 
 def is_mergeable(group: JobGroup) -> bool:
@@ -68,6 +70,8 @@ class SubmissionBatcher:
     def submit(self, group: JobGroup) -> asyncio.Future[Submitted | Rejected]:
         """Submit a group in a shared command. Errors are the same as for `Proposer.propose`."""
         assert is_mergeable(group)
+        if HAS_LATER_OPTIONS:
+            self._proposer.require_known_options(group)
         if self._proposer.sealer.is_on:
             group = self._proposer.sealer.group(group)
         merged = self._open_merged
@@ -103,6 +107,8 @@ class SubmissionBatcher:
             or not _is_single(command)
         ):
             return self._submit_separately(command, attachments)
+        if HAS_LATER_OPTIONS:
+            self._proposer.require_known_options(command.groups[0])
         if self._proposer.sealer.is_on:
             command = cast(SubmitJobs, self._proposer.sealer.command(command))
         singles = self._open_singles
@@ -136,7 +142,7 @@ class SubmissionBatcher:
         callback: FutureCallback[Result] = FutureCallback()
         try:
             self._proposer.propose_together([(command, callback), *assignments])
-        except (NotLeader, Overloaded) as error:
+        except (NotLeader, Overloaded, LevelTooLow) as error:
             for _, assignment_callback in assignments:
                 if assignment_callback is not None:
                     assignment_callback.on_failed(error)

@@ -20,6 +20,7 @@ from tenants_rig import Tenants
 
 import quorate
 from cluster.actors.workers.connection_types import AttemptError
+from cluster.machine import feature_level_support as levels
 from cluster.machine import snapshot, views
 from cluster.machine.jobs.links.tables import CALLBACKS
 from cluster.machine.jobs.storage.rows import JobExtra
@@ -328,3 +329,22 @@ async def test_a_copy_keeps_every_field(tmp_path: Path, way: Way, sample: str) -
     async with new_cluster(tmp_path / "copied") as call:
         await way.copy(call, job)
         assert call.newest_job() == expected
+
+
+async def test_a_new_option_is_refused_below_its_level(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The priority stands in for an option that the newest level has added."""
+    monkeypatch.setitem(levels.FIELD_LEVELS, "JobSpec.priority", levels.HIGHEST_LEVEL)
+    monkeypatch.setattr(levels, "_fields_to_check", levels._fields_to_check.__wrapped__)
+    monkeypatch.setattr("cluster.actors.proposals.submission_merging.HAS_LATER_OPTIONS", True)
+    api.node.set_level(levels.HIGHEST_LEVEL - 1)
+    worker, job = await api.worker(slots=1), {"name": "t", "priority": 1}
+    answers = [
+        await api("POST", "/v1/jobs", job),
+        await api("POST", "/v1/jobs", job, Idempotency_Key="k"),
+        await api("POST", "/v1/jobs", job | {"description": "not merged"}),
+    ]
+    assert [answer.code for answer in answers] == ["feature_level"] * 3
+    job_id = await api.submit()
+    assert [str(each.job_id) for each in await worker.take()] == [job_id]
