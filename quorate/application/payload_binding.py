@@ -26,11 +26,9 @@ from ..errors import PayloadInvalid, RetryLater
 from ..wire.parsing.encoded_attributes import (
     ARGUMENT_MARKS,
     EXPLICIT_NULL,
+    NAMED_ARGUMENTS,
     NO_PAYLOAD,
     SINGLE_ARGUMENT,
-    argument_mark_of,
-    has_named_arguments,
-    is_single_argument,
 )
 from ..wire.parsing.size_limits import ATTEMPTS_SKIPPED_MIN
 from .context import CURRENT, Context
@@ -110,9 +108,9 @@ def _prefer_single_argument(
     as that argument, and also accepts an object of named arguments."""
 
     def read(raw: bytes) -> dict[str, Any]:
-        if is_single_argument(raw):
+        if raw[:1] != b"{" or raw.startswith(SINGLE_ARGUMENT):
             return as_single(raw)
-        if has_named_arguments(raw):
+        if raw.startswith(NAMED_ARGUMENTS):
             return _decode_named(by_name, raw, (name,))
         if not takes_object:
             fields = _fields_of(raw)
@@ -133,11 +131,11 @@ def _prefer_named_arguments(
     """Returns the decoder for a function whose parameters after the first all have defaults."""
 
     def read(raw: bytes) -> dict[str, Any]:
-        if has_named_arguments(raw):
+        if raw.startswith(NAMED_ARGUMENTS):
             return _decode_named(by_name, raw, names)
         if raw in (b"", NO_PAYLOAD):
             return by_name(raw)
-        if is_single_argument(raw):
+        if raw[:1] != b"{" or raw.startswith(SINGLE_ARGUMENT):
             return as_single(raw)
         try:
             return by_name(raw)
@@ -154,10 +152,10 @@ def _names_only(by_name: ArgumentDecoder, names: Sequence[str]) -> ArgumentDecod
     """Returns the decoder for a function whose arguments must come by name."""
 
     def read(raw: bytes) -> dict[str, Any]:
-        if has_named_arguments(raw):
+        if raw.startswith(NAMED_ARGUMENTS):
             return _decode_named(by_name, raw, names)
         # The object is one argument, whatever its fields are called.
-        if argument_mark_of(raw) == SINGLE_ARGUMENT:
+        if raw.startswith(SINGLE_ARGUMENT):
             raise PayloadInvalid(
                 "the job was submitted with one argument, but the function needs "
                 f"{', '.join(names)}: pass these by name"
@@ -257,7 +255,7 @@ def _without_ended_job(raw: bytes) -> bytes:
 
 def _bind_nothing(raw: bytes) -> dict[str, Any]:
     if raw in (b"", NO_PAYLOAD, EXPLICIT_NULL, b"{}") or (
-        argument_mark_of(raw) in ARGUMENT_MARKS and not _fields_of(raw)
+        raw.startswith(ARGUMENT_MARKS) and not _fields_of(raw)
     ):
         return {}
     if _without_ended_job(raw) == b"{}":
@@ -268,12 +266,12 @@ def _bind_nothing(raw: bytes) -> dict[str, Any]:
 def _read_nothing(raw: bytes) -> dict[str, Any]:
     """Decodes the payload for a function without parameters. A single value may be meant for a
     newer release that has a parameter, so it defers the job."""
-    if has_named_arguments(raw):
+    if raw.startswith(NAMED_ARGUMENTS):
         return _decode_named(_bind_nothing, raw, ())
     try:
         return _bind_nothing(raw)
     except PayloadInvalid as error:
-        if is_single_argument(raw):
+        if raw[:1] != b"{" or raw.startswith(SINGLE_ARGUMENT):
             _defer("no argument", error)
         raise
 
