@@ -39,15 +39,6 @@ def argument_mark_of(text: bytes) -> bytes:
     return text[:MARK_BYTES] if text[:MARK_BYTES] in ARGUMENT_MARKS else b"{"
 
 
-def is_single_argument(text: bytes) -> bool:
-    """Returns whether the payload is not an object, or is an object marked as the only argument."""
-    return text[:1] != b"{" or text[:MARK_BYTES] == SINGLE_ARGUMENT
-
-
-def has_named_arguments(text: bytes) -> bool:
-    return text[:MARK_BYTES] == NAMED_ARGUMENTS
-
-
 # -- payload: trace context ------------------------------------------------------------------------
 # The trace context follows the JSON as spaces and tabs.
 
