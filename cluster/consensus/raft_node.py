@@ -642,6 +642,18 @@ class Consensus:
             self._is_scheduled = True
             self._loop.call_soon(self._run)
 
+    def pause_applying(self, until: asyncio.Future[None]) -> None:
+        """Apply no further entries until the future is done. Replication and elections go on."""
+        if (core := self._core) is None:
+            return
+
+        def resume(_: object) -> None:
+            core.applier.is_paused = False
+            self.wake()
+
+        core.applier.is_paused = True
+        until.add_done_callback(resume)
+
     def _on_network_event(self) -> None:
         core = None if self._is_scheduled or self._stopped else self._core
         # Do a full run, unless one is scheduled or the fast path handles the message.

@@ -298,7 +298,9 @@ class RaftCore:
         can_append_more = queued and self.intake_open and not self.membership.is_incarnation_pending
         applied = engine.applied_index
         has_more = can_append_more or (
-            applied < self.appliable() and journal.is_entry_in_memory(applied + 1)
+            applied < self.appliable()
+            and journal.is_entry_in_memory(applied + 1)
+            and (self.applier.is_mid_entry or not self.applier.is_paused)
         )
         if has_more:
             self._wake()

@@ -6,6 +6,8 @@ returns: first from the buffer, then from the file. A crash loses unsynced rows,
 truncated only up to the index that `flushed` confirmed, so an idempotent replay restores them.
 
 The writer splits a backlog into small transactions, and makes room in the disk budget before each.
+If it lags behind, the node applies entries more slowly (`on_lag`).
+
 While it cannot write, rows accumulate in memory up to a limit. Beyond it, rows are dropped with a
 critical log message and `flushed` raises, so that the log keeps the entries that the history is
 missing. A restart replays those entries, or `fetch_dropped` has the peers supply their rows.
@@ -62,6 +64,8 @@ BATCH_ROWS = 8192  # the writer stops waiting at this many rows
 BUFFER_ROWS_MAX = 500_000
 BUFFER_BYTES_MAX = 256 << 20  # counted only while writing fails or has to make room
 BUFFER_MEMORY_DIVISOR = 4  # The buffer also stays within this part of the memory limit.
+LAG_CHECK_ROWS = 64  # During a write, the buffer is measured each time it has grown by this much.
+LAG_SECONDS_MAX = 1.0  # A write that hangs must not stop the node.
 RETRY_SECONDS = 1.0  # after a failed write
 ID_MAX = (1 << 63) - 1
 
@@ -116,6 +120,9 @@ class History:
         self._events_writing: list[ScheduleEventRecord] = []
         self._waiters: list[_Waiter] = []
         self._gap_listeners: list[Callable[[], None]] = []
+        # Gets a future when the buffer is full. No rows should be added until that is done.
+        self.on_lag: Callable[[asyncio.Future[None]], object] = lambda caught_up: None
+        self._caught_up: asyncio.Future[None] | None = None
         self._replaying = False  # the buffer has rows that the file may hold already
         self._closing = False
         self._failing = False
@@ -146,6 +153,18 @@ class History:
             buffer.add(index, finished)
             if is_first or buffer.rows >= BATCH_ROWS:
                 self._changed.notify()
+            if self._writing.rows and buffer.rows >= buffer.check_at:
+                self._check_lag()
+
+    def _check_lag(self) -> None:
+        """Calls `on_lag` if the buffer has filled during one write. The caller holds the lock."""
+        if self._buffer.size() < self.pruner.retention.budgets.cold_memory_bytes or self._failing:
+            self._buffer.check_at = self._buffer.rows + LAG_CHECK_ROWS
+        elif self._caught_up is None or self._caught_up.done():
+            loop = asyncio.get_running_loop()
+            self._caught_up = loop.create_future()
+            loop.call_later(LAG_SECONDS_MAX, self._caught_up.cancel)
+            self.on_lag(self._caught_up)
 
     def add_schedule_events(self, index: int, events: Sequence[ScheduleEventRecord]) -> None:
         """Buffers the schedule events of log entry `index`. Never blocks and never raises."""
@@ -515,12 +534,16 @@ class History:
                 replaying, self._replaying = self._replaying, False
                 waiters, self._waiters = waiters + self._waiters, []
                 self._writing, self._buffer = self._buffer, WriteBuffer()
+                if (caught_up := self._caught_up) is not None:
+                    self._caught_up = None
+                    _resolve_waiter(caught_up.get_loop(), caught_up, None)
                 self._events_writing, self._events = self._events, []
                 missing = self._missing
                 missing.writing, missing.unwritten = missing.unwritten, []
                 progress = self._index_added, missing.complete_to
             try:
-                self._write(*progress, replaying, durable=bool(waiters) or closing)
+                with self._maintenance.giving_way():
+                    self._write(*progress, replaying, durable=bool(waiters) or closing)
                 error: Exception | None = None
             except Exception as caught:
                 error = caught
@@ -553,7 +576,8 @@ class History:
         )
 
     def _is_urgent(self) -> bool:
-        return bool(self._buffer.rows >= BATCH_ROWS or self._waiters or self._closing)
+        is_full = self._buffer.rows >= BATCH_ROWS or self._caught_up is not None
+        return bool(is_full or self._waiters or self._closing)
 
     def _write(self, index_last: int, complete_to: int, replaying: bool, *, durable: bool) -> None:
         events, missing = self._events_writing, self._missing
@@ -682,6 +706,7 @@ class WriteBuffer:
         self.rows = sum(len(finished) for _, finished in self.batches)
         self._by_id: dict[int, tuple[int, Finished]] = {}  # covers the first `_indexed` lists
         self._indexed = 0
+        self.check_at = LAG_CHECK_ROWS  # the number of rows at which `add` looks for lag
         self._size = self._sized = 0  # the bytes of the first `_sized` lists
 
     def add(self, index: int, finished: Sequence[Finished]) -> None:

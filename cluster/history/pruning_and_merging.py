@@ -2,8 +2,8 @@
 
 The work runs in its own thread, in steps of a few milliseconds with a pause after each, so that it
 never delays the event loop or the writer for long. While the history exceeds its disk budget,
-pruning does not pause. The budget does not depend on this thread's pace: every thread that adds
-jobs calls `make_room` first, which runs the pruning steps itself until the write fits.
+pruning pauses only for the writer. The budget does not depend on this thread's pace: every thread
+that adds jobs calls `make_room` first, which runs the pruning steps itself until the write fits.
 """
 
 from __future__ import annotations
@@ -64,7 +64,8 @@ class HistoryMaintenance:
         self.all_readers: Callable[[], Sequence[HistoryDatabase]] = lambda: [self.reader]
         self._step_lock, self._next_in_line = threading.Lock(), threading.Lock()
         self._must_reopen = False
-        self._wakeup = threading.Event()
+        self._wakeup, self._writer_is_idle = threading.Event(), threading.Event()
+        self._writer_is_idle.set()
         self._merging: Iterator[None] | None = None
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._run, name="history-upkeep", daemon=True)
@@ -86,6 +87,16 @@ class HistoryMaintenance:
         """Has the budget checked now if the history is close to it. Safe from any thread."""
         if self._is_near_budget():
             self._wakeup.set()
+
+    @contextmanager
+    def giving_way(self) -> Iterator[None]:
+        """Slows pruning down during a write. The journal grows until the write has ended, which
+        shrinks the budget. Pruning that delayed the write would thus cause ever more pruning."""
+        self._writer_is_idle.clear()
+        try:
+            yield
+        finally:
+            self._writer_is_idle.set()
 
     def has_room(self) -> bool:
         """Returns whether one more write fits. Raises HistoryError."""
@@ -256,7 +267,10 @@ class HistoryMaintenance:
         while not self._closing.is_set():
             self.pruner.trim_kept_log()
             left_s = end_s - time.monotonic()
-            if left_s <= 0 or self._is_pressed or self._needs_room():
+            if self._is_pressed or self._needs_room():
+                self._writer_is_idle.wait(BUDGET_CHECK_SECONDS)
+                return True
+            if left_s <= 0:
                 return True
             self._wakeup.wait(min(left_s, BUDGET_CHECK_SECONDS))
             self._wakeup.clear()

@@ -18,7 +18,7 @@ from history_rig import job, lot, tidy
 
 from chaos.live.testbed import NotPossibleError, _small_disk
 from cluster.clock import ManualClock
-from cluster.history import History, HistoryError, pruning_and_merging
+from cluster.history import History, HistoryError, background_writer, pruning_and_merging
 from cluster.history.retention.file_space import allocated_bytes
 from cluster.history.retention.policy import DAY_MS, Retention
 from cluster.history.retention.startup import prepare_file
@@ -236,6 +236,32 @@ async def test_jobs_that_do_not_fit_in_memory_are_fetched_later(
         message = await peer.history.exchange.next_message(codec, start, site.index, 0)
         start = (await site.history.exchange.store_message(codec, start, message)).end
     await peer.history.close()
+    await site.history.flushed(site.index)
+    assert await site.ids() == [*range(1, site.last_id + 1)]
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+async def test_a_slow_writer_holds_new_rows_back_for_a_limited_time(
+    site: Site, hangs: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(background_writer, "LAG_SECONDS_MAX", 0 if hangs else 600)
+    site.retention.budgets.memory_limit = 64 * MIB
+    lags, is_writing, may_write = [], threading.Event(), threading.Event()
+    site.history.on_lag = lags.append
+    monkeypatch.setattr(
+        site.history._maintenance, "has_room", lambda: is_writing.set() or may_write.wait(60)
+    )
+    site.burst(1)
+    assert await asyncio.to_thread(is_writing.wait, 60)
+    site.burst(1)
+    assert not lags
+    site.burst(4)
+    site.burst(1)
+    assert [each.done() for each in lags] == [False]
+    if not hangs:
+        may_write.set()
+    await asyncio.wait(lags)
+    may_write.set()
     await site.history.flushed(site.index)
     assert await site.ids() == [*range(1, site.last_id + 1)]
 

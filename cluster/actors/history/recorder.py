@@ -43,6 +43,7 @@ class HistoryRecorder:
         self._splits: set[int] = set()  # The splits whose other side is being erased.
         self._is_count_scheduled = False  # Whether a count is scheduled.
         self._erase_tasks: set[asyncio.Task[None]] = set()
+        history.on_lag = self._wait_for_writer
         raft.on_effects(self._on_effects)
         raft.on_restored(self._on_restored)
         raft.before_truncation(self._before_truncation)
@@ -52,6 +53,9 @@ class HistoryRecorder:
         known."""
         if self._restored_ms is not None and self._raft.applied_index:
             self._skip_to(self._raft.applied_index)
+
+    def _wait_for_writer(self, caught_up: asyncio.Future[None]) -> None:
+        self._raft.consensus.pause_applying(caught_up)
 
     def _on_restored(self, state: State) -> None:
         self._restored_ms = state.now_ms

@@ -46,6 +46,7 @@ class Applier:
         self._proposals = proposals
         self._counters = counters
         self._guards = guards
+        self.is_paused = False  # No further entry begins.
         self._in_slices = guards.on("apply_slice")
         self._in_progress: tuple[int, ApplyGenerator] | None = (
             None  # the entry that is being applied
@@ -79,6 +80,8 @@ class Applier:
         while index < commit and self._journal.is_entry_in_memory(index + 1):
             command, index, term = self._journal.entry_at(index + 1)
             if self._in_progress is None:
+                if self.is_paused:
+                    return
                 self._in_progress = index, self._apply_entry(command, index)
             steps = self._in_progress[1]
             try:

@@ -102,6 +102,9 @@ class SimConsensus:
     def wake(self) -> None:
         """Does nothing, because simulated work takes no time and never has to yield."""
 
+    def pause_applying(self, until: object) -> None:
+        """Does nothing, because a simulation must not depend on the pace of a thread."""
+
     def _call_later(self, delay_s: float, work: Callable[..., None], *arguments: object) -> None:
         self._ledger.loop.call_later(delay_s, work, *arguments, context=self.context)
 

@@ -56,6 +56,24 @@ def test_the_applier_yields_between_the_steps_of_an_entry(
     assert world.machine.entries == [b"x"]
 
 
+def test_a_pause_lets_the_current_entry_end_and_holds_the_next_back(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    world = World(monkeypatch, tmp_path, peers=(), machine=SlowMachine())
+    world.run()
+    world.pass_time(0.1)
+    for entry in (b"x", b"y"):
+        world.core.propose(entry, lambda outcome, result: None)
+    world.core.run()
+    world.finish_disk()
+    world.core.run()
+    for is_paused, applied in ((True, [b"x"]), (False, [b"x", b"y"])):
+        world.core.applier.is_paused = is_paused
+        for _ in range(3 * STEPS):
+            world.core.run()
+        assert world.machine.entries == applied
+
+
 def test_the_applier_yields_after_a_long_entry_before_it_starts_the_next(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
