@@ -289,6 +289,8 @@ class RaftState:
             while True:
                 if self.state.is_splitting and not self.state.is_split_off:
                     self._announce_split()
+                if self.state.tables.warm.size > self.spiller.generation_bytes:
+                    self.spiller.end_generation(self.state)  # One entry can fill the undo log.
                 yield
                 next(steps)
         except StopIteration as done:
@@ -377,15 +379,14 @@ class RaftState:
             self.consensus.fail_soon(reason)
 
     def snapshot(self) -> Iterator[bytes]:
-        records = self.uncompressed_snapshot()
-        return machine_snapshot.compressed(records) if self.state.level >= LEVEL_13 else records
+        return self.dump(compresses=self.state.level >= LEVEL_13)
 
-    def uncompressed_snapshot(self) -> Iterator[bytes]:
+    def dump(self, *, compresses: bool = False) -> Iterator[bytes]:
         if self._is_broken:
             raise OSError("a scratch file of this node cannot be read")
-        if os.getpid() != self._pid and (allowance := self.copy_allowance()):
-            return machine_snapshot.dump(self.state, partial(encode_in_readers, allowance))
-        return machine_snapshot.dump(self.state)
+        allowance = self.copy_allowance() if os.getpid() != self._pid else 0
+        encode_all = partial(encode_in_readers, allowance) if allowance else None
+        return machine_snapshot.dump(self.state, encode_all, compresses=compresses)
 
     def restore(self, chunks: Iterable[bytes]) -> None:
         self.load(chunks)()()

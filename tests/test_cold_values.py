@@ -210,7 +210,7 @@ async def test_a_compressed_snapshot_is_smaller_and_loads_the_same_state(tmp_pat
     replicas.fail(replicas.submit(40, as_rows=True), retries=False)
     await replicas.settle()
     plain = b"".join(snapshot.dump(replicas.plain))
-    packed = b"".join(snapshot.compressed(snapshot.dump(replicas.state)))
+    packed = b"".join(snapshot.dump(replicas.state, compresses=True))
     assert len(packed) < 0.7 * len(plain)
     assert b"".join(snapshot.dump(snapshot.load([packed]))) == plain
     with pytest.raises(ValueError, match="malformed"):

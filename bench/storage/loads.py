@@ -161,16 +161,25 @@ async def dead_letters(run: Run, count: int) -> None:
     await run.account()
     run.check_peak("until after a backup")
     run.compare("peak memory", run.peak, sizing.memory(run.limit, dead_letters=count, keys=count))
-    replay = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "quorate", "dlq", "replay", "--all", "--nodes", run.cluster.urls),
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=asyncio.subprocess.DEVNULL,
-    )
-    await run.submit(range(count + BATCH, count + 2 * BATCH))
-    run.check(await replay.wait() == 0, "dlq replay --all")
+    await asyncio.gather(_replay_all(run), run.submit(range(count + BATCH, count + 2 * BATCH)))
     await run.submit(range(count + 2 * BATCH, count + 3 * BATCH))
     await run.expect_completed(count + 3 * BATCH)
     run.check_peak("until all are replayed")
+
+
+async def _replay_all(run: Run) -> None:
+    """Repeat `dlq replay --all` for as long as it says that there are more."""
+    command = (sys.executable, "-m", "quorate", "dlq", "replay", "--all", "--json")
+    has_more = True
+    while has_more:
+        replay = await asyncio.create_subprocess_exec(
+            *(*command, "--nodes", run.cluster.urls),
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
+        )
+        output, _ = await replay.communicate()
+        has_more = replay.returncode == 0 and msgspec.json.decode(output)["more"]
+    run.check(replay.returncode == 0, "dlq replay --all")
 
 
 async def events(run: Run, count: int) -> None:

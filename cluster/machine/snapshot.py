@@ -141,7 +141,9 @@ _record_decoders: dict[str, msgspec.msgpack.Decoder[Any]] = {
 RecordEncoder = Callable[[Iterable[object], Callable[[object], bytes]], Iterable[bytes]]
 
 
-def dump(state: State, encode_all: RecordEncoder | None = None) -> Iterator[bytes]:
+def dump(
+    state: State, encode_all: RecordEncoder | None = None, *, compresses: bool = False
+) -> Iterator[bytes]:
     """Yield the encoded state, one record at a time. `encode_all(records, encode)` may do the
     reading of each section."""
     sections = _sections_of(state)
@@ -150,7 +152,7 @@ def dump(state: State, encode_all: RecordEncoder | None = None) -> Iterator[byte
             sections[section] = [_in_parts(table) if is_read_in_parts(table) else _records(table)]
     for section in SECTIONS:
         for records in sections.get(section, ()):
-            encode = partial(_record, section)
+            encode = partial(_compressed_record if compresses else _record, section)
             yield from map(encode, records) if encode_all is None else encode_all(records, encode)
 
 
@@ -214,14 +216,13 @@ def _record(section: str, body: object) -> bytes:
     return _LENGTH.pack(len(encoded)) + encoded
 
 
-def compressed(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the snapshot with its large records compressed. A node keeps several snapshots, and the
-    tracebacks of dead letters shrink to a small part of their size."""
-    for record in _complete_records(chunks):
-        if len(record) >= COMPRESSED_BYTES_MIN:
-            yield _record(COMPRESSED, compress(record, 1))
-        else:
-            yield _LENGTH.pack(len(record)) + record
+def _compressed_record(section: str, body: object) -> bytes:
+    """A node keeps several snapshots, and the tracebacks of dead letters shrink to a small part of
+    their size."""
+    encoded = encode_with_values((section, body))
+    if len(encoded) >= COMPRESSED_BYTES_MIN:
+        return _record(COMPRESSED, compress(encoded, 1))
+    return _LENGTH.pack(len(encoded)) + encoded
 
 
 def _header(state: State) -> tuple[object, ...]:

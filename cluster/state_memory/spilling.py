@@ -27,6 +27,7 @@ from msgspec.structs import force_setattr, replace
 from cluster.machine.base.cold_values import ColdField, WarmRows
 from cluster.machine.cold_fields import all_fields, take_warm_fields
 from cluster.machine.durable.step_journal import Record
+from cluster.machine.jobs.storage.rows import shared_number
 from cluster.machine.shared_value_types import Attempt, text_length
 from cluster.machine.state import State
 from cluster.utils.fast_zlib import compress, decompress
@@ -52,7 +53,7 @@ class _SpilledObject:
     __slots__ = ("_length", "stored")
 
     def __init__(self, stored: SpilledBytes, length: int) -> None:
-        self.stored, self._length = stored, length
+        self.stored, self._length = stored, shared_number(length)
         hide_from_collector(self)
 
     def __len__(self) -> int:
@@ -83,7 +84,7 @@ class SpilledAttempts(_SpilledObject, Sequence[Attempt]):
 
     def __init__(self, stored: SpilledBytes, attempts: list[Attempt]) -> None:
         super().__init__(stored, len(attempts))
-        self.text_length = text_length(attempts)
+        self.text_length = shared_number(text_length(attempts))
 
     def __iter__(self) -> Iterator[Attempt]:
         yield from _decode_attempts(self.read_for_encoding())
@@ -253,7 +254,10 @@ class Spiller:
     def end_generation(self, state: State) -> None:
         """Call this on the event loop when `WarmRows.size` has reached `generation_bytes`."""
         warm = state.tables.warm
+        is_oversized = warm.size > 2 * self.generation_bytes + BYTES_PER_BATCH
         warm.generations.append((warm.size, take_warm_fields(state)))
+        if is_oversized:  # It must not wait for another generation, which may never come.
+            warm.generations.append((0, iter(())))
         if not self._is_failing:
             try:  # A replay can be faster than the disk.
                 self._write_now(warm, self._generations_max)

@@ -11,7 +11,8 @@ from __future__ import annotations
 import contextlib
 import ctypes
 
-M_ARENA_MAX = -8  # malloc.h
+M_MMAP_THRESHOLD, M_ARENA_MAX = -3, -8  # malloc.h
+MAPPED_BYTES_MIN = 128 << 10
 _malloc_trim = getattr(ctypes.CDLL(None), "malloc_trim", None)  # A fork must not call the loader.
 
 
@@ -19,6 +20,13 @@ def share_one_heap() -> None:
     """Limit glibc to one arena. Call this before starting threads. Other C libraries ignore it."""
     with contextlib.suppress(OSError, AttributeError):
         ctypes.CDLL(None).mallopt(M_ARENA_MAX, 1)
+
+
+def map_large_blocks() -> None:
+    """Keep large blocks out of the heap from now on. There they leave holes of tens of MiB. Mapping
+    them costs page faults, so only a node that is short of memory does so."""
+    with contextlib.suppress(OSError, AttributeError):
+        ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, MAPPED_BYTES_MIN)
 
 
 def release_free_pages() -> None:

@@ -25,6 +25,7 @@ LARGE_BYTES = 64 << 10  # Smaller requests skip the memory check.
 WORK_FACTOR, RETAINED_FACTOR = 6, 2
 QUEUE_JOB_BYTES = 512  # At this rate, a full queue of the smallest jobs takes half of the memory.
 CHECK_SHARE = 0.01  # Memory is measured at once after admitting this share of the limit.
+SMALL_HEADROOM_BYTES = 256 << 20  # With less room than this, holes in the heap matter.
 CHECK_FACTOR = 50  # Walking the heap may take at most 1/50 of the time.
 
 
@@ -93,6 +94,8 @@ class Vitals:
     def _check_all(self) -> None:
         self._fork_bytes = memory.fork_bytes() if self.copy_allowance() else 0
         self.check()
+        if 0 < self.memory.limit < self.memory.used + SMALL_HEADROOM_BYTES:
+            malloc_tuning.map_large_blocks()
         self.budgets.measure()
         if (on_measured := self.on_measured) is not None:
             with suppress(RuntimeError):  # The event loop was closed without stopping the node.

@@ -39,9 +39,7 @@ async def used_files(
         if not child:
             wanted = {each.encode() for each in files}
             run_child(
-                lambda: _write_result(
-                    _scan(raft.uncompressed_snapshot(), decrypt, wanted, parent), writer
-                ),
+                lambda: _write_result(_scan(raft.dump(), decrypt, wanted, parent), writer),
                 writer,
             )
     finally:

@@ -93,7 +93,7 @@ def _leaf_size(value: object) -> Size | None:
     if isinstance(value, SpilledBytes):
         return Size(_allocated(value) + _allocated(1 << 40), len(value), len(value))
     if isinstance(value, SpilledText | SpilledAttempts):
-        memory = _allocated(value) + _allocated(value.stored) + 2 * _allocated(1 << 40)
+        memory = _allocated(value) + _allocated(value.stored) + _allocated(1 << 40)
         return Size(memory, len(value.stored), len(value.stored))  # A snapshot compresses it too.
     return Size() if isinstance(value, Enum) or callable(value) else None
 

@@ -410,6 +410,7 @@ logger = logging.getLogger("quorate.consensus.spilling")
 ENTRY_BYTES_MIN = 512  # Smaller entries stay in memory.
 # The newest entries stay in memory, because followers will need them soon.
 RESIDENT_BYTES = 8 << 20
+RESIDENT_DIVISOR = 16  # On a small node they get only this part of the log's memory.
 STEP_BYTES = 4 << 20  # The log grows by this much between two writes.
 RETRY_AFTER_S = 10.0
 READ_BYTES, READ_ENTRIES = 4 << 20, 10_000  # The most that is read back at a time.
@@ -472,6 +473,10 @@ class LogSpiller:
     def __init__(self, scratch: ScratchFiles, machine: object, memory_bytes: int = 0) -> None:
         """Entries are spilled if the machine spills, or if the log exceeds `memory_bytes`."""
         self._memory_bytes = memory_bytes
+        self._resident_bytes = min(
+            memory_bytes // RESIDENT_DIVISOR or RESIDENT_BYTES, RESIDENT_BYTES
+        )
+        self._step_bytes = min(self._resident_bytes // 2, STEP_BYTES)
         self._scratch = scratch
         self._machine = machine if isinstance(machine, SpillsToDisk) else None
         self._added_bytes = 0  # The journal's `added_bytes` at the last write.
@@ -500,7 +505,7 @@ class LogSpiller:
             entries[position] = (command, *entries[position][1:])  # type: ignore[assignment]
 
     def is_due(self, journal: Journal) -> bool:
-        if self._is_writing or journal.added_bytes - self._added_bytes < STEP_BYTES:
+        if self._is_writing or journal.added_bytes - self._added_bytes < self._step_bytes:
             return False
         is_wanted = self._machine is not None and self._machine.has_state_on_disk()
         is_large = 0 < self._memory_bytes < journal.memory_bytes
@@ -512,7 +517,7 @@ class LogSpiller:
 
     async def _spill(self, journal: Journal, offload: Offload) -> None:
         try:
-            if entries := journal.old_entries(RESIDENT_BYTES):
+            if entries := journal.old_entries(self._resident_bytes):
                 written = await offload(lambda: self._scratch.write([e[0] for e in entries]))
                 journal.note_spilled(entries, written)
         except OSError as error:

@@ -30,6 +30,21 @@ class DictRecords:
             yield from self.records_of(rows)
 
 
+@dataclass(frozen=True)
+class SortedKeyPages(Sequence[dict[Any, None]]):
+    """The keys of a `SortedDict` in order, for `DictRecords`. It touches a key only when that is
+    read, because a fork copies each page of memory that it touches."""
+
+    table: Any
+
+    def __len__(self) -> int:
+        return len(range(0, len(self.table), ROWS_PER_RECORD))
+
+    def __getitem__(self, page: Any) -> Any:
+        start = range(0, len(self.table), ROWS_PER_RECORD)[page]
+        return dict.fromkeys(self.table.islice(start, start + ROWS_PER_RECORD))
+
+
 def batch_rows(rows: Iterable[Row]) -> Iterator[list[Row]]:
     """Yield the rows in lists of at most `ROWS_PER_RECORD`."""
     iterator = iter(rows)

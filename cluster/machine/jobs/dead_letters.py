@@ -6,7 +6,8 @@ A dead letter keeps its id and side data. A job is never both live and a dead le
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import lru_cache
 from itertools import islice
 from typing import TYPE_CHECKING
 
@@ -15,10 +16,14 @@ from msgspec.structs import replace
 from sortedcontainers import SortedDict
 
 from cluster.machine.base.cold_values import ColdBytes, ColdText, WarmRows
-from cluster.machine.base.feature_levels import LEVEL_10
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_13
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.schedule_timing_types import Count, Id, Ms
-from cluster.machine.base.snapshot_record_splitting import DictRecords, chunks_by_weight
+from cluster.machine.base.snapshot_record_splitting import (
+    DictRecords,
+    SortedKeyPages,
+    chunks_by_weight,
+)
 from cluster.machine.base.yielding_generators import as_yielding
 from cluster.machine.command_results import PerJobCodes, Rejected, Result
 from cluster.machine.durable.steps_kept_on_retry import REFUSE, trim_for_retry, why_not_retryable
@@ -67,6 +72,7 @@ if TYPE_CHECKING:
 LETTERS_PER_YIELD = 500
 REPLAY = lifecycle.transitions("replay")
 REPLAY_LATER = lifecycle.transitions("replay_later")
+_shared_name: Callable[[str], str] = lru_cache(maxsize=256)(str)  # one object for equal names
 
 
 class DeadJob(Struct, gc=False):
@@ -141,6 +147,7 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
 
     def _queue(self, letter: DeadJob) -> None:
         job = letter.job
+        letter.error_type = _shared_name(letter.error_type)
         self.by_queue.setdefault(job.spec_row.spec.queue, {})[job.id] = None
         if job.extra is not None and job.extra.unique_key:
             known = self._by_key.setdefault(job.extra.unique_key, job.id)
@@ -178,9 +185,8 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
 
     def records_in_parts(self) -> DictRecords:
         # The dict's own order is that of the failures, and differs after a restore.
-        by_id = dict.fromkeys(self)
         return DictRecords(
-            [by_id],
+            SortedKeyPages(self),
             lambda ids: map(
                 encode_dead_letters, chunks_by_weight(map(self.__getitem__, ids), dead_letter_bytes)
             ),
@@ -299,15 +305,25 @@ def retry_functions(state: State, command: RetryFunctions, effects: Effects) -> 
 def retry_jobs(state: State, command: RetryJobs, effects: Effects) -> Yielding[Result]:
     codes, undo_log = list[int](), state.tables.undo_log
     undo_log.current_entry_id = command.undo_id
-    for start in range(0, len(command.job_ids), LETTERS_PER_YIELD):
-        if start:
+    for chunk in _replay_chunks(state, command.job_ids):
+        if codes:
             yield
-        chunk = command.job_ids[start : start + LETTERS_PER_YIELD]
         before_image = undo_log.before_replay(state, chunk) if command.undo_id else None
         codes += [_retry_one(state, job_id, command, effects) for job_id in chunk]
         if before_image is not None:
             undo_log.record_replayed(state, before_image)
     return PerJobCodes(codes)
+
+
+def _replay_chunks(state: State, job_ids: list[int]) -> Iterator[list[int]]:
+    """Yield the ids in parts. Each part's tracebacks are read into one page of the undo log."""
+
+    def weight(ids: list[int]) -> int:
+        return dead_letter_bytes(state.tables.undo_log.letters(state, ids))
+
+    for start in range(0, len(job_ids), LETTERS_PER_YIELD):
+        chunk = job_ids[start : start + LETTERS_PER_YIELD]
+        yield from chunks_by_weight(chunk, weight) if state.level >= LEVEL_13 else [chunk]
 
 
 def _retry_one(state: State, job_id: int, command: RetryJobs, effects: Effects) -> int:

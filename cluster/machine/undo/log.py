@@ -259,7 +259,9 @@ class UndoLog:
         if entry is not None:
             size = sum([len(each.value) for row in before_image.functions for each in row.records])
             if state.level >= LEVEL_13:
-                extras = before_image.letters.jobs.extras
+                letters = before_image.letters
+                extras = letters.jobs.extras
+                size += sum(map(len, letters.logs)) + sum(map(len, letters.jobs.payloads))
                 size += sum([text_length(each.attempts) for each in extras if each.attempts])
             if not size and not before_image.functions:
                 return False
