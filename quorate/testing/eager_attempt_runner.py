@@ -63,11 +63,17 @@ def without_loop() -> Iterator[None]:
     """Hides the running event loop inside the block. A worker runs synchronous functions without an
     event loop, and libraries rely on that."""
     loop = asyncio._get_running_loop()
+    # Since Python 3.14, a thread has one current task for all loops. It would block a nested loop.
+    task = None if loop is None else asyncio.current_task(loop)
+    if task is not None:
+        asyncio._leave_task(task.get_loop(), task)
     asyncio._set_running_loop(None)
     try:
         yield
     finally:
         asyncio._set_running_loop(loop)
+        if task is not None:
+            asyncio._enter_task(task.get_loop(), task)
 
 
 class Exited(Exception):
