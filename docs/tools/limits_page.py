@@ -85,7 +85,7 @@ Runs in one rerun of a range of dates | | api.workflows.rerun_and_mark_steps.RUN
 Items in one fan-out | | machine.workflows.step_readiness.ITEMS_MAX
 Jobs of one step at a time | | machine.workflows.advancing.UNFINISHED_ITEMS_MAX
 Result that is passed to a later step | bytes | api.jobs.output_limits.CONSUMED_OUTPUT_BYTES_MAX
-Name of an event | characters | machine.published_event_table.NAME_CHARACTERS_MAX
+Name of an event | characters | wire.parsing.job_fields.LABEL_CHARACTERS_MAX
 Time to live of an event | seconds | wire.events.TTL_SECONDS_MAX
 Event names that are stored at a time | | machine.published_event_table.EVENTS_MAX
 

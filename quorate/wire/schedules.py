@@ -38,14 +38,25 @@ ScheduleId = Annotated[
 ]
 PARALLEL_DEFAULT, PARALLEL_MAX = 10, 1_000
 BackfillOrder = Literal["oldest_first", "newest_first"]
-DateOrTime = Annotated[
-    str,
-    Meta(
+# The pattern is only for the schema. The node parses the text, and so can explain what is wrong.
+_DATE_OR_TIME = (
+    r"[0-9]{4}-(0[1-9]|1[0-2])-(0[1-9]|[12][0-9]|3[01])"
+    r"([Tt ]([01][0-9]|2[0-3]):[0-5][0-9](:[0-5][0-9](\.[0-9]+)?)?"
+    r"([Zz]|[+-]([01][0-9]|2[0-3]):[0-5][0-9]))?"
+)
+
+
+def _date_or_time(pattern: str) -> Meta:
+    return Meta(
         max_length=128,
         description="A date in the schedule's time zone, or an RFC 3339 timestamp.",
         examples=["2026-03-01", "2026-03-01T00:00:00Z"],
-    ),
-]
+        extra_json_schema={"pattern": pattern},
+    )
+
+
+DateOrTime = Annotated[str, _date_or_time(f"^{_DATE_OR_TIME}$")]
+DateOrTimeOrEmpty = Annotated[str, _date_or_time(f"^({_DATE_OR_TIME})?$")]
 GOOD_ID = matches_pattern("id", SCHEDULE_ID, f"{SCHEDULE_ID_RULE}.")
 
 

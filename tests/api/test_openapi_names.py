@@ -55,6 +55,8 @@ def test_two_classes_of_one_name_are_refused() -> None:
     [
         ("get", "/v1/jobs", "description", "\u65e5\u672c", "*"),
         ("get", "/v1/dlq", "description", "* a", "- -"),
+        ("get", "/v1/schedules/{schedule_id}/dates", "from", "2027-01-31", "2027"),
+        ("get", "/v1/schedules/{schedule_id}/dates", "to", "2027-01-31T08:00:00Z", "2027-13-01"),
         ("put", "/v1/templates/{name}/tags/{tag}", "tag", "v2027", "2027"),
     ],
 )

@@ -69,8 +69,8 @@ _DATE = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
 class DatesQuery(ReadQuery, forbid_unknown_fields=True, frozen=True):
     """Both dates are included. `steps` adds the status of each step of a workflow."""
 
-    from_: wire.DateOrTime = field(name="from", default="")
-    to: wire.DateOrTime = ""
+    from_: wire.DateOrTimeOrEmpty = field(name="from", default="")
+    to: wire.DateOrTimeOrEmpty = ""
     status: Literal["", "running", "completed", "failed", "cancelled", "missing", "superseded"] = ""
     steps: bool = False
     limit: Annotated[int, Meta(ge=1, le=1_000)] = 100
