@@ -72,7 +72,8 @@ def missed_deadline(state: State, row: ScheduleRow, seconds: float, now_ms: int)
     if ledger.last_failure is not None and not ledger.covering(ledger.last_failure.nominal_ms):
         known.append(ledger.last_failure)
     known = [e for e in known if (e.start_ms if e.is_range else e.nominal_ms) < until_ms]
-    known = sorted((each for each in known if each.nominal_ms > row.created_ms), key=by_time)
+    since_ms = min(row.created_ms, from_ms)  # Older dates were backfilled, and never due.
+    known = sorted((each for each in known if each.nominal_ms >= since_ms), key=by_time)
     clock = f"{int(seconds) // 3600:02}:{int(seconds) // 60 % 60:02}"
     for each in [each for each in known if each.nominal_ms >= from_ms] or known[-1:]:
         if each.state != lifecycle.COMPLETED:

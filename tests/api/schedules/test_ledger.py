@@ -1,11 +1,13 @@
 """The ledger of a schedule's intervals, through the API and as alerts read it."""
 
 from datetime import timedelta
+from unittest.mock import Mock
 
 import pytest
 from test_api_schedule_changes import DAY, DAYS, JOB, ONE_STEP, backfill
 from test_api_schedule_workflows import MARCH, X, complete, copy_of, day, fail, fire, store, take
 
+from cluster.actors.alerts.evaluator import AlertEvaluator
 from cluster.actors.alerts.schedule_health import failed_intervals, missed_deadline, without_cause
 from cluster.machine.commands import RaiseLevel
 from cluster.machine.invariants import check_invariants
@@ -253,6 +255,20 @@ async def test_a_date_must_be_done_by_the_next_deadline(api, worker, cron, hours
     for _ in range(3):
         later(api, 24)
         assert "the schedule was paused" in at_seven(api).text
+
+
+async def test_each_deadline_alert_has_its_own_time(api, worker):
+    node = api.node
+    await store(api, ONE_STEP)
+    for name, hour in {"early": 3, "late": 9}.items():
+        alert = {"watch": "deadline", "limit": hour * 3600, "schedule": "*"}
+        assert (await api("PUT", f"/v1/alerts/{name}", alert)).status == 200
+    await night(api, worker, fail)
+    evaluator = AlertEvaluator(node.raft, node.proposer, node.wall, node.ready_queues, Mock())
+    for firing in ([], ["early"], ["late", "early"]):
+        await evaluator.evaluate()
+        assert [each["alert"] for each in (await api.get("/v1/incidents"))["items"]] == firing
+        later(api, 5)
 
 
 async def test_a_year_of_missed_seconds_is_one_range(api, worker):

@@ -102,7 +102,8 @@ function Reasons({ runs, timezone, backfill }) {
   const columns = columnsOf(runs, timezone);
   columns.forEach((column, at) => {
     if (!column.run.text) return;
-    if (column.run.text === columns[at - 1]?.run.text) groups.at(-1).unshift(column);
+    const later = columns[at - 1]?.run;
+    if (column.run.text === later?.text && column.run.interval_end === later.interval_start) groups.at(-1).unshift(column);
     else groups.push([column]);
   });
   return groups.length > 0 && html`<ul class="date-reasons" aria-label="Dates that have not succeeded">${groups.map((group) => {
