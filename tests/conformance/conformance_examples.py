@@ -115,6 +115,7 @@ async def failed_workflow(caller: Caller) -> Names:
 async def question(caller: Caller) -> Names:
     names = await running_job(caller)
     to = (await stored("/v1/channels/{name}")(caller))["name"]  # only a channel gives it a link
+    to = to.removeprefix(caller.prefix)  # A function always uses the names of its own tenant.
     move = _filled(MOVE | {"kind": "wait", "wait": 1, "question": QUESTION | {"to": to}}, names)
     moved = await caller.must("POST", "/v1/steps", {"moves": [move]})
     assert not moved["moves"][0].get("code"), moved
@@ -200,8 +201,8 @@ async def hook(caller: Caller) -> Names:
 
 async def pool(caller: Caller) -> Names:
     for _ in range(2):
-        await worker(caller, "pooled")
-    return {}
+        await worker(caller, caller.named("pooled"))
+    return {"pool": f"pool-{caller.named('pooled')}"}
 
 
 async def tagged_template(caller: Caller) -> Names:
@@ -212,7 +213,10 @@ async def tagged_template(caller: Caller) -> Names:
 
 async def declared_task(caller: Caller) -> Names:
     name = caller.new_name()
-    declared = {"queues": [caller.queue], "tasks": {name: {"max_retries": 9}}}
+    declared = {
+        "queues": [caller.queue],
+        "tasks": {name.removeprefix(caller.prefix): {"max_retries": 9}},
+    }
     await caller.must("POST", "/v1/tasks", declared)
     return {"name": name}
 
@@ -269,7 +273,13 @@ DECLARED = {"queues": ["{queue}"], "tasks": {"{name}": {"on_failure": {**JOB, "p
 FLOW = {"name": "w", "steps": [{"id": "a", **JOB}]}
 FLOWS = (
     {"name": "w", "steps": [{"id": "a", **JOB, "each": ["item"]}]},
-    {"name": "w", "steps": [{"id": "a", "wait_for": {"event": "never"}}, {"id": "b", **JOB}]},
+    {
+        "name": "w",
+        "steps": [
+            {"id": "a", "queue": "{queue}", "wait_for": {"event": "{name}"}},
+            {"id": "b", **JOB},
+        ],
+    },
     {"name": "w", "steps": [{"id": "a", "workflow": [{"id": "b", **JOB}]}]},
 )
 EXAMPLES: dict[str, Example] = {
@@ -323,7 +333,7 @@ EXAMPLES: dict[str, Example] = {
     "POST /v1/workers": Example(body={"tasks": ["idle"], "queues": ["{queue}"]}),
     "POST /v1/tasks": Example(body=DECLARED),
     "DELETE /v1/tasks/{name}/options": Example(declared_task),
-    "POST /v1/workers/release": Example(pool, {"pool": "pool-pooled", "count": 1}),
+    "POST /v1/workers/release": Example(pool, {"pool": "{pool}", "count": 1}),
     "POST /v1/workflows": Example(body=FLOW, variants=FLOWS),
     "POST /v1/workflows/{workflow_id}/retry": Example(failed_workflow),
     "POST /v1/workflows/{workflow_id}/rerun": Example(failed_workflow, {"steps": ["a"]}),

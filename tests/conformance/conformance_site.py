@@ -142,6 +142,12 @@ class Site:
             caller.key, caller.job_tenant = self.admin.key, name
         return caller
 
+    async def remove_shared_workers(self) -> None:
+        """Removes the workers if their API key has no tenant, because they would block a split."""
+        if self.way in ("no tenant", "inside a job"):
+            for worker in (await self.admin.must("GET", "/v1/workers?limit=500"))["items"]:
+                await self.admin.must("DELETE", f"/v1/workers/{worker['id']}")
+
     async def split(self, tenant: str) -> Node:
         """Moves a tenant into a new cell, and returns that cell's node."""
         old = self.node

@@ -48,4 +48,5 @@ async def test_the_rows_of_every_table_are_counted(site: Site) -> None:
         )
         assert after.memory >= before.memory + 32 * len(tables[section]), section
     await site.node.account.measure()
+    caller = await site.caller(tenant=ENCRYPTED)
     assert (await caller.request("GET", "/v1/cluster")).json.get("storage") is None

@@ -330,6 +330,7 @@ async def restore_backup(site: Site) -> None:
 
 
 async def split_off(site: Site) -> None:
+    await site.remove_shared_workers()
     site.node = await site.split(ENCRYPTED)
 
 

@@ -14,6 +14,7 @@ from conformance_site import ENCRYPTED, WAYS, Answer, Caller, Site, running_site
 from msgspec.structs import replace
 
 from cluster.machine import invariants
+from cluster.machine.jobs.keys.key_table import BUFFER_WEIGHT
 from cluster.node import Node
 
 Use = Callable[[Caller, str], Awaitable[str]]  # returns the id of what the key leads to
@@ -215,3 +216,12 @@ async def test_keys_from_before_the_level_was_raised_still_match(tmp_path: Path)
         blue = await site.tenant("blue", "no tenant")
         for use, _, key in cases[: -len(callers)]:
             assert await use(blue, key) not in before
+
+
+async def test_packed_keys_of_another_api_key_match(site: Site) -> None:
+    caller = await limited(site, "", "mail")
+    jobs = [job(caller, unique_key=f"k{number}") for number in range(BUFFER_WEIGHT)]
+    ids = (await caller.must("POST", "/v1/jobs/batch", jobs))["ids"]
+    await caller.must("POST", "/v1/jobs/cancel", {"ids": ids})
+    assert site.node.raft.state.tables.uniques.pages
+    assert await unique(site.admin, "k7") == ids[7]

@@ -13,6 +13,7 @@ import zlib
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 from conformance_examples import (
@@ -76,11 +77,24 @@ async def say_everywhere(caller: Caller, only: str = "") -> tuple[dict[bytes, st
                 continue
             marker = f"mark{next(caller.site.numbers):04}x"
             body = json.loads(json.dumps(field.body).replace(PLACEHOLDER, marker))
-            request = await prepared(route, caller, body)
+            request = await prepared(route, caller, _in_queue(body) if caller.prefix else body)
             if succeeded(answer := await request.send(caller)):
                 places[marker.encode()] = place
                 done.append(request._replace(names=request.names | _ids_in(route, answer.raw)))
     return places, done
+
+
+def _in_queue(value: Any, field: str = "") -> Any:
+    """Gives each nested job a queue. For a key without a tenant, `default` is no tenant's."""
+    if isinstance(value, list):
+        return [_in_queue(each, "step" if field in ("steps", "workflow") else "") for each in value]
+    if not isinstance(value, dict):
+        return value
+    is_job = (
+        field in ("job", "step", "on_success", "on_failure", "undo") and "workflow" not in value
+    )
+    inner = {name: _in_queue(each, name) for name, each in value.items()}
+    return {"queue": "{queue}", **inner} if is_job else inner
 
 
 def _ids_in(route: str, answer: bytes) -> dict[str, str]:

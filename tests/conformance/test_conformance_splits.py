@@ -45,6 +45,9 @@ async def split_faults(site: Site) -> list[str]:
     for caller in callers:
         await use_everything(caller)
         await dead_job(caller)
+    await site.remove_shared_workers()
+    if site.way == "no tenant":  # Its lists would show both tenants.
+        callers = [await site.caller(tenant=each) for each in (ENCRYPTED, STAYING)]
     before = [await lists_of(caller) for caller in callers]
     assert sum(map(bool, before[0].values())) > 12, "the tenant has used too little"
     old, new = site.node, await site.split(ENCRYPTED)

@@ -48,9 +48,9 @@ FILLED_BY: dict[str, list[Filling]] = {
         Filling(
             "POST /v1/keys",
             _small("access.api_keys", "KEYS_MAX", "KEYS_SHARE")
-            | {f"{MACHINE}.access.api_keys.KEYS_SHARE": SHARE + 1},
+            | {f"{MACHINE}.access.api_keys.KEYS_SHARE": SHARE + 2},
         )
-    ],  # each tenant has its admin's key
+    ],  # each tenant has one or two admin keys
     "controls": [
         Filling(route, _small("queue_and_task_controls", "CONTROLS_MAX", "CONTROLS_SHARE"))
         for route in ("POST /v1/queues/{name}/pause", "POST /v1/tasks/{name}/pause")
@@ -216,6 +216,8 @@ async def share_faults(
 async def test_a_tenant_that_fills_a_table_takes_nothing_from_another(
     site: Site, section: str, filling: Filling, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    if site.way == "no tenant" and section in ("keys", "undo_log"):
+        site.way = "one key"  # These rows belong to their author's tenant, so it needs one.
     require_none(await share_faults(site, section, filling, monkeypatch))
 
 

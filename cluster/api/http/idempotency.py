@@ -47,7 +47,7 @@ def idempotency_key(request: web.Request) -> str:
 
 def _stored_key(services: Services, path: str, client_key: str) -> str:
     """Returns the stored form of a key, which the API keys of one tenant with the same queues
-    share. A response with a new API key is only for its caller."""
+    share."""
 
     def hashed(owner: str) -> str:
         scope = "\n".join((owner, path, client_key))
@@ -55,14 +55,17 @@ def _stored_key(services: Services, path: str, client_key: str) -> str:
 
     principal, state = PRINCIPAL.get(), services.raft.state
     personal = hashed(principal.id + (principal.prefix if principal.shared_key else ""))
-    if state.level < LEVEL_13 or path.startswith("/v1/keys") or personal in state.tables.requests:
+    if state.level < LEVEL_13 or personal in state.tables.requests:
         return personal
     return namespace(principal.tenant, principal.queues) + hashed("")
 
 
-def _audience() -> tuple[str, bool]:
-    """Returns the rights that decide what a response shows."""
-    return PRINCIPAL.get().role, PRINCIPAL.get().sees_payloads
+def _audience(path: str) -> object:
+    """Identifies the callers who may get the same response. A new API key is only for its maker."""
+    principal = PRINCIPAL.get()
+    return (
+        principal.id if path.startswith("/v1/keys") else (principal.role, principal.sees_payloads)
+    )
 
 
 class _CachedResponse(NamedTuple):
@@ -70,7 +73,7 @@ class _CachedResponse(NamedTuple):
 
     fingerprint: int
     expires_ms: int
-    audience: tuple[str, bool]
+    audience: object
     status: int = UNKNOWN
     headers: tuple[tuple[str, str], ...] = ()
     body: bytes = b""
@@ -94,7 +97,7 @@ class IdempotentResponses:
         """Runs `handle` once per idempotency key. A repeat gets the first response again."""
         if not (client_key := idempotency_key(request)):
             return await handle()
-        key = _stored_key(services, request.path, client_key)
+        key, audience = _stored_key(services, request.path, client_key), _audience(request.path)
         while (running := self._running.get(key)) is not None:
             await running.wait()
         fingerprint = zlib.crc32(body, zlib.crc32(request.rel_url.raw_query_string.encode()))
@@ -102,8 +105,10 @@ class IdempotentResponses:
         key_command = SubmitJobs([], key, fingerprint, ttl_ms)
         self._running[key] = asyncio.Event()
         try:
-            earlier = await self._earlier_response(services, key_command)
-            return await self._handle(services, key_command, handle) if earlier is None else earlier
+            earlier = await self._earlier_response(services, key_command, audience)
+            if earlier is not None:
+                return earlier
+            return await self._handle(services, key_command, audience, handle)
         finally:
             self._running.pop(key).set()
 
@@ -111,13 +116,14 @@ class IdempotentResponses:
         self,
         services: Services,
         key_command: SubmitJobs,
+        audience: object,
         handle: Callable[[], Awaitable[web.Response]],
     ) -> web.Response:
         key = key_command.request_key
         outcome = _CachedResponse(
             key_command.fingerprint,
             services.clock.now_ms() + key_command.request_ttl_ms,
-            _audience(),
+            audience,
         )
         pending = IdempotencyRecord(key_command)
         token = IDEMPOTENCY_RECORD.set(pending)
@@ -144,7 +150,7 @@ class IdempotentResponses:
             IDEMPOTENCY_RECORD.reset(token)
 
     async def _earlier_response(
-        self, services: Services, key_command: SubmitJobs
+        self, services: Services, key_command: SubmitJobs, audience: object
     ) -> web.Response | None:
         """Returns the response to repeat, or None if the request should be handled. Raises
         ProblemError if the request was already applied and its response is gone."""
@@ -157,7 +163,7 @@ class IdempotentResponses:
                 raise problem_from_rejection(Rejected.KEY_MISMATCH)
             if cached.status == REFUSED:
                 return None
-            if cached.status != UNKNOWN and cached.audience == _audience():
+            if cached.status != UNKNOWN and cached.audience == audience:
                 headers = dict(cached.headers) | REPLAYED
                 return web.Response(status=cached.status, headers=headers, body=cached.body)
             # The earlier entry may still be on its way. It is settled once a later one is applied.

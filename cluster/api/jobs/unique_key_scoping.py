@@ -77,18 +77,26 @@ async def _store_keys(services: Services, group: JobGroup, keys: list[str], suff
     has_tenants = bool(state.tables.keys.tenants) or services.data_keys.is_on
     has_both_forms = is_scoped or has_tenants or state.tables.keys.usage.total
     checks_owner = has_tenants and not is_scoped
-    find = table.get if table.packed_count else table.plain.get
-    find_wide = find if has_tenant else table.plain.get
-    for position, key in enumerate(keys):
+    wide_keys = [key + suffix for key in keys]
+    # Without a tenant, only a live holder is checked, so that a repeat does not read the history.
+    holders = table if has_tenant else table.plain
+    has_legacy = table.has_any([*map(earlier.__add__, keys)])
+    if not (
+        has_legacy
+        or "" in keys
+        or (has_both_forms and table.has_any([*map(other.__add__, wide_keys)]))
+        or (checks_owner and any(map(holders.__contains__, wide_keys)))
+    ):
+        keys[:] = map(own.__add__, wide_keys)
+        return
+    for position, (key, wide) in enumerate(zip(keys, wide_keys, strict=True)):
         if not key:
             continue
-        wide = key + suffix
-        if find(earlier + key) and await _is_legacy_key_held(services, earlier + key, group):
+        if has_legacy and await _is_legacy_key_held(services, earlier + key, group):
             keys[position] = earlier + key
-        elif has_both_forms and (find(other + wide) or (checks_owner and find_wide(wide))):
+        elif (checks_owner and wide in holders) or other + wide in table:
             is_wide = await _matches_wide(services, group, wide, is_limited=is_limited)
             keys[position] = wide if is_wide else scope + wide
-            find = table.get  # Keys may have been packed meanwhile.
         else:
             keys[position] = own + wide
 

@@ -156,8 +156,8 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
             elif known != job.id:
                 self._by_key[job.extra.unique_key] = {known, job.id}
 
-    def has_key(self, key: str) -> bool:
-        return key in self._by_key
+    def has_any_key(self, keys: list[str]) -> bool:
+        return not self._by_key.keys().isdisjoint(keys)
 
     def last_of_key(self, key: str, before: int) -> int:
         """Return the newest dead letter with this unique key and an id below `before`, or 0."""

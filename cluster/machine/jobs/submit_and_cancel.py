@@ -33,7 +33,7 @@ from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group, 
 from cluster.machine.jobs.keys import unique_and_idempotency_keys
 from cluster.machine.jobs.keys.in_order_and_debounce import replace_waiting_job, submit_in_order
 from cluster.machine.jobs.keys.key_table import UniqueRecord
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import form_in_use
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import forms_in_use
 from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.jobs.storage.rows import shared_number
 from cluster.machine.state import NO_JOBS, State
@@ -101,12 +101,13 @@ def _create_unique(
     """Create jobs one by one under their unique keys, and append their ids to `ids` (0:
     refused)."""
     assert group.unique_keys is not None
-    queue, has_both_forms = group.spec.queue, bool(state.tables.keys.limited)
-    for count, (key, payload) in enumerate(zip(group.unique_keys, group.payloads, strict=True), 1):
+    keys = group.unique_keys
+    if state.tables.keys.limited:
+        keys = forms_in_use(state, group.spec.queue, keys)
+    for count, (key, payload) in enumerate(zip(keys, group.payloads, strict=True), 1):
         if count % CREATIONS_PER_YIELD == 0:
             yield
-        form = form_in_use(state, queue, key) if has_both_forms and key else key
-        ids.append(_create_one_unique(state, group, form, payload, effects))
+        ids.append(_create_one_unique(state, group, key, payload, effects))
 
 
 def _create_one_unique(

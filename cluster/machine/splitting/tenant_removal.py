@@ -324,7 +324,7 @@ KEPT_SECTIONS = {
         "Each entry has a hash of the previous one, so none can be taken out.",
     ),
     "calendars": "They belong to no tenant, and schedules of both sides may use them.",
-    "requests": "An idempotency key does not name its tenant, holds no payload, and expires.",
+    "requests": "An idempotency key need not name its tenant, holds no payload, and expires.",
 }
 
 

@@ -6,7 +6,9 @@ may spell them out. Store a new attribute in a named field instead of adding an 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from itertools import repeat
+from operator import contains
 from typing import NamedTuple
 
 # -- payload: null and arguments -------------------------------------------------------------------
@@ -182,6 +184,12 @@ def queue_scoped_key(queue: str, key: str) -> str:
 def unique_key_of(queue: str, scoped: str) -> str:
     """Returns a key without the scope that `queue_scoped_key` gave it."""
     return scoped.removeprefix(queue + SCOPE_SEPARATOR)
+
+
+def key_forms(keys: Sequence[str]) -> Iterator[tuple[bool, bool]]:
+    """Yields, for each stored key, whether it may have a scope and whether it may have a task."""
+    has_scope = map(contains, keys, repeat(SCOPE_SEPARATOR))
+    return zip(has_scope, map(contains, keys, repeat("\n")), strict=True)
 
 
 def is_cache_key(stored: str) -> bool:

@@ -86,8 +86,8 @@ class StoppingJobs:
             if not self._by_workflow[row.workflow_id]:
                 del self._by_workflow[row.workflow_id]
 
-    def has_key(self, key: str) -> bool:
-        return key in self._by_key
+    def has_any_key(self, keys: list[str]) -> bool:
+        return not self._by_key.keys().isdisjoint(keys)
 
     def last_of_key(self, key: str, before: int) -> int:
         """Return the newest stopping job with this unique key and an id below `before`, or 0."""

@@ -16,7 +16,7 @@ import zlib
 from array import array
 from bisect import bisect_left, insort
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import cache, partial
 from hashlib import blake2s
 from itertools import chain
@@ -30,6 +30,7 @@ from sortedcontainers import SortedList
 from cluster.machine.base.cold_values import ColdBytes
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.utils.fast_zlib import compress, decompress
+from quorate.wire.parsing.encoded_attributes import key_forms
 
 PAGE_WEIGHT = 128
 BUFFER_WEIGHT = 4 * PAGE_WEIGHT
@@ -126,6 +127,7 @@ class KeyTable(Generic[R]):
         self._index: dict[int, array[int]] = defaultdict(partial(array, "Q"))
         self._by_expiry: Any = ()  # a SortedList of (expires_ms, number), from the first page on
         self._next_number = self._first_new_page = 0
+        self._paged_forms: set[tuple[bool, bool]] = set()  # the `key_forms` of all pages so far
 
     # -- reading ---------------------------------------------------------------------------------
 
@@ -151,6 +153,13 @@ class KeyTable(Generic[R]):
             return self._buffer[key]
         found = self._find(key)
         return None if found is None else found[2]
+
+    def has_any(self, keys: list[str]) -> bool:
+        """Return whether one of the keys is stored. Pages are skipped if none has such a form."""
+        if not (self.plain.keys().isdisjoint(keys) and self._buffer.keys().isdisjoint(keys)):
+            return True
+        may_be_paged = bool(self.pages) and not self._paged_forms.isdisjoint(key_forms(keys))
+        return may_be_paged and any(map(self._find, keys))
 
     def items(self) -> Iterator[tuple[str, R]]:
         """Yield all keys with their records. This reads every page."""
@@ -281,7 +290,8 @@ class KeyTable(Generic[R]):
                 self._add_page(Page(_encode((keys, records)), live, records[0].expires_ms), keys)
                 start, weight = end, 0
 
-    def _add_page(self, page: Page, live_keys: Iterable[str]) -> None:
+    def _add_page(self, page: Page, live_keys: Sequence[str]) -> None:
+        self._paged_forms.update(key_forms(live_keys))
         if not self.pages:
             self._by_expiry = SortedList()
         number, index = self._next_number, self._index

@@ -66,16 +66,23 @@ def form_in_use(state: State, queue: str, key: str) -> str:
     A key is stored with or without its queue, depending on the submitter's API key. Two requests
     that were in flight together may have chosen different forms.
     """
+    return forms_in_use(state, queue, [key])[0]
+
+
+def forms_in_use(state: State, queue: str, keys: list[str]) -> list[str]:
+    """Return `form_in_use` for each key."""
     if state.level < LEVEL_13:
-        return key
-    scope = queue + SCOPE_SEPARATOR
-    other = key.removeprefix(scope) if key.startswith(scope) else scope + key
-    tables = state.tables
-    if other not in tables.uniques.plain and not (
-        tables.dead.has_key(other) or tables.stopping.has_key(other)
+        return keys
+    tables, scope = state.tables, queue + SCOPE_SEPARATOR
+    others = [key.removeprefix(scope) if key.startswith(scope) else scope + key for key in keys]
+    if tables.uniques.plain.keys().isdisjoint(others) and not (
+        tables.dead.has_any_key(others) or tables.stopping.has_any_key(others)
     ):
-        return key
-    return other if _is_used_in(state, queue, other) and not _is_used_in(state, queue, key) else key
+        return keys
+    return [
+        other if _is_used_in(state, queue, other) and not _is_used_in(state, queue, key) else key
+        for key, other in zip(keys, others, strict=True)
+    ]
 
 
 def _is_used_in(state: State, queue: str, key: str) -> bool:
