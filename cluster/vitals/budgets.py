@@ -27,6 +27,7 @@ JOURNAL_INTERVALS_AT_PEAK = 3
 SPARE_JOURNAL_BYTES = 32 * MIB  # The journal is allocated and deleted in whole segments.
 MARGIN_DIVISOR = 20  # This part of the volume absorbs the writes between two measurements.
 MARGIN_BYTES_MAX = 1024 * MIB
+SWING_DECAY_BYTES = MIB // 4  # per measurement
 # The state needs three snapshots and the journal between them. An interval is half a snapshot.
 STATE_COPIES = SNAPSHOTS_AT_PEAK - 1 + JOURNAL_INTERVALS_AT_PEAK / 2
 SPILLED_LOG_COPIES = 0.75  # One interval of the leader's log can be in scratch files too.
@@ -47,6 +48,7 @@ class DiskUse:
     history: int = 0
     kept_log: int = 0
     reserve: int = 0  # The free space that the journal, the next snapshot and a backup need.
+    swing: int = 0  # How much more the unfinished work has needed recently.
 
     @property
     def available(self) -> int:
@@ -55,9 +57,14 @@ class DiskUse:
         return self.free + own
 
     @property
+    def need(self) -> int:
+        """The bytes that unfinished work takes or reserves."""
+        return self.journal + self.snapshots + self.scratch + self.reserve
+
+    @property
     def spare(self) -> int:
         """The bytes that unfinished work does not need. Negative if the reserve does not fit."""
-        return self.free + self.history + self.kept_log - self.reserve
+        return self.free + self.history + self.kept_log - self.reserve - self.swing
 
 
 class Budgets:
@@ -153,8 +160,13 @@ class Budgets:
             + min((used + free) // MARGIN_DIVISOR, MARGIN_BYTES_MAX)
         )
         history, kept_log = sum(_sizes(folder, "history")), sum(_sizes(folder / "past"))
+        # The need rises and falls with each snapshot. A history that followed it would move
+        # hundreds of MiB within its file each time.
+        need = journal + sum(snapshots) + scratch + reserve
+        peak = self.disk.need + self.disk.swing - SWING_DECAY_BYTES
+        swing = min(max(peak - need, 0), JOURNAL_INTERVALS_AT_PEAK * self._snapshot_journal_bytes)
         return DiskUse(
-            used + free, free, journal, sum(snapshots), scratch, history, kept_log, reserve
+            used + free, free, journal, sum(snapshots), scratch, history, kept_log, reserve, swing
         )
 
 

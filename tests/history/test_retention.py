@@ -186,6 +186,17 @@ async def test_the_writer_keeps_the_budget_without_maintenance(
     assert sum(each.jobs for each in totals.values()) == site.last_id
 
 
+async def test_failures_stay_while_new_successes_keep_the_history_at_its_budget(site: Site) -> None:
+    await site.fill(8)
+    failed = await site.ids("failed")
+    site.retention.budgets.disk = DiskUse(volume=1, free=6 * MIB)
+    for _ in range(40):  # Pruning never catches up, so its pass does not end.
+        site.burst(2)
+        await site.history.flushed(site.index)
+        site.history._maintenance.step()
+    assert await site.ids("failed") == failed
+
+
 async def test_fetched_jobs_keep_the_budget_without_maintenance(site: Site, tmp_path: Path) -> None:
     await site.fill(30)
     new, codec, start = Site(tmp_path / "new"), TransferCodec("c", None), LogCursor(1)

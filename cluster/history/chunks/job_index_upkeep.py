@@ -14,6 +14,7 @@ from cluster.history.sqlite_store import HistoryDatabase
 
 CHUNKS_PER_WRITE = 512
 BYTES_PER_WRITE = 512 << 10  # of postings
+REREAD_BYTES_MAX = 16 << 20
 
 
 def index_next_chunks(
@@ -42,11 +43,14 @@ def index_next_chunks(
 
 
 def shrink_index(reader: HistoryDatabase, writer: HistoryDatabase) -> Iterator[None]:
-    """Rebuild the blocks that have lost three quarters of their jobs."""
+    """Rebuild the blocks that have lost three quarters of their jobs. That reads the remaining jobs
+    while the writer may wait for room, so a block stays if its index is small beside them."""
     in_block = f"band >= block * {BANDS_PER_BLOCK} AND band < (block + 1) * {BANDS_PER_BLOCK}"
     for block, chunk_ids in reader.db.execute(
         f"SELECT block, (SELECT json_group_array(id) FROM chunk WHERE {in_block}) FROM job_block"
-        f" WHERE 4 * removed >= 3 * jobs OR NOT EXISTS (SELECT 1 FROM chunk WHERE {in_block})"
+        " WHERE 4 * removed >= 3 * jobs"
+        f" AND (SELECT sum(length(rows)) FROM chunk WHERE {in_block}) <= {REREAD_BYTES_MAX}"
+        f" OR NOT EXISTS (SELECT 1 FROM chunk WHERE {in_block})"
     ).fetchall():
         postings = NewPostings()
         for chunk_id in json.loads(chunk_ids):

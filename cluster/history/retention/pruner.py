@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import logging
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from functools import cache
 from itertools import accumulate, chain, product
@@ -217,24 +217,38 @@ class Pruner:
                 "jobs are dropped before their retention ends: enlarge the volume to keep more",
                 self.budget_bytes // MIB,
             )
-        for before_ms, with_failures in product((self._newest_from_ms(), END_MS), (False, True)):
-            condition = "1" if with_failures else f"{STATUSES_SQL} != {STATUS_BITS['failed']}"
-            selects = _any_job if with_failures else _is_success
-            for chunks in self._oldest_first(before_ms, condition):
-                while chunks:
-                    if (excess := self._excess_bytes()) <= 0:
-                        return
-                    # What remains of these chunks is written again, which needs free space.
-                    limit = min(excess, self.space.writable_bytes())
-                    sizes = accumulate((chunk.size for chunk in chunks), initial=0)
-                    ids = [c.id for c, size in zip(chunks, sizes, strict=False) if size <= limit]
-                    yield from self._count_up_to(max(ids))
-                    is_needed = self.retention.is_needed
-                    del chunks[: self.remover.remove(ids, selects, is_needed, for_space=True)]
-                    self.dropped = Dropped.read(self._reader.db)
-                    yield
-            yield from shrink_index(self._reader, self._writer)
-            yield from self._drop_schedule_events(before_ms)
+        # Jobs finish meanwhile, so the order of preference starts again whenever some have gone.
+        while self._excess_bytes() > 0:
+            for before_ms, with_failures in product(
+                (self._newest_from_ms(), END_MS), (False, True)
+            ):
+                if (yield from self._drop_oldest(before_ms, with_failures=with_failures)):
+                    break
+                yield from shrink_index(self._reader, self._writer)
+                yield from self._drop_schedule_events(before_ms)
+            else:
+                return
+
+    def _drop_oldest(self, before_ms: int, *, with_failures: bool) -> Generator[None, None, bool]:
+        """Drop the excess, but only one batch if it includes failures. False if nothing went."""
+        condition = "1" if with_failures else f"{STATUSES_SQL} != {STATUS_BITS['failed']}"
+        selects, dropped = _any_job if with_failures else _is_success, self.remover.jobs_dropped
+        for chunks in self._oldest_first(before_ms, condition):
+            while chunks:
+                if (excess := self._excess_bytes()) <= 0:
+                    return True
+                # What remains of these chunks is written again, which needs free space.
+                limit = min(excess, self.space.writable_bytes())
+                sizes = accumulate((chunk.size for chunk in chunks), initial=0)
+                ids = [c.id for c, size in zip(chunks, sizes, strict=False) if size <= limit]
+                yield from self._count_up_to(max(ids))
+                is_needed = self.retention.is_needed
+                del chunks[: self.remover.remove(ids, selects, is_needed, for_space=True)]
+                self.dropped = Dropped.read(self._reader.db)
+                yield
+            if with_failures and self.remover.jobs_dropped > dropped:
+                break
+        return self.remover.jobs_dropped > dropped
 
     def _drop_schedule_events(self, before_ms: int) -> Iterator[None]:
         while self._excess_bytes() > 0:

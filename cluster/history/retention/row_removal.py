@@ -75,7 +75,7 @@ class RowRemover:
                 remainders[chunk_id] = parts
         if remainders:
             self._replace(remainders, ended_ms, Dropped(*newest_ms) if for_space else Dropped())
-        self.jobs_dropped += len(removed) * for_space
+            self.jobs_dropped += len(removed) * for_space
         return len(chunks)
 
     def _read(self, chunk_ids: Sequence[int]) -> Iterator[tuple[int, Chunk]]:
