@@ -347,6 +347,7 @@ ROWS: Rows = {
     "POST /v1/cluster/transfer": _bodies(Body("to nobody", {"to": "nobody"})),
     **{f"POST /v1/cluster/{verb}": _bodies(Body("to nowhere", {"to": "nowhere"}))
        for verb in ("switchover", "failover")},
+    "POST /v1/cluster/import": _bodies(Body("unreadable", {"data": "A" * (4 << 20)})),
     "POST /v1/cluster/lease": _bodies(Body("off", {"seconds": 0})),
     "POST /v1/cluster/upgrade": _bodies(Body("tried", {"dry_run": True})),
     **dict.fromkeys(("GET /v1/cluster/clock", "GET /v1/cluster/overload"), PLAIN),

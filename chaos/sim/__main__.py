@@ -23,6 +23,8 @@ from chaos.sim.raft.regions import run_seed as run_regions
 from chaos.sim.raft.world import Shape
 from chaos.sim.raft.world import run_seed as run_raft
 from chaos.sim.schedules import few, many
+from chaos.sim.splits.failover import FailoverWorld
+from chaos.sim.splits.world import World
 from chaos.sim.splits.world import run_seed as run_splits
 from chaos.sim.world import run_seed as run_jobs
 
@@ -108,9 +110,10 @@ def _run(world: str, seed: int, options: argparse.Namespace, echo: bool, fast_pa
         summary = f"trace {run.digest}, {run.acknowledged} acknowledged, {run.counters}"
         return Told(world, seed, run.failures, summary, run.tail)
     if world == "splits":
-        split = run_splits(seed, echo, fast_paths)
+        split = run_splits(seed, echo, fast_paths, FailoverWorld if options.failover else World)
         summary = f"trace {split.digest}, {split.outcome}, {split.acknowledged} acknowledged"
         counts = Counter({f"splits {split.outcome}": 1, "acknowledged jobs": split.acknowledged})
+        counts.update(split.counts)
         counts.update(f"{fault} at {step}" for step, fault in split.struck)
         return Told(world, seed, split.failures, summary, split.tail, counts=counts)
     minutes = options.minutes * (TIMES_FACTOR if world == "times" else 1)
@@ -168,6 +171,11 @@ def options_of(arguments: list[str]) -> argparse.Namespace:
         "--fast-paths",
         choices=("on", "off", "both"),
         help="default: both, or on with --seed",
+    )
+    parser.add_argument(
+        "--failover",
+        action="store_true",
+        help="splits: a cell fails over, its old disks are emptied, and it is recovered twice",
     )
     raft = parser.add_argument_group("raft: real consensus and state machine on simulated disks")
     raft.add_argument("--seconds", type=float, default=12.0, help="virtual seconds of faults (12)")
@@ -251,7 +259,7 @@ def _describe(told: Told, options: argparse.Namespace) -> None:
         more = f"--seconds {options.seconds}"
         more += "".join(f" --disable {guard}" for guard in options.disable)
     elif told.world == "splits":
-        more = ""
+        more = "--failover" * options.failover
     else:
         more = f"--minutes {options.minutes} --nodes {options.nodes} --clients {options.clients}"
     more += " --fast-paths off" * (told.fast_paths == "off")

@@ -7,6 +7,7 @@ from collections import Counter
 from itertools import chain
 
 from cluster.machine.base.schedule_timing_types import key_bucket
+from cluster.machine.imports.receipts import imported_as
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import REQUEST, UNIQUE
 from cluster.machine.jobs.storage.invariants import check_storage, shared_timers
@@ -86,7 +87,9 @@ def _check_extra(state: State, job: Job, extra: JobExtra) -> None:
     if extra.unique_key:
         unique_record = state.tables.uniques.get(extra.unique_key)
         assert unique_record is not None, f"{name}: lost its unique key"
-        assert job.id <= unique_record.job_id, f"{name}: an older job has its unique key"
+        holder_id = unique_record.job_id  # An imported job is queued behind newer ones.
+        is_in_order = job.id <= holder_id or imported_as(state, holder_id)
+        assert is_in_order, f"{name}: an older job has its unique key"
 
 
 def _check_lock_queues(state: State) -> None:

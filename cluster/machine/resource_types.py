@@ -23,6 +23,7 @@ MODULES = (
     "durable.resource_type",
     "durable.questions",
     "published_event_table",
+    "imports.commands",
     "incoming_webhooks",
     "jobs.checkpoints",
     "jobs.resource_type",

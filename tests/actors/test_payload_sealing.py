@@ -16,6 +16,7 @@ from cluster.machine.commands import Command
 from cluster.machine.durable.questions import AnswerQuestion, TellQuestion
 from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.event_rules import PutRule
+from cluster.machine.imports.commands import ImportLost
 from cluster.machine.incoming_webhooks import PutHook
 from cluster.machine.jobs.description_and_metadata import NoteJobs
 from cluster.machine.task_declarations import PutDeclaration
@@ -27,6 +28,7 @@ SAYING = {
 }  # fmt: skip
 # These carry notifications for people.
 OF_THE_CLUSTER = {MoveIncident, AcknowledgeIncident, EscalateIncident, TellQuestion}
+ALREADY_SEALED = {ImportLost}
 SEARCHED = {NoteJobs}  # lists find jobs by these texts
 # These call their results `value`, or their template data `content`.
 OTHERS = {AdvanceFunctions, AnswerQuestion, StoreTemplate}
@@ -54,7 +56,7 @@ def test_every_command_with_job_data_has_a_seal_method() -> None:
         for command in get_args(Command)
         if SAYING.intersection(fields(msgspec.inspect.type_info(command), set()))
     }
-    assert saying - OF_THE_CLUSTER - SEARCHED | OTHERS == set(_SEAL_METHODS)
+    assert saying - OF_THE_CLUSTER - ALREADY_SEALED - SEARCHED | OTHERS == set(_SEAL_METHODS)
 
 
 def test_concatenated_envelopes_are_valid_json_before_and_after_decryption() -> None:

@@ -57,6 +57,7 @@ BODIES: dict[str, Any] = {
     "POST /v1/cluster/overload": {"stage": 0},
     "POST /v1/cluster/switchover": {"to": "us"},
     "POST /v1/cluster/failover": {"to": "us"},
+    "POST /v1/cluster/import": {"data": "AAAA"},
     "POST /v1/cluster/lease": {"seconds": 0},
     "POST /v1/locks/{name}": {"owner": "o"},
     "PUT /v1/locks/{name}": {"owner": "o"},

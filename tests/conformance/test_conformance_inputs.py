@@ -58,6 +58,7 @@ EXEMPT = {
     "GET /v1/workers/stream": "It is a WebSocket, and the document does not describe its frames.",
     "GET /v1/cells/{name}/member": "Only nodes call it; see tests/cells.",
     "PUT /v1/cells/{name}/reservation": "Only nodes call it; see tests/cells.",
+    "POST /v1/cluster/import": "It needs a failover; see tests/embedded/test_lost_work.py.",
     "POST /v1/cells/join": "Only cells call it, with MessagePack; see tests/cells.",
     "POST /v1/cells/clusters": "Only cells call it, with MessagePack; see tests/cells.",
     "POST /v1/cells/sync": "Only cells call it, with MessagePack; see tests/cells.",

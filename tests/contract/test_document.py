@@ -30,6 +30,7 @@ LEFT_OUT = {
     "/v1/sign-on/{name}",  # would contact an issuer that a generated request has configured
     "/v1/tenants/{name}/encryption",  # The nodes must be configured with the tenant's key.
     "/v1/access/return",  # Only an issuer can send a valid request.
+    "/v1/cluster/import",  # A valid request needs a failover.
     # Only another cell can send a valid request.
     *("/v1/cells/join", "/v1/cells/sync", "/v1/cells/clusters"),
     *("/v1/cells/{name}/member", "/v1/cells/{name}/reservation"),

@@ -20,7 +20,6 @@ from unittest.mock import AsyncMock, MagicMock, Mock, patch
 import pytest
 from msgspec.structs import replace
 
-from cluster.actors.payloads.encryption_at_rest import TenantKeys
 from cluster.actors.proposals.proposer import DISTANT_ENTRIES_IN_FLIGHT_MAX, ENTRIES_IN_FLIGHT_MAX
 from cluster.api.workflows.rebuild_submit_request import rebuild_request
 from cluster.backup.open_compressed_backup import open_backup_file
@@ -31,14 +30,15 @@ from cluster.consensus.members.regions_and_generations import FailoverRecord, Re
 from cluster.consensus.read_only_views import applied_members, regions_of
 from cluster.consensus.regions import failover, lease, switchover_decisions
 from cluster.consensus.regions.new_generation_election import would_lose_entries
-from cluster.jobs_lost_in_failover import find_losses
 from cluster.machine.audit.trail import Entry
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
 from cluster.machine.workflows.output_conditions import Condition
+from cluster.recovery.folders import find_losses
+from cluster.recovery.report import list_losses
+from cluster.recovery.stored_items import stored_items
 from quorate import Client, QuorateError, SyncClient
 from quorate.cli import main
-from quorate.cli.cluster.standby_region import _resubmit
 from quorate.clients.switchover_and_failover import fail_over, switch_over
 from quorate.errors import Conflict
 from quorate.node import Node, NodeStartError, Settings
@@ -452,12 +452,10 @@ async def test_lost_handles_times_that_have_passed_and_names_workflows(site: Sit
     assert "run_at" not in export.read_text() and "expires_at" in export.read_text()
 
     foundings = site.nodes[-1].raft.consensus.members().layout.foundings
-    losses, _ = find_losses([data], foundings, TenantKeys(None, None))
-    losses.refresh(
-        with_finished=False, now_ms=int(datetime(2090, 1, 1, tzinfo=UTC).timestamp() * 1000)
-    )
-    assert [job.action for job in losses.jobs.values()] == ["lost_workflow", "exported", "expired"]
-    assert list(losses.requests) == [int(delayed["job_id"])]
+    tail, _ = find_losses([data], foundings)
+    later_ms = int(datetime(2090, 1, 1, tzinfo=UTC).timestamp() * 1000)
+    jobs = list_losses(tail, stored_items(tail, with_finished=False), later_ms)["jobs"]
+    assert [job["action"] for job in jobs] == ["lost_workflow", "exported", "expired"]
 
 
 CALLBACK = {"name": "tell", "payload": {"to": "ann"}, "on_failure": {"name": "page"}}
@@ -517,8 +515,8 @@ async def test_lost_submits_a_tenants_encrypted_workflows(
         export = site.folder / "workflows.ndjson"
         code, report, _ = await site.command(*lost, "--resubmit", "--export-workflows", str(export))
         actions = [flow["action"] for flow in report["workflows"]]
-        assert (code, actions) == (0, ["exported", "manual", "finished", "recreated", "exported"])
-        assert export.read_text().count("private") == 3 and "qbox" not in export.read_text()
+        assert (code, actions) == (0, ["exported", "exported", "finished", "exported", "exported"])
+        assert export.read_text().count("private") == 5 and "qbox" not in export.read_text()
         assert next(job for job in report["jobs"] if job["job_id"] == orphan.id)["new_job_id"]
         after = await post("GET", f"/v1/workflows/{report['workflows'][0]['new_workflow_id']}")
         for name in ("id", "name", "queue", "after", "status"):
@@ -698,17 +696,6 @@ async def start_and_be_fenced(site: Site, node: Node) -> None:
     assert "is fenced" in (site.nodes[-1].failure or "")
 
 
-async def test_a_refused_job_does_not_hold_back_the_other_lost_jobs(site: Site) -> None:
-    await site.start("eu")
-    options = [{"run_at": "2020-01-01T00:00:00Z"}, {"depends_on": ["999"]}, {"priority": []}, {}]
-    export = site.folder / "lost.ndjson"
-    export.write_text("\n".join(json.dumps({"name": "t", **each}) for each in options))
-    jobs: list[dict[str, Any]] = [{"job_id": str(number)} for number in range(4)]
-    refused = await _resubmit(site.client, export, jobs)
-    assert [bool(job["new_job_id"]) for job in jobs] == [True, False, False, True]
-    assert sorted(text.split()[1] for text in refused) == ["1", "2"]
-
-
 RICH = {
     "name": "t", "payload": {"text": "line\nbreak"}, "queue": "q", "priority": 2, "tags": ["a"],
     "max_retries": 7, "retry": {"strategy": "fixed", "base_seconds": 3}, "timeout_seconds": 9,
@@ -752,15 +739,15 @@ async def test_a_failover_fences_the_primary_and_lost_returns_its_jobs(
     await until(lambda: any((site.folder / "backups").glob("*-g1/*.tar")))
 
     lost = ("lost", "--data", str(primary.settings.data))
-    assert "--encryption-key-file" in (await site.command(*lost))[2]
+    assert "--encryption-key-file" in (await site.command(*lost, "--export", str(export)))[2]
     lost += ("--encryption-key-file", str(keys), "--resubmit")
     code, report, _ = await site.command(*lost, "--export", str(export))
-    assert code == 0 and len(export.read_text().splitlines()) == 2
+    assert code == 1 and len(export.read_text().splitlines()) == 4
     assert {job["job_id"]: job["action"] for job in report["jobs"]} == {
         cancelled.id: "runs_again", rich: "exported", plain.id: "exported", ended.id: "finished",
-        child.id: "recreated", linked: "manual",
+        child.id: "exported", linked: "exported",
     }  # fmt: skip
-    assert report["other_changes"] == {"AcquireLock": 1, "CancelJobs": 2}
+    assert report["other_changes"] == {"AcquireLock": 1, "CancelJobs": 1}
     new_id = next(job["new_job_id"] for job in report["jobs"] if job["job_id"] == rich)
     copy = await post("GET", f"/v1/jobs/{new_id}")
     assert {name: copy[name] for name in SAME} == {name: original[name] for name in SAME}

@@ -59,6 +59,7 @@ from cluster.machine.durable.step_journal import (
     Wait,
 )
 from cluster.machine.event_rules import DeleteRule, PutRule, Rule
+from cluster.machine.imports.commands import ImportLost, Origin, StoredMessage
 from cluster.machine.incoming_webhooks import DeleteHook, Hook, PutHook
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
 from cluster.machine.jobs.checkpoints import SaveCheckpoints
@@ -87,6 +88,7 @@ from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import Rate
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
 from cluster.machine.mailboxes.resource_type import SendMessage
+from cluster.machine.mailboxes.table import Message
 from cluster.machine.published_event_table import MakeRoomForEvent, PublishEvent, SendEvent
 from cluster.machine.schedules.commands import (
     CancelBackfill,
@@ -328,6 +330,9 @@ SAMPLES: list[Command] = [
             Call(2, 3, 5, Wait(9, b'"c"'), [LinkedGroup(SPEC, [b"1"])], undo=Callback(SPEC)),
             Await(2, 3, 6, Wait(9, b'"d"', 10), Question("ok?", b"{}", "ops", "why", "x", 5)),
         ],
+    ),
+    ImportLost(
+        [StoredMessage(Origin(3, "q", "key", 1), 2, Message(3, "order", b"1", True, 5))], 2, 4, 6
     ),
     SendMessage(
         2,

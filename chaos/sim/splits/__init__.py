@@ -7,4 +7,6 @@ the command `quorate cells split` are real too. They run on the simulated cluste
 * `raft_storage` gives the nodes real Raft and real files.
 * `tenants` has each tenant's load, and checks what became of it.
 * `world` plans the faults, plays the operator, and checks who owns each tenant.
+* `failover` adds a standby region, emptied disks and a recovery (`--failover`), with the load of
+  `accounts`.
 """

@@ -13,12 +13,14 @@ from __future__ import annotations
 
 import asyncio
 from argparse import Namespace
+from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from importlib.util import find_spec
 from random import Random
+from typing import Any
 
 from chaos.sim.harness import Simulation, run_simulation, shut_down, simulated_cluster
 from chaos.sim.spilling import different_budgets
@@ -71,6 +73,7 @@ class Report:
     acknowledged: int
     struck: list[tuple[str, str]]  # The step and the name of each fault that happened.
     tail: list[str]
+    counts: Counter[str] = field(default_factory=Counter)
 
 
 class World(Simulation):
@@ -93,10 +96,7 @@ class World(Simulation):
         # With a short log, learners get a snapshot and must fetch the history.
         short = {"snapshot_journal_bytes": 4_000, "trailing_entries": 5}
         self.log_sizes = rng.choice(({}, short))
-        self.source_name = rng.choice((HOME, HOME, "c2"))
-        self.source = self._cell("old", rng.choice((1, 3, 3, 3)))
-        self.home = self.source if self.source_name == HOME else self._cell("home", 1)
-        self.new = self._cell("new", rng.choice((1, 3)), joins=self.source)
+        self._add_cells()
         self.home_urls = [node.url for node in self.home]
         self.tenants: list[Tenant] = []
         self._operator, self._command = SimulatedProcess("operator"), SimulatedProcess("command")
@@ -115,7 +115,16 @@ class World(Simulation):
         self.outcome = "unfinished"
         cluster.trace, self.loop.network.latency_s = self.trace, self.latency_s
 
-    def _cell(self, name: str, size: int, joins: Sequence[RaftNode] = ()) -> list[RaftNode]:
+    def _add_cells(self) -> None:
+        rng = self.rng
+        self.source_name = rng.choice((HOME, HOME, "c2"))
+        self.source = self._cell("old", rng.choice((1, 3, 3, 3)))
+        self.home = self.source if self.source_name == HOME else self._cell("home", 1)
+        self.new = self._cell("new", rng.choice((1, 3)), joins=self.source)
+
+    def _cell(
+        self, name: str, size: int, joins: Sequence[RaftNode] = (), **settings: Any
+    ) -> list[RaftNode]:
         folder = self.cluster.folder
         return self.cluster.add_nodes(
             name,
@@ -124,9 +133,10 @@ class World(Simulation):
             joins,
             cluster_secret="the same in every cell",
             access_key_file=folder / "admin.key",
-            encryption_key_file=folder / "encryption.key" if _can_encrypt() else None,
+            encryption_key_file=folder / "encryption.key" if can_encrypt() else None,
             feature_level_delay_seconds=0.0,
             fast_paths=self._fast_paths,
+            **settings,
         )
 
     # -- services for nodes and tenants ----------------------------------------------------------
@@ -305,7 +315,7 @@ class World(Simulation):
             for name in (MOVED, STAYING):
                 if self.source_name != HOME:
                     await admin.cells.place(name, self.source_name)
-                if _can_encrypt():
+                if can_encrypt():
                     await admin.access.encrypt(name)
                 key = (await admin.access.create("app", "admin", tenant=name)).key
                 self.tenants.append(Tenant(self, name, key))
@@ -405,7 +415,7 @@ class World(Simulation):
         return Report(failures, digest, self.outcome, acknowledged, self.struck, [*self.tail])
 
 
-def _can_encrypt() -> bool:
+def can_encrypt() -> bool:
     return find_spec("cryptography") is not None
 
 
@@ -428,10 +438,12 @@ def _agrees(
     )
 
 
-def run_seed(seed: int, echo: bool = False, fast_paths: bool = True) -> Report:
+def run_seed(
+    seed: int, echo: bool = False, fast_paths: bool = True, kind: type[World] = World
+) -> Report:
     """Run one split. The report lists what went wrong, so an empty list is good."""
     with simulated_cluster(START_MS, patch_running_loop.BEGIN_S) as cluster, ExitStack() as stack:
-        world = World(cluster, seed, echo, fast_paths)
+        world = kind(cluster, seed, echo, fast_paths)
         stack.enter_context(simulated_environment(cluster.clock, cluster.turns, seed))
         stack.enter_context(different_budgets())
         patch_nodes(stack, world)

@@ -68,6 +68,7 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "schedules have a ledger of intervals, and `depends_on_past`; "
     "a dead letter keeps its workflow; "
     "unique keys and idempotency keys belong to the tenant of their resource; "
+    "work that a failover has lost is imported as it was stored; "
     "cells record which cluster each cell is; "
     "finished work is kept within byte budgets",
 }

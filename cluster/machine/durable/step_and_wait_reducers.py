@@ -185,7 +185,7 @@ def advance_functions(
     return PerJobCodes(codes)
 
 
-def _apply_move(
+def _apply_move(  # noqa: PLR0912  # Every step passes through here, so it makes few calls.
     state: State,
     worker_id: int,
     move: JournalOperation,
@@ -208,6 +208,9 @@ def _apply_move(
         return _declare(state, row, move)
     if row.attempt == move.attempt and move.number <= row.move_number:
         return 0
+    if job.id < state.first_id_after_restore and _may_be_ahead(state, job, row, move):
+        restart_attempt(state, job, effects)
+        return Rejected.STALE_ATTEMPT
     declaration = table.declarations.by_job.get(job.id)
     is_undeclared = declaration is None or declaration.attempt != move.attempt
     if is_undeclared and _goes_on(state, move) and end_if_cancellation_ignored(state, job, effects):
@@ -227,6 +230,24 @@ def _apply_move(
     if not code:
         row.attempt, row.move_number = move.attempt, move.number
     return code
+
+
+def _may_be_ahead(state: State, job: Job, row: Function, move: JournalOperation) -> bool:
+    """Return whether an attempt that began before a failover or restore may know more than its
+    journal: the old cluster may have acknowledged further moves, or ended its waits."""
+    if job.attempt > state.attempts_from or state.level < LEVEL_13:
+        return False
+    last_number = row.move_number if row.attempt == job.attempt else 0
+    has_waited = bool(row.waits) or any(
+        each.attempt == job.attempt and each.kind not in SELF_SAVED_KINDS for each in row.records
+    )
+    return has_waited or move.number != last_number + 1
+
+
+def restart_attempt(state: State, job: Job, effects: Effects) -> None:
+    """End a running attempt without a failure, so that the next one replays the journal."""
+    effects.jobs_stopped.append((job.worker_id, job.id, job.attempt))
+    suspend_attempt(state, job, state.now_ms, effects)
 
 
 def _why_no_row(state: State, job_id: int) -> Rejected:

@@ -18,6 +18,7 @@ import struct
 import sys
 from pathlib import Path
 
+from machine_failover import lose_and_import
 from machine_moves import KINDS, _alert, _cells, pass_time
 from machine_replicas import Script, dump, live
 from machine_values import NUMBER_MAX, Move
@@ -88,6 +89,8 @@ def main(name: str, first_seed: int) -> None:
     for seed in itertools.count(first_seed):
         state, entries = live(script(seed))
         entries += start_late(state)
+        if seed % 4 == 1:
+            entries += lose_and_import(state, seed)
         for entry in entries:
             log += struct.pack("<I", len(entry)) + entry
         ends.append(

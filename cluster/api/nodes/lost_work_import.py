@@ -1,0 +1,177 @@
+"""POST /v1/cluster/import: takes back the work that a failover lost."""
+
+from __future__ import annotations
+
+from base64 import b64decode
+from contextlib import suppress
+from hashlib import sha256
+from typing import cast
+
+import msgspec
+from msgspec.structs import replace
+
+from cluster.actors.payloads.encryption_at_rest import CannotEncrypt
+from cluster.actors.payloads.tenant_key_cache import associated_data_of
+from cluster.actors.proposals.audit_context import SIGNER
+from cluster.actors.services_for_api import Services
+from cluster.api.access.role_permissions import ADMIN
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes
+from cluster.api.errors import ProblemError, require_level
+from cluster.api.jobs.job_dependencies import resolve_dependency
+from cluster.api.jobs.lookup_and_listing import list_jobs_page
+from cluster.api.jobs.write_route_helpers import propose
+from cluster.machine import cells
+from cluster.machine.audit.trail import NoteAct
+from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.imports import receipts
+from cluster.machine.imports.commands import Imported, ImportLost, Origin, StoredJob
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.key_and_date_filter import END_MS, KeysAndDates
+from cluster.machine.jobs.links.commands import Dependency
+from cluster.machine.jobs.resource_type import jobs_audit_target
+from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_AFTER, ON_CONFLICT_REPLACE
+from cluster.machine.state import State
+from cluster.machine.views import JobFilter
+from quorate.wire.lost_work import (
+    REFUSALS,
+    LostWorkAnswer,
+    LostWorkOutcome,
+    LostWorkRequest,
+    Refusal,
+)
+from quorate.wire.parsing.encoded_attributes import parse_unique_key
+
+BYTES_MAX = 24 << 20  # A log entry must fit into one message between nodes.
+CLOCK_SKEW_MS = 3_600_000  # between the regions
+NEWER_JOBS_MAX = 10
+
+routes = Routes("cluster")
+
+
+class Source(msgspec.Struct, array_like=True, frozen=True):
+    """The cluster that lost the work. All cells of an installation have the same `secret_hash`,
+    which is empty without access control."""
+
+    incarnation: str
+    cell: str
+    secret_hash: bytes
+
+    @classmethod
+    def of(cls, state: State, incarnation: str) -> Source:
+        opening = state.tables.access.opening
+        digest = b"" if opening is None else sha256(b"import " + opening.node_secret).digest()
+        return cls(incarnation, cells.own_cell(state), digest)
+
+
+@routes.add(
+    "POST",
+    "/v1/cluster/import",
+    "Import jobs, workflows and messages that a failover has lost",
+    need=ADMIN,
+    large=True,
+    fills_memory=True,
+    problems=("feature_level", "conflict"),
+)
+async def import_lost_work(call: ApiRequest[LostWorkRequest, Query]) -> LostWorkAnswer:
+    """`quorate cluster lost --resubmit` sends this request. It may be repeated."""
+    services = call.services
+    require_level(services.raft.feature_level, LEVEL_13, "importing lost work needs")
+    source, command = _decode(call.body.data)
+    _require_same_cluster(services, source)
+    _require_wrapping_keys(services, command)
+    ended: dict[int, Dependency] = {}
+    for item in command.items:
+        if isinstance(item, StoredJob) and not receipts.imported_as(
+            services.raft.state, item.origin.id, is_rerun=item.is_rerun
+        ):
+            item.superseded_by = await _finished_successor(services, command, item)
+            await _add_ended_dependencies(services, item, ended)
+    result: Imported = await propose(services, replace(command, ended=tuple(ended.values())))
+    if result.new_ids and (signer := SIGNER.get()):
+        await propose(services, NoteAct(signer, "import", jobs_audit_target(result.new_ids)))
+    pairs = zip(command.items, result.outcomes, strict=True)
+    return LostWorkAnswer([_render(services.raft.state, item.origin, each) for item, each in pairs])
+
+
+def _render(state: State, origin: Origin, outcome: int | str) -> LostWorkOutcome:
+    if isinstance(outcome, int):
+        return LostWorkOutcome(str(origin.id), str(outcome))
+    cell = cells.owner_of(state, origin.queue) if outcome == "other_cell" else None
+    return LostWorkOutcome(str(origin.id), None, REFUSALS[cast(Refusal, outcome)], cell)
+
+
+def _decode(text: str) -> tuple[Source, ImportLost]:
+    if len(text) // 4 * 3 > BYTES_MAX:
+        raise ProblemError("payload_too_large", f"an import may have {BYTES_MAX >> 20} MiB at most")
+    try:
+        return msgspec.msgpack.decode(b64decode(text), type=tuple[Source, ImportLost])
+    except (ValueError, msgspec.DecodeError, RecursionError):
+        problem = "the data cannot be read: run `quorate cluster lost` with the nodes' release"
+        raise ProblemError("validation", problem, pointer="/data") from None
+
+
+def _require_same_cluster(services: Services, source: Source) -> None:
+    """Only the cluster that lost the work, and cells that were split from it, have not used the
+    work's ids for something else."""
+    state = services.raft.state
+    own = Source.of(state, services.raft.consensus.members().incarnation)
+    lineage = [own.cell]
+    while (row := cells.cells(state).find(lineage[-1])) and row.parent not in ("", *lineage):
+        lineage.append(row.parent)
+    is_related = b"" != source.secret_hash == own.secret_hash and source.cell in lineage
+    if source.incarnation != own.incarnation and not is_related:
+        raise ProblemError(
+            "conflict",
+            "the data folders belong to another cluster: check --nodes and --cell, or use --export "
+            "and submit the jobs yourself",
+        )
+    if not state.first_id_after_restore:
+        raise ProblemError(
+            "conflict", "this cluster has not failed over: give the new primary in --nodes"
+        )
+
+
+def _require_wrapping_keys(services: Services, command: ImportLost) -> None:
+    """The import restores a lost data key. Its tenant would stop if no node could unwrap it."""
+    for row in command.payload_keys:
+        if services.raft.state.tables.payload_keys.find(row.tenant) is None:
+            wrapping = services.data_keys.wrapping_key(row.tenant)
+            with suppress(CannotEncrypt):
+                if wrapping.is_on and wrapping.open(row.box, associated_data_of(row.tenant)):
+                    continue
+            raise ProblemError(
+                "conflict",
+                f"lost jobs of {row.tenant} are encrypted with a key that this node lacks: copy "
+                f"the line `{row.tenant}=...` from the old primary's encryption_key_file",
+            )
+
+
+async def _finished_successor(services: Services, command: ImportLost, item: StoredJob) -> int:
+    """Return a newer job that would have replaced this one, or 0. Such a job may have finished and
+    released the key, so that only the history knows of it."""
+    if item.is_recipient or item.on_conflict not in (ON_CONFLICT_REPLACE, ON_CONFLICT_AFTER):
+        return 0
+    job = item.letter().job
+    if job.extra is None or not job.extra.unique_key or lifecycle.is_finished(job.state):
+        return 0
+    spec, stored = job.spec_row.spec, job.extra.unique_key
+    since = max(command.cut_ms - CLOCK_SKEW_MS, 0), END_MS
+    wanted = KeysAndDates(parse_unique_key(stored, spec.queue).key, finished=since)
+    job_filter = JobFilter(queue=spec.queue, name=spec.name, keys_and_dates=wanted)
+    found, _ = await list_jobs_page(services, job_filter, 0, NEWER_JOBS_MAX)
+    state = services.raft.state
+    return next((view.id for view in found if receipts.is_newer(state, command, view.id)), 0)
+
+
+async def _add_ended_dependencies(
+    services: Services, item: StoredJob, ended: dict[int, Dependency]
+) -> None:
+    waits = item.waits_for
+    for lost_id in waits.open if waits is not None and not waits.in_order else ():
+        job_id = receipts.imported_as(services.raft.state, lost_id) or lost_id
+        with suppress(ProblemError):  # The state machine refuses the item if it needs this job.
+            if (
+                job_id not in ended
+                and (found := await resolve_dependency(services, job_id, 0)).status
+            ):
+                ended[job_id] = found

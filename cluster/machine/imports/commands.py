@@ -1,0 +1,153 @@
+"""The command that imports lost work, and the stored forms that it carries."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from cluster.machine.access.payload_encryption_keys import PayloadKey
+from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.base.resource_type import ResourceType
+from cluster.machine.base.schedule_timing_types import Count, Id, Ms
+from cluster.machine.command_results import Done
+from cluster.machine.durable.child_call_table import Called
+from cluster.machine.durable.declarations import Declaration
+from cluster.machine.durable.questions import Question
+from cluster.machine.durable.step_journal import Function
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.checkpoints import Checkpoint
+from cluster.machine.jobs.dead_letters import DeadColumns, DeadJob, decode_dead_letters
+from cluster.machine.jobs.keys.key_table import KeyRecord
+from cluster.machine.jobs.links.commands import Dependency, Needs
+from cluster.machine.jobs.links.tables import Callbacks, Dependents
+from cluster.machine.jobs.per_job_cost_totals import SpentByJob
+from cluster.machine.mailboxes.table import Mailbox, Message
+from cluster.machine.workflows.table import Workflow
+
+ITEMS_MAX = 200
+ID_MAX = 1 << 52
+
+
+class Origin(Struct, array_like=True, frozen=True, gc=False):
+    """Where an item comes from.
+
+    `request_key` is the idempotency key of the request that created the item, and `position` is the
+    item's place among the ids in the response. `parent_id` is the lost job or workflow for which
+    the cluster created the item.
+    """
+
+    id: Annotated[int, Meta(ge=1, le=ID_MAX)]
+    queue: str
+    request_key: str = ""
+    position: Count = 0
+    parent_id: Id = 0
+
+
+class StoredJob(Struct, array_like=True, gc=False, tag=0):
+    """A live or finished job with its rows in the side tables.
+
+    * `columns`: the job alone, in the format of dead letters.
+    * `on_conflict`: the policy with which it was submitted.
+    * `is_recipient`: it was submitted together with a message.
+    * `replaces`: the id and the payload's checksum of a replicated job with the same unique key
+      that the old primary had cancelled.
+    * `key_expires_ms`: until when a finished job holds its unique key.
+    * `is_rerun`: the job had finished, and the operator wants it to run again.
+    * `superseded_by`: a newer job with the same key that has finished. The leader finds it in the
+      history.
+    """
+
+    origin: Origin
+    columns: DeadColumns
+    needs: Needs = Needs()
+    output: bytes | None = None
+    waits_for: Dependents | None = None
+    callbacks: Callbacks | None = None
+    checkpoint: Checkpoint | None = None
+    spent: SpentByJob | None = None
+    function: Function | None = None
+    declaration: Declaration | None = None
+    calls: dict[int, Called] = {}
+    questions: list[Question] = []
+    mailbox: Mailbox | None = None
+    on_conflict: Count = 0
+    is_recipient: bool = False
+    replaces: tuple[int, int] | None = None
+    key_expires_ms: Ms = 0
+    is_rerun: bool = False
+    superseded_by: Id = 0
+
+    def __post_init__(self) -> None:
+        rows = (self.checkpoint, self.function, self.declaration, self.mailbox, *self.questions)
+        try:
+            job = self.letter().job
+        except IndexError as error:
+            raise ValueError("the columns of a stored job are incomplete") from error
+        if {job.id, *(row.job_id for row in rows if row is not None)} != {self.origin.id}:
+            raise ValueError("a stored job has rows of another job")
+        if job.spec_row.spec.queue != self.origin.queue or job.state not in lifecycle.STATUS:
+            raise ValueError("a stored job has a wrong queue or state")
+
+    def letter(self) -> DeadJob:
+        """Decode the job into a new row."""
+        (letter,) = decode_dead_letters(self.columns)
+        return letter
+
+
+class StoredWorkflow(Struct, array_like=True, gc=False, tag=1):
+    """A workflow with the progress of its steps. Its jobs follow as items of their own."""
+
+    origin: Origin
+    row: Workflow
+    is_rerun: bool = False
+
+    def __post_init__(self) -> None:
+        if self.row.id != self.origin.id or len(self.row.plans) != len(self.row.steps):
+            raise ValueError("a stored workflow has a wrong id or number of steps")
+
+
+class StoredMessage(Struct, array_like=True, gc=False, tag=2):
+    """A message as it was sent. If `is_job_lost`, the recipient is an item too, and its mailbox or
+    its steps already contain the message."""
+
+    origin: Origin
+    job_id: Id
+    message: Message
+    is_job_lost: bool = False
+
+
+Item = StoredJob | StoredWorkflow | StoredMessage
+
+
+class ImportLost(Struct, array_like=True, frozen=True, gc=False, tag=320):
+    """Import lost work. The result is `Imported`.
+
+    * `first_lost_id`: both generations know the jobs with lower ids.
+    * `cut_ms`, `lost_ms`: the times of the first and the last lost log entry.
+    * `requests`: the stored responses of the items' idempotency keys.
+    * `tenants`, `payload_keys`: the items' tenants and their wrapped data keys.
+    * `ended`: the outcomes of finished jobs that the items depend on. The leader supplies them.
+    """
+
+    items: Annotated[list[Item], Meta(max_length=ITEMS_MAX)]
+    first_lost_id: Id
+    cut_ms: Ms
+    lost_ms: Ms
+    requests: dict[str, KeyRecord] = {}
+    tenants: tuple[str, ...] = ()
+    payload_keys: tuple[PayloadKey, ...] = ()
+    ended: tuple[Dependency, ...] = ()
+
+
+class Imported(Done, array_like=True, frozen=True, gc=False):
+    """The result of an import. An item's outcome is the id that stands for it, or the name of a
+    refusal. `new_ids` are the items that this command has added."""
+
+    outcomes: list[int | str]
+    new_ids: list[int]
+
+
+RESOURCE_TYPE = ResourceType(
+    name="import", level=LEVEL_13, commands=(ImportLost,), reducers=("imports.reducer",)
+)

@@ -1,0 +1,71 @@
+"""The receipts and the idempotency keys of imported items.
+
+A receipt is an entry in the table of idempotency keys. That table keeps long-lived keys on disk,
+and both sides of a split inherit it.
+"""
+
+from __future__ import annotations
+
+from cluster.machine.command_results import Submitted
+from cluster.machine.imports.commands import ImportLost, Origin
+from cluster.machine.jobs.keys.key_table import KeyRecord
+from cluster.machine.jobs.keys.outbox_deduplication import NUMBERED_PREFIX
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
+    REQUEST,
+    find_prior_result,
+    keep_until_expiry,
+    remember_request,
+)
+from cluster.machine.jobs.storage.submit_commands import SubmitJobs
+from cluster.machine.state import State
+from quorate.wire.lost_work import IMPORT_DAYS_MAX
+
+# Older work is refused, so no receipt expires while its item can still be imported.
+KEPT_MS = IMPORT_DAYS_MAX * 86_400_000
+PREFIX = "\x1dimported "  # Users' keys are printable.
+
+
+def imported_as(state: State, item_id: int, *, is_rerun: bool = False) -> int:
+    """Return the id that stands for a lost item in this cluster, or 0 if it has no receipt. With
+    `is_rerun`, the import of the finished item does not count."""
+    record = state.tables.requests.get(f"{PREFIX}{item_id}")
+    return 0 if record is None or record.count < is_rerun else record.first
+
+
+def write_receipt(
+    state: State, command: ImportLost, item_id: int, as_id: int, *, is_rerun: bool
+) -> None:
+    record = KeyRecord(0, as_id, int(is_rerun), None, max(command.cut_ms, state.now_ms) + KEPT_MS)
+    keep_until_expiry(state, REQUEST, f"{PREFIX}{item_id}", record)
+
+
+def is_newer(state: State, command: ImportLost, job_id: int) -> bool:
+    """Return whether a job or workflow of this cluster was created after the failover."""
+    return job_id >= command.first_lost_id and not imported_as(state, job_id)
+
+
+def repeated_as(state: State, command: ImportLost, origin: Origin) -> int:
+    """Return the id that the item's sender got when it repeated its request after the failover, or
+    0 if it has not done so."""
+    record = command.requests.get(origin.request_key)
+    if record is None:
+        return 0
+    result = find_prior_result(state, SubmitJobs([], origin.request_key, record.fingerprint))
+    if not isinstance(result, Submitted):
+        return 0
+    ids = range(result.first, result.first + result.count) if result.ids is None else result.ids
+    found = ids[origin.position] if origin.position < len(ids) else 0
+    return 0 if found == origin.id else found
+
+
+def restore_request(state: State, command: ImportLost, key: str, ids: list[int] | None) -> None:
+    """Store an idempotency key again, unless it has expired or is in use. `ids` replaces the ids of
+    the original response."""
+    record = command.requests.get(key)
+    if record is None:
+        return
+    ttl_ms = max(record.expires_ms - state.now_ms, 0)
+    request = SubmitJobs([], key, record.fingerprint, ttl_ms)
+    if (ttl_ms or key.startswith(NUMBERED_PREFIX)) and find_prior_result(state, request) is None:
+        response = Submitted(record.first, record.count, record.ids)
+        remember_request(state, request, response if ids is None else Submitted(ids[0], 0, ids))

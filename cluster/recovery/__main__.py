@@ -1,0 +1,120 @@
+"""`python -m cluster.recovery`: the part of `quorate cluster lost` that reads data folders.
+
+Prints the report as JSON. Exit codes: 0 on success, 1 if the folders cannot be used.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+import time
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import msgspec
+
+from cluster.actors.payloads.encryption_at_rest import TenantKeys
+from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
+from cluster.backup import BackupError
+from cluster.consensus import ConsensusStartError
+from cluster.consensus.members.regions_and_generations import FailoverRecord
+from cluster.machine.imports.commands import Item, StoredJob, StoredMessage, StoredWorkflow
+from cluster.raft_state import RaftState
+from cluster.recovery import export
+from cluster.recovery.folders import find_losses
+from cluster.recovery.report import list_losses
+from cluster.recovery.stored_items import import_parts, stored_items
+from cluster.recovery.tail import Tail
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser("python -m cluster.recovery", description=__doc__)
+    parser.add_argument("folders", nargs="+", type=Path)
+    parser.add_argument("--foundings", default="[]", help="the cluster's past failovers, as JSON")
+    parser.add_argument("--incarnation", default="", help="the id of the cluster of --foundings")
+    parser.add_argument("--parts", type=Path, help="a new file for the requests of the import")
+    for flag in ("--export", "--export-workflows", "--export-messages", "--encryption-key-file"):
+        parser.add_argument(flag, type=Path, help="as for `quorate cluster lost`")
+    parser.add_argument("--with-finished", action="store_true")
+    return parser
+
+
+def read_losses(argv: Sequence[str] | None) -> dict[str, Any]:
+    """Write the files that the arguments name, and return the report."""
+    args, now_ms = _parser().parse_args(argv), int(time.time() * 1000)
+    if args.encryption_key_file is not None:
+        args.encryption_key_file.read_bytes()  # `TenantKeys` would ignore an unreadable file.
+    foundings = msgspec.json.decode(args.foundings, type=list[FailoverRecord])
+    tail, report = find_losses(args.folders, foundings, args.incarnation)
+    items = stored_items(tail, with_finished=args.with_finished)
+    report |= list_losses(tail, items, now_ms)
+    report["not_exported"] = _export(args, tail, items, report, now_ms)
+    if args.parts is not None:
+        parts = import_parts(tail, items, report["incarnation"])
+        _write(args.parts, map(msgspec.json.encode, parts))
+    return report
+
+
+def _export(
+    args: argparse.Namespace, tail: Tail, items: list[Item], report: dict[str, Any], now_ms: int
+) -> list[str]:
+    """Write the exports, and return the ids of the workflows that cannot be exported."""
+    keys = TenantKeys(os.environ.get("QUORATE_ENCRYPTION_KEY"), args.encryption_key_file)
+    decrypt = DataKeys(cast(RaftState, SimpleNamespace(state=tail.state)), keys).decrypt
+    paths = {
+        StoredJob: args.export,
+        StoredWorkflow: args.export_workflows,
+        StoredMessage: args.export_messages,
+    }
+    lines = {path: list[bytes]() for path in paths.values() if path is not None}
+    exported = {
+        int(entry[f"{kind}_id"])
+        for kind in ("job", "workflow", "message")
+        for entry in report[f"{kind}s"]
+        if entry["action"] == "exported"
+    }
+    failed = []
+    for item in items:
+        item_id, path = item.origin.id, paths[type(item)]
+        if path is None or item_id not in exported:
+            continue
+        key = f"lost-{report['generation']}-{item_id}"  # A request that is sent twice acts once.
+        if isinstance(item, StoredWorkflow):
+            request = export.workflow_request(item, key, decrypt)
+        elif isinstance(item, StoredJob):
+            request = export.job_request(item, tail.lost[item_id], key, decrypt, now_ms)
+        else:
+            request = export.message_record(item)
+        if request is None:
+            failed.append(str(item_id))
+        else:
+            lines[path].append(b" ".join(decrypt(msgspec.json.encode(request)).splitlines()))
+    for path, content in lines.items():
+        _write(path, content)
+    return failed
+
+
+def _write(path: Path, lines: Iterable[bytes]) -> None:
+    # The lines contain payloads, so only the owner may read the file.
+    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+        file.writelines(line + b"\n" for line in lines)
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    try:
+        print(msgspec.json.encode(read_losses(argv)).decode())
+    except DataKeyMissing as error:
+        reason = str(error).removeprefix("this node ").partition(":")[0]
+        print(f"quorate: this command {reason}: give --encryption-key-file", file=sys.stderr)
+        return 1
+    except (BackupError, ConsensusStartError, OSError, msgspec.MsgspecError) as error:
+        print(f"quorate: {error}", file=sys.stderr)
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())

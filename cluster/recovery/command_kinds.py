@@ -1,0 +1,48 @@
+"""Declares what `quorate cluster lost` does with each type of command that a failover has lost.
+
+Add a new command's name to exactly one of these sets. A test checks that.
+"""
+
+from __future__ import annotations
+
+# The command creates or changes jobs, workflows or messages, and the import brings that back. If it
+# has changed a job or workflow that the new primary has too, it is reported.
+RECOVERED = frozenset({
+    "SubmitJobs", "SubmitMixed", "SubmitLinked", "SubmitDated", "KeyJobs", "KeyColumns", "NoteJobs",
+    "CancelJobs", "CancelWithoutCleanUp", "RetryJobs", "RetryFunctions", "ChangeJob", "RemakeJobs",
+    "AdvanceFunctions", "AnswerQuestion", "SendMessage", "ImportLost",
+    "TriggerSchedule", "TriggerDatedSchedule",
+    "SubmitWorkflow", "SubmitDatedWorkflow", "CancelWorkflow", "RetryWorkflow", "PauseWorkflow",
+    "RerunSteps", "MarkStep",
+})  # fmt: skip
+
+# A user has made this change and must repeat it. It is counted under `other_changes`.
+REPORTED = frozenset({
+    "OpenAccess", "EndGrace", "AddKey", "RotateKey", "RevokeKey", "SetSignOn",
+    "SetPayloadKey", "SetSecret", "BindSecret", "SetQuotas", "DropTenant",
+    "SetAlert", "SetEscalatingAlert", "AcknowledgeIncident", "SetChannel",
+    "PutCheckin", "DeleteCheckin", "HearCheckin",
+    "SetBreaker", "SetLimit", "SetControl", "PurgeDead", "Undo",
+    "AcquireLock", "ReleaseLock", "SizeLock",
+    "SendEvent", "PublishEvent", "PutHook", "DeleteHook", "PutRule", "DeleteRule",
+    "PutSchedule", "PutLinkedSchedule", "PutOpenSchedule", "PutPipelineSchedule", "DeleteSchedule",
+    "PauseSchedule", "ResumeSchedule", "PutCalendar", "DeleteCalendar",
+    "StartBackfill", "StartDatedBackfill", "StopBackfill", "CancelBackfill",
+    "DeleteDeclaration",
+    "StoreTemplate", "ActivateTemplate", "TagTemplate", "ShareTemplate", "DeleteTemplate",
+    "PutCell", "PlaceTenant", "JoinCells", "BeginSplit", "CancelSplit", "SplitOff",
+    "SetTimeBack",
+})  # fmt: skip
+
+# The cluster or a worker has recorded its progress. The new primary repeats that work by itself.
+ROUTINE = frozenset({
+    "AssignJobs", "AssignNew", "AssignSubmitted", "AssignRun", "AssignMany", "AssignNext",
+    "CompleteJobs", "CompleteMany", "FailJobs", "FailByOutage", "ReleaseJobs", "PostponeJobs",
+    "MeasureJobs", "CorrectCost", "ExpireOfRelease", "HoldJobs", "SaveCheckpoints", "TellQuestion",
+    "RegisterWorker", "UpdateWorker", "RemoveWorker", "RenewLock", "MakeRoomForEvent", "BeginUndo",
+    "FireSchedule", "FireDatedSchedule", "ReplanSchedule", "SetReleases", "NoteOmissions",
+    "MoveIncident", "EscalateIncident", "NoteSuccess", "NoteDelivery", "NoteAct", "PutDeclaration",
+    "CopyDirectory", "ConfirmDirectory", "EndSplit", "DropMoved", "RecordCellClusters",
+    "BeginLife", "BeginFencedLife", "BeginGeneration", "RaiseLevel", "DrainWorker",
+    "Signed",  # The command inside it counts.
+})  # fmt: skip

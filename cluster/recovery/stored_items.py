@@ -1,0 +1,186 @@
+"""Copies lost work from the replayed state, and packs it into the requests that import it."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from collections.abc import Iterable, Iterator
+from copy import copy
+from zlib import crc32
+
+from msgspec.structs import replace
+
+from cluster.api.nodes.lost_work_import import Source
+from cluster.machine import cells
+from cluster.machine.base.cold_values import encode_with_values
+from cluster.machine.durable.step_journal import Function
+from cluster.machine.imports.commands import (
+    ITEMS_MAX,
+    ImportLost,
+    Item,
+    Origin,
+    StoredJob,
+    StoredWorkflow,
+)
+from cluster.machine.imports.reducer import key_owner
+from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.dead_letters import DeadJob, encode_dead_letters
+from cluster.machine.jobs.ending.side_data_for_history import needs_of
+from cluster.machine.jobs.links.commands import Needs
+from cluster.machine.jobs.links.tables import CALLBACKS
+from cluster.machine.shared_value_types import Attempt
+from cluster.machine.splitting.cross_tenant_references import queue_of
+from cluster.machine.tables import Job, JobExtra
+from cluster.machine.workflows.table import RUNNING, Step, Workflow
+from cluster.recovery.tail import Tail
+
+PART_BYTES = 512 << 10
+
+
+def stored_items(tail: Tail, *, with_finished: bool) -> list[Item]:
+    """Return the lost work in the order of its ids. With `with_finished`, the jobs and workflows
+    that users submitted and that have finished are reset, so that they run again."""
+    state, items = tail.state, list[Item](tail.messages)
+    cancelled = {
+        each.job.extra.unique_key: (job_id, crc32(bytes(each.job.payload)))
+        for job_id, each in tail.finished.items()
+        if job_id not in tail.lost and each.job.extra and each.job.state == lifecycle.CANCELLED
+    }
+    for lost_id, creation in tail.lost.items():
+        may_rerun = with_finished and not creation.parent_id
+        origin = Origin(lost_id, "", creation.request_key, creation.position, creation.parent_id)
+        if (flow := tail.workflows.get(lost_id)) is not None:
+            origin = replace(origin, queue=flow.plans[0].spec.queue)
+            items.append(_stored_workflow(tail, origin, flow, may_rerun=may_rerun))
+        elif (job := tail.job(lost_id)) is not None:
+            origin = replace(origin, queue=job.spec_row.spec.queue)
+            items.append(item := _stored_job(tail, origin, job, may_rerun=may_rerun))
+            item.on_conflict, item.is_recipient = creation.on_conflict, creation.is_recipient
+            if job.extra is not None and job.extra.unique_key:
+                item.replaces = cancelled.get(job.extra.unique_key)
+    # If a split in the tail has moved a tenant, the new cell has all of its work.
+    here = (None, cells.own_cell(state))
+    kept = (item for item in items if cells.owner_of(state, item.origin.queue) in here)
+    return sorted(kept, key=lambda item: item.origin.id)
+
+
+def _stored_workflow(
+    tail: Tail, origin: Origin, flow: Workflow, *, may_rerun: bool
+) -> StoredWorkflow:
+    if flow.state == RUNNING or not may_rerun:
+        return StoredWorkflow(origin, flow)
+    unstarted = replace(
+        flow, steps=[Step() for _ in flow.plans], state=RUNNING, ended_ms=0, cancelled=None,
+        undoes=False, completions=0,
+    )  # fmt: skip
+    return StoredWorkflow(origin, unstarted, is_rerun=True)
+
+
+def _stored_job(tail: Tail, origin: Origin, job: Job, *, may_rerun: bool) -> StoredJob:
+    tables = tail.state.tables
+    end = tail.finished[job.id] if lifecycle.is_finished(job.state) else None
+    is_rerun = may_rerun and end is not None
+    letter = DeadJob(_waiting_row(tail, job), 0, "", "")
+    if end is not None and not is_rerun:
+        letter = DeadJob(job, end.finished_ms, end.error_type, end.error_message, end.log)
+    item = StoredJob(origin, encode_dead_letters([letter]), is_rerun=is_rerun)
+    needs = needs_of(tables, job.id) if end is None else end.needs
+    if needs is not None:
+        item.needs = needs if isinstance(needs, Needs) else Needs(keys=needs.keys)
+    item.needs = replace(
+        item.needs, notes=tables.job_notes.of(job.id) if end is None else end.notes
+    )
+    function = tables.functions.find(job.id) or (None if end is None else tail.journals.get(job.id))
+    if is_rerun:
+        if function is not None:
+            tables.mailboxes.rewind(job.id, function.records, [False] * len(function.records))
+    else:
+        item.function = function and _with_known_events(function, tail.last_event_number)
+        _add_progress(tail, item, is_blocked=job.run_at_ms == lifecycle.BLOCKED_DUE_MS)
+    item.mailbox = tables.mailboxes.by_job.get(job.id)
+    if end is not None and not is_rerun:
+        item.output = end.output
+        record = job.extra and tables.uniques.get(job.extra.unique_key)
+        item.key_expires_ms = record.expires_ms if record and record.job_id == job.id else 0
+    return item
+
+
+def _waiting_row(tail: Tail, job: Job) -> Job:
+    """Return the row with which a job waits for its next attempt."""
+    if job.state < lifecycle.RUNNING:
+        return job
+    extra, now_ms = copy(job.extra) or JobExtra(), tail.state.now_ms
+    row = replace(job, state=lifecycle.READY, extra=extra)
+    if job.state == lifecycle.RUNNING:
+        ended = Attempt(job.attempt, job.worker_id, job.started_ms, now_ms, "released")
+        extra.attempts = [*(extra.attempts or ()), ended]
+    else:
+        row.failures = extra.expires_at_ms = 0
+        extra.deadline_ms = extra.deadline_ms and now_ms + extra.deadline_ms - job.created_ms
+    return row
+
+
+def _with_known_events(function: Function, last_number: int) -> Function:
+    """The new primary reuses the numbers of lost events, and the function must not skip them."""
+    if function.event_positions is None:
+        return function
+    positions = {
+        name: min(number, last_number) if name.isprintable() else number
+        for name, number in function.event_positions.items()
+    }
+    return replace(function, event_positions=positions)
+
+
+def _add_progress(tail: Tail, item: StoredJob, *, is_blocked: bool) -> None:
+    tables, job_id = tail.state.tables, item.origin.id
+    if queue_of(tables, job_id) is None:
+        return
+    item.waits_for = tables.dependents.of(job_id) if is_blocked else None
+    item.spent = tables.spending.get(job_id)
+    item.declaration = tables.functions.declarations.by_job.get(job_id)
+    if job_id in tables.checkpoints.states:
+        item.checkpoint = tables.checkpoints.row_of(job_id)
+    if (caller := tables.callers.find(job_id)) is not None:
+        item.calls = caller.calls
+    waits = () if item.function is None else item.function.waits
+    item.questions = [tables.functions.questions.open[w.question] for w in waits if w.question]
+    for watcher in tables.watched.of(job_id):
+        if watcher.kind == CALLBACKS:
+            item.callbacks = tables.callbacks.get(watcher.id)
+
+
+def import_commands(tail: Tail, items: Iterable[Item]) -> Iterator[ImportLost]:
+    """Divide the items among commands. A large item gets its own, so that it fails alone."""
+    part, size = list[Item](), 0
+    for item in items:
+        item_size = len(encode_with_values(item))
+        if part and (len(part) == ITEMS_MAX or size + item_size > PART_BYTES):
+            yield _command(tail, part)
+            part, size = [], 0
+        part.append(item)
+        size += item_size
+    if part:
+        yield _command(tail, part)
+
+
+def _command(tail: Tail, items: list[Item]) -> ImportLost:
+    tables = tail.state.tables
+    owners = sorted({key_owner(item.origin.queue) for item in items})
+    return ImportLost(
+        items,
+        tail.first_id,
+        tail.first_ms,
+        tail.state.now_ms,
+        {key: tail.requests[key] for item in items if (key := item.origin.request_key)},
+        tuple(owner for owner in owners if owner in tables.keys.tenants),
+        tuple(row for row in map(tables.payload_keys.find, owners) if row is not None),
+    )
+
+
+def import_parts(
+    tail: Tail, items: Iterable[Item], incarnation: str
+) -> Iterator[dict[str, object]]:
+    """Yield the `data` of each request, with the `ids` of its items."""
+    source = Source.of(tail.state, incarnation)
+    for command in import_commands(tail, items):
+        data = b64encode(encode_with_values((source, command))).decode()
+        yield {"ids": [str(item.origin.id) for item in command.items], "data": data}

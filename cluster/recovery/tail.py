@@ -1,0 +1,222 @@
+"""Replays the log entries that a failover discarded (the tail), and notes what they created."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+from msgspec import Struct
+
+from cluster.api.jobs.write_route_helpers import submitted_ids
+from cluster.machine.apply import apply
+from cluster.machine.audit.trail import Signed
+from cluster.machine.command_results import (
+    PerJobCodes,
+    Rejected,
+    Result,
+    ScheduleFired,
+    Submitted,
+)
+from cluster.machine.commands import Batch, decode_command
+from cluster.machine.durable.child_call_table import CALLS
+from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Function, Save
+from cluster.machine.durable.table import PastEvents
+from cluster.machine.effects import Effects, Finished
+from cluster.machine.imports.commands import Imported, ImportLost, Origin, StoredJob, StoredMessage
+from cluster.machine.jobs.keys.key_table import KeyRecord
+from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_AFTER
+from cluster.machine.mailboxes.resource_type import SendMessage
+from cluster.machine.mailboxes.table import Message
+from cluster.machine.state import State
+from cluster.machine.tables import Job
+from cluster.machine.workflows.commands import SubmitWorkflow
+from cluster.machine.workflows.table import WORKFLOWS, Workflow
+from cluster.recovery.command_kinds import RECOVERED, ROUTINE
+
+
+class Creation(Struct, gc=False):
+    """How a job or workflow of the tail was created. See `Origin` and `StoredJob`."""
+
+    request_key: str = ""
+    position: int = 0
+    parent_id: int = 0
+    on_conflict: int = 0
+    deferred_ms: int = 0
+    is_recipient: bool = False
+
+
+class _Cause(Struct):
+    id: str  # empty for a step that a user has marked as done
+
+
+class Tail:
+    """What the discarded entries did to `state`.
+
+    `lost` has the jobs and workflows that only an import can bring back: those that a user created,
+    and those that the cluster created for them. `recreated` has the other new jobs. The new primary
+    has their schedule, workflow or parent, and creates them itself.
+    """
+
+    def __init__(self, state: State) -> None:
+        self.state = state
+        self.entries = self.first_ms = 0
+        self.first_id, self.last_event_number = (
+            state.next_job_id,
+            state.tables[PastEvents].last_number,
+        )
+        self._schedules = {*state.tables.schedules}
+        self.lost: dict[int, Creation] = {}
+        self.recreated: set[int] = set()
+        self.workflows: dict[int, Workflow] = {}
+        self.messages: list[StoredMessage] = []
+        self.requests: dict[str, KeyRecord] = {}
+        self.finished: dict[int, Finished] = {}
+        self.journals: dict[int, Function] = {}  # of finished jobs
+        self.steps = Counter[int]()  # the completed steps of each job
+        self.other_changes = Counter[str]()
+        self._last_moves: dict[int, tuple[int, int]] = {}
+
+    def apply(self, batch: Batch) -> None:
+        state, first_id, causes = self.state, self.state.next_job_id, dict[int, bytes]()
+        state.follow_up_causes = causes
+        results, effects = apply(state, batch)
+        self.entries, self.first_ms = self.entries + 1, self.first_ms or batch.now_ms
+        self._note_ends(effects)
+        for command, result in zip(batch.commands, results, strict=True):
+            if not isinstance(result, Rejected):
+                self._note_command(command, result, first_id)
+        for new_id in self._new_ids(first_id):
+            if new_id not in self.lost:
+                self._note_created_by_cluster(new_id, causes.get(new_id))
+
+    def job(self, job_id: int) -> Job | None:
+        """Return a job's last row, or None if it is no job or has moved to another cell."""
+        finished = self.finished.get(job_id)
+        return self.state.tables.jobs.get(job_id) or (None if finished is None else finished.job)
+
+    def _new_ids(self, first_id: int) -> Iterable[int]:
+        state = self.state
+        ids = range(first_id, state.next_job_id)
+        if len(ids) <= 10**6:
+            return ids
+        # The entry has skipped ids, as the first one after a failover does.
+        known = {*state.tables.jobs, *state.tables.workflows.by_id, *self.finished}
+        return sorted(each for each in known if each in ids)
+
+    def _note_ends(self, effects: Effects) -> None:
+        for finished in (*effects.jobs_finished, *(each for _, each in effects.jobs_dead_again)):
+            self.finished[finished.job.id] = finished
+        for job, function in effects.functions_ended:
+            self.journals[job.id] = function
+
+    def _note_lost(self, new_id: int, creation: Creation) -> None:
+        self.lost[new_id] = creation
+        if (flow := self.state.tables.workflows.by_id.get(new_id)) is not None:
+            self.workflows[new_id] = flow
+
+    def _note_created_by_cluster(self, new_id: int, cause: bytes | None) -> None:
+        tables, job = self.state.tables, self.job(new_id)
+        parent_id = 0 if cause is None else int(msgspec.json.decode(cause, type=_Cause).id or 0)
+        for watcher in tables.watched.of(new_id):
+            if watcher.kind == WORKFLOWS or (
+                watcher.kind == CALLS and tables.callers.get(watcher.id).calls[new_id].is_own
+            ):
+                parent_id = watcher.id
+        run = tables.workflows.by_id.get(new_id) if job is None else job.extra
+        if parent_id in self.lost:
+            self._note_lost(new_id, Creation(parent_id=parent_id))
+        elif run is not None and run.schedule_id and run.schedule_id not in self._schedules:
+            self._note_lost(new_id, Creation())  # Its schedule is lost too.
+        elif job is not None:
+            self.recreated.add(new_id)
+
+    # -- commands --------------------------------------------------------------------------------
+
+    def _note_command(self, command: Any, result: Result, first_id: int) -> None:
+        if isinstance(command, Signed):
+            command = decode_command(msgspec.Raw(command.command))
+        name = type(command).__name__
+        if name in ROUTINE:
+            return
+        if name not in RECOVERED:
+            self.other_changes[name] += 1
+        elif isinstance(result, Submitted) and hasattr(command, "request_key"):
+            if not result.replayed:
+                self._note_submission(command, result, first_id)
+        elif isinstance(result, ScheduleFired) and result.job_id:
+            self._note_lost(result.job_id, Creation())
+        elif isinstance(result, Imported):
+            self._note_import(command, result)
+        elif isinstance(command, AdvanceFunctions) and isinstance(result, PerJobCodes):
+            self._note_steps(command, result)
+        elif isinstance(result, ScheduleFired) or any(
+            each not in self.lost for each in self._changed_ids(command, result)
+        ):
+            self.other_changes[name] += 1
+
+    def _changed_ids(self, command: Any, result: Result) -> list[int]:
+        """Return the existing jobs and workflows that a command has changed."""
+        if isinstance(result, PerJobCodes):
+            return [i for i, code in zip(command.job_ids, result.codes, strict=True) if not code]
+        if hasattr(command, "question_id"):
+            question = self.state.tables.functions.questions.find(command.question_id)
+            return [0 if question is None else question.job_id]
+        ids = [
+            getattr(command, name) for name in ("job_id", "workflow_id") if hasattr(command, name)
+        ]
+        return [*ids, *getattr(command, "job_ids", ()), *getattr(command, "workflow_ids", ())]
+
+    def _note_submission(self, command: Any, result: Submitted, first_id: int) -> None:
+        key, now_ms, ids = command.request_key, self.state.now_ms, submitted_ids(result)
+        if key:
+            expires_ms = now_ms + command.request_ttl_ms
+            self.requests[key] = KeyRecord(
+                command.fingerprint, result.first, result.count, result.ids, expires_ms
+            )
+        if isinstance(command, SendMessage):
+            job_id, message_id = ids
+            if result.count:
+                policy = command.groups[0].on_conflict
+                self._note_lost(job_id, Creation(key, on_conflict=policy, is_recipient=True))
+            sent = Message(
+                message_id, command.topic, command.payload, command.expects_reply, now_ms
+            )
+            origin = Origin(message_id, command.queue, key, 1)
+            self.messages.append(StoredMessage(origin, job_id, sent, job_id in self.lost))
+        elif isinstance(command, SubmitWorkflow):
+            for workflow_id in ids:
+                self._note_lost(workflow_id, Creation(key))
+        else:
+            groups = (group for group in command.groups for _ in group.payloads)
+            for position, (job_id, group) in enumerate(zip(ids, groups, strict=True)):
+                if job_id in self.lost:
+                    continue
+                if job_id >= first_id:
+                    creation = Creation(key, position, 0, group.on_conflict, group.deferred_ms)
+                    self._note_lost(job_id, creation)
+                elif job_id and group.on_conflict == ON_CONFLICT_AFTER:
+                    self.other_changes["ReplaceJob"] += 1  # A replicated job got a new payload.
+
+    def _note_import(self, command: ImportLost, result: Imported) -> None:
+        """Note work that was imported after an earlier failover, and is now lost again."""
+        self.requests |= command.requests
+        for item in command.items:
+            origin = item.origin
+            if origin.id not in result.new_ids:
+                continue
+            if isinstance(item, StoredMessage):
+                self.messages.append(item)
+                continue
+            creation = Creation(origin.request_key, origin.position, origin.parent_id)
+            if isinstance(item, StoredJob):
+                creation.on_conflict, creation.is_recipient = item.on_conflict, item.is_recipient
+            self._note_lost(origin.id, creation)
+
+    def _note_steps(self, command: AdvanceFunctions, result: PerJobCodes) -> None:
+        for move, code in zip(command.moves, result.codes, strict=True):
+            is_step = not code and isinstance(move, Save) and move.record.kind == COMPLETED
+            if is_step and (move.attempt, move.number) > self._last_moves.get(move.job_id, (0, 0)):
+                self._last_moves[move.job_id] = move.attempt, move.number
+                self.steps[move.job_id] += 1

@@ -1,0 +1,53 @@
+"""The request with which `quorate cluster lost --resubmit` imports lost work, and its response."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from msgspec import Meta
+
+from .base import Answer, Request
+
+IMPORT_DAYS_MAX = 90
+
+Refusal = Literal[
+    "too_old", "other_cell", "other_data_key", "no_tenant", "tenant_deleted", "parent_missing",
+    "dependency_missing", "no_room", "no_recipient", "id_in_use", "key_in_use",
+]  # fmt: skip
+REFUSALS: dict[Refusal, str] = {
+    "too_old": f"it was lost more than {IMPORT_DAYS_MAX} days ago; export and submit it yourself",
+    "other_cell": "its tenant lives in another cell",
+    "other_data_key": "its tenant has another data key by now; export and submit it yourself",
+    "no_tenant": "its tenant has no API key; create one and repeat the command",
+    "tenant_deleted": "its tenant has been deleted",
+    "parent_missing": "the job or workflow that it belongs to was not imported",
+    "dependency_missing": "it depends on a job that this cluster does not know",
+    "no_room": "the cluster has no room for it; repeat the command when other work has finished",
+    "no_recipient": "its recipient has ended, has closed its mailbox or does not exist",
+    "id_in_use": "the cluster already has a job or workflow with its id",
+    "key_in_use": "an older job holds its unique key; repeat the command when that job has ended",
+}
+
+
+class LostWorkRequest(Request):
+    """A part of the lost work. `data` is opaque: `quorate cluster lost` reads it from the old
+    primary's data folders."""
+
+    data: Annotated[str, Meta(min_length=1)]
+
+
+class LostWorkOutcome(Answer):
+    """What became of one job, workflow or message. `imported_as` is its own id, or the id of newer
+    work that supersedes it. Otherwise `reason` says why it was refused, and `cell` is set if
+    another cell must import it."""
+
+    id: str
+    imported_as: str | None = None
+    reason: str | None = None
+    cell: str | None = None
+
+
+class LostWorkAnswer(Answer):
+    """The outcomes of an import, in the order of the ids."""
+
+    items: list[LostWorkOutcome]

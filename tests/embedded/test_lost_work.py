@@ -1,0 +1,285 @@
+"""`quorate cluster lost` with real nodes and workers in one process."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections import Counter
+from typing import Any
+
+import pytest
+from test_regions import TENANT_KEY, Site, audited, site, until  # noqa: F401
+
+from quorate import Client, Context, Scheduler, Worker
+from quorate.clients.switchover_and_failover import fail_over
+from quorate.node import Node
+
+pytestmark = pytest.mark.usefixtures("forked")
+
+SECRET = "s" * 32
+
+
+class Disaster:
+    """A primary whose standby misses everything between `cut` and `fail_over`."""
+
+    def __init__(self, place: Site, primary: Node, standby: Node) -> None:
+        self.site, self.primary, self.standby = place, primary, standby
+        self.urls = [primary.settings.http, standby.settings.http]
+
+    async def cut(self) -> None:
+        await until(lambda: self.standby.raft.applied_index >= self.primary.raft.applied_index)
+        await self.standby.stop()
+
+    async def fail_over(self) -> None:
+        await self.primary.stop()
+        self.standby = await self.site.run(self.standby.settings)
+        await fail_over(self.site.client, "us")
+
+    async def recover(self, *words: str) -> tuple[int, Any, str]:
+        data = str(self.primary.settings.data)
+        return await self.site.command("lost", "--data", data, "--resubmit", *words)
+
+    async def submit(self, **request: Any) -> str:
+        return str((await self.site.client.transport.json("POST", "/v1/jobs", request))["job_id"])
+
+
+@pytest.fixture
+async def disaster(site: Site) -> Disaster:  # noqa: F811
+    keys = site.folder / "keys"
+    keys.write_text("".join(TENANT_KEY.replace("default", name) for name in ("red", "blue")))
+    nodes = [await site.start(region, encryption_key_file=keys) for region in ("eu", "us")]
+    return Disaster(site, *nodes)
+
+
+async def deliver(client: Client, delivery_id: str) -> str:
+    headers = {"Authorization": f"Bearer {SECRET}", "Idempotency-Key": delivery_id}
+    response = await client.transport.request("POST", "/v1/hooks/shop", b"{}", headers=headers)
+    return str(response.json()["job_id"])
+
+
+def actions(report: Any) -> dict[str, str]:
+    return {job["job_id"]: job["action"] for job in report["jobs"]}
+
+
+async def test_tenants_keep_their_keys_and_their_encryption(
+    disaster: Disaster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await disaster.site.require_keys(monkeypatch)
+    access = disaster.site.client.access
+    await access.encrypt("red")
+    keys = [(await access.create("app", "admin", tenant=t)).key for t in ("red", "blue", "gone")]
+    keys.append((await access.create("narrow", "submitter", queues=["default"])).key)
+    await disaster.cut()
+    await access.encrypt("blue")  # Blue's data key is lost too.
+
+    async def submit(key: str) -> tuple[str, Any]:
+        async with Client(disaster.urls, key=key, retry_seconds=60) as client:
+            job = await client.submit("plain", "private" * 9_000, key="invoice-1001")
+            return job.id, (await client.jobs.get(job.id)).payload
+
+    before = [await submit(key) for key in keys]
+    await disaster.fail_over()
+    await disaster.site.client.transport.json("DELETE", "/v1/tenants/gone")
+    await access.create("app", "admin", tenant="gone")
+    code, report, complaints = await disaster.recover()
+    assert [*actions(report).values()] == ["exported", "exported", "manual", "exported"]
+    assert code == 1 and "tenant has been deleted" in complaints and "SetPayloadKey" in complaints
+    del keys[2], before[2]
+    assert [await submit(key) for key in keys] == before
+    jobs = disaster.standby.raft.state.tables.jobs
+    assert [b"private" in bytes(jobs[int(i)].payload) for i, _ in before] == [False, False, True]
+    assert len(audited(disaster.standby, "import")) == 1
+
+
+async def test_jobs_keep_their_options_and_run_once(disaster: Disaster) -> None:
+    app, runs = Scheduler(disaster.urls, retry_seconds=60), list[Any]()
+
+    @app.task(name="limit")
+    async def limit(days: int | None = 30) -> int | None:
+        return days
+
+    @app.task(name="dated")
+    async def dated(ctx: Context, day: str) -> list[str]:
+        return [day, str(ctx.run_date)]
+
+    @app.task(name="note")
+    async def note(label: str = "", event: Any = None, body: Any = None) -> None:
+        runs.append(label)
+
+    client, submit = disaster.site.client, disaster.submit
+    post = client.transport.json
+    await client.schedules.create("note", payload="triggered", schedule="0 0 1 1 *", id="yearly")
+    await post(
+        "PUT", "/v1/hooks/shop", {"sender": "token", "secret": SECRET, "job": {"name": "note"}}
+    )
+    replaced = await submit(name="note", payload="stale", unique_key="r", delay_seconds=900)
+    await disaster.cut()
+    ids = [await submit(name="note", payload="confirm", unique_key=f"{n}:x") for n in range(1, 31)]
+    ids.append((await post("POST", "/v1/schedules/yearly/trigger", {}))["job_id"])
+    omitted = await limit.submit()
+    day = {"day": "{{ quorate.run_date }}"}
+    logical = await submit(
+        name="dated", payload=day, logical_time={"nominal_at": "2026-03-01T00:00:00Z"}
+    )
+    ids.append(
+        brief := await submit(name="note", payload="brief", unique_key="k", unique_ttl_seconds=0)
+    )
+    ids.append(await submit(name="note", payload="next", depends_on=[brief], locks=["l"]))
+    ids.append(await submit(name="note", payload="fresh", unique_key="r", on_conflict="replace"))
+    for number in "1234567":
+        ids.append(
+            await submit(name="note", payload=number, unique_key="o", on_conflict="in_order")
+        )
+    debounce = {"on_conflict": "after", "delay_seconds": 0.01, "delay_max_seconds": 5}
+    ids.append(await submit(name="note", payload="debounced", unique_key="d", **debounce))
+    ids.append(await submit(name="note", payload="cached", unique_key="c", on_conflict="cache"))
+    ids += [await deliver(client, delivery) for delivery in "ab"]
+    await disaster.fail_over()
+    ids[-1] = await deliver(client, "b")  # The sender repeats it.
+
+    export = disaster.site.folder / "jobs.ndjson"
+    code, report, _ = await disaster.recover("--export", str(export))
+    assert Counter(actions(report).values()) == {"exported": 46, "superseded": 1, "runs_again": 1}
+    assert code == 0 and await deliver(client, "a") == ids[-2]
+    async with app.client, Worker(app):
+        await asyncio.gather(*(client.handle(each).result() for each in ids))
+        assert await omitted.result() == 30
+        assert await client.handle(logical).result() == ["2026-03-01"] * 2
+    assert (await client.jobs.get(replaced)).status == "cancelled"
+    assert len(runs) == len(ids) and "".join(filter(str.isdigit, runs)) == "1234567"
+    assert (await disaster.recover())[:2] == (0, report)
+    assert not disaster.standby.raft.state.tables.jobs
+    assert await submit(name="note", unique_key="k") != brief
+
+    requests = {
+        each["unique_key"]: each for each in map(json.loads, export.read_text().splitlines())
+    }
+    assert "payload" not in requests[f"lost-1-{omitted.id}"]
+    assert requests[f"lost-1-{logical}"]["logical_time"]["nominal_at"].startswith("2026-03-01")
+    assert (requests["k"]["unique_ttl_seconds"], requests["d"]["delay_max_seconds"]) == (0, 5)
+    assert requests["c"]["on_conflict"] == "cache"
+    assert not (await post("POST", "/v1/jobs/batch", [*requests.values()]))["errors"]
+
+
+async def test_newer_jobs_supersede_lost_ones(disaster: Disaster) -> None:
+    app, submit = Scheduler(disaster.urls, retry_seconds=60), disaster.submit
+
+    @app.task(name="price")
+    async def price(label: str) -> str:
+        return label
+
+    async def submit_all(label: str) -> list[str]:
+        return [
+            await submit(
+                name="price", payload=label, unique_key=queue + mode, on_conflict=mode, queue=queue
+            )
+            for queue in ("default", "parked")
+            for mode in ("replace", "after")
+        ]
+
+    await disaster.cut()
+    older = await submit_all("old")
+    dependent = await submit(name="price", payload="dependent", depends_on=older[:2])
+    await disaster.fail_over()
+    newer = await submit_all("new")
+    async with app.client, Worker(app):
+        assert [await app.client.handle(each).result() for each in newer[:2]] == ["new"] * 2
+        code, report, _ = await disaster.recover()
+        assert await app.client.handle(dependent).result() == "dependent"
+        assert [(await app.client.jobs.get(each)).payload for each in newer] == ["new"] * 4
+    assert (code, [job["new_job_id"] for job in report["jobs"]]) == (0, [*newer, dependent])
+    assert [*actions(report).values()] == ["superseded"] * 4 + ["exported"]
+
+
+async def test_functions_keep_their_steps_calls_and_messages(disaster: Disaster) -> None:
+    app, charges = Scheduler(disaster.urls, retry_seconds=60), list[str]()
+
+    @app.task(name="account")
+    async def account(ctx: Context) -> int:
+        balance = turn = 0
+        while (message := await ctx.receive(("in", turn), int, timeout="1h")) and message.payload:
+            balance, turn = balance + message.payload, turn + 1
+            await ctx.reply(message, balance)
+        return balance
+
+    @app.task(name="ship")
+    async def ship(ctx: Context) -> Any:
+        event = await ctx.event("packed", timeout="1h")
+        return event and event.payload
+
+    @app.task(name="order")
+    async def order(ctx: Context) -> Any:
+        async def charge() -> str:
+            charges.append(ctx.step_key)
+            return "receipt" * 1_000
+
+        return [len(await ctx.run("charge", charge)), await ctx.call("ship", ship)]
+
+    async def deposit(key: str, amount: int) -> Any:
+        return await app.messages.request(account.job(key=key), amount, timeout=60)
+
+    async with app.client:
+        async with Worker(app):
+            ended = await app.messages.submit_or_send(account.job(key="eve"), 1)
+            assert await deposit("ann", 5) == 5
+            await disaster.cut()
+            assert [await deposit(key, 100) for key in ("ann", "bob", "cy")] == [105, 100, 100]
+            await ended.send(77)
+            finished = await app.messages.submit_or_send(account.job(key="dan"), 0)
+            await finished.result()
+            ordered = await order.submit()
+            await until(lambda: disaster.primary.raft.state.tables.functions.waiting_for("packed"))
+        await disaster.fail_over()
+        async with Worker(app):
+            assert await deposit("cy", 1) == 1
+            await ended.send(0)
+            await ended.result()
+            await app.client.transport.json("POST", "/v1/events/packed", {"payload": "parcel"})
+            export = disaster.site.folder / "messages.ndjson"
+            code, report, complaints = await disaster.recover("--export-messages", str(export))
+            assert (await disaster.recover())[1] == report
+            assert [await deposit(key, 1) for key in ("ann", "bob", "cy")] == [106, 101, 102]
+            assert (await ordered.result(), len(charges)) == ([7_000, "parcel"], 1)
+            assert await app.client.handle(finished.id).result() == 0
+    assert [each["action"] for each in report["messages"]].count("manual") == 1
+    assert code == 1 and "its recipient has ended" in complaints
+    assert complaints.count("does not have its completed steps") == 1  # the first account of Cy
+    assert json.loads(export.read_text().splitlines()[3])["payload"] == 77
+
+
+async def test_a_workflow_continues_and_finished_work_runs_again_on_request(
+    disaster: Disaster,
+) -> None:
+    app, runs = Scheduler(disaster.urls, retry_seconds=60), list[Any]()
+
+    @app.task(name="echo")
+    async def echo(value: Any, unused: int = 0) -> Any:
+        runs.append(value)
+        return value
+
+    post = app.client.transport.json
+    steps = [
+        {"id": "map", "name": "echo", "each": [1, 2], "payload": {"value": {"$item": True}}},
+        {"id": "a", "name": "echo", "payload": {"value": "first"}, "after": ["map"]},
+        {"id": "go", "wait_for": {"event": "go"}, "after": ["a"]},
+        {"id": "b", "name": "echo", "payload": {"value": [{"$output": "a"}]}, "after": ["go", "a"]},
+    ]
+    tables = disaster.primary.raft.state.tables
+    await disaster.cut()
+    async with app.client:
+        async with Worker(app):
+            await (await echo.submit("job")).result()
+            short = [{"id": "a", "name": "echo", "payload": {"value": "short"}}]
+            for each in (short, steps):
+                await post("POST", "/v1/workflows", {"name": "flow", "steps": each})
+            await until(lambda: tables.workflows.waiting_for("go") and not tables.jobs)
+        await disaster.fail_over()
+        await post("POST", "/v1/events/go", {})
+        tables = disaster.standby.raft.state.tables
+        again = ["--with-finished"]
+        async with Worker(app):
+            for words, expected in (([], [["first"]]), (again, ["job", "short"]), (again, [])):
+                runs.clear()
+                assert (await disaster.recover(*words))[::2] == (0, "")
+                await until(lambda: not tables.jobs and not tables.workflows.usage.total)
+                assert sorted(runs) == expected

@@ -1,0 +1,121 @@
+"""The import of whatever random commands have created in a log that a failover discarded."""
+
+from __future__ import annotations
+
+from collections import Counter
+from random import Random
+from typing import Any
+
+import pytest
+from machine_failover import copy_of, entry_of, lose_batches, random_batch
+
+from cluster.machine import commands as c
+from cluster.machine.apply import apply
+from cluster.machine.feature_level_support import HIGHEST_LEVEL
+from cluster.machine.ids_after_restore import failover_command
+from cluster.machine.imports import receipts
+from cluster.machine.imports.commands import Item, StoredJob
+from cluster.machine.invariants import check_invariants
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.state import State
+from cluster.recovery import command_kinds
+from cluster.recovery.report import list_losses
+from cluster.recovery.stored_items import import_commands, stored_items
+from cluster.recovery.tail import Tail
+from tests.nightly import size
+
+
+def test_every_command_declares_what_a_recovery_does_with_it() -> None:
+    declared = Counter([*command_kinds.RECOVERED, *command_kinds.REPORTED, *command_kinds.ROUTINE])
+    names = {command.__name__ for command in c.COMMANDS}
+    assert not (wrong := sorted(name for name in names if declared[name] != 1)), (
+        f"add {wrong} to exactly one of RECOVERED, REPORTED and ROUTINE in "
+        "cluster/recovery/command_kinds.py"
+    )
+    assert not declared.keys() - names, "these commands do not exist"
+
+
+def tell(state: State, command: c.Command) -> Any:
+    return apply(state, c.decode_batch(entry_of(state, command)))[0][0]
+
+
+def new_state() -> State:
+    state = State()
+    apply(state, c.Batch(1, 1_000, [c.RaiseLevel(HIGHEST_LEVEL)]))
+    return state
+
+
+def import_all(state: State, tail: Tail, items: list[Item]) -> list[int | str]:
+    return [each for part in import_commands(tail, items) for each in tell(state, part).outcomes]
+
+
+def stored(state: State, job_id: int) -> object:
+    tables, job = state.tables, state.tables.jobs[job_id]
+    keys, locks = tables.job_keys.jobs.get(job_id), tables.lock_queues.get(job_id)
+    return (
+        (job.spec_row.spec, bytes(job.payload), job.created_ms, job.attempt, job.failures),
+        (keys and keys.keys, locks and locks.locks, tables.job_notes.of(job_id)),
+        (tables.checkpoints.find(job_id), tables.mailboxes.by_job.get(job_id)),
+    )
+
+
+def check_seed(seed: int) -> int:
+    rng, state = Random(seed), new_state()
+    for _ in range(rng.choice((0, 20))):
+        apply(state, random_batch(state, rng))
+    tail = lose_batches(state, rng, 50)
+    tell(state, failover_command(state, 0))
+    for _ in range(rng.choice((0, 20))):
+        apply(state, random_batch(state, rng))
+    items = stored_items(tail, with_finished=seed % 4 == 0)
+    listed = {int(job["job_id"]) for job in list_losses(tail, items, 0)["jobs"]}
+    assert {i for i in tail.state.tables.jobs if i >= tail.first_id} <= listed
+    newer = {i for i in state.tables.jobs if i >= tail.first_id}
+
+    outcomes = import_all(state, tail, items)
+    check_invariants(state)
+    assert all(i in state.tables.jobs for i in newer), "the import has ended newer work"
+    done = [item for item, each in zip(items, outcomes, strict=True) if isinstance(each, int)]
+    for job_id in [item.origin.id for item in done if isinstance(item, StoredJob)]:
+        if job_id in state.tables.jobs and job_id in tail.state.tables.jobs:
+            assert stored(state, job_id) == stored(tail.state, job_id)
+
+    replica = copy_of(state)
+    for _ in range(20):
+        entry = c.encode_batch(random_batch(state, rng))
+        assert apply(state, c.decode_batch(entry))[0] == apply(replica, c.decode_batch(entry))[0]
+    check_invariants(state)
+    submitted = state.totals.submitted
+    assert import_all(state, tail, done) == [each for each in outcomes if isinstance(each, int)]
+    assert state.totals.submitted == submitted
+    return len(done)
+
+
+def test_lost_work_is_imported_once_and_as_it_was_stored() -> None:
+    assert sum(map(check_seed, range(size(40, 2_000)))) > 400
+
+
+def lose_one_job(state: State, queue: str = "default") -> tuple[Tail, list[Item]]:
+    tail = Tail(copy_of(state))
+    tail.apply(c.Batch(1, state.now_ms, [c.SubmitJobs([c.JobGroup(JobSpec("t", queue), [b"1"])])]))
+    tell(state, failover_command(state, 0))
+    return tail, stored_items(tail, with_finished=False)
+
+
+@pytest.mark.parametrize(("later_ms", "outcome"), [(-1, 1), (5_000, "too_old")])
+def test_a_job_is_not_imported_again_when_its_receipt_expires(later_ms: int, outcome: Any) -> None:
+    state = new_state()
+    tail, items = lose_one_job(state)
+    assert import_all(state, tail, items) == [1]
+    apply(state, c.Batch(1, state.now_ms + receipts.KEPT_MS + later_ms, [c.CancelJobs([1])]))
+    assert (import_all(state, tail, items), len(state.tables.jobs)) == ([outcome], 0)
+
+
+def test_an_import_that_a_second_failover_loses_is_recovered_from_either_log() -> None:
+    state = new_state()
+    first, items = lose_one_job(state)
+    second = Tail(copy_of(state))
+    second.apply(c.decode_batch(entry_of(state, *import_commands(first, items))))
+    tell(state, failover_command(state, 0))
+    assert import_all(state, second, stored_items(second, with_finished=False)) == [1]
+    assert (import_all(state, first, items), state.totals.submitted) == ([1], 1)
