@@ -169,6 +169,19 @@ def test_added_and_wiped_nodes_join_instead_of_founding_a_cluster(tmp_path: Path
     assert nodes[0].peers == (address(1), address(2))
 
 
+def test_a_pod_in_maintenance_has_the_files_and_variables_of_its_node_but_no_probes() -> None:
+    usual, paused = (
+        render(values)["StatefulSet/quorate"] for values in ("", "nodes: {maintenance: true}")
+    )
+    (node,), (idle,) = pod_of(usual)["containers"], pod_of(paused)["containers"]
+    assert node.keys() - idle.keys() == {"args", "startupProbe", "readinessProbe", "livenessProbe"}
+    assert [field for field in idle if idle[field] != node.get(field)] == ["command"]
+    # A rolling update would wait for ever for its first node, so the chart must refuse it.
+    assert (
+        len({each["metadata"]["annotations"]["quorate/transport"] for each in (usual, paused)}) == 2
+    )
+
+
 def test_resizing_restarts_no_running_pod() -> None:
     resized = render("nodes: {count: 5, initialCount: 3, rejoin: [1]}")
     for name in ("StatefulSet/quorate", "Deployment/quorate-worker-default"):

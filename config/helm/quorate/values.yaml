@@ -24,6 +24,8 @@ nodes:
   initialCount: 0
   # Ordinals of nodes that lost their volume and must join the running cluster again.
   rejoin: []
+  # The pods start with their volumes and keys, but run no node, so that you can restore a backup.
+  maintenance: false
   # Node settings, named as in config/dev.toml. For example: {history_retention_days: 7}
   settings: {}
   storage:

@@ -70,6 +70,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{/* What all nodes must agree on in order to talk to each other. */}}
 {{- define "quorate.transport" -}}
 API TLS {{ if .Values.tls.api.existingSecret }}on{{ else }}off{{ end }}, Raft TLS {{ if .Values.tls.raft.existingSecret }}on{{ else }}off{{ end }}
+{{- if .Values.nodes.maintenance }}, maintenance on{{ end }}
 {{- end -}}
 
 {{/* The fields that the pods of nodes and workers share. Takes the root and `nodes` or a pool. */}}

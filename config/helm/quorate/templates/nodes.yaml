@@ -87,6 +87,9 @@ spec:
         - name: node
           image: {{ include "quorate.image" . | quote }}
           {{- include "quorate.container" (list . $nodes) | nindent 10 }}
+          {{- if $nodes.maintenance }}
+          command: [sh, -c, "trap 'exit 0' TERM; while sleep 1; do :; done"]
+          {{- else }}
           # Settings are flags: a node refuses an unknown flag, and a wrong one affects only updated pods.
           args:
             - node
@@ -98,6 +101,7 @@ spec:
             - {{ printf "--%s=%s" $flag (ternary $value (toJson $value) (kindIs "string" $value)) | quote }}
             {{- end }}
             {{- end }}
+          {{- end }}
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: QUORATE_CONFIG, value: "/etc/quorate/members/$(POD).toml"}
@@ -128,6 +132,7 @@ spec:
           ports:
             - {name: raft, containerPort: 7001}
             - {name: api, containerPort: 8000}
+          {{- if not $nodes.maintenance }}
           startupProbe:
             httpGet: {path: /livez, port: api, scheme: {{ $scheme }}}
             periodSeconds: 2
@@ -142,6 +147,7 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
+          {{- end }}
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: tmp, mountPath: /tmp}
