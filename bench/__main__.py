@@ -54,14 +54,15 @@ ROWS = {
     "Q4": "q4_why",
     "Q5": "q5_keys",
 }
+# The manual calls each row by the name of its module, such as `many-pending`.
+NAMES = {row: module.partition("_")[2].replace("_", "-") for row, module in ROWS.items()}
 RUNS = Path(__file__).with_name("runs.md")
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
-    parser.add_argument(
-        "--rows", default=",".join(ROWS), help=f"comma-separated: {', '.join(ROWS)}"
-    )
+    choices = ", ".join(f"{name} ({row})" for row, name in NAMES.items())
+    parser.add_argument("--rows", default=",".join(ROWS), help=f"comma-separated: {choices}")
     parser.add_argument("--scale", choices=("quick", "full"), default="quick")
     parser.add_argument(
         "--access", action="store_true", help="require API keys (rows P1 and P2 only)"
@@ -69,7 +70,8 @@ def main() -> int:
     parser.add_argument("--no-record", action="store_true", help="do not append to bench/runs.md")
     parser.add_argument("--fill", action="store_true", help="update docs/judge/performance.md")
     arguments = parser.parse_args()
-    wanted = arguments.rows.upper().split(",")
+    by_name = {name.upper(): row for row, name in NAMES.items()}
+    wanted = [by_name.get(word, word) for word in arguments.rows.upper().split(",")]
     unknown = [row for row in wanted if row not in ROWS]
     if unknown:
         parser.error(f"unknown rows: {', '.join(unknown)}")
@@ -89,7 +91,9 @@ def main() -> int:
     print(f"\n{conditions}")
     if not arguments.no_record:
         _record(results, scale, conditions)
-    _report(results, arguments.fill)
+    print(f"\n{report.verdicts(results)}")
+    if arguments.fill:
+        _fill(results)
     return 0 if all(result.holds for result in results) else 1
 
 
@@ -127,12 +131,13 @@ def _record(results: list[Result], scale: Scale, conditions: str) -> None:
         file.writelines(result.line() + "\n" for result in results)
 
 
-def _report(results: list[Result], is_filled: bool) -> None:
-    """Print the performance page's table with these results, and save it if `is_filled`."""
-    page = report.filled(report.PAGE.read_text(encoding="utf-8"), results)
-    print(f"\n{report.table(page)}")
-    if is_filled:
-        report.PAGE.write_text(page, encoding="utf-8")
+def _fill(results: list[Result]) -> None:
+    page, figures = report.PAGE.read_text(encoding="utf-8"), report.page_figures(results)
+    for row, figure in figures.items():
+        page = report.filled(page, NAMES[row], figure)
+    report.PAGE.write_text(page, encoding="utf-8")
+    updated = ", ".join(NAMES[row] for row in figures)
+    print(f"\nUpdated in {report.PAGE.name}: {updated or 'nothing'}")
 
 
 def commit() -> str:

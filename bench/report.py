@@ -1,7 +1,6 @@
-"""Fills the table of targets in docs/judge/performance.md with the figures of a run.
+"""Judges a run against the targets, and writes its figures into docs/judge/performance.md.
 
-The figures alone decide whether a target is reached, so nobody can mark it as reached by hand. The
-page's text about what limits each row and what would improve it is kept.
+A table row of that page ends with its result and the name of its benchmark.
 """
 
 from __future__ import annotations
@@ -14,7 +13,19 @@ from bench.harness import Result
 from chaos.live.processes import ROOT
 
 PAGE = ROOT / "docs" / "judge" / "performance.md"
-HEAD = "| row | measure | target | figure | reached |"
+# How the page words each result. For end-to-end rates and latencies it quotes `bench.peers`.
+WORDING = {
+    "P1": "{rate}",
+    "P5": "p99 {p99}",
+    "P8": "at most {worst ratio} times",
+    "P9": "{ready after}",
+    "P10": "{leader} of a core",
+    "P11": "{load}",
+    "P12": "at most {cpu}",
+    "P13": "{nodes}",
+    "P14": "p50 {p50}",
+    "P15": "{ratio} times",
+}
 
 _NUMBER = re.compile(r"-?[\d,]+(?:\.\d+)?")
 
@@ -30,6 +41,10 @@ class Bound:
     def holds(self, result: Result) -> bool:
         value = number(result.figures[self.figure])
         return value >= self.limit if self.at_least else value <= self.limit
+
+    def worst(self, results: Sequence[Result]) -> Result:
+        ordered = sorted(results, key=lambda result: number(result.figures[self.figure]))
+        return ordered[0 if self.at_least else -1]
 
 
 @dataclass(frozen=True)
@@ -97,22 +112,30 @@ def number(text: str) -> float:
     return float(found[0].replace(",", ""))
 
 
-def filled(page: str, results: Sequence[Result]) -> str:
-    """The page's table of targets with new figures; rows that were not measured stay."""
-    lines = page.splitlines()
-    start = next(n for n, line in enumerate(lines) if line.startswith(HEAD))
-    for at in range(start + 2, len(lines)):
-        cells = [cell.strip() for cell in lines[at].strip("|").split("|")]
-        if not lines[at].startswith("| P"):
-            break
-        target = TARGETS.get(cells[0])
-        mine = target.of(results, cells[0]) if target is not None else []
-        if target is not None and mine:
-            cells[3], cells[4] = target.figure(mine), target.reached(mine)
-            lines[at] = f"| {' | '.join(cells)} |"
-    return "\n".join(lines) + "\n"
+def page_figures(results: Sequence[Result]) -> dict[str, str]:
+    """The page's text for each measured row. Of several results it takes the worst, and it leaves
+    out a row whose jobs had a wrong outcome."""
+    figures = {}
+    for row, wording in WORDING.items():
+        measured = TARGETS[row].of(results, row)
+        if measured and all(result.holds for result in measured):
+            figures[row] = wording.format_map(TARGETS[row].bounds[0].worst(measured).figures)
+    return figures
 
 
-def table(page: str) -> str:
-    """The rows of the table of targets in a page."""
-    return "\n".join(line for line in page.splitlines() if re.match(r"\| P\d", line))
+def filled(page: str, benchmark: str, figure: str) -> str:
+    """The page with a new result in the table row of `benchmark`."""
+    end = f"| `{benchmark}` |\n"
+    if page.count(end) != 1:
+        raise ValueError(f"{PAGE.name} needs exactly one table row that ends with {end.strip()}")
+    before, _, after = page.partition(end)
+    return f"{before.rpartition('|')[0]}| {figure} {end}{after}"
+
+
+def verdicts(results: Sequence[Result]) -> str:
+    """A table that says which of the measured rows have reached their targets."""
+    lines = ["| row | figure | target reached |", "|---|---|---|"]
+    for row, target in TARGETS.items():
+        if measured := target.of(results, row):
+            lines.append(f"| {row} | {target.figure(measured)} | {target.reached(measured)} |")
+    return "\n".join(lines)

@@ -2,13 +2,14 @@
 
 import asyncio
 import importlib
+import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from bench import background, machine, policy, report
-from bench.__main__ import ROWS, main
+from bench.__main__ import NAMES, ROWS, main
 from bench.harness import FULL, QUICK, Result
 from bench.histogram import Latencies
 from bench.machine import Weather
@@ -25,14 +26,11 @@ OUTAGE = 300, 20, 5  # jobs, slots, and failures that open the circuit breaker
 NO_SESSION: Any = None
 BYTES_PER_JOB = 102  # journal bytes, as measured by row P1
 
-PAGE = f"""# Performance
-
-{report.HEAD} what would move it |
-|---|---|---|---|---|---|
-| P2 | end to end | >= 50,000 jobs/s | | | the worker |
-| P4 | submit to start | p50 <= 2 ms, p99 <= 6 ms | 1 | yes | the disk |
-
-## After
+PAGE = """| measure | result | benchmark |
+|---|---|---|
+| a restart | 1 s | `restart` |
+| a list | at most 1 ms | `history` |
+| a timer | p99 1 ms | `due` |
 """
 
 
@@ -41,9 +39,12 @@ def test_every_row_can_be_measured(module: str) -> None:
     assert callable(importlib.import_module(f"bench.rows.{module}").measure)
 
 
-def test_every_target_has_a_row_in_the_page() -> None:
-    rows = report.table(report.PAGE.read_text(encoding="utf-8"))
-    assert [row for row in TARGETS if f"| {row} |" not in rows] == []
+def test_the_page_and_the_benchmarks_use_the_same_names() -> None:
+    page = report.PAGE.read_text(encoding="utf-8")
+    assert len(set(NAMES.values())) == len(ROWS)
+    assert set(re.findall(r"(?m)\| `([\w-]+)` \|$", page)) <= set(NAMES.values())
+    for row in report.WORDING:
+        assert f"| new | `{NAMES[row]}` |" in filled(page, NAMES[row], "new")
 
 
 def test_circuit_breaker_spares_a_failed_service_and_all_jobs_complete() -> None:
@@ -57,14 +58,21 @@ def end_to_end(rate: str, holds: bool = True) -> Result:
     return Result("P2", "end to end", {"rate": rate, "cpu": "0.4 s"}, ">= 50,000", holds)
 
 
-def test_a_run_fills_in_what_it_measured_and_keeps_the_rest() -> None:
-    page = filled(PAGE, [end_to_end("51,234 jobs/s")])
-    assert (
-        "| P2 | end to end | >= 50,000 jobs/s | 51,234 jobs/s, cpu 0.4 s | yes | the worker |"
-        in (page)
-    )
-    assert "| P4 | submit to start | p50 <= 2 ms, p99 <= 6 ms | 1 | yes | the disk |" in page
-    assert page.endswith("## After\n")
+def test_a_run_fills_in_its_worst_correct_results_and_keeps_the_rest(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    results = {
+        "P9": [Result("P9", "restart", {"ready after": "2 s"}, "", holds=False)],
+        "P12": [Result("P12", "lists", {"cpu": f"{ms} ms"}, "") for ms in (9, 80, 7)],
+    }
+    page = tmp_path / "performance.md"
+    page.write_text(PAGE)
+    monkeypatch.setattr(report, "PAGE", page)
+    monkeypatch.setattr("bench.__main__._measure", lambda row, _: results[row])
+    arguments = ["--rows=p9,history", "--scale=full", "--fill", "--no-record"]
+    monkeypatch.setattr("sys.argv", ["bench", *arguments])
+    assert main() == 1
+    assert page.read_text() == PAGE.replace("at most 1 ms", "at most 80 ms")
 
 
 @pytest.mark.parametrize(
