@@ -21,6 +21,7 @@ DOCS = ROOT / "docs"
 sys.path[:0] = [str(ROOT), str(Path(__file__).parent)]
 
 import reference_pages  # noqa: E402
+import state_diagram  # noqa: E402
 
 FENCED = re.compile(r"(^ *```.*?^ *```$)", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"(?<=\]\()(?![a-z]+:|#)([^)\s#]+)(#[^)\s]*)?(?=\))")
@@ -158,17 +159,11 @@ def indent_lists(text: str) -> str:
     return "\n".join(lines)
 
 
-def transition_table(diagram: re.Match[str]) -> str:
-    """Drawing a Mermaid diagram needs a script from another host, so the site shows a table."""
-    moves = re.findall(r"(\S+) --> ([^\s:]+):? *(.*)", diagram[0].replace("[*]", "(none)"))
-    return reference_pages.table(("From", "To", "Event"), moves)
-
-
 def on_page_markdown(markdown: str, page: Any, **_: Any) -> str:
     markdown_of[page.file.src_uri] = markdown
     if page.file.src_uri.startswith("source/"):
         return markdown
-    markdown = STATE_DIAGRAM.sub(transition_table, markdown)
+    markdown = STATE_DIAGRAM.sub(lambda diagram: state_diagram.svg(diagram[0]), markdown)
     # GitHub needs a backslash before a pipe in a table's code. Python-Markdown would print it.
     markdown = re.sub(
         r"(?m)^\|.*",

@@ -56,6 +56,12 @@ def test_every_link_leads_somewhere(page: Path) -> None:
     assert dead_links(page) == []
 
 
+def test_the_index_links_every_guide() -> None:
+    docs = ROOT / "docs"
+    linked = {docs / link for link in LINK.findall((docs / "index.md").read_text(encoding="utf-8"))}
+    assert {*docs.glob("use/*.md"), *docs.glob("run/*.md")} - linked == set()
+
+
 def test_a_dead_link_is_found(tmp_path: Path) -> None:
     page = tmp_path / "page.md"
     page.write_text(

@@ -107,4 +107,5 @@ def test_the_site_builds(tmp_path: Path, colours: str) -> None:
 
     html = read("**/*.html")
     assert re.findall(r'<(?:script|link|img)\b[^>]*(?:src|href)="(?:https?:)?//[^"]*', html) == []
+    assert ">retry, release</text>" in read("use/jobs/index.html")
     assert 'class="mermaid"' not in html  # It would load a script from another host.
