@@ -269,3 +269,13 @@ async def test_a_workflow_comes_from_a_template_or_a_file(
     assert sent(observed)[2] == {"schedule": "@daily", "workflow": workflow, "keep_runs": 5}
     code, out = await cli(*nightly)
     assert (code, "--template or --workflow" in out) == (2, True)
+
+
+async def test_waiting_ends_when_an_earlier_date_holds_a_backfill_back(cli: Cli) -> None:
+    await cli("create", "t", "--id", "x", "--cron", "@daily", "--depends-on-past")
+    await cli("backfill", "x", "2026-03-01", "2026-03-01")
+    await cli("stop-backfill", "x", "1", "--cancel-runs")
+    code, out = await cli("backfill", "x", "2026-03-02", "2026-03-03", "--wait")
+    assert (code, "waits for an earlier date" in out) == (1, True)
+    _, out = await cli("dates", "x")
+    assert "it waits until 2026-03-01" in out and "its run was cancelled" in out

@@ -63,6 +63,7 @@ MARGIN_MS = 26 * 3_600_000  # Two time zones differ by at most this much.
 LISTED_MAX = 1_000  # More missing intervals in a row are listed as one range.
 OCCURRENCES_MAX = 90_000  # one each second on the longest day
 TEXT_CHARACTERS_MAX = 300
+OUTCOME_TEXTS = {lifecycle.FAILED: "its run failed", lifecycle.CANCELLED: "its run was cancelled"}
 _DATE = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
 
 
@@ -363,8 +364,10 @@ def _text(services: Services, ledger: Ledger, interval: Interval) -> str:
         [plan.spec for plan in flow.plans] if flow else [letter.job.spec_row.spec] if letter else []
     )
     if may_see_errors() and all(PRINCIPAL.get().sees(spec.queue) for spec in specs):
-        return cause_of(state, interval)[:TEXT_CHARACTERS_MAX]
-    return cause_of(state, replace(interval, run_id=0))
+        cause = cause_of(state, interval)[:TEXT_CHARACTERS_MAX]
+    else:
+        cause = cause_of(state, replace(interval, run_id=0))
+    return cause or OUTCOME_TEXTS.get(interval.state, "")
 
 
 def _answer(

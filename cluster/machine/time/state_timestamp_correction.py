@@ -268,6 +268,8 @@ def set_schedule_back(state: State, row: ScheduleRow, shift: ClockCorrection) ->
         if not row.paused and (row.next_fire_ms or row.ended == EXHAUSTED):
             state.needs_replan[row.id] = None
         _forget_waiting(row, resumed_ms)
+    if state.tables.ledgers.depends_on_past(row.id):
+        state.schedules_freed[row.id] = None  # The interval that held it back may be gone.
     if row.changed_ms > shift.to_ms:
         row.plan = _with_corrected_anchors(row.plan, shift)
     row.created_ms, row.changed_ms = (

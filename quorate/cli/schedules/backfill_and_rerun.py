@@ -158,9 +158,24 @@ async def _follow(client: Client, args: Namespace, name: str, backfill_id: int) 
                 progress["failed"] or progress["cancelled"] or progress["status"] != "finished"
             )
             return 1 if has_failed else 0
+        if await _is_blocked(client, args.id, path, progress):
+            advice = f"`quorate schedules dates {args.id}` shows which date to repair"
+            print_done(args, f"{line}\nit waits for an earlier date to succeed: {advice}", progress)
+            return 1
         if line != last_line and not wants_json(args):
             print(last_line := line, flush=True)
         await asyncio.sleep(POLL_SECONDS)
+
+
+async def _is_blocked(
+    client: Client, schedule_id: str, path: str, progress: dict[str, Any]
+) -> bool:
+    """Returns whether `depends_on_past` holds the backfill back until somebody repairs a date."""
+    if progress["running"] or progress.get("max_parallel") != 1 or progress["per_minute"]:
+        return False
+    schedule = await client.schedules.get(schedule_id)
+    is_idle = bool(schedule.depends_on_past) and not schedule.running
+    return is_idle and progress == await client.transport.json("GET", path)
 
 
 def _skipped_note(response: dict[str, Any]) -> str:
