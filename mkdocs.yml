@@ -107,6 +107,7 @@ nav:
       - use/protocol.md
   - Migrate:
       - move/celery.md
+      - move/celery-layer.md
       - move/temporal.md
       - move/airflow.md
       - move/django.md

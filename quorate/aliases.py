@@ -64,6 +64,7 @@ MOVED: dict[str, str] = {
     "quorate.attempts": "quorate.application.attempts",
     "quorate.batching": "quorate.clients.submission_batching",
     "quorate.calendar_files": "quorate.cli.calendar_files",
+    "quorate.broker": "quorate.contrib.broker",
     "quorate.celery": "quorate.contrib.celery",
     "quorate.children": "quorate.utils.child_processes",
     "quorate.cli.access.verbs": "quorate.cli.access.keys_and_tenants",

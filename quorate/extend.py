@@ -42,7 +42,7 @@ __all__ = [  # noqa: RUF022 (grouped by purpose)
     "compute_keys", "Duration",
     # Run the tasks of another framework or engine.
     "FrameworkScheduler", "WorkerDefaults", "WorkerFlags", "Hooks", "add_worker_options",
-    "run_worker", "ThreadCall", "short_traceback", "StepRecords",
+    "run_worker", "ThreadCall", "short_traceback", "StepRecords", "JobFeed", "BlockingRunner",
     # Use threads, processes, files and Django.
     "ThreadPool", "run_in_thread", "ChildProcess", "stop_children", "stop_processes",
     "on_stop_signal", "SourceWatcher", "sync_folder", "signature_of", "must_be_awaited",
@@ -69,6 +69,8 @@ HELPERS = {
     "quorate.clients.texts.logging_setup": ("LOG_FORMAT configure_logging is_default_log_handler"),
     "quorate.clients.texts.log_masking": "mask_secrets",
     "quorate.clients.texts.secret_masking": "mask_urls",
+    "quorate.clients.sync": "BlockingRunner",
+    "quorate.worker.job_feed": "JobFeed",
     "quorate.clients.transport": "Transport",
     "quorate.application.tasks": "must_be_awaited",
     "quorate.clients.upload_file_to_url": "strip_credentials",
@@ -101,6 +103,7 @@ if TYPE_CHECKING:
     from .cli.processes.worker import add_worker_options, load_module, run_worker
     from .clients.durations import Duration
     from .clients.payloads import encode_payload
+    from .clients.sync import BlockingRunner
     from .clients.texts.log_masking import mask_secrets
     from .clients.texts.logging_setup import LOG_FORMAT, configure_logging, is_default_log_handler
     from .clients.texts.secret_masking import mask_urls
@@ -115,6 +118,7 @@ if TYPE_CHECKING:
     from .utils.minimal_thread_pool import ThreadPool, run_in_thread
     from .utils.source_change_detection import SourceWatcher
     from .utils.stop_signals import listen as on_stop_signal
+    from .worker.job_feed import JobFeed
 else:
 
     def __getattr__(name: str) -> Any:

@@ -81,8 +81,8 @@ _QUORATE = "python -m quorate worker quorate_peer:app --queues default --log-lev
 _HUEY = "huey_consumer huey_peer.{} -q -k {} -w {}"
 _DRAMATIQ = "dramatiq dramatiq_peer -p 1 -t"
 _CELERY = (
-    "celery -A celery_peer worker -P threads -l warning --without-gossip --without-mingle "
-    "--without-heartbeat -c"
+    "python -m celery -A celery_peer worker -P threads -l warning --without-gossip "
+    "--without-mingle --without-heartbeat -c"
 )
 _ASYNC = {"PEERS_ASYNC": "1"}
 _THREADS = "8 threads (64 for tasks that wait)"
@@ -92,6 +92,11 @@ _THREE = Peer(
     ALL_SINGLES, keeps_results=True,
 )  # fmt: skip
 _ONE = replace(_THREE, name="quorate-1", title="Quorate, one node", server="quorate-1")
+_ON_REDIS = Peer(
+    "celery", "Celery", "redis", ("celery[redis]==5.7.0", HIREDIS), f"{_CELERY} 8",
+    f"{_THREADS}, prefetch multiplier 100", ALL_SINGLES, {WAITING: f"{_CELERY} 64"},
+    keeps_results=True,
+)  # fmt: skip
 _BULLMQ = Peer(
     "bullmq", "BullMQ", "redis", ("bullmq==6.7.0", "ioredis==5.11.1"),
     "node bullmq_peer.mjs work 64", "concurrency 64", ALL_SINGLES, keeps_results=True, is_node=True,
@@ -152,11 +157,13 @@ PEERS = (
         ALL_SINGLES, {WAITING: f"{_DRAMATIQ} 64"},
         env={"dramatiq_queue_prefetch": "200", "dramatiq_worker_timeout": "20"},
     ),
-    Peer(
-        "celery", "Celery", "redis", ("celery[redis]==5.7.0", HIREDIS), f"{_CELERY} 8",
-        f"{_THREADS}, prefetch multiplier 100", ALL_SINGLES, {WAITING: f"{_CELERY} 64"},
-        keeps_results=True,
-    ),
+    _ON_REDIS,
+    replace(_ON_REDIS, name="celery-rabbitmq", server="rabbitmq", packages=("celery==5.7.0",),
+            keeps_results=False),
+    replace(_ON_REDIS, name="celery-quorate", title="Celery, on three Quorate nodes",
+            server="quorate", packages=()),
+    replace(_ON_REDIS, name="celery-quorate-1", title="Celery, on one Quorate node",
+            server="quorate-1", packages=()),
     Peer(
         "taskiq", "Taskiq", "redis", ("taskiq==0.13.0", "taskiq-redis==1.2.4", HIREDIS, UVLOOP),
         "taskiq worker -w 1 --max-async-tasks 100 --log-level WARNING taskiq_peer:broker",

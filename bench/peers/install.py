@@ -9,14 +9,16 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 from bench.peers.catalogue import MODULES, Peer
-from bench.peers.servers import REDIS_8, RESTATE, RESTATE_HOME, TEMPORAL, postgres_program
+from bench.peers.servers import RABBITMQ, REDIS_8, RESTATE, RESTATE_HOME, TEMPORAL, postgres_program
 
 NODE_HINT = "node and npm (Debian: apt-get install nodejs npm)"
 REDIS_HINT = "redis-server 6.2 or later (Debian: apt-get install redis-server)"
 CONDA_HINT = "micromamba, to install {} from conda-forge"
+RABBITMQ_HINT = "rabbitmq-server 3.10 or later (Debian: apt-get install rabbitmq-server)"
 NATS_HINT = "nats-server (Debian: apt-get install nats-server)"
 POSTGRES_HINT = "initdb and postgres 13 or later (Debian: apt-get install postgresql)"
 RESTATE_PACKAGE = "@restatedev/restate-server@1.8.1"
@@ -32,6 +34,10 @@ def missing(peer: Peer) -> list[str]:
         lacks.append(REDIS_HINT)
     if peer.server in CONDA and _lacks_server(peer) and shutil.which("micromamba") is None:
         lacks.append(CONDA_HINT.format(CONDA[peer.server][1]))
+    if peer.server == "rabbitmq" and not RABBITMQ.exists():
+        lacks.append(RABBITMQ_HINT)
+    if peer.is_quorate and "celery" in peer.worker and find_spec("celery") is None:
+        lacks.append("Celery in this environment (pip install celery)")
     if peer.server == "nats" and shutil.which("nats-server") is None:
         lacks.append(NATS_HINT)
     if peer.server == "postgres" and None in (postgres_program("initdb"), _postgres()):

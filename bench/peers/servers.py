@@ -30,7 +30,8 @@ TEMPORAL = HOME / "temporal-cli/bin/temporal"
 RESTATE_HOME = HOME / "restate-server"
 _CPU = "arm64" if platform.machine() == "aarch64" else "x64"
 RESTATE = RESTATE_HOME / f"node_modules/@restatedev/restate-server-linux-{_CPU}/bin/restate-server"
-NATS_SERVERS = 3
+NATS_SERVERS = RABBITMQ_NODES = 3
+RABBITMQ = Path("/usr/lib/rabbitmq/bin/rabbitmq-server")  # The one on the PATH changes the user.
 POSTGRES_FOLDERS = "/usr/lib/postgresql/*/bin"
 
 
@@ -134,6 +135,47 @@ class Nats:
         return [process.pid for process in self._processes]
 
 
+class RabbitMq:
+    """A cluster of three nodes. A quorum queue confirms a message once two have synced it."""
+
+    def __init__(self, folder: Path) -> None:
+        mapper, *ports = free_ports(1 + 2 * RABBITMQ_NODES)
+        self._ports = [mapper, *ports[:RABBITMQ_NODES]]
+        self.url = f"amqp://guest:guest@127.0.0.1:{ports[0]}//"
+        shared = {**os.environ, "HOME": str(folder), "ERL_EPMD_PORT": str(mapper)}
+        self._processes = [Process("epmd", ["epmd", "-address", "127.0.0.1"], folder, shared)]
+        (folder / "plugins").write_text("[].")
+        for number in range(RABBITMQ_NODES):
+            config = folder / f"{number}.conf"
+            config.write_text(
+                f"listeners.tcp.1 = 127.0.0.1:{ports[number]}\n"
+                "distribution.listener.interface = 127.0.0.1\n"
+                "cluster_formation.peer_discovery_backend = classic_config\n"
+                + "".join(
+                    f"cluster_formation.classic_config.nodes.{n + 1} = n{n}@localhost\n"
+                    for n in range(number + 1)
+                )
+            )
+            settings = {
+                "NODENAME": f"n{number}@localhost", "DIST_PORT": ports[RABBITMQ_NODES + number],
+                "CONFIG_FILE": config, "MNESIA_BASE": folder / "data", "LOG_BASE": folder,
+                "ENABLED_PLUGINS_FILE": folder / "plugins",
+            }  # fmt: skip
+            env = shared | {f"RABBITMQ_{name}": str(value) for name, value in settings.items()}
+            self._processes.append(Process(f"rabbitmq-{number}", [str(RABBITMQ)], folder, env))
+
+    async def start(self) -> None:
+        for process, port in zip(self._processes, self._ports, strict=True):
+            await process.start()
+            await _listening(process, port, 4 * START_S)
+
+    async def stop(self) -> None:
+        await asyncio.gather(*(process.end(signal.SIGKILL) for process in self._processes))
+
+    def pids(self) -> list[int]:
+        return [process.pid for process in self._processes]
+
+
 class Restate:
     """One Restate node with its default durability. `url` lists ingress, admin API and worker."""
 
@@ -193,6 +235,8 @@ def make(kind: str, folder: Path) -> Server:
         return Postgres(folder)
     if kind == "nats":
         return Nats(folder)
+    if kind == "rabbitmq":
+        return RabbitMq(folder)
     if kind == "restate":
         return Restate(folder)
     if kind == "temporal":
@@ -211,6 +255,8 @@ def program(kind: str) -> str:
 @cache
 def release(kind: str) -> str:
     """The major and minor version that the server reports."""
+    if kind == "rabbitmq":  # It has no such flag, but its folder is named after the release.
+        return re.findall(r"\d+\.\d+", str(RABBITMQ.resolve()))[0]
     done = subprocess.run([program(kind), "--version"], capture_output=True, text=True, check=True)
     found = re.search(r"\d+\.\d+", done.stdout.rpartition("(Server ")[2])  # Temporal's format.
     return found[0] if found else ""
@@ -242,9 +288,9 @@ def _unprivileged_user() -> str:
     return "postgres" if "postgres" in names else "nobody"
 
 
-async def _listening(process: Process, port: int) -> None:
+async def _listening(process: Process, port: int, seconds: float = START_S) -> None:
     """Wait until the port accepts connections. Fail if the process exits first."""
-    async with asyncio.timeout(START_S):
+    async with asyncio.timeout(seconds):
         while True:
             process.check_running()
             try:

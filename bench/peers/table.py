@@ -115,5 +115,7 @@ def title(peer: Peer) -> str:
         return f"{peer.title} {server}, development server"
     store = "PostgreSQL" if peer.server == "postgres" else "Redis"
     release = ".".join(peer.version.split(".")[:2])
+    if peer.server == "rabbitmq":
+        return f"{peer.title} {release} on RabbitMQ {server}, three nodes, quorum queue"
     language = " (Node.js)" if peer.is_node else ""
     return f"{peer.title} {release}{language} on {store} {server.partition('.')[0]}"

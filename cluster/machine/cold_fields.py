@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain, repeat
 
 from cluster.machine.base.cold_values import ColdField
+from cluster.machine.broker_records import BrokerRecords
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
 from cluster.machine.jobs.description_and_metadata import NOTES_PER_GROUP
 from cluster.machine.jobs.keys.key_table import Page
@@ -29,10 +30,12 @@ def take_warm_fields(state: State) -> Iterator[ColdField]:
     fields = chain(
         _of_jobs(tables, chain(new_jobs, sorted(warm.jobs))),
         _of_functions(tables, warm.functions),
+        _of_records(tables, warm.records),
         _of_events(tables, warm.events),
         _of_undo_pages(tables, warm.undo_pages),
         *[_of_key_pages(keys.pages, keys.take_new_pages()) for keys in tables.key_tables.values()],
     )
+    warm.records = set()
     warm.size, warm.first_new_job = 0, state.next_job_id
     warm.jobs, warm.functions, warm.events, warm.undo_pages = set(), {}, set(), set()
     return fields
@@ -42,6 +45,7 @@ def all_fields(state: State) -> Iterator[ColdField]:
     tables = state.tables
     yield from _of_jobs(tables, ids_between(tables.jobs, range(state.next_job_id)))
     yield from _of_jobs(tables, [*tables.dead])
+    yield from _of_records(tables, [*tables[BrokerRecords].by_name])
     yield from _of_functions(tables, dict.fromkeys(tables.functions.by_job, 0))
     yield from _of_events(tables, {*tables.events.by_name, *tables[Backlogs].by_name})
     for keys in tables.key_tables.values():
@@ -72,6 +76,11 @@ def _of_functions(tables: Tables, first_index_by_job: Mapping[int, int]) -> Iter
         yield None
         if (row := tables.functions.find(job_id)) is not None:
             yield from zip(row.records[first:], repeat("value"))
+
+
+def _of_records(tables: Tables, names: Iterable[str]) -> Iterator[ColdField]:
+    rows = map(tables[BrokerRecords].by_name.get, names)
+    return (None if row is None else (row, "payload") for row in rows)
 
 
 def _of_events(tables: Tables, names: Iterable[str]) -> Iterator[ColdField]:

@@ -15,6 +15,7 @@ MODULES = (
     "alerts.table",
     "audit.resource_type",
     "limits.circuit_breakers",
+    "broker_records",
     "calendars",
     "alerts.channels",
     "cells",

@@ -29,6 +29,7 @@ from cluster.machine.audit.trail import Audit, AuditShares
 from cluster.machine.base.dict_with_sorted_index import PaginatedDict
 from cluster.machine.base.reducer_registry import AnyTable, sized_view
 from cluster.machine.base.schedule_timing_types import TimingPlan
+from cluster.machine.broker_records import BrokerRecords
 from cluster.machine.calendars import Calendars
 from cluster.machine.cell_split_table import Splits
 from cluster.machine.checkins import Checkins
@@ -321,6 +322,7 @@ class Tables:
         self.alerts, self.channels, self.incidents = self[Alerts], self[Channels], self[Incidents]
         self.undo_log = self[UndoLog]
         self.warm = self.dead.warm = self.job_notes.warm = self.functions.warm = self.jobs.warm
+        self[BrokerRecords].warm = self.warm
         self.events.warm = self[Backlogs].warm = self.undo_log.warm = self.warm
         self.audit, self.schedule_links = self[Audit], self[ScheduleLinkTable]
         self.schedule_workflows, self.run_index = self[ScheduleWorkflowTable], self[RunIndex]
@@ -351,7 +353,7 @@ class Tables:
         """Yield the prefixed key and expiry time of every expiring row, except idempotency and
         unique keys."""
         tables = (
-            *(self.locks, self.events, self.workflows),
+            *(self.locks, self.events, self.workflows, self[BrokerRecords]),
             *(self[Checkins], self[PastEvents], self[Backlogs], self.undo_log, self.mailboxes),
         )
         return chain.from_iterable(table.expiries() for table in tables)

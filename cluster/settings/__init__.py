@@ -179,6 +179,9 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     payload_max_bytes: Annotated[
         int, Meta(ge=1, le=64 << 20), _help("largest payload of one job")
     ] = 256 << 10
+    message_max_bytes: Annotated[
+        int, Meta(ge=1, le=64 << 20), _help("largest message or result of a Celery task")
+    ] = 4 << 20
     request_max_bytes: Annotated[int, Meta(ge=1024, le=1 << 30), _help("largest request body")] = (
         8 << 20
     )

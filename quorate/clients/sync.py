@@ -205,11 +205,12 @@ class BlockingRunner(LoopThread):
             # Connections of later handlers end with the process, which aiohttp would report.
             self.loop.set_exception_handler(lambda *_: None)
 
-    def call(self, work: Coroutine[Any, Any, T]) -> T:
+    def call(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
         """Runs `work` in the calling thread. It must follow the rule of
         `connection.sync_async_bridge`, as all methods of the client do; `run` takes any
-        coroutine."""
-        warn_inside_loop(work)
+        coroutine. `may_block_loop` is for callers whose users have no async alternative."""
+        if not may_block_loop:
+            warn_inside_loop(work)
         if self._is_stopped:
             work.close()
             raise ClientClosed

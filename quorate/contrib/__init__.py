@@ -1,5 +1,6 @@
 """The extensions that come with Quorate. You can skip them when you read the core.
 
+    broker        a transport and a result backend for Celery
     celery        Celery's API on a Quorate cluster
     django        a backend for `django.tasks`, a worker command and admin pages
     drill         `quorate drill`: failure drills on a running cluster

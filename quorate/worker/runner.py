@@ -115,6 +115,10 @@ class Runner(AttemptTasks):
         """The number of free slots. It is negative if waiting jobs have resumed in reused slots."""
         return self.slots - self.running_count + self._released_slots if self.accepting else 0
 
+    def held_attempts(self) -> list[AttemptKey]:
+        """Returns the attempts that have not ended, which a new registration claims."""
+        return [*self.running]
+
     def release_slots(self, count: int) -> None:
         """Frees `count` slots of running jobs that are waiting. A negative count reclaims slots."""
         self._released_slots += count

@@ -50,7 +50,8 @@ class ClusterUnreachable(LinkLost):
 class WebSocketLink:
     """A `Link` that keeps a WebSocket open to the current leader."""
 
-    def __init__(self, parts: LinkParts) -> None:
+    def __init__(self, parts: LinkParts, capabilities: list[str] = CAPABILITIES) -> None:
+        self._capabilities = capabilities
         self._parts = parts
         self._cluster: ClusterIdentity | None = None  # The cluster that issued the worker id.
         self._finder = LeaderFinder(parts.nodes, has_tls_files=parts.credentials.tls.is_configured)
@@ -185,12 +186,12 @@ class WebSocketLink:
 
     async def _register(self, socket: aiohttp.ClientWebSocketResponse, url: str) -> None:
         parts, identity = self._parts, self._parts.identity
-        held = list(parts.runner.running) + list(parts.reports.held)
+        held = parts.runner.held_attempts() + list(parts.reports.held)
         self._registered_labels = current_labels(identity.labels)
         offer = from_worker.Offer(
             slots=identity.slots, name=identity.name, queues=identity.queues, tasks=identity.tasks,
             labels=self._registered_labels, worker_id=identity.worker_id,
-            running=msgspec.Raw(frames.encode([*dict.fromkeys(held)])), speaks=CAPABILITIES,
+            running=msgspec.Raw(frames.encode([*dict.fromkeys(held)])), speaks=self._capabilities,
         )  # fmt: skip
         sent_at = asyncio.get_running_loop().time()
         await socket.send_bytes(frames.encode(from_worker.Register(offer)))

@@ -113,6 +113,12 @@ FILLED_BY: dict[str, list[Filling]] = {
             },
         )
     ],
+    "broker_records": [
+        Filling(
+            "POST /v1/broker/records",
+            {"cluster.api.broker.record_routes.MEMORY_BYTES_MAX": 520 * LIMIT},
+        )
+    ],
     "undo_log": [Filling("POST /v1/jobs/cancel", {f"{MACHINE}.undo.log.ENTRIES_MAX": LIMIT})],
     "past_pools": [
         Filling(

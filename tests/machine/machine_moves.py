@@ -48,6 +48,7 @@ from cluster.machine.alerts.table import (
 from cluster.machine.audit import trail
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
+from cluster.machine.broker_records import DeleteRecords, PutRecord
 from cluster.machine.checkins import Checkin, CheckinSignal, DeleteCheckin, HearCheckin, PutCheckin
 from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.event_rules import DeleteRule, PutRule, Rule
@@ -496,6 +497,13 @@ def _started(state: State, m: Move) -> c.Command:
     return PutHook(hook) if m.c % 3 else DeleteHook(name)
 
 
+def _record(state: State, m: Move) -> c.Command:
+    name = f"{('red', 'default')[m.a % 2]}.{m.b % 4}"
+    if m.c % 5 == 0:
+        return DeleteRecords([name], ["red."] * (m.d % 2))
+    return PutRecord(name, b"7" * m.d, m.d % 3 * 40_000, m.c % 2 == 0, m.c % 3 == 0, 1_100, 100)
+
+
 def _checkin(state: State, m: Move) -> c.Command:
     name = "ab"[m.a % 2]
     if m.c % 4 == 0:
@@ -518,7 +526,7 @@ KINDS: tuple[Maker, ...] = (
     _control, _access, _submit_linked, _submit_linked, _limit, _change, _signed, _signed,
     workflow, workflow, workflow, send_event, _lock, _lock,
     _postpone, _save, _alert, _cells,
-    _breaker, _outage, _outage, _cost, _checkin, _started, function, function, question,
+    _breaker, _outage, _outage, _cost, _checkin, _record, _started, function, function, question,
     mailbox, mailbox,
     calling, calling, template, remake, _expire, undoing, undoing, undoing, _measure,
 )  # fmt: skip

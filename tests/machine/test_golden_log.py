@@ -42,6 +42,7 @@ from cluster.machine.base.schedule_timing_types import (
     Trigger,
     Window,
 )
+from cluster.machine.broker_records import DeleteRecords, PutRecord
 from cluster.machine.checkins import Checkin, DeleteCheckin, HearCheckin, PutCheckin
 from cluster.machine.command_results import Rejected
 from cluster.machine.commands import Command
@@ -276,6 +277,8 @@ SAMPLES: list[Command] = [
     SendEvent("paid", b"7", 5),
     PublishEvent("paid", b"7", 5, "key", 9, 60_000, [3]),
     MakeRoomForEvent("paid", 1),
+    PutRecord("red.a", b"7", 5, True, False, 2_000, 100),
+    DeleteRecords(["red.a"], ["red.b"]),
     RetryWorkflow(1, False),
     PauseWorkflow(5),
     RerunSteps((1, 5), ("a",), False, True, 2),

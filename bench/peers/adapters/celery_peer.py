@@ -1,19 +1,48 @@
-"""Celery with Redis as broker and result backend. As by default, it acknowledges early."""
+"""Celery on Redis, RabbitMQ or Quorate. As by default, it acknowledges early.
+
+Redis and Quorate are also the result backend. With RabbitMQ, results return as transient messages.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import kit
-import redis
 from celery import Celery
 
+QUEUE = "default"
+SCHEME = kit.URL.partition(":")[0]
+
 app = Celery("celery_peer", broker=kit.URL, backend=kit.URL)
-app.conf.update(broker_connection_retry_on_startup=True, worker_prefetch_multiplier=100)
+if SCHEME == "http":
+    import quorate.broker
+
+    app = Celery("celery_peer", broker="quorate://", backend="quorate://")
+elif SCHEME == "amqp":
+    app = Celery("celery_peer", broker=kit.URL, backend="rpc://")
+    app.conf.task_default_queue_type = "quorum"
+    app.conf.broker_transport_options = {"confirm_publish": True}
+app.conf.update(
+    broker_connection_retry_on_startup=True,
+    worker_prefetch_multiplier=100,
+    task_default_queue=QUEUE,
+)
 TASKS = {name: app.task(name=name)(kit.function(name)) for name in kit.TASKS}
 
+
+def counter_of_unfinished() -> Callable[[], int]:
+    if SCHEME == "http":
+        client = quorate.SyncClient()
+        return lambda: (queue := client.queues.get(QUEUE)).ready + queue.running
+    channel = app.connection().channel()
+    if SCHEME == "amqp":
+        return lambda: channel.queue_declare(QUEUE, passive=True).message_count
+    return lambda: channel.client.llen(QUEUE) + channel.client.hlen("unacked")
+
+
 if __name__ == "__main__":
-    server = redis.Redis.from_url(kit.URL)
     kit.produce(
         lambda name, arguments: TASKS[name].delay(*arguments),
-        lambda: server.llen("celery") + server.hlen("unacked"),
+        counter_of_unfinished(),
         lambda handle: handle.get(timeout=kit.RESULT_S),
     )

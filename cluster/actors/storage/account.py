@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import cast
 
@@ -42,6 +42,7 @@ REMEDIES = {
     "dead_letters": "replay or purge dead letters",
     "keys": "shorten key_ttl",
     "events": "shorten the ttl of events",
+    "celery_results": "shorten result_expires",
     "history": "shorten the history's retention",
 }
 
@@ -103,6 +104,7 @@ class StorageAccount(Actor):
         self._snapshot_forecast = SnapshotForecast()
         self.is_making_room = False  # A snapshot must free disk space before more jobs fit.
         self.state_memory = 0
+        self.other_memory: dict[str, Callable[[], int]] = {}  # by kind, outside of the state
         self.disk_share = 0.0  # At 1, the volume has no room for a larger state.
 
     async def on_start(self) -> None:
@@ -180,6 +182,7 @@ class StorageAccount(Actor):
 
     def _memory_by_kind(self) -> dict[str, int]:
         kinds = {kind: round(size.memory) for kind, size in self._sizes.by_kind.items()}
+        kinds |= {kind: measure() for kind, measure in self.other_memory.items()}
         kinds["log"] = self._raft_figure("log_memory_bytes")
         return kinds | {"process": max(self._vitals.memory.used - sum(kinds.values()), 0)}
 

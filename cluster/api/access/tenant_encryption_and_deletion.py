@@ -15,6 +15,7 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import prefix_for_tenant
 from cluster.api.access.quota_enforcement import count_pending_jobs, count_schedules
 from cluster.api.access.role_permissions import ADMIN
+from cluster.api.broker.broadcasts import BroadcastBuffer
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.jobs.write_route_helpers import propose, propose_in_parts
@@ -178,5 +179,6 @@ async def delete_tenant(call: ApiRequest[None, Query]) -> None:
     # The nodes learn from the audit log whose history to erase, so this is always recorded.
     SIGNER.set(SIGNER.get() or "anonymous")
     await propose(services, DropTenant(name))
+    call.singleton(BroadcastBuffer).forget(prefix_for_tenant(name))
     for connection in list(call.request.app[CONNECTIONS]):
         connection.check_api_key()

@@ -95,6 +95,7 @@ from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup
 from cluster.machine.schedules.ledger_updates import ledger_of
 from cluster.machine.shared_value_types import changed_spec
 from cluster.machine.views import JobFilter, JobView
+from cluster.settings import Settings
 from quorate.wire import jobs as wire
 from quorate.wire.base import Page
 from quorate.wire.durable import ONLY_DEAD_FROM_STEP
@@ -131,10 +132,15 @@ async def submit_job(call: ApiRequest[JobRequest, Query]) -> web.StreamResponse:
     if request.schedule is not None:
         key = request_key(call.request, call.raw, services)
         return await schedule_routes.create_from_job(call, request, key)
+    return await submission_response(services, await submit_one_job(call, services.settings))
+
+
+async def submit_one_job(call: ApiRequest[JobRequest, Query], limits: Settings) -> Submitted:
+    request, services = call.body, call.services
     request = with_defaults(services, request)
     key = request_key(call.request, call.raw, services, queues_named([request]))
     try:
-        group = single_job_group(request, services.clock.now_ms(), services.settings)
+        group = single_job_group(request, services.clock.now_ms(), limits)
         result = await submit(services, [group], key, [keys_and_notes_of(request)])
     except ProblemError as problem:
         earlier = (
@@ -143,7 +149,7 @@ async def submit_job(call: ApiRequest[JobRequest, Query]) -> web.StreamResponse:
         if earlier is None:
             raise
         result = earlier
-    return await submission_response(services, result)
+    return result
 
 
 async def submission_response(

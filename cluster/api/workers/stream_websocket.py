@@ -133,6 +133,7 @@ class WorkerConnection:
         self._accepts_nulls = False  # The worker distinguishes a null payload from none.
         self._accepts_woken = False  # The worker accepts `woken` frames for durable functions.
         self._accepts_trace_context = False  # The worker accepts trace context in payloads.
+        self._runs_celery = False  # The worker has the capability `broker`.
         self._member_changes = request.app[MEMBER_CHANGES]
         self._ttl_s = services.settings.worker_ttl_seconds
         self._send_queue = FrameQueue(socket, request.transport, self._ttl_s)
@@ -328,6 +329,7 @@ class WorkerConnection:
         self._accepts_columns = wire.COLUMNS in offer.speaks
         self._accepts_nulls = wire.NULLS in offer.speaks
         self._accepts_trace_context = wire.ORIGINS in offer.speaks
+        self._runs_celery = wire.BROKER in offer.speaks
         self._accepts_woken = wire.WAKING in offer.speaks
         self.worker_id, attempts_to_drop = await self._registry.register(
             spec, previous_id, running, self
@@ -428,6 +430,10 @@ class WorkerConnection:
             self._on_commit_failed(error)
 
     async def _on_done(self, frame: from_worker.Done) -> None:
+        if self._runs_celery:
+            from cluster.api.broker.job_outputs import fill_in_outputs
+
+            fill_in_outputs(self.services, frame.items)
         for part in frame_codec.to_completed_frames(frame, DONE_AT_ONCE):
             await self._on_results(part)
             if part.seq == frame_codec.PARTIAL_SEQ:
@@ -450,10 +456,20 @@ class WorkerConnection:
             self._registry.progress(self.worker_id, items)
 
     async def _save_checkpoints(self, frame: from_worker.Checkpoint) -> None:
-        """Commits checkpoints before reading on, because the attempt's result may come next."""
+        """Commits checkpoints before reading on, because the attempt's result may come next. A
+        Celery worker saves one for nearly every job, so its checkpoints are only proposed."""
         if self.services.raft.feature_level >= COMMAND_LEVELS[SaveCheckpoints]:
             items = [(i.job_id, i.attempt, i.state) for i in frame.items]
-            await self._registry.checkpoint(self.worker_id, items)
+            if self._runs_celery:
+                job_ids, attempts, states = map(list, zip(*items, strict=True))
+                command = SaveCheckpoints(self.worker_id, job_ids, attempts, states)
+                self.services.proposer.propose(command).add_done_callback(self._on_saved)
+            else:
+                await self._registry.checkpoint(self.worker_id, items)
+
+    def _on_saved(self, saving: asyncio.Future[Any]) -> None:
+        if isinstance(error := saving.exception(), Exception):
+            self._on_commit_failed(error)
 
     def _on_chunks(self, frame: from_worker.Pieces) -> None:
         """Stores stream chunks, but only from the worker's current session. A worker resends all

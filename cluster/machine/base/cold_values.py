@@ -57,6 +57,7 @@ class WarmRows:
         # reducer adds the size of values that it builds or reads back.
         self.size = 0
         self.first_new_job = 0
+        self.records: set[str] = set()
         self.jobs: set[int] = set()  # live jobs and dead letters
         self.functions: dict[int, int] = {}  # job id -> index of its first new large record
         self.events: set[str] = set()

@@ -67,6 +67,7 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "events that rules have handled make room for new events; snapshots are compressed; "
     "schedules have a ledger of intervals, and `depends_on_past`; "
     "a dead letter keeps its workflow; "
+    "records for Celery's results and chords; "
     "unique keys and idempotency keys belong to the tenant of their resource; "
     "work that a failover has lost is imported as it was stored; "
     "cells record which cluster each cell is; "

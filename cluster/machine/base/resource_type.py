@@ -26,7 +26,7 @@ DeleteTenantRows: TypeAlias = "Callable[[State, str, Effects], Iterator[None]]"
 # The lines of a node's account of memory and disk.
 StorageKind: TypeAlias = Literal[
     "jobs", "dead_letters", "keys", "events", "workflows", "steps", "mailboxes", "undo",
-    "schedules", "timers", "workers", "locks", "audit", "definitions",
+    "schedules", "timers", "workers", "locks", "audit", "definitions", "celery_results",
 ]  # fmt: skip
 
 # A sealed text is at most this many times as long as the limit of its plain text. JSON takes up to

@@ -18,6 +18,7 @@ from cluster.machine.access.secrets import SecretBindings, Secrets
 from cluster.machine.alerts.table import escalations, incident_responses
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.broker_records import BrokerRecords
 from cluster.machine.checkins import Checkins
 from cluster.machine.commands import DeleteSchedule
 from cluster.machine.durable.questions import Questions
@@ -192,9 +193,9 @@ class TenantRemoval:
             for name in [name for name in table.by_name if self._is_removed(name)]:
                 table.drop(name)
                 yield
-        for events in (tables[PastEvents], tables[Backlogs]):
-            for name in [name for name in events.by_name if self._is_removed(name)]:
-                events.drop(name)
+        for rows in (tables[PastEvents], tables[Backlogs], tables[BrokerRecords]):
+            for name in [name for name in rows.by_name if self._is_removed(name)]:
+                rows.drop(name)
                 yield
         for settings in (tables[Secrets], tables[SecretBindings], tables[Declarations]):
             for name in [n for n in settings.by_name if self._removes_setting(prefix_owner(n))]:
@@ -291,6 +292,7 @@ REMOVAL_STEPS: dict[Callable[[TenantRemoval], Iterator[None]], tuple[str, ...]] 
         *("locks", "events", "alerts", "channels", "checkins", "hooks", "rules", "past_events"),
         *("backlogs", "secrets", "secret_bindings", "declarations", "templates", "questions"),
         "handled_events",
+        "broker_records",
     ),
     TenantRemoval.incidents: ("incidents", "incident_responses", "alert_escalations"),
     TenantRemoval.limits: ("controls", "limits", "breakers", "starts"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from cluster.machine import locks
+from cluster.machine import broker_records, locks
 from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.checkins import TIMER_PREFIX as CHECKIN
@@ -78,6 +78,7 @@ def _undo_expired(state: State, undo_id: str, due_ms: int, effects: Effects) -> 
 # The expiry handler of each table, by the prefix of the table's timer keys.
 EXPIRY_HANDLERS: dict[str, Callable[[State, str, int, Effects], Yielding[None] | None]] = {
     LOCK: locks.expire,
+    broker_records.TIMER_PREFIX: broker_records.expire,
     EVENT: _event_expired,
     WAIT_TIMER_PREFIX: expire_wait,
     CHECKIN: on_due_timer,

@@ -28,6 +28,8 @@ WHOLE_LOGS = "whole_logs"  # The last field of frame `log`, which replaces earli
 SECRETS = "secrets"  # The worker resolves references to secrets in payloads.
 STORED = "stored"  # The worker resolves references to the external store in payloads.
 ALL_REPORTS = "all_reports"  # A polling worker reports the end of every attempt that it starts.
+# The worker runs Celery's tasks. Outputs in `done` name records: see `cluster.api.broker`.
+BROKER = "broker"
 # `traces`: see `quorate.wire.parsing.trace_ids`.
 OF_NODES = (
     COLUMNS,

@@ -1,0 +1,36 @@
+"""Makes the stored result of a Celery task the output of its job, so that the history keeps it.
+
+A pool process stores the result as a record. The worker's main process, which completes the job,
+never sees that value. It reports `[record name, fallback]` as the output instead.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from msgspec import DecodeError, Raw
+
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import PRINCIPAL
+from cluster.api.access.response_decryption import decrypt_payload
+from cluster.api.broker.common import READ, name_prefix
+from cluster.machine.broker_records import records_of
+from quorate.wire import decoders
+from quorate.wire.frames.from_worker import DoneItem
+
+_decode = decoders.decoder(tuple[str, Raw]).decode
+
+
+def fill_in_outputs(services: Services, items: list[DoneItem]) -> None:
+    """Replaces each output by its record, or by its fallback if that is missing or too large."""
+    state, bytes_max = services.raft.state, services.settings.output_max_bytes
+    table, owner, may_read = records_of(state), name_prefix(), PRINCIPAL.get().may(READ)
+    bytes_left = services.settings.request_max_bytes
+    for item in items:
+        with suppress(DecodeError, UnicodeDecodeError, RecursionError):
+            name, fallback = _decode(item.output or b"")
+            item.output = bytes(fallback) if len(fallback) <= bytes_max else None
+            row = table.find(owner + name, state.now_ms) if name and may_read else None
+            if row is not None and len(row.payload) <= min(bytes_max, bytes_left):
+                item.output = decrypt_payload(services, bytes(row.payload))
+                bytes_left -= len(item.output)

@@ -1,0 +1,336 @@
+"""Celery's result backend.
+
+A task's state is a record of the cluster, because a task can have a state without a job, and has a
+new job for each retry. The leader copies a result to the job's output. If the record is evicted to
+make room, the backend reads the result from the job's history instead.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from datetime import UTC, datetime
+from itertools import islice
+from typing import Any
+
+import msgspec
+from celery import exceptions, states
+from celery.backends.base import KeyValueStoreBackend
+from celery.result import ResultSet
+from kombu.exceptions import DecodeError
+from kombu.utils.compat import detect_environment
+from kombu.utils.encoding import bytes_to_str
+from msgspec import Raw, Struct
+
+from quorate.wire import broker as wire
+from quorate.wire.base import Page
+from quorate.wire.parsing.job_fields import YEAR_SECONDS
+
+from .broadcasts import READ_PATH, decode_broadcasts
+from .chords import Chord
+from .cluster import Address, Cluster, ConnectionFailed, Refused, label, split_key, with_key
+from .messages import JSON, TASK_ID, embed, extract
+
+Meta = dict[str, Any]
+
+WAIT_SECONDS = 1.0  # between two calls of `on_interval`, as with Redis
+LOOKUPS_MAX = 20  # unsuccessful searches of the history between two waits
+FORGOTTEN = Raw(b'""')  # Unlike a missing record, this does not lead to the history.
+
+
+class _Job(Struct):
+    finished_at: datetime
+    output: Raw = Raw(b"null")
+    error_type: str | None = None
+    error_message: str | None = None
+
+
+_decode_jobs = msgspec.json.Decoder(Page[_Job]).decode
+
+
+class Backend(KeyValueStoreBackend):
+    supports_autoexpire = supports_native_join = is_async = True
+
+    def __init__(self, app: Any = None, url: str | None = None, **options: Any) -> None:
+        super().__init__(app, url=url, **options)
+        self._address = Address.parse(url or "quorate://")
+        self._awaited: set[int] = set()  # the ids of the `AsyncResult` objects
+
+    def __reduce__(self, args: Any = (), kwargs: Any = None) -> Any:
+        return super().__reduce__(args, {**(kwargs or {}), "url": self.url})
+
+    @property
+    def cluster(self) -> Cluster:
+        return Cluster.at(self._address)
+
+    def as_uri(self, include_password: bool = False) -> str:
+        url, key = split_key(self.url or "quorate://")
+        return with_key(url, key if include_password else key and "**")
+
+    def exception_safe_to_retry(self, exc: Exception) -> bool:
+        return isinstance(exc, ConnectionFailed)
+
+    # -- records ---------------------------------------------------------------------------------
+
+    def name_of(self, key: bytes | str) -> str:
+        return self._address.prefix + label(bytes_to_str(key))
+
+    def record_name(self, task_id: str) -> str:
+        return self.name_of(self.get_key_for_task(task_id))
+
+    def to_payload(self, encoded: bytes | str) -> Raw:
+        return embed(encoded, is_json=self.content_type == JSON)
+
+    @property
+    def _ttl(self) -> float | None:
+        return min(self.expires, 10 * YEAR_SECONDS) if self.expires else None
+
+    def get(self, key: bytes | str) -> bytes | None:
+        items = self.cluster.read(wire.RecordQuery({self.name_of(key): 0})).items
+        return extract(items[0].payload) or None if items else None
+
+    def mget(self, keys: Iterable[bytes | str]) -> list[bytes | None]:
+        return [*map(self.get, keys)]
+
+    def set(self, key: bytes | str, value: bytes | str, **flags: bool) -> None:
+        record = wire.NewRecord(self.name_of(key), self.to_payload(value), self._ttl, **flags)
+        try:
+            self.cluster.write(record)
+        except Refused as error:
+            raise exceptions.BackendStoreError(str(error)) from error
+
+    def delete(self, key: bytes | str) -> None:
+        self.cluster.write(delete=[self.name_of(key)])
+
+    # -- task states -----------------------------------------------------------------------------
+
+    def _store_result(
+        self,
+        task_id: str,
+        result: Any,
+        state: str,
+        traceback: str | None = None,
+        request: Any = None,
+        **_: Any,
+    ) -> Any:
+        """A success is final, so that a duplicate run cannot replace it."""
+        meta = self._get_result_meta(result, state, traceback, request)
+        meta["task_id"] = bytes_to_str(task_id)
+        self.set(
+            self.get_key_for_task(task_id),
+            self.encode(meta),
+            final=state == states.SUCCESS,
+            announce=state not in states.READY_STATES,
+        )
+        return result
+
+    def _forget(self, task_id: str) -> None:
+        name = self.record_name(task_id)
+        self.cluster.write(wire.NewRecord(name, FORGOTTEN, self._ttl), delete=[name])
+
+    def _meta_of(self, payload: Raw) -> Meta | None:
+        return self.decode_result(data) if (data := extract(payload)) else None
+
+    def _get_task_meta_for(self, task_id: str) -> Meta:
+        found = self.cluster.read(wire.RecordQuery({self.record_name(task_id): 0}))
+        if found.items:
+            meta = self._meta_of(found.items[0].payload)
+        else:
+            meta = self._meta_from_history(task_id) if found.evicted else None
+        return meta or {"status": states.PENDING, "result": None}
+
+    def _meta_from_history(self, task_id: str) -> Meta | None:
+        for job in self._finished_jobs(task_id, "completed"):
+            # The output is only a description if the result was ignored or is too large.
+            with suppress(ValueError, KeyError, TypeError, DecodeError):
+                if (meta := self._meta_of(job.output)) is not None and "result" in meta:
+                    return meta
+        for job in self._finished_jobs(task_id, "failed"):
+            error = {"exc_type": job.error_type, "exc_message": [job.error_message]}
+            return {
+                "task_id": task_id,
+                "status": states.FAILURE,
+                "result": self.exception_to_python({**error, "exc_module": "builtins"}),
+                "date_done": job.finished_at.isoformat(),
+            }
+        return None
+
+    def _finished_jobs(self, task_id: str, status: str) -> Iterator[_Job]:
+        params = {"metadata": f"{TASK_ID}:{label(str(task_id))}", "status": status, "limit": 3}
+        for job in _decode_jobs(self.cluster.request("GET", "/v1/jobs", params=params)).items:
+            age = datetime.now(UTC) - job.finished_at
+            if not self.expires or age.total_seconds() < self.expires:
+                yield job
+
+    # -- waiting ---------------------------------------------------------------------------------
+
+    def wait_for_pending(
+        self, result: Any, callback: Any = None, propagate: bool = True, **options: Any
+    ) -> Any:
+        self._awaited.add(id(result))
+        try:
+            for _, meta in self.get_many([result.id], **options):
+                result._maybe_set_cache(meta)
+        finally:
+            self._awaited.discard(id(result))
+        if result.state != states.SUCCESS and (on_interval := options.get("on_interval")):
+            on_interval()  # If an earlier task of the chain has failed, this raises its error.
+        return result.maybe_throw(propagate=propagate, callback=callback)
+
+    def iter_native(self, result: Any, **options: Any) -> Iterator[tuple[str, Any]]:
+        waiting: dict[str, Any] = {}
+        for member in result.results:
+            if isinstance(member, ResultSet):
+                continue
+            if member._cache:
+                yield member.id, member._cache
+            else:
+                waiting[member.id] = member
+        nested = [member for member in result.results if isinstance(member, ResultSet)]
+        leaves = {leaf.id: leaf for leaf in _leaves(nested) if not leaf._cache}
+        for task_id, meta in self.get_many({**waiting, **leaves}, **options):
+            if task_id in waiting:
+                yield task_id, waiting[task_id]._maybe_set_cache(meta)
+            else:
+                leaves[task_id]._maybe_set_cache(meta)
+                if meta["status"] != states.SUCCESS:  # The caller may want to raise it at once.
+                    yield from ((member.id, member.results) for member in nested)
+                    nested = []
+        yield from ((member.id, member.results) for member in nested)
+
+    def add_pending_result(self, result: Any, weak: bool = False) -> Any:
+        """Under gevent, the callbacks of `then` run although nobody waits for the result."""
+        if not weak and detect_environment() == "gevent":
+            import gevent
+
+            gevent.spawn(self._wait_unless_awaited, result)
+        return result
+
+    def _wait_unless_awaited(self, result: Any) -> None:
+        if id(result) not in self._awaited and not result.on_ready.ready:
+            self.wait_for_pending(result, propagate=False)
+
+    def get_many(
+        self,
+        task_ids: Iterable[str],
+        timeout: float | None = None,
+        on_message: Callable[[Meta], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        **_: Any,
+    ) -> Iterator[tuple[str, Meta]]:
+        """Yields the tasks as they become ready. An outage ends the wait only at its timeout."""
+        self._ensure_not_eager()
+        wait = _Wait(self, task_ids, on_message)
+        deadline = time.monotonic() + (float("inf") if timeout is None else timeout)
+        while wait.task_ids:
+            try:
+                ready = wait.next(min(max(deadline - time.monotonic(), 0), WAIT_SECONDS))
+            except ConnectionFailed as error:
+                if not wait.has_connected or time.monotonic() >= deadline or _is_denied(error):
+                    raise
+                time.sleep(WAIT_SECONDS)
+                continue
+            yield from ready
+            if wait.task_ids and on_interval is not None:
+                on_interval()
+            if not ready and time.monotonic() >= deadline:
+                raise exceptions.TimeoutError("The operation timed out.")
+
+    # -- chords ----------------------------------------------------------------------------------
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        Chord(self, group_id).set_size(chord_size)
+
+    def add_to_chord(self, group_id: str, result: Any) -> None:
+        Chord(self, group_id).add_member(result.id)
+
+    def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
+        group_id, members = header_result_args[:2]
+        # A generator must stay lazy.
+        if type(members) in (list, tuple) and any(isinstance(m, ResultSet) for m in members):
+            Chord(self, group_id).save_nested_header(self.app.GroupResult(*header_result_args))
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+        if request.id and request.group:
+            Chord(self, request.group).on_member_ended(request, state, result)
+
+
+def _is_denied(error: ConnectionFailed) -> bool:
+    return getattr(error.__cause__, "status", 0) == 401
+
+
+def _leaves(results: Iterable[Any]) -> Iterator[Any]:
+    for result in results:
+        yield from _leaves(result.results) if isinstance(result, ResultSet) else (result,)
+
+
+class _Wait:
+    """One wait for tasks. A request names a limited number of them, so they take turns."""
+
+    def __init__(
+        self, backend: Backend, task_ids: Iterable[str], on_message: Callable[[Meta], object] | None
+    ) -> None:
+        self.task_ids = {backend.record_name(each): each for each in task_ids}  # not ready yet
+        self.has_connected = False
+        self._backend, self._on_message = backend, on_message
+        self._versions = dict.fromkeys(self.task_ids, 0)
+        self._unsearched = dict.fromkeys(self.task_ids)  # not yet looked up in the history
+        self._announced: set[str] = set()
+        self._cursor = ""
+        self._is_reading_history = False
+
+    def next(self, seconds: float) -> list[tuple[str, Meta]]:
+        """Waits up to `seconds` for a change, and returns the tasks that have become ready."""
+        versions = dict(islice(self._versions.items(), wire.ITEMS_MAX))
+        query = wire.RecordQuery(versions, wait_seconds=0 if self._is_reading_history else seconds)
+        found = self._backend.cluster.read(query)
+        self.has_connected = True
+        if found.items and self._on_message is not None:
+            self._report_announced(self._on_message)
+        metas = {item.name: self._backend._meta_of(item.payload) for item in found.items}
+        self._versions.update({item.name: item.version for item in found.items})
+        if not found.items:
+            metas = dict(self._search_history(versions)) if found.evicted else {}
+            self._is_reading_history = bool(metas)
+            for name in versions:
+                self._versions[name] = self._versions.pop(name)
+        ready = []
+        for name, meta in metas.items():
+            self._unsearched.pop(name, None)
+            if meta is None:
+                continue
+            is_ready = meta["status"] in states.READY_STATES
+            if self._on_message is not None and (is_ready or name not in self._announced):
+                self._on_message(meta)
+            if is_ready:
+                del self._versions[name]
+                ready.append((self.task_ids.pop(name), meta))
+        return ready
+
+    def _search_history(self, names: Iterable[str]) -> Iterator[tuple[str, Meta | None]]:
+        misses = 0
+        for name in filter(self._unsearched.__contains__, names):
+            if (meta := self._backend._meta_from_history(self.task_ids[name])) is not None:
+                yield name, meta
+                continue
+            if len(self._versions) <= wire.ITEMS_MAX:  # From now on, every request names it.
+                del self._unsearched[name]
+            if (misses := misses + 1) == LOOKUPS_MAX:
+                return
+
+    def _report_announced(self, on_message: Callable[[Meta], object]) -> None:
+        """Reports the intermediate states, which may have replaced each other in the record."""
+        prefix = next(iter(self.task_ids)) if len(self.task_ids) == 1 else ""
+        query = wire.BroadcastQuery({wire.ANNOUNCEMENTS: prefix}, self._cursor)
+        while True:
+            found = decode_broadcasts(self._backend.cluster.request("POST", READ_PATH, query))
+            self._cursor = query.cursor = found.cursor
+            for item in found.items:
+                if item.routing_key in self.task_ids and (
+                    meta := self._backend._meta_of(item.payload)
+                ):
+                    self._announced.add(item.routing_key)
+                    on_message(meta)
+            if not found.more:
+                return

@@ -1,0 +1,132 @@
+"""Lets several `celery beat` processes, with any scheduler, send each run once.
+
+All processes are active. When an entry is due in one of them, that process takes the entry's lock,
+reads when the entry was last sent, and sends it only if it is still due by that time. So no process
+needs a current schedule file, and nothing has to fail over.
+
+The job's unique key is derived from the previous run. It stops a duplicate if a process is killed
+before it has recorded its run, or is paused until its lock has expired.
+"""
+
+from __future__ import annotations
+
+import heapq
+import logging
+import time
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import UTC, datetime
+from typing import Any
+from urllib.parse import quote
+
+from celery import signals
+from kombu.exceptions import OperationalError
+
+from quorate.wire.broker import NewRecord
+
+from .cluster import Cluster, as_json, label
+from .messages import sent_once
+from .worker_hooks import DRIVER
+
+logger = logging.getLogger("quorate.broker")
+
+LOCK_SECONDS = 10
+UNIQUE_SECONDS = 600
+RECORD_SECONDS = 400 * 86_400
+RETRY_SECONDS = 1.0
+AT_ONCE_SECONDS = 0.02  # Celery subtracts 0.01 from a delay, and takes 0 for no delay given.
+
+
+class SharedSchedule:
+    """Wraps `is_due` and `apply_async` of one scheduler."""
+
+    def __init__(self, scheduler: Any, cluster: Cluster) -> None:
+        self._scheduler, self._cluster, self._owner = scheduler, cluster, uuid.uuid4().hex
+        self._is_due, scheduler.is_due = scheduler.is_due, self.is_due
+        self._apply_async, scheduler.apply_async = scheduler.apply_async, self.apply_async
+        self._unrecorded: dict[str, dict[str, str]] = {}  # runs that an outage kept from the record
+
+    def _name(self, entry: Any) -> str:
+        app = self._scheduler.app.main or ""
+        return label(f"{self._cluster.prefix}celery-beat:{app}:{entry.name}:{entry.task}")
+
+    def _last_run(self, name: str) -> Any:
+        last, own = self._cluster.read_json(name), self._unrecorded.get(name)
+        return own if own and (last is None or last["at"] < own["at"]) else last
+
+    def _seconds_until_due(self, entry: Any, last: Any) -> float | None:
+        """Returns None unless another process has already sent the run that is due here."""
+        if last is None or last["owner"] == self._owner:
+            return None
+        sent_at = datetime.fromisoformat(last["at"]).astimezone(entry.schedule.now().tzinfo)
+        is_due, seconds = entry.schedule.is_due(sent_at)
+        return None if is_due else float(seconds or self._scheduler.max_interval)
+
+    def is_due(self, entry: Any) -> Any:
+        state = self._is_due(entry)
+        if not state[0]:
+            return state
+        try:
+            seconds = self._seconds_until_due(entry, self._last_run(self._name(entry)))
+        except OperationalError as error:
+            logger.warning("%s is due, and waits for the cluster: %s", entry.name, error)
+            seconds = RETRY_SECONDS
+        if seconds is None:
+            return state
+        heap = self._scheduler._heap
+        if heap and heap[0].entry is entry:  # In older releases, it would block the other entries.
+            heapq.heapreplace(heap, heap[0]._replace(time=time.time() + seconds))
+            seconds = AT_ONCE_SECONDS
+        return False, seconds
+
+    def apply_async(
+        self, entry: Any, producer: Any = None, advance: bool = True, **options: Any
+    ) -> Any:
+        name, schedule = self._name(entry), entry.schedule
+        with self._locked(name):
+            last = self._last_run(name)
+            run = {"owner": self._owner, "at": _now(), "schedule": repr(schedule)}
+            # A one-off schedule stays due after its run, until its scheduler disables it.
+            is_repeated_one_off = (
+                last is not None
+                and last["owner"] != self._owner
+                and last["schedule"] == run["schedule"]
+                and schedule.is_due(schedule.now())[0]
+            )
+            if is_repeated_one_off or self._seconds_until_due(entry, last) is not None:
+                logger.info("%s was already sent by another beat process", entry.name)
+                if advance:
+                    self._scheduler.reserve(entry)
+                return None
+            with sent_once(f"{name} after {last and last['at']}", UNIQUE_SECONDS):
+                result = self._apply_async(entry, producer=producer, advance=advance, **options)
+            self._unrecorded[name] = run
+            self._cluster.write(NewRecord(name, as_json(run), RECORD_SECONDS, pinned=True))
+            del self._unrecorded[name]
+            return result
+
+    @contextmanager
+    def _locked(self, name: str) -> Iterator[None]:
+        path, seconds = f"/v1/locks/{quote(name.replace('/', ':'))}", 3 * LOCK_SECONDS
+        lease = {"owner": self._owner, "ttl_seconds": LOCK_SECONDS, "wait_seconds": seconds}
+        self._cluster.request("POST", path, lease, wait_seconds=seconds, is_patient=True)
+        try:
+            yield
+        finally:
+            with suppress(OperationalError):  # The lock expires anyway.
+                self._cluster.request("DELETE", path, params={"owner": self._owner})
+
+
+def _now() -> str:
+    return datetime.now(UTC).isoformat(timespec="microseconds")
+
+
+def _on_beat_init(sender: Any, **_: Any) -> None:
+    with sender.app.connection_for_write() as connection:
+        if connection.transport.driver_type == DRIVER:
+            Cluster.is_in_worker = True
+            SharedSchedule(sender.scheduler, connection.transport.cluster)
+
+
+signals.beat_init.connect(_on_beat_init)

@@ -1,0 +1,87 @@
+"""Keeps the bindings of queues in the cluster, so that a sender can route through an exchange to
+queues that only the workers have declared."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+import msgspec
+
+from quorate.wire.broker import NewRecord
+
+from .cluster import Cluster, Refused, as_json, label
+
+CACHE_SECONDS = 1.0
+TEMPORARY_SECONDS = 30 * 86_400  # for the bindings of queues that a broker would delete by itself
+
+
+class Binding(NamedTuple):
+    """An entry of Kombu's routing table. Only topic exchanges have a `pattern`."""
+
+    routing_key: str
+    pattern: str | None
+    queue: str
+
+    def matches(self, routing_key: str) -> bool:
+        if self.pattern:
+            return re.match(self.pattern, routing_key) is not None
+        return self.routing_key == routing_key
+
+
+# Marks a fanout exchange, which Celery's senders do not declare.
+FANOUT = Binding("#", ".*", "")
+
+
+@contextmanager
+def _unless_forbidden() -> Iterator[None]:
+    """A key for single queues cannot use records. It routes by its own declarations alone."""
+    try:
+        yield
+    except Refused as error:
+        if error.code != "forbidden":
+            raise
+
+
+class Bindings:
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._cache: dict[str, tuple[float, list[Binding]]] = {}
+
+    def add(self, exchange: str, binding: Binding, *, is_temporary: bool) -> None:
+        if binding in self._of(exchange, CACHE_SECONDS) and not is_temporary:
+            return
+        name, ttl = self._name(exchange, binding), TEMPORARY_SECONDS if is_temporary else None
+        with _unless_forbidden():
+            self._cluster.write(NewRecord(name, as_json(binding), ttl, pinned=True))
+        self._cache.pop(exchange, None)
+
+    def remove(self, exchange: str, binding: Binding) -> None:
+        with _unless_forbidden():
+            self._cluster.write(delete=[self._name(exchange, binding)])
+        self._cache.pop(exchange, None)
+
+    def queues_for(self, exchange: str, routing_key: str) -> set[str]:
+        for age_max in (CACHE_SECONDS, 0):
+            if found := {b.queue for b in self._of(exchange, age_max) if b.matches(routing_key)}:
+                break
+        return found
+
+    def _of(self, exchange: str, age_max: float) -> list[Binding]:
+        cached = self._cache.get(exchange)
+        if cached is None or time.monotonic() - cached[0] >= age_max:
+            bindings = []
+            with _unless_forbidden():
+                records = self._cluster.pinned(self._prefix(exchange))
+                bindings = [msgspec.json.decode(each.payload, type=Binding) for each in records]
+            cached = self._cache[exchange] = time.monotonic(), bindings
+        return cached[1]
+
+    def _prefix(self, exchange: str) -> str:
+        return f"{self._cluster.prefix}binding/{label(exchange)!r}/"
+
+    def _name(self, exchange: str, binding: Binding) -> str:
+        return f"{self._prefix(exchange)}{label(binding.queue)!r}/{label(binding.routing_key)}"

@@ -1,0 +1,166 @@
+"""Converts Kombu's messages to the payloads of jobs and back, and submits them."""
+
+from __future__ import annotations
+
+import hashlib
+from base64 import b64decode, b64encode
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from datetime import UTC, datetime
+from itertools import count
+from typing import Any
+
+import msgspec
+from kombu import compression, serialization
+from kombu.exceptions import KombuError
+from kombu.utils import json
+from msgspec import Raw, Struct
+
+from quorate.errors import error_from_problem
+from quorate.wire.parsing.nesting_depth import is_too_deep
+from quorate.wire.parsing.size_limits import NO_TIMEOUT_SECONDS
+from quorate.wire.parsing.stored_secret_references import escape_secret_refs
+
+from .cluster import Cluster, Refused, kombu_error, label
+
+Message = dict[str, Any]  # as Kombu's virtual transports have it
+
+JSON = "application/json"
+PLAIN_MESSAGE = "kombu.message"  # The name of a job whose message is not a task.
+TASK_ID = "task_id"  # The metadata by which a task's jobs are found.
+LOST_WORKERS_MAX = 20  # Celery does the retries, so only the loss of a worker uses one of a job's.
+SMALL_BYTES = 200 << 10
+NESTED_MAX = 400
+KEY_TTL_SECONDS = "600"
+
+_unique_keys: ContextVar[Iterator[dict[str, Any]] | None] = ContextVar("unique_keys", default=None)
+
+
+def embed(data: bytes | str, *, is_json: bool) -> Raw:
+    """Returns a JSON value from which `extract` gets equivalent data. An object or a list in strict
+    JSON stays readable. All other data, such as a pickle or JSON with NaN, becomes base64."""
+    data = data.encode() if isinstance(data, str) else bytes(data)
+    if is_json and data[:1] in (b"{", b"[") and not is_too_deep(data, NESTED_MAX):
+        with suppress(ValueError, RecursionError):
+            msgspec.json.decode(data)
+            return Raw(escape_secret_refs(data))
+    return Raw(b'"%b"' % b64encode(data))
+
+
+def extract(value: Raw) -> bytes:
+    data = bytes(value)
+    return b64decode(data[1:-1], validate=True) if data[:1] == b'"' else data
+
+
+class _Payload(Struct):
+    body: Raw
+    envelope: Raw
+
+
+_decode_payload = msgspec.json.Decoder(_Payload).decode
+
+
+def to_payload(message: Message) -> Raw:
+    envelope = dict(message)
+    body = embed(envelope.pop("body"), is_json=message["content-type"] == JSON)
+    return Raw(msgspec.json.encode(_Payload(body, embed(json.dumps(envelope), is_json=True))))
+
+
+def from_payload(payload: bytes | Raw, *, is_redelivered: bool = False) -> Message:
+    """Raises ValueError if the payload was not made by `to_payload`."""
+    try:
+        parts = _decode_payload(payload)
+        message: Message = json.loads(extract(parts.envelope))
+        message["body"], message["headers"] = extract(parts.body), {**message["headers"]}
+        message["properties"]["delivery_tag"] = str(message["properties"]["delivery_tag"])
+        message["properties"]["delivery_info"]["redelivered"] = is_redelivered
+    except Exception as error:  # The decoder of a registered type may raise anything.
+        raise ValueError(f"the payload is not a Celery message: {error}") from error
+    return message
+
+
+def task_fields(message: Message) -> Mapping[str, Any] | None:
+    """Returns the name, id and ETA of an outgoing task, or None if the message is not a task."""
+    fields = message["headers"]
+    if "task" not in fields and "reply_to" in message["properties"]:
+        with suppress(KombuError):  # Version 1 of Celery's protocol has them in the body.
+            body, kind = message["body"], message["content-type"]
+            if method := fields.get("compression"):
+                body = compression.decompress(body, method)
+            fields = serialization.loads(body, kind, message["content-encoding"], accept={kind})
+    is_task = isinstance(fields, dict) and isinstance(fields.get("task"), str) and "id" in fields
+    return fields if is_task else None
+
+
+@contextmanager
+def sent_once(key: str, seconds: float) -> Iterator[None]:
+    """Deduplicates the tasks that the block sends. If any process repeats the block with the same
+    key, no second job is created until `seconds` after the first one has ended."""
+    digest = hashlib.sha256(key.encode()).hexdigest()[:32]
+    token = _unique_keys.set(
+        {"unique_key": f"celery:{digest}:{n}", "unique_ttl_seconds": seconds} for n in count()
+    )
+    try:
+        yield
+    finally:
+        _unique_keys.reset(token)
+
+
+class Publication(str):
+    """The delivery tag of an outgoing message. Kombu passes it again when it retries, so it also
+    serves as the idempotency key, and remembers the unique key of each queue's job."""
+
+    unique_keys: dict[str, dict[str, Any]]
+
+
+def submit(
+    cluster: Cluster, queue: str, message: Message, task: Mapping[str, Any] | None, priority: int
+) -> None:
+    tag, payload = message["properties"]["delivery_tag"], to_payload(message)
+    job = {
+        "name": PLAIN_MESSAGE,
+        "queue": cluster.queue_name(queue),
+        "payload": payload,
+        "priority": priority,
+        "max_retries": LOST_WORKERS_MAX,
+        "timeout_seconds": NO_TIMEOUT_SECONDS,
+    }
+    if task is not None:
+        job |= {"name": label(task["task"]), "metadata": {TASK_ID: label(str(task["id"]))}}
+        if task.get("eta") and (due := _due_time(task["eta"])) is not None:
+            job["run_at"] = due
+    if queue not in tag.unique_keys:
+        keys = _unique_keys.get()
+        tag.unique_keys[queue] = {} if keys is None else next(keys)
+    key = f"{tag}-{[*tag.unique_keys].index(queue)}"
+    headers = {"Idempotency-Key": key, "X-Quorate-Key-TTL": KEY_TTL_SECONDS}
+    job |= tag.unique_keys[queue]
+    if len(payload) > SMALL_BYTES or not _submit_small(cluster, job, headers):
+        cluster.request("POST", "/v1/broker/messages", job, is_patient=True, headers=headers)
+
+
+def _submit_small(cluster: Cluster, job: dict[str, Any], headers: dict[str, str]) -> bool:
+    """Submits a job through the nodes' fastest route. Returns False if it is too large for that."""
+    try:
+        body = cluster.request("POST", "/v1/jobs/batch", [job], is_patient=True, headers=headers)
+        if errors := msgspec.json.decode(body)["errors"]:
+            raise kombu_error(error_from_problem(0, errors[0]))
+    except Refused as error:
+        if error.code != "payload_too_large":
+            raise
+        return False
+    return True
+
+
+def _due_time(eta: Any) -> datetime | None:
+    """Returns None for an invalid ETA, which the worker then reports as Celery does."""
+    try:
+        due = datetime.fromisoformat(eta)
+        # Only the worker knows the time zone of an ETA without one.
+        return max(due.astimezone(UTC), _EARLIEST) if due.tzinfo else None
+    except (TypeError, ValueError, OverflowError):
+        return None
+
+
+_EARLIEST = datetime(2000, 1, 1, tzinfo=UTC)

@@ -1,0 +1,171 @@
+"""URLs, errors, tenants and the result backend."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+pytest.importorskip("celery")
+
+from celery import exceptions
+from celery.app.task import Context
+from kombu import Connection
+from kombu.exceptions import OperationalError
+
+from bench.peers.cluster import Quorate
+from chaos.live.processes import free_ports
+from quorate import SyncClient
+from quorate.clients.sync import LoopThread
+from quorate.contrib.broker.chords import Chord
+from quorate.contrib.broker.cluster import Address, Cluster, ConnectionFailed
+
+from .conftest import PATIENCE, Project
+from .project import make_app
+
+pytestmark = pytest.mark.e2e
+
+
+def test_the_parts_of_a_url() -> None:
+    address = Address.parse("quorates://:qrt_1%40eu@a,b:1,[::1]/shop?tls_ca=/ca&retry_seconds=1.5")
+    assert address.nodes == ("https://a:8000", "https://b:1", "https://[::1]:8000")
+    assert address[1:] == ("qrt_1@eu", "shop:", 1.5, ("/ca", None, None))
+    for query in ("tls=1", "retry_seconds=soon"):
+        with pytest.raises(exceptions.ImproperlyConfigured, match="Its options are"):
+            Address.parse(f"quorate://a?{query}")
+
+
+def test_celery_does_not_show_the_key() -> None:
+    app = make_app("quorate://:hush@127.0.0.1:1,127.0.0.1:2")
+    connection = app.connection()
+    shown = [connection.as_uri(), connection.info()["hostname"], app.backend.as_uri()]
+    assert "hush" not in json.dumps([*shown, app.bugreport()])
+    assert connection.clone().transport.address.key == "hush"
+
+
+def test_an_unreachable_cluster_raises_operational_error() -> None:
+    url = f"quorate://127.0.0.1:{free_ports(1)[0]}?retry_seconds=0"
+    app = make_app(url, broker_transport_options={"max_retries": 0})
+    with pytest.raises(OperationalError, match="cannot reach"):
+        app.send_task("echo", retry=False)
+    with pytest.raises(OperationalError):
+        app.AsyncResult("any").get()
+
+
+def test_a_full_queue_refuses_the_sender(project: Project) -> None:
+    project.client.queues.change(project.queue, jobs_max=1)
+    with pytest.raises(exceptions.TimeoutError):
+        project.call("echo").get(timeout=0.05)
+    with pytest.raises(OperationalError, match="maximum of 1"):
+        project.call("echo")
+
+
+def test_a_retry_by_kombu_makes_no_second_job(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    request, losses = Cluster.request, [ConnectionFailed("the response was lost")]
+
+    def lossy(self: Cluster, method: str, path: str, *args: Any, **options: Any) -> bytes:
+        response = request(self, method, path, *args, **options)
+        if path == "/v1/jobs/batch" and losses:
+            raise losses.pop()
+        return response
+
+    monkeypatch.setattr(Cluster, "request", lossy)
+    assert (len(project.jobs(project.call("echo", countdown=5))), losses) == (1, [])
+
+
+def test_plain_kombu_messages_are_durable(project: Project) -> None:
+    with Connection(project.url) as connection:
+        connection.SimpleQueue("plain").put({"n": 1})
+    for is_acknowledged in (False, True):
+        with Connection(project.url) as connection:
+            message = connection.SimpleQueue("plain").get(timeout=PATIENCE)
+            assert message.payload == {"n": 1}
+            if is_acknowledged:
+                message.ack()
+    (job,) = project.client.jobs.iterate(queue=f"{project.name}:plain")
+    assert (job.status, job.attempt) == ("completed", 2)
+
+
+def test_members_of_a_chord_may_run_again_at_any_point(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    backend, body = project.app.backend, project.signature("total")
+    result = body.freeze()
+
+    def end(index: int) -> None:
+        request = Context(id=f"m{index}", group="g", group_index=index, chord=body)
+        backend.mark_as_done(request.id, index, request)
+
+    backend.set_chord_size("g", 2)
+    end(1)
+    end(1)
+    assert not project.jobs(result)
+    with monkeypatch.context() as patch:  # The worker is lost after it has sent the body.
+        patch.setattr(Chord, "_close", lambda self: None)
+        end(0)
+    for index in (1, 0, 0):
+        end(index)
+    assert [job.payload["body"][0] for job in project.jobs(result)] == [[[0, 1]]]
+    assert not [*backend.cluster.pinned(f"{project.name}:chord-unlock-")]
+
+
+@pytest.mark.slow
+def test_evicted_results_come_from_the_history(tmp_path: Path, monkeypatch: Any) -> None:
+    from cluster.api.broker import record_routes
+    from quorate.testing import local_node
+
+    monkeypatch.setattr(record_routes, "MEMORY_BYTES_MAX", 3_000)
+    context = local_node()
+    thread = LoopThread(lambda: asyncio.sleep(0))
+    url = thread.run(context.__aenter__())
+    try:
+        with SyncClient(url) as client, Project(client, f"quorate{url[4:]}", tmp_path) as project:
+            project.worker("solo")
+            failed = project.call("read", "missing")
+            project.ended_job(failed)
+            results = [project.ended_job(r := project.call("echo", n)) and r for n in range(12)]
+            backend = project.app.backend
+            assert backend.get(backend.get_key_for_task(results[1].id)) is None
+            assert isinstance(failed.result, FileNotFoundError)
+            assert project.app.ResultSet(results).get(PATIENCE) == [*range(12)]
+            results[0].forget()
+            assert project.app.AsyncResult(results[0].id).state == "PENDING"
+    finally:
+        thread.run(context.__aexit__(None, None, None))
+        thread.stop()
+
+
+@pytest.mark.slow
+def test_tenants_with_keys_and_tls(tmp_path: Path) -> None:
+    server, ca = Quorate(tmp_path, 1, has_tls=True), tmp_path / "ca.crt"
+    thread = LoopThread(server.stop)
+    try:
+        thread.run(server.start())
+        key, admin_key = ((tmp_path / f"{role}.key").read_text() for role in ("worker", "admin"))
+        url = f"quorates://:{key}@{server.url.removeprefix('https://')}?tls_ca={ca}"
+        with (
+            SyncClient(server.url, key=admin_key, tls_ca=ca) as admin,
+            Project(admin, url, tmp_path) as project,
+        ):
+            project.worker()
+            result = project.call("echo", 7)
+            assert result.get(PATIENCE) == 7
+            job = project.ended_job(result)
+            assert (job.queue, job.output["result"]) == (f"shop.{project.queue}", 7)
+            assert project.app.control.ping(timeout=PATIENCE, limit=1)
+
+            other_key = admin.access.create("other", "submitter", tenant="other").key
+            other = make_app(project.url.replace(key, other_key))
+            assert other.AsyncResult(result.id).state == "PENDING"
+            assert other.control.ping(timeout=0.5) == []
+
+            wrong = make_app(project.url.replace(key, "qrt_1_2"), broker_connection_timeout=0.1)
+            with pytest.raises(OperationalError, match="key"):
+                wrong.send_task("echo", retry=False)
+    finally:
+        thread.stop()
