@@ -23,6 +23,7 @@ theme:
   features:
     - content.code.copy
     - navigation.footer
+    - navigation.sections
     - navigation.tabs
     - navigation.top
     - search.highlight
@@ -82,29 +83,36 @@ nav:
       - start/when-not-to-use.md
       - Changelog: changelog.md
   - Use:
-      - use/tasks.md
-      - use/values.md
-      - use/applications.md
-      - use/jobs.md
-      - use/queues.md
-      - use/schedules.md
-      - use/functions.md
-      - use/mailboxes.md
-      - use/workflows.md
-      - use/pipelines.md
-      - use/sensors.md
-      - use/events.md
-      - use/locks.md
-      - use/templates.md
-      - use/outbox.md
-      - use/tables.md
-      - use/workers.md
-      - use/delegation.md
-      - use/testing.md
-      - use/integrations.md
-      - use/extensions.md
-      - use/http.md
-      - use/protocol.md
+      - Everyday use:
+          - use/tasks.md
+          - use/jobs.md
+          - use/workers.md
+          - use/schedules.md
+          - use/queues.md
+          - use/applications.md
+          - use/testing.md
+      - Long processes:
+          - use/functions.md
+          - use/mailboxes.md
+          - use/workflows.md
+          - use/events.md
+      - Data pipelines:
+          - use/pipelines.md
+          - use/sensors.md
+          - use/tables.md
+          - use/delegation.md
+      - Advanced:
+          - use/values.md
+          - use/task-defaults.md
+          - use/locks.md
+          - use/outbox.md
+          - use/templates.md
+      - Integrations:
+          - use/integrations.md
+          - use/http.md
+          - use/protocol.md
+          - use/mcp.md
+          - use/extensions.md
   - Migrate:
       - move/celery.md
       - move/celery-layer.md
@@ -116,20 +124,26 @@ nav:
       - move/dkron.md
       - move/apscheduler.md
   - Operate:
-      - run/deploy.md
-      - run/helm.md
-      - run/single-node.md
-      - run/access.md
-      - run/dashboard.md
-      - run/alerts.md
-      - run/operate.md
-      - run/storage.md
-      - run/retention.md
-      - run/backup.md
-      - run/regions.md
-      - run/cells.md
-      - run/upgrade.md
-      - run/runbooks.md
+      - Deploy:
+          - run/deploy.md
+          - run/single-node.md
+          - run/helm.md
+          - run/embedding.md
+          - run/access.md
+      - Monitor:
+          - run/dashboard.md
+          - run/alerts.md
+          - run/operate.md
+          - run/runbooks.md
+      - Maintain:
+          - run/backup.md
+          - run/upgrade.md
+          - run/storage.md
+          - run/retention.md
+      - Grow:
+          - run/scaling.md
+          - run/cells.md
+          - run/regions.md
   - Reference:
       - Python API:
           - reference/python/tasks.md

@@ -81,7 +81,8 @@ def cell(found: Sequence[float], column: Column) -> str:
     middle = median(found)
     text = f"{middle:{column.format}}"
     if column.has_spread and len(found) > 1:
-        text += f" ±{(max(found) - min(found)) / 2 / middle:.0%}"
+        spread = (max(found) - min(found)) / 2 / middle
+        text += " (unstable)" if spread > 1 else f" ±{spread:.0%}"
     return text
 
 

@@ -284,3 +284,8 @@ async def test_cpu_time_counts_children_that_are_gone_already(tmp_path: Path) ->
     assert alone == [driver.pid]
     assert spent >= 0.05  # The child has used twice as much.
     assert memory > 1
+
+
+def test_a_spread_that_exceeds_its_figure_is_not_printed_as_a_percentage() -> None:
+    column = table.Column("p99", "p99_ms", ".1f", has_spread=True)
+    assert table.cell([1.2, 1.3, 88.0], column) == "1.3 (unstable)"
