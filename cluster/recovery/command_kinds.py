@@ -28,7 +28,7 @@ REPORTED = frozenset({
     "PutSchedule", "PutLinkedSchedule", "PutOpenSchedule", "PutPipelineSchedule", "DeleteSchedule",
     "PauseSchedule", "ResumeSchedule", "PutCalendar", "DeleteCalendar",
     "StartBackfill", "StartDatedBackfill", "StopBackfill", "CancelBackfill",
-    "DeleteDeclaration",
+    "DeleteDeclaration", "PutRecord", "DeleteRecords",
     "StoreTemplate", "ActivateTemplate", "TagTemplate", "ShareTemplate", "DeleteTemplate",
     "PutCell", "PlaceTenant", "JoinCells", "BeginSplit", "CancelSplit", "SplitOff",
     "SetTimeBack",
