@@ -27,6 +27,7 @@ from cluster.consensus.snapshots.send import SnapshotSender
 from cluster.consensus.snapshots.store import SnapshotStore
 
 from .proposals import Proposals
+from .quorum import committable_index
 
 BATCH_BYTES = 1 << 20
 WINDOW_BYTES = 32 << 20
@@ -344,13 +345,10 @@ class Replicator(RaftComponent):
             return commit
         durable = journal.durable_index if self._counts_own_disk else last
         progress = self._progress
-        match_indexes = [
-            progress[peer].match_index if peer in progress else 0 for peer in member_tracker.voters
-        ]
-        if member_tracker.is_voter:
-            match_indexes.append(durable)
-        match_indexes.sort()
-        return min(match_indexes[-member_tracker.quorum], durable + OWN_LAG_ENTRIES_MAX)
+        stored = [durable] if member_tracker.is_voter else []
+        for peer in member_tracker.voters:
+            stored.append(progress[peer].match_index if peer in progress else 0)
+        return committable_index(stored, durable + OWN_LAG_ENTRIES_MAX)
 
     def others_are_ahead(self) -> bool:
         """Return whether a majority of the voters have durable entries that the leader's disk

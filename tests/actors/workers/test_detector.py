@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.actors.workers.connection_types import AttemptError
-from cluster.actors.workers.failure_detector import DEFERRED_MAX_MS, LOSSES_PER_BATCH
+from cluster.actors.workers.failure_detector import DEFERRED_MAX_MS, LOSSES_PER_BATCH, STALL_MS
 from cluster.actors.workers.long_polls import PollingWorkers
 from cluster.actors.workers.registry import REPORT_GRACE_MS
 from cluster.actors.workers.session import Session
@@ -119,6 +119,22 @@ async def test_a_stalled_leader_does_not_count_its_stall_against_workers() -> No
     await asyncio.sleep(0.3)
     assert is_registered(rig, worker_id)
     assert before_ms - 300 <= session.seen_ms <= before_ms + 300
+
+
+@virtual
+async def test_a_stall_of_the_leader_does_not_use_up_the_grace_of_a_disconnected_worker() -> None:
+    rig = await leading()
+    worker_id, sink = await rig.worker(1)
+    rig.log.held = True  # Nothing commits, so the worker could not register again.
+    rig.proposer.tick()
+    await asyncio.sleep(STALL_MS / 1000 + 2 * SLACK_S)
+    rig.registry.disconnected(worker_id, sink)
+    await asyncio.sleep(3 * GRACE_MS / 1000)
+    rig.log.release()
+    await asyncio.sleep(0.1)
+    assert is_registered(rig, worker_id)
+    await asyncio.sleep(GRACE_MS / 1000 + SLACK_S)
+    assert not is_registered(rig, worker_id)
 
 
 @virtual

@@ -243,6 +243,15 @@ async def test_a_key_limited_to_some_queues_cannot_see_or_use_others(api: Api) -
     assert moved.code == "forbidden"
 
 
+@pytest.mark.parametrize("option", ["on_success", "on_failure"])
+async def test_a_follow_up_job_needs_access_to_its_queue(api: Api, option: str) -> None:
+    mine = await made(api, await opened(api), "submitter", queues=["default", "mail"])
+    for queue, status in (("mail", 201), ("other", 403)):
+        job = {"name": "t", option: {"name": "next", "queue": queue}}
+        for body in (job, {"name": "first", "on_success": job}):
+            assert (await api("POST", "/v1/jobs", body, **mine)).status == status
+
+
 async def test_a_worker_for_some_queues_gets_no_job_of_others(api: Api) -> None:
     admin = await opened(api)
     mine = await made(api, admin, "worker", queues=["mail"])
