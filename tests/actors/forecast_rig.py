@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -27,6 +28,7 @@ from cluster.machine.commands import (
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from tests.machine_driver import apply_batch
 
 NOW_MS = 20_000 * DAY_MS
 RUN_MS = 60_000
@@ -60,8 +62,7 @@ def state_of(*commands: Command) -> State:
     return state
 
 
-def tell(state: State, *commands: Command) -> None:
-    apply(state, Batch(1, NOW_MS, list(commands)))
+tell = partial(apply_batch, now_ms=NOW_MS, check=False)
 
 
 def jobs(queue: str, count: int, priority: int = 5, **more: Any) -> SubmitJobs:

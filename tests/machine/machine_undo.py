@@ -4,24 +4,22 @@ from __future__ import annotations
 
 from typing import Any
 
-from machine_replicas import book, dump
+from machine_replicas import dump
 
 from cluster.machine import commands as c
-from cluster.machine import invariants, snapshot
 from cluster.machine.command_results import CreatedId, UndoResult
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.undo.job_restoration import is_dry_run_reliable, predict_unrestorable
 from cluster.machine.undo.log import BeginUndo, Undo
+from tests.machine_driver import apply_batch, reloaded
 
 
 def tell(state: State, *commands: c.Command, later_ms: int = 1) -> list[Any]:
     """Applies a batch and returns its results. Checks the invariants and a snapshot round trip."""
-    batch = c.Batch(state.epoch or 1, state.now_ms + later_ms, [*commands], state.setbacks)
-    results, _ = book(state, c.encode_batch(batch))
-    invariants.check_invariants(state)
-    assert dump(snapshot.load([dump(state)])) == dump(state)
+    results, _ = apply_batch(state, *commands, after_ms=later_ms)
+    assert dump(reloaded(state)) == dump(state)
     return results
 
 

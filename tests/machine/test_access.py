@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 import pytest
-from machine_replicas import book, dump
+from machine_replicas import dump
 from msgspec.structs import replace
 
 from cluster.machine import commands as c
-from cluster.machine import invariants, snapshot
+from cluster.machine import snapshot
 from cluster.machine.access import api_keys
 from cluster.machine.access.api_keys import EXPIRED_KEY_RETENTION_MS, Key, Role
 from cluster.machine.access.secrets import SetSecret
@@ -28,13 +26,7 @@ from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import CancelWorkflow, StepPlan, SubmitWorkflow
-
-
-def tell(state: State, *commands: Any, after_ms: int = 1) -> list[Any]:
-    batch = c.Batch(1, state.now_ms + after_ms, [*commands], state.setbacks)
-    results, _ = book(state, c.encode_batch(batch))
-    invariants.check_invariants(state)
-    return results
+from tests.machine_driver import tell
 
 
 def key(key_id: str, role: Role = "viewer", expires_ms: int = 0) -> Key:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 from machine_replicas import dump
 
@@ -17,15 +19,13 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import QUEUES_IDLE_MAX, Job
+from tests.machine_driver import apply_batch
 
 WORKER = c.RegisterWorker(WorkerSpec("host", 4, ("*",), ()))
 MAIL = JobSpec("mail")
 
 
-def tell(state: State, *commands: c.Command, now_ms: int = 1_000) -> tuple[list[Result], Effects]:
-    answer = apply(state, c.decode_batch(c.encode_batch(c.Batch(1, now_ms, list(commands)))))
-    invariants.check_invariants(state)
-    return answer
+tell = partial(apply_batch, now_ms=1_000)
 
 
 def submit(count: int = 1, spec: JobSpec = MAIL, at_ms: int = 0) -> c.SubmitJobs:

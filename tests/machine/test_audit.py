@@ -6,10 +6,10 @@ from typing import Any
 
 import msgspec
 import pytest
-from machine_replicas import book, dump
+from machine_replicas import dump
 
 from cluster.machine import commands as c
-from cluster.machine import invariants, snapshot
+from cluster.machine import snapshot
 from cluster.machine.access.api_keys import AddKey, Key
 from cluster.machine.audit import trail
 from cluster.machine.audit.trail import AuditShares, Entry, NoteAct, Signed, signature_tenant
@@ -17,13 +17,7 @@ from cluster.machine.command_results import DONE, PerJobCodes, Rejected
 from cluster.machine.feature_level_support import LEVEL_6, LEVEL_9, LEVEL_10, LEVEL_11
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
-
-
-def tell(state: State, *commands: Any) -> list[Any]:
-    batch = c.Batch(1, state.now_ms + 1, [*commands], state.setbacks)
-    results, _ = book(state, c.encode_batch(batch))
-    invariants.check_invariants(state)
-    return results
+from tests.machine_driver import tell
 
 
 def by_ann(command: Any) -> Signed:

@@ -28,6 +28,7 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.views import JobFilter
 from tests import nightly
+from tests.machine_driver import apply_batch
 
 EXAMPLES = int(os.environ.get("MACHINE_EXAMPLES", nightly.size(60, 150)))
 NEVER = 1 << 40
@@ -41,9 +42,7 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def tell(state: State, *commands: c.Command, now_ms: int = 1_000) -> Effects:
-    _, effects = book(state, encode_batch(c.Batch(1, now_ms, list(commands))))
-    invariants.check_invariants(state)
-    return effects
+    return apply_batch(state, *commands, now_ms=now_ms).effects
 
 
 def submit(count: int, at_ms: int = 0, **bounds: int) -> c.SubmitJobs:

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
-from machine_replicas import book, dump
+from machine_replicas import dump
 
 from cluster.machine import commands as c
-from cluster.machine import invariants, snapshot
+from cluster.machine import snapshot
 from cluster.machine.command_results import Settled
 from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.machine.jobs import checkpoints, lifecycle
@@ -16,15 +14,9 @@ from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.jobs.ending import failed_attempts as unfinished
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from tests.machine_driver import tell
 
 LATER_MS = 5_000
-
-
-def tell(state: State, *commands: Any, after_ms: int = 1) -> list[Any]:
-    batch = c.Batch(1, state.now_ms + after_ms, [*commands], state.setbacks)
-    results, _ = book(state, c.encode_batch(batch))
-    invariants.check_invariants(state)
-    return results
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ import random
 from typing import Any
 
 import pytest
-from machine_replicas import book, dump
+from machine_replicas import dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, published_event_table, snapshot
@@ -20,6 +20,7 @@ from cluster.machine.feature_level_support import LEVEL_11, LEVEL_12
 from cluster.machine.published_event_table import PublishEvent, SendEvent
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from tests.machine_driver import apply_batch
 
 DAY_MS = 86_400_000
 
@@ -38,9 +39,7 @@ class Cluster:
         assert {*self.state.tables.keys.tenants} == {"red", "blue"}
 
     def tell(self, *commands: Any, after_ms: int = 1) -> list[Any]:
-        batch = c.Batch(1, self.state.now_ms + after_ms, [*commands], self.state.setbacks)
-        results, _ = book(self.state, c.encode_batch(batch))
-        return results
+        return apply_batch(self.state, *commands, after_ms=after_ms, check=False).results
 
     def restart(self) -> None:
         invariants.check_invariants(self.state)

@@ -15,7 +15,6 @@ from machine_replicas import dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.apply import apply
 from cluster.machine.command_results import NONE_REFUSED, PerJobCodes, Rejected, Submitted
 from cluster.machine.durable import step_journal as records
 from cluster.machine.durable import table
@@ -37,6 +36,7 @@ from cluster.machine.published_event_table import SendEvent
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
+from tests.machine_driver import apply_batch
 
 LIVES = int(os.environ.get("FUNCTION_LIVES", "40"))
 WORKER = WorkerSpec("host", 1_000, ("*",), ("t",), {})
@@ -85,9 +85,7 @@ class Life:
         self.tell(c.RegisterWorker(WORKER))
 
     def tell(self, *commands: c.Command) -> list[object]:
-        batch = c.Batch(1, self.now_ms, list(commands), self.state.setbacks)
-        results, _ = apply(self.state, c.decode_batch(c.encode_batch(batch)))
-        return list(results)
+        return apply_batch(self.state, *commands, now_ms=self.now_ms, check=False).results
 
     def row(self, job_id: int) -> Function:
         return self.state.tables.functions.find(job_id) or Function(job_id)

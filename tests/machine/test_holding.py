@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from machine_replicas import book, dump
 
 from cluster.machine import commands as c
-from cluster.machine import invariants, snapshot
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_9
 from cluster.machine.jobs import lifecycle
@@ -23,6 +21,7 @@ from cluster.machine.workflows.commands import (
     StepPlan,
     SubmitWorkflow,
 )
+from tests.machine_driver import apply_batch, reloaded
 
 SPEC = JobSpec("write")
 LOCKED = c.SubmitLinked([LinkedGroup(SPEC, [b""], locks=("db",))])
@@ -51,9 +50,8 @@ ENDS: dict[str, c.Command] = {
 
 def tell(state: State, *commands: c.Command) -> State:
     """Applies a batch, and returns the state as loaded from a snapshot."""
-    book(state, c.encode_batch(c.Batch(1, state.now_ms + 1, [*commands], state.setbacks)))
-    invariants.check_invariants(state)
-    return snapshot.load([dump(state)])
+    apply_batch(state, *commands)
+    return reloaded(state)
 
 
 def begun(level: int = HIGHEST_LEVEL) -> State:

@@ -9,7 +9,7 @@ import typing
 from typing import Any, get_args, get_origin
 
 import msgspec
-from machine_replicas import book, dump
+from machine_replicas import dump
 
 from cluster.backup.restore import prepare_restored_state
 from cluster.history.job_rows_to_records import from_history_record, to_history_record
@@ -20,6 +20,7 @@ from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.feature_level_support import LEVEL_5
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec, changed_spec
 from cluster.machine.state import State
+from tests.machine_driver import tell
 
 
 def other_than(default: Any, kind: Any) -> Any:
@@ -46,10 +47,6 @@ def distinct(struct: type[Any]) -> Any:
 
 SPEC = distinct(JobSpec)
 WORKER = WorkerSpec("w", 9, ("*",), (SPEC.name,))
-
-
-def tell(state: State, *commands: Any) -> None:
-    book(state, c.encode_batch(c.Batch(1, state.now_ms + 1, [*commands])))
 
 
 def test_every_field_of_the_test_spec_differs_from_its_default() -> None:

@@ -5,8 +5,6 @@ from __future__ import annotations
 import pytest
 
 from cluster.machine import commands as c
-from cluster.machine import invariants
-from cluster.machine.apply import apply
 from cluster.machine.command_results import PerJobCodes, Rejected
 from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Leave, Record, Save, Wait
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
@@ -16,6 +14,7 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workers.job_requirements import release_of, with_release
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
+from tests.machine_driver import apply_batch
 
 KEY = JobKey("customer", "a")
 
@@ -37,9 +36,7 @@ class Cluster:
 
     def tell(self, *commands: c.Command) -> list[object]:
         self.now_ms += 1
-        results, _ = apply(self.state, c.Batch(1, self.now_ms, list(commands)))
-        invariants.check_invariants(self.state)
-        return list(results)
+        return apply_batch(self.state, *commands, now_ms=self.now_ms).results
 
     def releases(self) -> list[str]:
         return [release_of(self.state.tables.job_keys.wants(job_id)) for job_id in (1, 2, 3)]

@@ -15,7 +15,6 @@ from machine_replicas import dump
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
-from cluster.machine.apply import apply
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs import lifecycle
@@ -30,6 +29,7 @@ from cluster.machine.jobs.storage.submit_commands import (
 )
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from tests.machine_driver import apply_batch
 
 LIVES = int(os.environ.get("FOLLOWING_LIVES", "40"))
 MODES = {
@@ -54,8 +54,7 @@ class Life:
         self.tell(c.RegisterWorker(WORKER))
 
     def tell(self, *commands: c.Command) -> None:
-        batch = c.Batch(1, self.now_ms, list(commands), self.state.setbacks)
-        results, _ = apply(self.state, c.decode_batch(c.encode_batch(batch)))
+        results, _ = apply_batch(self.state, *commands, now_ms=self.now_ms, check=False)
         for command, result in zip(commands, results, strict=True):
             if isinstance(command, c.SubmitJobs | c.SubmitLinked):
                 if result is Rejected.FINISHED:

@@ -20,6 +20,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.limits.table import DEBT_MAX_NS, MS_NS, Limit, LimitSubject, Rate, rate_of
 from cluster.machine.state import State
 from cluster.machine.tables import Job
+from tests.machine_driver import apply_batch
 
 SEEDS = int(os.environ.get("LIMIT_SEEDS", "16"))
 STEPS = 150
@@ -183,7 +184,7 @@ class Starter:
         self.tell(c.RaiseLevel(HIGHEST_LEVEL))
 
     def tell(self, *commands: c.Command) -> None:
-        book(self.state, c.encode_batch(c.Batch(1, self.now_ms, list(commands))))
+        apply_batch(self.state, *commands, now_ms=self.now_ms, check=False)
 
     def limit(self, rate: Rate, value: str | None = None) -> None:
         kind, name, own = self.subject

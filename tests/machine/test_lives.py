@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import random
-from typing import Any
 
 import pytest
-from machine_replicas import book, dump
+from machine_replicas import dump
 
 from cluster.backup.restore import prepare_restored_state
 from cluster.machine import commands as c
-from cluster.machine import invariants, snapshot
+from cluster.machine import snapshot
 from cluster.machine.command_results import (
     DONE,
     PerJobCodes,
@@ -38,17 +37,12 @@ from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.upgrade_restore_clock_commands import BeginFencedLife
+from tests.machine_driver import tell
 
 WORKER = WorkerSpec("w", 9, ("*",), ("work",))
 SPEC = JobSpec("work")
 NOW_MS = 1_798_000_000_000  # December 2026
 MINUTE_MS, YEAR_MS = 60_000, 365 * 86_400_000
-
-
-def tell(state: State, *commands: Any) -> list[Any]:
-    results, _ = book(state, c.encode_batch(c.Batch(1, state.now_ms + 1, [*commands])))
-    invariants.check_invariants(state)
-    return results
 
 
 def put(payload: bytes, expected_version: int = 0) -> c.PutSchedule:

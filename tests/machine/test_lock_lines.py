@@ -5,11 +5,10 @@ from __future__ import annotations
 import random
 
 import pytest
-from machine_replicas import book, dump
+from machine_replicas import dump
 
 from cluster.machine import commands as c
-from cluster.machine import invariants, snapshot
-from cluster.machine.commands import Command
+from cluster.machine import snapshot
 from cluster.machine.feature_level_support import LEVEL_7, LEVEL_8
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
@@ -19,14 +18,10 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workers.job_requirements import Wants
 from tests import nightly
+from tests.machine_driver import tell
 
 MARS = KeySet((), Wants(requires=(("zone", "mars"),)))
 ANN = KeySet((JobKey("customer", "ann"),))
-
-
-def tell(state: State, *commands: Command) -> None:
-    book(state, c.encode_batch(c.Batch(1, 5, list(commands))))
-    invariants.check_invariants(state)
 
 
 def with_lock(*, size: int, level: int = LEVEL_8) -> State:

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 import pytest
-from machine_replicas import book, dump
+from machine_replicas import dump
 
 from cluster.machine import commands as c
-from cluster.machine import invariants, snapshot
+from cluster.machine import snapshot
 from cluster.machine.audit.trail import Signed
 from cluster.machine.command_results import DONE, PerJobCodes, Rejected
 from cluster.machine.durable import questions as table
@@ -29,16 +27,10 @@ from cluster.machine.feature_level_support import LEVEL_10
 from cluster.machine.jobs import lifecycle
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from tests.machine_driver import tell
 
 ASKED = Question("ok?", b'{"type":"boolean"}', "ops", "it is dear", "x" * 32, 5_000)
 FOR_MS = 60_000
-
-
-def tell(state: State, *commands: Any, after_ms: int = 1) -> list[Any]:
-    batch = c.Batch(1, state.now_ms + after_ms, [*commands], state.setbacks)
-    results, _ = book(state, c.encode_batch(batch))
-    invariants.check_invariants(state)
-    return results
 
 
 @pytest.fixture

@@ -7,22 +7,16 @@ from typing import Any
 from machine_replicas import book, dump
 
 from cluster.machine import commands as c
-from cluster.machine import invariants, queue_and_task_controls, snapshot
+from cluster.machine import queue_and_task_controls, snapshot
 from cluster.machine.access.tenant_task_names import qualified_task_name
 from cluster.machine.command_results import DONE, NONE_REFUSED, AssignedIds, Rejected, Settled
 from cluster.machine.feature_level_support import LEVEL_5, LEVEL_9
 from cluster.machine.queue_and_task_controls import Control
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from tests.machine_driver import tell
 
 WORKER = WorkerSpec("w", 99, ("*",), ("mail", "report"))
-
-
-def tell(state: State, *commands: Any) -> list[Any]:
-    batch = c.Batch(1, state.now_ms + 1, [*commands], state.setbacks)
-    results, _ = book(state, c.encode_batch(batch))
-    invariants.check_invariants(state)
-    return results
 
 
 def raised() -> State:

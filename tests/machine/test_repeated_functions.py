@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from machine_replicas import book, dump
+from machine_replicas import dump
 
 from cluster.machine import commands as c
-from cluster.machine import invariants, snapshot
+from cluster.machine import snapshot
 from cluster.machine.durable.step_journal import (
     COMPLETED,
     FAILED,
@@ -30,6 +30,7 @@ from cluster.machine.jobs.commands import ChangeJob
 from cluster.machine.published_event_table import SendEvent
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from tests.machine_driver import apply_batch
 
 
 class Cluster:
@@ -46,10 +47,7 @@ class Cluster:
         )
 
     def tell(self, *commands: Any, after_ms: int = 1) -> Effects:
-        batch = c.Batch(1, self.state.now_ms + after_ms, [*commands], self.state.setbacks)
-        _, effects = book(self.state, c.encode_batch(batch))
-        invariants.check_invariants(self.state)
-        return effects
+        return apply_batch(self.state, *commands, after_ms=after_ms).effects
 
     def say(self, kind: Any, *fields: Any) -> None:
         self.said += 1

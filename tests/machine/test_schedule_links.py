@@ -7,8 +7,7 @@ import pytest
 from machine_replicas import dump
 
 from cluster.machine import commands as c
-from cluster.machine import invariants, snapshot
-from cluster.machine.apply import apply
+from cluster.machine import snapshot
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
@@ -16,6 +15,7 @@ from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
+from tests.machine_driver import tell
 
 PLAN = TimingPlan((Trigger("* * * * *"),))
 LINKS = Callback(JobSpec("thank")), Callback(JobSpec("alert"), b'{"to":"ann",')
@@ -25,11 +25,6 @@ ENDS = {
     "lost": (c.RemoveWorker(1, lost=True, reason="gone"), "alert"),
     "cancelled": (c.CancelJobs([1]), "alert"),
 }
-
-
-def tell(state: State, *commands: c.Command, now_ms: int = 0) -> None:
-    apply(state, c.Batch(1, max(now_ms, state.now_ms), [*commands]))
-    invariants.check_invariants(state)
 
 
 def put(*links: Callback | Needs | None, replace: bool = False) -> c.PutSchedule:

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from machine_replicas import dump
 
-from cluster.machine import apply, invariants, snapshot, views
 from cluster.machine import commands as c
+from cluster.machine import views
 from cluster.machine.effects import Finished
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_9, LEVEL_11
 from cluster.machine.jobs.attempt_cpu_and_memory import MeasureJobs
@@ -16,6 +15,7 @@ from cluster.machine.state import State
 from cluster.machine.undo.log import BeginUndo, Undo
 from cluster.machine.workers.attempt_cost import Spent, Use, price_of
 from quorate.wire.parsing.worker_price_label import format_price, parse_price_micros
+from tests.machine_driver import apply_batch, reloaded
 
 HOUR_MS = 3_600_000
 PRICED = {"price": "0.12/h", "price.regular": "0.3/h", "preemptible": "true"}
@@ -30,9 +30,8 @@ ENDS: dict[str, tuple[c.Command, bool]] = {
 
 def tell(state: State, at_ms: int, *commands: c.Command) -> tuple[State, list[Finished]]:
     """Applies the commands. Returns the state, reloaded from a snapshot, and the finished jobs."""
-    _, effects = apply.apply(state, c.Batch(1, at_ms, [*commands], state.setbacks))
-    invariants.check_invariants(state)
-    return snapshot.load([dump(state)]), effects.jobs_finished
+    _, effects = apply_batch(state, *commands, now_ms=at_ms)
+    return reloaded(state), effects.jobs_finished
 
 
 def begun(labels: dict[str, str], level: int = HIGHEST_LEVEL) -> State:

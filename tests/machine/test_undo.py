@@ -29,7 +29,7 @@ from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.undo.log import BYTES_MAX, RETENTION_MS, Undo
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
-from tests import nightly
+from tests import machine_driver, nightly
 
 FOLLOWING = ("callbacks", "workflows")
 SPEC = JobSpec("write", priority=3)
@@ -123,7 +123,7 @@ def test_undo_effects_describe_how_the_jobs_had_finished(monkeypatch: pytest.Mon
         state = random_state(seed)
         undo_id = opened(state)
         with monkeypatch.context() as patched:
-            patched.setattr(machine_replicas, "apply", heard)
+            patched.setattr(machine_driver, "apply", heard)
             tell(state, c.CancelJobs([*state.tables.jobs][::2], "oops", undo_id), later_ms=0)
             ended = ends(told.pop().jobs_finished)
             codes = undo_all(state, undo_id)

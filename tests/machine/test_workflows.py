@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import random
+from functools import partial
 
 import pytest
-from machine_replicas import book
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
@@ -24,13 +24,13 @@ from cluster.machine.workflows.commands import (
     StepPlan,
     SubmitWorkflow,
 )
+from tests.machine_driver import apply_batch
 
 WORKER = WorkerSpec("w", 99, ("*",), ())
 ENDS = ("success", "failure", "ended")
 
 
-def tell(state: State, *commands: c.Command) -> None:
-    book(state, c.encode_batch(c.Batch(1, state.now_ms + 1, [*commands], state.setbacks)))
+tell = partial(apply_batch, check=False)
 
 
 def raised() -> State:
