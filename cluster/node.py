@@ -16,6 +16,7 @@ from typing import Self
 
 from cluster.actors.actor import Actor
 from cluster.actors.alerts.actor_setup import build_alert_actors
+from cluster.actors.dispatch.deployed_graphs import MissingStepMonitor
 from cluster.actors.dispatch.dispatcher import Dispatcher
 from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
 from cluster.actors.dispatch.missing_release_timeout import MissingReleaseMonitor
@@ -36,12 +37,14 @@ from cluster.actors.payloads.command_encryption import PayloadSealer
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.proposals.result_waiters import ResultWaiters
 from cluster.actors.proposals.submission_merging import SubmissionBatcher
+from cluster.actors.schedules.dated_event_names import DatedEventNamer
 from cluster.actors.schedules.fire_time_calculator import FireTimeCalculator
 from cluster.actors.schedules.launch_fast_path import FastPathLauncher
 from cluster.actors.schedules.replanner import Replanner
 from cluster.actors.schedules.scheduler import Scheduler
 from cluster.actors.services_for_api import CellHooks, Services
 from cluster.actors.storage.account import StorageAccount
+from cluster.actors.storage.item_result_eviction import ItemResultEvictor
 from cluster.actors.supervisor import Supervisor
 from cluster.actors.time.clock_skew_monitor import ClockSkewMonitor
 from cluster.actors.time.time_corrector import TimeCorrector
@@ -315,6 +318,9 @@ class Node:
                 FailureDetector(raft, proposer, registry, clock, ttl_ms),
                 *(() if settings.dead_letters_max is None else (self.pruner, self.step_pruner)),
                 MissingReleaseMonitor(raft, proposer, clock, ready, settings.release_wait_seconds),
+                DatedEventNamer(raft, proposer),
+                MissingStepMonitor(raft, proposer, clock, settings),
+                ItemResultEvictor(raft, proposer, clock, self.vitals.budgets),
                 self.upgrades,
                 *build_alert_actors(
                     settings, raft, proposer, clock, registry, self.polls, ready, self.history

@@ -54,12 +54,10 @@ def transform(path: str) -> dict[str, Any]:
 
 
 @sales.task(after=transform, locks=["warehouse"])
-async def load(transform: dict[str, Any], ctx: Context) -> int:
+async def load(transform: list[dict[str, Any]], ctx: Context) -> int:
     """Replaces the day's rows, so that a retry or a rerun does not count a sale twice."""
-    jobs = app.client.jobs.iterate(tag=transform["tag"], status="completed")
-    totals = [job.output async for job in jobs]
-    await asyncio.to_thread(replace_day, day_of(ctx), totals)
-    return sum(int(total["cents"]) for total in totals)
+    await asyncio.to_thread(replace_day, day_of(ctx), transform)
+    return sum(int(total["cents"]) for total in transform)
 
 
 @sales.task()

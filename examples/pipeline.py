@@ -40,7 +40,7 @@ async def load(totals: dict[str, int]) -> int:
     return len(totals)
 
 
-@nightly.task(after=load.failed)
+@nightly.task(after=load.failed, handles_failure=False)
 async def alert(job: EndedJob) -> None:
     print("somebody has to look at this:", job.error_message)
 

@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from .application.durable.saved_errors import StepFailed
     from .application.durable.step_result_encoding import StepRefused
     from .application.durable.sync_context import SyncContext
+    from .application.item_results import Results
     from .application.tasks import Task
     from .attached import Attached, attach
     from .clients.client import Client
@@ -110,6 +111,7 @@ _DEFINING_MODULES = {
     "embedded": "quorate.worker.embedding",
     "Handle": "quorate.clients.handle",
     "JobRequest": "quorate.clients.job_request_builder",
+    "Results": "quorate.application.item_results",
     "Retry": "quorate.clients.job_request_builder",
     "outside_tenant": "quorate.clients.job_tenant",
     "ByKey": "quorate.clients.resources.mailbox_messages",
@@ -204,6 +206,7 @@ __all__ = [
     "ReplayDiverged",
     "Restart",
     "ResultTimeout",
+    "Results",
     "Retry",
     "RetryLater",
     "ScheduleView",

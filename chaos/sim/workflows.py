@@ -16,6 +16,7 @@ from cluster.machine.jobs.links.commands import Callback, Dependency, LinkedGrou
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
 from cluster.machine.published_event_table import SendEvent
 from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.state import State
 from cluster.machine.workflows.commands import (
     MAP_ITEM_REF,
     CancelWorkflow,
@@ -245,15 +246,15 @@ class Flows(Checker):
                     self._world.fail(f"workflow {workflow_id} was acknowledged and is gone")
                 elif not was_changed:
                     graph = leader.raft.state.tables.workflows.graphs[workflow_id]
-                    self._check(leader.raft.state.level, workflow_id, flows[workflow_id], graph)
+                    self._check(leader.raft.state, workflow_id, flows[workflow_id], graph)
 
-    def _check(self, level: int, workflow_id: int, flow: Workflow, graph: Graph) -> None:
-        has_failed = bool(unhandled_failures(flow, graph))
+    def _check(self, state: State, workflow_id: int, flow: Workflow, graph: Graph) -> None:
+        has_failed = bool(unhandled_failures(state, flow))
         if has_failed != (flow.state == lifecycle.FAILED) or has_failed < flow.undoes:
             self._world.fail(f"workflow {workflow_id}: {lifecycle.STATUS[flow.state]}")
         for place, (plan, step) in enumerate(zip(flow.plans, flow.steps, strict=True)):
             name = f"step {plan.id} of workflow {workflow_id}"
-            verdict, _ = judge_with_nesting(level, flow, graph, place)
+            verdict, _ = judge_with_nesting(state.level, flow, graph, place)
             has_lost_race = step.started_ms > 0 and step.reason == NOT_NEEDED
             is_skipped = step.state == lifecycle.SKIPPED and not has_lost_race
             if (verdict is StepVerdict.SKIP) != is_skipped:

@@ -32,12 +32,14 @@ def take_warm_fields(state: State) -> Iterator[ColdField]:
         _of_functions(tables, warm.functions),
         _of_records(tables, warm.records),
         _of_events(tables, warm.events),
+        _of_item_blocks(tables, warm.item_blocks),
         _of_undo_pages(tables, warm.undo_pages),
         *[_of_key_pages(keys.pages, keys.take_new_pages()) for keys in tables.key_tables.values()],
     )
     warm.records = set()
     warm.size, warm.first_new_job = 0, state.next_job_id
     warm.jobs, warm.functions, warm.events, warm.undo_pages = set(), {}, set(), set()
+    warm.item_blocks = set()
     return fields
 
 
@@ -50,6 +52,9 @@ def all_fields(state: State) -> Iterator[ColdField]:
     yield from _of_events(tables, {*tables.events.by_name, *tables[Backlogs].by_name})
     for keys in tables.key_tables.values():
         yield from _of_key_pages(keys.pages, [*keys.pages])
+    results = tables.workflows.results
+    for workflow_id in [*results.bytes_by_workflow]:
+        yield from zip([*results.pages_of(workflow_id)], repeat("data"))
     pages = tables.undo_log.pages
     yield from _of_undo_pages(tables, [(each, number) for each in pages for number in pages[each]])
 
@@ -89,6 +94,13 @@ def _of_events(tables: Tables, names: Iterable[str]) -> Iterator[ColdField]:
         yield None if event is None else (event, "payload")
         if (backlog := tables[Backlogs].by_name.get(name)) is not None:
             yield from zip([*backlog.events], repeat("payload"))
+
+
+def _of_item_blocks(tables: Tables, keys: Iterable[tuple[int, str, int]]) -> Iterator[ColdField]:
+    for workflow_id, step, block in keys:
+        yield None
+        pages = tables.workflows.results.blocks(workflow_id, step).get(block, ())
+        yield from zip([*pages], repeat("data"))
 
 
 def _of_key_pages(pages: Mapping[int, Page], numbers: Iterable[int]) -> Iterator[ColdField]:

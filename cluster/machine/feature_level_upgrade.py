@@ -22,6 +22,7 @@ from cluster.machine.state import State
 from cluster.machine.workflows.handled_events import protect_topics
 from cluster.machine.workflows.unique_keys import migrate_workflow_keys
 from cluster.machine.workflows.wait_steps import arm_pause_deadline
+from cluster.machine.workflows.which_failures_are_handled import record_fallbacks
 
 
 @reduces(RaiseLevel)
@@ -51,5 +52,6 @@ def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Yielding
     if old_level < LEVEL_13 <= state.level:
         for _, workflow in sorted(state.tables.workflows.by_id.items()):
             protect_topics(state, workflow)
+            record_fallbacks(workflow, state.tables.workflows.graphs[workflow.id])
         yield from pack_plain_keys(state)
     return DONE

@@ -69,6 +69,7 @@ from cluster.machine.schedules.side_tables import (
 from cluster.machine.shared_value_types import JobChanges, JobSpec, ScheduleEvent
 from cluster.machine.undo.log import UndoLog
 from cluster.machine.workers.table import Workers
+from cluster.machine.workflows.item_results import ItemResults
 from cluster.machine.workflows.table import WorkflowTable
 from cluster.timerwheel import Timer
 
@@ -107,6 +108,7 @@ INDEPENDENT_TABLE_CLASSES = [
     kind
     for kind in TABLE_CLASSES
     if kind not in (StoppingJobs, DependentTable, CallbackTable, WorkflowTable, Callers, Mailboxes)
+    and kind is not ItemResults
 ]
 _FIRST_LEVELS = [_LEVELS[kind] for kind in TABLE_CLASSES]
 
@@ -299,6 +301,7 @@ class Tables:
             DependentTable: self.dependents,
             CallbackTable: self.callbacks,
             WorkflowTable: self.workflows,
+            ItemResults: self.workflows.results,
             Callers: self.callers,
             Mailboxes: self.mailboxes,
         }
@@ -324,6 +327,7 @@ class Tables:
         self.warm = self.dead.warm = self.job_notes.warm = self.functions.warm = self.jobs.warm
         self[BrokerRecords].warm = self.warm
         self.events.warm = self[Backlogs].warm = self.undo_log.warm = self.warm
+        self.workflows.results.warm = self.warm
         self.audit, self.schedule_links = self[Audit], self[ScheduleLinkTable]
         self.schedule_workflows, self.run_index = self[ScheduleWorkflowTable], self[RunIndex]
         self.ledgers = self[Ledgers]

@@ -13,7 +13,7 @@ RECOVERED = frozenset({
     "AdvanceFunctions", "AnswerQuestion", "SendMessage", "ImportLost",
     "TriggerSchedule", "TriggerDatedSchedule",
     "SubmitWorkflow", "SubmitDatedWorkflow", "CancelWorkflow", "RetryWorkflow", "PauseWorkflow",
-    "RerunSteps", "MarkStep",
+    "RerunSteps", "MarkStep", "RerunWithGraph",
 })  # fmt: skip
 
 # A user has made this change and must repeat it. It is counted under `other_changes`.
@@ -36,6 +36,7 @@ REPORTED = frozenset({
 
 # The cluster or a worker has recorded its progress. The new primary repeats that work by itself.
 ROUTINE = frozenset({
+    "EvictWorkflows", "NameAwaitedEvent",
     "AssignJobs", "AssignNew", "AssignSubmitted", "AssignRun", "AssignMany", "AssignNext",
     "CompleteJobs", "CompleteMany", "FailJobs", "FailByOutage", "ReleaseJobs", "PostponeJobs",
     "MeasureJobs", "CorrectCost", "ExpireOfRelease", "HoldJobs", "SaveCheckpoints", "TellQuestion",

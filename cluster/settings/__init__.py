@@ -211,6 +211,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         Meta(ge=1, le=LONG_SECONDS),
         _help("a job fails if its release has had no worker for this long"),
     ] = 3600.0
+    deploy_wait_seconds: Annotated[
+        float,
+        Meta(ge=1, le=LONG_SECONDS),
+        _help("a workflow step fails if newer code has been unable to run it for this long"),
+    ] = 30.0
     scaling_target_seconds: Annotated[
         float,
         Meta(ge=1, le=86_400),

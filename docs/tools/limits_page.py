@@ -84,6 +84,7 @@ Steps of a workflow, including nested workflows | | wire.parsing.size_limits.STE
 Dependencies between the steps of a workflow | | api.workflows.validate_and_plan_steps.EDGES_MAX
 Runs in one rerun of a range of dates | | api.workflows.rerun_and_mark_steps.RUNS_MAX
 Items in one fan-out | | machine.workflows.step_readiness.ITEMS_MAX
+Results of one fan-out | bytes | machine.workflows.item_results.STEP_BYTES_MAX
 Jobs of one step at a time | | machine.workflows.advancing.UNFINISHED_ITEMS_MAX
 Result that is passed to a later step | bytes | api.jobs.output_limits.CONSUMED_OUTPUT_BYTES_MAX
 Name of an event | characters | wire.parsing.job_fields.LABEL_CHARACTERS_MAX

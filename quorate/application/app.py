@@ -10,7 +10,7 @@ import inspect
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast, overload
-from weakref import WeakSet
+from weakref import WeakSet, WeakValueDictionary
 
 from msgspec import UNSET
 
@@ -120,6 +120,8 @@ class Scheduler:
         self.schedules: list[ScheduleSpec] = []
         self.reactions: list[DeclaredRule] = []
         self.templates: dict[str, DeclaredTemplate] = {}
+        # Weak, because a program may build a workflow for each submission.
+        self._flows: WeakValueDictionary[str, Flow] = WeakValueDictionary()
         self.hooks = Hooks()
         # Queues that its workers serve in addition to the queues of its tasks.
         self.queues: set[str] = set()

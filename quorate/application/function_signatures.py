@@ -29,6 +29,7 @@ from ..wire.parsing.encoded_attributes import (
     with_argument_mark,
 )
 from .context import Context
+from .item_results import StreamAddress, streamed_type
 from .payload_binding import ArgumentDecoder, build_binding, is_ended_job, union_members
 
 logger = logging.getLogger("quorate")
@@ -61,6 +62,7 @@ class Signature(msgspec.Struct, frozen=True):
             other jobs.
         read_all: See `PayloadBinding`.
         read_one: See `PayloadBinding`.
+        streams: For each `Results` parameter, the decoder of one result.
     """
 
     context: str | None
@@ -80,6 +82,7 @@ class Signature(msgspec.Struct, frozen=True):
     read_one: payloads.Decoder | None = None
     arguments: Codec = Codec(Any)
     result: Codec = Codec(Any)
+    streams: dict[str, payloads.Decoder] = {}
 
     def marked(self, payload: bytes) -> bytes:
         """Marks the payload as one argument or as named arguments, for workers of other
@@ -221,6 +224,14 @@ def read_signature(function: Callable[..., Any], name: str) -> Signature:
     parameters = parameters_of(function, name)
     context = next((p.name for p in parameters if is_context(p.name, hints)), None)
     payload_parameters = [p for p in parameters if p.name != context]
+    streams = {
+        p.name: payloads.decoder_for(kind, f"task {name}")
+        for p in payload_parameters
+        if (kind := streamed_type(hints.get(p.name))) is not None
+    }
+    for each in streams:
+        is_optional = union_members(hints[each]) != (hints[each],)
+        hints[each] = StreamAddress | None if is_optional else StreamAddress
     binding = early_binding = build_binding(payload_parameters, hints, f"task {name}")
     ended_jobs = [
         p for p in payload_parameters if is_ended_job(hints.get(p.name))
@@ -257,7 +268,8 @@ def read_signature(function: Callable[..., Any], name: str) -> Signature:
         needed=required,
         asks_for_nothing=not (required or ended_jobs or takes_any),
         read_all=binding.read_all,
-        read_one=binding.read_one,
+        read_one=None if streams else binding.read_one,
+        streams=streams,
         arguments=Codec(payload),
         result=Codec(returns, is_public=True),
     )

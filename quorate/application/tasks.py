@@ -40,6 +40,7 @@ from .computed_limit_keys import COMPUTED, compute_keys, is_computed
 from .durable.calls_from_sync_functions import called_directly
 from .durable.sync_context import SyncContext
 from .function_signatures import Signature, read_batch_signature, read_signature
+from .item_results import with_streams
 from .payload_binding import ArgumentDecoder
 from .task_kind_validation import Kind
 
@@ -147,6 +148,7 @@ class Task(Undoable, Generic[R]):
         self.clean_up = True  # A durable function is resumed for a cancellation or deadline.
         self.repeats: Collection[str] = INTERRUPTIONS
         self.fallback_timeout = 0.0  # In seconds, for jobs that have NO_TIMEOUT_SECONDS.
+        self._flow: object = None  # the workflow that declared this task
         self._signature: Signature | None = None
         self._converter: Callable[[Any], R] | None = None
         self.__doc__ = function.__doc__
@@ -174,7 +176,11 @@ class Task(Undoable, Generic[R]):
         resolved."""
         if self._signature is None:
             read = read_signature if self.batch is None else read_batch_signature
-            self._signature = read(self.function, self.name)
+            signature = read(self.function, self.name)
+            if signature.streams:
+                bind = with_streams(signature.bind, signature.streams, self.app)
+                signature = msgspec.structs.replace(signature, bind=bind)
+            self._signature = signature
         return self._signature
 
     def with_options(self, **options: Unpack[SubmitOptions]) -> Self:

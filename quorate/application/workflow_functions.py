@@ -18,10 +18,10 @@ A `Flow` is only a definition. The cluster holds the state of each run.
 
 from __future__ import annotations
 
-import typing
 from collections.abc import Callable, Iterable, Mapping
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Literal
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, Literal, overload
 
 import msgspec
 from msgspec import UNSET
@@ -36,10 +36,13 @@ from ..clients.sync import SyncRun
 from ..errors import PayloadInvalid, TaskDefinitionError
 from ..utils.lazy_annotations import header_of
 from ..wire.parsing.job_fields import TaskOptions
+from ..wire.schedule_logical_time import PLACEHOLDER, placeholder
+from ..wire.workers import BUILT_IN_TASKS
 from .compensation import Undoable
 from .computed_limit_keys import require_fixed
 from .option_validation import check_schedule, check_task, require_no_outbox, with_sample_time
-from .payload_binding import is_ended_job
+from .step_inputs import bound_payload, item_parameter
+from .workflow_validation import check_step, is_resolvable, warn_once
 
 if TYPE_CHECKING:
     from ..clients.client import Client
@@ -114,6 +117,18 @@ class FlowNode:
         self.fields = fields
         self._flow = flow
 
+    @cached_property
+    def ancestors(self) -> set[str]:
+        """The ids of the steps that this step waits for, directly or not."""
+        found, stack = set[str](), list[FlowNode]([self])
+        while stack:
+            fields = stack.pop().fields
+            for parent in (*(edge.step for edge in fields["after"]), fields.get("each")):
+                if isinstance(parent, str) and parent not in found:
+                    found.add(parent)
+                    stack.append(self._flow.steps[parent])
+        return found
+
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id} of {self._flow.name}>"
 
@@ -150,6 +165,18 @@ class SubWorkflowStep(FlowNode):
         self.inner = inner
 
 
+class BuiltInStep(FlowNode):
+    """A step that runs a built-in task, such as `command` or `http`."""
+
+    def __init__(
+        self, flow: Flow, step_id: str, name: str, fields: dict[str, Any], payload: Any
+    ) -> None:
+        super().__init__(flow, step_id, fields)
+        self.task_name = name
+        self.payload = payload
+        self.options: dict[str, Any] = {}
+
+
 class TaskStep(FlowNode, Undoable):
     """A step that runs a task. Calling the step calls the task's function directly."""
 
@@ -158,6 +185,7 @@ class TaskStep(FlowNode, Undoable):
     ) -> None:
         super().__init__(flow, step_id, fields)
         self.task = task
+        self.task_name = task.name
         self.payload = payload
         self.undo_task = task.undo_task
         self.__doc__ = task.__doc__
@@ -175,6 +203,8 @@ class TaskStep(FlowNode, Undoable):
 
 Place = FlowNode  # an earlier name, which programs may use in annotations
 After = FlowNode | Edge | Iterable[FlowNode | Edge]
+Each = FlowNode | Iterable[Any] | None
+Setups = FlowNode | Iterable[FlowNode] | None
 Join = Literal["all", "any", "ended"] | int
 
 
@@ -194,6 +224,17 @@ class Flow:
         self.name = name
         self.steps: dict[str, FlowNode] = {}
         self._app = app
+        self._is_scheduled = False
+        self._undeclared_handlers: list[str] = []
+        app._flows[name] = self
+
+    @property
+    def version(self) -> str:
+        """A hash of the steps with their tasks, dependencies and inputs. A run shows the version
+        of its own graph as `graph_version`."""
+        from .workflow_outline import deployed_graph
+
+        return deployed_graph(self).version
 
     def declare(self, function: Callable[..., Any], options: Mapping[str, Any]) -> Task[Any]:
         """Declares the function as a task of the application, named `<workflow>.<function>`."""
@@ -204,6 +245,7 @@ class Flow:
             )
         task_options = {"name": f"{self.name}.{function.__name__}", **options}
         task: Task[Any] = self._app.task(**task_options)(function)
+        task._flow = self
         return task
 
     def task(
@@ -211,22 +253,30 @@ class Flow:
         *,
         after: After = (),
         join: Join = "all",
-        each: TaskStep | Iterable[Any] | None = None,
+        each: Each = None,
         max_parallel: int | None = None,
+        handles_failure: bool | None = None,
+        teardown_of: Setups = None,
         **options: Any,
     ) -> Callable[[Callable[..., Any]], TaskStep]:
         """Returns a decorator that declares a function as a step.
 
         A parameter that is named after an earlier step receives that step's result, or its outcome
-        if the parameter is an `EndedJob`.
+        if the parameter is an `EndedJob`. If that step has `each`, a parameter of the type
+        `list[T]` or `Results[T]` receives the results of its items.
 
         Args:
             after: The steps or conditions to wait for. Defaults to the steps that parameters are
                 named after.
             join: How many of `after` must hold: "all", "any" or a number. "ended" waits until all
                 of them have ended, with any outcome.
-            each: A list, or a step that returns one. The function runs once for each item.
+            each: A list, a step that returns one, or a step with `each`. The function runs once
+                for each item or result.
             max_parallel: The maximum number of items that run at once.
+            handles_failure: If this step completes, the failures that it waits for do not fail the
+                workflow.
+            teardown_of: Makes this step the teardown of these setup steps, which may be `[]`. It
+                runs when all steps before it have ended, also after a cancellation.
             **options: The options of `app.task`.
         """
 
@@ -238,57 +288,117 @@ class Flow:
             task = self.declare(function, options)
             return self.add(
                 task, function.__name__, after=after, join=join, each=each,
-                max_parallel=max_parallel, **step_options,
+                max_parallel=max_parallel, handles_failure=handles_failure,
+                teardown_of=teardown_of, **step_options,
             )  # fmt: skip
 
         return decorator
 
+    @overload
+    def add(self, task: Task[Any], step_id: str | None = None, **options: Any) -> TaskStep: ...
+    @overload
+    def add(self, task: str, step_id: str | None = None, **options: Any) -> FlowNode: ...
     def add(
         self,
-        task: Task[Any],
+        task: Task[Any] | str,
         step_id: str | None = None,
         *,
         after: After = (),
         join: Join = "all",
-        each: TaskStep | Iterable[Any] | None = None,
+        each: Each = None,
         max_parallel: int | None = None,
+        handles_failure: bool | None = None,
+        teardown_of: Setups = None,
         payload: Any = UNSET,
         keys: Mapping[str, str] | None = None,
         costs: Mapping[str, int] | None = None,
         locks: Iterable[str] = (),
-    ) -> TaskStep:
+        **options: Any,
+    ) -> FlowNode:
         """Adds and returns a step that runs an existing task, optionally with a fixed `payload`.
-        The other arguments are as for `Flow.task`."""
-        step_id = step_id or task.name
+        `task` may be the name of a built-in task, such as "command". `options` are job options,
+        such as `queue`. The other arguments are as for `Flow.task`."""
+        if isinstance(task, str):
+            task = self._app.tasks.get(task, task)
+        if isinstance(task, str) and task not in BUILT_IN_TASKS:
+            raise TaskDefinitionError(
+                f"{task!r} is neither a task of this application nor one of the built-in tasks: "
+                f"{', '.join(sorted(BUILT_IN_TASKS))}"
+            )
+        step_id = step_id or (task if isinstance(task, str) else task.name)
         locks = list(locks)
-        check_task(step_id, {"keys": keys or {}, "costs": costs or {}, "locks": locks})
-        dependency_fields = self._dependency_fields(step_id, after, join)
-        if not dependency_fields["after"] and each is None and payload is UNSET:
-            dependency_fields["after"] = self._default_dependencies(task)
+        check_task(step_id, {"keys": keys or {}, "costs": costs or {}, "locks": locks, **options})
         fields: dict[str, Any] = {
-            **dependency_fields,
-            "each": each.id if isinstance(each, TaskStep) else None if each is None else list(each),
+            **self._dependency_fields(step_id, after, join),
+            "each": self._id_of(each)
+            if isinstance(each, FlowNode)
+            else None
+            if each is None
+            else list(each),
             "max_parallel": max_parallel,
             "keys": keys,
             "costs": costs,
             "locks": locks,
         }
-        step = self.steps[step_id] = TaskStep(self, step_id, task, fields, payload)
-        return step
+        if teardown_of is not None:
+            setups = [teardown_of] if isinstance(teardown_of, FlowNode) else teardown_of
+            fields["teardown_of"] = tuple(map(self._id_of, setups))
+            fields["after"] = [replace(edge, on="ended") for edge in fields["after"]]
+        elif not (fields["after"] or isinstance(task, str)) and payload is UNSET:
+            fields["after"] = self._default_dependencies(task, fields["each"])
+        if isinstance(task, str):
+            built_in = BuiltInStep(self, step_id, task, fields, payload)
+            built_in.options = options
+            self._register(built_in, handles_failure)
+        else:
+            task = task.with_options(**options) if options else task
+            self._register(TaskStep(self, step_id, task, fields, payload), handles_failure)
+        self._app.queues |= {str(options["queue"])} if "queue" in options else set()
+        return self.steps[step_id]
+
+    def _id_of(self, step: FlowNode) -> str:
+        if step.id not in self.steps:
+            raise TaskDefinitionError(f"{step.id} is a step of another workflow than {self.name}")
+        return step.id
+
+    def _register(self, step: FlowNode, handles_failure: bool | None = None) -> None:
+        """Adds a step to the graph. Raises TaskDefinitionError if it cannot work."""
+        if handles_failure:
+            step.fields["handles_failure"] = True
+        check_step(self, step)
+        self.steps[step.id] = step
+        if isinstance(step, TaskStep) and step.payload is UNSET and is_resolvable(step.task):
+            try:
+                self._payload_for(step, UNSET)
+            except TaskDefinitionError:
+                del self.steps[step.id]
+                raise
+        if handles_failure is None and any(e.on == "failure" for e in step.fields["after"]):
+            self._undeclared_handlers.append(step.id)
 
     def include(
-        self, inner: Flow, step_id: str | None = None, *, after: After = (), join: Join = "all"
+        self,
+        inner: Flow,
+        step_id: str | None = None,
+        *,
+        after: After = (),
+        join: Join = "all",
+        handles_failure: bool | None = None,
     ) -> SubWorkflowStep:
         """Adds and returns a step that runs the workflow `inner`. Its root steps receive the
         results of the steps in `after`, and the step's result is that of its last steps."""
         step_id = step_id or inner.name
-        if inner is self:
+        if inner._contains(self):
             raise TaskDefinitionError(f"the workflow {self.name} cannot be a step of itself")
         sub_workflow = SubWorkflowStep(
             self, step_id, self._dependency_fields(step_id, after, join), inner
         )
-        self.steps[step_id] = sub_workflow
+        self._register(sub_workflow, handles_failure)
         return sub_workflow
+
+    def _contains(self, other: Flow) -> bool:
+        included = (step.inner for step in self.steps.values() if isinstance(step, SubWorkflowStep))
+        return other is self or any(inner._contains(other) for inner in included)
 
     def wait(
         self,
@@ -301,18 +411,20 @@ class Flow:
         consume: bool = False,
         after: After = (),
         join: Join = "all",
+        handles_failure: bool | None = None,
     ) -> WaitStep:
         """Adds and returns a step that waits without taking a slot.
 
-        Pass exactly one of `duration`, `until` and `event`. `after` and `join` are as for
-        `Flow.task`.
+        Pass exactly one of `duration`, `until` and `event`. `after`, `join` and `handles_failure`
+        are as for `Flow.task`.
 
         Args:
             step_id: The id of the step.
             duration: How long to wait.
             until: The time at which the step completes.
             event: The name of an event, or a function that derives it from the run's input. The
-                event's payload is the step's result.
+                event's payload is the step's result. In a run with a date, the name may contain
+                placeholders such as `{{ quorate.run_date }}`.
             timeout: The step fails if the event does not arrive within this time.
             consume: Uses the event up, so that a later wait for its name needs a new event.
         """
@@ -331,7 +443,7 @@ class Flow:
         pause = WaitStep(
             self, step_id, {**self._dependency_fields(step_id, after, join), "wait_for": wait_for}
         )
-        self.steps[step_id] = pause
+        self._register(pause, handles_failure)
         return pause
 
     def _dependency_fields(self, step_id: str, after: After, join: Join) -> dict[str, Any]:
@@ -349,9 +461,12 @@ class Flow:
             )
         return {"after": edges, "join": "all" if join == "ended" else join}
 
-    def _default_dependencies(self, task: Task[Any]) -> list[Edge]:
+    def _default_dependencies(self, task: Task[Any], each: object) -> list[Edge]:
         """Returns the default dependencies: the earlier steps that parameters are named after."""
-        parameters = header_of(task.function).parameters
+        parameters = dict(header_of(task.function).parameters)
+        if each is not None:
+            names = task.signature().names if is_resolvable(task) else [*parameters]
+            parameters.pop(item_parameter(names, self.steps, each), None)
         return [
             Edge(name, "ended" if _is_outcome(parameter.annotation) else "success")
             for name, parameter in parameters.items()
@@ -365,13 +480,35 @@ class Flow:
     def _definition(self, payload: Any, run_input: Any) -> list[dict[str, Any]]:
         """Returns the steps. `run_input` is the input of the outermost run, even for a nested
         workflow."""
+        self._warn_of_undeclared_handlers()
         return [self._step_definition(step, payload, run_input) for step in self.steps.values()]
+
+    def _warn_of_undeclared_handlers(self) -> None:
+        """Warns of a step that runs on a failure, unless its branch leads to a join."""
+        while self._undeclared_handlers:
+            step_id = self._undeclared_handlers.pop()
+            joins = (step for step in self.steps.values() if step.fields["join"] != "all")
+            if not any(step_id in step.ancestors for step in joins):
+                warn_once(
+                    f"step {step_id} of {self.name} runs after a failure, and the workflow still "
+                    "fails. Pass handles_failure=True if the step is a fallback, or "
+                    "handles_failure=False if it only reports the failure"
+                )
 
     def _step_definition(self, step: FlowNode, payload: Any, run_input: Any) -> dict[str, Any]:
         if isinstance(step, SubWorkflowStep):
             inner_payload = UNSET if step.fields["after"] else payload
             inner = step.inner._definition(inner_payload, run_input)
             return {**step.fields, "id": step.id, "workflow": inner}
+        fields = {name: value for name, value in step.fields.items() if value not in (None, [])}
+        fields |= {"each": []} if step.fields.get("each") == [] else {}
+        if isinstance(step, BuiltInStep):
+            is_root = not step.fields["after"] and step.fields["each"] is None
+            given = step.payload
+            if given is UNSET and is_root:
+                given = payload.value if isinstance(payload, RunInput) else payload
+            request = job_request(step.task_name, given, step.options).to_step()
+            return {**request, **fields, "id": step.id}
         if not isinstance(step, TaskStep):
             wait_for = dict(step.fields["wait_for"])
             if callable(wait_for.get("event")):
@@ -379,7 +516,6 @@ class Flow:
             return {**step.fields, "id": step.id, "wait_for": wait_for}
         options = require_fixed(step.task.options, step.task.name)
         request = job_request(step.task.name, UNSET, options).to_step()
-        fields = {name: value for name, value in step.fields.items() if value not in (None, [])}
         wire = {**request, **fields, "id": step.id}
         step_payload = (
             step.payload if step.payload is not UNSET else self._payload_for(step, payload)
@@ -397,26 +533,11 @@ class Flow:
     def _payload_for(self, step: TaskStep, payload: Any) -> Any:
         """Builds a step's payload from its function's parameters: the run's input, or references to
         an item or to the results of earlier steps. UNSET selects the server's default payload."""
-        signature = step.task.signature()
-        if not (names := signature.names):
+        if not step.task.signature().names:
             return None
-        if step.fields["each"] is not None:
-            return signature.handed({"$item": True})
-        if not step.fields["after"]:
-            return payload.of(step.task) if isinstance(payload, RunInput) else payload
-        hints = typing.get_type_hints(step.task.function)
-        references = {
-            name: {"$outcome" if is_ended_job(hints.get(name)) else "$output": name}
-            for name in names
-            if name in self.steps
-        }
-        if references:
-            is_single_argument = len(names) == 1 and not is_ended_job(hints.get(names[0]))
-            return references[names[0]] if is_single_argument else references
-        first, *others = step.fields["after"]
-        if others or first.on != "success":
-            return {} if signature.asks_for_nothing else UNSET
-        return signature.handed({"$output": first.step})
+        if step.fields["after"] or step.fields["each"] is not None:
+            return bound_payload(self, step)
+        return payload.of(step.task) if isinstance(payload, RunInput) else payload
 
     async def submit(
         self,
@@ -482,12 +603,23 @@ class Flow:
                     "option on its steps"
                 )
 
+        self._is_scheduled = True
+
         def steps() -> list[dict[str, Any]]:
             try:
                 self._check_root_payload(with_sample_time(payload))
             except PayloadInvalid as error:
                 message = f"schedule {schedule_id}: {error}; pass the arguments as payload="
                 raise PayloadInvalid(message) from None
+            for step in self.steps.values():
+                wait = step.fields.get("wait_for", {})
+                event = None if wait.get("consume") else wait.get("event")
+                if isinstance(event, str) and not PLACEHOLDER.search(event.encode()):
+                    warn_once(
+                        f"step {step.id} of {self.name} waits for the event {event!r}, so one "
+                        "event releases the runs of all dates. To wait for one date, use "
+                        f"event='{event}:{placeholder('run_date')}'"
+                    )
             return self.definition(payload)
 
         return replace(spec, steps=steps)

@@ -98,6 +98,7 @@ def add_rerun_options(parser: ArgumentParser) -> None:
         ("--failed", "start only from steps that failed or were cancelled"),
         ("--no-downstream", "do not rerun later steps that have already run"),
         ("--ignore-missing", "go ahead although runs, steps or item results are no longer kept"),
+        ("--current-graph", "use the schedule's current graph; new and changed steps run too"),
         ("--dry-run", "only show what would be cleared"),
     ):
         parser.add_argument(flag, action="store_true", help=text)
@@ -112,6 +113,7 @@ def rerun_options(args: Namespace) -> dict[str, Any]:
         "only_failed": args.failed,
         "ignore_missing": args.ignore_missing,
         "dry_run": args.dry_run,
+        "graph": "current" if args.current_graph else "original",
     }
 
 
@@ -200,7 +202,8 @@ def drawing(view: WorkflowView) -> Iterator[str]:
     """Yields the lines that draw the workflow's DAG as a tree. Each step appears under its last
     dependency, and its line names its other dependencies."""
     reason = f": {view.reason}" if view.reason else ""
-    yield f"{view.name} {view.id} {view.status}{reason}"
+    version = f" (graph {view.graph_version})" if view.graph_version else ""
+    yield f"{view.name} {view.id} {view.status}{version}{reason}"
     positions = {step.id: position for position, step in enumerate(view.steps)}
     children: dict[str, list[StepView]] = {}
     for step in view.steps:
@@ -224,6 +227,8 @@ def _line(step: StepView) -> str:
         parts += [f"{counts.failed} failed"] if counts.failed else []
     if step.job_id:
         parts.append(f"job {step.job_id}")
+    if step.teardown_of is not None:
+        parts.append("teardown")
     if step.reruns:
         parts.append(f"run {step.reruns + 1}")
     if step.undo is not None:

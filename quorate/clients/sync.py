@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from .client import Client
     from .resources.job_output_stream import Stream
     from .resources.job_progress_stream import JobEvent
-    from .resources.workflows import RerunAnswer, Run, WorkflowView
+    from .resources.workflows import Graph, RerunAnswer, Run, WorkflowView
     from .sync_types import SyncCalls as _Calls
 else:
     _Calls = object
@@ -498,6 +498,7 @@ class SyncRun:
         only_failed: bool = False,
         ignore_missing: bool = False,
         dry_run: bool = False,
+        graph: Graph = "original",
     ) -> RerunAnswer:
         """Clears steps and everything downstream so that they run again; see `Workflows.rerun`."""
         return self._thread.call(
@@ -506,6 +507,7 @@ class SyncRun:
                 downstream=downstream,
                 only_failed=only_failed,
                 ignore_missing=ignore_missing,
+                graph=graph,
                 dry_run=dry_run,
             )
         )

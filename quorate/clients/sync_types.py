@@ -12,6 +12,7 @@ from quorate.clients.resources.calendars import Day, Days
 from quorate.clients.resources.job_progress_stream import JobEvent
 from quorate.clients.resources.mailbox_messages import Address, Recipient
 from quorate.clients.resources.schedules import ScheduleSpec
+from quorate.clients.resources.workflows import Graph
 from quorate.clients.schedule_options import Moment, Overlap, ScheduleChanges, ScheduleOptions, Trigger, WorkflowScheduleOptions
 from quorate.clients.sync import SyncHandle
 from quorate.clients.transport import Consistency
@@ -142,7 +143,7 @@ class SyncSchedules:
     def backfill(self, schedule_id: str, start: date | str, end: date | str, *, overlap: Overlap | None=None, per_minute: int | None=None, note: str | None=None, dry_run: bool=False, max_parallel: int | None=None, order: BackfillOrder | None=None, skip_succeeded: bool=False, current_timing: bool=False) -> Backfill:
         """Runs the schedule's past occurrences from `start` to `end`."""
         ...
-    def rerun(self, schedule_id: str, start: date | str, end: date | str, *steps: str, downstream: bool=True, only_failed: bool=False, ignore_missing: bool=False, dry_run: bool=False, max_parallel: int=...) -> RerunAnswer:
+    def rerun(self, schedule_id: str, start: date | str, end: date | str, *steps: str, downstream: bool=True, only_failed: bool=False, ignore_missing: bool=False, dry_run: bool=False, max_parallel: int=..., graph: Literal['original', 'current']='original') -> RerunAnswer:
         """Clears steps in the workflows of a range of dates, so that they run again. The range is as for `backfill`, and the other arguments are as for `Workflows.rerun`."""
         ...
     def backfills(self, schedule_id: str, *, consistency: Consistency | None=None) -> Sequence[BackfillProgress]:
@@ -720,7 +721,7 @@ class SyncWorkflows:
     def retry(self, workflow_id: str, *, failed_only: bool=True) -> WorkflowView:
         """Reruns the steps that did not complete and their dependents, or all steps if `failed_only` is False."""
         ...
-    def rerun(self, workflow_id: str, *steps: str, downstream: bool=True, only_failed: bool=False, ignore_missing: bool=False, dry_run: bool=False) -> RerunAnswer:
+    def rerun(self, workflow_id: str, *steps: str, downstream: bool=True, only_failed: bool=False, ignore_missing: bool=False, dry_run: bool=False, graph: Graph='original') -> RerunAnswer:
         """Clears steps so that they run again, and returns which steps were cleared. The workflow may be running or finished. Running jobs of the cleared steps are cancelled."""
         ...
     def mark(self, workflow_id: str, step: str, status: Literal['completed', 'skipped']='completed', *, output: Any=...) -> WorkflowView:

@@ -7,7 +7,7 @@ from typing import Annotated, ClassVar
 from msgspec import UNSET, Meta
 
 from .base import Answer, Request, Time
-from .parsing.job_fields import Payload
+from .parsing.job_fields import LogicalTimeRequest, Payload
 
 TTL_SECONDS = 86_400.0
 TTL_SECONDS_MAX = 90 * 86_400.0
@@ -23,6 +23,9 @@ class EventRequest(Request):
             description="How long the event is kept for steps and functions that do not wait yet.",
         ),
     ] = TTL_SECONDS
+    logical_time: Annotated[
+        LogicalTimeRequest | None, Meta(description="The jobs that rules start get this time.")
+    ] = None
 
 
 class SentEvent(Answer):

@@ -150,16 +150,17 @@ class StepRequest(CallbackRequest, forbid_unknown_fields=True, gc=False, kw_only
     `{"$output": "a"}` stands for the output of step `a`, `{"$outcome": "a"}` for its outcome, and
     `{"$item": true}` for the current item of `each`. The default payload is the item, or the
     outputs of the steps in `after`. After a dependency on a failure or any end, it is `{"job":
-    ...}` with their outcomes."""
+    ...}` with their outcomes. If step `a` has `each`, `{"$output": "a", "as": "list"}` stands for
+    the results of its items, and `"as": "stream"` for the address from which to read them."""
 
     RULES = FieldRules(
         FieldRule(_wait_step_violation, lambda kind: NO_JOB),
         excludes_others(
-            "wait_for", "id", "after", "join", "queue", "priority", "keys",
+            "wait_for", "id", "after", "join", "queue", "priority", "keys", "handles_failure",
             message="a step with `wait_for` runs nothing: leave this out", usual=BUILT_IN_OPTIONS,
         ),
         excludes_others(
-            "workflow", "id", "after", "join", "payload", "priority", "keys",
+            "workflow", "id", "after", "join", "payload", "priority", "keys", "handles_failure",
             message="a nested workflow has no such field: "
             "give this to the steps inside of `workflow`",
             usual=BUILT_IN_OPTIONS,
@@ -178,7 +179,7 @@ class StepRequest(CallbackRequest, forbid_unknown_fields=True, gc=False, kw_only
     each: Annotated[
         Raw | UnsetType,
         Meta(
-            description="A list, or the id of a step that returns one: a job for each item.",
+            description="A list, or the id of a step that returns one or has `each` itself.",
             extra_json_schema={"type": ["array", "string"], "items": {}},
         ),
     ] = UNSET
@@ -207,6 +208,16 @@ class StepRequest(CallbackRequest, forbid_unknown_fields=True, gc=False, kw_only
     ) = None
     wait_for: Annotated[
         WaitForRequest | None, Meta(description="An event or a time to wait for instead of a job.")
+    ] = None
+    handles_failure: Annotated[
+        bool, Meta(description="If it completes, the failures in `after` do not fail the workflow.")
+    ] = False
+    teardown_of: Annotated[
+        Annotated[tuple[StepId, ...], Meta(max_length=STEPS_MAX)] | None,
+        Meta(
+            description="Makes the step the teardown of these setup steps. It runs when all steps "
+            "before it have ended, also after a cancellation."
+        ),
     ] = None
 
 
@@ -265,6 +276,14 @@ class RerunRequest(Request):
         Meta(description="Go ahead although runs, steps or results of items are no longer kept."),
     ] = False
     dry_run: Annotated[bool, Meta(description="Only report what would be cleared.")] = False
+    graph: Annotated[
+        Literal["original", "current"]
+        | Annotated[list[StepRequest], Meta(min_length=1, max_length=STEPS_MAX)],
+        Meta(
+            description="The run's own graph, the current one of its schedule, or a list of steps. "
+            "With another graph, its new, changed and unfinished steps run too."
+        ),
+    ] = "original"
 
 
 class MarkRequest(Request):
@@ -355,6 +374,16 @@ class StepView(Answer):
     undo: UndoView | None = None
     marked: Annotated[bool, Meta(description="A user set its status; see `reason`.")] = False
     reruns: Annotated[int, Meta(description="How often it was cleared after it had started.")] = 0
+    handles_failure: bool = False
+    teardown_of: Annotated[list[str] | None, Meta(description="A teardown's setup steps.")] = None
+
+
+class ItemResult(Answer):
+    """The result of one item of a step with `each`. The first item has the index 0."""
+
+    index: int
+    job_id: str
+    output: JsonValue = None
 
 
 class ClearedRun(Answer):
@@ -422,6 +451,9 @@ class WorkflowView(_Workflow):
     run_date: RunDate = None
     nominal_at: Time | None = None
     interval_start: Time | None = None
+    graph_version: Annotated[
+        str | None, Meta(description="A hash of the steps' tasks, dependencies and inputs.")
+    ] = None
 
     @property
     def finished(self) -> bool:

@@ -356,11 +356,12 @@ class Worker:
         runner.resolve_references, runner.store_large_output = outputs.fill, outputs.keep
         runner.costs = costs = CostReporter(self.nodes, self._credentials)
         runner.steps = steps = StepLink(self.nodes, self._credentials, outbox.steps, outputs.keep)
+        labels = self.labels | worker_labels.workflow_labels(self.app)
         steps.release = self.labels.get(RELEASE_LABEL) or steps.release
         self._watch_for_hangs(runner, watchdog)
         self._parts = LinkParts(
             self.nodes,
-            WorkerIdentity(self.name, self.slots, self.queues, sorted(executors), self.labels),
+            WorkerIdentity(self.name, self.slots, self.queues, sorted(executors), labels),
             runner,
             outbox,
             self._on_drain,

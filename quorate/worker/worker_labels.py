@@ -7,6 +7,7 @@ import math
 import re
 from collections.abc import Mapping
 from datetime import datetime, time
+from typing import TYPE_CHECKING
 
 from ..clients.app_release import own_release, require_release
 from ..wire.parsing.app_release_label import ANY, RELEASE_LABEL, SAME
@@ -17,6 +18,9 @@ from ..wire.parsing.worker_price_label import (
     format_price,
     require_price,
 )
+
+if TYPE_CHECKING:
+    from ..application.app import Scheduler
 
 RESOURCE = "resource."
 AMOUNT_MAX = 2_000_000
@@ -49,6 +53,15 @@ def release_labels(release: str | None) -> dict[str, str]:
         )
     effective_release = own_release() if release is None else release
     return {RELEASE_LABEL: require_release(effective_release)} if effective_release else {}
+
+
+def workflow_labels(app: Scheduler | None) -> dict[str, str]:
+    """Returns the labels that tell the leader which workflows this worker's code has."""
+    if app is None or not app._flows:
+        return {}
+    from ..application.workflow_outline import labels_of
+
+    return labels_of(app)
 
 
 def price_labels(

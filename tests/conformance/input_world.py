@@ -198,6 +198,7 @@ PATH_PARTS = {
     r"/state/{name} {name}$": "state",
     r"/poll {worker_id}$": "<worker_with_job>",
     r"/rerun {schedule_id}$": "<pipeline>",
+    r"/results {workflow_id}$": "<fan_out>",
     r"/retry {workflow_id}$": "<failed_workflow>",
     r"^PUT /v1/tenants/{name}/encryption": "red",
     r"^POST /v1/locks/": "<new>",
@@ -221,6 +222,7 @@ PATH_PARTS = {
     r"/v1/(\w+)s/{name}.* {name}$": r"<\1>",
 }
 QUERIES = {
+    "GET /v1/workflows/{workflow_id}/results": {"step": "a"},
     "DELETE /v1/locks/{name}": {"owner": "o"},
     "GET /v1/scaling": {"pool": "<pool>"},
     "GET /v1/access/login": {"sign_on": "<sign_on>"},
@@ -354,6 +356,9 @@ class Things:
 
     async def workflow(self) -> str:
         return await self._flow(STEP)
+
+    async def fan_out(self) -> str:
+        return await self._flow({**STEP, "id": "a", "each": [1]}, {**STEP, "id": "b", "each": "a"})
 
     async def failed_workflow(self) -> str:
         flow = await self._flow({**STEP, "queue": "<pool>", "max_retries": 0})

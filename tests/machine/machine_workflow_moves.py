@@ -7,7 +7,7 @@ from typing import Any
 from machine_values import Move, pick, spec_of
 
 from cluster.machine import commands as c
-from cluster.machine.base.feature_levels import LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeySet
 from cluster.machine.jobs.links.commands import Callback, Needs
 from cluster.machine.published_event_table import MakeRoomForEvent, PublishEvent, SendEvent
@@ -17,13 +17,17 @@ from cluster.machine.workflows.commands import (
     MAP_ITEM_REF,
     CancelWorkflow,
     Edge,
+    EvictWorkflows,
     MarkStep,
+    NameAwaitedEvent,
     PauseWorkflow,
     RerunSteps,
+    RerunWithGraph,
     RetryWorkflow,
     StepPlan,
     SubmitWorkflow,
     Wait,
+    input_ref,
     outcome_ref,
 )
 from cluster.machine.workflows.output_conditions import Condition
@@ -65,7 +69,28 @@ def workflow(state: State, m: Move) -> c.Command:
     paid = Condition("", ("==", "!=", "<")[m.b % 3], m.b) if m.a % 2 else None  # type: ignore[arg-type]
     after = StepPlan("f", spec_of(m.c), (b"", b""), (4,), (Edge(4, when=paid),))
     steps = (first, items, last, each, pause, after)[: 3 + m.d % 4]
+    if state.level >= LEVEL_13 and m.b % 2:
+        steps = _with_fan_in(steps, m)
+    if state.level >= LEVEL_13 and m.a in (5, 6):
+        ids = (pick(known, m.b), pick(known, m.c))
+        if m.c % 3 == 1:
+            return NameAwaitedEvent(ids[0], 4, "paid", "other")
+        if m.c % 3 == 0:
+            return EvictWorkflows(ids)
+        return RerunWithGraph(ids, ("c",)[: m.c % 2], only_failed=m.c % 4 == 0, plans=steps)
     return SubmitWorkflow("flow", steps, key, key, m.b % 2, 700, (0, 0, 4_000)[m.d % 3])
+
+
+def _with_fan_in(steps: tuple[StepPlan, ...], m: Move) -> tuple[StepPlan, ...]:
+    """Adds a fan-out over the results of step b, a fan-in and a teardown."""
+    at, spec, texts = len(steps), spec_of(m.b), (b"", b"")
+    results = input_ref(at, ("list", "stream")[m.c % 2])
+    return (
+        *steps,
+        StepPlan("g", spec, texts, (MAP_ITEM_REF,), (Edge(1),), each=1, max_parallel=1),
+        StepPlan("h", spec, texts, (results,), (Edge(at, "ended"),), handles_failure=True),
+        StepPlan("i", spec, (b"1",), (), (Edge(at + 1, "ended"),), teardown_of=(0,)[: m.c % 3]),
+    )
 
 
 def send_event(state: State, m: Move) -> c.Command:

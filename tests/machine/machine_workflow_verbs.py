@@ -29,7 +29,8 @@ def plan_of(word: str, names: list[str]) -> StepPlan:
     """Parses a step. `ship<pay` runs after `pay` succeeds, `<pay!` after it fails, and `<pay?`
     after any end. `any<a,b|1` sets the join, `each*find` and `each*[1,2]` the items, and `~unship`
     the undo. `paid@pay` waits for an event, `paid@pay:5000` with a timeout, and `paid@pay-`
-    consumes the event. `later@:5000` only waits. `mail+<sms!` receives no inputs."""
+    consumes the event. `later@:5000` only waits. `mail+<sms!` receives no inputs, and handles
+    the failure."""
     word, _, event = word.partition("@")
     word, _, undo = word.partition("~")
     word, _, join = word.partition("|")
@@ -46,6 +47,7 @@ def plan_of(word: str, names: list[str]) -> StepPlan:
     if source_step is not None:
         edges.append(Edge(source_step))
     texts = (b"", b"") if each else (b"[", *[b","] * (len(inputs) - 1), b"]") if inputs else (b"1",)
+    handles = name.endswith("+") and any(edge.on == "failure" for edge in edges)
     name = name.removesuffix("+")
     event, _, limit = event.partition(":")
     wait = None
@@ -55,7 +57,7 @@ def plan_of(word: str, names: list[str]) -> StepPlan:
         name, JobSpec(name), texts, inputs, tuple(edges), int(join or 0), source_step,
         each.encode() if each.startswith("[") else b"",
         undo=Callback(JobSpec(undo)) if undo else None,
-        awaited_counts=(2,), wait=wait,
+        awaited_counts=(2,), wait=wait, handles_failure=handles,
     )  # fmt: skip
 
 

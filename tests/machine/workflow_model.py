@@ -32,6 +32,8 @@ def random_steps(rng: random.Random, depth: int = 0) -> list[Step]:
         step: Step = {"id": f"s{place}", "after": after, "join": "all"}
         if after and rng.random() < 0.3:
             step["join"] = rng.randint(1, len(after))
+        if any(edge["on"] != "success" for edge in after) and rng.random() < 0.6:
+            step["handles_failure"] = True
         kind = rng.random()
         if kind < 0.2 and depth < 2:
             step["workflow"] = random_steps(rng, depth + 1)
@@ -88,11 +90,11 @@ def is_missed(steps: list[Step], ends: Ends, prefix: str, step_id: str) -> bool:
     if end == "completed":
         return False
     followers = [
-        ("told" if is_told(step, edge) else edge["on"], step["id"], ends[prefix + step["id"]])
+        ("handles" if handles(step, edge) else edge["on"], step["id"], ends[prefix + step["id"]])
         for step in steps for edge in step["after"] if edge["step"] == step_id
     ]  # fmt: skip
     if end == "failed" and any(
-        on == "failure" and became != "skipped" and not is_missed(steps, ends, prefix, later)
+        on == "handles" and became != "skipped" and not is_missed(steps, ends, prefix, later)
         for on, later, became in followers
     ):
         return False
@@ -102,6 +104,5 @@ def is_missed(steps: list[Step], ends: Ends, prefix: str, step_id: str) -> bool:
     )
 
 
-def is_told(step: Step, edge: Step) -> bool:
-    """Returns whether the step is only notified of a failure, and so is not a fallback."""
-    return edge["on"] == "failure" and not {"payload", "workflow", "each"} & step.keys()
+def handles(step: Step, edge: Step) -> bool:
+    return edge["on"] != "success" and "handles_failure" in step

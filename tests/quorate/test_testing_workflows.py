@@ -168,7 +168,7 @@ async def test_a_fallback_step_need_not_take_the_failed_step(app: Scheduler) -> 
     async def sms(charge: int) -> None:
         raise OSError("no signal")
 
-    @flow.task(after=sms.failed)
+    @flow.task(after=sms.failed, handles_failure=True)
     async def mail(text: str = "sold", copies: int = 1) -> str:
         return text * copies
 

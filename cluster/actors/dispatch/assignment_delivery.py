@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
+from itertools import chain
 from typing import Any
 
 from cluster.actors.dispatch.assignment_wire_format import AssignedColumns, AssignedJobs
+from cluster.actors.dispatch.deployed_graphs import mismatched_jobs
 from cluster.actors.dispatch.unresolvable_payloads import (
     labels_to_avoid,
     may_have_references,
@@ -97,6 +99,8 @@ class AssignmentSender:
             return False
         if session.unresolved and _may_have_references(AssignedColumns(started)):
             return False
+        if session.graphs_label and any(self._mismatched(session, ids) for ids in ranges):
+            return False
         self.sent_total += count
         session.sink.send_jobs(AssignedColumns(started))
         return True
@@ -116,7 +120,19 @@ class AssignmentSender:
             sendable = self._decryptable(data_keys, session, sendable)
         if session.unresolved:
             sendable = self._resolvable(data_keys, session, sendable)
+        if session.graphs_label and (ids := self._mismatched(session, [j.id for j in sendable])):
+            state, labels = self._raft.state, [session.graphs_label]
+            commands = [withholding_commands(state, j, labels) for j in sendable if j.id in ids]
+            self._spawn(self._withhold(session, [*chain.from_iterable(commands)]))
+            sendable = [job for job in sendable if job.id not in ids]
         return sendable, have_extras
+
+    def _mismatched(self, session: Session, job_ids: Sequence[int]) -> set[int]:
+        """Return the jobs of workflow steps for which the worker's code expects other inputs."""
+        state = self._raft.state
+        if not job_ids or not state.tables.watched.has_any(job_ids):
+            return set()
+        return {*mismatched_jobs(state, session.worker_id, job_ids)}
 
     def _resolvable(
         self, data_keys: DataKeys, session: Session, jobs: Sequence[Job]

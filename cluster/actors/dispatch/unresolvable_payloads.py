@@ -20,10 +20,10 @@ from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workers.capability_labels import (
-    EXPLANATIONS,
     LACKS_SECRETS,
     LACKS_STORED,
     VALUE,
+    explanation,
 )
 from cluster.machine.workers.job_requirements import WANTS_MAX, Wants
 from quorate.wire.parsing.fast_byte_search import any_contains
@@ -59,5 +59,5 @@ def withholding_commands(state: State, job: Job, labels: list[str]) -> list[Comm
     change = ChangeJob(job.id, keys=keys)
     if len(avoids) <= WANTS_MAX and level_needed(change) <= state.level:
         return [ReleaseJobs(job.worker_id, [job.id], [job.attempt]), change]
-    failure = JobFailure(job.id, job.attempt, "no_worker", EXPLANATIONS[labels[0]], 0, "", "failed")
+    failure = JobFailure(job.id, job.attempt, "no_worker", explanation(labels[0]), 0, "", "failed")
     return [FailJobs(job.worker_id, [failure])]

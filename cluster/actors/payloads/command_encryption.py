@@ -58,6 +58,7 @@ from cluster.machine.schedules.commands import (
 from cluster.machine.shared_value_types import JobChanges
 from cluster.machine.workflows.commands import (
     MarkStep,
+    RerunWithGraph,
     StepPlan,
     SubmitDatedWorkflow,
     SubmitWorkflow,
@@ -296,6 +297,9 @@ class PayloadSealer:
     def _workflow(self, command: SubmitWorkflow) -> SubmitWorkflow:
         return replace(command, steps=tuple(map(self._step, command.steps)))
 
+    def _new_graph(self, command: RerunWithGraph) -> RerunWithGraph:
+        return replace(command, plans=tuple(map(self._step, command.plans)))
+
     def _mark_step(self, command: MarkStep) -> MarkStep:
         """Encrypt the output that a user gives when marking a workflow step as completed, as if the
         step's job had returned it.
@@ -519,6 +523,7 @@ _SEAL_METHODS: dict[type, Callable[[PayloadSealer, Any], Any]] = {
     RemakeJobs: PayloadSealer._encrypt_redefined,
     SubmitWorkflow: PayloadSealer._workflow,
     SubmitDatedWorkflow: PayloadSealer._workflow,
+    RerunWithGraph: PayloadSealer._new_graph,
     MarkStep: PayloadSealer._mark_step,
     **dict.fromkeys(SEALED_FIELDS, PayloadSealer._seal_declared_fields),
 }

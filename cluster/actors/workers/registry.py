@@ -18,6 +18,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, TypeVar
 
 from cluster.actors.dispatch.available_worker_index import DispatchPools
+from cluster.actors.dispatch.deployed_graphs import graphs_label
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
 from cluster.actors.proposals.proposer import CommitsStalled, FutureCallback, Proposer
@@ -348,6 +349,7 @@ class WorkerRegistry:
         """Attach the sink through which messages are sent to this worker."""
         if (row := self._raft.state.tables.workers.get(session.worker_id)) is not None:
             session.unresolved = tuple(label for label in EXPLANATIONS if label in row.spec.labels)
+            session.graphs_label = graphs_label(row.spec.labels)
         session.sink = sink
         session.connected_ms = self._clock.monotonic_ms()
         self.update_eligibility(session)

@@ -27,7 +27,14 @@ from cluster.machine.jobs.links.tables import CALLBACKS
 from cluster.machine.schedules.commands import CancelBackfill
 from cluster.machine.state import State
 from cluster.machine.views import JobFilter
-from cluster.machine.workflows.commands import MarkStep, RerunSteps, RetryWorkflow, StepPlan
+from cluster.machine.workflows.commands import (
+    MarkStep,
+    RerunSteps,
+    RerunWithGraph,
+    RetryWorkflow,
+    StepPlan,
+)
+from cluster.machine.workflows.graph_replacement import new_plans
 
 ANY = "*"
 
@@ -187,3 +194,5 @@ def _started_by(state: State, command: Command) -> Iterator[object]:
     elif isinstance(command, RerunSteps):
         for flow in map(tables.workflows.by_id.get, command.workflow_ids):
             yield from flow.plans if flow is not None else ()
+            if flow is not None and isinstance(command, RerunWithGraph):
+                yield from new_plans(state, flow, command)

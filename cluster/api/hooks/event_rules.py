@@ -53,7 +53,8 @@ from cluster.machine.workflows.output_conditions import Condition, unmet_conditi
 from quorate.wire.base import Page
 from quorate.wire.event_rules import RuleRequest, RuleView
 from quorate.wire.parsing.encoded_attributes import RULE_TAG, queue_scoped_key
-from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, Label
+from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, Label, LogicalTimeRequest
+from quorate.wire.schedule_logical_time import quote_placeholders
 from quorate.wire.workflows import Condition as ConditionView
 
 # The prefix of idempotency keys for retained events. Users' keys are printable, so they cannot
@@ -213,6 +214,7 @@ async def start_jobs(
     event: str,
     payload: bytes,
     key: IdempotencyKey,
+    logical_time: LogicalTimeRequest | None = None,
 ) -> list[str]:
     """Starts the jobs of the matching rules in one submission, and returns their ids. `key` is the
     idempotency key of the event's request, so a retry starts nothing more. If this raises
@@ -231,6 +233,9 @@ async def start_jobs(
                 definition, without_tenant(event), body, f"{RULE_TAG}{without_tenant(row.name)}"
             )
             report_missing_key(services, f"rule {row.name}", definition, request)
+            if logical_time is not None and request.payload is not msgspec.UNSET:
+                request.logical_time = logical_time
+                request.payload = msgspec.Raw(quote_placeholders(bytes(request.payload)))
             request = with_defaults_within(services, request, options.queues)
             if options.keys_per_queue and request.unique_key is not None:
                 request.unique_key = queue_scoped_key(

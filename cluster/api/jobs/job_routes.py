@@ -95,11 +95,13 @@ from cluster.machine.jobs.links.commands import DatedGroup, LinkedGroup
 from cluster.machine.schedules.ledger_updates import ledger_of
 from cluster.machine.shared_value_types import changed_spec
 from cluster.machine.views import JobFilter, JobView
+from cluster.machine.workflows.job_tags import without_workflow_tags
 from cluster.settings import Settings
 from quorate.wire import jobs as wire
 from quorate.wire.base import Page
 from quorate.wire.durable import ONLY_DEAD_FROM_STEP
 from quorate.wire.jobs import JobChangesRequest, JobRequest, JobRetryRequest, RepeatRequest
+from quorate.wire.parsing.encoded_attributes import WORKFLOW_TAG
 from quorate.wire.parsing.stored_secret_references import has_text_reference, restore_secret_escapes
 from quorate.wire.schedule_logical_time import LogicalTime
 from quorate.wire.schedules import ScheduleView
@@ -185,6 +187,11 @@ async def list_jobs(call: ApiRequest[None, JobsQuery]) -> Page[wire.JobView]:
         notes=notes_search,
         keys_and_dates=build_keys_and_dates(query),
     )
+    if is_of_workflow := query.tag.startswith(WORKFLOW_TAG):
+        from cluster.api.workflows import item_results
+
+        if (page := await item_results.jobs_in_item_order(services, job_filter, query)) is not None:
+            return page
     found, before_id = list[JobView](), 0
     if query.unique_key and query.name and not query.cursor:
         found = await _jobs_with_unique_key(services, job_filter, query.unique_key)
@@ -195,6 +202,8 @@ async def list_jobs(call: ApiRequest[None, JobsQuery]) -> Page[wire.JobView]:
     cut_to_preview(services, found, query.preview)
     if (count := count_fitting_page(found)) < len(found):
         found, before_id = found[:count], found[count - 1].id
+    if is_of_workflow and not before_id:
+        await item_results.require_all_items(services, job_filter)
     views.add_gate_facts(services.raft.state, found)
     items = [job_response(services, view) for view in found]
     return Page(items, encode_cursor(before_id) if before_id else None)
@@ -463,7 +472,9 @@ async def group_for_clone(
     )
     check_payload(payload, services.settings)
     group = JobGroup(
-        changed_spec(view.spec, job_changes).with_creator(PRINCIPAL.get().label),
+        changed_spec(without_workflow_tags(view.spec), job_changes).with_creator(
+            PRINCIPAL.get().label
+        ),
         [payload],
         command.run_at_ms,
     )

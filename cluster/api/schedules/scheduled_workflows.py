@@ -20,7 +20,7 @@ from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
-from cluster.api.errors import ProblemError
+from cluster.api.errors import ProblemError, require_level
 from cluster.api.http.request_body_decoding import encode_json, escape_pointer_segment
 from cluster.api.jobs.declared_task_defaults import (
     FOLLOW_UPS,
@@ -35,6 +35,7 @@ from cluster.api.templates import validation_and_filling as template_content
 from cluster.api.templates.lookup import find, version_of
 from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.api.workflows.workflow_routes import require_supported_features
+from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.jobs.stable_encoding import encode_stable
 from cluster.machine.schedules.commands import ScheduledWorkflow
@@ -160,6 +161,8 @@ async def _steps_of(services: Services, workflow: WorkflowRequest) -> tuple[Step
     require_supported_features(services, workflow, steps)
     for step in steps:
         _check_placeholders(step)
+        if step.wait is not None and PLACEHOLDER.search(step.wait.event.encode()):
+            require_level(services.raft.feature_level, LEVEL_13, "dates in event names need")
         await slicer.step()
     queues = {step.spec.queue for step in steps}
     if len({*map(tenant_of, queues)}) > 1 and any(
@@ -175,14 +178,14 @@ async def _steps_of(services: Services, workflow: WorkflowRequest) -> tuple[Step
 
 def _check_placeholders(step: StepPlan) -> None:
     """Refuses a placeholder that would reach a job, an event or a lock without its value."""
-    for text in (*step.texts, step.items):
+    for text in (*step.texts, step.items, step.wait.event.encode() if step.wait else b""):
         require_known_placeholders(text, "/steps", f"step {step.id}: ")
-    names = (*step.spec.tags, step.spec.queue, step.wait.event if step.wait else "")
+    names = (*step.spec.tags, step.spec.queue)
     if found := PLACEHOLDER.search(msgspec.msgpack.encode((names, step.needs))):
         raise validation_error(
             "/steps",
             f"step {step.id}: the placeholder {found[0].decode()} is only filled in inside "
-            "payloads and commands, not in the names of events, queues, tags, limit keys or locks",
+            "payloads, commands and event names, not in queues, tags, limit keys or locks",
         )
 
 

@@ -22,7 +22,14 @@ from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workflows.commands import MAP_ITEM_REF, Edge, StepPlan, SubmitWorkflow, Wait
+from cluster.machine.workflows.commands import (
+    MAP_ITEM_REF,
+    Edge,
+    StepPlan,
+    SubmitWorkflow,
+    Wait,
+    parse_ref,
+)
 from cluster.settings import Settings
 from quorate.wire import decoders
 from quorate.wire.parsing.encoded_attributes import (
@@ -108,8 +115,10 @@ def _payload(plan: StepPlan, plans: Sequence[StepPlan]) -> bytes:
         if source == MAP_ITEM_REF:
             parts.append(b'{"$item":true}')
         else:
-            kind, step_index = (b"output", source) if source >= 0 else (b"outcome", -2 - source)
-            parts.append(b'{"$%b":"%b"}' % (kind, plans[step_index].id.encode()))
+            step_index, form = parse_ref(source)
+            reference = {"$outcome" if form == "outcome" else "$output": plans[step_index].id}
+            reference |= {"as": form} if form in ("list", "stream") else {}
+            parts.append(msgspec.json.encode(reference))
         parts.append(text)
     return b"".join(parts)
 
@@ -135,6 +144,9 @@ def _steps(plans: Sequence[StepPlan], prefix: str) -> list[Fields]:
         after = [edge for edge in entry_step.after if plans[edge.step].id.startswith(prefix)]
         edges = [_edge(edge, plans[edge.step].id.removeprefix(prefix)) for edge in after]
         links = _nonempty(after=edges, join=edges and entry_step.join)
+        links |= _nonempty(handles_failure=plan.handles_failure)
+        if plan.teardown_of is not None:
+            links["teardown_of"] = [plans[n].id.removeprefix(prefix) for n in plan.teardown_of]
         steps.append({"id": plan.id.removeprefix(prefix), **fields, **links})
     return steps
 

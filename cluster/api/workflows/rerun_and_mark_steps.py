@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from difflib import get_close_matches
+from functools import partial
 from typing import Any
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from cluster.actors.history.cluster_reads import (
-    HistoryRead,
-    read_history,
-)
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
@@ -22,6 +19,7 @@ from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.admission import reserve_job_quota
+from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.schedules.create_and_update import find as find_schedule
 from cluster.api.schedules.runs_by_date import (
@@ -31,15 +29,28 @@ from cluster.api.schedules.runs_by_date import (
     date_of_run,
     period_of,
 )
-from cluster.api.workflows.workflow_routes import find_workflow, render_workflow
-from cluster.history.record_types import HistoryQuery
+from cluster.api.workflows.item_results import count_results
+from cluster.api.workflows.validate_and_plan_steps import build_step_plans
+from cluster.api.workflows.workflow_routes import (
+    find_workflow,
+    render_workflow,
+    require_supported_features,
+)
+from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.jobs import lifecycle
 from cluster.machine.views import ScheduleView
 from cluster.machine.workflows import rerun_and_mark_steps
-from cluster.machine.workflows.commands import MarkStep, RerunSteps
+from cluster.machine.workflows.commands import (
+    MAP_ITEM_REF,
+    MarkStep,
+    RerunSteps,
+    RerunWithGraph,
+    parse_ref,
+)
 from cluster.machine.workflows.dag_index import Graph
+from cluster.machine.workflows.graph_replacement import new_plans, with_graph
 from cluster.machine.workflows.job_tags import results_tag
 from cluster.machine.workflows.step_readiness import PAYLOAD_BYTES_MAX
 from cluster.machine.workflows.table import RUNNING, WORKFLOWS_MAX, Workflow
@@ -50,7 +61,6 @@ from quorate.wire.schedules import RerunDatesRequest
 
 routes = Routes("workflows")
 
-RESULTS_PER_READ = 200
 RUNS_MAX, STEPS_IN_RUNS_MAX = 1_000, 20_000  # One log entry clears them all.
 WARNINGS_MAX = 20
 LISTED_MAX = 10  # step ids or dates in one message
@@ -69,7 +79,7 @@ async def rerun_workflow(call: ApiRequest[wire.RerunRequest, Query]) -> wire.Rer
     """The other steps keep their results, and the run keeps its logical date. Running jobs of the
     cleared steps are cancelled, and the new jobs start when these have stopped."""
     workflow = _find(call.services, call.path("workflow_id"))
-    for number, step_id in enumerate(call.body.steps):
+    for number, step_id in enumerate(call.body.steps if call.body.graph == "original" else ()):
         _require_step(workflow, step_id, f"/steps/{number}")
     return await _rerun(call.services, [workflow], call.body, [])
 
@@ -93,7 +103,7 @@ async def rerun_dates(call: ApiRequest[RerunDatesRequest, Query]) -> wire.RerunA
     bound_ms(timezone, request.to, "/to")
     period = period_of(timezone, request.from_, request.to)
     workflows, warnings = await _runs_in(services, schedule, period, request)
-    if request.steps:
+    if request.steps and request.graph == "original":
         warnings += await _check_steps(services, workflows, request)
     return await _rerun(services, workflows, request, warnings)
 
@@ -263,6 +273,55 @@ def _warn_or_raise(request: wire.RerunRequest, problem: str, advice: str) -> str
     return problem
 
 
+async def _rerun_command(services: Services, request: wire.RerunRequest) -> RerunSteps:
+    """Returns the command for a request, still without its workflows."""
+    options = tuple(request.steps), request.downstream, request.only_failed
+    if request.graph == "original":
+        return RerunSteps((), *options)
+    require_level(services.raft.feature_level, LEVEL_13, "a rerun with another graph needs")
+    if not request.downstream:
+        raise validation_error(
+            "/downstream", "A rerun with another graph always reruns the steps downstream."
+        )
+    if isinstance(request.graph, str):
+        return RerunWithGraph((), *options)
+    definition, fill = (
+        wire.WorkflowRequest("rerun", request.graph),
+        partial(with_defaults, services),
+    )
+    try:
+        building = build_step_plans(definition, services.settings, fill)
+        plans = await TimeSlicer(services.clock).run(building)
+    except ProblemError as problem:
+        problem.pointer = "/graph" + (problem.pointer or "").removeprefix("/steps")
+        raise
+    require_supported_features(services, definition, plans)
+    return RerunWithGraph((), *options, plans=plans)
+
+
+def _preview(services: Services, workflow: Workflow, command: RerunSteps) -> Workflow:
+    """Returns the workflow with the graph that it has after the rerun. Raises ProblemError."""
+    if not isinstance(command, RerunWithGraph):
+        return workflow
+    if not (plans := new_plans(services.raft.state, workflow, command)):
+        raise ProblemError(
+            "conflict",
+            f"Workflow {workflow.id} has no schedule, so the cluster does not know its current "
+            "graph. Pass the steps as `graph`, in Python as graph=flow.definition(...).",
+        )
+    old, new = (
+        {services.data_keys.owner_of(plan.spec.queue) for plan in each}
+        for each in (workflow.plans, plans)
+    )
+    if old != new:
+        detail = f"The steps of the new graph belong to another tenant than workflow {workflow.id}."
+        raise ProblemError("conflict", detail)
+    preview = with_graph(workflow, plans)
+    for number, step_id in enumerate(command.steps):
+        _require_step(preview, step_id, f"/steps/{number}")
+    return preview
+
+
 async def _rerun(
     services: Services,
     workflows: Sequence[Workflow],
@@ -270,7 +329,7 @@ async def _rerun(
     warnings: list[str],
 ) -> wire.RerunAnswer:
     """Checks every workflow, and then clears the steps of all of them with one command."""
-    command = RerunSteps((), tuple(request.steps), request.downstream, request.only_failed)
+    command = await _rerun_command(services, request)
     if isinstance(request, RerunDatesRequest):
         command = replace(command, max_parallel=request.max_parallel)
     runs, slicer = list[wire.ClearedRun](), TimeSlicer(services.clock)
@@ -279,25 +338,27 @@ async def _rerun(
         graph = services.raft.state.tables.workflows.graphs.get(workflow.id)
         if graph is None:
             raise ProblemError("conflict", f"Workflow {workflow.id} is no longer kept. {UNCHANGED}")
-        indexes = rerun_and_mark_steps.steps_to_clear(workflow, graph, command)
-        if not indexes:
+        after = _preview(services, workflow, command)
+        indexes, change = rerun_and_mark_steps.plan_rerun(services.raft.state, workflow, command)
+        if not (indexes or change):
             continue
         _require_changeable(services, workflow, indexes)
-        warnings += _blocked_steps(workflow, set(indexes))
-        ids = [workflow.plans[index].id for index in indexes]
+        cleared = {*range(len(after.plans))} - change.kept.keys() if change else set(indexes)
+        warnings += _blocked_steps(after, cleared)
+        ids = [after.plans[index].id for index in sorted(cleared)]
         running = [
             workflow.plans[index].id for index in indexes if workflow.steps[index].state == RUNNING
         ]
         runs.append(
             wire.ClearedRun(str(workflow.id), *_nominal_time_and_date(workflow), ids, running)
         )
-        if lost := await _lost_results(services, workflow, set(indexes)):
+        if lost := await _lost_results(services, after, cleared):
             warnings.append(_warn_or_raise(request, lost, "Rerun that step too"))
     command = replace(command, workflow_ids=tuple(int(run.workflow_id) for run in runs))
     if request.dry_run:
         require_follow_ups(services.raft.state, command)
     elif runs:
-        added = sorted((len(run.steps) - len(run.cancels) for run in runs), reverse=True)
+        added = sorted((max(len(run.steps) - len(run.cancels), 0) for run in runs), reverse=True)
         async with reserve_job_quota(services, sum(added[: command.max_parallel or None])):
             await _propose(services, command)
     if (more := len(warnings) - WARNINGS_MAX) > 0:
@@ -328,38 +389,27 @@ def _blocked_steps(workflow: Workflow, cleared: set[int]) -> Iterator[str]:
 
 
 def _sources(workflow: Workflow, indexes: Collection[int]) -> set[int]:
-    """Returns the steps whose results these steps receive, also through nested workflows."""
-    found = {source for index in indexes for source in workflow.plans[index].sources()}
+    """Returns the steps whose output or outcome these steps receive, also via nested workflows."""
+    refs = {ref for index in indexes for ref in workflow.plans[index].inputs} - {MAP_ITEM_REF}
+    found = {source for source, form in map(parse_ref, refs) if form in ("output", "outcome")}
     for index in reversed(range(len(workflow.plans))):
         if index in found and workflow.plans[index].is_whole:
             found.update(workflow.plans[index].sources())
     return found
 
 
-async def _has_results(services: Services, tag: str, count: int) -> bool:
-    """Returns whether the history still has `count` completed jobs with this tag."""
-    query, before = HistoryQuery("completed", tag=tag), 0
-    while count > 0:
-        read = HistoryRead("list", query=query, before=before, limit=min(count, RESULTS_PER_READ))
-        rows = (await read_history(services, read)).rows
-        if not rows:
-            return False
-        count, before = count - len(rows), rows[-1].job_id
-    return True
-
-
 async def _lost_results(services: Services, workflow: Workflow, cleared: set[int]) -> str:
     """Describes the first input of the cleared steps that is no longer available, or returns "".
 
-    A workflow keeps the outputs that its steps receive. But the output of a map step only names the
-    tag of its jobs, and the items' results are in the job history."""
+    A workflow keeps the outputs that its steps receive. But a step that receives only the summary
+    of a map step looks for the items' results in the job history."""
     readers = [index for index in cleared if workflow.plans[index].has_job]
     for index in sorted(_sources(workflow, readers) - cleared):
         plan, step = workflow.plans[index], workflow.steps[index]
         if not step.completed:
             continue
-        await services.raft.between_entries()
-        if not await _has_results(services, results_tag(workflow, plan), step.completed):
+        tag = results_tag(workflow, plan)
+        if await count_results(services, tag, plan.spec.name) < step.completed:
             return (
                 f"The job history no longer has the item results of step {plan.id} in workflow "
                 f"{workflow.id}, which a cleared step may read."
@@ -415,7 +465,9 @@ def _require_outputs(
         if reader.is_whole and later not in graph.outcome_needed:
             continue
         conditions = (edge.step for edge in reader.after if edge.when is not None)
-        for index in sorted(bypassed & {*reader.inputs, reader.each, *conditions}):
+        for index in sorted(
+            bypassed & {*reader.inputs, *reader.item_sources(), reader.each, *conditions}
+        ):
             plan, state = workflow.plans[index], workflow.steps[index].state
             if index in marked:
                 is_timer = plan.wait is not None and not plan.wait.event

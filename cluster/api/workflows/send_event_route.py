@@ -78,7 +78,8 @@ async def send_event(call: ApiRequest[wire.EventRequest, Query]) -> web.Response
         _count_jobs(call, len(matching_rules) * len(payload))
         if ttl_ms:
             await _require_room(services, name, len(payload))
-    job_ids = [*map(int, await start_jobs(services, matching_rules, name, payload, key))]
+    started = await start_jobs(services, matching_rules, name, payload, key, call.body.logical_time)
+    job_ids = [*map(int, started)]
     command = SendEvent(name, payload, ttl_ms)
     if services.raft.feature_level >= LEVEL_12:
         command = PublishEvent(name, payload, ttl_ms, key.key, key.fingerprint, key.ttl_ms, job_ids)

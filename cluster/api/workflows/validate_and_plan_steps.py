@@ -25,12 +25,19 @@ from cluster.api.jobs.request_to_job_groups import (
 )
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.shared_value_types import PRIORITY_MAX, JobSpec
-from cluster.machine.workflows.commands import MAP_ITEM_REF, Edge, StepPlan, Wait, outcome_ref
+from cluster.machine.workflows.commands import (
+    MAP_ITEM_REF,
+    Edge,
+    StepPlan,
+    Wait,
+    input_ref,
+)
 from cluster.machine.workflows.output_conditions import Condition
 from cluster.settings import Settings
 from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD, with_traceparent
 from quorate.wire.parsing.nesting_depth import NESTED_MAX
 from quorate.wire.parsing.size_limits import STEPS_MAX
+from quorate.wire.workflow_graphs import REFERENCE
 from quorate.wire.workflows import (
     STEP_ID,
     STEP_ID_RULE,
@@ -41,11 +48,6 @@ from quorate.wire.workflows import (
     WorkflowRequest,
 )
 
-# A reference is a JSON object with one field. Text inside a JSON string cannot match, because its
-# quotes are escaped.
-_REFERENCE = re.compile(
-    rb'\{\s*"\$(?:(output|outcome)"\s*:\s*"([A-Za-z0-9_.-]+)"|item"\s*:\s*true)\s*\}'
-)
 _STEP_POINTER = re.compile(r"/steps/(\d+)(.*)", re.DOTALL)
 _MALFORMED_REFERENCE = re.compile(rb'[{,]\s*"\$(output|outcome|item)"\s*:')
 EDGES_MAX = 10_000
@@ -123,9 +125,51 @@ def _plans(
         ancestors.append(ancestor_bits)
         try:
             plans.append(_plan(request, after, index_by_id, ancestor_bits, names, settings))
+            _check_item_sources(plans)
         except ProblemError as problem:
             raise problem.with_pointer_prefix(f"/steps/{position}") from None
     return tuple(_with_inherited_priority(_with_thresholds(plans)))
+
+
+def _check_item_sources(plans: Sequence[StepPlan]) -> None:
+    """Refuses the last of these steps if it asks for the items of a step that has none."""
+    for source in map(plans.__getitem__, plans[-1].item_sources()):
+        if not source.is_group:
+            detail = f"step {source.id!r} has no `each`, so it has no item results: leave out `as`"
+            raise validation_error("/payload", detail)
+
+
+def _setups(
+    request: StepRequest, index_by_id: dict[str, int], ancestors: int
+) -> tuple[int, ...] | None:
+    if request.teardown_of is None:
+        return None
+    for n, setup in enumerate(request.teardown_of):
+        if setup not in index_by_id:
+            raise validation_error(f"/teardown_of/{n}", _unknown_step_text(setup, index_by_id))
+        if not ancestors >> index_by_id[setup] & 1:
+            detail = f"no step in `after` comes after the setup step {setup!r}"
+            raise validation_error(f"/teardown_of/{n}", detail)
+    return tuple(sorted({index_by_id[setup] for setup in request.teardown_of}))
+
+
+def _checked_edges(step: StepRequest, pointer: str) -> Sequence[str | AfterRequest]:
+    """Checks a failure handler or a teardown, and returns the dependencies of any step."""
+    if step.teardown_of is None and not step.handles_failure:
+        return step.after
+    after = [AfterRequest(edge) if isinstance(edge, str) else edge for edge in step.after]
+    if step.teardown_of is None:
+        if all(edge.on == "success" for edge in after):
+            detail = 'this step waits for no failure: add a dependency with "on": "failure"'
+            raise validation_error(f"{pointer}/handles_failure", detail)
+        return after
+    if step.each is not UNSET or step.join != "all" or step.undo or step.handles_failure:
+        detail = "a teardown cannot have `each`, `join`, `undo` or `handles_failure`"
+        raise validation_error(f"{pointer}/teardown_of", detail)
+    if not after or any(edge.when or edge.at_least or edge.on == "failure" for edge in after):
+        detail = "a teardown lists the last steps that use its setup in `after`, without conditions"
+        raise validation_error(f"{pointer}/after", detail)
+    return [replace(edge, on="ended") for edge in after]
 
 
 def _with_inherited_priority(plans: Sequence[StepPlan]) -> Iterator[StepPlan]:
@@ -256,6 +300,8 @@ def _plan(
         locks_keys_and_notes(request),
         on_success=callback_of(request.on_success, "/on_success", settings),
         on_failure=callback_of(request.on_failure, "/on_failure", settings),
+        handles_failure=request.handles_failure,
+        teardown_of=_setups(request, index_by_id, ancestors),
     )
 
 
@@ -291,7 +337,7 @@ def _wait_plan(
     return StepPlan(
         request.id, JobSpec("wait_for", queue), (b"",), (),
         *_edges_and_join(request, after, index_by_id),
-        wait=Wait(event, limit_ms, until_ms, wait.consume),
+        wait=Wait(event, limit_ms, until_ms, wait.consume), handles_failure=request.handles_failure,
     )  # fmt: skip
 
 
@@ -320,8 +366,8 @@ def _split_payload(
     """Splits a payload at its references. Returns the literal parts and what each reference
     means."""
     texts, inputs, offset = [], [], 0
-    for found in _REFERENCE.finditer(payload):
-        kind, name = found.groups()
+    for found in REFERENCE.finditer(payload):
+        kind, name, form = found.groups()
         if kind is None:
             if not has_item:
                 raise validation_error(
@@ -340,14 +386,16 @@ def _split_payload(
                     "it to `after`"
                 )
                 raise validation_error("/payload", detail)
-            inputs.append(step if kind == b"output" else outcome_ref(step))
+            if form and kind != b"output":
+                raise validation_error("/payload", "`as` goes with $output, not with $outcome")
+            inputs.append(input_ref(step, (form or kind).decode()))
         texts.append(payload[offset : found.start()])
         offset = found.end()
     texts.append(payload[offset:])
     if any(_MALFORMED_REFERENCE.search(text) for text in texts):
         detail = (
             'write a reference as {"$output": "step"}, {"$outcome": "step"} or {"$item": '
-            "true}, with no other fields in that object"
+            'true}, with no other fields in that object except "as": "list" or "stream" at its end'
         )
         raise validation_error("/payload", detail)
     return tuple(texts), tuple(inputs)
@@ -376,7 +424,7 @@ def _with_thresholds(plans: list[StepPlan]) -> list[StepPlan]:
 # and takes its outcome from them. Cancellation, retry and undo therefore need not know about
 # nesting.
 
-_STEP_REFERENCE = re.compile(rb'(\{\s*"\$(?:output|outcome)"\s*:\s*")([A-Za-z0-9_.-]+)("\s*\})')
+_STEP_REFERENCE = re.compile(rb'(\{\s*"\$(?:output|outcome)"\s*:\s*")([A-Za-z0-9_.-]+)("\s*[,}])')
 Job = TypeVar("Job", StepRequest, UndoRequest)
 FillDefaults = Callable[[Any], Any]  # Adds the task's declared options to a step or an undo.
 
@@ -420,7 +468,9 @@ def _flatten(
     for position, original in enumerate(steps):
         step_pointer = f"{pointer}/{position}"
         enforce_rules(original, step_pointer)
-        after = tuple(_prefixed_edge(edge, prefix) for edge in original.after)
+        after = tuple(
+            _prefixed_edge(edge, prefix) for edge in _checked_edges(original, step_pointer)
+        )
         each, source = original.each, _fan_out_step_id(original)
         if source:
             each = Raw(b'"%b"' % (prefix + source).encode())
@@ -434,6 +484,7 @@ def _flatten(
             id=local_ids[original.id],
             after=after,
             each=each,
+            teardown_of=original.teardown_of and tuple(prefix + s for s in original.teardown_of),
             payload=payload,
             undo=None if original.undo is None else _with_inherited(original.undo, owner, fill),
         )
@@ -479,11 +530,12 @@ def _nested_steps(
             step = replace(step, payload=sub_workflow.payload)
         yield each._replace(step=replace(step, after=sub_workflow.after, join=sub_workflow.join))
     ids = [step.id for step in inner]
+    inner = [step for step in inner if step.teardown_of is None]  # They give no result.
     with_dependents = {
         edge if isinstance(edge, str) else edge.step for s in inner for edge in s.after
     }
     with_dependents |= {_fan_out_step_id(step) for step in inner}
-    leaf_ids = [step_id for step_id in ids if step_id not in with_dependents]
+    leaf_ids = [step.id for step in inner if step.id not in with_dependents]
     references = [b'{"$output":"%b%b"}' % (prefix.encode(), end.encode()) for end in leaf_ids]
     payload = references[0] if len(references) == 1 else b"{%b}" % b",".join(
         b'"%b":%b' % (end.encode(), text) for end, text in zip(leaf_ids, references, strict=True)
@@ -495,6 +547,7 @@ def _nested_steps(
         queue=sub_workflow.workflow[0].queue,
         after=tuple(AfterRequest(prefix + step_id, "ended") for step_id in ids),
         payload=Raw(payload),
+        handles_failure=sub_workflow.handles_failure,
     )
     yield FlattenedStep(step, own_id, pointer, is_whole=True)
 

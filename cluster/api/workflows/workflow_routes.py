@@ -49,6 +49,7 @@ from cluster.api.jobs.write_route_helpers import (
 from cluster.api.shared_query_types import PageQuery, WaitQuery
 from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.machine import views as job_views
+from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.feature_level_support import LEVEL_7, LEVEL_9, LEVEL_12
 from cluster.machine.workflows import views
@@ -59,7 +60,9 @@ from cluster.machine.workflows.commands import (
     StepPlan,
     SubmitDatedWorkflow,
     SubmitWorkflow,
+    outcome_ref,
 )
+from cluster.machine.workflows.dag_index import items_needed
 from cluster.machine.workflows.views import EdgeView, StepView, WorkflowView
 from quorate.wire import workflows as wire
 from quorate.wire.base import Page
@@ -111,6 +114,8 @@ async def submit_workflow(call: ApiRequest[wire.WorkflowRequest, Query]) -> web.
     quote_event_data(services, request)
     fill = partial(with_defaults, services)
     plans = await TimeSlicer(services.clock).run(build_step_plans(request, services.settings, fill))
+    if services.raft.feature_level < LEVEL_13:
+        plans = tuple(map(_without_implied_flag, plans))
     require_supported_features(services, request, plans)
     queues = (plan.spec.queue for plan in plans if plan.has_job)
     key = request_key(call.request, call.raw, services, queues)
@@ -141,6 +146,14 @@ async def submit_workflow(call: ApiRequest[wire.WorkflowRequest, Query]) -> web.
         )
     answer = await render_workflow(services, _require_visible(view, str(result.first)))
     return respond(answer, 201 if result.count else 200, headers)
+
+
+def _without_implied_flag(plan: StepPlan) -> StepPlan:
+    """Removes `handles_failure` where the levels below 13 imply it, so that a program can declare
+    its fallbacks before the cluster is upgraded."""
+    edges = [edge for edge in plan.after if edge.on != "success" and not plan.is_whole]
+    is_implied = all(e.on == "failure" and outcome_ref(e.step) not in plan.inputs for e in edges)
+    return msgspec.structs.replace(plan, handles_failure=False) if is_implied else plan
 
 
 def _key_ttl_ms(services: Services, request: wire.WorkflowRequest) -> int:
@@ -193,6 +206,11 @@ def require_supported_features(
         require_level(services.raft.feature_level, LEVEL_9, message)
     if any(plan.wait is not None and plan.wait.takes for plan in plans):
         require_level(services.raft.feature_level, LEVEL_9, "steps that consume events need")
+    if services.raft.feature_level < LEVEL_13 and (
+        items_needed(plans) or any(p.handles_failure or p.teardown_of is not None for p in plans)
+    ):
+        message = "steps that receive item results, `handles_failure` and teardown steps need"
+        require_level(services.raft.feature_level, LEVEL_13, message)
     for step in map(plans.__getitem__, conditioned_steps):
         if services.data_keys.cipher_for_sealing(step.spec.queue) is not None:
             raise ProblemError(
@@ -411,7 +429,7 @@ async def render_workflow(services: Services, view: WorkflowView) -> wire.Workfl
             output = await _output(services, step.job_id)
         reason = with_explanation(visible_cause(step.reason)) or _pending_reason(services, step)
         steps.append(step_answer(step, reason, output_json(output)))
-    return wire.WorkflowView(**summary_fields(view), steps=steps)
+    return wire.WorkflowView(**summary_fields(view), steps=steps, graph_version=view.graph_version)
 
 
 # The state machine stores these failures of steps, so their texts cannot change. Each pattern
@@ -497,7 +515,8 @@ def step_answer(step: StepView, reason: str | None, output: msgspec.Raw) -> wire
         ) if counts is not None else None,
         [wire.ItemError(str(job_id), visible_cause(text)) for job_id, text in step.errors],
         wire.UndoView(step.undo, str(step.undo_job_id or "")) if step.undo else None,
-        marked=step.marked, reruns=step.reruns,
+        marked=step.marked, reruns=step.reruns, handles_failure=step.handles_failure,
+        teardown_of=step.teardown_of,
     )  # fmt: skip
 
 

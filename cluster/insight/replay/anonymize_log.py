@@ -58,7 +58,7 @@ UNMASKED_TYPE_FIELDS = {("CorrectCost", "key"), ("MoveIncident", "to"), ("Schedu
     ("PutOpenSchedule", "reason"),
     ("PutPipelineSchedule", "reason"),
 }
-NUMERIC_FIELDS = {*NUMBER_FIELDS, ("MixedGroup", "priorities")}
+NUMERIC_FIELDS = {*NUMBER_FIELDS, ("MixedGroup", "priorities"), ("ResultPage", "offsets")}
 # Prefixes of audit targets whose names stay unmasked.
 UNMASKED_TARGET_PREFIXES = (
     "limit of queue ",

@@ -62,5 +62,6 @@ class WarmRows:
         self.functions: dict[int, int] = {}  # job id -> index of its first new large record
         self.events: set[str] = set()
         self.undo_pages: set[tuple[int, int]] = set()
+        self.item_blocks: set[tuple[int, str, int]] = set()  # workflow, step and block
         # Earlier hints that the spiller has yet to follow, the oldest first, each with its size.
         self.generations = deque[tuple[int, Iterator[ColdField]]]()

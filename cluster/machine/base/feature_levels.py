@@ -70,6 +70,8 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "records for Celery's results and chords; "
     "unique keys and idempotency keys belong to the tenant of their resource; "
     "work that a failover has lost is imported as it was stored; "
+    "workflows keep the results of items, have teardown steps and declared failure handlers, and "
+    "can be rerun with another graph; "
     "cells record which cluster each cell is; "
     "finished work is kept within byte budgets",
 }

@@ -188,7 +188,7 @@ RESOURCE_TYPE = ResourceType(
         ),
         Rejected.UNDONE: (
             "not_retryable",
-            "the workflow of this job was undone: retry the whole workflow instead",
+            "the workflow of this job was undone or torn down: retry the whole workflow instead",
         ),
     },
 )

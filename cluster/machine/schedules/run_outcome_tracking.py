@@ -127,7 +127,7 @@ def on_workflow_ended(state: State, workflow: Workflow, effects: Effects) -> Non
     if ledger is not None and workflow.state == lifecycle.FAILED:
         interval = ledger.find_run(workflow.id, workflow.logical.nominal_ms)
         graph = state.tables.workflows.graphs.get(workflow.id)
-        if interval and graph and (failed := unhandled_failures(workflow, graph)):
+        if interval and graph and (failed := unhandled_failures(state, workflow)):
             interval.reason = workflow.plans[failed[0]].id
     links = state.tables.schedule_links.find(workflow.schedule_id)
     callback = links.on_success if workflow.state == lifecycle.COMPLETED else links.on_failure

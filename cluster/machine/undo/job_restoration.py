@@ -39,6 +39,7 @@ from cluster.machine.undo.before_image import SKIPPED, BeforeImage, job_checksum
 from cluster.machine.undo.deleted_schedules import restore_schedule
 from cluster.machine.undo.log import PREFIX, RETENTION_MS, BeginUndo, Undo, UndoEntry, UndoLog
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
+from cluster.machine.workflows.teardowns import scopes_to_repeat
 from cluster.machine.workflows.which_failures_are_handled import would_begin_without
 
 if TYPE_CHECKING:
@@ -595,6 +596,8 @@ def can_rejoin(state: State, job_id: int, flow_id: int, step_index: int) -> bool
         return False
     if step_index < 0:
         return flow.steps[~step_index].undo != WAITING
+    if scopes_to_repeat(flow, state.tables.workflows.graphs[flow.id], [step_index]):
+        return False
     return flow.cancelled is None and not (
         flow.undoes and started_jobs(state, compensation_ids(flow))
     )
@@ -602,6 +605,8 @@ def can_rejoin(state: State, job_id: int, flow_id: int, step_index: int) -> bool
 
 def _belongs_to_step(flow: Workflow, job_id: int, step_index: int) -> bool:
     """Return whether the job still belongs to the step, which may have been restarted since."""
+    if max(step_index, ~step_index) >= len(flow.steps):  # A rerun has replaced the graph.
+        return False
     step, is_group = (
         flow.steps[max(step_index, ~step_index)],
         flow.plans[max(step_index, ~step_index)].is_group,
@@ -614,7 +619,7 @@ def _belongs_to_step(flow: Workflow, job_id: int, step_index: int) -> bool:
 def reattach_dead_letter(state: State, job_id: int, flow_id: int, step_index: int) -> bool:
     """Reattach a purged dead letter to its workflow. Return False if that is not possible."""
     flow = state.tables.workflows.by_id.get(flow_id)
-    if flow is None:
+    if flow is None or ~step_index >= len(flow.steps):
         return False
     if step_index < 0 and flow.plans[~step_index].is_group:
         flow.steps[~step_index].undo_bad[job_id] = b""

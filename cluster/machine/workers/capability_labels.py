@@ -7,10 +7,12 @@ capability avoids the label of the workers that lack it.
 from __future__ import annotations
 
 from quorate.wire.frames import ALL_REPORTS, SECRETS, STORED
+from quorate.wire.workflow_graphs import GRAPHS_LABEL
 
 PREFIX, VALUE = "quorate.lacks.", "true"
 LACKS_SECRETS, LACKS_STORED = PREFIX + SECRETS, PREFIX + STORED
 LACKS_ALL_REPORTS = PREFIX + ALL_REPORTS
+GRAPHS_PREFIX = f"{GRAPHS_LABEL}."
 
 # Why a job that avoids the label waits.
 EXPLANATIONS = {
@@ -22,6 +24,18 @@ EXPLANATIONS = {
 }
 
 
+def explanation(label: str) -> str:
+    """Return why a job that avoids this label waits, or "" for a label of the user."""
+    if label.startswith(GRAPHS_PREFIX):
+        return (
+            "its workers have another version of its workflow, in which this step has other "
+            "inputs. The job fails unless a worker with the run's version starts"
+        )
+    return EXPLANATIONS.get(label, "")
+
+
 def own_labels(labels: dict[str, str]) -> dict[str, str]:
-    """Return the labels that the worker itself has registered."""
-    return {name: value for name, value in labels.items() if not name.startswith(PREFIX)}
+    """Return the labels that the user has given to the worker."""
+    return {
+        name: value for name, value in labels.items() if not name.startswith((PREFIX, GRAPHS_LABEL))
+    }

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from cluster.machine.base.schedule_timing_types import COUNT_MAX, Count
 from cluster.machine.limits.table import Name, Value
-from cluster.machine.workers.capability_labels import EXPLANATIONS
+from cluster.machine.workers.capability_labels import explanation
 from quorate.wire.parsing import size_limits as limits
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 
@@ -239,7 +239,7 @@ class RequirementChecker:
         for name, value in wants.avoids:
             if all(row.spec.labels.get(name) == value for row in self._eligible_workers()):
                 text = f"it avoids workers with {name}={value}, and there is no other worker"
-                return EXPLANATIONS.get(name, text)
+                return explanation(name) or text
         for name, amount in wants.resources:
             max_amount = self._max_amount(name)
             if max_amount < amount:

@@ -9,6 +9,7 @@ import msgspec
 from msgspec import Raw
 from msgspec.structs import replace
 
+from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.feature_level_support import LEVEL_7, LEVEL_9, LEVEL_12
@@ -19,6 +20,7 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     encode_outcome,
     escape_for_payload,
     outcome_json,
+    output_as_json,
 )
 from cluster.machine.jobs.links.dependencies_and_callbacks import (
     create_follow_ups,
@@ -42,6 +44,7 @@ from cluster.machine.workflows.compensation import (
     keep_for_undo,
     on_undo_ended,
 )
+from cluster.machine.workflows.item_results import STEP_BYTES_MAX, read_block
 from cluster.machine.workflows.job_tags import with_workflow_tags
 from cluster.machine.workflows.step_ending import (
     REASON_CHARACTERS_MAX,
@@ -61,9 +64,16 @@ from cluster.machine.workflows.step_readiness import (
     payload_of,
     payload_parts,
     payloads_of,
+    result_blocks,
     step_verdict,
 )
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
+from cluster.machine.workflows.teardowns import (
+    TORN_DOWN,
+    is_torn_down,
+    scopes_to_repeat,
+    teardown_verdict,
+)
 from cluster.machine.workflows.unique_keys import hold_key, start_key_ttl
 from cluster.machine.workflows.wait_steps import arm_pause_deadline, begin_waiting
 from cluster.machine.workflows.which_failures_are_handled import (
@@ -153,6 +163,13 @@ def _advance(
                 )
                 # That may have ended an included workflow, against which an earlier wait raced.
                 may_skip = state.level >= LEVEL_12
+    for step_index in graph.teardowns:  # They also wait for steps that they do not follow directly.
+        if flow.steps[step_index].state == WAITING:
+            byte_budget -= yield from _advance_step(state, flow, step_index, byte_budget, effects)
+            if flow.steps[step_index].is_over:
+                byte_budget -= yield from _advance_dependents(
+                    state, flow, step_index, byte_budget, effects
+                )
     _end_if_finished(state, flow, effects)
 
 
@@ -190,15 +207,11 @@ def _advance_step(
             end_step(state, flow, step_index, lifecycle.CANCELLED, flow.cancelled)
     if step.state != WAITING:
         return 0
-    if flow.cancelled is not None:
+    if flow.cancelled is not None and plan.teardown_of is None:
         end_step(state, flow, step_index, lifecycle.CANCELLED, flow.cancelled)
         return 0
     try:
-        if state.level >= LEVEL_9:
-            graph = state.tables.workflows.graphs[flow.id]
-            verdict, cause = judge_with_nesting(state.level, flow, graph, step_index)
-        else:
-            verdict, cause = step_verdict(flow, plan)
+        verdict, cause = _verdict(state, flow, step_index)
     except StepStartError as error:
         end_step(state, flow, step_index, FAILED, str(error))
         return 0
@@ -213,6 +226,20 @@ def _advance_step(
     return 0
 
 
+def _verdict(state: State, flow: Workflow, step_index: int) -> tuple[StepVerdict, str]:
+    """Decide whether a waiting step starts. Raises StepStartError."""
+    plan, graph = flow.plans[step_index], state.tables.workflows.graphs[flow.id]
+    if state.level < LEVEL_9:
+        return step_verdict(flow, plan)
+    verdict, cause = judge_with_nesting(state.level, flow, graph, step_index)
+    if verdict is StepVerdict.START and graph.teardowns:
+        if plan.teardown_of is not None:
+            return teardown_verdict(flow, graph, step_index)
+        if plan.has_job and is_torn_down(flow, graph, step_index):
+            raise StepStartError(TORN_DOWN)
+    return verdict, cause
+
+
 # -- steps ---------------------------------------------------------------------------------------
 
 
@@ -224,20 +251,25 @@ def _start_step(
     yield
     plan, step = flow.plans[step_index], Step(RUNNING, started_ms=state.now_ms)
     flow.steps[step_index] = step
+    for setup in plan.teardown_of or ():
+        if plan.id not in flow.steps[setup].torn_down_by:
+            flow.steps[setup].torn_down_by += (plan.id,)
     if plan.wait is not None:
         begin_waiting(state, flow, step_index)
+        effects.has_undated_waits |= "{{" in plan.wait.event
         return 0
     try:
         if byte_budget <= 0:
             detail = f"the steps that begin with it are given over {START_PAYLOAD_BYTES_MAX} bytes"
             raise StepStartError(f"{detail}: return references to large results")
         if plan.is_group:
-            size = yield from prepare_map_items(state.level, flow, step_index)
+            step.keeps_items = state.level >= LEVEL_13 and is_outcome_read(state, flow, step_index)
+            size = yield from prepare_map_items(state, flow, step_index)
             yield from create_item_jobs(state, flow, step_index, effects)
             if not step.total:
                 _end_map_step(state, flow, step_index)
             return size
-        payload = payload_of(state.level, flow, plan)
+        payload = payload_of(state, flow, plan)
         if state.level >= LEVEL_7:
             check_nesting_depth(plan, [payload])
         if plan.is_whole:
@@ -266,6 +298,8 @@ def _deadline_forbids(flow: Workflow, plan: StepPlan, now_ms: int) -> bool:
 def _deadline_ms(state: State, flow: Workflow, plan: StepPlan) -> int:
     """Return the deadline for the jobs of a step, or 0 for none."""
     step_deadline_ms = state.now_ms + plan.total_timeout_ms if plan.total_timeout_ms else 0
+    if plan.teardown_of is not None:
+        return step_deadline_ms
     if flow.is_late(state.now_ms) and not _deadline_forbids(flow, plan, state.now_ms):
         return step_deadline_ms
     return min(step_deadline_ms or flow.deadline_ms, flow.deadline_ms or step_deadline_ms)
@@ -347,12 +381,32 @@ def create_item_jobs(
         count = min(limit - step.open, step.unstarted_items, CREATE_BATCH_SIZE)
         if count < min(step.unstarted_items, CREATE_BATCH_SIZE, max(limit // 10, 1)):
             return
-        payloads = take_payloads(state.level, flow, step_index, count)
+        payloads = take_payloads(state, flow, step_index, count)
         ids = _create_jobs(state, flow, plan, payloads, effects)
         watched.add_run(ids[0], count, JobWatcher(WORKFLOWS, flow.id, step_index))
         step.runs[ids[0]] = (count, count)
         step.open += count
+        for job_id in ids if step.keeps_items else ():
+            if step.retried:
+                step.indexes[job_id] = step.retried.pop()
+            else:
+                step.indexes[job_id] = step.next_index
+                step.next_index += 1
         yield
+
+
+def _keep_result(state: State, flow: Workflow, step_index: int, finished: Finished) -> None:
+    """Keep the id of a completed item's job, and its output if a later step receives that."""
+    table, step, output = state.tables.workflows, flow.steps[step_index], b"null"
+    step_id, job_id = flow.plans[step_index].id, finished.job.id
+    if step_index in table.graphs[flow.id].items_needed:
+        output = output_as_json(finished.output)
+        step.output_bytes += len(output) + 1
+    if step.output_bytes > STEP_BYTES_MAX:  # The steps that read the results will fail.
+        step.keeps_items, step.indexes, step.retried = False, {}, []
+        table.results.drop_step(flow.id, step_id)
+    else:
+        table.results.add(flow.id, step_id, step.indexes.pop(job_id), job_id, output)
 
 
 def _item_ended(
@@ -366,6 +420,8 @@ def _item_ended(
         step.bad.pop(job.id, None)
         step.completed += 1
         keep_for_undo(flow.plans[step_index], step, finished)
+        if step.keeps_items:
+            _keep_result(state, flow, step_index, finished)
     else:
         step.bad[job.id] = b"" if job.state == FAILED else bytes(job.payload)
         if job.state == FAILED:
@@ -461,8 +517,12 @@ def _advance_compensation(state: State, flow: Workflow, effects: Effects) -> boo
 
 def _was_undone(state: State, watcher: JobWatcher) -> bool:
     """Veto the retry of a step in an undone workflow: a refunded order must not be shipped. The
-    undo jobs themselves may be retried."""
-    return watcher.place >= 0 and state.tables.workflows.by_id[watcher.id].undoes
+    undo jobs themselves may be retried. A job also cannot be retried alone after a teardown."""
+    table = state.tables.workflows
+    flow, graph = table.by_id[watcher.id], table.graphs[watcher.id]
+    return watcher.place >= 0 and bool(
+        flow.undoes or scopes_to_repeat(flow, graph, [watcher.place])
+    )
 
 
 RETRY_VETOES[WORKFLOWS] = _was_undone
@@ -518,9 +578,10 @@ def reset_step(state: State, flow: Workflow, step_index: int) -> None:
     for job_id in state.tables.workflows.unwatch_jobs(flow, step_index):
         delete_dead_letter(state, job_id)
     if step_index in state.tables.workflows.graphs[flow.id].lists:
-        copy_unread_items(state.level, flow, step_index)
+        copy_unread_items(state, flow, step_index)
     if flow.steps[step_index].started_ms and state.level >= LEVEL_12:
         flow.reruns[step_index] = flow.reruns.get(step_index, 0) + 1
+    state.tables.workflows.results.drop_step(flow.id, flow.plans[step_index].id)
     flow.steps[step_index] = Step()
 
 
@@ -557,6 +618,9 @@ def dead_letter_purged(state: State, watcher: JobWatcher, job_id: int, payload: 
 # The items stay in their source list, which is in the definition or in an earlier step's output.
 # `Step.items` holds only the next payloads, so a waiting item takes about as much memory as a job
 # in a block. Steps that began below level 7 hold all payloads there.
+#
+# If the earlier step is itself a map step, the items are its results, and `Step.cuts` has the
+# numbers of their blocks.
 
 ITEMS_BYTES_MAX = 64 << 20
 READ_AT_ONCE = 1_000
@@ -570,18 +634,21 @@ COMMON_SEPARATORS = (
 _decode = msgspec.json.Decoder(list[Raw]).decode
 
 
-def prepare_map_items(level: int, flow: Workflow, step_index: int) -> Yielding[int]:
+def prepare_map_items(state: State, flow: Workflow, step_index: int) -> Yielding[int]:
     """Prepare the items of a map step that starts, and return the total bytes of their payloads.
     Raises StepError."""
     plan, step = flow.plans[step_index], flow.steps[step_index]
+    level = state.level
+    if plan.each is not None and flow.plans[plan.each].is_group and level >= LEVEL_13:
+        return _prepare_mapped_results(state, flow, step_index, plan.each)
     items = items_of(level, flow, plan)
     if level < LEVEL_7:
-        payloads = payloads_of(level, flow, plan, list(map(bytes, items)))
+        payloads = payloads_of(state, flow, plan, list(map(bytes, items)))
         size = _checked_size(sum(map(len, payloads)))
         step.items, step.total = payloads[::-1], len(payloads)
         return size
     yield
-    inputs = inputs_of(level, flow, plan)
+    inputs = inputs_of(state, flow, plan)
     parts = _constant_parts(plan, inputs)
     if len(parts) > 2 and items:
         payload_parts(plan, inputs, bytes(max(items, key=len)))  # Checks the largest payload.
@@ -596,6 +663,22 @@ def prepare_map_items(level: int, flow: Workflow, step_index: int) -> Yielding[i
     if items:
         step.unread, step.frame = len(items), frame
         step.cuts = (yield from _chunk_offsets(flow, plan, items))[::-1]
+    return size
+
+
+def _prepare_mapped_results(
+    state: State, flow: Workflow, step_index: int, source_index: int
+) -> int:
+    """Prepare a map step whose items are the results of another map step."""
+    plan, step, source = flow.plans[step_index], flow.steps[step_index], flow.steps[source_index]
+    if not (blocks := result_blocks(state, flow, source_index)):
+        return 0
+    frame = tuple(map(b"".join, _constant_parts(plan, inputs_of(state, flow, plan))))
+    check_nesting_depth(plan, [b"0".join(frame)])
+    frame_bytes = source.completed * sum(map(len, frame))
+    size = _checked_size(frame_bytes + (len(frame) - 1) * source.output_bytes)
+    step.total = step.unread = source.completed
+    step.frame, step.cuts = frame, [max(blocks) + 1, *sorted(blocks, reverse=True)]
     return size
 
 
@@ -644,28 +727,37 @@ def _chunk_offsets(flow: Workflow, plan: StepPlan, items: list[Raw]) -> Yielding
     return offsets
 
 
-def take_payloads(level: int, flow: Workflow, step_index: int, count: int) -> list[bytes]:
+def take_payloads(state: State, flow: Workflow, step_index: int, count: int) -> list[bytes]:
     """Remove the next `count` items from the step and return their payloads."""
     step = flow.steps[step_index]
     while len(step.items) < count and step.unread:
-        _decode_next_chunk(level, flow, step_index)
+        _decode_next_chunk(state, flow, step_index)
     payloads = step.items[: -count - 1 : -1]
     del step.items[-count:]
     return payloads
 
 
-def _decode_next_chunk(level: int, flow: Workflow, step_index: int) -> None:
+def _decode_next_chunk(state: State, flow: Workflow, step_index: int) -> None:
     """Decode the next chunk of items, and queue their payloads after the existing ones."""
     plan, step = flow.plans[step_index], flow.steps[step_index]
-    text = _items_json(flow, plan)[step.cuts.pop() : step.cuts[-1]].strip(SEPARATOR_CHARACTERS)
-    items = _decode(b"[%b]" % (text if plan.each is None else escape_for_payload(level, text)))
+    if plan.each is not None and flow.plans[plan.each].is_group:
+        blocks = state.tables.workflows.results.blocks(flow.id, flow.plans[plan.each].id)
+        text = b",".join([output for _, _, output in read_block(blocks[step.cuts.pop()])])
+        state.tables.warm.size += len(text)
+    else:
+        text = _items_json(flow, plan)[step.cuts.pop() : step.cuts[-1]].strip(SEPARATOR_CHARACTERS)
+    items = _decode(
+        b"[%b]" % (text if plan.each is None else escape_for_payload(state.level, text))
+    )
     step.items = [bytes(item).join(step.frame) for item in reversed(items)] + step.items
     step.unread -= len(items)
     if not step.unread:
         step.frame, step.cuts = (), []
 
 
-def copy_unread_items(level: int, flow: Workflow, step_index: int, *, of_all: bool = False) -> None:
+def copy_unread_items(
+    state: State, flow: Workflow, step_index: int, *, of_all: bool = False
+) -> None:
     """Copy the unread items out of a step's output before that output is discarded. Unless `of_all`
     is set, map steps that have ended and depend on the step are left out, because they restart."""
     for dependent, plan in enumerate(flow.plans):
@@ -675,4 +767,4 @@ def copy_unread_items(level: int, flow: Workflow, step_index: int, *, of_all: bo
         if not of_all and step.is_over and any(e.step == step_index for e in plan.after):
             continue
         while step.unread:
-            _decode_next_chunk(level, flow, dependent)
+            _decode_next_chunk(state, flow, dependent)

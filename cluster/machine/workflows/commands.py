@@ -22,6 +22,26 @@ def outcome_ref(step: int) -> int:
     return -2 - step
 
 
+# The forms in which a step can receive another step's result. "list" and "stream" have the results
+# of a map step's items, and need level 13.
+INPUT_FORMS = ("output", "outcome", "list", "stream")
+_REFS_PER_FORM = 1 << 20
+
+
+def input_ref(step: int, form: str) -> int:
+    """Return the number in `StepPlan.inputs` that refers to a step's result in this form."""
+    position = INPUT_FORMS.index(form)
+    return outcome_ref(step) - (position - 1) * _REFS_PER_FORM if position else step
+
+
+def parse_ref(ref: int) -> tuple[int, str]:
+    """Return the step and the form of an input other than MAP_ITEM_REF."""
+    if ref >= 0:
+        return ref, "output"
+    position = min((-2 - ref) // _REFS_PER_FORM, len(INPUT_FORMS) - 2)
+    return -2 - ref - position * _REFS_PER_FORM, INPUT_FORMS[position + 1]
+
+
 class Edge(Struct, array_like=True, frozen=True, gc=False):
     """A dependency on the step with index `step`, which must end as `on` says.
 
@@ -76,6 +96,9 @@ class StepPlan(Struct, array_like=True, frozen=True, gc=False):
     is_whole: bool = False
     on_success: Callback | None = None  # Callbacks for each job of the step, from level 9 on.
     on_failure: Callback | None = None
+    # From level 13 on:
+    handles_failure: bool = False  # It makes up for the steps whose failure or end it waits for.
+    teardown_of: tuple[Count, ...] | None = None  # the setup steps of a teardown, perhaps none
 
     @property
     def has_job(self) -> bool:
@@ -93,13 +116,13 @@ class StepPlan(Struct, array_like=True, frozen=True, gc=False):
 
     def sources(self) -> list[int]:
         """Return the indexes of the steps whose outcomes this step reads."""
-        input_steps = [
-            input_ref if input_ref >= 0 else -2 - input_ref
-            for input_ref in self.inputs
-            if input_ref != MAP_ITEM_REF
-        ]
+        input_steps = [parse_ref(ref)[0] for ref in self.inputs if ref != MAP_ITEM_REF]
         input_steps += [edge.step for edge in self.after if edge.when is not None]
         return input_steps if self.each is None else [*input_steps, self.each]
+
+    def item_sources(self) -> list[int]:
+        """Return the map steps whose items' results are among this step's inputs."""
+        return [parse_ref(ref)[0] for ref in self.inputs if ref < -1 - _REFS_PER_FORM]
 
 
 class SubmitWorkflow(Struct, array_like=True, frozen=True, gc=False, tag=76):
@@ -121,6 +144,7 @@ class SubmitWorkflow(Struct, array_like=True, frozen=True, gc=False, tag=76):
     def __post_init__(self) -> None:
         for step_index, step in enumerate(self.steps):
             referenced = [edge.step for edge in step.after]
+            referenced += step.teardown_of or ()
             if step.inputs or step.each is not None:
                 referenced += step.sources()
             if referenced and not 0 <= min(referenced) <= max(referenced) < step_index:
@@ -173,6 +197,31 @@ class RerunSteps(Struct, array_like=True, frozen=True, gc=False, tag=270):
     downstream: bool = True
     only_failed: bool = False
     max_parallel: Count = 0  # limits the finished runs of a schedule that run again at once
+
+
+class RerunWithGraph(RerunSteps, array_like=True, frozen=True, gc=False, tag=272):
+    """A `RerunSteps` that also gives the workflows another graph: `plans`, or else the current one
+    of their schedule. `steps` are ids in that graph."""
+
+    plans: Annotated[tuple[StepPlan, ...], Meta(max_length=STEPS_MAX)] = ()
+
+    def __post_init__(self) -> None:
+        SubmitWorkflow("", self.plans)  # checks the order of the steps
+
+
+class EvictWorkflows(Struct, array_like=True, frozen=True, gc=False, tag=273):
+    """Forget those of these workflows that have finished and have no dead letter."""
+
+    workflow_ids: tuple[int, ...]
+
+
+class NameAwaitedEvent(Struct, array_like=True, frozen=True, gc=False, tag=274):
+    """Let a step that waits for `old`, a name with placeholders, wait for `new` instead."""
+
+    workflow_id: int
+    step_index: int
+    old: str
+    new: str
 
 
 class MarkStep(Struct, array_like=True, frozen=True, gc=False, tag=271):

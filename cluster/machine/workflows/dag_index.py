@@ -3,12 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import reduce
+from operator import or_
 
 from msgspec import Struct
 
 from cluster.machine.workflows.commands import StepPlan
 
 NO_STEP = -1
+
+
+class Teardown(Struct, frozen=True, gc=False):
+    """The steps before a teardown step, as bit sets. See `teardowns`."""
+
+    ancestors: int
+    scope: int
 
 
 class Graph(Struct, frozen=True, gc=False):
@@ -22,6 +31,8 @@ class Graph(Struct, frozen=True, gc=False):
       comes after the nested steps.
     * `entries`: for a nested step, the first step of each enclosing workflow. If one of these is
       skipped, its whole workflow is skipped.
+    * `items_needed`: the map steps whose items' outputs a later step reads.
+    * `teardowns`: the teardown steps, in order.
     """
 
     followers: tuple[tuple[int, ...], ...]
@@ -30,6 +41,8 @@ class Graph(Struct, frozen=True, gc=False):
     waits: tuple[int, ...]
     owners: tuple[int, ...]
     entries: Mapping[int, tuple[int, ...]]
+    items_needed: frozenset[int]
+    teardowns: Mapping[int, Teardown]
 
 
 def graph_of(plans: Sequence[StepPlan]) -> Graph:
@@ -49,7 +62,34 @@ def graph_of(plans: Sequence[StepPlan]) -> Graph:
         tuple(step_index for step_index, plan in enumerate(plans) if plan.wait is not None),
         tuple(owners),
         _entries(plans, owners),
+        items_needed(plans),
+        _teardowns(plans, followers),
     )
+
+
+def items_needed(plans: Sequence[StepPlan]) -> frozenset[int]:
+    if not (maps := frozenset(n for n, plan in enumerate(plans) if plan.is_group)):
+        return maps
+    return maps.intersection(each for plan in plans for each in (plan.each, *plan.item_sources()))
+
+
+def _teardowns(plans: Sequence[StepPlan], followers: list[list[int]]) -> dict[int, Teardown]:
+    setups = {n: plan.teardown_of for n, plan in enumerate(plans) if plan.teardown_of is not None}
+    if not setups:
+        return {}
+    ancestors, subtrees = [0] * len(plans), [1 << n for n in range(len(plans))]
+    edges = [(step, later) for step, dependents in enumerate(followers) for later in dependents]
+    for step, later in edges:
+        ancestors[later] |= ancestors[step] | 1 << step
+    for step, later in reversed(edges):
+        subtrees[step] |= subtrees[later]
+    for step_index, plan in enumerate(plans):  # A nested workflow is set up by all of its steps.
+        for edge in plan.after if plan.is_whole else ():
+            subtrees[step_index] |= subtrees[edge.step]
+    return {
+        n: Teardown(ancestors[n], ancestors[n] & reduce(or_, (subtrees[s] for s in steps), 0))
+        for n, steps in setups.items()
+    }
 
 
 def _entries(plans: Sequence[StepPlan], owners: Sequence[int]) -> dict[int, tuple[int, ...]]:

@@ -29,10 +29,11 @@ from cluster.machine.published_event_table import Event, MakeRoomForEvent, Publi
 from cluster.machine.state import State
 from cluster.machine.workflows import handled_events
 from cluster.machine.workflows.advancing import advance
+from cluster.machine.workflows.commands import NameAwaitedEvent
 from cluster.machine.workflows.step_ending import complete_step
 from cluster.machine.workflows.submit_pause_cancel_retry import end_pause
 from cluster.machine.workflows.table import PAUSE_INDEX, RUNNING, WAIT_TIMER_PREFIX
-from cluster.machine.workflows.wait_steps import end_timed_out_wait
+from cluster.machine.workflows.wait_steps import begin_waiting, end_timed_out_wait
 
 DELIVERIES_PER_YIELD = 500
 OUTAGE_THRESHOLD_MS = (
@@ -162,6 +163,21 @@ def _receivers(state: State, name: str) -> tuple[list[tuple[int, int]], bool]:
     return receivers, bool(consumers)
 
 
+@reduces(NameAwaitedEvent)
+def name_event(state: State, command: NameAwaitedEvent, effects: Effects) -> Yielding[Result]:
+    table, index = state.tables.workflows, command.step_index
+    flow = table.by_id.get(command.workflow_id)
+    if flow is None or not 0 <= index < len(flow.steps) or flow.steps[index].state != RUNNING:
+        return DONE
+    if (wait := flow.plans[index].wait) is not None and wait.event == command.old:
+        table.stop_awaiting(flow, index)
+        plan = replace(flow.plans[index], wait=replace(wait, event=command.new))
+        flow.plans = (*flow.plans[:index], plan, *flow.plans[index + 1 :])
+        begin_waiting(state, flow, index)
+        yield from advance(state, flow, effects, index)
+    return DONE
+
+
 def expire_wait(state: State, key: str, due_ms: int, effects: Effects) -> Yielding[None]:
     """End a step's wait or a workflow's pause, unless the timer is out of date. This is a timer
     handler."""
@@ -171,7 +187,8 @@ def expire_wait(state: State, key: str, due_ms: int, effects: Effects) -> Yieldi
         if flow is not None and state.level >= LEVEL_9:
             yield from end_pause(state, flow, effects)
         return
-    wait = flow.plans[step_index].wait if flow is not None else None
+    # A rerun may have given the workflow a smaller graph.
+    wait = flow.plans[step_index].wait if flow and step_index < len(flow.plans) else None
     if flow is None or wait is None:
         return
     step = flow.steps[step_index]

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import re
+
 from msgspec.structs import replace
 
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.table import Workflow
 from quorate.wire.parsing.encoded_attributes import workflow_tag
+
+STEP_TAG = re.compile(r"workflow:([0-9]{1,18})/([^/]+)")  # matches the workflow and the step
 
 
 def with_workflow_tags(spec: JobSpec, flow: Workflow, plan: StepPlan) -> JobSpec:
@@ -16,6 +20,12 @@ def with_workflow_tags(spec: JobSpec, flow: Workflow, plan: StepPlan) -> JobSpec
         (workflow_tag(flow.id), step_tag(flow, plan), results_tag(flow, plan))
     )
     return replace(spec, tags=(*spec.tags, *workflow_tags))
+
+
+def without_workflow_tags(spec: JobSpec) -> JobSpec:
+    """Return the spec for a copy of a job, which does not belong to the original's workflow."""
+    own = {tag.partition("/")[0] for tag in spec.tags if STEP_TAG.match(tag)}
+    return replace(spec, tags=tuple(tag for tag in spec.tags if tag.partition("/")[0] not in own))
 
 
 def step_tag(flow: Workflow, plan: StepPlan) -> str:

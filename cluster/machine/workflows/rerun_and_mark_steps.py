@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterator
+from typing import NamedTuple
 
 from msgspec import Raw
 from msgspec.structs import replace
@@ -37,11 +38,18 @@ from cluster.machine.workflows.advancing import (
     reset_step,
     start_queued_reruns,
 )
-from cluster.machine.workflows.commands import MarkStep, RerunSteps
-from cluster.machine.workflows.dag_index import Graph
+from cluster.machine.workflows.commands import MarkStep, RerunSteps, RerunWithGraph, StepPlan
+from cluster.machine.workflows.dag_index import Graph, graph_of
+from cluster.machine.workflows.graph_replacement import (
+    new_plans,
+    replace_graph,
+    steps_to_keep,
+    with_graph,
+)
 from cluster.machine.workflows.step_ending import end_step, is_outcome_read
 from cluster.machine.workflows.step_readiness import map_step_output
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS_MAX, Step, Workflow
+from cluster.machine.workflows.teardowns import scopes_to_repeat
 from cluster.machine.workflows.unique_keys import holder
 from cluster.machine.workflows.which_failures_are_handled import FAILED_STATES, NOT_NEEDED
 
@@ -73,7 +81,32 @@ def steps_to_clear(flow: Workflow, graph: Graph, command: RerunSteps) -> list[in
     """Return the steps that a rerun resets, in order. Steps that still wait need no reset."""
     roots = first_steps(flow, graph, command)
     affected = roots | _affected_by(flow, graph, roots, everything=command.downstream)
+    while scopes := scopes_to_repeat(flow, graph, affected, downstream=False) - affected:
+        affected |= scopes | _affected_by(flow, graph, scopes, everything=command.downstream)
     return sorted(step_index for step_index in affected if flow.steps[step_index].state != WAITING)
+
+
+class GraphChange(NamedTuple):
+    plans: tuple[StepPlan, ...]
+    kept: dict[int, int]  # see `steps_to_keep`
+
+
+def plan_rerun(
+    state: State, flow: Workflow, command: RerunSteps
+) -> tuple[list[int], GraphChange | None]:
+    """Return the steps of the workflow's present graph that a rerun resets, and its new graph if it
+    gets one."""
+    if not isinstance(command, RerunWithGraph):
+        return steps_to_clear(flow, state.tables.workflows.graphs[flow.id], command), None
+    plans = new_plans(state, flow, command)
+    preview, graph = with_graph(flow, plans), graph_of(plans)
+    roots = first_steps(preview, graph, command)
+    # The step that failed may be missing from the new graph.
+    has_failed = not command.steps and any(step.state in FAILED_STATES for step in flow.steps)
+    if not plans or not (roots or has_failed):
+        return [], None
+    kept = steps_to_keep(flow, preview, graph, roots)
+    return sorted({*range(len(flow.steps))} - {*kept.values()}), GraphChange(plans, kept)
 
 
 def steps_to_mark(flow: Workflow, graph: Graph, command: MarkStep) -> set[int]:
@@ -168,15 +201,18 @@ def _have_room(state: State, flows: Collection[Workflow]) -> bool:
 # -- commands ------------------------------------------------------------------------------------
 
 
+@reduces(RerunWithGraph)
 @reduces(RerunSteps)
 def rerun_steps(state: State, command: RerunSteps, effects: Effects) -> Yielding[Result]:
     table = state.tables.workflows
     work: list[tuple[Workflow, list[int]]] = []
+    changes: dict[int, GraphChange | None] = {}
     for workflow_id in dict.fromkeys(command.workflow_ids):
         flow = table.by_id.get(workflow_id)
         if flow is None:
             return Rejected.UNKNOWN_JOB
-        if step_indexes := steps_to_clear(flow, table.graphs[flow.id], command):
+        step_indexes, changes[flow.id] = plan_rerun(state, flow, command)
+        if step_indexes or changes[flow.id]:
             if refusal_reason(state, flow, step_indexes):
                 return Rejected.CONFLICT
             work.append((flow, step_indexes))
@@ -187,6 +223,8 @@ def rerun_steps(state: State, command: RerunSteps, effects: Effects) -> Yielding
         _reopen(state, flow, command.max_parallel)
     for flow, step_indexes in work:
         yield from _clear(state, flow, step_indexes, effects)
+        if change := changes[flow.id]:
+            replace_graph(state, flow, *change)
     for flow in [flow for flow, _ in work if not flow.is_queued]:
         yield from advance(state, flow, effects)
     for schedule_id in dict.fromkeys(flow.schedule_id for flow, _ in work if flow.is_queued):
@@ -251,7 +289,7 @@ def _stop_step(
     discarded afterwards."""
     tables, step = state.tables, flow.steps[step_index]
     if step_index in tables.workflows.graphs[flow.id].lists:
-        copy_unread_items(state.level, flow, step_index, of_all=True)
+        copy_unread_items(state, flow, step_index, of_all=True)
     tables.workflows.stop_awaiting(flow, step_index)
     for job_id in tables.workflows.unwatch_jobs(flow, step_index):
         delete_dead_letter(state, job_id)
@@ -275,6 +313,8 @@ def _mark(state: State, flow: Workflow, step_index: int, command: MarkStep) -> N
     step = flow.steps[step_index] = Step(
         started_ms=old.started_ms or max(state.now_ms, 1), total=old.total, completed=old.completed,
         errors=old.errors, done=old.done, done_bytes=old.done_bytes, marked=True,
+        keeps_items=old.keeps_items, output_bytes=old.output_bytes, next_index=old.next_index,
+        torn_down_by=old.torn_down_by,
     )  # fmt: skip
     if not command.skips and (command.output or is_outcome_read(state, flow, step_index)):
         output = Raw(output_as_json(command.output or None))

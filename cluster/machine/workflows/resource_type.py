@@ -6,20 +6,24 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_7, LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_7, LEVEL_12, LEVEL_13
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.tenant_row_quotas import table_full_message
 from cluster.machine.command_results import Rejected
 from cluster.machine.jobs import lifecycle
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
+    EvictWorkflows,
     MarkStep,
+    NameAwaitedEvent,
     PauseWorkflow,
     RerunSteps,
+    RerunWithGraph,
     RetryWorkflow,
     SubmitDatedWorkflow,
     SubmitWorkflow,
 )
+from cluster.machine.workflows.item_results import ItemResults
 from cluster.machine.workflows.table import WAITING, WORKFLOWS_MAX, WORKFLOWS_SHARE, WorkflowTable
 
 if TYPE_CHECKING:
@@ -66,15 +70,22 @@ def _forget_tenant(state: State, tenant: str, effects: Effects) -> Iterator[None
 RESOURCE_TYPE = ResourceType(
     name="workflow",
     level=LEVEL_6,
-    later={LEVEL_12: (SubmitDatedWorkflow, RerunSteps, MarkStep)},
+    later={
+        LEVEL_12: (SubmitDatedWorkflow, RerunSteps, MarkStep),
+        LEVEL_13: (
+            *(ItemResults, RerunWithGraph, EvictWorkflows, NameAwaitedEvent),
+            *("StepPlan.handles_failure", "StepPlan.teardown_of"),
+        ),
+    },
     counts_as="workflows",
-    tables=(WorkflowTable,),
-    commands=(SubmitWorkflow, SubmitDatedWorkflow),
+    tables=(WorkflowTable, ItemResults),
+    commands=(SubmitWorkflow, SubmitDatedWorkflow, EvictWorkflows, NameAwaitedEvent),
     audited={
         CancelWorkflow: "cancel",
         RetryWorkflow: "retry",
         PauseWorkflow: "pause or resume",
         RerunSteps: "rerun",
+        RerunWithGraph: "rerun with another graph",
         MarkStep: "mark step",
     },
     reducers=(

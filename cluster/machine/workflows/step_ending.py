@@ -36,6 +36,11 @@ def end_step(state: State, flow: Workflow, step_index: int, state_after: int, re
             "", flow.plans[step_index].id, lifecycle.STATUS[state_after], 0, None, reason, NULL
         )
         step.outcome = encode_outcome(job_end)
+    note_unmet_conditions(state, flow, step_index)
+
+
+def note_unmet_conditions(state: State, flow: Workflow, step_index: int) -> None:
+    step = flow.steps[step_index]
     conditions = [
         edge.when
         for dependent in state.tables.workflows.graphs[flow.id].followers[step_index]
@@ -56,7 +61,7 @@ def end_nested_workflow(state: State, flow: Workflow, step_index: int, payload: 
     nested_steps = [edge.step for edge in flow.plans[step_index].after]
     failed_steps = [step for step in nested_steps if flow.steps[step].state in FAILED_STATES]
     if failed_steps and state.level >= LEVEL_9:
-        failed_steps = unhandled_failures(flow, state.tables.workflows.graphs[flow.id], step_index)
+        failed_steps = unhandled_failures(state, flow, step_index)
     if failed_steps:
         step, step_id = flow.steps[failed_steps[0]], flow.plans[failed_steps[0]].id
         status = lifecycle.STATUS[step.state]

@@ -16,8 +16,10 @@ from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     encode_outcome,
     escape_for_payload,
 )
-from cluster.machine.workflows.commands import MAP_ITEM_REF, Edge, StepPlan
+from cluster.machine.state import State
+from cluster.machine.workflows.commands import MAP_ITEM_REF, Edge, StepPlan, parse_ref
 from cluster.machine.workflows.dag_index import Graph
+from cluster.machine.workflows.item_results import STEP_BYTES_MAX, ResultPage, read_block
 from cluster.machine.workflows.job_tags import results_tag
 from cluster.machine.workflows.output_conditions import STORED_KEY, UNEVALUABLE_PREFIX
 from cluster.machine.workflows.table import WAITING, Step, Workflow
@@ -132,11 +134,17 @@ def _skip_reason(step_id: str, step: Step, edge: Edge) -> str:
     return f"{text}: {step.reason}" if step.reason else text
 
 
-def inputs_of(level: int, flow: Workflow, plan: StepPlan) -> dict[int, bytes]:
+def inputs_of(state: State, flow: Workflow, plan: StepPlan) -> dict[int, bytes]:
     """Return the JSON text of each input from another step, reading repeated inputs once."""
     input_refs = sorted(set(plan.inputs) - {MAP_ITEM_REF})
+    lists = [step for step, form in map(parse_ref, input_refs) if form == "list"]
+    if lists and (size := sum(flow.steps[n].output_bytes for n in lists)) > PAYLOAD_BYTES_MAX:
+        raise StepStartError(
+            f"the item results that it receives as a list have {size} bytes, and "
+            f"{PAYLOAD_BYTES_MAX} are allowed: receive them as a stream (Results[...] in Python)"
+        )
     return {
-        input_ref: escape_for_payload(level, _input_json(level, flow, input_ref))
+        input_ref: escape_for_payload(state.level, _input_json(state, flow, input_ref))
         for input_ref in input_refs
     }
 
@@ -155,23 +163,23 @@ def payload_parts(plan: StepPlan, inputs: Mapping[int, bytes], item: bytes = b""
     return parts
 
 
-def payload_of(level: int, flow: Workflow, plan: StepPlan, item: bytes = b"") -> bytes:
+def payload_of(state: State, flow: Workflow, plan: StepPlan, item: bytes = b"") -> bytes:
     """Build the payload of a step's job. Raises StepError."""
     if not plan.inputs:
         return plan.texts[0]
-    return b"".join(payload_parts(plan, inputs_of(level, flow, plan), item))
+    return b"".join(payload_parts(plan, inputs_of(state, flow, plan), item))
 
 
-def payloads_of(level: int, flow: Workflow, plan: StepPlan, items: list[bytes]) -> list[bytes]:
+def payloads_of(state: State, flow: Workflow, plan: StepPlan, items: list[bytes]) -> list[bytes]:
     """Build the payload for each item. The constant parts are built once, because there may be
     100,000 items. Raises StepError."""
     if plan.inputs.count(MAP_ITEM_REF) != 1:
-        return [payload_of(level, flow, plan, item) for item in items]
+        return [payload_of(state, flow, plan, item) for item in items]
     at = plan.inputs.index(MAP_ITEM_REF)
     prefix_plan = replace(plan, texts=plan.texts[: at + 1], inputs=plan.inputs[:at])
-    prefix = payload_of(level, flow, prefix_plan)
+    prefix = payload_of(state, flow, prefix_plan)
     rest = plan.inputs[at + 1 :]
-    suffix = payload_of(level, flow, replace(plan, texts=plan.texts[at + 1 :], inputs=rest))
+    suffix = payload_of(state, flow, replace(plan, texts=plan.texts[at + 1 :], inputs=rest))
     return [prefix + item + suffix for item in items] if prefix or suffix else items
 
 
@@ -190,16 +198,55 @@ def check_nesting_depth(plan: StepPlan, payloads: Iterable[bytes]) -> None:
         )
 
 
-def _input_json(level: int, flow: Workflow, input_ref: int) -> bytes:
+def _input_json(state: State, flow: Workflow, input_ref: int) -> bytes:
     """Return the output or outcome that an input refers to, or the progress of an unfinished
     step."""
-    step_index = input_ref if input_ref >= 0 else -2 - input_ref
-    step = flow.steps[step_index]
+    step_index, form = parse_ref(input_ref)
+    level, step = state.level, flow.steps[step_index]
+    if form in ("list", "stream"):
+        return _item_results_json(state, flow, step_index, form)
     is_unfinished = level >= LEVEL_9 and not step.is_over
     outcome = outcome_so_far(level, flow, step_index) if is_unfinished else step.outcome
     if input_ref < 0:
         return outcome or b"null"
     return bytes(_decode_output(outcome).output) if outcome else b"null"
+
+
+def why_outputs_are_lost(state: State, flow: Workflow, step_index: int) -> str:
+    """Return why the workflow lacks the output of a completed item of this step, or ""."""
+    step, step_id = flow.steps[step_index], flow.plans[step_index].id
+    if step.output_bytes > STEP_BYTES_MAX:
+        return (
+            f"the item results of step {step_id} have over {STEP_BYTES_MAX} bytes: return "
+            "references to large results"
+        )
+    kept = state.tables.workflows.results.count(flow.id, step_id) if step.output_bytes else 0
+    if kept != step.completed:
+        return f"the workflow has not kept the item results of step {step_id}: rerun that step"
+    return ""
+
+
+def result_blocks(state: State, flow: Workflow, step_index: int) -> dict[int, list[ResultPage]]:
+    """Return the blocks with all outputs of a map step's items. Raises StepStartError."""
+    if why := why_outputs_are_lost(state, flow, step_index):
+        raise StepStartError(why)
+    return state.tables.workflows.results.blocks(flow.id, flow.plans[step_index].id)
+
+
+def _item_results_json(state: State, flow: Workflow, step_index: int, form: str) -> bytes:
+    """Return the outputs of the completed items, or the address from which to stream them. A step
+    that never got its items gives null, because an empty list would look like success."""
+    step = flow.steps[step_index]
+    if step.state == lifecycle.SKIPPED or not (step.total or step.state == lifecycle.COMPLETED):
+        return b"null"
+    blocks = result_blocks(state, flow, step_index)
+    if form == "stream":
+        address = {"workflow_id": str(flow.id), "step": flow.plans[step_index].id}
+        counts = {"reruns": flow.reruns.get(step_index, 0), "count": step.completed}
+        return msgspec.json.encode(address | counts)
+    state.tables.warm.size += step.output_bytes
+    parts = (b",".join([each[2] for each in read_block(blocks[n])]) for n in sorted(blocks))
+    return b"[%b]" % b",".join(parts)
 
 
 def output_of(step: Step) -> bytes:

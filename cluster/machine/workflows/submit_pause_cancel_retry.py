@@ -33,6 +33,7 @@ from cluster.machine.workflows.advancing import (
 )
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
+    EvictWorkflows,
     PauseWorkflow,
     RetryWorkflow,
     SubmitDatedWorkflow,
@@ -41,6 +42,7 @@ from cluster.machine.workflows.commands import (
 from cluster.machine.workflows.dag_index import NO_STEP
 from cluster.machine.workflows.handled_events import protect_topics
 from cluster.machine.workflows.table import RUNNING, WORKFLOWS, Step, Workflow
+from cluster.machine.workflows.teardowns import scopes_to_repeat
 from cluster.machine.workflows.unique_keys import hold_key, holder
 from cluster.machine.workflows.wait_steps import arm_pause_deadline
 from cluster.machine.workflows.which_failures_are_handled import (
@@ -110,8 +112,10 @@ def cancel_workflow(state: State, command: CancelWorkflow, effects: Effects) -> 
 
 
 def _job_ids(flow: Workflow) -> Iterator[int]:
-    """Yield the ids of the current jobs of all steps. Some of the jobs may have ended."""
-    for step in flow.steps:
+    """Yield the ids of the current jobs of all steps except teardowns. Some may have ended."""
+    for plan, step in zip(flow.plans, flow.steps, strict=True):
+        if plan.teardown_of is not None:
+            continue
         ids = [step.job_id, *step.bad]
         for first, (count, _) in step.runs.items():
             ids += range(first, first + count)
@@ -141,12 +145,14 @@ def retry_workflow(state: State, command: RetryWorkflow, effects: Effects) -> Yi
     restarts_all = not command.failed_only or (was_undone and state.level >= LEVEL_9)
     reopen(state, flow)
     rerun_steps: set[int] = set()
+    torn_down = scopes_to_repeat(flow, state.tables.workflows.graphs[flow.id], failed)
     for step_index, plan in enumerate(flow.plans):
         step = flow.steps[step_index]
         depends_on_rerun = any(edge.step in rerun_steps for edge in plan.after)
         if depends_on_rerun and state.level >= LEVEL_9:
             depends_on_rerun = not has_begun_without(flow, step_index, rerun_steps)
-        if restarts_all or depends_on_rerun or (was_undone and plan.undo is not None):
+        restarts = restarts_all or step_index in torn_down
+        if restarts or depends_on_rerun or (was_undone and plan.undo is not None):
             reset_step(state, flow, step_index)
         elif step_index not in failed:
             if step.state == lifecycle.SKIPPED and not step.marked:
@@ -180,10 +186,10 @@ def _steps_to_retry(state: State, flow: Workflow) -> set[int]:
         if flow.state == lifecycle.COMPLETED:
             return set()
         return {n for n, step in enumerate(flow.steps) if step.state != lifecycle.COMPLETED}
-    graph, to_retry = state.tables.workflows.graphs[flow.id], set[int]()
+    to_retry = set[int]()
     sub_workflows = [NO_STEP]
     while sub_workflows:
-        failed_steps = unhandled_failures(flow, graph, sub_workflows.pop())
+        failed_steps = unhandled_failures(state, flow, sub_workflows.pop())
         to_retry.update(failed_steps)
         sub_workflows += [
             step_index for step_index in failed_steps if flow.plans[step_index].is_whole
@@ -204,9 +210,21 @@ def _retry_items(state: State, flow: Workflow, step_index: int, effects: Effects
             continue
         dead = delete_dead_letter(state, job_id)
         step.items.append(payload if dead is None else bytes(dead.job.payload))
+        if step.keeps_items:
+            step.retried.append(step.indexes.pop(job_id))
     step.bad, step.errors = retried, []
     step.state, step.reason, step.ended_ms = RUNNING, "", 0
     yield from create_item_jobs(state, flow, step_index, effects)
+
+
+@reduces(EvictWorkflows)
+def evict_workflows(state: State, command: EvictWorkflows, effects: Effects) -> Yielding[Result]:
+    table = state.tables.workflows
+    for flow in map(table.by_id.get, command.workflow_ids):
+        if flow is not None and flow.state != RUNNING and flow.id not in table.held:
+            table.forget(flow)
+        yield
+    return DONE
 
 
 # -- pausing ---------------------------------------------------------------------------------------

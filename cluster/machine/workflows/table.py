@@ -13,6 +13,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.notify_dependents_of_job_end import JobWatcher, WatcherIndex
 from cluster.machine.workflows.commands import StepPlan
 from cluster.machine.workflows.dag_index import Graph, graph_of
+from cluster.machine.workflows.item_results import ItemResults
 from quorate.wire.schedule_logical_time import LogicalTime
 
 if TYPE_CHECKING:
@@ -77,6 +78,13 @@ class Step(Struct, array_like=True, gc=False):
     cuts: list[int] = []
     frame: tuple[bytes, ...] = ()
     marked: bool = False  # A user set the state by hand; from level 12 on.
+    # From level 13 on, for a map step that a later step reads: see `item_results`.
+    keeps_items: bool = False
+    output_bytes: int = 0  # of the items' outputs; 0 if only the ids of their jobs are kept
+    next_index: int = 0  # of the first item that has never had a job
+    indexes: dict[int, int] = {}  # job id -> item index, for the open jobs and those in `bad`
+    retried: list[int] = []  # the indexes of the last entries of `items`, which a retry put back
+    torn_down_by: tuple[str, ...] = ()  # for a setup step, its teardowns that have started
 
     @property
     def is_over(self) -> bool:
@@ -143,7 +151,8 @@ class Workflow(Struct, array_like=True, gc=False):
             + sum(map(len, step.frame))
             + sum(map(len, step.done))
             + sum(map(len, step.bad.values()))
-            + 50 * (len(step.bad) + len(step.items))
+            + 50 * (len(step.bad) + len(step.items) + len(step.indexes))
+            + 4 * step.next_index
             for step in self.steps
         )
 
@@ -229,6 +238,7 @@ class WorkflowTable:
         self.with_failed_undo: dict[
             int, None
         ] = {}  # ids of workflows that ended with a failed undo
+        self.results = ItemResults()
         self._watched = watched
         self._stopping = stopping  # jobs of cancelled workflows
         # event -> (workflow id, step index)
@@ -390,6 +400,7 @@ class WorkflowTable:
         """Delete a finished workflow."""
         self.reopen(row)
         del self.by_id[row.id], self.graphs[row.id]
+        self.results.drop(row.id)
         self.usage.add(row.owner, -1)
         if self.by_key.get(row.key) == row.id:
             del self.by_key[row.key]
@@ -421,6 +432,9 @@ class WorkflowTable:
             waiting.pop((row.id, step_index), None)
             if not waiting:
                 del self._awaited[wait.event]
+
+    def awaited_events(self) -> Iterable[str]:
+        return self._awaited.keys()
 
     def waiting_for(self, event: str) -> list[tuple[int, int]]:
         return sorted(self._awaited.get(event, ()))
@@ -472,6 +486,8 @@ class WorkflowTable:
                     awaited.setdefault(wait.event, {})[row.id, step_index] = None
                 if not row.plans[step_index].is_group:
                     continue
+                kept = self.results.count(row.id, row.plans[step_index].id)
+                assert kept == step.completed * step.keeps_items, f"{name}: lost item results"
                 unfinished = sum(unfinished for _, unfinished in step.runs.values())
                 assert step.open >= unfinished, f"{name}: step {step_index} has lost jobs"
                 assert bool(step.unread) == (len(step.cuts) > 1), (
@@ -480,6 +496,7 @@ class WorkflowTable:
                 if step.state == RUNNING:
                     may_be_running = bool(step.open or row.paused_ms or has_stopping_jobs)
                     assert may_be_running, f"{name}: step {step_index} is running without open jobs"
+        assert self.results.bytes_by_workflow.keys() <= self.by_id.keys(), "orphaned item results"
         assert awaited == self._awaited, "the index of awaited events is wrong"
         assert self._finished_bytes.total == sum(self._finished_sizes.values()), (
             "wrong size of kept workflows"

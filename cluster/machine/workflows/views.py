@@ -10,6 +10,7 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.workflows.outline import version_of
 from cluster.machine.workflows.output_conditions import Condition
 from cluster.machine.workflows.step_readiness import map_step_output, output_of
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
@@ -55,6 +56,8 @@ class StepView(NamedTuple):
     undo_job_id: int
     marked: bool = False
     reruns: int = 0
+    handles_failure: bool = False
+    teardown_of: list[str] | None = None
 
 
 class WorkflowView(NamedTuple):
@@ -69,6 +72,7 @@ class WorkflowView(NamedTuple):
     steps: list[StepView]
     logical: LogicalTime | None = None
     schedule_id: str = ""
+    graph_version: str = ""
 
 
 class WorkflowSummary(NamedTuple):
@@ -151,7 +155,8 @@ def is_mapped_over(state: State, job_id: int) -> bool:
     for watcher in state.tables.watched.of(job_id):
         flow = state.tables.workflows.by_id.get(watcher.id)
         if watcher.kind == WORKFLOWS and flow is not None:
-            return any(plan.each == watcher.place for plan in flow.plans)
+            is_source = any(plan.each == watcher.place for plan in flow.plans)
+            return is_source and not flow.plans[watcher.place].is_group
     return False
 
 
@@ -190,7 +195,7 @@ def _view(state: State, flow: Workflow) -> WorkflowView:
         flow.id, flow.name, flow.key, _status(flow), end_reason(state, flow), flow.created_ms,
         flow.deadline_ms, flow.ended_ms,
         [_step_view(state.level, flow, step_index) for step_index in range(len(flow.steps))],
-        flow.logical, flow.schedule_id,
+        flow.logical, flow.schedule_id, version_of(flow.plans),
     )  # fmt: skip
 
 
@@ -233,9 +238,7 @@ def end_reason(state: State, flow: Workflow) -> str:
         step_index for step_index, step in enumerate(flow.steps) if step.state in FAILED_STATES
     ]
     if flow.state != RUNNING or flow.undoes:
-        failed_steps = (
-            unhandled_failures(flow, state.tables.workflows.graphs[flow.id]) or failed_steps
-        )
+        failed_steps = unhandled_failures(state, flow) or failed_steps
     if not failed_steps:
         return ""
     step = flow.steps[failed_steps[0]]
@@ -252,7 +255,8 @@ def _step_view(level: int, flow: Workflow, step_index: int) -> StepView:
         after, plan.join or len(after), map_source, step.job_id, step.started_ms, step.ended_ms,
         _output(level, flow, step_index), _counts(step) if plan.is_group else None,
         list(step.errors), "" if step.undo == WAITING else lifecycle.STATUS[step.undo],
-        step.undo_id, step.marked, flow.reruns.get(step_index, 0),
+        step.undo_id, step.marked, flow.reruns.get(step_index, 0), plan.handles_failure,
+        None if plan.teardown_of is None else [flow.plans[n].id for n in plan.teardown_of],
     )  # fmt: skip
 
 

@@ -1,17 +1,19 @@
 """Decides which step failures a workflow has handled, and which waits it no longer needs.
 
-If a join needs only some of its dependencies, the others may fail. A step that runs on the failure
-of another is a fallback, such as an email when a text message fails, and handles that failure.
+A failure is handled in two cases. The work rejoins: every path that needed the failed step leads to
+a join that was satisfied without it. Or a step with `handles_failure` has run in its place. Nothing
+handles the timeout of the workflow.
 
-A step that receives the failed step's outcome, or runs on any end, only reports the failure. An
-order that could not be shipped is still undone, even if someone was notified. Nothing handles the
-timeout of the workflow.
+Below level 13, every step that runs on a failure handles it, unless it receives the outcome.
 """
 
 from __future__ import annotations
 
 from collections.abc import Container
 
+from msgspec.structs import replace
+
+from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.feature_level_support import LEVEL_9, LEVEL_12
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
@@ -27,14 +29,14 @@ NOT_NEEDED = "no step needs it any more"
 def failures(state: State, flow: Workflow) -> list[int]:
     """Return the steps whose failures make the workflow fail."""
     if state.level >= LEVEL_9:
-        return unhandled_failures(flow, state.tables.workflows.graphs[flow.id])
+        return unhandled_failures(state, flow)
     return [step_index for step_index, step in enumerate(flow.steps) if step.state in FAILED_STATES]
 
 
-def unhandled_failures(flow: Workflow, graph: Graph, sub_workflow: int = NO_STEP) -> list[int]:
+def unhandled_failures(state: State, flow: Workflow, sub_workflow: int = NO_STEP) -> list[int]:
     """Return the steps with unhandled failures, in the workflow or in the nested workflow that step
     `sub_workflow` stands for. All steps concerned must have ended."""
-    steps = flow.steps
+    steps, graph = flow.steps, state.tables.workflows.graphs[flow.id]
     direct_steps = [
         step_index for step_index, owner in enumerate(graph.owners) if owner == sub_workflow
     ]
@@ -43,7 +45,9 @@ def unhandled_failures(flow: Workflow, graph: Graph, sub_workflow: int = NO_STEP
     essential_steps = set[int]()  # steps that the workflow could not do without
     for step_index in reversed(direct_steps):
         did_not_complete = steps[step_index].state in (lifecycle.SKIPPED, *FAILED_STATES)
-        if did_not_complete and not _continues_without(flow, graph, step_index, essential_steps):
+        if did_not_complete and not _continues_without(
+            state.level, flow, graph, step_index, essential_steps
+        ):
             essential_steps.add(step_index)
     return [
         step_index
@@ -53,7 +57,7 @@ def unhandled_failures(flow: Workflow, graph: Graph, sub_workflow: int = NO_STEP
 
 
 def _continues_without(
-    flow: Workflow, graph: Graph, step_index: int, essential_steps: Container[int]
+    level: int, flow: Workflow, graph: Graph, step_index: int, essential_steps: Container[int]
 ) -> bool:
     has_success_edge = is_essential = False
     step = flow.steps[step_index]
@@ -67,17 +71,37 @@ def _continues_without(
         edge_conditions = {
             edge.on for edge in flow.plans[dependent_index].after if edge.step == step_index
         }
-        reads_outcome = (
-            sibling == dependent_index
-            and outcome_ref(step_index) in flow.plans[dependent_index].inputs
-        )
-        is_fallback = "failure" in edge_conditions and has_run and not reads_outcome
+        if level >= LEVEL_13:
+            handles = flow.plans[sibling].handles_failure and edge_conditions != {"success"}
+        else:
+            reads_outcome = (
+                sibling == dependent_index
+                and outcome_ref(step_index) in flow.plans[dependent_index].inputs
+            )
+            handles = "failure" in edge_conditions and not reads_outcome
+        is_fallback = handles and has_run
         if can_be_replaced and is_fallback and sibling not in essential_steps:
             return True
         if "success" in edge_conditions:
             has_success_edge = True
             is_essential = is_essential or (not has_run and sibling in essential_steps)
     return has_success_edge and not is_essential
+
+
+def record_fallbacks(flow: Workflow, graph: Graph) -> None:
+    """Set `handles_failure` in a workflow from before level 13, whose author could not. A step
+    stays a fallback if the old rule made it one, and no other step needs what it replaces."""
+    plans = [*flow.plans]
+    needed = {edge.step for plan in plans for edge in plan.after if edge.on == "success"}
+    for step_index, plan in enumerate(flow.plans):
+        edges = [edge for edge in plan.after if edge.on != "success"]
+        if not edges or any(edge.on != "failure" or edge.step in needed for edge in edges):
+            continue
+        sibling = _at_same_level(graph, step_index, edges[0].step)
+        reads = sibling == step_index and any(outcome_ref(e.step) in plan.inputs for e in edges)
+        if sibling != NO_STEP and not reads:
+            plans[sibling] = replace(plans[sibling], handles_failure=True)
+            flow.plans = tuple(plans)
 
 
 def _at_same_level(graph: Graph, dependent: int, step_index: int) -> int:

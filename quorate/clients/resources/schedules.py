@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from datetime import date
-from typing import Any, Unpack
+from typing import Any, Literal, Unpack
 
 import msgspec
 
@@ -259,6 +259,7 @@ class Schedules(Resource[ScheduleView]):
         ignore_missing: bool = False,
         dry_run: bool = False,
         max_parallel: int = PARALLEL_DEFAULT,
+        graph: Literal["original", "current"] = "original",
     ) -> RerunAnswer:
         """Clears steps in the workflows of a range of dates, so that they run again. The range is
         as for `backfill`, and the other arguments are as for `Workflows.rerun`.
@@ -269,7 +270,7 @@ class Schedules(Resource[ScheduleView]):
             max_parallel: The maximum number of runs that run again at a time, oldest first.
         """
         body = RerunDatesRequest(
-            [*steps], downstream, only_failed, ignore_missing, dry_run,
+            [*steps], downstream, only_failed, ignore_missing, dry_run, graph,
             from_=to_date_or_time(start), to=to_date_or_time(end), max_parallel=max_parallel,
         )  # fmt: skip
         path = self._item_path(schedule_id, "rerun")

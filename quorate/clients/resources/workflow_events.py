@@ -7,7 +7,9 @@ from uuid import uuid4
 
 from msgspec import UNSET
 
+from ...errors import ValidationError
 from ...wire.events import EventRequest, SentEvent
+from ..current_job import inherited_time
 from ..durations import Duration, to_seconds
 from .base import Resource
 
@@ -26,10 +28,21 @@ class Events(Resource[SentEvent]):
 
         Each workflow step that waits for the event, now or within `ttl` (default one day, at most
         90), returns `payload`. A durable function receives every event sent since its job was
-        created.
+        created. If a job of a scheduled run sends the event, the jobs that it starts get the run's
+        date.
         """
         body = EventRequest(payload)
         if ttl is not None:
             body.ttl_seconds = to_seconds(ttl)
+        body.logical_time = inherited_time()  # type: ignore[assignment]
+        try:
+            return await self._send(name, body)
+        except ValidationError as error:
+            if error.pointer != "/logical_time":
+                raise
+        body.logical_time = None  # Older nodes reject this field.
+        return await self._send(name, body)
+
+    async def _send(self, name: str, body: EventRequest) -> SentEvent:
         headers = {"Idempotency-Key": uuid4().hex}
         return await self._request(SentEvent, "POST", self._item_path(name), body, headers=headers)

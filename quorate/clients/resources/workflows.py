@@ -75,6 +75,8 @@ __all__ = [
     "Workflows",
 ]
 
+Graph = Literal["original", "current"] | Sequence[Mapping[str, Any]]
+
 WAIT_SECONDS = 20.0  # The length of one long poll.
 
 
@@ -227,6 +229,7 @@ class Workflows(Resource[WorkflowView]):
         only_failed: bool = False,
         ignore_missing: bool = False,
         dry_run: bool = False,
+        graph: Graph = "original",
     ) -> RerunAnswer:
         """Clears steps so that they run again, and returns which steps were cleared. The workflow
         may be running or finished. Running jobs of the cleared steps are cancelled.
@@ -238,12 +241,15 @@ class Workflows(Resource[WorkflowView]):
             ignore_missing: Goes ahead although the history no longer has the results of items that
                 a cleared step may read.
             dry_run: Only reports what would be cleared.
+            graph: Gives the run the "current" graph of its schedule, or the steps of
+                `flow.definition(...)`. New, changed and unfinished steps then run too.
 
         Raises:
             ValidationError: The workflow has no such step.
             Conflict: The steps cannot run again. The message says why.
         """
-        body = RerunRequest([*steps], downstream, only_failed, ignore_missing, dry_run)
+        new: Any = graph if isinstance(graph, str) else await self._large_payloads.steps(graph)
+        body = RerunRequest([*steps], downstream, only_failed, ignore_missing, dry_run, new)
         path = self._item_path(workflow_id, "rerun")
         return await self._request(RerunAnswer, "POST", path, body, replayable=dry_run)
 
@@ -315,6 +321,7 @@ class Run:
         only_failed: bool = False,
         ignore_missing: bool = False,
         dry_run: bool = False,
+        graph: Graph = "original",
     ) -> RerunAnswer:
         """Clears steps and everything downstream so that they run again; see `Workflows.rerun`."""
         return await self._workflows.rerun(
@@ -324,6 +331,7 @@ class Run:
             only_failed=only_failed,
             ignore_missing=ignore_missing,
             dry_run=dry_run,
+            graph=graph,
         )
 
     async def mark(
@@ -388,11 +396,12 @@ class Run:
         view = await self.wait(timeout)
         if view.status != "completed":
             raise WorkflowFailed(view.reason or f"workflow {self.id} {view.status}", view.id)
-        unskipped_steps = (step for step in view.steps if step.status != "skipped")
+        steps = [step for step in view.steps if step.teardown_of is None]
+        unskipped_steps = (step for step in steps if step.status != "skipped")
         upstream_ids = {edge.step for step in unskipped_steps for edge in step.after}
         final_outputs = {
             step.id: step.output
-            for step in view.steps
+            for step in steps
             if step.id not in upstream_ids and step.status == "completed"
         }
         for step in view.steps:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import signal
 from collections import Counter, defaultdict
 from datetime import date, timedelta
@@ -64,6 +65,7 @@ async def test_a_pipeline_is_backfilled_repaired_and_rerun(tmp_path: Path) -> No
         await at.sees("has no column <b>amount</b>")
         await at.click("Mark as…")
         await at.click("Mark as completed")
+        await at.page.get_by_role("button", name=re.compile(r"Earlier job .*failed")).wait_for()
         await finish_runs(at, client)
         await shows_cells(at, "completed", 60)
         expected = Counter((day, step) for day in (first, broken, last) for step in AFTER)
@@ -81,6 +83,7 @@ async def test_a_pipeline_is_backfilled_repaired_and_rerun(tmp_path: Path) -> No
         await at.sees("This clears 3 steps in 1 run.")
         await at.page.locator("[name=scope]").select_option("dates")
         await at.fill({"from": broken})
+        await at.page.locator("[name=graph]").check()
         await at.sees("This clears 6 steps in 2 runs.")
         assert runs(ledger) == expected
         await at.click("Rerun 6 steps")

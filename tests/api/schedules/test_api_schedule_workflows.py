@@ -290,7 +290,7 @@ def with_step(**fields):
         ({"workflow": {**NIGHTLY["workflow"], "key": "k"}}, "/workflow/key"),
         (with_step(name="t", after=["b"]), "/workflow/steps/0/after/0"),
         (with_step(name="t", payload="{{ quorate.ds }}"), "/workflow/steps"),
-        (with_step(wait_for={"event": "in:{{ quorate.run_date }}"}), "/workflow/steps"),
+        (with_step(wait_for={"event": "in:{{ quorate.day }}"}), "/workflow/steps"),
         ({"workflow": None, "template": "none"}, "/template"),
         ({"workflow": None, "template": "etl"}, "/parameters/until"),
         ({"workflow": None, **USES_TEMPLATE, "template_version": 9}, "/template_version"),

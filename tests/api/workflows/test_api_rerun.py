@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
@@ -12,7 +13,7 @@ from tenants_rig import Tenants
 from test_api_workflows import anybody, begin, end
 
 from cluster.machine import snapshot
-from cluster.machine.feature_level_support import LEVEL_12
+from cluster.machine.feature_level_support import LEVEL_12, LEVEL_13
 
 FAN_OUT = ({"id": "find"}, {"id": "shrink", "each": "find"}, {"id": "report", "after": ["shrink"]})
 
@@ -102,3 +103,52 @@ async def test_reruns_marks_and_the_cache_need_their_feature_level(api: Api) -> 
         ("/v1/jobs", {"name": "t", "unique_key": "k", "on_conflict": "cache"}),
     ):
         assert (await api("POST", path, body)).code == "feature_level", path
+
+
+@pytest.mark.parametrize("level", [LEVEL_12, LEVEL_13])
+async def test_the_jobs_with_a_summarys_tag_are_complete_or_refused(
+    api: Api, level: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    api.node.set_level(level)
+    path = f"/v1/jobs?tag=workflow:{await fanned_out(api)}/shrink"
+    assert len((await api.get(f"{path}&status=completed"))["items"]) == 1
+    monkeypatch.setattr(api.node.services.history, "list", AsyncMock(return_value=[]))
+    for filters in ("&status=completed", "&status=completed&name=shrink"):
+        assert "--from shrink" in (await api("GET", path + filters)).json["detail"]
+    assert (await api.get(path))["items"] == []
+
+
+async def test_item_results_are_encrypted_and_need_no_history(
+    tenants: Tenants, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await tenants("cluster", "PUT", "/v1/tenants/red/encryption", {})
+    inputs = {form: {"$output": "b", "as": form} for form in ("list", "stream")}
+    steps = [
+        {"id": "a", "name": "t", "each": [1]},
+        {"id": "b", "name": "t", "each": "a"},
+        {"id": "c", "name": "t", "after": ["b"], "payload": inputs},
+    ]
+    flow = (await tenants("red", "POST", "/v1/workflows", {"name": "f", "steps": steps})).json["id"]
+    worker = (await tenants("red", "POST", "/v1/workers", {"tasks": ["t"]})).json["worker_id"]
+
+    async def work() -> Any:
+        (job,) = (await tenants("red", "POST", f"/v1/workers/{worker}/poll", {"wait": 5})).json[
+            "jobs"
+        ]
+        await tenants(
+            "red", "PUT", f"/v1/jobs/{job['job_id']}/complete", {"output": ["top secret"]}
+        )
+        return job["payload"]
+
+    _, item, fan_in = [await work() for _ in steps]
+    assert (item, fan_in["list"], fan_in["stream"]["count"]) == (["top secret"], [item], 1)
+    assert b"top secret" not in b"".join(snapshot.dump(tenants.api.node.raft.state))
+    monkeypatch.setattr(tenants.api.node.services.history, "list", AsyncMock(return_value=[]))
+    path = f"/v1/workflows/{flow}"
+    assert (await tenants("red", "POST", f"{path}/rerun", {"steps": ["c"], "graph": steps})).json[
+        "runs"
+    ]
+    assert await work() == fan_in
+    assert (await tenants.get("red", f"{path}/results?step=b"))["items"][0]["output"] == item
+    assert (await tenants("blue", "GET", f"{path}/results?step=b")).status == 404
+    assert (await tenants("red", "GET", f"{path}/results?step=b&reruns=1")).status == 409

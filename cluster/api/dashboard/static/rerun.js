@@ -107,7 +107,7 @@ export function Rerun({ workflow, schedule, steps, step = "", from = "", to = fr
   const path = `${isRange ? schedulePath(schedule.id) : workflowPath(workflow.id)}/rerun`;
   const range = isRange ? rangeOf(fields) : {};
   const { downstream, only_failed, ignore_missing } = fields;
-  const body = range && { ...range, steps: fields.steps ? [fields.steps] : [], downstream, only_failed, ignore_missing };
+  const body = range && { ...range, steps: fields.steps ? [fields.steps] : [], downstream, only_failed, ignore_missing, ...(fields.graph && { graph: "current" }) };
   const preview = usePreview(path, body && { ...body, dry_run: true });
   const total = preview.isCurrent && preview.data?.runs.reduce((sum, run) => sum + run.steps.length, 0);
   const post = usePostOnce();
@@ -120,6 +120,7 @@ export function Rerun({ workflow, schedule, steps, step = "", from = "", to = fr
     ${isRange && html`<${Dates} timezone=${schedule.timezone} ...${bound} />`}
     <${Check} name="downstream" ...${bound}>Also rerun the steps downstream<//>
     <${Check} name="only_failed" ...${bound}>Start only from steps that failed or were cancelled<//>
+    ${schedule && html`<${Check} name="graph" ...${bound}>Use the schedule's current graph<//>`}
     <${Check} name="ignore_missing" ...${bound}>Go ahead if runs or results are no longer kept<//>
     <${Preview} title="Dry run" preview=${preview} labels=${LABELS} hint=${body ? "…" : "Choose both dates."}>
       ${(data) => html`<${Cleared} data=${data} timezone=${isRange && data.runs.every((run) => run.nominal_at) ? schedule.timezone : ""} />`}<//><//>`;

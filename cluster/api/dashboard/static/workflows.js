@@ -133,6 +133,13 @@ function SendEvent({ name = "", close }) {
     ${sent && html`<p role="status">${sent}</p>`}<//>`;
 }
 
+/** Links to the jobs that a step had before it was rerun or marked. */
+function EarlierJobs({ workflow, step }) {
+  const jobs = usePoll(`/v1/jobs?${query({ tag: `workflow:${workflow.id}/${step.id}`, limit: 10, preview: 1 })}`, 0).data?.items ?? [];
+  return jobs.filter((job) => job.id !== step.job_id && job.id !== step.undo?.job_id && job.finished_at)
+    .map((job) => html`<button key=${job.id} onClick=${() => go({ job: job.id })}>Earlier job ${job.id} (${job.status})</button>`);
+}
+
 /** The chosen step's details. They stay at the lower edge of the panel while the graph scrolls. */
 function Chosen({ workflow, step, open }) {
   const took = step.started_at && step.finished_at && duration(between(step.started_at, step.finished_at));
@@ -145,6 +152,7 @@ function Chosen({ workflow, step, open }) {
       <${Action} onClick=${() => open({ view: Rerun, step: step.id })}>Rerun from here…<//>
       <${Action} onClick=${() => open({ view: Mark, step })}>Mark as…<//>
       ${step.job_id && html`<button onClick=${() => go({ job: step.job_id })}>Job ${step.job_id} and logs</button>`}
+      ${!step.counts && (step.reruns > 0 || step.marked) && html`<${EarlierJobs} key=${`${workflow.id}/${step.id}/${step.job_id}`} workflow=${workflow} step=${step} />`}
       ${step.counts && html`<a href=${link("jobs", { filter: write({ tag: `workflow:${workflow.id}/${step.id}` }) })}>All ${brief(step.counts.total)} jobs</a>`}</div>
     ${step.errors.map((each) => html`<p class="error"><button class="link" onClick=${() => go({ job: each.job_id })}>${each.job_id}</button> ${each.error}</p>`)}
     ${step.output != null && html`<${Json} title="Output" value=${step.output} file=${`workflow-${workflow.id}-${step.id}.json`} />`}</section>`;
@@ -181,7 +189,7 @@ export function Workflow({ fields }) {
   return html`<${Drawer} title=${workflow.name} close=${close}>
     <h2>${workflow.name} <span class="soft">${workflow.run_date}</span></h2>
     <p class="under"><span class=${`status ${workflow.status}`}>${workflow.status}</span> workflow ${workflow.id} · started <${Time} at=${workflow.created_at} />
-      ${isOver && ` · took ${duration(between(workflow.created_at, workflow.finished_at))}`}</p>
+      ${isOver && ` · took ${duration(between(workflow.created_at, workflow.finished_at))}`}${workflow.graph_version && ` · graph ${workflow.graph_version}`}</p>
     ${schedule && html`<p class="under">Run of <a href=${link("schedules", { grid: schedule.id })}>${schedule.id}</a>
       ${workflow.interval_start && ` for ${minuteIn(workflow.interval_start, schedule.timezone)} to ${minuteIn(workflow.nominal_at, schedule.timezone)}, ${schedule.timezone}`}</p>`}
     <div class="buttons">

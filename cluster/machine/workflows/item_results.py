@@ -1,0 +1,125 @@
+"""The results of a map step's items, which the workflow keeps for the steps that read them.
+
+Items end in any order. They are grouped by their index into blocks, and each block has a few pages
+to which results are appended. A reader sorts one block at a time. A page's data is a cold value, so
+an item takes only a few bytes of memory.
+
+Invariant: a step with `keeps_items` has exactly one result for each completed item.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import chain
+from typing import TYPE_CHECKING
+
+from msgspec import Raw, Struct, json
+
+from cluster.machine.base.cold_values import ColdBytes, WarmRows
+from cluster.machine.base.snapshot_record_splitting import chunks_by_weight
+
+if TYPE_CHECKING:
+    from cluster.machine.time.correct_one_timestamp import ClockCorrection
+
+BLOCK_ITEMS = 128
+PAGE_BYTES = 16 << 10  # Appending copies a page, so a page of this size takes no more results.
+STEP_BYTES_MAX = 1 << 30
+
+ItemResult = tuple[int, int, Raw]  # the item's index, its job's id, and its output
+
+_decode = json.Decoder(list[tuple[int, Raw]]).decode
+
+
+class ResultPage(Struct, array_like=True, gc=False):
+    """Results of one block. `data` is a JSON list of `[job id, output]`. For each of them,
+    `offsets` has one byte with the item's position in the block."""
+
+    workflow_id: int
+    step: str
+    block_number: int
+    offsets: bytes
+    data: ColdBytes
+
+
+def read_block(pages: Iterable[ResultPage]) -> list[ItemResult]:
+    """Return the results of a block in item order. This may read from disk."""
+    return sorted(
+        (page.block_number * BLOCK_ITEMS + offset, *result)
+        for page in pages
+        for offset, result in zip(page.offsets, _decode(bytes(page.data)), strict=True)
+    )
+
+
+class ItemResults:
+    """The table of pages, by workflow, step id and block."""
+
+    section = "item_results"
+    record = list[ResultPage]
+
+    def __init__(self) -> None:
+        self._pages: dict[int, dict[str, dict[int, list[ResultPage]]]] = {}
+        self.bytes_by_workflow: dict[int, int] = {}
+        self.warm = WarmRows()
+
+    def __len__(self) -> int:
+        return len(self._pages)
+
+    def blocks(self, workflow_id: int, step: str) -> dict[int, list[ResultPage]]:
+        return self._pages.get(workflow_id, {}).get(step, {})
+
+    def count(self, workflow_id: int, step: str) -> int:
+        return sum(len(page.offsets) for page in chain(*self.blocks(workflow_id, step).values()))
+
+    def pages_of(self, workflow_id: int) -> Iterator[ResultPage]:
+        for _, blocks in sorted(self._pages.get(workflow_id, {}).items()):
+            yield from chain(*blocks.values())
+
+    def add(self, workflow_id: int, step: str, index: int, job_id: int, output: bytes) -> None:
+        block, offset = divmod(index, BLOCK_ITEMS)
+        pages, entry = self.blocks(workflow_id, step).get(block), b"[%d,%b]" % (job_id, output)
+        if not pages or len(pages[-1].data) >= PAGE_BYTES:
+            self.load([ResultPage(workflow_id, step, block, bytes([offset]), b"[%b]" % entry)])
+            return
+        # The page is replaced instead of changed, because a thread may be reading it.
+        last = pages[-1]
+        data = b"%b,%b]" % (bytes(last.data)[:-1], entry)
+        pages[-1] = ResultPage(workflow_id, step, block, last.offsets + bytes([offset]), data)
+        self.bytes_by_workflow[workflow_id] += len(entry) + 1
+        self.warm.item_blocks.add((workflow_id, step, block))
+
+    def drop_step(self, workflow_id: int, step: str) -> None:
+        if blocks := self._pages.get(workflow_id, {}).pop(step, None):
+            self.bytes_by_workflow[workflow_id] -= _size(chain(*blocks.values()))
+            if not self._pages[workflow_id]:
+                self.drop(workflow_id)
+
+    def drop(self, workflow_id: int) -> None:
+        self._pages.pop(workflow_id, None)
+        self.bytes_by_workflow.pop(workflow_id, None)
+
+    def records(self) -> Iterator[list[ResultPage]]:
+        return chunks_by_weight(chain.from_iterable(map(self.pages_of, self._pages)), _size)
+
+    def load(self, record: Iterable[ResultPage]) -> None:
+        sizes = self.bytes_by_workflow
+        for page in record:
+            blocks = self._pages.setdefault(page.workflow_id, {}).setdefault(page.step, {})
+            blocks.setdefault(page.block_number, []).append(page)
+            sizes[page.workflow_id] = sizes.get(page.workflow_id, 0) + len(page.data)
+            self.warm.item_blocks.add((page.workflow_id, page.step, page.block_number))
+
+    def set_back(self, shift: ClockCorrection) -> None:
+        """Pages have no timestamps."""
+
+    def check(self) -> None:
+        sizes = {each: _size(self.pages_of(each)) for each in self._pages}
+        assert sizes == self.bytes_by_workflow, "wrong size of item results"
+        for workflow_id in self._pages:
+            items = [
+                (p.step, p.block_number, n) for p in self.pages_of(workflow_id) for n in p.offsets
+            ]
+            assert len(items) == len(set(items)), f"workflow {workflow_id}: an item has two results"
+
+
+def _size(pages: Iterable[ResultPage]) -> int:
+    return sum(len(page.data) for page in pages)

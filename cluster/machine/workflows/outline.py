@@ -1,0 +1,26 @@
+"""Derives the outline and the version of a graph from its stored steps."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from cluster.machine.workflows.commands import MAP_ITEM_REF, StepPlan, parse_ref
+from quorate.wire.workflow_graphs import StepOutline, graph_version, input_name
+
+
+def input_names(plans: Sequence[StepPlan], plan: StepPlan) -> tuple[str, ...]:
+    sources = [parse_ref(each) for each in dict.fromkeys(plan.inputs) if each != MAP_ITEM_REF]
+    if plan.each is not None:
+        sources.append((plan.each, "each"))
+    return tuple(sorted([input_name(plans[step].id, form) for step, form in sources]))
+
+
+def outline_of(plans: Sequence[StepPlan], plan: StepPlan) -> StepOutline:
+    after = tuple(sorted({(plans[edge.step].id, edge.on) for edge in plan.after}))
+    if not plan.has_job:
+        return StepOutline("", (), after)
+    return StepOutline(plan.spec.name, input_names(plans, plan), after)
+
+
+def version_of(plans: Sequence[StepPlan]) -> str:
+    return graph_version({plan.id: outline_of(plans, plan) for plan in plans})

@@ -1,0 +1,102 @@
+"""Describes an application's workflows for the leader, which compares them with stored runs.
+
+The outline must equal the one that a node derives from `Flow.definition`, so nested workflows are
+flattened and default payloads are resolved as they are there.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from msgspec import UNSET
+
+from ..clients import payloads
+from ..errors import QuorateError
+from ..wire.workflow_graphs import (
+    REFERENCE,
+    DeployedGraph,
+    StepOutline,
+    graph_labels,
+    graph_version,
+    input_name,
+)
+from .step_inputs import named_inputs
+from .workflow_functions import BuiltInStep, Flow, SubWorkflowStep, TaskStep
+
+if TYPE_CHECKING:
+    from .app import Scheduler
+
+logger = logging.getLogger("quorate")
+
+GRAPHS_BYTES_MAX = 512 << 10
+
+
+def deployed_graph(flow: Flow) -> DeployedGraph:
+    steps = [*_flattened(flow, "", {}, ())]
+    return DeployedGraph(
+        graph_version({step_id: outline for step_id, outline, _ in steps}),
+        {
+            step_id: (outline.task, outline.inputs if is_binding else None)
+            for step_id, outline, is_binding in steps
+            if outline.task
+        },
+    )
+
+
+def _flattened(
+    flow: Flow, prefix: str, outer_ids: Mapping[str, str], inherited: Sequence[tuple[str, str]]
+) -> Iterator[tuple[str, StepOutline, bool]]:
+    """Yields each step's id, its outline, and whether its function relies on exactly these inputs.
+    A general task need not, because a program may build differing graphs under one name."""
+    ids = {**outer_ids, **{step_id: prefix + step_id for step_id in flow.steps}}
+    for step in flow.steps.values():
+        step_id, each = ids[step.id], step.fields.get("each")
+        after = [(ids[edge.step], edge.on) for edge in step.fields["after"]]
+        if isinstance(each, str) and ids[each] not in dict(after):
+            after.append((ids[each], "success"))
+        after = after or [*inherited]
+        task, inputs, is_binding = "", set[str](), False
+        if isinstance(step, SubWorkflowStep):
+            yield from _flattened(step.inner, f"{step_id}.", ids, after)
+            after = [(f"{step_id}.{inner}", "ended") for inner in step.inner.steps]
+        elif isinstance(step, TaskStep | BuiltInStep):
+            task, payload = step.task_name, step.payload
+            if isinstance(step, TaskStep) and payload is UNSET:
+                payload = flow._payload_for(step, UNSET)
+                is_fixed = step.task._flow is flow or flow._is_scheduled
+                is_binding = is_fixed or bool(named_inputs(flow, step))
+            if payload is not UNSET:
+                for kind, name, form in REFERENCE.findall(payloads.encode_payload(payload)):
+                    if kind:
+                        source = ids.get(name.decode(), name.decode())
+                        inputs.add(input_name(source, (form or kind).decode()))
+            elif each is None:
+                inputs = {
+                    input_name(s, "output" if on == "success" else "outcome") for s, on in after
+                }
+            if isinstance(each, str):
+                inputs.add(input_name(ids[each], "each"))
+        yield step_id, StepOutline(task, (*sorted(inputs),), (*sorted({*after}),)), is_binding
+
+
+def labels_of(app: Scheduler) -> dict[str, str]:
+    """Returns the labels with which a worker announces the application's workflows."""
+    graphs, size = {}, 0
+    for name, flow in sorted(app._flows.items()):
+        try:
+            graph = deployed_graph(flow)
+        except QuorateError as error:
+            logger.error("workflow %s cannot run: %s", name, error)
+            continue
+        size += len(payloads.encode_payload(graph))
+        if size <= GRAPHS_BYTES_MAX:
+            graphs[name] = graph
+        else:
+            logger.warning(
+                "runs of workflow %s are not compared with this worker's code, because the "
+                "application has too many steps: split the application",
+                name,
+            )
+    return graph_labels(graphs)

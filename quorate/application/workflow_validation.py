@@ -1,0 +1,88 @@
+"""Refuses a step that cannot work at the moment when it is declared."""
+
+from __future__ import annotations
+
+import logging
+import re
+import typing
+from collections.abc import Iterator
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from ..errors import TaskDefinitionError
+from ..wire.workflows import STEP_ID
+
+if TYPE_CHECKING:
+    from .tasks import Task
+    from .workflow_functions import Flow, FlowNode
+
+logger = logging.getLogger("quorate")
+
+ID_CHARACTERS_MAX = 64
+
+
+def check_step(flow: Flow, step: FlowNode) -> None:
+    """Raises TaskDefinitionError for the first problem of a step's place in the graph."""
+    for problem in _problems(flow, step):
+        raise TaskDefinitionError(f"step {step.id} of {flow.name} {problem}")
+    ends = {(e.step, e.on) for e in step.fields["after"] if e.at_least is None}
+    for source, on in sorted(ends) if step.fields["join"] == "all" else ():
+        if on == "failure" and (source, "success") in ends:
+            message = (
+                f"step {step.id} of {flow.name} can never run, because it waits for {source} both "
+                f"to complete and to fail: use after={source}.ended"
+            )
+            if flow._app.strict:
+                raise TaskDefinitionError(message)
+            warn_once(message)
+
+
+def _problems(flow: Flow, step: FlowNode) -> Iterator[str]:
+    fields = step.fields
+    after, join, each = fields["after"], fields["join"], fields.get("each")
+    if not re.match(STEP_ID, step.id) or len(step.id) > ID_CHARACTERS_MAX:
+        yield (
+            f"has an invalid id: use up to {ID_CHARACTERS_MAX} letters, digits and _ . -, and "
+            "start with a letter or digit"
+        )
+    count = len(after) + (isinstance(each, str) and all(edge.step != each for edge in after))
+    if join not in ("all", "any", *range(1, count + 1)):
+        yield f'has join={join!r}: use "all", "any", "ended" or a number of at most {count}'
+    for edge in after:
+        if edge.at_least is not None and flow.steps[edge.step].fields.get("each") is None:
+            yield f"counts the items of step {edge.step}, which has no each="
+    if (limit := fields.get("max_parallel")) is not None and (each is None or limit < 1):
+        yield "has max_parallel=, which needs each= and must be at least 1"
+    if isinstance(each, str) and _returns_no_list(flow.steps[each]):
+        yield f"has each={each}, but the return annotation of that step is not a list"
+    if fields.get("handles_failure") and all(edge.on == "success" for edge in after):
+        yield "has handles_failure=True, but waits for no failure: use after=step.failed"
+    if "teardown_of" in fields:
+        if each is not None or join != "all" or fields.get("handles_failure"):
+            yield "is a teardown, so it cannot have each=, join= or handles_failure="
+        if not after or any(edge.when or edge.at_least for edge in after):
+            yield "is a teardown, so after= must list the last steps that use the setup"
+        for setup in set(fields["teardown_of"]) - step.ancestors:
+            yield f"is the teardown of {setup}, but no step in after= comes after {setup}"
+
+
+def _returns_no_list(step: FlowNode) -> bool:
+    task = getattr(step, "task", None)
+    if task is None or step.fields["each"] is not None or not is_resolvable(task):
+        return False
+    returns = task.signature().returns
+    return (typing.get_origin(returns) or returns) in (int, float, bool, str, dict)
+
+
+def is_resolvable(task: Task[Any]) -> bool:
+    """Returns whether the signature can be read yet. It may name a class that is defined later."""
+    try:
+        task.signature()
+    except (TaskDefinitionError, NameError):
+        return False
+    return True
+
+
+@cache
+def warn_once(message: str) -> None:
+    logger.warning("%s", message)

@@ -1,0 +1,58 @@
+"""The outline of a workflow's graph, by which the leader compares a run with a worker's code.
+
+The leader derives an outline from a run's stored steps, and a worker derives one from its code.
+Equal graphs give equal outlines, and so the same version.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from hashlib import blake2b
+
+from msgspec import Struct, json
+
+# A worker's label with its `DeployedGraphs` as JSON. A second label, whose name adds a hash
+# to this one, lets a job avoid all workers with the same graphs.
+GRAPHS_LABEL = "quorate.graphs"
+
+# A reference in a step's payload, with the groups: output or outcome, the step, and list or stream.
+# Text inside a JSON string cannot match, because its quotes are escaped.
+REFERENCE = re.compile(
+    rb'\{\s*"\$(?:(output|outcome)"\s*:\s*"([A-Za-z0-9_.-]+)"'
+    rb'(?:\s*,\s*"as"\s*:\s*"(list|stream)")?|item"\s*:\s*true)\s*\}'
+)
+
+
+class StepOutline(Struct, array_like=True, frozen=True):
+    """A step's task, inputs and dependencies. A step without a job has no task and no inputs."""
+
+    task: str
+    inputs: tuple[str, ...]  # sorted results of `input_name`
+    after: tuple[tuple[str, str], ...]  # sorted pairs of a step and how it must end
+
+
+class DeployedGraph(Struct, array_like=True, frozen=True):
+    """A workflow in a worker's code. `steps` has the task of each step that runs a job, and the
+    inputs that its function expects, or None if any inputs will do."""
+
+    version: str
+    steps: dict[str, tuple[str, tuple[str, ...] | None]]
+
+
+DeployedGraphs = dict[str, DeployedGraph]  # by the workflow's name
+
+
+def input_name(step_id: str, form: str) -> str:
+    """Names an input. `form` is output, outcome, list, stream or each."""
+    return step_id if form == "output" else f"{step_id} ({form})"
+
+
+def graph_version(steps: Mapping[str, StepOutline]) -> str:
+    return blake2b(json.encode(sorted(steps.items())), digest_size=4).hexdigest()
+
+
+def graph_labels(graphs: DeployedGraphs) -> dict[str, str]:
+    text = json.encode(graphs, order="sorted")
+    digest = blake2b(text, digest_size=6).hexdigest()
+    return {GRAPHS_LABEL: text.decode(), f"{GRAPHS_LABEL}.{digest}": "true"} if graphs else {}

@@ -1,0 +1,311 @@
+"""What a step receives, when a failure counts as handled, and teardown steps."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from datetime import date
+from typing import Any
+
+import pytest
+
+from quorate import Context, EndedJob, QuorateError, Results, Scheduler, TaskDefinitionError, Worker
+from quorate.application.workflow_functions import Flow
+from quorate.testing import eager, local_node
+
+
+class Rig:
+    """A workflow whose steps record their calls, and fail while they are in `broken`."""
+
+    def __init__(self) -> None:
+        self.app = Scheduler("http://127.0.0.1:1", retry_seconds=0)
+        self.flow = self.app.workflow("etl")
+        self.calls: list[str] = []
+        self.broken: set[object] = set()
+
+    def step(self, name: str, flow: Flow | None = None, **options: Any) -> Any:
+        async def work() -> str:
+            self.calls.append(name)
+            assert name not in self.broken
+            return name
+
+        work.__name__ = name
+        return (flow or self.flow).task(max_retries=0, **options)(work)
+
+    def repair(self) -> None:
+        self.broken.clear()
+        self.calls.clear()
+
+
+@pytest.fixture
+def rig() -> Iterator[Rig]:
+    rig = Rig()
+    with eager(rig.app):
+        yield rig
+
+
+@pytest.mark.parametrize("count", [0, 1, 140])
+async def test_results_arrive_once_and_in_item_order_after_a_retry(rig: Rig, count: int) -> None:
+    flow, rig.broken = rig.flow, {0, 7, 130}
+
+    @flow.task(each=range(count), max_retries=0, max_parallel=9)
+    async def parse(number: int) -> list[int]:
+        assert number not in rig.broken
+        return [number]
+
+    @flow.task(each=parse)
+    async def day(numbers: list[int]) -> date:
+        return date.fromordinal(numbers[0] + 1)
+
+    @flow.task(after=day)
+    async def as_list(days: list[date]) -> list[int]:
+        return [each.toordinal() - 1 for each in days]
+
+    @flow.task()
+    def as_stream(day: Results[date], parse: list[list[int]]) -> list[int]:
+        assert len(day) == len(parse)
+        return [each.toordinal() - 1 for each in day]
+
+    @flow.task()
+    async def by_tag(parse: dict[str, Any]) -> list[int]:
+        jobs = rig.app.client.jobs.iterate(tag=parse["tag"], status="completed")
+        return [job.output[0] async for job in jobs]
+
+    run = await flow.submit()
+    if count:
+        rig.repair()
+        clone = await rig.app.client.jobs.clone((await run.view()).step("parse").errors[0].job_id)
+        assert not (await rig.app.client.jobs.get(clone.id)).tags
+        await run.retry()
+    assert await run.result() == {n: [*range(count)] for n in ("as_list", "as_stream", "by_tag")}
+    assert (await run.view()).graph_version == flow.version
+
+
+async def test_a_stream_has_more_than_fits_into_a_list() -> None:
+    async with local_node() as url:
+        app = Scheduler(url)
+        flow = app.workflow("pages")
+
+        @flow.task(each=range(80))
+        async def page(number: int) -> str:
+            return str(number).ljust(60_000)
+
+        @flow.task()
+        async def as_stream(page: Results[str]) -> list[int]:
+            return [int(text) async for text in page]
+
+        @flow.task()
+        async def as_list(page: list[str]) -> None: ...
+
+        async with Worker(app):
+            view = await (await flow.submit()).wait(60)
+        assert view.step("as_stream").output == [*range(80)]
+        assert "receive them as a stream" in str(view.step("as_list").reason)
+        assert await as_stream(Results(["4"])) == [4]
+        await app.close()
+
+
+@pytest.mark.parametrize("names_after", [True, False])
+async def test_an_item_comes_with_the_results_of_other_steps(rig: Rig, names_after: bool) -> None:
+    @rig.flow.task()
+    async def rate() -> float:
+        return 2.0
+
+    @rig.flow.task()
+    async def amounts() -> list[int]:
+        return [1, 2]
+
+    @rig.flow.task(each=amounts, after=[rate, amounts] if names_after else ())
+    async def convert(amount: int, rate: float = 1.0) -> float:
+        return amount * rate
+
+    @rig.flow.task(each=convert)
+    async def again(rate: float, amount: float) -> float:
+        return amount - rate
+
+    @rig.flow.task()
+    async def collect(again: list[float]) -> list[float]:
+        return again
+
+    assert await (await rig.flow.submit()).result() == [0.0, 2.0]
+
+
+async def test_a_built_in_task_is_added_by_its_name() -> None:
+    async with local_node() as url:
+        app = Scheduler(url)
+        flow = app.workflow("shell")
+        first = flow.add("command", "first", payload={"command": "true"}, queue="shell")
+        flow.add("command", "second", payload={"command": "false"}, after=first, max_retries=0)
+        app.cron("0 2 1 1 *")(flow)
+        assert len(await app.sync_schedules()) == 1
+        async with Worker(app, queues=["default", "shell"]):
+            view = await (await flow.submit()).wait(60)
+        steps = [(step.queue, step.status) for step in view.steps]
+        assert steps == [("shell", "completed"), ("default", "failed")]
+        assert view.graph_version == flow.version
+        await app.close()
+
+
+async def test_the_code_and_the_cluster_agree_on_the_version_of_nested_graphs(rig: Rig) -> None:
+    @rig.app.task()
+    async def echo(value: Any = None) -> Any:
+        return [value]
+
+    innermost, inner = rig.app.workflow("innermost"), rig.app.workflow("inner")
+    innermost.add(echo, "items", each=innermost.add(echo))
+    innermost.add(echo, "outer", payload={"x": {"$output": "a"}})
+    inner.add(echo, after=[inner.include(innermost).ended, inner.wait("pause", 1)])
+    rig.flow.include(inner, after=[rig.step("a"), rig.step("b").ended])
+    assert (await (await rig.flow.submit()).wait()).graph_version == rig.flow.version
+
+
+async def test_an_event_carries_its_date_and_releases_only_that_date() -> None:
+    async with local_node() as url, asyncio.timeout(60):
+        app, seen = Scheduler(url), asyncio.Queue[tuple[str, str]]()
+        producer, waiter, consumer = map(app.workflow, ("producer", "waiter", "consumer"))
+
+        @producer.task()
+        async def send(ctx: Context) -> None:
+            await app.client.events.send(f"sales:{ctx.run_date}", "{{ quorate.run_date }}")
+
+        @waiter.task(after=waiter.wait("body", event="sales:{{ quorate.run_date }}"))
+        async def released(body: str, ctx: Context) -> None:
+            seen.put_nowait((str(ctx.run_date), body))
+
+        @consumer.task()
+        async def started(event: str, body: str, ctx: Context) -> None:
+            seen.put_nowait((str(ctx.run_date), body))
+
+        app.on("sales:*")(consumer)
+        for flow in (producer, waiter):
+            app.cron("0 2 * * *", paused=True)(flow)
+        await app.sync_schedules()
+        async with Worker(app):
+            await app.client.schedules.backfill("waiter", "2025-03-01", "2025-03-03")
+            await app.client.schedules.backfill("producer", "2025-03-02", "2025-03-02")
+            assert await seen.get() == await seen.get() == ("2025-03-02", "{{ quorate.run_date }}")
+            assert (await app.client.events.send("sales:2025-03-01")).delivered == 1
+        await app.close()
+
+
+# -- failures ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("broken", ["extract", "load", "publish"])
+async def test_a_page_does_not_turn_a_failed_run_green(rig: Rig, broken: str) -> None:
+    extract = rig.step("extract")
+    load = rig.step("load", after=extract)
+    publish = rig.step("publish", after=load)
+    rig.step("page", after=[extract.failed, load.failed, publish.failed], join="any")
+    rig.broken = {broken}
+    view = await (await rig.flow.submit()).wait()
+    assert (view.status, rig.calls[-1]) == ("failed", "page")
+
+
+@pytest.mark.parametrize("how", ["declared", "rejoined", "neither"])
+async def test_a_fallback_must_be_declared_or_rejoin(
+    rig: Rig, how: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    sms, rig.broken = rig.step("sms"), {"sms"}
+
+    @rig.flow.task(after=sms.failed, handles_failure=how == "declared" or None)
+    async def mail(sms: EndedJob) -> None: ...
+
+    if how == "rejoined":
+        rig.step("sent", after=[sms, mail], join="any")
+    view = await (await rig.flow.submit()).wait()
+    assert view.status == ("failed" if how == "neither" else "completed")
+    assert ("handles_failure=True" in caplog.text) == (how == "neither")
+
+
+# -- teardowns -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("repair", ["retry", "rerun", "alone", "graph"])
+async def test_the_setup_runs_again_after_its_teardown(rig: Rig, repair: str) -> None:
+    create = rig.step("create", after=rig.step("before"))
+    query = rig.step("query", after=rig.step("fill", after=create))
+    rig.step("drop", after=query, teardown_of=create)
+    rig.broken = {"query"}
+    run = await rig.flow.submit()
+    view = await run.wait()
+    assert (view.status, rig.calls[-1]) == ("failed", "drop")
+    rig.repair()
+    with pytest.raises(QuorateError, match="torn down"):
+        await rig.app.client.jobs.retry(str(view.step("query").job_id))
+    if repair == "retry":
+        await run.retry()
+    elif repair == "graph":
+        await run.rerun(only_failed=True, graph=rig.flow.definition())
+    else:
+        await run.rerun("query", downstream=repair == "rerun")
+    assert (await run.result(), rig.calls) == ("query", ["create", "fill", "query", "drop"])
+
+
+async def test_a_teardown_waits_for_every_branch_and_runs_after_a_cancellation(rig: Rig) -> None:
+    create, rig.broken = rig.step("create"), {"quick"}
+    gate = rig.flow.wait("gate", event="go", after=create)
+    branches = [rig.step("quick", after=create), rig.step("slow", after=gate)]
+    rig.step("drop", after=rig.step("merge", after=branches), teardown_of=create)
+    run = await rig.flow.submit()
+    assert rig.calls == ["create", "quick"]
+    await run.cancel()
+    assert ((await run.wait()).status, rig.calls[2:]) == ("cancelled", ["drop"])
+
+
+@pytest.mark.parametrize(("broken", "retried"), [("create", 3), ("drop", 1)])
+async def test_a_failed_setup_or_teardown_fails_the_run(
+    rig: Rig, broken: str, retried: int
+) -> None:
+    inner, rig.broken = rig.app.workflow("inner"), {broken}
+    create = rig.step("create", inner)
+    rig.step("drop", inner, after=rig.step("work", inner, after=create), teardown_of=create)
+    rig.flow.include(inner)
+    run = await rig.flow.submit()
+    assert ((await run.wait()).status, rig.calls[-1]) == ("failed", broken)
+    rig.repair()
+    await run.retry()
+    assert (await run.result(), len(rig.calls)) == ("work", retried)
+
+
+async def test_a_mark_does_not_start_a_step_whose_setup_is_gone(rig: Rig) -> None:
+    create, rig.broken = rig.step("create"), {"fill"}
+    query = rig.step("query", after=rig.step("fill", after=create))
+    rig.step("drop", after=query, teardown_of=create)
+    run = await rig.flow.submit()
+    assert "torn down" in str((await run.mark("fill")).reason)
+    assert "query" not in rig.calls
+
+
+# -- declarations --------------------------------------------------------------------------------
+
+
+async def of_b(b: str) -> None: ...
+async def two(a: str, other: int) -> None: ...
+async def stream(a: Results[int]) -> None: ...
+async def number(value: int) -> None: ...
+
+
+IMPOSSIBLE: dict[str, Callable[[Rig, Any, Any], object]] = {
+    "does not wait for": lambda rig, a, b: rig.flow.task(after=a)(of_b),
+    "parameter other": lambda rig, a, b: rig.flow.task()(two),
+    "parameter value": lambda rig, a, b: rig.flow.task(after=[a, b])(number),
+    "takes Results": lambda rig, a, b: rig.flow.task()(stream),
+    "is not a list": lambda rig, a, b: rig.step("c", each=a),
+    "counts the items": lambda rig, a, b: rig.step("c", after=a.at_least(1)),
+    "at most 2": lambda rig, a, b: rig.step("c", after=[a, b], join=3),
+    "needs each": lambda rig, a, b: rig.step("c", max_parallel=2),
+    "no failure": lambda rig, a, b: rig.step("c", after=a, handles_failure=True),
+    "last steps": lambda rig, a, b: rig.step("c", teardown_of=a),
+    "comes after a": lambda rig, a, b: rig.step("c", after=b, teardown_of=a),
+    "invalid id": lambda rig, a, b: rig.step("_c"),
+    "built-in tasks": lambda rig, a, b: rig.flow.add("comand"),
+}
+
+
+@pytest.mark.parametrize("message", IMPOSSIBLE)
+def test_a_step_that_cannot_work_is_refused_when_it_is_declared(message: str) -> None:
+    rig = Rig()
+    with pytest.raises(TaskDefinitionError, match=message):
+        IMPOSSIBLE[message](rig, rig.step("a"), rig.step("b"))
+    assert [*rig.flow.steps] == ["a", "b"]
