@@ -48,6 +48,11 @@ async def split_faults(site: Site) -> list[str]:
     await site.remove_shared_workers()
     if site.way == "no tenant":  # Its lists would show both tenants.
         callers = [await site.caller(tenant=each) for each in (ENCRYPTED, STAYING)]
+        tables = site.node.raft.state.tables
+        for name in [*tables.schedules]:  # An id or step outside the tenant would block the split.
+            flow = tables.schedule_workflows.find(name)
+            if "." not in name or (flow and any("." not in s.spec.queue for s in flow.steps)):
+                await site.admin.must("DELETE", f"/v1/schedules/{name}")
     before = [await lists_of(caller) for caller in callers]
     assert sum(map(bool, before[0].values())) > 12, "the tenant has used too little"
     old, new = site.node, await site.split(ENCRYPTED)

@@ -272,7 +272,7 @@ async def _end_all_work(site: Site, tenant: str) -> None:
     """Ends a tenant's work as an admin of the cluster, as a refused deletion advises."""
     admin, prefix = site.admin, f"{tenant}."
     for schedule in (await admin.must("GET", "/v1/schedules?limit=500"))["items"]:
-        if schedule["id"].startswith(prefix):
+        if schedule["id"].startswith(prefix) or schedule["queue"].startswith(prefix):
             await admin.must("DELETE", f"/v1/schedules/{schedule['id']}")
     for flow in (await admin.must("GET", "/v1/workflows?limit=500"))["items"]:
         await admin.request("POST", f"/v1/workflows/{flow['id']}/cancel", {})
@@ -319,6 +319,14 @@ async def test_a_deleted_tenant_leaves_nothing_that_undo_brings_back(
     site: Site, tenant: str
 ) -> None:
     require_none(await deletion_faults(site, tenant))
+
+
+async def test_a_schedule_without_a_tenant_keeps_the_tenant_of_its_queue(site: Site) -> None:
+    await site.tenant("red")
+    schedule = {"name": "t", "queue": "red.mail", "schedule": "0 0 29 2 *"}
+    await site.admin.must("PUT", "/v1/schedules/report", schedule)
+    refused = await site.admin.request("DELETE", "/v1/tenants/red")
+    assert "1 schedules (report)" in refused.json["detail"]
 
 
 async def test_a_planted_resource_that_outlives_its_tenant_is_found(

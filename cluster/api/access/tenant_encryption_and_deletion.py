@@ -13,7 +13,7 @@ from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import prefix_for_tenant
-from cluster.api.access.quota_enforcement import count_pending_jobs, count_schedules
+from cluster.api.access.quota_enforcement import count_pending_jobs
 from cluster.api.access.role_permissions import ADMIN
 from cluster.api.broker.broadcasts import BroadcastBuffer
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
@@ -115,10 +115,19 @@ def _busy_queues_text(services: Services, tenant: str) -> str:
     )
 
 
-def _schedules_text(services: Services, tenant: str) -> str:
-    prefix = prefix_for_tenant(tenant)
-    found = views.schedules(services.raft.state, prefix, NAMED_MAX)
-    return _names_text(view.id for view in found if view.id.startswith(prefix))
+async def _schedule_ids(services: Services, tenant: str) -> list[str]:
+    """Returns the tenant's schedules, and other schedules that start jobs in its queues. A later
+    tenant with the same name could read both."""
+    prefix, tables = prefix_for_tenant(tenant), services.raft.state.tables
+    found, slicer = [], TimeSlicer(services.clock)
+    for row in [*tables.schedules.values()]:
+        workflow = tables.schedule_workflows.find(row.id)
+        steps = () if workflow is None else workflow.steps
+        names = row.id, row.spec.queue, *(step.spec.queue for step in steps)
+        if any(name.startswith(prefix) for name in names):
+            found.append(row.id)
+        await slicer.step()
+    return sorted(found)
 
 
 def _names_text(names: Iterable[str]) -> str:
@@ -163,7 +172,7 @@ async def delete_tenant(call: ApiRequest[None, Query]) -> None:
         services.raft.state, name
     )
     schedules, flows = (
-        count_schedules(services, name),
+        await _schedule_ids(services, name),
         await _count_unfinished_workflows(services, name),
     )
     if jobs or schedules or flows:
@@ -171,7 +180,7 @@ async def delete_tenant(call: ApiRequest[None, Query]) -> None:
             "conflict",
             f"the tenant {name} has {jobs} jobs that wait or "
             f"run{_busy_queues_text(services, name)}, "
-            f"{flows} workflows and {schedules} schedules{_schedules_text(services, name)}: delete "
+            f"{flows} workflows and {len(schedules)} schedules{_names_text(schedules)}: delete "
             "the schedules and cancel the jobs and workflows first. If no worker is left to run "
             "the clean-up of durable functions, cancel them with `--no-clean-up`",
         )
