@@ -46,13 +46,11 @@ from cluster.cells.router import (
     is_about_cluster,
 )
 from cluster.cells.split_coordinator import SplitCoordinator
+from cluster.cells.stranded_work import StrandedWork, departed_tenants
 from cluster.machine import cells as tables
-from cluster.machine.base.named_resources import NamedTable
-from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.cell_split_table import DropMoved, splits
 from cluster.machine.cells import HOME, ConfirmDirectory, CopyDirectory, PlaceTenant, PutCell
 from cluster.machine.commands import Command
-from cluster.machine.state import State
 from quorate.wire import decoders
 from quorate.wire.cluster import OWN_CELL_HEADER
 from quorate.wire.cluster_identity import ALL_CELLS_HEADER
@@ -64,30 +62,8 @@ MSGPACK = "application/msgpack"
 RETRY_SECONDS = 0.25
 CHECK_SECONDS = 1.0
 DELETION_SECONDS = 25.0
-NAMES_PER_YIELD = 500
 SILENT_SECONDS = 2.0  # `home` contacts a cell that has not polled for this long.
 FIRST_CONTACT_SECONDS = 2.0  # How long a cell that starts waits to hear whether it was replaced.
-
-
-def departed_tenants(state: State) -> Yielding[list[str]]:
-    """Find the tenants that have work or definitions in this cell, but live in another."""
-    state_tables = state.tables
-    names = [
-        *state_tables.queues,
-        *state_tables.dead.by_queue,
-        *state_tables.schedules,
-        *state_tables.locks.by_name,
-    ]
-    names += [f"{row.owner}." for row in state_tables.workflows.by_id.values()]
-    for table in state_tables.standalone.values():
-        names += table.by_name if isinstance(table, NamedTable) else ()
-    local_owners, departed = (None, tables.own_cell(state)), set()
-    for count, name in enumerate(names, 1):
-        if tables.owner_of(state, name) not in local_owners:
-            departed.add(name.partition(".")[0])
-        if count % NAMES_PER_YIELD == 0:
-            yield
-    return sorted(departed)
 
 
 class CellRuntime:
@@ -108,6 +84,7 @@ class CellRuntime:
         self.peers = PeerCellClient(services.settings)
         self.registry = ClusterRegistry(services)
         self._router = CellRouter(services, self.peers, self.registry)
+        self.stranded = StrandedWork()
         self._is_told_replaced = False
         self._was_replaced = False  # As of the last `update`.
         self._replaced_pollers: dict[str, tuple[tuple[str, ...], float]] = {}  # URLs, last poll
@@ -327,6 +304,8 @@ class CellRuntime:
 
     async def _round(self) -> float:
         """Do one round of the leader's work. Return the seconds until the next."""
+        if self.is_ready:
+            await TimeSlicer(self._services.clock).run(self.stranded.refresh(self._raft.state))
         urls = own_urls(self._raft, self.urls_of(self.name))
         if (subscriber := self._subscriber) is not None:
             if await subscriber.poll(urls) and not self.is_confirmed:
@@ -463,6 +442,11 @@ class CellRuntime:
             for name, (urls, polled_s) in self._replaced_pollers.items()
             if asyncio.get_running_loop().time() - polled_s < ABSENT_SECONDS
         ]
+        if self.stranded.tenants and self._raft.is_leader:
+            messages.append(
+                f"The cell {self.name} has jobs or schedules of tenants that live in other cells "
+                "and cannot see them. Run `quorate cells stranded --export FILE`."
+            )
         if not self.is_confirmed:
             messages.append(
                 f"The cell {self.name} is new, was restored or has failed over, and starts no jobs "

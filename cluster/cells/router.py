@@ -40,6 +40,7 @@ from cluster.api.http.request_body_decoding import MSGPACK_TYPES, NDJSON_TYPES, 
 from cluster.api.jobs.finished_job_peer_lookup import SAFE_METHODS
 from cluster.cells.cluster_registry import ClusterRegistry
 from cluster.cells.peer_cell_client import PeerCellClient, unreachable_problem
+from cluster.cells.stranded_work import holds_work_of
 from cluster.machine import cells as tables
 from cluster.machine.cells import HOME, ID_RANGE_BITS
 from cluster.machine.state import State
@@ -290,7 +291,8 @@ class CellChoice:
     the reason for the error that a request spanning cells gets.
     """
 
-    def __init__(self, state: State, default: str) -> None:
+    def __init__(self, state: State, default: str, *, is_pinned: bool = False) -> None:
+        self._is_pinned = is_pinned
         self._state = state
         self._default: str | None = default
         self._by_number: dict[int, list[str]] = {}
@@ -314,8 +316,14 @@ class CellChoice:
     def name(self, kind: str, name: object) -> None:
         if isinstance(name, str) and name:
             cell = tables.owner_of(self._state, name) or self._default
-            if cell is not None and self.cells != [cell]:
+            if cell is not None and self.cells != [cell] and not self._is_stranded(name):
                 self.restrict_to([cell], f"the {kind} {name!r:.130}")
+
+    def _is_stranded(self, name: str) -> bool:
+        """Return whether the caller has chosen this cell, and the name's tenant has stranded work
+        here. Admission still refuses new jobs for that tenant."""
+        is_here = self._is_pinned and self.cells == [tables.own_cell(self._state)]
+        return is_here and holds_work_of(self._state, name.partition(".")[0])
 
     def id(self, text: object) -> None:
         match = _ID.match(str(text)) if isinstance(text, str | int) else None
@@ -426,8 +434,10 @@ async def targets_of(
         return [
             default if (principal.is_pinned or is_discovery) and path != CELL_ROUTE else own_cell
         ]
-    choice = CellChoice(state, default)
+    choice = CellChoice(state, default, is_pinned=principal.is_pinned)
     if principal.is_pinned:
+        if default != own_cell:
+            return [default]  # That cell checks the names, because it may hold stranded work.
         choice.restrict_to([default], "what you address with `--cell` or `@`")
     _narrow_by_url(state, choice, request, endpoint)
     if endpoint.method != "GET" and request.body_exists and path.startswith(NAMES_IN_BODY):

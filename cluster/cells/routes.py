@@ -30,6 +30,7 @@ from cluster.cells.cluster_registry import ClusterRegistry, KnownClusters
 from cluster.cells.directory_replication import SyncRequest
 from cluster.cells.node_integration import MSGPACK, CellRuntime
 from cluster.cells.peer_cell_client import PeerCellClient, own_urls
+from cluster.cells.split_coordinator import crossing_triggers
 from cluster.machine import cells as tables
 from cluster.machine import views
 from cluster.machine.access import views as access_views
@@ -48,6 +49,7 @@ from cluster.machine.cells import (
 from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.queue_and_task_controls import QueueSet
+from cluster.machine.splitting.cross_tenant_references import sources_of_jobs
 from cluster.machine.views import JobFilter
 from quorate.wire import decoders
 from quorate.wire.base import Items
@@ -122,7 +124,7 @@ def _own_view(services: Services) -> CellView:
         name, status, own_urls(raft),
         raft.leader_http, len(_tenants_by_cell(services).get(name, ())), jobs["pending"],
         jobs["running"], views.dead_count(state), views.active_worker_count(state),
-        tuple(node_warnings(services)),
+        tuple(node_warnings(services)), () if runtime is None else runtime.stranded.tenants,
     )  # fmt: skip
 
 
@@ -404,7 +406,7 @@ async def list_placements(call: ApiRequest[None, Query]) -> Items[TenantCellView
     "/v1/placements/{name}",
     "Choose the cell of a new tenant",
     need=ADMIN,
-    problems=("unknown_cell", "conflict"),
+    problems=("unknown_cell", "conflict", "spans_cells"),
 )
 async def place_tenant(call: ApiRequest[TenantCellRequest, Query]) -> TenantCellView:
     """The tenant must have no keys and no data yet. A tenant that is not placed lives in `home`."""
@@ -417,6 +419,18 @@ async def place_tenant(call: ApiRequest[TenantCellRequest, Query]) -> TenantCell
                 "conflict",
                 f"The tenant {tenant} already lives in the cell {current_cell}. Only a new tenant "
                 "can be placed, before it gets its first key. To start anew, delete the tenant.",
+            )
+        await services.raft.between_entries()
+        sources = {
+            *sources_of_jobs(services.raft.state, tenant),
+            *crossing_triggers(services, frozenset((tenant,))),
+        }
+        if sources:
+            raise ProblemError(
+                "spans_cells",
+                f"The tenant {tenant} was not placed, because these would stay in the home cell "
+                f"and refer to it: {', '.join(sorted(sources)[:10])}. Remove them, place the "
+                "tenant, and create them again with the tenant's key.",
             )
         await propose(services, PlaceTenant(tenant, cell))
     return TenantCellView(tenant, cell)

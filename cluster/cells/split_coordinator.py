@@ -119,7 +119,7 @@ async def describe_split_blockers(services: Services, tenants: tuple[str, ...]) 
     await services.raft.between_entries()
     blockers = run_to_end(find_split_blockers(services.raft.state, tenants))
     blockers += [
-        each for each in _crossing_triggers(services, frozenset(tenants)) if each not in blockers
+        each for each in crossing_triggers(services, frozenset(tenants)) if each not in blockers
     ]
     blockers += _stranded_workers(services, frozenset(tenants))
     if not blockers:
@@ -131,7 +131,7 @@ async def describe_split_blockers(services: Services, tenants: tuple[str, ...]) 
     )
 
 
-def _crossing_triggers(services: Services, moving_tenants: frozenset[str]) -> Iterator[str]:
+def crossing_triggers(services: Services, moving_tenants: frozenset[str]) -> Iterator[str]:
     """Name the rules and webhooks without a tenant that the split would separate from the queues of
     their jobs or follow-up jobs. The state machine cannot check encrypted ones. Raises KeyMissing.
     """

@@ -12,13 +12,13 @@ from typing import Any, NamedTuple
 
 from .. import extension_registry
 from ..clients.texts import make_stdout_lenient
+from .cell_scopes import run_in_scope
 from .options import (
     LazyParser,
     UsageError,
     add_global_options,
     make_subparsers,
     read_bool_env,
-    use_cell,
     use_key_file,
 )
 from .output import complain
@@ -193,6 +193,7 @@ def build_parser() -> argparse.ArgumentParser:
         subparser = commands.add_parser(
             name, help=row.help, description=row.help, add_help=has_help
         )
+        subparser.set_defaults(prog=subparser.prog)
         subparser.declare = partial(row.declare, name)
     return parser
 
@@ -245,11 +246,7 @@ def run(argv: Sequence[str] | None = None) -> int:
     try:
         use_key_file(args)
         read_bool_env("QUORATE_JSON")  # Reject a bad value before anything is changed.
-        if use_cell(args) == "all":
-            from .cluster.cells import run_in_all_cells
-
-            return run_in_all_cells(command, args)
-        return int(command(args) or 0)
+        return int(run_in_scope(command, args))
     except UsageError as error:
         return _print_error(error, 2)
     except BrokenPipeError:  # `quorate jobs list | head` is not a failure.

@@ -222,7 +222,7 @@ def command(
 ) -> argparse.ArgumentParser:
     """Sets the function that the command runs. `heeds` lists the global options that it uses."""
     add_global_options(parser, heeds)
-    parser.set_defaults(run=run)
+    parser.set_defaults(run=run, prog=parser.prog)
     return parser
 
 

@@ -293,6 +293,21 @@ class _PendingSubmission(NamedTuple):
     queued_at: float
 
 
+class _Queued(msgspec.Struct):
+    queue: object = ""
+
+
+def _divided(batch: Sequence[_PendingSubmission]) -> list[Sequence[_PendingSubmission]]:
+    """Divides a batch that spans cells by the tenants of its queues, and keeps each tenant's jobs
+    in order. A batch of one tenant is halved, so that only a job that itself spans cells fails."""
+    by_tenant: dict[str, list[_PendingSubmission]] = {}
+    for item in batch:
+        tenant, dot, _ = str(decoders.decode(item.job, type=_Queued).queue).partition(".")
+        by_tenant.setdefault(tenant if dot else "", []).append(item)
+    middle = len(batch) // 2
+    return [*by_tenant.values()] if len(by_tenant) > 1 else [batch[:middle], batch[middle:]]
+
+
 class BatchingSubmitter:
     """Joins the single submissions of one client on one event loop into batches.
 
@@ -344,7 +359,14 @@ class BatchingSubmitter:
         waited_seconds = max(0.0, started_at - max(batch[0].queued_at, self._outage_since))
         try:
             jobs = [item.job for item in batch]
-            ids, errors = await post_batch(self._transport, jobs, waited_seconds)
+            try:
+                ids, errors = await post_batch(self._transport, jobs, waited_seconds)
+            except QuorateError as error:
+                if error.code != "spans_cells" or len(batch) == 1:
+                    raise
+                for part in _divided(batch):
+                    await self._send_batch(part)
+                return
         except Exception as error:
             self._on_batch_failed(batch, error, started_at)
             return

@@ -12,10 +12,10 @@ import heapq
 from collections.abc import Callable, Sequence
 from contextvars import Context as Variables
 
-from ..errors import ClientClosed, ClosedMeanwhile
+from ..errors import ClientClosed, ClosedMeanwhile, QuorateError
 from .connection.sync_async_bridge import is_blocking, switch_to_loop
 from .resources.jobs import Jobs
-from .response_types import FINISHED, JobView
+from .response_types import FINISHED, ItemResult, JobView
 
 LONG_POLLS_MAX = 64
 WARNINGS_MAX = 1_000
@@ -165,11 +165,20 @@ class JobWaiter(_NoWorkerWarnings):
     async def _poll_statuses(self, ids: Sequence[str]) -> bool:
         ended = False
         for start in range(0, len(ids), ASK_IDS_MAX):
-            for item in await self._jobs.status_many(ids[start : start + ASK_IDS_MAX]):
+            for item in await self._statuses(ids[start : start + ASK_IDS_MAX]):
                 # An unknown job ends the wait too: its own request will say so.
                 if item.status in FINISHED or not item.ok:
                     ended = self._wake_waiters(item.id) or ended
         return ended
+
+    async def _statuses(self, ids: Sequence[str]) -> Sequence[ItemResult]:
+        try:
+            return await self._jobs.status_many(ids)
+        except QuorateError as error:
+            if error.code != "spans_cells" or len(ids) == 1:
+                raise
+        ordered, middle = sorted(ids, key=_heap_key), len(ids) // 2  # Each cell has a range of ids.
+        return [*await self._statuses(ordered[:middle]), *await self._statuses(ordered[middle:])]
 
     def _wake_waiters(self, job_id: str, error: Exception | None = None) -> bool:
         """Wakes the job's waiters, and returns whether there were any."""

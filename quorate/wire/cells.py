@@ -27,6 +27,7 @@ class CellView(Answer):
     dead: int | None = None
     workers: int | None = None
     warnings: tuple[str, ...] = ()
+    stranded_tenants: tuple[str, ...] = ()  # They live in another cell, but have work in this one.
 
 
 class CellRequest(Request):

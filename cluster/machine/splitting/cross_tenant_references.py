@@ -74,6 +74,14 @@ def find_split_blockers(state: State, tenants: Iterable[str]) -> Yielding[list[s
     return crossings
 
 
+def sources_of_jobs(state: State, tenant: str) -> Iterator[str]:
+    """Describe the schedules, triggers, workflows and links that name something of a tenant."""
+    for finder in (_schedules, _triggers, _workflows, _job_links):
+        for description, names in finder(state.tables):
+            if tenant in map(prefix_owner, names):
+                yield description
+
+
 def _workers(tables: Tables) -> Iterator[Link]:
     for row in tables.workers.values():
         jobs = queues_of(tables, [*row.running, *tables.stopping.attempts_on_worker(row.id)])

@@ -1,29 +1,32 @@
-"""`quorate cells`: add cells and place tenants in them. Also runs any command in all cells."""
+"""`quorate cells`: add cells and place tenants in them."""
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 import time
 from argparse import Namespace
-from collections.abc import Callable
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from ..cell_scopes import in_cell
 from ..command_helpers import (
     Printer,
     add_client_command,
+    fetch_all,
     item_printer,
     table_printer,
     text_printer,
     to_dicts,
 )
-from ..options import Subparsers, UsageError, option, seconds, with_client
+from ..options import Subparsers, UsageError, add_subcommand, option, seconds, with_client
 from ..output import complain, print_rows, wants_json
 
 if TYPE_CHECKING:
     from ...clients.client import Client
-    from ...wire.cells import SplitView
+    from ...wire.cells import CellView, SplitView
 
 POLL_SECONDS = 0.25
 COLUMNS = ("name", "status", "tenants", "pending", "running", "dead", "workers", "leader")
@@ -71,6 +74,12 @@ def add(verbs: Subparsers) -> None:
     )
     text = "how long to wait; the cluster continues the split afterwards (default: 3600)"
     option(split, "--timeout", scope="split", type=seconds, default=3600.0, help=text)
+    text = "list the jobs that a cell holds for tenants that live in another cell"
+    add_subcommand(verbs, "stranded", run_stranded, text).add_argument(
+        "--export",
+        metavar="FILE",
+        help="write the jobs with their payloads to a new file, one per line",
+    )
     add_client_command(verbs, "tenants", run_tenants, "list the tenants with their cells")
     add_client_command(
         verbs,
@@ -183,21 +192,32 @@ async def run_confirm(client: Client, args: Namespace) -> Printer:
     return text_printer(f"The cell {cell.name} is {cell.status}.", cell)
 
 
-def run_in_all_cells(command: Callable[[Namespace], int | None], args: Namespace) -> int:
-    """Runs a command in one cell after another, for `--cell all`. A cell that fails does not stop
-    the others, but the exit code is then 1."""
-    from ...errors import QuorateError
-
-    if args.command in ("worker", "dev", "node", "mcp", "cells"):
-        raise UsageError(f"`quorate {args.command}` cannot run in all cells. Name one cell.")
-    del os.environ["QUORATE_CELL"]
-    code = 0
+def run_stranded(args: Namespace) -> None:
+    """Runs `quorate cells stranded`."""
+    jobs: list[dict[str, Any]] = []
     for cell in with_client(args, lambda client: client.cells.list()):
-        os.environ["QUORATE_CELL"] = cell.name
-        print(f"== {cell.name}", file=sys.stderr if wants_json(args) else sys.stdout, flush=True)
-        try:
-            code = max(code, command(args) or 0)
-        except QuorateError as error:
-            complain(f"{cell.name}: {error}")
-            code = max(code, 1)
-    return code
+        if cell.status == "unreachable":
+            complain(f"the cell {cell.name} is unreachable, and was not searched")
+        if cell.stranded_tenants:
+            with in_cell(cell.name):
+                jobs += with_client(args, partial(_stranded_jobs, cell=cell))
+    if args.export:
+        descriptor = os.open(args.export, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        with os.fdopen(descriptor, "w", encoding="utf-8") as file:
+            file.writelines(json.dumps(job) + "\n" for job in jobs)
+    print_rows(args, jobs, ("cell", "job_id", "queue", "name", "status", "created_at"))
+
+
+async def _stranded_jobs(client: Client, cell: CellView) -> list[dict[str, Any]]:
+    prefixes, jobs = tuple(f"{tenant}." for tenant in cell.stranded_tenants), []
+    for queue in await fetch_all(client, "/v1/queues"):
+        if queue["name"].startswith(prefixes):
+            async for listed in client.jobs.iterate(queue=queue["name"]):
+                job = await client.transport.json("GET", f"/v1/jobs/{listed.job_id}")
+                jobs.append({"cell": cell.name, **job})
+    if client.transport.hides_payloads:
+        raise UsageError("This key may not read payloads. Use an admin's key.")
+    for schedule in await fetch_all(client, "/v1/schedules"):
+        if schedule["id"].startswith(prefixes):
+            complain(f"the schedule {schedule['id']} is stranded in the cell {cell.name}")
+    return jobs

@@ -1,0 +1,72 @@
+"""Finds the work that a cell holds for tenants that live in other cells.
+
+In a restored cell that has not served yet, such work is a leftover copy, and is deleted. A cell
+that an operator has confirmed may have accepted new jobs before it learned where the tenant lives.
+Those jobs are *stranded*: they are kept and reported, because no other cell has them.
+"""
+
+from __future__ import annotations
+
+from cluster.machine import cells as tables
+from cluster.machine import views
+from cluster.machine.access import views as access_views
+from cluster.machine.base.named_resources import NamedTable
+from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.state import State
+
+NAMES_PER_YIELD = 500
+
+
+def departed_tenants(state: State) -> Yielding[list[str]]:
+    """Find the tenants that have work or definitions in this cell, but live in another."""
+    state_tables = state.tables
+    names = [
+        *state_tables.queues,
+        *state_tables.dead.by_queue,
+        *state_tables.schedules,
+        *state_tables.locks.by_name,
+    ]
+    names += [f"{row.owner}." for row in state_tables.workflows.by_id.values()]
+    for table in state_tables.standalone.values():
+        names += table.by_name if isinstance(table, NamedTable) else ()
+    local_owners, departed = (None, tables.own_cell(state)), set()
+    for count, name in enumerate(names, 1):
+        if tables.owner_of(state, name) not in local_owners:
+            departed.add(name.partition(".")[0])
+        if count % NAMES_PER_YIELD == 0:
+            yield
+    return sorted(departed)
+
+
+def holds_work_of(state: State, tenant: str) -> bool:
+    """Return whether this cell has unfinished jobs, dead letters or schedules of a tenant."""
+    prefix = f"{tenant}."
+    return bool(
+        access_views.tenant_pending_count(state, tenant)
+        or access_views.tenant_running_count(state, tenant)
+        or views.schedule_count_under(state, prefix)
+        or any(queue.startswith(prefix) for queue in state.tables.dead.by_queue)
+    )
+
+
+class StrandedWork:
+    """The tenants with stranded work, as of the leader's last `refresh`."""
+
+    def __init__(self) -> None:
+        self.tenants: tuple[str, ...] = ()
+        self._directory_token: object = None
+        self._placement_changes = 0
+
+    def refresh(self, state: State) -> Yielding[None]:
+        """Search again if a placement has changed, and forget the tenants that were cleaned up."""
+        candidates, changes = [*self.tenants], self._placement_changes
+        if (token := views.keys(state).cache_token) is not self._directory_token:
+            changes = sum(row.version for row in tables.placements(state).rows())
+        if changes != self._placement_changes:
+            candidates = yield from departed_tenants(state)
+        found = []
+        for tenant in candidates:
+            if holds_work_of(state, tenant):
+                found.append(tenant)
+            yield
+        self.tenants, self._directory_token, self._placement_changes = tuple(found), token, changes

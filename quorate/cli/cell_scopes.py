@@ -1,0 +1,259 @@
+"""Declares which cells each command covers, and runs a command accordingly.
+
+No command covers only some cells in silence. Without `--cell`, a command covers all cells, finds
+its cell by a name or an id, or names the cells that it has left out.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import sys
+from argparse import Namespace
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from enum import Enum, auto
+from typing import TYPE_CHECKING, NamedTuple
+
+from .options import UsageError, use_cell, with_client
+from .output import complain, wants_json
+
+if TYPE_CHECKING:
+    from ..clients.client import Client
+
+Run = Callable[[Namespace], int | None]
+
+LOOKUP_SECONDS = 3.0
+
+
+class Scope(Enum):
+    OWN = auto()  # It needs no cluster, or chooses and reports its cell by itself.
+    SHARED = auto()  # It concerns the directory, which all cells share.
+    NAMED = auto()  # A name or an id in its arguments leads to the only cell that it concerns.
+    ALL = auto()  # It runs in every cell.
+    EACH = auto()  # It covers one cell. `--cell all` repeats it in every cell.
+    ONE = auto()  # It covers one cell, and its files or node addresses cannot serve a second.
+
+
+# Each line has a command and its subcommands. "." stands for the command without a subcommand.
+_DECLARED = {
+    Scope.OWN: """
+        dev .
+        node .
+        worker .
+        backup verify list restore
+        cells confirm
+        incident run
+        outbox create sql relay list retry
+        schedules preview
+        tls ca cert show
+    """,
+    Scope.SHARED: """
+        access init status list create rotate login sign-on revoke
+        cells list add remove place split tenants stranded
+    """,
+    Scope.NAMED: """
+        submit .
+        why .
+        access quotas encrypt delete
+        alerts acknowledge
+        checkins show set command delete
+        dlq show
+        events send on off
+        hooks show set deliveries replay delete
+        jobs show logs timeline why steps change
+        locks release resize
+        messages send request list state
+        questions show answer
+        schedules show pause resume trigger runs timeline delete create apply change next diff
+        schedules backfill rerun backfills stop-backfill dates import
+        workflows show cancel retry pause resume rerun mark
+    """,
+    Scope.ALL: """
+        queues pause resume
+        tasks pause resume
+    """,
+    Scope.EACH: """
+        bisect .
+        forecast .
+        rehearse .
+        report .
+        scaling .
+        stats .
+        undo .
+        access close tenants
+        alerts list incidents set delete
+        audit list deleted verify
+        calendars list show create add remove import delete
+        channels list set test delete
+        checkins list
+        cluster status transfer members switchover lease upgrade overload clock
+        dlq list groups replay purge
+        drill failover switchover worker-loss backup abort
+        events rules
+        hooks list
+        jobs list cancel retry check-replay clone
+        limits list set delete pause resume breaker
+        locks list
+        messages undelivered
+        questions list
+        queues list show limit purge share stick order
+        schedules list prune
+        secrets list set bind delete
+        tasks list show forget limit breaker
+        templates list show history diff plan apply import rollback tag untag run curl share delete
+        workers list releases drain release
+        workflows list
+    """,
+    Scope.ONE: """
+        mcp .
+        audit export
+        backup take
+        cluster add remove replace failover lost backup
+        debug bundle
+        drill region-failover dr
+        incident export
+        scaling run
+        templates export
+    """,
+}
+SCOPES = {
+    f"{group} {verb}".removesuffix(" ."): scope
+    for scope, lines in _DECLARED.items()
+    for group, *verbs in map(str.split, lines.strip().splitlines())
+    for verb in verbs
+}
+# These operate the cluster of the node that they call. All other commands default to `home`.
+_OF_THE_NODE = ("cluster", "backup", "debug", "drill")
+_NEVER_END = ("mcp", "scaling run")
+
+
+class _Cells(NamedTuple):
+    contacted: str = ""
+    names: Sequence[str] = ()
+
+
+def command_name(args: Namespace) -> str:
+    return str(getattr(args, "prog", "")).partition(" ")[2]
+
+
+def _group(args: Namespace) -> str:
+    return command_name(args).partition(" ")[0]
+
+
+def run_in_scope(command: Run, args: Namespace) -> int:
+    """Runs a command in the cells that it covers, and returns its exit code."""
+    name, cell = command_name(args), use_cell(args)
+    scope = SCOPES.get(name, Scope.EACH)  # Other packages can add commands.
+    if cell == "all":
+        return _run_with_all(command, args, scope)
+    has_key = os.environ.get("QUORATE_KEY") or os.environ.get("QUORATE_KEY_FILE")  # Cells need one.
+    if cell or not has_key or scope in (Scope.OWN, Scope.SHARED, Scope.NAMED) or _is_narrowed(args):
+        return command(args) or 0
+    if scope is Scope.ALL:
+        names = with_client(args, _look_up).names
+        return _run_in(names, command, args) if len(names) > 1 else command(args) or 0
+    if name in _NEVER_END:
+        _name_omitted_cells(args, scope)
+    code = command(args) or 0
+    if name not in _NEVER_END:
+        _name_omitted_cells(args, scope)
+    return code
+
+
+def _is_narrowed(args: Namespace) -> bool:
+    """Returns whether ids or a queue confine the command to the cell that holds them."""
+    group, values = _group(args), vars(args)
+    if group not in ("jobs", "dlq", "queues", "undo", "workers"):
+        return command_name(args) == "audit verify" and bool(args.file)
+    queue = values.get("name" if group == "queues" else "queue")
+    return bool(values.get("ids") or values.get("id") or (queue and "*" not in queue))
+
+
+async def _look_up(client: Client) -> _Cells:
+    """Finds the cells. There are none for a tenant's key, or for a key that ends with `@cell`."""
+    from ..wire.cluster import OWN_CELL_HEADER
+    from ..wire.cluster_identity import ALL_CELLS_HEADER
+
+    if client.transport.credentials.cell:
+        return _Cells()
+    client.transport.consistency = None
+    headers = (await client.transport.request("GET", "/v1/access")).headers
+    names = headers.get(ALL_CELLS_HEADER, "").split(",")
+    return _Cells(headers.get(OWN_CELL_HEADER, ""), [*filter(None, names)])
+
+
+def _name_omitted_cells(args: Namespace, scope: Scope) -> None:
+    import asyncio
+
+    from ..errors import QuorateError
+
+    try:
+        cells = with_client(args, lambda client: asyncio.wait_for(_look_up(client), LOOKUP_SECONDS))
+    except (QuorateError, TimeoutError):
+        return  # The command's own result stands.
+    if len(cells.names) < 2:
+        return
+    advice = "--cell NAME or --cell all" if scope is Scope.EACH else "--cell NAME"
+    subject = getattr(args, "key" if _group(args) == "limits" else "name", None) or ""
+    if "." in subject and _group(args) not in ("jobs", "dlq", "tasks", "calendars"):
+        text = f"only one of the cells {', '.join(cells.names)}"  # It may be a tenant's name.
+    else:
+        covered = cells.contacted if _group(args) in _OF_THE_NODE else "home"
+        omitted = ", ".join(each for each in cells.names if each != covered)
+        text = f"only the cell {covered}, and not {omitted}"
+    complain(f"this command covers {text}: choose with {advice}")
+
+
+def _run_with_all(command: Run, args: Namespace, scope: Scope) -> int:
+    if scope in (Scope.OWN, Scope.ONE):
+        advice = ", each time with its own files and addresses" if scope is Scope.ONE else ""
+        raise UsageError(
+            f"`quorate {command_name(args)}` cannot run in all cells. Run it with --cell NAME for "
+            f"each cell{advice}."
+        )
+    with in_cell(""):
+        if scope is Scope.SHARED:
+            return command(args) or 0
+        names = with_client(args, _all_names)
+    return _run_in(names, command, args)
+
+
+async def _all_names(client: Client) -> list[str]:
+    if cell := client.transport.credentials.cell:
+        raise UsageError(f"--cell all needs an API key without `@{cell}` at its end.")
+    return [cell.name for cell in await client.cells.list()]
+
+
+def _run_in(cells: Sequence[str], command: Run, args: Namespace) -> int:
+    """Runs a command in one cell after another. A cell that fails does not stop the others, but the
+    exit code is then 1."""
+    from ..errors import QuorateError
+
+    code, stdin = 0, sys.stdin
+    reads_secret = command_name(args) == "secrets set" and args.file is None
+    reads_input = (reads_secret or "-" in vars(args).values()) and not stdin.isatty()
+    data = stdin.buffer.read() if reads_input else None
+    for cell in cells:
+        print(f"== {cell}", file=sys.stderr if wants_json(args) else sys.stdout, flush=True)
+        if data is not None:
+            sys.stdin = io.TextIOWrapper(io.BytesIO(data), stdin.encoding)
+        try:
+            with in_cell(cell):
+                code = max(code, command(args) or 0)
+        except QuorateError as error:
+            complain(f"{cell}: {error}")
+            code = max(code, 1)
+        finally:
+            sys.stdin = stdin
+    return code
+
+
+@contextmanager
+def in_cell(cell: str) -> Iterator[None]:
+    """Directs the clients that are created in this block to a cell."""
+    before, os.environ["QUORATE_CELL"] = os.environ.get("QUORATE_CELL", ""), cell
+    try:
+        yield
+    finally:
+        os.environ["QUORATE_CELL"] = before

@@ -1,0 +1,172 @@
+"""Commands and clients whose work concerns more than one cell."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import io
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from cell_rig import ADMIN, Cells, running_cells, until
+
+from quorate import Client
+from quorate.cli.cell_scopes import SCOPES, command_name
+from quorate.cli.command_line import COMMANDS, build_parser, run
+from quorate.clients import wait_for_many
+
+pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
+
+Quorate = Callable[[str], Awaitable[tuple[int, list[Any], str]]]
+
+
+@pytest.fixture
+async def cells(tmp_path: Path) -> AsyncIterator[Cells]:
+    async with running_cells(tmp_path, "c2", has_tls=False) as running:
+        yield running
+
+
+@pytest.fixture
+def quorate(
+    cells: Cells, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> Quorate:
+    monkeypatch.setenv("QUORATE_NODES", cells.url("home"))
+    monkeypatch.setenv("QUORATE_KEY", ADMIN)
+
+    async def run_line(line: str) -> tuple[int, list[Any], str]:
+        monkeypatch.setenv("QUORATE_CELL", "")
+        code = await asyncio.to_thread(run, [*line.split(), "--json"])
+        printed = capsys.readouterr()
+        return code, [*map(json.loads, printed.out.splitlines())], printed.err
+
+    return run_line
+
+
+def commands_of(parser: argparse.ArgumentParser, *words: str) -> Iterator[str]:
+    parser.format_help()  # This declares the subcommands.
+    if parser.get_default("run"):
+        assert command_name(argparse.Namespace(prog=parser.get_default("prog"))) == " ".join(words)
+        yield " ".join(words)
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for word, child in action.choices.items():
+                if words or word in COMMANDS:
+                    yield from commands_of(child, *words, word)
+
+
+def test_every_command_declares_which_cells_it_covers() -> None:
+    assert {*commands_of(build_parser())} == {*SCOPES}, "update quorate/cli/cell_scopes.py"
+
+
+async def test_an_emergency_stop_covers_all_cells_or_fails(cells: Cells, quorate: Quorate) -> None:
+    await cells.tenant("red", "c2")
+    jobs = [
+        await cells.must("home", "POST", "/v1/jobs", {"name": "t", "queue": q})
+        for q in ("a", "red.a")
+    ]
+
+    async def reasons_after(line: str) -> list[str]:
+        assert (await quorate(line))[0] == 0
+        return [(await cells.must("home", "GET", f"/v1/jobs/{j['id']}"))["reason"] for j in jobs]
+
+    assert await reasons_after("queues pause *") == ["queue_paused"] * 2
+    assert await reasons_after("queues resume *") == ["no_worker"] * 2
+    assert await reasons_after("queues pause red.a") == ["no_worker", "queue_paused"]
+    await cells.nodes["c2"].stop()
+    code, _, complaint = await quorate("tasks pause t --retry-seconds 0")
+    assert code == 1 and "c2: " in complaint
+
+
+async def test_a_command_names_the_cells_that_it_leaves_out(
+    cells: Cells, quorate: Quorate, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    red = await cells.tenant("red", "c2")
+    for line in ("jobs cancel --name a.b", "stats", f"cluster backup {cells.folder}/home.tar"):
+        assert "only the cell home, and not c2" in (await quorate(line))[2]
+    assert (
+        "cell c2, and not home" in (await quorate(f"cluster status --nodes {cells.url('c2')}"))[2]
+    )
+    for line in ("jobs list --queue red.a", "stats --cell home", "cells list"):
+        assert "covers" not in (await quorate(line))[2]
+    monkeypatch.setenv("QUORATE_KEY", red)
+    assert "covers" not in (await quorate("jobs list"))[2]
+
+
+async def test_all_cells_share_the_input_but_never_an_output_file(
+    cells: Cells, quorate: Quorate, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = cells.folder / "all.tar"
+    for command in ("cluster backup", "backup take", "audit export", "debug bundle"):
+        code, _, complaint = await quorate(f"{command} {file} --cell all")
+        assert code == 2 and "--cell NAME" in complaint and not file.exists()
+    assert len((await quorate("access create ann --role viewer --cell all"))[1]) == 1
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"a long password")))
+    assert (await quorate("secrets set smtp --cell all"))[0] == 0
+    assert len((await quorate("secrets list --cell all"))[1]) == 2
+
+
+async def test_a_tenant_is_not_placed_away_from_what_starts_its_jobs(cells: Cells) -> None:
+    job = {"name": "t", "queue": "red.default"}
+    for path, body in (
+        ("/v1/schedules/nightly", {**job, "schedule": "0 0 29 2 *"}),
+        ("/v1/hooks/push", {"sender": "github", "secret": "x" * 8, "job": job}),
+        ("/v1/rules/paid", {"event": "paid", "job": {"name": "t", "on_failure": job}}),
+    ):
+        await cells.must("home", "PUT", path, body)
+        answer = await cells.call("home", "PUT", "/v1/placements/red", {"cell": "c2"})
+        assert answer.refusal == (409, "spans_cells") and Path(path).name in answer.json["detail"]
+        await cells.must("home", "DELETE", path)
+    await cells.must("home", "POST", "/v1/workers", {"tasks": ["t"], "queues": ["*"]})
+    await cells.tenant("red", "c2")
+
+
+async def test_the_client_divides_its_own_batches(
+    cells: Cells, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(wait_for_many, "LONG_POLLS_MAX", 0)
+    await cells.tenant("red", "c2")
+    async with Client(cells.url("home"), key=ADMIN) as client:
+        queues = ["red.a", "blue.a", "red.b", "a"] * 5
+        refused, *jobs = await asyncio.gather(
+            client.submit("t", queue="red.a", locks=["of-home"]),
+            *(client.submit("t", queue=queue) for queue in queues),
+            return_exceptions=True,
+        )
+        assert refused.code == "spans_cells"
+        assert [node.raft.state.totals.submitted for node in cells.nodes.values()] == [10, 10]
+        assert [job.id for job in jobs[::2]] == sorted(job.id for job in jobs[::2])
+        assert [(await client.jobs.cancel(job.id)).queue for job in jobs] == queues
+        waiter = wait_for_many.JobWaiter(client.jobs)
+        ended = await asyncio.gather(*(waiter.wait(job.id, 60) for job in jobs))
+        assert {job.status for job in ended} == {"cancelled"}
+
+
+async def test_jobs_that_a_restored_home_took_for_another_cell_are_reported_and_exported(
+    cells: Cells, quorate: Quorate
+) -> None:
+    backup = await cells.backup("home")
+    await cells.tenant("blue", "c2")
+    await cells.nodes["c2"].stop()
+    home = await cells.restore("home", backup)
+    await cells.must("home", "POST", "/v1/cells/confirm")
+    blue = await cells.key(tenant="blue")
+    for number in range(3):
+        await cells.must("home", "POST", "/v1/jobs", {"name": "t", "payload": number}, blue)
+    await cells.must("home", "PUT", "/v1/schedules/s", {"name": "t", "schedule": "0 0 29 2 *"}, blue)
+    await cells.nodes["c2"].start()
+    await until(lambda: "cells stranded" in str(home.services.cells.warnings()))
+    file = cells.folder / "stranded.ndjson"
+    code, _, complaint = await quorate(f"cells stranded --export {file} --nodes {cells.url('c2')}")
+    assert code == 0 and "blue.s is stranded" in complaint
+    assert sorted(json.loads(line)["payload"] for line in file.read_text().splitlines()) == [
+        0,
+        1,
+        2,
+    ]
+    assert (await quorate("submit t --queue blue.default --cell home"))[0] == 1
+    for line in ("jobs cancel --queue blue.default", "schedules delete blue.s"):
+        assert (await quorate(f"{line} --cell home"))[0] == 0
+    await until(lambda: not home.services.cells.stranded.tenants)
