@@ -188,9 +188,9 @@ class CellRuntime:
         """
         response = await handler(request)
         response.headers[OWN_CELL_HEADER] = self.name
-        if not PRINCIPAL.get().tenant and PRINCIPAL.get().id:
-            active = tables.cells(self._raft.state).active()
-            response.headers[ALL_CELLS_HEADER] = ",".join(row.name for row in active)
+        caller = PRINCIPAL.get()
+        active = tables.cells(self._raft.state).active() if caller.id and not caller.tenant else []
+        response.headers[ALL_CELLS_HEADER] = ",".join(row.name for row in active)
         return response
 
     async def _publish(self, handler: Handler, request: web.Request) -> web.StreamResponse:

@@ -11,7 +11,7 @@ import os
 import sys
 from argparse import Namespace
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -172,6 +172,7 @@ def _is_narrowed(args: Namespace) -> bool:
 
 async def _look_up(client: Client) -> _Cells:
     """Finds the cells. There are none for a tenant's key, or for a key that ends with `@cell`."""
+    from ..errors import AccessDenied
     from ..wire.cluster import OWN_CELL_HEADER
     from ..wire.cluster_identity import ALL_CELLS_HEADER
 
@@ -180,6 +181,9 @@ async def _look_up(client: Client) -> _Cells:
     client.transport.consistency = None
     headers = (await client.transport.request("GET", "/v1/access")).headers
     names = headers.get(ALL_CELLS_HEADER, "").split(",")
+    if OWN_CELL_HEADER in headers and ALL_CELLS_HEADER not in headers:  # An earlier release.
+        with suppress(AccessDenied):
+            names = await _all_names(client)
     return _Cells(headers.get(OWN_CELL_HEADER, ""), [*filter(None, names)])
 
 

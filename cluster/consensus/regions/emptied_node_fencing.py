@@ -10,6 +10,8 @@ therefore cannot stop the cluster that was started in its place.
 
 from __future__ import annotations
 
+import asyncio
+
 from msgspec.structs import replace
 
 from cluster.consensus.log.data_folder_lock_and_checks import REPLACED_FILE, DataFolder
@@ -58,7 +60,8 @@ class EmptiedNodeFencing:
                 peer=hello.node_id, node=config.node_id, folder=config.data_dir, file=REPLACED_FILE
             )
             self._folder.mark_replaced(reason)
-            self._core.fail(reason)
+            # A failure ends the process, so let the refusal reach the sender first.
+            asyncio.get_running_loop().call_soon(self._core.fail, reason)
         return True
 
     def _is_replaced_by(self, hello: Hello) -> bool:
