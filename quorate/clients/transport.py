@@ -430,10 +430,8 @@ class Transport:
         if isinstance(outcome, _Failure):
             self._switch_from(node, is_silent=not outcome.error.status)
         else:
-            self._addresses.answered(node)
-            self._has_responded = True
-            if node != self._compared_node and not path.startswith("/v1/cluster"):
-                self._compared_node = self._addresses.last_used = node
+            if node != self._compared_node or self._addresses.avoided:
+                self._note_answer(node, path)
             leader = outcome.headers.get(LEADER_HEADER)
             if leader != self._node:
                 is_routed = CELL_HEADER in outcome.headers  # Another cell has answered.
@@ -443,6 +441,12 @@ class Transport:
             if is_repeated:
                 return outcome._replace(is_repeated=True)
         return outcome
+
+    def _note_answer(self, node: str, path: str) -> None:
+        self._addresses.answered(node)
+        self._has_responded = True
+        if not path.startswith("/v1/cluster"):  # Nodes report their status without a comparison.
+            self._compared_node = self._addresses.last_used = node
 
     @property
     def node(self) -> str:

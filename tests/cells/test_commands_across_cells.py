@@ -155,7 +155,9 @@ async def test_jobs_that_a_restored_home_took_for_another_cell_are_reported_and_
     blue = await cells.key(tenant="blue")
     for number in range(3):
         await cells.must("home", "POST", "/v1/jobs", {"name": "t", "payload": number}, blue)
-    await cells.must("home", "PUT", "/v1/schedules/s", {"name": "t", "schedule": "0 0 29 2 *"}, blue)
+    await cells.must(
+        "home", "PUT", "/v1/schedules/s", {"name": "t", "schedule": "0 0 29 2 *"}, blue
+    )
     await cells.nodes["c2"].start()
     await until(lambda: "cells stranded" in str(home.services.cells.warnings()))
     file = cells.folder / "stranded.ndjson"

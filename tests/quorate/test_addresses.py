@@ -94,7 +94,7 @@ def test_what_an_answer_can_make_a_client_remember_is_bounded() -> None:
             addresses.record_failure(url, 0.0, is_silent=True)
             addresses.prove(member_id, url)
     assert len(addresses.nodes) == 1 + MEMBERS_MAX
-    assert len(addresses._avoided) == len(addresses._failed_at) == MEMBERS_MAX
+    assert len(addresses.avoided) == len(addresses._failed_at) == MEMBERS_MAX
 
 
 def test_a_load_balancer_is_used_as_long_as_it_answers() -> None:

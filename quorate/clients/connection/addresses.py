@@ -101,7 +101,7 @@ class NodeAddresses:
         self.nodes = list(configured)  # The usable URLs. Other code may append to this list.
         self._configured = frozenset(configured)
         self._member_urls: dict[str, str] = {}  # Member id -> base URL, as last reported.
-        self._avoided: dict[str, tuple[float, float]] = {}  # URL -> (end, length) of its backoff.
+        self.avoided: dict[str, tuple[float, float]] = {}  # URL -> (end, length) of its backoff.
         self._failed_at: dict[str, float] = {}
         self.prefers_members = False  # Set when a configured address led to another cell.
         self._generation = 0  # The highest that a node has reported. Each failover raises it.
@@ -222,9 +222,7 @@ class NodeAddresses:
         self._member_urls = member_urls
         self.nodes[:] = [node for node in self.nodes if node not in removed_urls]
         known_urls = {*self.nodes, *member_urls.values()}
-        self._avoided = {
-            url: backoff for url, backoff in self._avoided.items() if url in known_urls
-        }
+        self.avoided = {url: backoff for url, backoff in self.avoided.items() if url in known_urls}
         self._failed_at = {url: at for url, at in self._failed_at.items() if url in known_urls}
 
     @_synchronized
@@ -266,9 +264,9 @@ class NodeAddresses:
         return is_known and not self._is_avoided(leader, now)
 
     def answered(self, node: str) -> None:
-        if node in self._avoided:
+        if node in self.avoided:
             with self._lock():
-                self._avoided.pop(node, None)
+                self.avoided.pop(node, None)
 
     @_synchronized
     def record_failure(self, node: str, now: float, *, is_silent: bool) -> None:
@@ -276,10 +274,10 @@ class NodeAddresses:
         self._failed_at[node] = now
         self._expire_foreign(now)
         self._expire_generation(now)
-        until, previous_backoff = self._avoided.get(node, (0.0, AVOID_SECONDS / 2))
+        until, previous_backoff = self.avoided.get(node, (0.0, AVOID_SECONDS / 2))
         if is_silent and now >= until:  # many requests may have failed together
             backoff_seconds = min(2 * previous_backoff, AVOID_MAX_SECONDS)
-            self._avoided[node] = (now + backoff_seconds, backoff_seconds)
+            self.avoided[node] = (now + backoff_seconds, backoff_seconds)
 
     @_synchronized
     def in_turn(self, now: float, nodes: Iterable[str] = ()) -> list[str]:
@@ -300,7 +298,7 @@ class NodeAddresses:
         return random.choice(healthy) if healthy else self.in_turn(now)[0]
 
     def _is_avoided(self, node: str, now: float) -> bool:
-        until, _ = self._avoided.get(node, (0.0, 0.0))
+        until, _ = self.avoided.get(node, (0.0, 0.0))
         return now < until
 
 
