@@ -12,7 +12,7 @@ from unittest.mock import patch
 
 from cluster.machine.jobs import description_and_metadata
 from cluster.machine.jobs.storage import cold_fields
-from cluster.state_memory import spilling
+from cluster.state_memory import spilled_values, spilling
 
 BUDGETS = (400, 1 << 30, 4_000)  # bytes; each start of a node takes the next one
 
@@ -27,9 +27,8 @@ def different_budgets() -> Iterator[None]:
 
     with (
         patch.object(spilling.Spiller, "set_budget", set_next),
-        patch.multiple(
-            spilling, VALUE_BYTES_MIN=1, TEXT_CHARACTERS_MIN=1, GARBAGE_BYTES_MIN=1 << 60
-        ),
+        patch.multiple(spilled_values, VALUE_BYTES_MIN=1, TEXT_CHARACTERS_MIN=1),
+        patch.multiple(spilling, VALUE_BYTES_MIN=1, GARBAGE_BYTES_MIN=1 << 60),
         patch.object(description_and_metadata, "GROUP_BYTES_MIN", 1),
         patch.object(cold_fields, "BLOCK_BYTES_PER_JOB_MIN", 0),
     ):

@@ -11,11 +11,11 @@ from itertools import chain, repeat
 from cluster.machine.base.cold_values import ColdField
 from cluster.machine.broker_records import BrokerRecords
 from cluster.machine.durable.unconsumed_event_backlogs import Backlogs
+from cluster.machine.jobs.dead_letters import LetterPlace
 from cluster.machine.jobs.description_and_metadata import NOTES_PER_GROUP
 from cluster.machine.jobs.keys.key_table import Page
 from cluster.machine.jobs.storage.cold_fields import (
     fields_of_job,
-    fields_of_row,
     ids_at,
     ids_between,
 )
@@ -62,9 +62,8 @@ def all_fields(state: State) -> Iterator[ColdField]:
 def _of_jobs(tables: Tables, job_ids: Iterable[int]) -> Iterator[ColdField]:
     with_notes: list[int] = []
     for job_id in job_ids:
-        letter = tables.dead.get(job_id)
-        if letter is not None:
-            yield from (*fields_of_row(letter.job), (letter, "log"), (letter, "error_message"))
+        if job_id in tables.dead:
+            yield LetterPlace(tables.dead, job_id), "letter"
         # A block keeps the id of its first job, even if that job is a dead letter by now.
         yield from fields_of_job(tables.jobs, job_id) or (None,)
         if notes := tables.job_notes.by_job:

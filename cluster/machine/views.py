@@ -294,9 +294,9 @@ def dead_jobs(state: State, job_filter: JobFilter, before_id: int, limit: int) -
     views = []
     maximum = before_id or None
     for job_id in state.tables.dead.irange(maximum=maximum, inclusive=(True, False), reverse=True):
-        dead = state.tables.dead[job_id]
-        if job_filter.matches(lifecycle.FAILED, dead.job.spec_row.spec):
-            views.append(_dead_view(dead))
+        dead = state.tables.dead.listed(job_id)
+        if dead is not None and job_filter.matches(lifecycle.FAILED, dead.spec_row.spec):
+            views.append(_dead_view(dead.load()))
             if len(views) >= limit:
                 break
     return views
@@ -304,8 +304,8 @@ def dead_jobs(state: State, job_filter: JobFilter, before_id: int, limit: int) -
 
 def dead_with_keys_and_dates(state: State, ids: Iterable[int], wanted: KeysAndDates) -> list[int]:
     """Return those of these dead letters that match."""
-    dead = state.tables.dead
-    return [i for i in ids if has_keys_and_dates(state, wanted, dead[i].job, dead[i].finished_ms)]
+    letters = map(state.tables.dead.__getitem__, ids)
+    return [e.job.id for e in letters if has_keys_and_dates(state, wanted, e.job, e.finished_ms)]
 
 
 def dead_cache_key(state: State) -> tuple[int, ...]:

@@ -1,5 +1,5 @@
 """Keeps the cold values of the state on disk instead of in memory: payloads, past attempts with
-their logs, step results, event bodies and undo pages.
+their logs, dead letters, step results, event bodies and undo pages.
 
 The state machine stores each value as it appears in the log. The spiller later writes the value to
 a scratch file and puts a handle with the same content into its field. The state machine and
@@ -21,85 +21,35 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from msgspec import Raw, Struct, msgpack
+from msgspec import Struct
 from msgspec.structs import force_setattr, replace
 
 from cluster.machine.base.cold_values import ColdField, WarmRows
 from cluster.machine.cold_fields import all_fields, take_warm_fields
 from cluster.machine.durable.step_journal import Record
-from cluster.machine.jobs.storage.rows import shared_number
-from cluster.machine.shared_value_types import Attempt, text_length
+from cluster.machine.jobs.dead_letters import DeadJob, LetterPlace, dead_letter_bytes
+from cluster.machine.shared_value_types import text_length
 from cluster.machine.state import State
-from cluster.utils.fast_zlib import compress, decompress
-from cluster.utils.scratch_files import ScratchFiles, SpilledBytes, hide_from_collector
+from cluster.state_memory.spilled_values import (
+    VALUE_BYTES_MIN,
+    SpilledAttempts,
+    SpilledLetter,
+    SpilledObject,
+    SpilledText,
+    pack,
+    pack_letter,
+)
+from cluster.utils.scratch_files import ScratchFiles, SpilledBytes
 
 log = logging.getLogger("quorate.spilling")
 
 RESIDENT_BYTES = 16 << 20  # The memory budget, unless the node sets one.
-VALUE_BYTES_MIN = 128  # A shorter value takes little more memory than its handle.
-TEXT_CHARACTERS_MIN = 256
 UNWRITTEN_BYTES_MAX = 1 << 30  # Memory limit while a snapshot is loaded and disk writes fail.
 GARBAGE_BYTES_MIN = 16 << 20  # Files are compacted only above this much garbage.
 FIELDS_PER_BATCH = 2_000
 BYTES_PER_BATCH = 2 << 20
+LETTER_WORK_BYTES = 8 << 10  # Packing an empty dead letter takes as long as writing this much.
 CHECK_SECONDS = 10.0  # between checks for garbage, and between attempts to write to a full disk
-
-_decode_attempts: Callable[[Raw], list[Attempt]] = msgpack.Decoder(list[Attempt]).decode
-
-
-class _SpilledObject:
-    """A value that is in a scratch file as compressed MessagePack. Tracebacks repeat themselves."""
-
-    __slots__ = ("_length", "stored")
-
-    def __init__(self, stored: SpilledBytes, length: int) -> None:
-        self.stored, self._length = stored, shared_number(length)
-        hide_from_collector(self)
-
-    def __len__(self) -> int:
-        return self._length
-
-    def read_for_encoding(self) -> Raw:
-        return Raw(decompress(bytes(self.stored)))
-
-
-class SpilledText(_SpilledObject):
-    __slots__ = ()
-
-    def __str__(self) -> str:
-        return msgpack.decode(self.read_for_encoding(), type=str)
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, str | SpilledText) and str(self) == str(other)
-
-    def __hash__(self) -> int:
-        return hash(str(self))
-
-
-class SpilledAttempts(_SpilledObject, Sequence[Attempt]):
-    """All past attempts of a job. They are spilled together, because an attempt takes 300 bytes of
-    memory even without its texts. Each access to an item reads them all."""
-
-    __slots__ = ("text_length",)
-
-    def __init__(self, stored: SpilledBytes, attempts: list[Attempt]) -> None:
-        super().__init__(stored, len(attempts))
-        self.text_length = shared_number(text_length(attempts))
-
-    def __iter__(self) -> Iterator[Attempt]:
-        yield from _decode_attempts(self.read_for_encoding())
-
-    def __reversed__(self) -> Iterator[Attempt]:
-        return reversed(_decode_attempts(self.read_for_encoding()))
-
-    def __getitem__(self, index: Any) -> Any:
-        return [*self][index]
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, list | SpilledAttempts) and [*self] == [*other]
-
-    def __hash__(self) -> int:
-        return hash((*self,))
 
 
 def in_memory(value: Any) -> Any:
@@ -127,14 +77,23 @@ def _data_to_write(value: object) -> bytes | SpilledBytes | None:
     """Return what a scratch file should hold for this value, or None if it stays where it is."""
     if isinstance(value, bytes):
         return value if len(value) >= VALUE_BYTES_MIN else None
-    if isinstance(value, list) or (isinstance(value, str) and len(value) >= TEXT_CHARACTERS_MIN):
-        return compress(msgpack.encode(value), 1)
-    return None
+    if isinstance(value, DeadJob):
+        return pack_letter(value)
+    return pack(value) if isinstance(value, list) else None
+
+
+def _work_bytes(value: Any) -> int:
+    """Return a measure of the work of writing this value."""
+    if isinstance(value, DeadJob):
+        return LETTER_WORK_BYTES + dead_letter_bytes([value])
+    if isinstance(value, SpilledObject):
+        return len(value.stored)
+    return text_length(value) if isinstance(value, list) else len(value)
 
 
 def _data_to_move(value: object) -> bytes | SpilledBytes | None:
     """Like `_data_to_write`, but selects the values in files that are mostly garbage."""
-    stored = value.stored if isinstance(value, _SpilledObject) else value
+    stored = value.stored if isinstance(value, SpilledObject) else value
     return stored if isinstance(stored, SpilledBytes) and stored.is_in_sparse_file else None
 
 
@@ -156,7 +115,7 @@ class _Batch:
             if (data := select(value)) is not None:
                 self._spills.append((*field, value))
                 data_by_value[id(value)] = data
-                size += text_length(value) if isinstance(value, list) else len(value)
+                size += _work_bytes(value)
                 if size >= BYTES_PER_BATCH:
                     break
         # A reader wants one field of many rows, so those values go next to each other.
@@ -170,17 +129,17 @@ class _Batch:
     def swap_in(self, written: list[SpilledBytes]) -> None:
         """Put the handles into their fields, except where the state machine has stored another
         value meanwhile. Even a frozen row may take a handle, because its content stays the same."""
-        handles = dict(zip(self._value_ids, written, strict=True))
+        handles = dict(zip(self._value_ids, zip(written, self.data, strict=True), strict=True))
         for row, name, value in self._spills:
-            stored = handles[id(value)]
+            stored, data = handles[id(value)]
             if getattr(row, name) is not value:
                 continue
-            if isinstance(value, _SpilledObject):
+            if isinstance(value, SpilledObject):
                 value.stored = stored
-            elif isinstance(value, str):
-                force_setattr(row, name, SpilledText(stored, len(value)))
+            elif isinstance(row, LetterPlace):
+                row.table[row.job_id] = SpilledLetter(stored, value, bytes(data))
             elif isinstance(value, list):
-                force_setattr(row, name, SpilledAttempts(stored, value))
+                force_setattr(row, name, SpilledAttempts(stored, len(value), text_length(value)))
             else:
                 force_setattr(row, name, stored)
         # A thread may still hold these lists, and their values would count as live disk space.

@@ -21,7 +21,7 @@ from msgspec.structs import astuple
 
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.tables import JobEntry
-from cluster.state_memory.spilling import SpilledAttempts, SpilledText
+from cluster.state_memory.spilled_values import SpilledAttempts, SpilledText
 from cluster.utils.dict_cursor import DictCursor, positions_of
 from cluster.utils.scratch_files import SpilledBytes
 

@@ -277,8 +277,8 @@ class DeadLetterCondition:
         mark = views.dead_cache_key(state)
         if mark == self._mark or (not self._holds and state.totals.failed < self._failures_needed):
             return self._holds
-        dead = state.tables.dead.values()
-        count = sum(letter.job.spec_row.spec.name == self.about.name for letter in dead)
+        dead = state.tables.dead.all_listed()
+        count = sum(letter.spec_row.spec.name == self.about.name for letter in dead)
         self._mark, self._holds = mark, count > self._limit
         self._failures_needed = state.totals.failed + self._limit - count + 1
         return self._holds

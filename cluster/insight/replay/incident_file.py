@@ -376,4 +376,4 @@ def _waits_ms(state: State) -> Counter[str]:
 
 
 def _dead_letter_counts(state: State) -> Counter[str]:
-    return Counter(letter.job.spec_row.spec.name for letter in state.tables.dead.values())
+    return Counter(letter.spec_row.spec.name for letter in state.tables.dead.all_listed())

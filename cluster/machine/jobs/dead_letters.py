@@ -6,10 +6,10 @@ A dead letter keeps its id and side data. A job is never both live and a dead le
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from functools import lru_cache
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import cache, lru_cache
 from itertools import islice
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Protocol
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -84,6 +84,37 @@ class DeadJob(Struct, gc=False):
     error_message: ColdText
     log: ColdText = ""
 
+    @property
+    def spec_row(self) -> SpecRow:
+        return self.job.spec_row
+
+    def load(self) -> DeadJob:
+        return self
+
+
+class ColdLetter(Protocol):
+    """A dead letter that may be on disk, with the fields that stay in memory for listings."""
+
+    finished_ms: int
+    error_type: str
+
+    @property
+    def spec_row(self) -> SpecRow: ...
+    @property
+    def error_message(self) -> ColdText: ...
+    def load(self) -> DeadJob: ...
+
+
+class LetterPlace(Struct):
+    """Presents one entry of the table as a cold field."""
+
+    table: DeadLetters
+    job_id: int
+
+    @property
+    def letter(self) -> ColdLetter | None:
+        return self.table.listed(self.job_id)
+
 
 class DeadColumns(Struct, array_like=True, gc=False):
     """A group of dead letters in a snapshot. It includes their specs, because the table of specs
@@ -127,7 +158,8 @@ class PurgeDead(Struct, array_like=True, frozen=True, gc=False, tag=8):
 
 
 class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
-    """The table of dead letters, sorted by job id."""
+    """The table of dead letters, sorted by job id. It stores `ColdLetter`s, and a lookup
+    returns a `DeadJob` that must not be changed in place."""
 
     section = "dead"
     record = DeadColumns
@@ -139,16 +171,30 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
         self.changes = 0  # counted by this replica alone, to invalidate its caches
         self.warm = WarmRows()  # shared with `Tables`
 
+    def __getitem__(self, job_id: int) -> DeadJob:
+        letter: ColdLetter = dict.__getitem__(self, job_id)
+        return letter.load()
+
+    def get(self, job_id: int) -> DeadJob | None:
+        return self[job_id] if job_id in self else None  # noqa: SIM401
+
+    def listed(self, job_id: int) -> ColdLetter | None:
+        """Return a dead letter without reading from disk."""
+        return dict.get(self, job_id)
+
+    def all_listed(self) -> Iterable[ColdLetter]:
+        return dict.values(self)
+
     def add(self, letter: DeadJob) -> None:
         self.changes += 1
         self[letter.job.id] = letter
         self.warm.jobs.add(letter.job.id)
-        self._queue(letter)
+        self.by_queue.setdefault(letter.job.spec_row.spec.queue, {})[letter.job.id] = None
+        self._index(letter)
 
-    def _queue(self, letter: DeadJob) -> None:
+    def _index(self, letter: DeadJob) -> None:
         job = letter.job
         letter.error_type = _shared_name(letter.error_type)
-        self.by_queue.setdefault(job.spec_row.spec.queue, {})[job.id] = None
         if job.extra is not None and job.extra.unique_key:
             known = self._by_key.setdefault(job.extra.unique_key, job.id)
             if isinstance(known, set):
@@ -166,8 +212,9 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
 
     def drop(self, job_id: int) -> DeadJob | None:
         """Remove and return a dead letter, or return None if there is none with this id."""
-        letter: DeadJob | None = self.pop(job_id, None)
+        letter = self.get(job_id)
         if letter is not None:
+            del self[job_id]
             self.changes += 1
             name = letter.job.spec_row.spec.queue
             queue = self.by_queue[name]
@@ -196,19 +243,21 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
         return iter(self.records_in_parts())
 
     def load(self, columns: DeadColumns) -> None:
-        self.update(zip(columns.jobs.ids, decode_dead_letters(columns), strict=True))
+        for job_id, letter in zip(columns.jobs.ids, decode_dead_letters(columns), strict=True):
+            self[job_id] = letter
+            self._index(letter)
         self.warm.jobs.update(columns.jobs.ids)
 
     def loaded(self) -> None:
-        """Rebuild the indexes after loading a snapshot, in order of failure instead of by id."""
-        for letter in sorted(self.values(), key=lambda letter: letter.finished_ms):
-            self._queue(letter)
+        """Rebuild the queues after loading a snapshot, in order of failure instead of by id."""
+        for job_id, letter in sorted(dict.items(self), key=lambda item: item[1].finished_ms):
+            self.by_queue.setdefault(letter.spec_row.spec.queue, {})[job_id] = None
 
     def set_back(self, shift: ClockCorrection) -> None:
         self.changes += 1
-        for job_id, letter in self.items():
+        for job_id, letter in dict.items(self):
             if letter.finished_ms > shift.to_ms:
-                self[job_id] = set_letter_back(letter, shift)
+                self[job_id] = set_letter_back(letter.load(), shift)
                 self.warm.jobs.add(job_id)
 
     def check(self) -> None:
@@ -318,8 +367,12 @@ def retry_jobs(state: State, command: RetryJobs, effects: Effects) -> Yielding[R
 def _replay_chunks(state: State, job_ids: list[int]) -> Iterator[list[int]]:
     """Yield the ids in parts. Each part's tracebacks are read into one page of the undo log."""
 
+    @cache
+    def size(job_id: int) -> int:
+        return dead_letter_bytes(state.tables.undo_log.letters(state, [job_id]))
+
     def weight(ids: list[int]) -> int:
-        return dead_letter_bytes(state.tables.undo_log.letters(state, ids))
+        return sum(map(size, ids))
 
     for start in range(0, len(job_ids), LETTERS_PER_YIELD):
         chunk = job_ids[start : start + LETTERS_PER_YIELD]
@@ -518,8 +571,10 @@ def scan_dead_letters(
     matches: dict[int, tuple[SpecRow, bool]] = {}
     for ids in _id_chunks(state, job_filter, before_id):
         dead, found = state.tables.dead, list[Failure]()
-        for letter in filter(None, map(dead.get, ids)):
-            spec_row = letter.job.spec_row
+        for job_id in ids:
+            if (letter := dead.listed(job_id)) is None:
+                continue
+            spec_row = letter.spec_row
             cached = matches.get(id(spec_row))
             if cached is None:
                 if len(matches) >= CACHED_SPECS_MAX:
@@ -528,7 +583,7 @@ def scan_dead_letters(
             if cached[1]:
                 found.append(
                     Failure(
-                        letter.job.id, spec_row.spec, letter.error_type,
+                        job_id, spec_row.spec, letter.error_type,
                         str(letter.error_message), letter.finished_ms,
                     )
                 )  # fmt: skip

@@ -97,7 +97,7 @@ def job_columns(jobs: Sequence[Job], specs: list[int], is_unordered: bool = Fals
         _column([job.started_ms for job in jobs]),
         _column([0 if job.timer is None else job.timer.due_ms for job in jobs]),
         extra_at,
-        [_extra_row(extra) for at in extra_at if (extra := jobs[at].extra) is not None],
+        [extra_row(extra) for at in extra_at if (extra := jobs[at].extra) is not None],
         is_unordered,
     )
 
@@ -125,7 +125,7 @@ def _column(values: list[int]) -> Column:
     return first if values.count(first) == len(values) else values
 
 
-def _extra_row(extra: JobExtra) -> Any:
+def extra_row(extra: JobExtra) -> Any:
     timing = extra.timing
     fields = (
         extra.unique_key, extra.unique_ttl_ms, timing.schedule_id, timing.nominal_ms,
