@@ -250,12 +250,12 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
 
     def loaded(self) -> None:
         """Rebuild the queues after loading a snapshot, in order of failure instead of by id."""
-        for job_id, letter in sorted(dict.items(self), key=lambda item: item[1].finished_ms):
+        for job_id, letter in sorted(dict[int, ColdLetter].items(self), key=lambda item: item[1].finished_ms):
             self.by_queue.setdefault(letter.spec_row.spec.queue, {})[job_id] = None
 
     def set_back(self, shift: ClockCorrection) -> None:
         self.changes += 1
-        for job_id, letter in dict.items(self):
+        for job_id, letter in dict[int, ColdLetter].items(self):
             if letter.finished_ms > shift.to_ms:
                 self[job_id] = set_letter_back(letter.load(), shift)
                 self.warm.jobs.add(job_id)
