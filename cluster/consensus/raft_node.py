@@ -648,10 +648,10 @@ class Consensus:
             return
 
         def resume(_: object) -> None:
-            core.applier.is_paused = False
+            core.applier.resume()
             self.wake()
 
-        core.applier.is_paused = True
+        core.applier.pause()
         until.add_done_callback(resume)
 
     def _on_network_event(self) -> None:

@@ -166,6 +166,7 @@ class RaftCore:
             counters,
             self.space,
             self.member_tracker,
+            self.applier,
         )
         self.membership = MembershipChanger(
             dependencies, self.proposals, self.replicator, self._may_change

@@ -211,10 +211,10 @@ def _dead_view(dead: DeadJob) -> JobView:
 
 def job(state: State, job_id: int) -> JobView | None:
     """Return the view of a live job or dead letter, or None for any other id."""
-    row, dead = state.tables.jobs.get(job_id), state.tables.dead.get(job_id)
-    if row is None and dead is None:
+    row, dead = state.tables.jobs.get(job_id), state.tables.dead
+    if row is None and job_id not in dead:
         return None
-    view = _live_view(row) if row is not None else _dead_view(dead)
+    view = _live_view(row) if row is not None else _dead_view(dead[job_id])
     add_gate_facts(state, [view])
     return _with_locks(state, view)
 
@@ -277,10 +277,10 @@ def views_by_id(
     match."""
     views: dict[int, JobView | None] = {}
     for job_id in ids:
-        row, dead = state.tables.jobs.get(job_id), state.tables.dead.get(job_id)
-        if row is None and dead is None:
+        row, dead = state.tables.jobs.get(job_id), state.tables.dead
+        if row is None and job_id not in dead:
             continue
-        view = _live_view(row) if row is not None else _dead_view(dead)
+        view = _live_view(row) if row is not None else _dead_view(dead[job_id])
         view.notes = state.tables.job_notes.of(job_id)
         fits = job_filter.keys_and_dates is None or job_filter.matches_keys_and_dates(
             view, state.tables.job_keys.of(job_id)

@@ -47,6 +47,7 @@ class Applier:
         self._counters = counters
         self._guards = guards
         self.is_paused = False  # No further entry begins.
+        self.backlog_end = 0  # The commit index after the latest pause, until that is applied.
         self._in_slices = guards.on("apply_slice")
         self._in_progress: tuple[int, ApplyGenerator] | None = (
             None  # the entry that is being applied
@@ -56,6 +57,18 @@ class Applier:
     def is_mid_entry(self) -> bool:
         """True while an entry is partly applied."""
         return self._in_progress is not None
+
+    def pause(self) -> None:
+        self.is_paused, self.backlog_end = True, self._engine.commit_index
+
+    def resume(self) -> None:
+        self.is_paused, self.backlog_end = False, self._engine.commit_index
+
+    def is_behind(self) -> bool:
+        """Return whether applying is paused, or has not caught up since."""
+        if not self.is_paused and self._engine.applied_index >= self.backlog_end:
+            self.backlog_end = 0
+        return bool(self.backlog_end)
 
     def close(self) -> None:
         """Abandon a partly applied entry, because the node stops or a snapshot has superseded

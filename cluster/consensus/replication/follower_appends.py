@@ -34,6 +34,7 @@ from cluster.consensus.pysyncobj_safety_guards import (
     entries_are_valid,
     plan_append,
 )
+from cluster.consensus.replication.applier import Applier
 
 from .election import Election
 from .replies_awaiting_fsync import SendQueue
@@ -53,6 +54,7 @@ class AppendHandler:
     counters: RaftCounters
     space: DiskSpace
     member_tracker: MemberTracker
+    applier: Applier
     leader_commit: int = 0  # The highest commit index that this term's leader reported.
     leader_commit_term: int = 0
     matched_index: int = 0  # The log matches this term's leader up to this index.
@@ -64,7 +66,7 @@ class AppendHandler:
         self._keeps_matching = self.guards.on("a2_keep_matching")
         self._backs_up_by_term = self.guards.on("c7_whole_term")
 
-    def on_append(self, peer: str, message: Append, blob: BytesLike) -> None:
+    def on_append(self, peer: str, message: Append, blob: BytesLike) -> None:  # noqa: PLR0912
         if self.member_tracker.is_other_incarnation(message.incarnation):
             self.counters.dropped["append_of_other_life"] += 1
             return
@@ -95,6 +97,9 @@ class AppendHandler:
         if plan.reset_to is not None:
             reply = AppendReply(message.term, message.seq, plan.reset_to, True, False)
             self.send_queue.send_when_durable(peer, reply)
+        elif self.applier.backlog_end and self.applier.is_behind():
+            # Acknowledging less closes the leader's window, so the backlog cannot fill this node.
+            self._answer_heartbeat(peer, message, min(plan.matched, self.engine.applied_index))
         elif message.count:
             reply = AppendReply(message.term, message.seq, plan.matched + 1, False, True)
             self.send_queue.send_when_durable(peer, reply)

@@ -160,7 +160,8 @@ class Snapshotter:
         applied = core.engine.applied_index
         snapshot_index = self.newest.index if self.newest is not None else 1
         unapplied = core.journal.last_index - applied
-        return unapplied * APPLIED_RATIO_MIN <= applied - snapshot_index
+        ratio = 1 if core.applier.is_behind() else APPLIED_RATIO_MIN  # It may never catch up.
+        return unapplied * ratio <= applied - snapshot_index
 
     async def take(self) -> int:
         """Take a snapshot, after any running one, and return its index. Raises SnapshotError."""

@@ -37,6 +37,8 @@ MERGED_BYTES_MAX = 1 << 20  # uncompressed; checked after reading each chunk
 CHUNKS_PER_STEP = 64  # in one step: about a millisecond of work
 STRETCH_ROWS = 32_768  # the most jobs that a node must scan to answer one request from a peer
 SPAN_MS_MAX = 6 * 3_600_000
+# SQLite reads a whole blob to reach the column `jobs`, so a large chunk gets an upper bound.
+JOBS_SQL = f"CASE WHEN length(rows) < {SMALL_BYTES} THEN jobs ELSE last_id - first_id + 1 END"
 INDEX_MAX = (1 << 63) - 1
 
 
@@ -119,7 +121,7 @@ class ChunkMerger:
         window_sql = (
             "(SELECT last_index, finished_ms, sum(jobs) OVER before AS jobs,"
             " row_number() OVER before AS chunks, first_value(finished_ms) OVER before AS first_ms"
-            " FROM (SELECT last_index, finished_ms, jobs FROM chunk"
+            f" FROM (SELECT last_index, finished_ms, {JOBS_SQL} AS jobs FROM chunk"
             " WHERE last_index > ? AND last_index <= ? ORDER BY last_index LIMIT ?)"
             " WINDOW before AS (ORDER BY last_index ROWS UNBOUNDED PRECEDING))"
         )
@@ -144,9 +146,9 @@ class ChunkMerger:
         rows = self._reader.db.execute(
             "SELECT group_concat(first_id || ' ' || id || ' ' || jobs)"
             " FROM chunk INDEXED BY chunk_place"
-            " WHERE last_index > ? AND last_index <= ? AND jobs < ? AND length(rows) < ?"
+            " WHERE last_index > ? AND last_index <= ? AND length(rows) < ? AND jobs < ?"
             " GROUP BY band HAVING count(*) >= ?",
-            (after, last, SMALL_ROWS, SMALL_BYTES, merge_pass.group_min),
+            (after, last, SMALL_BYTES, SMALL_ROWS, merge_pass.group_min),
         ).fetchall()
         return [
             sorted(MergeCandidate(*map(int, each.split())) for each in group_text.split(","))

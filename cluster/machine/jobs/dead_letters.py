@@ -250,7 +250,9 @@ class DeadLetters(SortedDict):  # type: ignore[misc]  # which has no types
 
     def loaded(self) -> None:
         """Rebuild the queues after loading a snapshot, in order of failure instead of by id."""
-        for job_id, letter in sorted(dict[int, ColdLetter].items(self), key=lambda item: item[1].finished_ms):
+        for job_id, letter in sorted(
+            dict[int, ColdLetter].items(self), key=lambda item: item[1].finished_ms
+        ):
             self.by_queue.setdefault(letter.spec_row.spec.queue, {})[job_id] = None
 
     def set_back(self, shift: ClockCorrection) -> None:

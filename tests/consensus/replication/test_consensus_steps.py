@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from consensus_helpers import SMALL, ListMachine, TestNode, running
-from consensus_world import World
+from consensus_world import World, command
 
 from cluster.consensus import ProposalOutcome
 from cluster.consensus.replication import applier
@@ -72,6 +72,22 @@ def test_a_pause_lets_the_current_entry_end_and_holds_the_next_back(
         for _ in range(3 * STEPS):
             world.core.run()
         assert world.machine.entries == applied
+
+
+def test_a_paused_follower_acknowledges_only_what_it_has_applied(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    world = World(monkeypatch, tmp_path, term=1)
+    world.connect("b:1")
+    world.core.applier.pause()
+    entries = [command("x", index, 1) for index in range(2, 9)]
+    (reply,) = world.append("b:1", 1, (1, 0), *entries, commit=5)
+    assert (reply.next_index, world.journal.last_index) == (2, 8)
+    world.core.applier.resume()
+    for _ in entries:
+        world.run()
+    (reply,) = world.append("b:1", 1, (8, 1), commit=5, seq=2)
+    assert (reply.next_index, world.engine.applied_index) == (9, 5)
 
 
 def test_the_applier_yields_after_a_long_entry_before_it_starts_the_next(
