@@ -141,6 +141,7 @@ NOT_FILLED: dict[str, str] = {
     "schedule_links": "It has no limit of its own: a row belongs to a schedule.",
     "schedule_workflows": "It has no limit of its own: a row belongs to a schedule.",
     "schedule_runs": "A full index refuses nothing; see test_api_pipeline_isolation for shares.",
+    "schedule_ledgers": "A full ledger refuses nothing; see test_api_pipeline_isolation.",
     "schedule_omissions": "It has no limit of its own: a row belongs to a schedule.",
     "starts": "It has no limit of its own: a row belongs to a limit or to a breaker.",
     "workers": "It has no limit, and a row goes when its worker's lease ends.",

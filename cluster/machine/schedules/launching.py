@@ -44,7 +44,7 @@ def launch(
     changes: JobChanges = UNCHANGED,
     backfill: Backfill | None = None,
 ) -> int:
-    """Create the job or the workflow for an occurrence and return its id. If the workflow
+    """Create the job or the workflow for an occurrence and return its id. If the run
     cannot start, record the occurrence as skipped and return 0."""
     tables = state.tables
     ledger = tables.ledgers.by_id.get(row.id) or stored_ledger(state, row)
@@ -52,13 +52,17 @@ def launch(
     if backfill is not None or row.starts:
         start_ms, timezone = _start_and_zone(row, ledger, nominal_ms, kind, backfill)
     logical = LogicalTime(nominal_ms, start_ms, timezone, row.id)
-    if row.id not in tables.schedule_workflows.by_id:
-        run_id = _create_job(state, row, logical, changes, effects)
-    elif reason := _why_no_workflow(state, ledger, logical, kind):
+    is_workflow = row.id in tables.schedule_workflows.by_id
+    reason = _why_no_workflow(state, ledger, logical, kind) if is_workflow else ""
+    if ledger and ledger.keep and kind in PLANNED_KINDS and _cuts_other_run(row, ledger, logical):
+        reason = "replaced"
+    if reason:
         if backfill is not None:
             backfill.count_skip(nominal_ms, reason)
         record_event(state, row, effects, "skipped", nominal_ms=nominal_ms, reason=reason)
         return 0
+    if not is_workflow:
+        run_id = _create_job(state, row, logical, changes, effects)
     else:
         workflow = _create_workflow(state, row, logical)
         run_id = workflow.id
@@ -109,6 +113,19 @@ def _enter_run(state: State, ledger: Ledger, interval: Interval) -> None:
     for replaced in record_run(ledger, interval):
         retire_dead_letters(state, replaced.run_id)
     state.tables.ledgers.trim(state, ledger)
+
+
+def _cuts_other_run(row: ScheduleRow, ledger: Ledger, logical: LogicalTime) -> bool:
+    """Return whether a planned run would move a bound that another run relies on. That happens if a
+    changed timing repeats a date, while the next date or a backfill is already in line."""
+    at_ms = logical.nominal_ms
+    backfills = row.waiting.backfills.values() if row.waiting is not None else ()
+    return any(
+        old.nominal_ms > at_ms
+        or any(each.runs and old.nominal_ms in each.runs.starts for each in backfills)
+        for old in ledger.intervals[ledger.overlapped_by(Interval(at_ms, logical.start_ms, ""))]
+        if old.nominal_ms != at_ms and not old.is_range
+    )
 
 
 def _why_no_workflow(state: State, ledger: Ledger | None, logical: LogicalTime, kind: str) -> str:

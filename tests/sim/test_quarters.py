@@ -1,0 +1,51 @@
+"""Runs simulated quarters of a nightly pipeline, and checks that they find planted bugs."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from chaos.sim.quarters import run_quarter
+from cluster.actors.schedules.interval_planning import IntervalPlanner
+from cluster.machine.schedules import launching
+from cluster.machine.schedules.ledger import Ledger
+
+QUICK = (1, 2, 3)
+# For each bug: the attributes to replace, and the complaint that it must cause.
+BUGS: dict[str, tuple[list[tuple[Any, str, Any]], str]] = {
+    "superseded runs revive": (
+        [
+            (launching, "retire_dead_letters", lambda *_: None),
+            (Ledger, "is_superseded", lambda *_: False),
+        ],
+        "green with wrong rows",
+    ),
+    "a new cron ignores the last interval": (
+        [(IntervalPlanner, "_start", lambda self, _, at_ms: self._previous(at_ms))],
+        "the list has|has no reason",
+    ),
+    "the past is ignored": (
+        [(Ledger, "unfinished_before", lambda *_: None)],
+        "before the previous date",
+    ),
+}
+
+
+@pytest.mark.parametrize(
+    "seed", [n if n in QUICK else pytest.param(n, marks=pytest.mark.nightly) for n in range(200)]
+)
+async def test_a_green_date_holds_the_right_rows(seed: int) -> None:
+    counts = await run_quarter(seed)
+    assert counts["seen completed"] and counts["seen failed"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", BUGS)
+async def test_a_planted_bug_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    patches, complaint = BUGS[bug]
+    for each in patches:
+        monkeypatch.setattr(*each)
+    with pytest.raises(AssertionError, match=complaint):
+        for seed in range(3, 12):
+            await run_quarter(seed)
