@@ -268,7 +268,7 @@ class Example(NamedTuple):
 ATTEMPT = {"attempt": "{attempt}"}
 MOVE = {"job_id": "{job_id}", **ATTEMPT, "number": 1, "name": "step"}
 ALL = {"filter": {"tag": "all"}}
-LINKED = {"on_failure": JOB, "locks": ["l"], "keys": {"api": "x"}, "description": "d"}
+LINKED = {"on_failure": JOB, "locks": ["{name}"], "keys": {"api": "x"}, "description": "d"}
 DECLARED = {"queues": ["{queue}"], "tasks": {"{name}": {"on_failure": {**JOB, "payload": {}}}}}
 FLOW = {"name": "w", "steps": [{"id": "a", **JOB}]}
 FLOWS = (
@@ -404,6 +404,12 @@ def tenant_writes() -> list[str]:
     return [route for route in writes() if route not in NOT_SENT and is_for_tenants(route)]
 
 
+def writes_of(caller: Caller) -> list[str]:
+    """Returns the routes with which the caller can write a tenant's data. A name in the broker
+    always belongs to the tenant of the API key."""
+    return [each for each in tenant_writes() if not (caller.prefix and "/v1/broker/" in each)]
+
+
 def bodies(route: str) -> list[Any]:
     """The example and its variants, with their placeholders."""
     example, schema = EXAMPLES.get(route, Example()), body_schema(route)
@@ -426,7 +432,7 @@ async def prepared(route: str, owner: Caller, body: Any = None) -> Prepared:
 async def use_everything(caller: Caller) -> list[Prepared]:
     """Sends the example of each route that a tenant may use, and all variants."""
     done = []
-    for route in tenant_writes():
+    for route in writes_of(caller):
         for body in bodies(route):
             request = await prepared(route, caller, body)
             answer = await request.send(caller)

@@ -146,7 +146,8 @@ class Site:
         """Removes the workers if their API key has no tenant, because they would block a split."""
         if self.way in ("no tenant", "inside a job"):
             for worker in (await self.admin.must("GET", "/v1/workers?limit=500"))["items"]:
-                await self.admin.must("DELETE", f"/v1/workers/{worker['id']}")
+                answer = await self.admin.request("DELETE", f"/v1/workers/{worker['id']}")
+                assert answer.status < 300 or answer.status == 404  # A drained one may have left.
 
     async def split(self, tenant: str) -> Node:
         """Moves a tenant into a new cell, and returns that cell's node."""

@@ -21,8 +21,8 @@ from conformance_examples import (
     prepared,
     routes,
     succeeded,
-    tenant_writes,
     text_fields,
+    writes_of,
 )
 from conformance_site import ENCRYPTED, Caller, Site
 
@@ -68,7 +68,7 @@ async def say_everywhere(caller: Caller, only: str = "") -> tuple[dict[bytes, st
     """Sends a marker in each text field. Returns the accepted markers' places and the requests."""
     places: dict[bytes, str] = {}
     done = []
-    for route in tenant_writes():
+    for route in writes_of(caller):
         if only not in route:
             continue
         for field in text_fields(route, PLACEHOLDER):

@@ -223,7 +223,7 @@ async def share_faults(
 async def test_a_tenant_that_fills_a_table_takes_nothing_from_another(
     site: Site, section: str, filling: Filling, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if site.way == "no tenant" and section in ("keys", "undo_log"):
+    if site.way == "no tenant" and section in ("keys", "undo_log", "broker_records"):
         site.way = "one key"  # These rows belong to their author's tenant, so it needs one.
     require_none(await share_faults(site, section, filling, monkeypatch))
 
