@@ -50,6 +50,7 @@ from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
+from quorate.wire.parsing.encoded_attributes import caller_as_creator, creator_tags
 
 PART, PART_MS = JobSpec("send", "parts"), 2_000
 
@@ -195,7 +196,7 @@ def test_sequential_children_gain_nothing_from_more_slots(nights: Nights) -> Non
 
 def test_a_function_waits_for_what_it_calls(nights: Nights) -> None:
     def called(nights: Nights) -> None:
-        spec = JobSpec("send", "parts", tags=(f"{offspring.CALLER_TAG}{nights.run}",))
+        spec = JobSpec("send", "parts", tags=creator_tags(caller_as_creator(nights.run)))
         nights.tell(SubmitJobs([JobGroup(spec, [b"1"] * 240)]))
 
     nights.ran(called, then_ms=60_000)

@@ -12,8 +12,9 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
+from budget_checks import cheapest, overruns
 from budget_rig import PAYLOAD_BYTES, FrameCounter, Rig, readings, three_nodes
-from budget_table import COUNTS, MEMORY, STEPS, Budget, about
+from budget_table import COUNTS, MEMORY, STEPS, about
 from steps import Steps
 
 from bench.micro.__main__ import steps as micro_steps
@@ -38,20 +39,6 @@ from tests.stopped_clock import stopped_clock
 
 ROUND_JOBS = 1_000
 ROUNDS = 5
-
-
-def overruns(measured: dict[str, float], budgets: dict[str, Budget]) -> dict[str, str]:
-    """Returns a description of each measurement that exceeds its budget."""
-    return {
-        name: f"{value:,.1f}, budget {budget.limit:,.1f}, {budget.measured:,.1f} when it was set"
-        for name, budget in budgets.items()
-        if (value := measured[name]) > budget.limit
-    }
-
-
-def cheapest(rounds: list[dict[str, float]]) -> dict[str, float]:
-    """Returns the minimum of each count, because heartbeats and timers can only add to it."""
-    return {name: min(each.get(name, 0) for each in rounds) for name in rounds[0]}
 
 
 def counters(rig: Rig, frames: FrameCounter) -> dict[str, float]:

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
+from budget_checks import cheapest, overruns
 from budget_rig import FrameCounter, Rig, readings, three_nodes
 from budget_table import LONE, LONE_STEPS, SUBMISSION_STEPS
 from steps import Steps
-from test_budgets import cheapest, overruns
 
 from cluster.consensus.log import disk_writer_thread
 from quorate import Client

@@ -12,9 +12,9 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from budget_checks import overruns
 from budget_table import ONE_JOB_PER_CALL_STEPS
 from steps import Steps
-from test_budgets import overruns
 
 from cluster.consensus.log import disk_writer_thread
 from quorate import Client, Scheduler

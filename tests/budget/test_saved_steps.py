@@ -6,10 +6,10 @@ import asyncio
 from pathlib import Path
 
 import pytest
+from budget_checks import cheapest, overruns
 from budget_rig import FrameCounter, Rig, readings, three_nodes
 from budget_table import SAVED
 from msgspec import Raw
-from test_budgets import cheapest, overruns
 
 from quorate import Client
 from quorate.clients.job_request_builder import JobRequest

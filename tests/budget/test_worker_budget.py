@@ -12,9 +12,9 @@ from typing import Any
 
 import msgspec
 import pytest
+from budget_checks import overruns
 from budget_table import WORKER_STEPS
 from steps import Steps
-from test_budgets import overruns
 
 from quorate import Scheduler
 from quorate.executors import Tools, executors_for

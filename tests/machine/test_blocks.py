@@ -12,9 +12,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from machine_moves import batch_of
 from machine_replicas import Script, book, dump
+from machine_scripts import scripts
+from snapshot_records import record, records
 from test_golden_log import GOLDEN, LOGS, entries_of
-from test_properties import scripts
-from test_snapshot import record, records
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot, views

@@ -8,7 +8,7 @@ from typing import Any
 from hypothesis import given, settings
 from machine_moves import batch_of
 from machine_replicas import Script, book, dump
-from test_properties import EXAMPLES, hunt, scripts
+from machine_scripts import EXAMPLES, hunt, scripts
 
 from chaos.sim.fast_paths import contents, counting, low_thresholds, outcome
 from cluster.machine import commands as c

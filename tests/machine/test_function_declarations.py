@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from test_repeated_functions import Cluster
+from function_cluster import Cluster
 
 from cluster.machine import commands as c
 from cluster.machine.base.feature_levels import LEVEL_13

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from test_event_backlogs import DAY_MS, Cluster
+from event_cluster import DAY_MS, Cluster
 
 from cluster.machine import commands as c
 from cluster.machine import published_event_table

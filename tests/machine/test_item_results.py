@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 from machine_replicas import dump
+from machine_workflows import WORKER, raised, run, tell
 from msgspec import json
-from test_workflows import WORKER, raised, run, tell
 from workflow_model import plans
 
 from cluster.actors.storage.item_result_eviction import READ_MS, runs_to_evict

@@ -12,7 +12,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from machine_moves import batch_of
 from machine_replicas import Script, book, dump, facts, written
-from test_properties import scripts
+from machine_scripts import scripts
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import os
-
 import msgspec
-from hypothesis import HealthCheck, given, settings
+from hypothesis import given
 from hypothesis import strategies as st
-from machine_moves import KINDS
 from machine_replicas import (
     Script,
     book,
@@ -17,25 +14,12 @@ from machine_replicas import (
     live,
     replay,
 )
-from machine_values import NUMBER_MAX, Move
+from machine_scripts import hunt, scripts
 
 from cluster.history.job_rows_to_records import to_history_record
 from cluster.machine import invariants
 from cluster.machine.commands import Batch, decode_batch, encode_batch
 from cluster.machine.state import State
-from tests import nightly
-
-EXAMPLES = int(os.environ.get("MACHINE_EXAMPLES", nightly.size(60, 150)))
-hunt = settings(
-    max_examples=EXAMPLES,
-    deadline=None,
-    derandomize="MACHINE_EXAMPLES" not in os.environ,
-    suppress_health_check=[HealthCheck.too_slow, HealthCheck.function_scoped_fixture],
-)
-
-numbers = st.integers(0, NUMBER_MAX)
-moves = st.builds(Move, st.integers(0, len(KINDS) - 1), numbers, numbers, numbers, numbers)
-scripts = st.lists(st.tuples(numbers, st.lists(moves, max_size=4)), min_size=1, max_size=30)
 
 
 @hunt

@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from machine_moves import KINDS, batch_of
 from machine_replicas import Script, book, dump, goes_on_from_snapshots, replay
+from machine_scripts import hunt
 from machine_values import NUMBER_MAX, Move
-from test_properties import hunt
 
 from cluster.machine import commands as c
 from cluster.machine import invariants

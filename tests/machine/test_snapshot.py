@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import random
-import struct
 
 import msgspec
 import pytest
@@ -13,6 +12,7 @@ from hypothesis import strategies as st
 from machine_moves import KINDS, batch_of, pass_time
 from machine_replicas import book, dump, garbled
 from machine_values import NUMBER_MAX, Move
+from snapshot_records import LENGTH, record, records
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
@@ -32,7 +32,6 @@ from cluster.machine.snapshot import FORMAT, SECTIONS
 from cluster.machine.state import State
 from tests import nightly
 
-LENGTH = struct.Struct("<I")
 RARE = (
     *("_access",) * 4, *("_save",) * 3, "_alert", "_assign", "_breaker", "_control",
     "_put_calendar", "_register", "_submit", "send_event", "_cancel",
@@ -90,22 +89,6 @@ def busy() -> bytes:
         if len(fills) >= len(filled):
             data, filled = changed, fills
     raise AssertionError(f"no move in machine_moves.py fills {set(SECTIONS) - filled}")
-
-
-def records(data: bytes) -> list[tuple[str, bytes]]:
-    """Splits a snapshot into (section, record) pairs. Each record includes its length prefix."""
-    found, at = [], 0
-    while at < len(data):
-        (length,) = LENGTH.unpack_from(data, at)
-        record = data[at : at + LENGTH.size + length]
-        found.append((msgspec.msgpack.decode(record[LENGTH.size :])[0], record))
-        at += len(record)
-    return found
-
-
-def record(section: str, body: object) -> bytes:
-    encoded = msgspec.msgpack.encode((section, body))
-    return LENGTH.pack(len(encoded)) + encoded
 
 
 def test_the_busy_state_fills_every_section() -> None:

@@ -8,8 +8,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from machine_replicas import Script, live
+from machine_scripts import scripts
 from msgspec.structs import replace
-from test_properties import scripts
 
 from cluster.machine import commands as c
 from cluster.machine import snapshot, views

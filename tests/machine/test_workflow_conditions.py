@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 from machine_replicas import book, dump
-from test_workflows import raised, run, tell
+from machine_workflows import raised, run, tell
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot

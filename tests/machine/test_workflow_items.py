@@ -7,7 +7,7 @@ import random
 import msgspec
 import pytest
 from machine_replicas import dump
-from test_workflows import raised, tell
+from machine_workflows import raised, tell
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot

@@ -6,7 +6,7 @@ import random
 
 import pytest
 from machine_replicas import dump
-from test_workflows import raised, tell
+from machine_workflows import raised, tell
 from workflow_model import end_of, ends_of, plans, random_steps
 
 from cluster.machine import commands as c

@@ -6,8 +6,8 @@ import random
 
 import pytest
 from machine_replicas import dump
-from test_workflow_graph import move, plans_of
-from test_workflows import raised, tell
+from machine_workflows import raised, tell
+from random_graphs import move, plans_of
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot

@@ -4,7 +4,7 @@ including nodes that were restored from a snapshot."""
 from __future__ import annotations
 
 from machine_replicas import book, dump
-from test_workflows import tell
+from machine_workflows import tell
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import random
-from functools import partial
 
 import pytest
+from machine_workflows import WORKER, raised, run, tell
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
@@ -24,50 +24,6 @@ from cluster.machine.workflows.commands import (
     StepPlan,
     SubmitWorkflow,
 )
-from tests.machine_driver import apply_batch
-
-WORKER = WorkerSpec("w", 99, ("*",), ())
-ENDS = ("success", "failure", "ended")
-
-
-tell = partial(apply_batch, check=False)
-
-
-def raised() -> State:
-    state = State()
-    tell(state, c.RaiseLevel(HIGHEST_LEVEL), c.RegisterWorker(WORKER))
-    return state
-
-
-def random_plans(rng: random.Random) -> tuple[StepPlan, ...]:
-    plans = []
-    for place in range(rng.randint(1, 12)):
-        earlier = rng.sample(range(place), rng.randint(0, min(place, 3)))
-        edges = tuple(Edge(step, rng.choice(ENDS)) for step in earlier)  # type: ignore[arg-type]
-        items = b"[%b]" % b",".join(b"%d" % n for n in range(rng.randint(0, 4)))
-        is_group = rng.random() < 0.3
-        plans.append(
-            StepPlan(
-                f"s{place}", JobSpec(f"s{place}", max_retries=0),
-                (b"", b"") if is_group else (b"1",), (MAP_ITEM_REF,) if is_group else (),
-                edges, rng.randint(0, len(edges)), items=items if is_group else b"",
-                max_parallel=rng.randint(0, 3),
-            )
-        )  # fmt: skip
-    return tuple(plans)
-
-
-def run(state: State, fails: set[str], rng: random.Random) -> None:
-    """Ends jobs in random order until none is left."""
-    while live := list(state.tables.jobs):
-        job_id = rng.choice(live)
-        tell(state, c.AssignJobs(1, [job_id]))
-        job = state.tables.jobs[job_id]
-        if job.spec_row.spec.name in fails:
-            failure = c.JobFailure(job_id, job.attempt, "E", "broken", 0)
-            tell(state, c.FailJobs(1, [failure]))
-        else:
-            tell(state, c.CompleteJobs(1, [job_id], [job.attempt], [b"1"]))
 
 
 def test_thousands_of_items_are_created_a_few_blocks_at_a_time() -> None:

@@ -6,7 +6,7 @@ import codecs
 from pathlib import Path
 
 import pytest
-from test_cli import Ended, run
+from cli_runner import Ended, run
 
 from quorate import Client
 from quorate.cli.calendar_files import CalendarOptions, CalendarRefused, read_calendar

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from datetime import date, datetime, timedelta
 
 import pytest
-from test_cli import typed
+from cli_runner import typed
 
 from quorate import Client, Conflict, NotFound, ValidationError
 from quorate.testing import local_node

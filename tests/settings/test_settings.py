@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from settings_helpers import SECRET, load, refusal
 
 from cluster.settings import HIDDEN, Settings, SettingsError, is_loopback, parse_address
 from cluster.settings.file_env_and_flags import CONFIG_VARIABLE, env_var_of, is_secret
@@ -18,19 +19,6 @@ KEY_FILES = ("http_tls_ca", "access_key_file", "access_recovery_key_file")
 HTTP_TLS = ("http_tls_cert", "http_tls_key")
 TLS_KEYS = ("raft_tls_ca", "raft_tls_cert", "raft_tls_key")
 TLS_FLAGS = [part for key in TLS_KEYS for part in ("--" + key.replace("_", "-"), f"{key}.pem")]
-SECRET = "a long enough shared secret"
-
-
-def load(*argv: str, **environ: str) -> Settings:
-    return Settings.load(argv, environ)
-
-
-def refusal(*argv: str, **environ: str) -> str:
-    with pytest.raises(SettingsError) as caught:
-        load(*argv, **environ)
-    line = str(caught.value)
-    assert "\n" not in line
-    return line
 
 
 def toml(tmp_path: Path, text: str) -> str:

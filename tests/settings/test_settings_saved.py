@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from test_settings import SECRET, load, refusal
+from settings_helpers import SECRET, load, refusal
 
 from cluster.actors.payloads.encryption_at_rest import TenantKeys
 from cluster.settings import Settings

@@ -8,7 +8,7 @@ from collections import Counter, defaultdict
 
 import pytest
 from actor_rig import FakeSink, Rig, virtual
-from test_dispatched_limits import WORKER, complete, submit
+from dispatch_rig import WORKER, complete, submit
 
 from cluster.actors.dispatch.sticky_routing import OVERTAKE_MS
 from cluster.machine.commands import JobGroup, SetLimit, SubmitJobs

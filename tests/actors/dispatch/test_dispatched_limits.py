@@ -7,36 +7,18 @@ import random
 from collections import Counter
 
 import pytest
-from actor_rig import SPEC, FakeSink, Rig, virtual
-from msgspec.structs import replace
+from actor_rig import FakeSink, Rig, virtual
+from dispatch_rig import WORKER, complete, submit
 
 from cluster.actors.time.timekeeper import Timekeeper
 from cluster.machine.command_results import DONE, PerJobCodes
-from cluster.machine.commands import CancelJobs, ChangeJob, JobGroup, SetLimit, SubmitJobs
+from cluster.machine.commands import CancelJobs, ChangeJob, SetLimit
 from cluster.machine.durable.step_journal import AdvanceFunctions, Await, Leave, Wait
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.limits.table import rate_of
 from cluster.machine.published_event_table import SendEvent
-from cluster.machine.shared_value_types import JobChanges, JobSpec
+from cluster.machine.shared_value_types import JobChanges
 from tests import nightly
-
-WORKER = replace(SPEC, queues=("*",))
-
-
-async def submit(rig: Rig, customers: list[str], cost: int = 1, priority: int = 5) -> list[int]:
-    """Submits one job for each customer. An empty name gives a job without a limit key."""
-    sets = [KeySet((JobKey("customer", name, cost),)) for name in sorted({*customers} - {""})]
-    places = [sets.index(KeySet((JobKey("customer", c, cost),))) + 1 if c else 0 for c in customers]
-    group = JobGroup(JobSpec("work", priority=priority), [b"null"] * len(customers))
-    result = await rig.submissions.submit_command(SubmitJobs([group]), KeyJobs(sets, places))
-    return list(range(result.first, result.first + result.count))  # type: ignore[union-attr]
-
-
-async def complete(rig: Rig, worker_id: int, sink: FakeSink, job_id: int) -> None:
-    attempt = next(job.attempt for job in reversed(sink.jobs) if job.job_id == job_id)
-    await rig.registry.complete(worker_id, [job_id], [attempt], None, None)
-    rig.registry.grant(worker_id, 1)
 
 
 @virtual

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 from actor_rig import SPEC, FakeSink, Rig, virtual
+from immediate_rig import free_worker, leading, work
 
 from cluster.actors.dispatch.immediate_dispatch import RECIPIENTS_MAX
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
@@ -31,23 +32,6 @@ from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import Dependency, LinkedGroup, SubmitLinked
 from cluster.machine.limits.table import rate_of
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
-
-
-def work(count: int = 1, name: str = "work", queue: str = "default", at: int = 0) -> JobGroup:
-    return JobGroup(JobSpec(name, queue), [b"null"] * count, at)
-
-
-async def leading() -> Rig:
-    rig = Rig()
-    await rig.lead([rig.dispatcher])
-    return rig
-
-
-async def free_worker(rig: Rig, credit: int, spec: WorkerSpec = SPEC) -> tuple[int, FakeSink]:
-    """Registers a worker and waits until the dispatcher has finished the resulting round."""
-    worker = await rig.worker(credit, spec)
-    await asyncio.sleep(0.01)
-    return worker
 
 
 def submit(rig: Rig, *groups: JobGroup) -> asyncio.Future[Result]:

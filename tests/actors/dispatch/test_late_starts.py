@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from test_dispatched_limits import WORKER, Rig, submit, virtual
+from actor_rig import Rig, virtual
+from dispatch_rig import WORKER, submit
 
 from cluster.machine.limits.table import SetLimit, rate_of
 from cluster.machine.queue_and_task_controls import SetControl

@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 from actor_rig import Rig, virtual
-from test_dispatched_limits import WORKER, submit
+from dispatch_rig import WORKER, submit
 
 from cluster.machine.access.api_keys import AddKey, Key, OpenAccess
 from cluster.machine.commands import CompleteJobs, JobGroup, SetLimit, SubmitJobs

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 from actor_rig import Rig, virtual
-from test_immediate import free_worker, leading, work
+from immediate_rig import free_worker, leading, work
 
 from cluster.actors.errors import NotLeader
 from cluster.actors.proposals.proposer import CLIENTS_MIN, DELAY_S

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 from api_fakes import Api
-from test_api_history import finish, knows
+from history_helpers import finish, knows
 
 JOB = {"name": "t", "payload": 1}
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 from api_fakes import serving, until
-from test_api_worker_stream import linked
+from worker_stream_link import linked
 
 from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES
 from cluster.consensus import ConsensusStartError, MembershipError

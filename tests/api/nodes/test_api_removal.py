@@ -8,7 +8,7 @@ from dataclasses import replace
 
 import pytest
 from api_fakes import Api
-from test_api_history import fetched, finish, knows
+from history_helpers import fetched, finish, knows
 
 from cluster.actors.history.gap_fetcher import HistoryGapFetcher
 from cluster.actors.history.member_removal_check import RemovalCheck

@@ -1,11 +1,9 @@
 """The dates of a pipeline stay correct when its schedule is edited, deleted or partly run."""
 
 import pytest
-from test_api_schedule_workflows import (
+from backfill_helpers import DAY, DAYS, JOB, ONE_STEP, backfill
+from schedule_helpers import (
     MARCH,
-    NIGHTLY,
-    STEPS,
-    TIMING,
     X,
     complete,
     copy_of,
@@ -19,25 +17,12 @@ from test_api_schedule_workflows import (
 
 from cluster.machine.invariants import check_invariants
 
-ONE_STEP = {**NIGHTLY, "workflow": {"name": "etl", "steps": STEPS[:1]}}
-JOB = {**TIMING, "name": "t", "max_retries": 0}
-DAYS = [f"2026-03-{number}" for number in (28, 29, 30, 31)]
-DAY = {"from": DAYS[0], "to": DAYS[0]}
-
 
 @pytest.fixture
 async def worker(api):
     yield await api.worker()
     check_invariants(api.node.raft.state)
     check_invariants(copy_of(api.node.raft.state))
-
-
-async def backfill(api, worker, dates=DAY, failing=(), **options):
-    """Backfills the dates and ends their runs. `failing` has the positions of those that fail."""
-    count = (await api("POST", f"{X}/backfill", {**dates, **options})).json["count"]
-    for position, job in enumerate(await take(worker, count)):
-        await (fail if position in failing else complete)(api, worker, job)
-    return count
 
 
 async def listed(api, date=DAYS[0]):

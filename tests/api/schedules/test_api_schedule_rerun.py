@@ -1,7 +1,7 @@
 """Rerunning the workflows of a range of dates, and keeping them for that purpose."""
 
 import pytest
-from test_api_schedule_workflows import (
+from schedule_helpers import (
     MARCH,
     STEPS,
     X,

@@ -4,8 +4,8 @@ from datetime import timedelta
 from unittest.mock import Mock
 
 import pytest
-from test_api_schedule_changes import DAY, DAYS, JOB, ONE_STEP, backfill
-from test_api_schedule_workflows import MARCH, X, complete, copy_of, day, fail, fire, store, take
+from backfill_helpers import DAY, DAYS, JOB, ONE_STEP, backfill
+from schedule_helpers import MARCH, X, complete, copy_of, day, fail, fire, store, take
 
 from cluster.actors.alerts.evaluator import AlertEvaluator
 from cluster.actors.alerts.schedule_health import failed_intervals, missed_deadline, without_cause

@@ -2,7 +2,7 @@
 
 import msgspec
 import pytest
-from test_api_schedule_workflows import TIMING, X, complete, fail, store, take
+from schedule_helpers import TIMING, X, complete, fail, store, take
 
 from quorate.wire.workers import AssignmentAnswer
 from quorate.worker.long_poll_link import _assignment

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from api_fakes import Api
-from test_api_worker_stream import linked
+from worker_stream_link import linked
 
 
 async def test_the_next_step_comes_before_the_acknowledgement_of_the_last(api: Api) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from api_fakes import Api
-from test_api_scaling import scaling, submit, two_seconds
+from scaling_helpers import scaling, submit, two_seconds
 
 from quorate.executors import BUILT_IN
 from quorate.wire.workers import BUILT_IN_TASKS

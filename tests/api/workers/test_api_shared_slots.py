@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from api_fakes import Api
-from test_api_worker_stream import linked
+from worker_stream_link import linked
 
 PRICE = {"price": "3600/h"}  # a second of the worker costs one
 TOOK_MS, LAG_MS = 1_000, 5_000

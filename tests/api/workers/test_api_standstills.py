@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import pytest
 from api_fakes import Api
-from test_api_waits import refusal, wait
+from wait_helpers import refusal, wait
 
 from cluster.machine.limits.table import LimitSubject
 from cluster.policy.dispatch import ExhaustedResource, gates

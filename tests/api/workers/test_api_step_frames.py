@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from api_fakes import Api
-from test_api_worker_stream import linked
+from worker_stream_link import linked
 
 from cluster.actors.errors import Overloaded
 from quorate.clients.response_types import read

@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from api_fakes import Answer, Api, until
-from test_api_worker_stream import linked
+from api_fakes import Api, until
+from wait_helpers import refusal, wait
+from worker_stream_link import linked
 
 from cluster.api.workers import stream_websocket
 from cluster.machine.jobs.lifecycle import RUNNING
@@ -21,17 +22,6 @@ async def begin(api: Api, **options: Any) -> str:
     polled = await api("POST", f"/v1/workers/{worker_id}/poll", {"max": 1, "wait": 5})
     assert [job["job_id"] for job in polled.json["jobs"]] == [job_id]
     return job_id
-
-
-async def wait(api: Api, waiter: str, **target: Any) -> Answer:
-    return await api("PUT", f"/v1/jobs/{waiter}/waits", {"attempt": 1, **target})
-
-
-async def refusal(api: Api, waiter: str, **target: Any) -> str:
-    answer = await wait(api, waiter, **target)
-    assert (answer.status, answer.code) == (409, "lock_circle")
-    detail: str = answer.json["detail"]
-    return detail.removeprefix(f"job {waiter} would wait for ever: ")
 
 
 async def test_a_child_needs_what_its_parent_has(api: Api) -> None:

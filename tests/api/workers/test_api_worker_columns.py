@@ -2,7 +2,7 @@
 
 import pytest
 from api_fakes import serving, until
-from test_api_worker_stream import linked
+from worker_stream_link import linked
 
 from cluster.api.workers import result_commits, stream_websocket
 

@@ -3,55 +3,18 @@
 import asyncio
 import gc
 import weakref
-from contextlib import asynccontextmanager
 
 import msgspec
 import pytest
 from aiohttp import WSMsgType
 from api_fakes import serving, until
+from worker_stream_link import OFFER, linked
 
 from cluster.actors.errors import Overloaded
 from cluster.api.workers import result_commits, stream_websocket
 from cluster.api.workers.frame_codec import REGISTER_BYTES_MAX, BadFrame, decode
 from cluster.consensus import ProposalOutcome
-from quorate.wire.frames import SUBPROTOCOL
 from quorate.wire.frames.from_worker import Done
-
-OFFER = {"name": "w", "slots": 4, "queues": ["default"], "tasks": ["t"], "labels": {"zone": "a"}}
-
-
-class Link:
-    """A worker's end of the socket."""
-
-    def __init__(self, socket):
-        self.socket = socket
-
-    async def send(self, *frame):
-        await self.socket.send_bytes(msgspec.msgpack.encode(frame))
-
-    async def next(self):
-        """The next frame that is not a heartbeat; None when the node closed."""
-        while True:
-            async with asyncio.timeout(60):
-                message = await self.socket.receive()
-            if message.type is not WSMsgType.BINARY:
-                return None
-            frame = msgspec.msgpack.decode(message.data)
-            if frame != ["heartbeat"]:
-                return frame
-
-    async def register(self, **offer):
-        await self.send("register", {**OFFER, **offer})
-        frame = await self.next()
-        assert frame[0] == "registered", frame
-        return frame
-
-
-@asynccontextmanager
-async def linked(api):
-    async with api.client.ws_connect("/v1/workers/stream", protocols=(SUBPROTOCOL,)) as socket:
-        assert socket.protocol == SUBPROTOCOL
-        yield Link(socket)
 
 
 async def test_a_worker_registers_takes_jobs_and_reports(api):

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from api_fakes import Api
-from test_api_workflows import anybody, begin, end, statuses
+from workflow_helpers import anybody, begin, end, statuses
 
 from cluster.machine.feature_level_support import LEVEL_7
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from api_fakes import Api
-from test_api_workflows import anybody, begin, end
+from workflow_helpers import anybody, begin, end
 
 ALERT = {"name": "alert", "payload": {"to": "ann"}, "max_retries": 0}
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 from api_fakes import Api
-from test_api_workflows import anybody, end, statuses
+from workflow_helpers import anybody, end, statuses
 
 OK = {"id": "ok", "wait_for": {"event": "never", "timeout_seconds": 3_600}}
 AUTO = {"id": "auto", "name": "left"}

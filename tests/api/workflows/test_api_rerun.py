@@ -10,7 +10,7 @@ from unittest.mock import AsyncMock
 import pytest
 from api_fakes import Api, serving
 from tenants_rig import Tenants
-from test_api_workflows import anybody, begin, end
+from workflow_helpers import anybody, begin, end
 
 from cluster.machine import snapshot
 from cluster.machine.feature_level_support import LEVEL_12, LEVEL_13

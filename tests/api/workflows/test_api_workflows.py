@@ -2,53 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 import pytest
-from api_fakes import Api, FakeWorker, until
+from api_fakes import Api, until
+from workflow_helpers import NAMES, anybody, begin, end, statuses
 
 from cluster.actors.history.needed_results import is_result_needed
 from cluster.api.workflows.validate_and_plan_steps import flatten_steps
 from cluster.machine.jobs import lifecycle
 from quorate.wire.workflows import StepRequest, WorkflowRequest
-
-NAMES = (
-    "t", "find", "left", "right", "command", "sum", "report", "shrink", "charge", "ship", "alert",
-    "refund",
-)  # fmt: skip
-
-
-async def end(api: Api, name: str, **how: object) -> Any:
-    """Waits for a job of task `name` to run, completes or fails it, and returns its payload."""
-    live = api.node.raft.state.tables.jobs
-
-    def running() -> list[int]:
-        return [j for j, job in live.items() if job.spec_row.spec.name == name and job.state == 10]
-
-    async with asyncio.timeout(5):
-        await until(running)
-    job_id = running()[0]
-    assert live[job_id].state == lifecycle.RUNNING
-    payload = (await api.get(f"/v1/jobs/{job_id}"))["payload"]
-    verb = "fail" if "error" in how else "complete"
-    assert (await api("PUT", f"/v1/jobs/{job_id}/{verb}", how)).status == 204
-    return payload
-
-
-async def begin(api: Api, *steps: dict[str, Any], **fields: Any) -> str:
-    steps = tuple({"name": step["id"], "max_retries": 0, **step} for step in steps)
-    answer = await api("POST", "/v1/workflows", {"name": "flow", "steps": steps, **fields})
-    assert answer.status == 201, answer
-    return str(answer.json["id"])
-
-
-async def anybody(api: Api) -> FakeWorker:
-    return await api.worker(tasks=NAMES)
-
-
-def statuses(flow: Any) -> dict[str, str]:
-    return {step["id"]: step["status"] for step in flow["steps"]}
 
 
 async def test_outputs_flow_from_step_to_step(api: Api) -> None:

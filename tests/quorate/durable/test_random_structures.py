@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 import random_functions
 import random_structures as structures
+from function_storm import JOBS, SimulatedOutside, Storm, false_alarms
 from random_structures import ROUND_SECONDS, ROUNDS, Case, Ledger, app, case_of, expected, simplest
-from test_random_functions import JOBS, SimulatedOutside, Storm, false_alarms
 
 from quorate import Handle, QuorateError
 from quorate.application.durable.step_store_interface import Store, SuspendTimeouts

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from test_step_link import Cluster
+from step_link_cluster import Cluster
 
 from quorate.application.durable.step_store_interface import DurableRequest
 from quorate.clients.connection.credentials import Credentials

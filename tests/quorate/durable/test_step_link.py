@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Callable
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
+from step_link_cluster import Cluster
 
 from quorate.application.durable.step_store_interface import DurableRequest
-from quorate.clients.connection.credentials import Credentials
 from quorate.errors import (
     Conflict,
     NotFound,
@@ -22,31 +19,6 @@ from quorate.errors import (
     ValidationError,
 )
 from quorate.worker import step_store as steps
-from quorate.worker.step_store import StepLink
-
-Moves = list[dict[str, Any]]
-
-
-class Cluster:
-    """A fake cluster that answers with the next of `outcomes`, and then always with success."""
-
-    def __init__(self, *outcomes: QuorateError | Callable[[Moves], list[str]]) -> None:
-        self.outcomes = [*outcomes]
-        self.heard: list[list[tuple[str, int, str]]] = []
-        self.link = StepLink(["http://127.0.0.1:1"], Credentials(None))
-        self.link._transport = self  # type: ignore[assignment]
-
-    async def request(self, method: str, path: str, body: bytes = b"", params: Any = None) -> Any:
-        if method == "GET":
-            return SimpleNamespace(body=b'{"items": []}')
-        moves = json.loads(body)["moves"]
-        self.heard.append([(move["job_id"], move["number"], move["name"]) for move in moves])
-        await asyncio.sleep(0.01)
-        outcome = self.outcomes.pop(0) if self.outcomes else lambda moves: [""] * len(moves)
-        if isinstance(outcome, QuorateError):
-            raise outcome
-        answers = [{"code": code} for code in outcome(moves)]
-        return SimpleNamespace(body=json.dumps({"moves": answers}).encode())
 
 
 @pytest.fixture(autouse=True)
