@@ -27,6 +27,7 @@ from cluster.api.errors import KINDS
 from cluster.projections.metrics import GAUGE_ALIASES, GAUGE_HELP
 from cluster.settings.file_env_and_flags import env_var_of, flag_of
 from quorate.cli.command_line import build_parser
+from quorate.cli.help_sections import by_section
 from quorate.integrations import prometheus
 from quorate.node import Node, Settings
 from quorate.testing import free_port
@@ -111,10 +112,10 @@ def command(path: str, text: str, parser: Any, common: list[Any]) -> Iterator[st
 def cli() -> Iterator[str]:
     parser = build_parser()
     commands = list(subcommands(parser))
-    yield table(
-        ("Command", "Purpose"),
-        [(f"[`{name}`](#quorate-{name})", sentence(text)) for name, text, _ in commands],
-    )
+    purposes = {name: sentence(text) for name, text, _ in commands}
+    for title, names in by_section(purposes).items():
+        rows = [(f"[`{name}`](#quorate-{name})", purposes[name]) for name in names]
+        yield table((title.capitalize(), "Purpose"), rows)
     common = option_rows(parser)
     yield "## Common options"
     yield "Commands that connect to a cluster accept these options before or after their name."

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from .. import extension_registry
 from ..clients.texts import make_stdout_lenient
 from .cell_scopes import run_in_scope
+from .help_sections import group_commands
 from .options import (
     LazyParser,
     UsageError,
@@ -195,6 +196,7 @@ def build_parser() -> argparse.ArgumentParser:
         )
         subparser.set_defaults(prog=subparser.prog)
         subparser.declare = partial(row.declare, name)
+    group_commands(parser, commands)
     return parser
 
 
