@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterable, Mapping
-from contextvars import Context as Variables
 
 from .frame_decoding import AttemptKey
 from .running_attempt import RunningAttempt
-
-_polling: set[asyncio.Task[None]] = set()  # The loop holds only weak references.
 
 
 def wake_durable_functions(
@@ -26,8 +22,5 @@ def wake_durable_functions(
             run.created_context.in_process.poll()
         if run is None or run.created_context is None or not run.created_context.has_steps:
             continue
-        task = asyncio.get_running_loop().create_task(
-            run.created_context.function().poll(), context=Variables()
-        )
-        _polling.add(task)
-        task.add_done_callback(_polling.discard)
+        function = run.created_context.function()
+        function.spawn(function.poll())

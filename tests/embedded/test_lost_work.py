@@ -8,9 +8,10 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from test_regions import TENANT_KEY, Site, audited, site, until  # noqa: F401
+from test_regions import TENANT_KEY, Site, audited, site, start_and_be_fenced, until  # noqa: F401
 
-from quorate import Client, Context, Scheduler, Worker
+from cluster.api.nodes import lost_work_import
+from quorate import Client, Context, QuorateError, Scheduler, Worker
 from quorate.clients.switchover_and_failover import fail_over
 from quorate.node import Node
 
@@ -47,7 +48,8 @@ class Disaster:
 async def disaster(site: Site) -> Disaster:  # noqa: F811
     keys = site.folder / "keys"
     keys.write_text("".join(TENANT_KEY.replace("default", name) for name in ("red", "blue")))
-    nodes = [await site.start(region, encryption_key_file=keys) for region in ("eu", "us")]
+    settings = {"encryption_key_file": keys, "payload_max_bytes": 1 << 20}
+    nodes = [await site.start(region, **settings) for region in ("eu", "us")]
     return Disaster(site, *nodes)
 
 
@@ -148,7 +150,9 @@ async def test_jobs_keep_their_options_and_run_once(disaster: Disaster) -> None:
     assert (await client.jobs.get(replaced)).status == "cancelled"
     assert len(runs) == len(ids) and "".join(filter(str.isdigit, runs)) == "1234567"
     assert (await disaster.recover())[:2] == (0, report)
-    assert not disaster.standby.raft.state.tables.jobs
+    tables = disaster.standby.raft.state.tables
+    assert not tables.jobs
+    assert [str(run.run_id) for run in tables.ledgers.by_id["yearly"].unplanned] == [ids[30]]
     assert await submit(name="note", unique_key="k") != brief
 
     requests = {
@@ -283,3 +287,26 @@ async def test_a_workflow_continues_and_finished_work_runs_again_on_request(
                 assert (await disaster.recover(*words))[::2] == (0, "")
                 await until(lambda: not tables.jobs and not tables.workflows.usage.total)
                 assert sorted(runs) == expected
+
+
+async def test_a_large_job_fails_alone_and_another_cluster_refuses_everything(
+    disaster: Disaster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    place = disaster.site
+    await disaster.cut()
+    for size in (1, 600_000, 1):
+        await disaster.submit(name="t", payload="x" * size)
+    await disaster.fail_over()
+    with pytest.raises(QuorateError, match="the data cannot be read"):
+        await place.client.transport.json("POST", "/v1/cluster/import", {"data": "AAAA"})
+    monkeypatch.setattr(lost_work_import, "BYTES_MAX", 100_000)
+    code, report, complaints = await disaster.recover()
+    assert [*actions(report).values()] == ["exported", "manual", "exported"]
+    assert code == 1 and "too large" in complaints
+
+    await start_and_be_fenced(place, disaster.primary)
+    await asyncio.gather(place.client.close(), disaster.standby.stop())
+    place.nodes.clear()
+    stranger = await place.start("ap")
+    code, _, complaints = await disaster.recover()
+    assert code == 1 and "another cluster" in complaints and not stranger.raft.state.tables.jobs

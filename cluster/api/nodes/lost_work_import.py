@@ -134,7 +134,7 @@ def _require_same_cluster(services: Services, source: Source) -> None:
 def _require_wrapping_keys(services: Services, command: ImportLost) -> None:
     """The import restores a lost data key. Its tenant would stop if no node could unwrap it."""
     for row in command.payload_keys:
-        if services.raft.state.tables.payload_keys.find(row.tenant) is None:
+        if row.box and services.raft.state.tables.payload_keys.find(row.tenant) is None:
             wrapping = services.data_keys.wrapping_key(row.tenant)
             with suppress(CannotEncrypt):
                 if wrapping.is_on and wrapping.open(row.box, associated_data_of(row.tenant)):

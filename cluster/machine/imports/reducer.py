@@ -20,6 +20,7 @@ from cluster.machine.imports.commands import (
     StoredWorkflow,
 )
 from cluster.machine.imports.jobs import import_job, repeat_calls_of
+from cluster.machine.imports.schedule_runs import record_imported_run
 from cluster.machine.imports.workflows import import_workflow
 from cluster.machine.mailboxes.delivery import deliver, open_mailbox, why_not_deliverable
 from cluster.machine.state import State
@@ -108,6 +109,7 @@ def _import(
         outcome = import_job(state, command, item, effects)
     if outcome == origin.id:
         receipts.restore_request(state, command, origin.request_key, None)
+        record_imported_run(state, item)
     elif isinstance(outcome, int) and isinstance(item, StoredJob):
         repeat_calls_of(state, origin.id, effects)
     return outcome
