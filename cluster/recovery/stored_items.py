@@ -67,7 +67,11 @@ def _stored_workflow(
     tail: Tail, origin: Origin, flow: Workflow, *, may_rerun: bool
 ) -> StoredWorkflow:
     if flow.state == RUNNING or not may_rerun:
-        return StoredWorkflow(origin, flow)
+        table = tail.state.tables.workflows
+        if flow.id not in table.by_id:  # The old primary has evicted it, with its items' results.
+            flow = replace(flow, steps=[replace(step, keeps_items=False) for step in flow.steps])
+        pages = table.results.pages_of(flow.id)
+        return StoredWorkflow(origin, flow, results=[*pages])
     unstarted = replace(
         flow, steps=[Step() for _ in flow.plans], state=RUNNING, ended_ms=0, cancelled=None,
         undoes=False, completions=0,

@@ -12,7 +12,7 @@ from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.apply import apply
 from cluster.machine.base.cold_values import encode_with_values
-from cluster.machine.cells import CopyDirectory
+from cluster.machine.cells import JoinCells
 from cluster.machine.ids_after_restore import failover_command
 from cluster.machine.state import State
 from cluster.recovery.stored_items import import_commands, stored_items
@@ -25,8 +25,8 @@ def random_batch(state: State, rng: Random) -> c.Batch:
         for _ in range(rng.randint(1, 4))
     ]
     batch = batch_of(state, rng.randrange(8), moves)
-    # A random copy of the directory may revoke the last admin key, which breaks an invariant.
-    commands = [each for each in batch.commands if not isinstance(each, CopyDirectory)]
+    # A cell that joins at random never gets an admin key, which breaks an invariant.
+    commands = [each for each in batch.commands if not isinstance(each, JoinCells)]
     return c.decode_batch(c.encode_entry(state.epoch, batch.now_ms, commands, state.setbacks))
 
 

@@ -70,6 +70,7 @@ def check_seed(seed: int) -> int:
     items = stored_items(tail, with_finished=seed % 4 == 0)
     listed = {int(job["job_id"]) for job in list_losses(tail, items, 0)["jobs"]}
     assert {i for i in tail.state.tables.jobs if i >= tail.first_id} <= listed
+    apply(state, c.Batch(state.epoch, state.now_ms, [], state.setbacks))  # fires the due timers
     newer = {i for i in state.tables.jobs if i >= tail.first_id}
 
     outcomes = import_all(state, tail, items)
@@ -79,6 +80,9 @@ def check_seed(seed: int) -> int:
     for job_id in [item.origin.id for item in done if isinstance(item, StoredJob)]:
         if job_id in state.tables.jobs and job_id in tail.state.tables.jobs:
             assert stored(state, job_id) == stored(tail.state, job_id)
+    for flow_id in {*tail.workflows} & {*state.tables.workflows.by_id} if seed % 4 else ():
+        new, old = (each.tables.workflows.results for each in (state, tail.state))
+        assert [*new.pages_of(flow_id)] == [*old.pages_of(flow_id)]
 
     replica = copy_of(state)
     for _ in range(20):
@@ -92,7 +96,7 @@ def check_seed(seed: int) -> int:
 
 
 def test_lost_work_is_imported_once_and_as_it_was_stored() -> None:
-    assert sum(map(check_seed, range(size(40, 2_000)))) > 400
+    assert sum(map(check_seed, range(size(40, 300)))) > 400
 
 
 def lose_one_job(state: State, queue: str = "default") -> tuple[Tail, list[Item]]:

@@ -23,6 +23,7 @@ from cluster.machine.jobs.links.commands import Dependency, Needs
 from cluster.machine.jobs.links.tables import Callbacks, Dependents
 from cluster.machine.jobs.per_job_cost_totals import SpentByJob
 from cluster.machine.mailboxes.table import Mailbox, Message
+from cluster.machine.workflows.item_results import ResultPage
 from cluster.machine.workflows.table import Workflow
 
 ITEMS_MAX = 200
@@ -101,9 +102,11 @@ class StoredWorkflow(Struct, array_like=True, gc=False, tag=1):
     origin: Origin
     row: Workflow
     is_rerun: bool = False
+    results: list[ResultPage] = []
 
     def __post_init__(self) -> None:
-        if self.row.id != self.origin.id or len(self.row.plans) != len(self.row.steps):
+        ids = {self.row.id, *(page.workflow_id for page in self.results)}
+        if ids != {self.origin.id} or len(self.row.plans) != len(self.row.steps):
             raise ValueError("a stored workflow has a wrong id or number of steps")
 
 

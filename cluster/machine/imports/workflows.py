@@ -24,6 +24,7 @@ def import_workflow(
     if existing is not None and not (item.is_rerun and existing.state != RUNNING):
         return "id_in_use"
     if flow.state != RUNNING:
+        table.results.load(item.results)
         table.load([flow])
         hold_key(state, flow)
         start_key_ttl(state, flow)
@@ -35,6 +36,7 @@ def import_workflow(
         return "no_room"
     if existing is not None:
         table.forget(existing)
+    table.results.load(item.results)
     table.load([flow])
     protect_topics(state, flow)
     hold_key(state, flow)
