@@ -154,6 +154,7 @@ NOT_FILLED: dict[str, str] = {
     "asked_topics": "Its limit counts for each tenant by itself.",
     "relays": "Its limit counts for each tenant by itself.",
     "dead": "The leader prunes it, tenant by tenant; see test_dead_letter_pruner.",
+    "item_results": "It refuses nothing. The leader evicts by tenant; see test_item_results.",
     "incidents": "Only the leader opens incidents; see test_many_alerts.",
     "incident_responses": "It has no limit of its own: a row belongs to an incident.",
     "alert_escalations": "It has no limit of its own: a row belongs to an alert.",

@@ -30,6 +30,7 @@ from cluster.machine.published_event_table import PublishEvent
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.snapshot import FORMAT, SECTIONS
 from cluster.machine.state import State
+from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
 from tests import nightly
 
 RARE = (
@@ -52,6 +53,20 @@ def leave_a_job_stopping(state: State) -> None:
     book(state, encode_batch(c.Batch(state.epoch, state.now_ms, commands, state.setbacks)))
 
 
+def keep_an_item_result(state: State) -> None:
+    """Completes an item of a fan-out that another step reads, which random moves seldom do."""
+    worker_id, job_id, spec = state.next_worker_id, state.next_job_id + 1, JobSpec("item", "items")
+    first = StepPlan("a", spec, (b"1",), items=b"[1]")
+    commands: list[c.Command] = [
+        c.RegisterWorker(WorkerSpec("items", 1, ("items",), ("item",))),
+        SubmitWorkflow("fan", (first, StepPlan("b", spec, (b"1",), after=(Edge(0),), each=0))),
+        c.AssignJobs(worker_id, [job_id]),
+    ]
+    book(state, encode_batch(c.Batch(state.epoch, state.now_ms, commands, state.setbacks)))
+    done = c.CompleteJobs(worker_id, [job_id], [state.tables.jobs[job_id].attempt], [b"1"])
+    book(state, encode_batch(c.Batch(state.epoch, state.now_ms, [done], state.setbacks)))
+
+
 @functools.cache
 def busy() -> bytes:
     """Returns a snapshot with data in every section, built on first use. A greedy search keeps each
@@ -68,6 +83,7 @@ def busy() -> bytes:
     raised = Move(KINDS.index(pass_time), NUMBER_MAX, 0, 0, 0)  # to the highest level
     for step, chosen in [(0, [raised]), *((rng.randint(0, 7), moves(10)) for _ in range(60))]:
         book(state, encode_batch(batch_of(state, step, chosen)))
+    keep_an_item_result(state)
     state.tables[AuditShares].keep(Entry(0, 0, "ann (red.k)", "act", ""))  # an evicted entry
     state.tables[AuditDefinitions].keep(Definition(1, b"{}"))
     state.tables[Splits].put(Split(1, "c2", ("red",), ("n:1",), stage="done", cut_ms=1))
