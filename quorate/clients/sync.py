@@ -156,6 +156,8 @@ def _start_loop(ended: concurrent.futures.Future[None]) -> asyncio.AbstractEvent
     """Starts a loop in a thread of the operating system, even under gevent. In a greenlet, the loop
     would count as running in all other greenlets, and Django would refuse their queries."""
     monkey = _gevent_monkey()
+    if monkey:
+        from .connection.greenlet_executor import GreenletExecutor
     started = monkey.get_original("_thread", "allocate_lock")() if monkey else threading.Lock()
     loop_or_error: list[asyncio.AbstractEventLoop | Exception] = []
 
@@ -168,6 +170,8 @@ def _start_loop(ended: concurrent.futures.Future[None]) -> asyncio.AbstractEvent
         finally:
             started.release()
         try:
+            if monkey:
+                loop.set_default_executor(GreenletExecutor())
             loop.run_forever()
             loop.close()
         finally:
