@@ -89,8 +89,8 @@ TESTS_lowest = tests/api/http/test_api_msgpack_json.py tests/api/http/test_api_v
 	tests/test_fast_zlib.py tests/quorate/test_values.py tests/quorate/test_tasks.py \
 	tests/quorate/test_real_node.py tests/quorate/durable/test_event_loops.py
 test-lowest: setup
-	@test -d build/lowest || { echo 'The lowest versions are not installed. Run: .ci/install lowest'; exit 2; }
-	@echo "make $@"; PYTHONPATH="$(CURDIR)/build/lowest" $(PYTEST) -m "not nightly and not slow" $(TESTS_lowest)
+	@test -d build/lowest/site-packages || { echo 'The lowest versions are not installed. Run: .ci/install lowest'; exit 2; }
+	@echo "make $@"; PYTHONPATH="$(CURDIR)/build/lowest/site-packages" $(PYTEST) -m "not nightly and not slow" $(TESTS_lowest)
 
 quick: style  ## ruff, and the tests of the state machine, actors, API and consensus, in 2 to 4 minutes
 	@$(MAKE) $(SIDE_BY_SIDE) test-api test-machine test-consensus IN_TWO_PROCESSES=api

@@ -99,7 +99,8 @@ def unrecorded_lines() -> list[str]:
     places = {id(load(place)): place for place in reversed([*sorted(described), *public])}
     lines = {" ".join(place) for place in exported if place not in known}
     for value in map(load, public):
-        if inspect.isfunction(value) or inspect.isclass(value):
+        is_own = getattr(value, "__module__", "").startswith(("quorate", "cluster"))
+        if is_own and (inspect.isfunction(value) or inspect.isclass(value)):
             omitted = reference["internal_members"](value)
             for base in getattr(value, "__mro__", ())[1:]:
                 if id(base) in places or base.__module__ == "builtins":
