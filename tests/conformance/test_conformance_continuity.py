@@ -167,6 +167,23 @@ async def a_workflow_that_waits_and_fans_out(caller: Caller) -> AsyncIterator[No
 
 
 @kind
+async def a_fan_in_whose_items_have_ended(caller: Caller) -> AsyncIterator[None]:
+    echo, results = {"name": "echo", "queue": QUEUE}, {"$output": "each", "as": "list"}
+    steps = [
+        {"id": "each", "each": [1, 2], **echo},
+        {"id": "wait", "after": ["each"], "wait_for": {"event": "load"}},
+        {"id": "load", "after": ["wait"], "payload": results, **echo},
+    ]
+    flow = await caller.must("POST", "/v1/workflows", {"name": "fan-in", "steps": steps})
+    table = caller.site.node.raft.state.tables.workflows
+    await until(lambda: table.results.count(int(flow["id"]), "each") == 2)
+    yield
+    await caller.must("POST", "/v1/events/load", {})
+    ended = await caller.must("GET", f"/v1/workflows/{flow['id']}?wait=60")
+    assert ended["steps"][-1]["output"] == [1, 2]
+
+
+@kind
 async def a_durable_function_that_asks(caller: Caller) -> AsyncIterator[None]:
     job_id, node = await submit(caller, "converse", QUEUE), caller.site.node
     await caller.must("POST", "/v1/events/early", {"payload": "sent"})
