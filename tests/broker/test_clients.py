@@ -39,11 +39,16 @@ def test_the_parts_of_a_url() -> None:
 
 
 def test_celery_does_not_show_the_key() -> None:
-    app = make_app("quorate://:hush@127.0.0.1:1,127.0.0.1:2")
+    app = make_app("quorate://:hush@127.0.0.1:1,127.0.0.1:2", "quorate://")
     connection = app.connection()
-    shown = [connection.as_uri(), connection.info()["hostname"], app.backend.as_uri()]
+    shown = [
+        connection.as_uri(),
+        connection.info()["hostname"],
+        make_app(app.conf.broker_url).backend.as_uri(),
+    ]
     assert "hush" not in json.dumps([*shown, app.bugreport()])
     assert connection.clone().transport.address.key == "hush"
+    assert app.backend.cluster is connection.transport.cluster
 
 
 def test_an_unreachable_cluster_raises_operational_error() -> None:
@@ -53,6 +58,17 @@ def test_an_unreachable_cluster_raises_operational_error() -> None:
         app.send_task("echo", retry=False)
     with pytest.raises(OperationalError):
         app.AsyncResult("any").get()
+
+
+def test_an_eta_may_be_any_time(project: Project) -> None:
+    for countdown in (-2e9, -1, 0.0001, 2e9):
+        (job,) = project.jobs(project.call("echo", countdown=countdown))
+        assert countdown < 1 or job.reason == "scheduled"
+
+
+def test_redis_commands_on_a_channel_name_the_cause(project: Project) -> None:
+    with project.app.connection() as connection, pytest.raises(OSError, match="is Quorate"):
+        connection.channel().client.llen("celery")
 
 
 def test_a_full_queue_refuses_the_sender(project: Project) -> None:
@@ -113,6 +129,12 @@ def test_members_of_a_chord_may_run_again_at_any_point(
     assert [job.payload["body"][0] for job in project.jobs(result)] == [[[0, 1]]]
     assert not [*backend.cluster.pinned(f"{project.name}:chord-unlock-")]
 
+    backend.apply_chord(("g", []), body)  # The same ids are sent again.
+    end(0)
+    backend.set_chord_size("g", 2)
+    end(1)
+    assert len(project.jobs(result)) == 2
+
 
 @pytest.mark.slow
 def test_evicted_results_come_from_the_history(tmp_path: Path, monkeypatch: Any) -> None:
@@ -164,8 +186,9 @@ def test_tenants_with_keys_and_tls(tmp_path: Path) -> None:
             assert other.AsyncResult(result.id).state == "PENDING"
             assert other.control.ping(timeout=0.5) == []
 
-            wrong = make_app(project.url.replace(key, "qrt_1_2"), broker_connection_timeout=0.1)
-            with pytest.raises(OperationalError, match="key"):
-                wrong.send_task("echo", retry=False)
+            for wrong_key, message in (("qrt_1_2", "key"), ("password", "is not an API key")):
+                wrong = make_app(project.url.replace(key, wrong_key), broker_connection_timeout=0.1)
+                with pytest.raises(OperationalError, match=message):
+                    wrong.send_task("echo", retry=False)
     finally:
         thread.stop()

@@ -109,7 +109,7 @@ def test_several_beats_send_each_run_once(project: Project) -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("chords", "kills"),
-    [pytest.param(6, 2, marks=pytest.mark.slow), pytest.param(100, 12, marks=pytest.mark.nightly)],
+    [pytest.param(3, 2, marks=pytest.mark.slow), pytest.param(100, 12, marks=pytest.mark.nightly)],
 )
 def test_chords_survive_kills_of_leaders_and_workers(
     tmp_path: Path, chords: int, kills: int

@@ -22,7 +22,7 @@ _decode = decoders.decoder(tuple[str, Raw]).decode
 
 
 def fill_in_outputs(services: Services, items: list[DoneItem]) -> None:
-    """Replaces each output by its record, or by its fallback if that is missing or too large."""
+    """Replaces each output by its final record, or by its fallback if none fits."""
     state, bytes_max = services.raft.state, services.settings.output_max_bytes
     table, owner, may_read = records_of(state), name_prefix(), PRINCIPAL.get().may(READ)
     bytes_left = services.settings.request_max_bytes
@@ -31,6 +31,6 @@ def fill_in_outputs(services: Services, items: list[DoneItem]) -> None:
             name, fallback = _decode(item.output or b"")
             item.output = bytes(fallback) if len(fallback) <= bytes_max else None
             row = table.find(owner + name, state.now_ms) if name and may_read else None
-            if row is not None and len(row.payload) <= min(bytes_max, bytes_left):
+            if row is not None and row.is_final and len(row.payload) <= min(bytes_max, bytes_left):
                 item.output = decrypt_payload(services, bytes(row.payload))
                 bytes_left -= len(item.output)

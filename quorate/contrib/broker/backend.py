@@ -29,11 +29,22 @@ from quorate.wire.parsing.job_fields import YEAR_SECONDS
 
 from .broadcasts import READ_PATH, decode_broadcasts
 from .chords import Chord
-from .cluster import Address, Cluster, ConnectionFailed, Refused, label, split_key, with_key
+from .cluster import (
+    SCHEMES,
+    Address,
+    Cluster,
+    ConnectionFailed,
+    Refused,
+    is_denied,
+    label,
+    split_key,
+    with_key,
+)
 from .messages import JSON, TASK_ID, embed, extract
 
 Meta = dict[str, Any]
 
+BARE_URL = "quorate://"
 WAIT_SECONDS = 1.0  # between two calls of `on_interval`, as with Redis
 LOOKUPS_MAX = 20  # unsuccessful searches of the history between two waits
 FORGOTTEN = Raw(b'""')  # Unlike a missing record, this does not lead to the history.
@@ -54,7 +65,7 @@ class Backend(KeyValueStoreBackend):
 
     def __init__(self, app: Any = None, url: str | None = None, **options: Any) -> None:
         super().__init__(app, url=url, **options)
-        self._address = Address.parse(url or "quorate://")
+        self._address = _address_of(self.app, url or BARE_URL)
         self._awaited: set[int] = set()  # the ids of the `AsyncResult` objects
 
     def __reduce__(self, args: Any = (), kwargs: Any = None) -> Any:
@@ -65,7 +76,7 @@ class Backend(KeyValueStoreBackend):
         return Cluster.at(self._address)
 
     def as_uri(self, include_password: bool = False) -> str:
-        url, key = split_key(self.url or "quorate://")
+        url, key = split_key(self.url or BARE_URL)
         return with_key(url, key if include_password else key and "**")
 
     def exception_safe_to_retry(self, exc: Exception) -> bool:
@@ -227,7 +238,7 @@ class Backend(KeyValueStoreBackend):
             try:
                 ready = wait.next(min(max(deadline - time.monotonic(), 0), WAIT_SECONDS))
             except ConnectionFailed as error:
-                if not wait.has_connected or time.monotonic() >= deadline or _is_denied(error):
+                if not wait.has_connected or time.monotonic() >= deadline or is_denied(error):
                     raise
                 time.sleep(WAIT_SECONDS)
                 continue
@@ -247,6 +258,7 @@ class Backend(KeyValueStoreBackend):
 
     def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
         group_id, members = header_result_args[:2]
+        Chord(self, group_id).open()
         # A generator must stay lazy.
         if type(members) in (list, tuple) and any(isinstance(m, ResultSet) for m in members):
             Chord(self, group_id).save_nested_header(self.app.GroupResult(*header_result_args))
@@ -256,8 +268,12 @@ class Backend(KeyValueStoreBackend):
             Chord(self, request.group).on_member_ended(request, state, result)
 
 
-def _is_denied(error: ConnectionFailed) -> bool:
-    return getattr(error.__cause__, "status", 0) == 401
+def _address_of(app: Any, url: str) -> Address:
+    """`quorate://` alone stands for the broker's address, if the broker is a Quorate cluster."""
+    if url == BARE_URL and str(app.conf.broker_write_url).partition(":")[0] in SCHEMES:
+        address: Address = app.connection_for_write().transport.address
+        return address
+    return Address.parse(url)
 
 
 def _leaves(results: Iterable[Any]) -> Iterator[Any]:

@@ -45,6 +45,10 @@ class Chord:
         record = NewRecord(self._prefix + name, payload, self._ttl, final=is_final, pinned=True)
         self._cluster.write(record)
 
+    def open(self) -> None:
+        """Forgets that an earlier chord with the same id has finished."""
+        self._cluster.write(delete=[f"{self._prefix}done"])
+
     def set_size(self, size: int) -> None:
         """`run` tells the runs of a chord apart if it is sent again with the same ids."""
         self._put("size", as_json({"size": size, "run": uuid.uuid4().hex}))
@@ -65,8 +69,10 @@ class Chord:
             self._fail(request, ChordError(f"The result of {task_id} was not stored: {error}"))
             self._close()
             return
-        query = RecordQuery({f"{prefix}size": 0}, count=[f"{prefix}member/", f"{prefix}added/"])
-        found = self._cluster.read(query)
+        names = {f"{prefix}size": 0, f"{prefix}done": 0}
+        found = self._cluster.read(
+            RecordQuery(names, count=[f"{prefix}member/", f"{prefix}added/"])
+        )
         if not found.items:  # Celery sets the size just before it sends the last member.
             return
         chord, (ended, added) = msgspec.json.decode(found.items[0].payload), found.counts
@@ -120,5 +126,5 @@ class Chord:
             self._backend.chord_error_from_stack(body, error)
 
     def _close(self) -> None:
-        mark = NewRecord(f"{self._prefix}size", as_json(None), REDELIVERY_SECONDS)
+        mark = NewRecord(f"{self._prefix}done", as_json(None), REDELIVERY_SECONDS)
         self._cluster.write(mark, delete_prefixes=[self._prefix])

@@ -23,6 +23,7 @@ T = TypeVar("T")
 SCHEMES = {"quorate": "http", "quorates": "https"}
 DEFAULT_PORT = 8000
 RETRY_SECONDS = 5.0  # Enough for an election. Celery's own retries come on top.
+CONNECT_SECONDS = 1.0
 WORKER_RETRY_SECONDS = 300.0  # A task should not fail because its result had to wait.
 TLS_OPTIONS = {"tls_ca": "ca_certs", "tls_cert": "certfile", "tls_key": "keyfile"}
 EXAMPLE = "quorate://host1:8000,host2:8000"
@@ -44,6 +45,11 @@ def kombu_error(error: QuorateError) -> Exception:
     if isinstance(error, Unavailable) or error.status == 401:
         return ConnectionFailed(f"Quorate: {error}")
     return Refused(f"Quorate: {error}", error.code)
+
+
+def is_denied(error: Exception) -> bool:
+    """Returns whether a request has failed for lack of a valid API key."""
+    return getattr(error.__cause__, "status", 0) == 401
 
 
 def split_key(url: str) -> tuple[str, str | None]:
@@ -108,7 +114,7 @@ class Cluster:
     is_in_worker = False  # Pool processes inherit it.
 
     def __init__(self, address: Address) -> None:
-        self.prefix = address.prefix
+        self.prefix, self._address = address.prefix, address
         self.client = _client(address, RETRY_SECONDS)
         self.runner = BlockingRunner(self.client)
         self._patient_client = _client(address, WORKER_RETRY_SECONDS)
@@ -148,6 +154,18 @@ class Cluster:
             return self.runner.call(work, may_block_loop=True).body
         except QuorateError as error:
             raise kombu_error(error) from error
+
+    def check_connection(self) -> None:
+        """Raises ConnectionFailed. It gives up early, because Kombu repeats it several times."""
+        key = self._address.key
+        skipped = RETRY_SECONDS - CONNECT_SECONDS if self._address.retry_seconds is None else 0
+        try:
+            self.request("GET", "/v1/queues", params={"limit": 1}, waited_seconds=skipped)
+        except OperationalError as error:
+            if is_denied(error) and key and not key.startswith("qrt_"):
+                text = "Quorate: the URL's password is not an API key, which starts with qrt_"
+                raise ConnectionFailed(text) from None
+            raise ConnectionFailed(str(error)) from error
 
     def get(self, path: str, **params: Any) -> Any:
         return msgspec.json.decode(self.request("GET", path, params=params))

@@ -18,6 +18,7 @@ from kombu.utils import json
 from msgspec import Raw, Struct
 
 from quorate.errors import error_from_problem
+from quorate.wire.parsing.job_fields import YEAR_SECONDS
 from quorate.wire.parsing.nesting_depth import is_too_deep
 from quorate.wire.parsing.size_limits import NO_TIMEOUT_SECONDS
 from quorate.wire.parsing.stored_secret_references import escape_secret_refs
@@ -109,9 +110,9 @@ def sent_once(key: str, seconds: float) -> Iterator[None]:
 
 class Publication(str):
     """The delivery tag of an outgoing message. Kombu passes it again when it retries, so it also
-    serves as the idempotency key, and remembers the unique key of each queue's job."""
+    serves as the idempotency key, and remembers each queue's options that must not change."""
 
-    unique_keys: dict[str, dict[str, Any]]
+    options: dict[str, dict[str, Any]]
 
 
 def submit(
@@ -128,14 +129,14 @@ def submit(
     }
     if task is not None:
         job |= {"name": label(task["task"]), "metadata": {TASK_ID: label(str(task["id"]))}}
-        if task.get("eta") and (due := _due_time(task["eta"])) is not None:
-            job["run_at"] = due
-    if queue not in tag.unique_keys:
+    if queue not in tag.options:
         keys = _unique_keys.get()
-        tag.unique_keys[queue] = {} if keys is None else next(keys)
-    key = f"{tag}-{[*tag.unique_keys].index(queue)}"
+        tag.options[queue] = {} if keys is None else next(keys)
+        if task is not None and task.get("eta"):
+            tag.options[queue] |= _delay_until(task["eta"])
+    key = f"{tag}-{[*tag.options].index(queue)}"
     headers = {"Idempotency-Key": key, "X-Quorate-Key-TTL": KEY_TTL_SECONDS}
-    job |= tag.unique_keys[queue]
+    job |= tag.options[queue]
     if len(payload) > SMALL_BYTES or not _submit_small(cluster, job, headers):
         cluster.request("POST", "/v1/broker/messages", job, is_patient=True, headers=headers)
 
@@ -153,14 +154,11 @@ def _submit_small(cluster: Cluster, job: dict[str, Any], headers: dict[str, str]
     return True
 
 
-def _due_time(eta: Any) -> datetime | None:
-    """Returns None for an invalid ETA, which the worker then reports as Celery does."""
+def _delay_until(eta: Any) -> dict[str, float]:
+    """Returns the job's option for an ETA. The nodes would refuse a `run_at` that has passed. An
+    invalid ETA, or one without a time zone, is left to the worker."""
     try:
-        due = datetime.fromisoformat(eta)
-        # Only the worker knows the time zone of an ETA without one.
-        return max(due.astimezone(UTC), _EARLIEST) if due.tzinfo else None
+        seconds = (datetime.fromisoformat(eta) - datetime.now(UTC)).total_seconds()
     except (TypeError, ValueError, OverflowError):
-        return None
-
-
-_EARLIEST = datetime(2000, 1, 1, tzinfo=UTC)
+        return {}
+    return {"delay_seconds": min(seconds, 10 * YEAR_SECONDS)} if seconds > 0 else {}

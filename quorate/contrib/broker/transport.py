@@ -48,8 +48,23 @@ class _Subscription(NamedTuple):
     no_ack: bool
 
 
+class _NoRedis:
+    """Stands in for the Redis client that some applications take from their broker's channel. Its
+    commands raise an OSError, which such code usually handles as an outage."""
+
+    def __getattr__(self, name: str) -> Callable[..., None]:
+        if "_" in name or name == "connection":  # Celery probes for these.
+            raise AttributeError(name)
+
+        def command(*args: Any, **options: Any) -> None:
+            raise OSError(f"The broker is Quorate, so the Redis command {name!r} cannot run.")
+
+        return command
+
+
 class Channel(virtual.Channel):
     supports_fanout = True
+    client = _NoRedis()
 
     def __init__(self, connection: Transport, **options: Any) -> None:
         super().__init__(connection, **options)
@@ -166,7 +181,7 @@ class Channel(virtual.Channel):
         exchange, routing_key, properties = exchange or "", routing_key or "", message["properties"]
         if not isinstance(properties.get("delivery_tag"), Publication):
             tag = properties["delivery_tag"] = Publication(os.urandom(16).hex())
-            tag.unique_keys = {}
+            tag.options = {}
         properties.pop("body_encoding", None)  # A message from another broker may have one.
         properties["delivery_info"] = {"exchange": exchange, "routing_key": routing_key}
         task, kind = messages.task_fields(message), self.typeof(exchange).type
@@ -329,10 +344,7 @@ class Transport(virtual.Transport):
         return with_key(split_key(uri)[0], key if include_password else key and mask)
 
     def establish_connection(self) -> Any:
-        try:
-            self.cluster.request("GET", "/v1/queues", params={"limit": 1})
-        except Refused as error:
-            raise ConnectionFailed(str(error)) from error
+        self.cluster.check_connection()
         return super().establish_connection()
 
     def close_connection(self, connection: Any) -> None:
