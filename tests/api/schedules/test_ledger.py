@@ -318,3 +318,32 @@ async def test_the_runs_of_feature_level_12_continue_in_the_ledger(api, worker):
     assert await summary(api) == ["completed", "merged", "completed", "failed"]
     assert failures(api).value == 1
     check_invariants(copy_of(api.node.raft.state))
+
+
+@both_kinds
+async def test_a_waiting_second_run_yields_to_the_next_date(api, worker, definition):
+    await store(api, definition, depends_on_past=True)
+    await fire(api)
+    later(api, 1)
+    await api("PATCH", X, {"schedule": "0 5 * * *"})
+    await fire(api)
+    await fire(api)
+    bounds = [item["interval_end"] for item in await items(api)]
+    for _ in range(2):
+        await complete(api, worker, *await take(worker))
+    assert await summary(api) == ["completed"] * 2
+    assert [item["interval_end"] for item in await items(api)] == bounds
+
+
+async def test_a_second_run_yields_to_a_waiting_backfill(api, worker):
+    await store(api, ONE_STEP)
+    first, second = await night(api, worker), await night(api, worker)
+    later(api, 1)
+    await api("POST", f"{X}/backfill", {**dates_of(first, second), "max_parallel": 1})
+    await api("PATCH", X, {"schedule": "0 5 * * *"})
+    await fire(api)
+    assert len(api.node.raft.state.tables.jobs) == 1
+    for _ in range(2):
+        await complete(api, worker, *await take(worker))
+    await night(api, worker)
+    assert await summary(api) == ["completed"] * 3
