@@ -108,6 +108,19 @@ async def jobs_with_keys_locks_and_limits(caller: Caller) -> AsyncIterator[None]
 
 
 @kind
+async def records_of_a_chord(caller: Caller) -> AsyncIterator[None]:
+    member = {"payload": {"result": 1}, "pinned": True, "final": True, "ttl_seconds": 86_400}
+    await caller.must("POST", "/v1/broker/records", {"put": {**member, "name": "chord/a"}})
+    yield
+    for name in ("chord/a", "chord/b"):
+        await caller.must(
+            "POST", "/v1/broker/records", {"put": {**member, "name": name, "payload": 2}}
+        )
+    found = await caller.must("POST", "/v1/broker/records/read", {"prefix": "chord/"})
+    assert [each["payload"] for each in found["items"]] == [{"result": 1}, 2]
+
+
+@kind
 async def jobs_in_order(caller: Caller) -> AsyncIterator[None]:
     line = {"unique_key": "line", "on_conflict": "in_strict_order"}
     ids = [await submit(caller, payload=number, **line) for number in range(3)]
