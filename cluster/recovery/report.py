@@ -83,6 +83,9 @@ def _workflow(tail: Tail, item: StoredWorkflow) -> Entry:
         "created_at": time_text(flow.created_ms),
         "action": "exported" if item.row.state == lifecycle.RUNNING else "finished",
         "job_ids": [],
+        "steps": sum(
+            step.state == lifecycle.COMPLETED or step.completed > 0 for step in flow.steps
+        ),
     }
 
 

@@ -45,6 +45,7 @@ def stored_items(tail: Tail, *, with_finished: bool) -> list[Item]:
         for job_id, each in tail.finished.items()
         if job_id not in tail.lost and each.job.extra and each.job.state == lifecycle.CANCELLED
     }
+    predecessors = _replicated_predecessors(tail)
     for lost_id, creation in tail.lost.items():
         may_rerun = with_finished and not creation.parent_id
         origin = Origin(lost_id, "", creation.request_key, creation.position, creation.parent_id)
@@ -57,10 +58,23 @@ def stored_items(tail: Tail, *, with_finished: bool) -> list[Item]:
             item.on_conflict, item.is_recipient = creation.on_conflict, creation.is_recipient
             if job.extra is not None and job.extra.unique_key:
                 item.replaces = cancelled.get(job.extra.unique_key)
+                item.follows = predecessors.get(job.extra.unique_key)
     # If a split in the tail has moved a tenant, the new cell has all of its work.
     here = (None, cells.own_cell(state))
     kept = (item for item in items if cells.owner_of(state, item.origin.queue) in here)
     return sorted(kept, key=lambda item: item.origin.id)
+
+
+def _replicated_predecessors(tail: Tail) -> dict[str, tuple[int, int]]:
+    """Return the id and the payload's checksum of the last replicated job of each unique key,
+    unless its payload may have changed in the tail."""
+    tables, found = tail.state.tables, dict[str, tuple[int, int]]()
+    ids = {*tail.finished, *map(tables.dependents.predecessor, tail.lost)}
+    for job in filter(None, map(tail.job, sorted(ids - tail.edited - tail.lost.keys()))):
+        function = tables.functions.find(job.id) or tail.journals.get(job.id)
+        if job.extra is not None and not (function and function.restarts):
+            found[job.extra.unique_key] = job.id, crc32(bytes(job.payload).strip())
+    return found
 
 
 def _stored_workflow(
@@ -82,7 +96,7 @@ def _stored_workflow(
 def _stored_job(tail: Tail, origin: Origin, job: Job, *, may_rerun: bool) -> StoredJob:
     tables = tail.state.tables
     end = tail.finished[job.id] if lifecycle.is_finished(job.state) else None
-    is_rerun = may_rerun and end is not None
+    is_rerun = may_rerun and end is not None and end.error_message != "replaced"
     letter = DeadJob(_waiting_row(tail, job), 0, "", "")
     if end is not None and not is_rerun:
         letter = DeadJob(job, end.finished_ms, end.error_type, end.error_message, end.log)

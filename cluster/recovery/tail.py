@@ -21,7 +21,7 @@ from cluster.machine.command_results import (
 )
 from cluster.machine.commands import Batch, decode_command
 from cluster.machine.durable.child_call_table import CALLS
-from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Function, Save
+from cluster.machine.durable.step_journal import COMPLETED, AdvanceFunctions, Call, Function, Save
 from cluster.machine.durable.table import PastEvents
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.imports.commands import Imported, ImportLost, Origin, StoredJob, StoredMessage
@@ -74,7 +74,8 @@ class Tail:
         self.requests: dict[str, KeyRecord] = {}
         self.finished: dict[int, Finished] = {}
         self.journals: dict[int, Function] = {}  # of finished jobs
-        self.steps = Counter[int]()  # the completed steps of each job
+        self.steps = Counter[int]()  # the completed steps and the calls of each job
+        self.edited: set[int] = set()  # jobs that may have got another payload
         self.other_changes = Counter[str]()
         self._last_moves: dict[int, tuple[int, int]] = {}
 
@@ -155,6 +156,7 @@ class Tail:
             each not in self.lost for each in self._changed_ids(command, result)
         ):
             self.other_changes[name] += 1
+            self.edited.update(self._changed_ids(command, result))
 
     def _changed_ids(self, command: Any, result: Result) -> list[int]:
         """Return the existing jobs and workflows that a command has changed."""
@@ -198,6 +200,7 @@ class Tail:
                     self._note_lost(job_id, creation)
                 elif job_id and group.on_conflict == ON_CONFLICT_AFTER:
                     self.other_changes["ReplaceJob"] += 1  # A replicated job got a new payload.
+                    self.edited.add(job_id)
 
     def _note_import(self, command: ImportLost, result: Imported) -> None:
         """Note work that was imported after an earlier failover, and is now lost again."""
@@ -216,7 +219,8 @@ class Tail:
 
     def _note_steps(self, command: AdvanceFunctions, result: PerJobCodes) -> None:
         for move, code in zip(command.moves, result.codes, strict=True):
-            is_step = not code and isinstance(move, Save) and move.record.kind == COMPLETED
+            is_saved = isinstance(move, Save) and move.record.kind == COMPLETED
+            is_step = not code and (is_saved or isinstance(move, Call))
             if is_step and (move.attempt, move.number) > self._last_moves.get(move.job_id, (0, 0)):
                 self._last_moves[move.job_id] = move.attempt, move.number
                 self.steps[move.job_id] += 1

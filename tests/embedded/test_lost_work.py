@@ -310,3 +310,36 @@ async def test_a_large_job_fails_alone_and_another_cluster_refuses_everything(
     stranger = await place.start("ap")
     code, _, complaints = await disaster.recover()
     assert code == 1 and "another cluster" in complaints and not stranger.raft.state.tables.jobs
+
+
+async def test_the_newest_payload_of_a_replicated_key_runs_last(disaster: Disaster) -> None:
+    app, runs = Scheduler(disaster.urls, retry_seconds=60), list[str]()
+
+    @app.task(name="price")
+    async def price(label: str) -> None:
+        runs.append(label)
+
+    async def submit(label: str, mode: str = "after", **more: Any) -> str:
+        key = label[0]
+        return await disaster.submit(
+            name="price", payload=label, unique_key=key, on_conflict=mode, **more
+        )
+
+    async def run(*ids: str) -> None:
+        async with Worker(app):
+            await asyncio.gather(*(app.client.handle(each).result() for each in ids))
+
+    async with app.client:
+        first = [await submit("a0"), await submit("b0")]
+        stale = await submit("c0", "replace", delay_seconds=900)
+        await disaster.cut()
+        await run(*first, await submit("c1", "replace"))
+        older, kept = await submit("a1"), await submit("b1")
+        await disaster.fail_over()
+        runs.clear()
+        await run(await submit("a2"), *first)
+        report = (await disaster.recover())[1]
+        assert (actions(report)[older], actions(report)[kept]) == ("superseded", "exported")
+        await run(kept)
+        assert sorted(runs) == ["a2", "b0", "b1"]
+        assert (await app.client.jobs.get(stale)).status == "cancelled"

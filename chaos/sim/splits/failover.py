@@ -177,13 +177,16 @@ class FailoverWorld(World):
         async with self._cell_admin(self.source) as admin:
             arguments = [*map(str, folders), f"--parts={file}", *await failover_arguments(admin)]
             report = read_losses(arguments)
-            if self.rng.random() < 0.1:
+            if crashes := self.rng.random() < 0.1:
                 self.counts["crashes during a recovery"] += 1
                 delay_s = self.rng.uniform(0, 4 * self._latency_s)
                 self.cluster.later(delay_s, self.source[0].crash)
                 self.cluster.later(delay_s + 0.1, self.source[0].boot)
             parts = [*map(json.loads, file.read_bytes().splitlines())]
             await import_losses(admin, report, lambda: parts)
+        if crashes:  # The import may have been quicker than the crash.
+            await asyncio.sleep(0.2)
+            await self.until("the restart", self.source[0].storage.is_leader)
         self.trace(f"recovered: {report['jobs']} {report['messages']}")
         return report
 

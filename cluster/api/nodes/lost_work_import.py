@@ -6,6 +6,7 @@ from base64 import b64decode
 from contextlib import suppress
 from hashlib import sha256
 from typing import cast
+from zlib import crc32
 
 import msgspec
 from msgspec.structs import replace
@@ -18,7 +19,7 @@ from cluster.api.access.role_permissions import ADMIN
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.jobs.job_dependencies import resolve_dependency
-from cluster.api.jobs.lookup_and_listing import list_jobs_page
+from cluster.api.jobs.lookup_and_listing import find_job_on_any_node, list_jobs_page
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.machine import cells
 from cluster.machine.audit.trail import NoteAct
@@ -154,6 +155,11 @@ async def _finished_successor(services: Services, command: ImportLost, item: Sto
     job = item.letter().job
     if job.extra is None or not job.extra.unique_key or lifecycle.is_finished(job.state):
         return 0
+    if item.follows is not None:  # Debouncing gives a newer payload to a job with an old id.
+        with suppress(ProblemError):
+            earlier = await find_job_on_any_node(services, item.follows[0])
+            if earlier.payload and crc32(earlier.payload.strip()) != item.follows[1]:
+                return earlier.id
     spec, stored = job.spec_row.spec, job.extra.unique_key
     since = max(command.cut_ms - CLOCK_SKEW_MS, 0), END_MS
     wanted = KeysAndDates(parse_unique_key(stored, spec.queue).key, finished=since)

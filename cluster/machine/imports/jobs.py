@@ -247,6 +247,9 @@ def _add_finished(
 ) -> None:
     """Record a finished job without notifying its watchers, which have already seen its end."""
     tables, job, needs = state.tables, letter.job, item.needs
+    if item.replaces and _replaces(state, item, item.replaces[0]):
+        for replaced in filter(None, state.mutable_jobs(item.replaces[:1])):
+            cancel_one(state, replaced, "replaced", effects)
     status = lifecycle.STATUS[job.state]
     state.totals.submitted += 1
     setattr(state.totals, status, getattr(state.totals, status) + 1)

@@ -176,6 +176,8 @@ def unrecovered(losses: View) -> Iterator[str]:
                 yield f"{kind} {entry[f'{kind}_id']} was not recovered: {entry['reason']}"
     if losses["other_changes"]:
         yield f"these changes were not recovered, so repeat them yourself: {_changes_text(losses)}"
+    if {"PublishEvent", "SendEvent"} & losses["other_changes"].keys():
+        yield "the jobs that rules started for lost events are imported: a new event repeats them"
 
 
 def _gaps(losses: View) -> Iterator[str]:
