@@ -10,7 +10,7 @@ from zlib import crc32
 from msgspec.structs import replace
 
 from cluster.api.nodes.lost_work_import import Source
-from cluster.machine import cells
+from cluster.machine import cells, views
 from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.durable.step_journal import Function
 from cluster.machine.imports.commands import (
@@ -34,6 +34,8 @@ from cluster.machine.workflows.table import RUNNING, Step, Workflow
 from cluster.recovery.tail import Tail
 
 PART_BYTES = 512 << 10
+REQUESTS_PER_JOB_MAX = 1_000
+RERUN_STATES = (lifecycle.COMPLETED, lifecycle.FAILED)  # Nobody wants cancelled work back.
 
 
 def stored_items(tail: Tail, *, with_finished: bool) -> list[Item]:
@@ -59,6 +61,11 @@ def stored_items(tail: Tail, *, with_finished: bool) -> list[Item]:
             if job.extra is not None and job.extra.unique_key:
                 item.replaces = cancelled.get(job.extra.unique_key)
                 item.follows = predecessors.get(job.extra.unique_key)
+                item.other_keys = [*filter(None, creation.other_keys)][-REQUESTS_PER_JOB_MAX:]
+                if views.key_holder(state, job.extra.unique_key) == job.id:
+                    item.overwritten = tail.submissions[job.extra.unique_key][
+                        -REQUESTS_PER_JOB_MAX:
+                    ]
     # If a split in the tail has moved a tenant, the new cell has all of its work.
     here = (None, cells.own_cell(state))
     kept = (item for item in items if cells.owner_of(state, item.origin.queue) in here)
@@ -80,7 +87,7 @@ def _replicated_predecessors(tail: Tail) -> dict[str, tuple[int, int]]:
 def _stored_workflow(
     tail: Tail, origin: Origin, flow: Workflow, *, may_rerun: bool
 ) -> StoredWorkflow:
-    if flow.state == RUNNING or not may_rerun:
+    if flow.state not in RERUN_STATES or not may_rerun:
         table = tail.state.tables.workflows
         if flow.id not in table.by_id:  # The old primary has evicted it, with its items' results.
             flow = replace(flow, steps=[replace(step, keeps_items=False) for step in flow.steps])
@@ -96,7 +103,7 @@ def _stored_workflow(
 def _stored_job(tail: Tail, origin: Origin, job: Job, *, may_rerun: bool) -> StoredJob:
     tables = tail.state.tables
     end = tail.finished[job.id] if lifecycle.is_finished(job.state) else None
-    is_rerun = may_rerun and end is not None and end.error_message != "replaced"
+    is_rerun = may_rerun and job.state in RERUN_STATES
     letter = DeadJob(_waiting_row(tail, job), 0, "", "")
     if end is not None and not is_rerun:
         letter = DeadJob(job, end.finished_ms, end.error_type, end.error_message, end.log)
@@ -180,6 +187,13 @@ def import_commands(tail: Tail, items: Iterable[Item]) -> Iterator[ImportLost]:
         yield _command(tail, part)
 
 
+def _request_keys(item: Item) -> Iterator[str]:
+    yield item.origin.request_key
+    if isinstance(item, StoredJob):
+        yield from item.other_keys
+        yield from (key for key, _ in item.overwritten)
+
+
 def _command(tail: Tail, items: list[Item]) -> ImportLost:
     tables = tail.state.tables
     owners = sorted({key_owner(item.origin.queue) for item in items})
@@ -188,7 +202,7 @@ def _command(tail: Tail, items: list[Item]) -> ImportLost:
         tail.first_id,
         tail.first_ms,
         tail.state.now_ms,
-        {key: tail.requests[key] for item in items if (key := item.origin.request_key)},
+        {key: tail.requests[key] for item in items for key in _request_keys(item) if key},
         tuple(owner for owner in owners if owner in tables.keys.tenants),
         tuple(row for row in map(tables.payload_keys.find, owners) if row is not None),
     )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from typing import Any
 
@@ -26,7 +26,11 @@ from cluster.machine.durable.table import PastEvents
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.imports.commands import Imported, ImportLost, Origin, StoredJob, StoredMessage
 from cluster.machine.jobs.keys.key_table import KeyRecord
-from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_AFTER
+from cluster.machine.jobs.storage.submit_commands import (
+    ON_CONFLICT_AFTER,
+    ON_CONFLICT_REPLACE,
+    JobGroup,
+)
 from cluster.machine.mailboxes.resource_type import SendMessage
 from cluster.machine.mailboxes.table import Message
 from cluster.machine.state import State
@@ -45,6 +49,7 @@ class Creation(Struct, gc=False):
     on_conflict: int = 0
     deferred_ms: int = 0
     is_recipient: bool = False
+    other_keys: list[str] = []
 
 
 class _Cause(Struct):
@@ -67,6 +72,8 @@ class Tail:
             state.tables[PastEvents].last_number,
         )
         self._schedules = {*state.tables.schedules}
+        # The submissions that later ones overwrite, by unique key: see `StoredJob.overwritten`.
+        self.submissions = defaultdict[str, list[tuple[str, int]]](list)
         self.lost: dict[int, Creation] = {}
         self.recreated: set[int] = set()
         self.workflows: dict[int, Workflow] = {}
@@ -193,14 +200,24 @@ class Tail:
         else:
             groups = (group for group in command.groups for _ in group.payloads)
             for position, (job_id, group) in enumerate(zip(ids, groups, strict=True)):
-                if job_id in self.lost:
-                    continue
-                if job_id >= first_id:
-                    creation = Creation(key, position, 0, group.on_conflict, group.deferred_ms)
-                    self._note_lost(job_id, creation)
+                if job_id >= first_id or job_id in self.lost:
+                    self._note_submitted_job(job_id, group, key, position)
                 elif job_id and group.on_conflict == ON_CONFLICT_AFTER:
                     self.other_changes["ReplaceJob"] += 1  # A replicated job got a new payload.
                     self.edited.add(job_id)
+
+    def _note_submitted_job(self, job_id: int, group: JobGroup, key: str, position: int) -> None:
+        creation, policy = self.lost.get(job_id), group.on_conflict
+        if creation is None:
+            self._note_lost(job_id, Creation(key, position, 0, policy, group.deferred_ms))
+        elif policy == ON_CONFLICT_AFTER:  # The job now has the payload of this request.
+            creation.other_keys.append(creation.request_key)
+            creation.request_key, creation.position = key, position
+        else:
+            creation.other_keys.append(key)
+        overwrites = policy in (ON_CONFLICT_AFTER, ON_CONFLICT_REPLACE)
+        if key and overwrites and (job := self.job(job_id)) and job.extra:
+            self.submissions[job.extra.unique_key].append((key, position))
 
     def _note_import(self, command: ImportLost, result: Imported) -> None:
         """Note work that was imported after an earlier failover, and is now lost again."""
@@ -215,6 +232,7 @@ class Tail:
             creation = Creation(origin.request_key, origin.position, origin.parent_id)
             if isinstance(item, StoredJob):
                 creation.on_conflict, creation.is_recipient = item.on_conflict, item.is_recipient
+                creation.other_keys = [*item.other_keys]
             self._note_lost(origin.id, creation)
 
     def _note_steps(self, command: AdvanceFunctions, result: PerJobCodes) -> None:

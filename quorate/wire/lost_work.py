@@ -13,6 +13,7 @@ IMPORT_DAYS_MAX = 90
 Refusal = Literal[
     "too_old", "other_cell", "other_data_key", "no_tenant", "tenant_deleted", "parent_missing",
     "dependency_missing", "no_room", "no_recipient", "id_in_use", "key_in_use",
+    "older_request_repeated",
 ]  # fmt: skip
 REFUSALS: dict[Refusal, str] = {
     "too_old": f"it was lost more than {IMPORT_DAYS_MAX} days ago; export and submit it yourself",
@@ -25,6 +26,8 @@ REFUSALS: dict[Refusal, str] = {
     "no_room": "the cluster has no room for it; repeat the command when other work has finished",
     "no_recipient": "its recipient has ended, has closed its mailbox or does not exist",
     "id_in_use": "the cluster already has a job or workflow with its id",
+    "older_request_repeated": "a client has repeated an older request for its unique key, so the "
+    "job with that key may have an outdated payload; export this job and compare the two",
     "key_in_use": "an older job holds its unique key; repeat the command when that job has ended",
 }
 

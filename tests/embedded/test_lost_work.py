@@ -343,3 +343,42 @@ async def test_the_newest_payload_of_a_replicated_key_runs_last(disaster: Disast
         await run(kept)
         assert sorted(runs) == ["a2", "b0", "b1"]
         assert (await app.client.jobs.get(stale)).status == "cancelled"
+
+
+async def test_requests_that_clients_repeat_are_recognised_or_reported(disaster: Disaster) -> None:
+    app = Scheduler(disaster.urls, retry_seconds=60)
+
+    @app.task(name="charge")
+    async def charge() -> None:
+        pass
+
+    async def submit(key: str, path: str = "/v1/jobs", **request: Any) -> str:
+        body, headers = json.dumps(request).encode(), {"Idempotency-Key": key}
+        answer = (await app.client.transport.request("POST", path, body, headers=headers)).json()
+        return str(answer.get("job_id") or answer["id"])
+
+    async def price(label: str) -> str:
+        mode = "replace" if label[0] == "r" else "after"
+        return await submit(label, name="t", payload=label, unique_key=label[0], on_conflict=mode)
+
+    async def order() -> str:
+        steps = [{"id": "a", "name": "charge"}, {"id": "b", "name": "t", "after": ["a"]}]
+        await submit("flow", "/v1/workflows", name="flow", steps=steps)
+        return await submit("order", name="charge", on_success={"name": "receipt"})
+
+    await disaster.cut()
+    async with app.client:
+        ids = {label: await price(label) for label in ("a1", "a2", "b1", "b2", "r1", "r2")}
+        charged = await order()
+        async with Worker(app):
+            await until(lambda: disaster.primary.raft.state.totals.completed == 2)
+        await disaster.fail_over()
+        await asyncio.gather(price("a1"), price("r1"), order())
+        code, report, complaints = await disaster.recover()
+        found = [actions(report)[each] for each in (ids["a2"], ids["r2"], ids["b2"], charged)]
+        assert (code, found) == (1, ["manual", "manual", "exported", "superseded"])
+        assert f"job {charged} was not" in complaints and "reason" in report["workflows"][0]
+        assert "receipt" not in disaster.standby.raft.state.tables.task_names
+        await app.client.jobs.cancel(ids["b2"])
+        assert [await price("b1"), await price("b2")] == [ids["b2"]] * 2
+        assert actions((await disaster.recover("--with-finished"))[1])[ids["r1"]] == "finished"

@@ -54,6 +54,9 @@ class StoredJob(Struct, array_like=True, gc=False, tag=0):
     * `replaces`: the id and the payload's checksum of a replicated job with the same unique key
       that the old primary had cancelled.
     * `follows`: like `replaces`, for the last replicated job with the key, whatever became of it.
+    * `other_keys`: the idempotency keys of further requests that were answered with this job.
+    * `overwritten`: the idempotency keys and positions of the earlier submissions of its unique
+      key, whose payloads it replaces.
     * `key_expires_ms`: until when a finished job holds its unique key.
     * `is_rerun`: the job had finished, and the operator wants it to run again.
     * `superseded_by`: a newer job with the same key that has finished. The leader finds it in the
@@ -80,6 +83,8 @@ class StoredJob(Struct, array_like=True, gc=False, tag=0):
     is_rerun: bool = False
     superseded_by: Id = 0
     follows: tuple[int, int] | None = None
+    other_keys: list[str] = []
+    overwritten: list[tuple[str, Count]] = []
 
     def __post_init__(self) -> None:
         rows = (self.checkpoint, self.function, self.declaration, self.mailbox, *self.questions)

@@ -12,7 +12,7 @@ from cluster.machine.durable.step_and_wait_reducers import deliver_past_event, r
 from cluster.machine.durable.steps_kept_on_retry import has_begun
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.imports import receipts
-from cluster.machine.imports.commands import ImportLost, StoredJob
+from cluster.machine.imports.commands import ImportLost, Origin, StoredJob
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one, extra_of, fail_pending_job
 from cluster.machine.jobs.dead_letters import DeadJob, delete_dead_letter
@@ -48,15 +48,24 @@ def import_job(
         key = job.extra.unique_key = keys.form_in_use(
             state, item.origin.queue, job.extra.unique_key
         )
-    if lifecycle.is_finished(job.state):
-        _add_finished(state, item, letter, key, effects)
-        return job.id
     record = tables.uniques.get(key) if key else None
     holder_id = 0 if record is None else record.job_id
-    if newer_id := receipts.repeated_as(state, command, item.origin) or item.superseded_by:
+    newer_id = receipts.repeated_as(state, command, item.origin)
+    is_held_by_newer = receipts.is_newer(state, command, holder_id)
+    if lifecycle.is_finished(job.state):
+        _add_finished(state, item, letter, key, effects)
+        if job.state != lifecycle.COMPLETED or item.mailbox is not None:
+            return job.id
+        # A duplicate that its keys would have prevented runs the follow-up jobs itself.
+        is_unique = item.key_expires_ms > state.now_ms and item.on_conflict < ON_CONFLICT_REPLACE
+        return newer_id or (holder_id if is_unique and is_held_by_newer else job.id)
+    if newer_id:
         return newer_id
-    if _yields_to(state, item, holder_id) and receipts.is_newer(state, command, holder_id):
-        return holder_id
+    yields = is_held_by_newer and _yields_to(state, item, holder_id)
+    if newer_id := item.superseded_by or (holder_id if yields else 0):
+        earlier = (Origin(job.id, "", *request) for request in item.overwritten)
+        is_stale = any(receipts.repeated_as(state, command, each) == newer_id for each in earlier)
+        return "older_request_repeated" if is_stale else newer_id
     if not _has_room(state, item):
         return "no_room"
     return _enqueue(state, command, item, job, holder_id, effects) or job.id

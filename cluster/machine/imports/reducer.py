@@ -109,6 +109,8 @@ def _import(
         outcome = import_job(state, command, item, effects)
     if outcome == origin.id:
         receipts.restore_request(state, command, origin.request_key, None)
+        for key in item.other_keys if isinstance(item, StoredJob) else ():
+            receipts.restore_request(state, command, key, None)
         record_imported_run(state, item)
     elif isinstance(outcome, int) and isinstance(item, StoredJob):
         repeat_calls_of(state, origin.id, effects)

@@ -6,6 +6,7 @@ from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.effects import Effects
 from cluster.machine.imports import receipts
 from cluster.machine.imports.commands import ImportLost, StoredWorkflow
+from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from cluster.machine.workflows.advancing import advance, start_timeout
 from cluster.machine.workflows.handled_events import protect_topics
@@ -23,15 +24,16 @@ def import_workflow(
     existing = table.by_id.get(flow.id)
     if existing is not None and not (item.is_rerun and existing.state != RUNNING):
         return "id_in_use"
-    if flow.state != RUNNING:
+    other_id = receipts.repeated_as(state, command, item.origin) or holder(state, flow.key)
+    newer_id = other_id if receipts.is_newer(state, command, other_id) else 0
+    if flow.state != RUNNING and not (newer_id and flow.state == lifecycle.COMPLETED):
         table.results.load(item.results)
         table.load([flow])
         hold_key(state, flow)
         start_key_ttl(state, flow)
         return flow.id
-    other_id = receipts.repeated_as(state, command, item.origin) or holder(state, flow.key)
-    if other_id and receipts.is_newer(state, command, other_id):
-        return other_id
+    if newer_id:
+        return newer_id
     if not table.has_room(state, flow.plans):
         return "no_room"
     if existing is not None:

@@ -164,7 +164,9 @@ def _note_outcome(entry: View, kind: str, outcome: View) -> None:
         entry.update(action="manual", reason=outcome["reason"])
     elif new_id != outcome["id"]:
         entry["action"] = "superseded"
-        if entry.get("steps"):
+        if entry.get("status") == "completed":
+            entry["reason"] = f"it had completed, and {new_id} repeats its work"
+        elif entry.get("steps"):
             entry["reason"] = f"{new_id} supersedes it, and does not have its completed steps"
 
 
