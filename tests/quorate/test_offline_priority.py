@@ -25,17 +25,18 @@ def test_offline_commands_have_a_low_priority(tmp_path: Path) -> None:
 
 
 WAITING = """
-import tempfile
+import tempfile, time
 with tempfile.TemporaryDirectory() as folder:
     print(folder, flush=True)
-    signal.pause()
+    while True:  # `signal.pause` would miss a signal that comes just before the call.
+        time.sleep(0.05)
 """
 ASKING = "import subprocess, sys; subprocess.run([sys.executable, *sys.argv[1:]])"
 
 
 @pytest.mark.skipif(not hasattr(signal, "pause"), reason="no signals like these")
 def test_the_child_of_a_killed_command_exits_and_cleans_up(tmp_path: Path) -> None:
-    tmp_path.joinpath("waiting.py").write_text("import signal" + WAITING)
+    tmp_path.joinpath("waiting.py").write_text(WAITING)
     argv = [
         sys.executable,
         "-c",

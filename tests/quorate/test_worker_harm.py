@@ -235,18 +235,18 @@ async def test_commands_end_with_a_worker_that_was_killed(
 ) -> None:
     begun = tmp_path / "begun"
     os.mkfifo(begun)
-    command = f"sleep 600 & echo $! > {begun}; wait"
+    command = f"exec > {begun}; sleep 600 & echo begun; wait"
     await observed.add("command", {"command": command})
     process = await start(*options)
-    pid = int(await asyncio.to_thread(begun.read_text))
-    descriptor = os.pidfd_open(pid)
-    process.kill()
-    gone = asyncio.Event()
-    asyncio.get_running_loop().add_reader(descriptor, gone.set)
+    output = asyncio.StreamReader()
+    pipe, _ = await asyncio.get_running_loop().connect_read_pipe(
+        lambda: asyncio.StreamReaderProtocol(output), await asyncio.to_thread(begun.open, "rb")
+    )
     async with asyncio.timeout(60):
-        await gone.wait()
-    asyncio.get_running_loop().remove_reader(descriptor)
-    os.close(descriptor)
+        assert await output.readline() == b"begun\n"
+        process.kill()
+        assert await output.read() == b""  # The shell and its child have both closed the pipe.
+    pipe.close()
 
 
 async def test_a_drained_worker_obeys_a_signal(observed: ObservedNode, start: StartProcess) -> None:
