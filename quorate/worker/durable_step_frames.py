@@ -231,6 +231,15 @@ class JobLease:
         """Notes that the link is lost, so the jobs may be reassigned before the TTL."""
         self._last_frame_at = -math.inf
 
+    @property
+    def is_connected(self) -> bool:
+        return self._last_frame_at > -math.inf
+
+    def is_unbroken(self, now: float) -> bool:
+        """Returns whether there was no doubt since the registration. Any thread may call it."""
+        is_recent = now - self._last_frame_at <= self._max_silence_seconds
+        return is_recent and self._lapsed_at == -math.inf
+
     def since(self) -> float:
         """Returns the time at which to assume that the worker owned a job that arrives now. It lies
         half a TTL in the past, because the assignment may have been delayed."""

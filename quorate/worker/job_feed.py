@@ -119,7 +119,7 @@ class JobFeed:
         self._transport, self._listener = transport, listener
         self._identity = WorkerIdentity(name, slots, [], [])
         self._calls = deque[tuple[Callable[..., None], tuple[Any, ...]]]()
-        self._is_wake_pending = False
+        self._is_wake_pending = self._is_closing = False
         self._link: tuple[WebSocketLink, asyncio.Task[None]] | None = None
         self._offer_timer: asyncio.TimerHandle | None = None
         self._cancellations: set[asyncio.Task[None]] = set()
@@ -145,6 +145,14 @@ class JobFeed:
     def set_prefetch(self, count: int) -> None:
         """Sets how many unacknowledged jobs the feed may hold."""
         self._call(self._set_prefetch, count)
+
+    def is_in_doubt(self) -> bool:
+        """Returns whether the cluster may have reassigned jobs without the feed's knowledge, as
+        after a pause of the process. The feed then registers again, to find out."""
+        if self._reports.steps.hold.is_unbroken(self._loop.time()):
+            return False
+        self._call(self._confirm)
+        return True
 
     def acknowledge(self, key: AttemptKey, checkpoint: bytes) -> None:
         """Makes room for another job. If this attempt is lost, the next one gets `checkpoint`."""
@@ -190,6 +198,8 @@ class JobFeed:
 
     def _connect(self) -> None:
         """Opens a new connection, because each connection registers only once."""
+        if self._offer_timer is not None:
+            self._offer_timer.cancel()
         self._offer_timer = None
         if self._link is not None:
             self._link[1].cancel()
@@ -201,6 +211,12 @@ class JobFeed:
         link = WebSocketLink(parts, [*CAPABILITIES, frames.BROKER])
         self._link = link, self._loop.create_task(link.run())
         self._link[1].add_done_callback(self._on_link_ended)
+
+    def _confirm(self) -> None:
+        lease = self._reports.steps.hold
+        if lease.is_connected and not (self._is_closing or lease.is_unbroken(self._loop.time())):
+            lease.lost()
+            self._connect()
 
     def _on_link_ended(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
@@ -243,6 +259,7 @@ class JobFeed:
         self._fail(key, "cancelled", reason, None)
 
     async def _close(self) -> None:
+        self._is_closing = True
         self._run_calls()
         if self._offer_timer is not None:
             self._offer_timer.cancel()

@@ -79,14 +79,15 @@ def test_a_full_queue_refuses_the_sender(project: Project) -> None:
         project.call("echo")
 
 
+@pytest.mark.parametrize("lost", ["/v1/jobs/batch", "/v1/queues/"])
 def test_a_retry_by_kombu_makes_no_second_job(
-    project: Project, monkeypatch: pytest.MonkeyPatch
+    project: Project, lost: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     request, losses = Cluster.request, [ConnectionFailed("the response was lost")]
 
     def lossy(self: Cluster, method: str, path: str, *args: Any, **options: Any) -> bytes:
         response = request(self, method, path, *args, **options)
-        if path == "/v1/jobs/batch" and losses:
+        if path.startswith(lost) and losses:
             raise losses.pop()
         return response
 

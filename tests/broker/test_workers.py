@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from itertools import pairwise
 from pathlib import Path
 
@@ -58,6 +59,28 @@ def test_tasks_that_a_pool_process_does_not_survive(project: Project) -> None:
         assert project.ended_job(result).status == "cancelled"
     assert project.call("echo", 1).get(PATIENCE) == 1
     assert "never" not in project.runs()
+
+
+@pytest.mark.parametrize(
+    "pool",
+    [
+        pytest.param("prefork", marks=pytest.mark.slow),
+        pytest.param("threads", marks=pytest.mark.nightly),
+    ],
+)
+def test_a_paused_worker_does_not_start_the_tasks_that_it_has_lost(
+    project: Project, pool: str
+) -> None:
+    worker = project.worker(pool)
+    project.ended_job(project.call("echo"))
+    (project.folder / "once").touch()
+    worker.send_signal(signal.SIGSTOP)
+    result = project.call("hold", "once")
+    until(lambda: (job := project.jobs(result)[0]).attempt and job.status == "pending")
+    worker.send_signal(signal.SIGCONT)
+    assert project.ended_job(result).status == "completed"
+    project.ended_job(project.call("echo"))
+    assert project.runs() == ["once"]
 
 
 @pytest.mark.slow

@@ -22,7 +22,7 @@ import msgspec
 from billiard.einfo import ExceptionWithTraceback
 from celery import current_app, states
 from celery.app.task import Context
-from celery.exceptions import Ignore, Retry, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import Ignore, Retry, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from celery.worker import state as worker_state
 from kombu.serialization import prepare_accept_content
 from kombu.utils.encoding import safe_str
@@ -45,7 +45,8 @@ STARTED = b'"started"'
 PREFETCH_MAX = 10_000
 TEXT_CHARACTERS_MAX, LOG_CHARACTERS_MAX = 2_000, 16_000
 WATCHED = ("acknowledge", "reject", "on_success", "on_failure", "on_timeout")
-BLOCKING_POOLS = ("celery.concurrency.solo", "celery.concurrency.thread")
+THREAD_POOL = "celery.concurrency.thread"
+BLOCKING_POOLS = ("celery.concurrency.solo", THREAD_POOL)
 
 
 class Delivery:
@@ -58,7 +59,8 @@ class Delivery:
         self._consumer, self._feed = consumer, consumer.feed
         self._request: Any = None
         self._error: tuple[BaseException, str | None] | None = None  # with its traceback
-        self._is_arriving = False
+        self._is_arriving = self._has_started = False
+        self.is_withdrawn = self.is_cancelled = False
 
     def _end(self, report: Callable[..., None], *details: Any) -> None:
         if self._consumer.open.pop(self.key, None) is not None:
@@ -115,9 +117,23 @@ class Delivery:
     # -- the task --------------------------------------------------------------------------------
 
     def watch(self, request: Any) -> None:
-        self._request = request
+        self._request, start = request, self._consumer.start_method
+        setattr(request, start, partial(self._start, getattr(request, start)))
         for name in WATCHED:
             setattr(request, name, partial(getattr(self, f"_{name}"), getattr(request, name)))
+
+    def _start(self, method: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        """The last point at which the task can be held back. A task that must not run twice starts
+        only while this worker certainly has its job."""
+        request = self._request
+        del vars(request)[self._consumer.start_method]
+        if self.is_withdrawn or (not request.task.acks_late and self._feed.is_in_doubt()):
+            worker_state.task_ready(request)
+            if not self.is_cancelled:  # Otherwise `revoke` ends it.
+                self.release()
+            raise TaskRevokedError(request.id)  # Celery drops the request without a trace.
+        self._has_started = True
+        return method(*args, **options)
 
     def _acknowledge(self, method: Callable[[], None]) -> None:
         if not self._request.task.acks_late:
@@ -177,32 +193,18 @@ class Delivery:
         else:
             self.fail(error, traceback)
 
-    def withdraw(self, *, is_cancelled: bool) -> None:
-        """Keeps the task from starting. A cancelled task is also terminated, if its pool can."""
+    def revoke(self) -> None:
+        """Stops the task of a cancelled job, as far as its pool can."""
         request = self._request
-        if self.key not in self._consumer.open:
+        if self.key not in self._consumer.open or request is None:
             return
-        if self.message is None:
-            self.release()
-        elif request is None:
-            return
-        elif is_cancelled:
-            try:
-                if request.time_start:
-                    request.terminate(self._consumer.worker.pool)
-                else:
-                    self._revoke_unstarted(request)
-            except NotImplementedError:
-                logger.warning("Task %s was cancelled, but this pool cannot stop it", request.id)
-        elif not request.time_start and _keep_from_starting(request):
-            worker_state.task_ready(request)
-            self.release()
-
-    def _revoke_unstarted(self, request: Any) -> None:
-        if _keep_from_starting(request):
+        if not self._has_started:
             request._announce_revoked("cancelled", False, None, False)
-        elif type(self._consumer.worker.pool).__module__ not in BLOCKING_POOLS:
-            request.terminate(self._consumer.worker.pool)  # It takes effect when the task starts.
+            return
+        try:
+            request.terminate(self._consumer.worker.pool)
+        except NotImplementedError:
+            logger.warning("Task %s was cancelled, but this pool cannot stop it", request.id)
 
     def fail_as_lost(self, app: Any) -> None:
         """Ends a task without `acks_late` whose worker was lost after it had started."""
@@ -232,14 +234,6 @@ class MessageRejected(Exception):
     """The error of a job whose message a consumer has rejected."""
 
 
-def _keep_from_starting(request: Any) -> bool:
-    """Returns False if the pool already has the task and cannot give it back."""
-    if request._apply_result is not None:
-        return False
-    request._already_revoked = True
-    return True
-
-
 def _context_of(message: Any) -> Any:
     body = message.decode()
     if not isinstance(body, dict):
@@ -259,14 +253,16 @@ class JobConsumer:
         self._app = current_app if worker is None else worker.app
         self._offered_count = 0
         self._is_closed = False
-        cluster = self._transport.cluster
+        cluster, pool = self._transport.cluster, worker and type(worker.pool).__module__
+        # Only the pool of threads has a queue of its own, behind `execute_using_pool`.
+        self.start_method = "on_accepted" if pool == THREAD_POOL else "execute_using_pool"
         self.feed = JobFeed(
             cluster.runner,
             cluster.client.transport,
             self,
             label(f"{socket.gethostname()}-{os.getpid()}" if worker is None else worker.hostname),
             1 if worker is None else max(worker.pool.num_processes or worker.pool.limit or 1, 1),
-            has_watchdog=worker is not None and type(worker.pool).__module__ in BLOCKING_POOLS,
+            has_watchdog=pool in BLOCKING_POOLS,
         )
         self.set_prefetch(channel.qos.prefetch_count)
 
@@ -291,7 +287,7 @@ class JobConsumer:
 
     def _deliver(self, delivery: Delivery) -> bool:
         job = delivery.job
-        if delivery.key not in self.open or job.queue not in self.queues:
+        if delivery.is_withdrawn or delivery.key not in self.open or job.queue not in self.queues:
             delivery.release()
             return False
         try:
@@ -321,8 +317,9 @@ class JobConsumer:
 
     def on_withdrawn(self, key: Attempt, *, is_cancelled: bool) -> None:
         if (delivery := self.open.get(key)) is not None:
-            action = partial(delivery.withdraw, is_cancelled=is_cancelled)
-            self._transport.call_soon(action, is_urgent=True)
+            delivery.is_cancelled, delivery.is_withdrawn = is_cancelled, True
+            if is_cancelled:
+                self._transport.call_soon(delivery.revoke, is_urgent=True)
 
     def on_drain(self) -> None:
         if self.worker is not None and not self._is_closed:

@@ -80,6 +80,13 @@ class Channel(virtual.Channel):
         return self._transport.cluster
 
     @property
+    def state(self) -> Any:
+        """Kombu goes on using a channel that it has replaced while it retried a declaration."""
+        if self.connection is None:
+            raise ConnectionFailed("Quorate: the channel was closed after a connection error")
+        return self.connection.state
+
+    @property
     def _broadcasts(self) -> Broadcasts:
         return self.cluster.part(Broadcasts)
 
