@@ -104,7 +104,7 @@ class Inbox:
         return asyncio.run_coroutine_threadsafe(self._listen(), self._cluster.runner.loop)
 
     async def _listen(self) -> None:
-        bindings, is_failing = self._bindings, False
+        bindings, failures = self._bindings, 0
         topics = {topic: _key_prefix(of_topic) for topic, of_topic in bindings.items()}
         while True:
             body = msgspec.json.encode(wire.BroadcastQuery(topics, self._cursor, WAIT_SECONDS))
@@ -112,12 +112,12 @@ class Inbox:
                 response = await self._cluster.client.transport.request("POST", READ_PATH, body)
                 found = decode_broadcasts(response.body)
             except (QuorateError, ValueError) as error:
-                if not is_failing:
+                failures += 1
+                if failures == 2:  # A single failure is normal when the process exits.
                     logger.warning("Cannot receive the messages for %s: %s", self._queue, error)
-                is_failing = True
                 await asyncio.sleep(PAUSE_SECONDS)
                 continue
-            self._cursor, is_failing = found.cursor, False
+            self._cursor, failures = found.cursor, 0
             if found.missed:
                 logger.warning("%s was read too slowly, and may have lost messages", self._queue)
             self._payloads.extend([
