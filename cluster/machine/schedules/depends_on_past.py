@@ -1,7 +1,8 @@
 """Chooses the next run of a schedule with `depends_on_past`, in place of its overlap policy.
 
 Planned occurrences, backfills and reruns form one line, ordered by nominal time. The first in line
-starts when no other run is active and the interval before it has succeeded.
+starts when no other run is active and the interval before it has succeeded. A backfill that cannot
+begin has changed no data, so it holds nobody back.
 """
 
 from __future__ import annotations
@@ -34,12 +35,14 @@ def next_turn(state: State, row: ScheduleRow) -> Turn | None:
         if flow is None or flow.logical is None or not flow.is_queued:
             return None
         turns.append(Turn(flow.logical.nominal_ms, flow))
-    turn = min((*turns, *_occurrences(row)), key=lambda each: each.nominal_ms, default=None)
-    if turn is None:
-        return None
     ledger = state.tables.ledgers.by_id[row.id]
-    interval = ledger.find(turn.nominal_ms) or Interval(turn.nominal_ms, 0, row.plan.timezone)
-    return turn if ledger.unfinished_before(interval) is None else None
+    for turn in sorted((*turns, *_occurrences(row)), key=lambda each: each.nominal_ms):
+        interval = ledger.find(turn.nominal_ms) or Interval(turn.nominal_ms, 0, row.plan.timezone)
+        if ledger.unfinished_before(interval) is None:
+            return turn
+        if turn.backfill is None or turn.backfill.launched:
+            break
+    return None
 
 
 def _occurrences(row: ScheduleRow) -> Iterator[Turn]:

@@ -89,12 +89,12 @@ def on_run_ended(
 
 
 def retire_dead_letters(state: State, run_id: int) -> None:
-    """Delete the dead letters of a superseded run. Those of undo steps stay, because somebody has
-    to look at them."""
+    """Delete the dead letters of a superseded run. Those of undo and teardown steps stay, because
+    somebody has to look at them."""
     if (flow := state.tables.workflows.by_id.get(run_id)) is not None:
         flow.is_superseded = True
-        for step in flow.steps:
-            for job_id in (step.job_id, *step.bad):
+        for plan, step in zip(flow.plans, flow.steps, strict=True):
+            for job_id in (step.job_id, *step.bad) if plan.teardown_of is None else ():
                 delete_dead_letter(state, job_id)
         state.tables.workflows.update_hold(flow)
     elif (letter := delete_dead_letter(state, run_id)) is not None:

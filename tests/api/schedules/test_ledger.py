@@ -347,3 +347,26 @@ async def test_a_second_run_yields_to_a_waiting_backfill(api, worker):
         await complete(api, worker, *await take(worker))
     await night(api, worker)
     assert await summary(api) == ["completed"] * 3
+
+
+async def test_a_backfill_that_cannot_begin_holds_no_other_date_back(api, worker):
+    await store(api, ONE_STEP)
+    for date in (DAYS[0], DAYS[3]):
+        await backfill(api, worker, {"from": date, "to": date})
+    await night(api, worker)
+    await api("PATCH", X, {"depends_on_past": True})
+    await api("POST", f"{X}/backfill", {"from": DAYS[2], "to": DAYS[2]})
+    assert not api.node.raft.state.tables.jobs
+    await fire(api)
+    assert (await summary(api))[-1] == "running"
+
+
+async def test_a_superseded_run_keeps_the_dead_letter_of_its_teardown(api, worker):
+    teardown = {"id": "b", "name": "t", "after": ["a"], "teardown_of": ["a"], "max_retries": 0}
+    await store(api, workflow={"name": "etl", "steps": [{"id": "a", "name": "t"}, teardown]})
+    await backfill(api, worker)
+    (job,) = await take(worker)
+    await fail(api, worker, job)
+    await api("POST", f"{X}/backfill", DAY)
+    assert (await items(api))[0]["superseded"]
+    assert job.job_id in api.node.raft.state.tables.dead
