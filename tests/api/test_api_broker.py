@@ -9,6 +9,8 @@ import pytest
 from api_fakes import Api
 
 from cluster.api.broker import broadcasts, record_routes
+from cluster.api.workers.frame_codec import HEARTBEAT
+from cluster.api.workers.stream_websocket import FrameQueue
 from cluster.machine import broker_records
 from cluster.machine.broker_records import PutRecord, records_of
 
@@ -42,6 +44,15 @@ async def test_a_final_record_stays_until_it_expires(api: Api) -> None:
     await put(api, "b")
     table = records_of(api.node.raft.state)
     assert ([*table.by_name], table.by_sweep) == (["default.b"], {})
+
+
+async def test_a_celery_worker_gets_a_heartbeat_even_after_other_frames() -> None:
+    queue = FrameQueue(None, None, 10.0)
+    queue.beats_always = True
+    queue.put(b"job")
+    queue._tick()
+    queue._timer.cancel()
+    assert [*queue._queue] == [b"job", HEARTBEAT]
 
 
 async def test_a_reader_waits_for_another_version(api: Api) -> None:

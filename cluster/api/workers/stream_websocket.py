@@ -329,7 +329,7 @@ class WorkerConnection:
         self._accepts_columns = wire.COLUMNS in offer.speaks
         self._accepts_nulls = wire.NULLS in offer.speaks
         self._accepts_trace_context = wire.ORIGINS in offer.speaks
-        self._runs_celery = wire.BROKER in offer.speaks
+        self._runs_celery = self._send_queue.beats_always = wire.BROKER in offer.speaks
         self._accepts_woken = wire.WAKING in offer.speaks
         self.worker_id, attempts_to_drop = await self._registry.register(
             spec, previous_id, running, self
@@ -591,6 +591,9 @@ class FrameQueue:
         self, socket: web.WebSocketResponse, transport: asyncio.Transport | None, ttl_s: float
     ) -> None:
         self.closing = False
+        # Otherwise two thirds of the TTL can pass without a frame. A Celery worker holds its tasks
+        # back after half of the TTL.
+        self.beats_always = False
         self._transport = transport
         self._socket = socket
         self._ttl_s = ttl_s
@@ -703,7 +706,7 @@ class FrameQueue:
         elif self._is_quiet and now_s - self._last_frame_s > self._ttl_s:
             self.close(None)
         elif not self.closing:
-            if self._is_quiet:
+            if self._is_quiet or self.beats_always:
                 self.put(frame_codec.HEARTBEAT)
             self._is_quiet = True
         self._timer = self._loop.call_at(self._next_tick_s(), self._tick)
