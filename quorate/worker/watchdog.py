@@ -197,7 +197,7 @@ class ThreadCalls:
     """Records in shared memory which job each thread runs, so that the watchdog can read it.
 
     One call into C can hold the GIL forever, and then this process cannot report the guilty job.
-    The table has one row per thread. It needs `memfd_create`, which only Linux has.
+    The table has one row per thread. Only on Linux can the watchdog find the busy thread.
     """
 
     def __init__(self) -> None:
@@ -207,6 +207,14 @@ class ThreadCalls:
         self._memory: mmap.mmap | None = None
         if hasattr(os, "memfd_create"):
             self.descriptor = os.memfd_create("quorate-calls")
+        elif sys.platform == "linux":  # Portable builds of Python, such as conda's, lack that call.
+            import tempfile
+
+            with contextlib.suppress(OSError), tempfile.TemporaryFile() as file:
+                file.write(NO_CALL * CALLS_MAX)  # On a full disk, a sparse file would cause SIGBUS.
+                file.flush()
+                self.descriptor = os.dup(file.fileno())
+        if self.descriptor >= 0:
             os.truncate(self.descriptor, CALL.size * CALLS_MAX)
             self._memory = mmap.mmap(self.descriptor, 0)
 
