@@ -32,7 +32,7 @@ INTERVALS_MAX, INTERVALS_SHARE, SHARE_MIN = 1_000_000, 20_000, 10
 DEFAULT_TOTAL, DEFAULT_MIN, DEFAULT_MAX = 200_000, 2, 100
 SUPERSEDED_MAX = 10  # ids of earlier runs per interval
 ENCODED_BYTES = 90  # of an interval in a snapshot
-SHORTEST_DAY_MS = 23 * 3_600_000
+SHORTEST_DAY_MS, LONGEST_DAY_MS = 23 * 3_600_000, 25 * 3_600_000
 
 MISSING = -1  # the state of an interval without a run
 TRIGGERED = "triggered"
@@ -137,8 +137,18 @@ class Ledger(Struct, array_like=True, gc=False):
         return slice(bisect_right(intervals, new.begin_ms, key=by_time), end)
 
     def is_superseded(self, run_id: int, nominal_ms: int) -> bool:
-        found = self.covering(nominal_ms)
-        if found is None or self.find_run(run_id, nominal_ms) is not None:
+        """Return whether a later run has written this run's date. A triggered run has the date of
+        the interval before it or around it. A triggered job may have its own payload, so only a
+        backfill supersedes it."""
+        found, run = self.covering(nominal_ms), self.find_run(run_id, nominal_ms)
+        if run is not None and run.kind == TRIGGERED:
+            at = self.position(nominal_ms)
+            return any(
+                each.run_id > run_id and (run.is_workflow or each.backfill_id)
+                for each in self.intervals[max(at - 1, 0) : at + 1]
+                if each is found or nominal_ms - LONGEST_DAY_MS < each.nominal_ms < nominal_ms
+            )
+        if found is None or run is not None:
             return False
         return run_id in found.superseded or (found.nominal_ms == nominal_ms and found.run_id > 0)
 

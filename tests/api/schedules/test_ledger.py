@@ -370,3 +370,16 @@ async def test_a_superseded_run_keeps_the_dead_letter_of_its_teardown(api, worke
     await api("POST", f"{X}/backfill", DAY)
     assert (await items(api))[0]["superseded"]
     assert job.job_id in api.node.raft.state.tables.dead
+
+
+@both_kinds
+async def test_a_backfill_of_its_date_supersedes_a_triggered_run(api, worker, definition):
+    await store(api, definition)
+    await night(api, worker)
+    later(api, 1)
+    await api("POST", f"{X}/trigger")
+    for dates, status in ((DAY, 200), (None, 409)):
+        (job,) = await take(worker)
+        await fail(api, worker, job)
+        await backfill(api, worker, dates or dates_of(job))
+        assert (await api("POST", f"/v1/jobs/{job.job_id}/retry", {})).status == status
