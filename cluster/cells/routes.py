@@ -83,6 +83,7 @@ class JoinResponse(Struct):
     urls: Urls
     number: CellNumber
     clusters: KnownClusters | None = None
+    parent: Annotated[str, Meta(max_length=40)] = ""
 
 
 def _runtime(services: Services) -> CellRuntime | None:
@@ -200,6 +201,9 @@ async def put_cell(call: ApiRequest[CellRequest, Query]) -> CellView:
     join_answer = await _invite(call, invitation)
     _require_no_conflict(services, name, join_answer)
     table = tables.cells(raft.state)
+    before = table.find(name)
+    if before is not None and join_answer.number not in (0, before.number):
+        await _reinstate(services, before, join_answer)
     for cell, urls in ((HOME, own_urls(raft)), (name, join_answer.urls)):
         row, is_new = table.find(cell), cell != HOME and not join_answer.number
         if row is None or row.urls != urls or is_new:
@@ -221,7 +225,29 @@ async def put_cell(call: ApiRequest[CellRequest, Query]) -> CellView:
             while view.status != "ready":
                 await asyncio.sleep(JOIN_POLL_SECONDS)
                 view = await _view_of(services, added)
+    if before is not None and before.number != added.number and name in _tenants_by_cell(services):
+        warning = (
+            f"This cluster has none of the jobs and schedules of the cluster that was the cell "
+            f"{name} until now. To get them back, stop this cluster, start the other one or "
+            f"restore its backup, and run `quorate cells add {name} URL` again."
+        )
+        view = replace(view, warnings=(warning, *view.warnings))
     return view
+
+
+async def _reinstate(services: Services, current: Cell, former: JoinResponse) -> None:
+    """Give a cell's name back to a cluster that had it before an empty cluster took its place.
+    Raises ProblemError."""
+    if current.urls and (await _view_of(services, current)).status != "unreachable":
+        raise ProblemError(
+            "conflict",
+            f"Another cluster is already the cell {current.name}, and it is running. To replace "
+            "it, export the jobs that you need, stop its nodes, and add this cluster again.",
+        )
+    # A removed cell keeps the abandoned range of ids from being issued again.
+    retired = Cell(f"retired-ids-{current.number}", current.number)
+    row = Cell(current.name, former.number, former.urls, former.parent, current.version + 1)
+    await propose(services, CopyDirectory((retired, row)))
 
 
 def _proof(services: Services, node_secret: bytes) -> bytes:
@@ -271,11 +297,10 @@ def _require_no_conflict(services: Services, name: str, join_answer: JoinRespons
         shares_urls = not set(row.urls).isdisjoint(join_answer.urls)
         if row.name != name and shares_urls:
             raise ProblemError("conflict", f"The cell {row.name} already has these addresses.")
+        if row.name != name and row.urls and row.number == join_answer.number != 0:
+            raise ProblemError("conflict", f"The cell {row.name} now issues this cluster's ids.")
         # An unused cluster at the cell's own addresses replaces a cell that has lost its data.
-        is_other_cluster = (
-            row.number != join_answer.number if join_answer.number else row.urls and not shares_urls
-        )
-        if row.name == name and is_other_cluster:
+        if row.name == name and row.urls and not (join_answer.number or shares_urls):
             raise ProblemError(
                 "conflict", f"Another cluster is already the cell {name}. Choose another name."
             )
@@ -357,7 +382,8 @@ async def join_cells(call: ApiRequest[None, Query]) -> web.Response:
     if request.clusters is not None:
         await registry.learn(request.clusters)
     number = 0 if identity is None else identity.number
-    return _msgpack_response(JoinResponse(own_urls(raft), number, registry.known()))
+    parent = (tables.cells(raft.state).find(request.cell.name) or request.cell).parent
+    return _msgpack_response(JoinResponse(own_urls(raft), number, registry.known(), parent))
 
 
 @routes.add(

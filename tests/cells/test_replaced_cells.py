@@ -106,3 +106,31 @@ async def test_cells_follow_a_failover_although_the_old_primary_answers(
     await assert_replaced(cells, old, red)
     await until_served(cells, other, red)
     assert (old.raft.state.totals.submitted, new.raft.state.totals.submitted) == (0, 2)
+
+
+async def test_a_cell_gets_its_data_back_after_an_empty_cluster_took_its_place(
+    cells: Cells, no_pauses: object
+) -> None:
+    async def add(node: Node) -> str:
+        view = await cells.must("home", "PUT", "/v1/cells/c2", {"nodes": [node.raft.own_url]})
+        await until_served(cells, "home", red)
+        return " ".join(view["warnings"])
+
+    red, old = await cells.tenant("red", "c2"), cells.nodes["c2"]
+    job = await cells.must("home", "POST", "/v1/jobs", JOB, red)
+    backup = await cells.backup("c2")
+    await old.stop()
+    emptied = await cells.cluster("emptied", http=old.settings.http, access_key_file=None)
+    assert "has none of the jobs" in await add(emptied)
+    restored = await cells.restore("c2", backup, http=f"127.0.0.1:{free_port()}")
+    refused = await cells.call("home", "PUT", "/v1/cells/c2", {"nodes": [cells.url("c2")]})
+    assert "stop its nodes" in refused.json["detail"]
+    await emptied.stop()
+    assert "has none of the jobs" in await add(restored)
+    await cells.must("home", "GET", f"/v1/jobs/{job['job_id']}")
+    old = await cells.start(old.settings)
+    await until(lambda: old.raft.is_leader)
+    await add(old)
+    await cells.must("home", "GET", f"/v1/jobs/{job['job_id']}")
+    later = await cells.add("c3")
+    assert later.raft.state.next_job_id >= tables.first_id(3)  # The empty cluster used range 2.
