@@ -50,6 +50,8 @@ def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Yielding
     if old_level < LEVEL_12 <= state.level:
         retention.migrate_past_events(state)
     if old_level < LEVEL_13 <= state.level:
+        if state.totals.submitted or len(state.tables.workflows):
+            state.first_id_of_level_13 = state.next_job_id
         for _, workflow in sorted(state.tables.workflows.by_id.items()):
             protect_topics(state, workflow)
             record_fallbacks(workflow, state.tables.workflows.graphs[workflow.id])

@@ -90,6 +90,7 @@ class Header(Struct, array_like=True, gc=False):
     attempts_from: int = 0  # 0: the same as `counts_from`
     tokens_from: int = 0
     next_token: int = 0
+    first_id_of_level_13: int = 0  # written unless it is 0
 
 
 HEADER_FIELDS_BEFORE_ISOLATION = Header.__struct_fields__.index("attempts_from")
@@ -232,9 +233,9 @@ def _header(state: State) -> tuple[object, ...]:
         state.missed_occurrences,
         state.level, state.awaits_incarnation, state.versions_from, state.first_id_after_restore,
         state.setbacks, state.forward_jumps, state.max_deleted_version, state.attempts_from,
-        state.tokens_from, state.next_token,
+        state.tokens_from, state.next_token, state.first_id_of_level_13,
     )  # fmt: skip
-    fields = msgspec.structs.astuple(header)
+    fields = msgspec.structs.astuple(header)[: None if state.first_id_of_level_13 else -1]
     return fields if state.level >= LEVEL_12 else fields[:HEADER_FIELDS_BEFORE_ISOLATION]
 
 
@@ -405,6 +406,7 @@ class SnapshotLoader:
         state.max_deleted_version = header.version_gone
         state.attempts_from = header.attempts_from or header.counts_from
         state.tokens_from, state.next_token = header.tokens_from, header.next_token
+        state.first_id_of_level_13 = header.first_id_of_level_13
         state.timers.wheel.advance(state.now_ms)  # still empty, and costly to recreate
 
     def _queues(self, names: list[str]) -> None:

@@ -68,6 +68,7 @@ class State:
         self.tokens_from = 0  # lower lock tokens were issued before the last restore
         self.next_token = 0  # of locks; 0 until a restore: tokens come from `next_job_id`
         self.first_id_after_restore = 0
+        self.first_id_of_level_13 = 0  # 0 if no job or workflow is older than that level
         self.max_deleted_version = 0  # the highest version of any deleted resource
         self.library_releases = (
             ""  # the library releases with which schedules' next runs were computed

@@ -145,7 +145,7 @@ class Scheduler:
             tls_cert=self._tls_cert,
             tls_key=self._tls_key,
         )
-        client._strict = self.strict
+        client._strict = client.transport._strict = self.strict
         return client
 
     def use_nodes(self, nodes: str | Sequence[str]) -> None:

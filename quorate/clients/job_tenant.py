@@ -3,19 +3,36 @@
 A shared worker's API key has no tenant, and sees the queue `mail` of the tenant `red` as
 `red.mail`. Each request of a job therefore names the part of its queue before the first dot. The
 node ignores that name unless such a tenant exists and the API key has no tenant of its own.
+`cluster.api.access.sending_job` describes the modes that follow the name.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from functools import partial
+from typing import Any, TypeVar
 
-from ..wire.cluster import TENANT_HEADER
+from ..wire.cluster import TENANT_HEADER, WARNINGS_HEADER
 from .current_job import CURRENT
+from .strict_mode import warn_once
 
+T = TypeVar("T")
+
+NAMES_CHARACTERS_MAX = 200
+SERVED_TENANTS: list[str] = []  # The possible tenants of this process's workers, or "*".
+
+# The excluded requests name queues or locks in their bodies.
+_is_by_id = re.compile(r"/v1/(jobs|workflows)/(status|[0-9]+(?![0-9]|/(waits|clone)))").match
+_is_submission = re.compile(
+    r"/v1/(jobs|jobs/batch|messages|workflows|events/.+|templates/.+/submit)"
+).fullmatch
+_thread_job: ContextVar[Any] = ContextVar("quorate_thread_job")
 _match_prefix = re.compile(r"([a-z0-9_-]{1,40})\.").match
 _is_outside = ContextVar("quorate_outside_tenant", default=False)
 
@@ -25,19 +42,73 @@ class ProcessJob:
     or a container. It also applies to threads that lack the job's context variables."""
 
     queue = os.environ.get("QUORATE_QUEUE", "") if "QUORATE_JOB_ID" in os.environ else ""
+    strict = False
 
 
 def job_tenant() -> str:
     """Returns the tenant that a request from here names, or ""."""
     get_context = CURRENT.get(None)
-    queue = ProcessJob.queue if get_context is None else get_context().queue
+    queue = _thread_job.get(ProcessJob).queue if get_context is None else get_context().queue
     if "." not in queue or _is_outside.get():
         return ""
     return found[1] if (found := _match_prefix(queue)) else ""
 
 
-def tenant_headers() -> dict[str, str]:
-    return {TENANT_HEADER: tenant} if (tenant := job_tenant()) else {}
+def _job() -> Any:
+    get_context = CURRENT.get(None)
+    return _thread_job.get(ProcessJob) if get_context is None else get_context()
+
+
+def lacks_job() -> bool:
+    """Returns whether this code may work for a tenant without knowing which."""
+    return bool(SERVED_TENANTS) and not (_is_outside.get() or _job().queue)
+
+
+def tenant_headers(method: str, path: str, *, strict: bool) -> dict[str, str]:
+    """Returns the header that tells the node for whom a request acts."""
+    if tenant := job_tenant():
+        if method != "PATCH" and _is_by_id(path):
+            return {}  # An id needs no namespace, so a handle works wherever it was made.
+        return {TENANT_HEADER: f"{tenant}; {'strict' if strict or _job().strict else 'compatible'}"}
+    if method == "POST" and _is_submission(path) and lacks_job():
+        names = ",".join(SERVED_TENANTS)
+        names = "*" if "*" in names or len(names) > NAMES_CHARACTERS_MAX else names
+        return {TENANT_HEADER: f"{names}; {'no-job-strict' if strict else 'no-job'}"}
+    return {}
+
+
+def log_warnings(headers: Mapping[str, str]) -> None:
+    with suppress(ValueError):
+        for text in json.loads(headers.get(WARNINGS_HEADER) or "[]"):
+            warn_once(text, once_per=text)
+
+
+@contextmanager
+def serving(queues: Iterable[str]) -> Iterator[None]:
+    """Records for the duration of the block that a worker in this process serves these queues."""
+    names = {queue.partition(".")[0] for queue in queues if queue == "*" or _match_prefix(queue)}
+    SERVED_TENANTS.extend(names)
+    try:
+        yield
+    finally:
+        for name in names:
+            SERVED_TENANTS.remove(name)
+
+
+def _with_job_tenant(function: Callable[[], T]) -> Callable[[], T]:
+    """Returns a function that acts for the caller's tenant in any thread. It gets none of the job's
+    other context variables."""
+    job, is_outside = _job(), _is_outside.get()
+
+    def call() -> T:
+        job_token, outside_token = _thread_job.set(job), _is_outside.set(is_outside)
+        try:
+            return function()
+        finally:
+            _thread_job.reset(job_token)
+            _is_outside.reset(outside_token)
+
+    return call
 
 
 @contextmanager
@@ -52,3 +123,10 @@ def outside_tenant() -> Iterator[None]:
         yield
     finally:
         _is_outside.reset(token)
+
+
+class TenantExecutor(ThreadPoolExecutor):
+    """Lets a function in `loop.run_in_executor(None, ...)` act for the calling job's tenant."""
+
+    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        return super().submit(_with_job_tenant(partial(fn, *args, **kwargs)))

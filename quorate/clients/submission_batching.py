@@ -31,7 +31,7 @@ from ..wire.bulk_operations import TAKES_COMPACT_BATCH, TAKES_HEADER, BatchAnswe
 from ..wire.parsing.locate_unpaired_surrogate import HALF_CHARACTER, find_lone_surrogate
 from ..wire.parsing.nesting_depth import BODY_NESTED_MAX, is_too_deep
 from .job_request_builder import EncodedBatch, JobRequest, encode_requests, encoded_size
-from .job_tenant import job_tenant
+from .job_tenant import SERVED_TENANTS, job_tenant, lacks_job
 from .transport import Transport
 
 COALESCE_JOBS_MAX = 1_000
@@ -325,7 +325,8 @@ class BatchingSubmitter:
 
     async def submit(self, request: JobRequest) -> str:
         """Submits a job and returns its id. Raises only errors that concern this job."""
-        if (tenant := job_tenant()) != self._tenant:
+        tenant = "*" if SERVED_TENANTS and lacks_job() else job_tenant()
+        if tenant != self._tenant:
             if tenant not in self._by_tenant:
                 self._by_tenant[tenant] = BatchingSubmitter(self._transport, tenant)
             return await self._by_tenant[tenant].submit(request)

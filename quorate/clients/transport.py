@@ -35,7 +35,7 @@ from ..errors import (
     Unavailable,
     error_from_problem,
 )
-from ..wire.cluster import CELL_HEADER
+from ..wire.cluster import CELL_HEADER, TENANT_HEADER
 from ..wire.cluster_identity import COMPARE_HEADER
 from ..wire.parsing import secret_references_in_requests as markers
 from ..wire.parsing.env_value_cleanup import strip_quotes
@@ -66,7 +66,7 @@ from .connection.signal_exceptions import reraise_if_from_caller
 from .connection.sync_async_bridge import is_blocking
 from .connection.url_paths import path_of
 from .current_job import CURRENT
-from .job_tenant import ProcessJob, tenant_headers
+from .job_tenant import SERVED_TENANTS, ProcessJob, log_warnings, tenant_headers
 from .texts.secret_masking import mask_urls
 
 # How fresh a read is: the contacted node's state, the leader's, or all acknowledged writes.
@@ -166,6 +166,7 @@ class Transport:
     """
 
     _acts_for_jobs = True  # Whether a request from inside a job acts for that job's tenant.
+    _strict = False  # Whether the transport belongs to a `Scheduler(strict=True)`.
 
     def __init__(
         self,
@@ -336,8 +337,8 @@ class Transport:
         """
         body, request_headers = (None, {}) if body is None else _body_and_headers(body)
         request_headers |= headers or {}
-        if (CURRENT.get(None) or ProcessJob.queue) and self._acts_for_jobs:
-            request_headers |= tenant_headers()
+        if (CURRENT.get(None) or ProcessJob.queue or SERVED_TENANTS) and self._acts_for_jobs:
+            request_headers |= tenant_headers(method, path, strict=self._strict)
         query = _query_of(params) if params else {}
         if method == "GET" and self.consistency is not None:
             query.setdefault("consistency", self.consistency)
@@ -496,6 +497,8 @@ class Transport:
             response = Response(*raw_response)
             if response.headers.get(PAYLOADS_HEADER) == "hidden":
                 self.hides_payloads = True
+            if TENANT_HEADER in head:
+                log_warnings(response.headers)
         except NOT_SENT as error:
             message = f"cannot reach {node}: {error}"
             if "CERTIFICATE_VERIFY_FAILED" in message and not self.credentials.tls.ca:

@@ -256,7 +256,7 @@ class Process:
         self._mask.add(job.secrets)
         meter = ProcessMeter() if self._measures else None
         token = CURRENT.set(lambda: context)
-        ProcessJob.queue = job.queue
+        ProcessJob.queue, ProcessJob.strict = job.queue, task.app.strict
         try:
             signature = task.signature()
             arguments = signature.bind(job.payload)

@@ -14,6 +14,7 @@ ADDRESS = r"^(\[[0-9A-Fa-f:.]+\]|[^\x00-\x20\x7f-\xa0\s:/@\[\]]+):[1-9][0-9]{0,4
 ADDRESS_RULE = "host:port, like 10.0.0.4:7001 or [fd00::4]:7001"
 CELL_HEADER = "X-Quorate-Cell"  # Names the caller's cell in a response that was forwarded from it.
 TENANT_HEADER = "X-Quorate-Job-Tenant"  # Names the tenant of the job that sends a request.
+WARNINGS_HEADER = "X-Quorate-Job-Warnings"  # In the response to such a request, a JSON list.
 OWN_CELL_HEADER = "X-Quorate-Own-Cell"  # In `GET /v1/access`, names the answering node's cell.
 LEASE_SECONDS_MIN, LEASE_SECONDS_MAX = 2.0, 3600.0
 

@@ -35,6 +35,7 @@ from ..clients.connection.credentials import Credentials
 from ..clients.connection.default_retry_duration import RETRY_SECONDS
 from ..clients.connection.tls import TlsFiles, TlsPath
 from ..clients.durations import Duration, to_seconds
+from ..clients.job_tenant import serving
 from ..clients.large_outputs import LargeOutputStore
 from ..clients.transport import parse_node_urls
 from ..errors import QuorateError
@@ -340,7 +341,8 @@ class Worker:
         """
         await self._start_up()  # No companion may take a job before signals are handled.
         async with run_companions(self, self.beside):
-            await self._serve(handle_signals)
+            with serving(self.queues):
+                await self._serve(handle_signals)
 
     async def _serve(self, handle_signals: bool) -> None:
         watchdog = self.make_watchdog()

@@ -18,8 +18,11 @@ TENANTS = ("red", "blue")
 Clients = dict[str, Client]  # by tenant; "" is the admin of the cluster
 
 
-@pytest.fixture
-async def clients(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Clients]:
+@pytest.fixture(params=["compatible", "strict"])
+async def clients(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
+) -> AsyncIterator[Clients]:
+    monkeypatch.setattr(app, "strict", request.param == "strict")
     (keys := tmp_path / "keys").write_text(f"{'ab' * 32}\nred={'cd' * 32}\nblue={'ef' * 32}\n")
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
@@ -63,9 +66,9 @@ async def test_a_dot_in_a_queue_without_a_tenant_changes_nothing(clients: Client
     assert await run(clients[""], "in_coroutine", {"text": "x"}, queue="mail.high") == "default"
 
 
-async def test_locks_and_events_belong_to_the_tenant(clients: Clients) -> None:
+async def test_events_belong_to_the_tenant_and_so_do_strict_locks(clients: Clients) -> None:
     waiting = await clients["red"].submit("wait_for_event")
-    assert await run(clients["red"], "lock_and_event") == ["red.db"]
+    assert await run(clients["red"], "lock_and_event") == ["red.db" if app.strict else "db"]
     assert await waiting.result(60) == 1
     assert not await clients[""].locks.list()
 

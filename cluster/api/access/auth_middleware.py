@@ -8,6 +8,7 @@ may be out of date, see `api_keys_from_unapplied_log`.
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator
@@ -32,7 +33,14 @@ from cluster.api.access.principals import (
 )
 from cluster.api.access.queue_scope import require_schedule_access
 from cluster.api.access.quota_enforcement import SubmissionQuotas
-from cluster.api.access.role_permissions import OPEN, RequiredPermission
+from cluster.api.access.role_permissions import RequiredPermission
+from cluster.api.access.sending_job import (
+    SENDING_JOB,
+    SendingJob,
+    compatible_principal,
+    sending_job,
+    warnings_without_job,
+)
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import Endpoint, EndpointHandler
 from cluster.api.errors import ProblemError
@@ -43,7 +51,7 @@ from cluster.machine import views
 from cluster.machine.access import views as access_views
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
-from quorate.wire.cluster import TENANT_HEADER
+from quorate.wire.cluster import TENANT_HEADER, WARNINGS_HEADER
 
 log = logging.getLogger("quorate.access")
 
@@ -123,15 +131,16 @@ class AuthMiddleware:
                 handler = self._checked_afterwards(endpoint_handler.endpoint, handler)
         if not keyring.is_on or not isinstance(endpoint_handler, EndpointHandler):
             # Requests on one connection share a context.
-            is_from_job = TENANT_HEADER in request.headers
-            PRINCIPAL.set(_for_job(request, keyring, ANYBODY) if is_from_job else ANYBODY)
+            principal, _, handler = _from_worker(request, keyring, ANYBODY, handler)
+            PRINCIPAL.set(principal)
             SIGNER.set("")
             return await handler(request)
         need = endpoint_handler.endpoint.need
         principal = await self._identify(request, need, keyring)
         if not need.is_open and not principal.may(need):
             await self._refuse(request, principal, need)
-        PRINCIPAL.set(principal := _for_job(request, keyring, principal))
+        principal, charged, handler = _from_worker(request, keyring, principal, handler)
+        PRINCIPAL.set(principal)
         if (cells := self._services.cells) is not None:
             if (forwarded := await cells.forward(request, endpoint_handler, principal)) is not None:
                 return cast(web.StreamResponse, forwarded)
@@ -139,7 +148,7 @@ class AuthMiddleware:
         if need.submits and self._services.raft.is_leader:
             size = request.content_length
             size = len(await request.read()) if size is None else size
-            self._submissions.count(self._services, principal, size)
+            self._submissions.count(self._services, charged, size)
         if principal.queues and (schedule_id := request.match_info.get("schedule_id")):
             require_schedule_access(self._services, with_tenant(schedule_id))
         # A worker's actions are recorded in its jobs, so they are not audited.
@@ -206,7 +215,8 @@ class AuthMiddleware:
         principal = await self._identify(request, need, self._keyring)
         if not principal.may(need):
             await self._refuse(request, principal, need)
-        if _for_job(request, self._keyring, principal) != PRINCIPAL.get():
+        job = sending_job(request, self._keyring.state, principal)
+        if _for_job(request, self._keyring, principal, job) != PRINCIPAL.get():
             raise keys_changed_error()
 
     async def _refuse(
@@ -303,15 +313,45 @@ def access_state(request: web.Request, services: Services) -> State:
     return services.raft.state if keyring is None else keyring.state
 
 
-def _for_job(request: web.Request, keyring: Keyring, principal: Principal) -> Principal:
+def _from_worker(
+    request: web.Request, keyring: Keyring, key: Principal, handler: Handler
+) -> tuple[Principal, Principal, Handler]:
+    """Returns the principal of a request, the principal whose rate limit applies, and a handler
+    that knows the sending job and reports its warnings. Raises ProblemError."""
+    if TENANT_HEADER not in request.headers:
+        return key, key, handler
+    job = sending_job(request, keyring.state, key)
+    warnings = job.warnings if job else warnings_without_job(request, keyring.state, key)
+    principal = _for_job(request, keyring, key, job)
+
+    async def handle(request: web.Request) -> web.StreamResponse:
+        # With the tenant's own schedule or template, every name is already the tenant's.
+        token = SENDING_JOB.set(job if job and (job.is_strict or not principal.tenant) else None)
+        try:
+            response = await handler(request)
+        finally:
+            SENDING_JOB.reset(token)
+        if warnings and not response.prepared:
+            response.headers[WARNINGS_HEADER] = json.dumps([text[:600] for text in warnings])
+        return response
+
+    return principal, job.acting if job else principal, handle
+
+
+def _for_job(
+    request: web.Request, keyring: Keyring, principal: Principal, job: SendingJob | None
+) -> Principal:
     """Lets a job's request act for the job's tenant, unless the route concerns the whole cluster.
     Raises ProblemError if the API key may use no queue of that tenant."""
-    if not (tenant := request.headers.get(TENANT_HEADER)):
-        return principal
+    tenant, _, mode = request.headers.get(TENANT_HEADER, "").partition("; ")
     endpoint_handler = getattr(request.match_info.handler, "__self__", None)
-    need = endpoint_handler.endpoint.need if isinstance(endpoint_handler, EndpointHandler) else OPEN
+    if not tenant or mode.startswith("no-job") or not isinstance(endpoint_handler, EndpointHandler):
+        return principal
+    endpoint, need = endpoint_handler.endpoint, endpoint_handler.endpoint.need
     if need.is_open or not (need.by_queue or need.by_tenant):
         return principal
+    if mode == "compatible":
+        return compatible_principal(request, endpoint, keyring.state, job) if job else principal
     acting = for_job_of(keyring.state, principal, tenant)
     if not acting.may(need):
         raise _forbidden(

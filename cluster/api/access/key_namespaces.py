@@ -18,6 +18,7 @@ from functools import lru_cache
 from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import ANYBODY, PRINCIPAL, Principal, prefix_for_tenant
+from cluster.api.access.sending_job import SENDING_JOB, is_from_earlier_release
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.unique_key_scoping import queue_of_finished
@@ -98,6 +99,15 @@ def stored_request_key(
 ) -> str:
     """Returns the stored form of an idempotency key. `queues` has the stored names of the request's
     queues, if they are known. For an `event`, the caller must hide the jobs of other queues."""
+    if (job := SENDING_JOB.get()) is not None:
+        earlier, state = earlier_request_key(job.key, key), services.raft.state
+        record = state.tables.requests.get(earlier)
+        is_equal = record is not None and record.fingerprint == fingerprint and not job.is_strict
+        if record and is_equal and is_from_earlier_release(state, record.first):
+            return earlier
+        queues = frozenset(queues)
+        if not PRINCIPAL.get().tenant and any(map(job.acting.sees, queues)):
+            return namespace(job.acting.tenant, job.acting.queues) + key
     if (principal := PRINCIPAL.get()) is ANYBODY:
         return key
     state = services.raft.state
@@ -167,6 +177,16 @@ async def stored_workflow_key(services: Services, key: str, plans: Sequence[Step
     prefixes = _namespaces(api_keys, api_keys.cache_token, tenant, min(queues, default=""))
     others = [each + key for each in (prefix, *prefixes)]
     sees_tenant = _covers(principal.queues, prefix + "*")
+    if (job := SENDING_JOB.get()) is not None and tenant == job.acting.tenant:
+        outside, earlier = earlier_request_key(job.key, key), prefix + key
+        is_in_tenant = any(holder(state, form) for form in (own, *others))
+        if not is_in_tenant and (workflow_id := holder(state, outside)):
+            flow = state.tables.workflows.by_id.get(workflow_id)
+            owner = flow and _workflow_tenant(services, (plan.spec.queue for plan in flow.plans))
+            if owner == tenant or (
+                not owner and job.finds_outside(state, workflow_id, "a workflow")
+            ):
+                return outside
     for form in dict.fromkeys((earlier, own, *others, key)):
         if not (workflow_id := holder(state, form)):
             continue

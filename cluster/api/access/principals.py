@@ -144,6 +144,17 @@ def within_tenant(principal: Principal, tenant: str) -> Principal:
     return principal._replace(tenant=tenant, prefix=prefix, queues=queues, beginnings=beginnings)
 
 
+def names_a_tenant(state: State, names: str) -> bool:
+    """Returns whether one of the comma-separated names is a tenant. `*` stands for any name."""
+    with_keys, encrypted = state.tables.keys.tenants, state.tables.payload_keys
+    if names == "*":
+        return bool(with_keys) or len(encrypted) > (encrypted.find(NO_TENANT) is not None)
+    return any(
+        name != NO_TENANT and (name in with_keys or encrypted.find(name) is not None)
+        for name in names.split(",")
+    )
+
+
 def for_job_of(state: State, principal: Principal, tenant: str) -> Principal:
     """Returns the principal of a request that a job of `tenant` has sent. An API key of a tenant
     stays in its own tenant, and a name that is no tenant's changes nothing."""
@@ -247,6 +258,10 @@ class Keyring:
         if " " in credential:
             key, _, tenant = credential.partition(" ")
             principal = self.principal_for(key)
+            tenant, _, mode = tenant.partition("; ")
+            if mode and principal and not principal.tenant:  # See `sending_job` for the modes.
+                is_shared = names_a_tenant(self._raft.state, tenant)
+                return principal._replace(is_foreign=True) if is_shared else principal
             return principal and for_job_of(self._raft.state, principal, tenant)
         if not self.is_on:
             return ANYBODY

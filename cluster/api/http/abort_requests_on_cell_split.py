@@ -67,7 +67,7 @@ class RequestInterrupter:
         principal = self._keyring.find(credential, or_ended=True) if credential else None
         if principal is None:
             return ""
-        named = request.headers.get(TENANT_HEADER, "")
+        named = request.headers.get(TENANT_HEADER, "").partition(";")[0]
         return for_job_of(self._keyring.state, principal, named).tenant
 
 

@@ -26,7 +26,6 @@ from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.job_rendering import output_json, timeline
 from cluster.api.jobs.admission import reserve_job_quota
-from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.description_and_metadata import (
     build_notes_search,
     extras_of_clone,
@@ -61,6 +60,7 @@ from cluster.api.jobs.step_journal_queries import (
     has_diverged,
     records_before_step,
 )
+from cluster.api.jobs.tenant_placement import placed, resolve_address
 from cluster.api.jobs.unique_key_scoping import unique_key_holders
 from cluster.api.jobs.write_route_helpers import (
     CAPACITY_ERRORS,
@@ -139,7 +139,7 @@ async def submit_job(call: ApiRequest[JobRequest, Query]) -> web.StreamResponse:
 
 async def submit_one_job(call: ApiRequest[JobRequest, Query], limits: Settings) -> Submitted:
     request, services = call.body, call.services
-    request = with_defaults(services, request)
+    request = placed(services, request)
     key = request_key(call.request, call.raw, services, queues_named([request]))
     try:
         group = single_job_group(request, services.clock.now_ms(), limits)
@@ -179,9 +179,12 @@ async def submission_response(
 async def list_jobs(call: ApiRequest[None, JobsQuery]) -> Page[wire.JobView]:
     query, services = call.query, call.services
     notes_search = build_notes_search(query.metadata, query.description)
+    queue = query.queue
+    if query.unique_key and query.name:
+        queue = resolve_address(services, query.name, query.unique_key, queue)
     job_filter = JobFilter(
         query.status,
-        with_tenant(query.queue),
+        with_tenant(queue),
         query.name,
         query.tag,
         notes=notes_search,

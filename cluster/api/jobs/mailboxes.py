@@ -25,7 +25,6 @@ from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.admission import admit, count_by_queue, quotas_of
-from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.description_and_metadata import notes_of
 from cluster.api.jobs.job_dependencies import with_resolved_dependencies
 from cluster.api.jobs.keys_and_worker_requirements import keys_of
@@ -38,6 +37,7 @@ from cluster.api.jobs.lookup_and_listing import (
 )
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import payload_of, single_job_group
+from cluster.api.jobs.tenant_placement import placed, resolve_address
 from cluster.api.jobs.unique_key_scoping import (
     queue_of_finished,
     scope_unique_keys,
@@ -119,7 +119,10 @@ async def send_to_job(call: ApiRequest[wire.MessageRequest, SendQuery]) -> web.R
 async def send_by_key(call: ApiRequest[wire.AddressedMessageRequest, SendQuery]) -> web.Response:
     """Give either `task` and `unique_key`, or `job`."""
     services, body = call.services, call.body
-    job = body.job and with_defaults(services, body.job)
+    job = body.job and placed(services, body.job, is_mailbox=True)
+    if body.task and body.unique_key:
+        queue = resolve_address(services, body.task, body.unique_key, body.queue or "")
+        body = replace(body, queue=queue or None)
     named = [with_tenant(body.queue)] if body.queue else []
     command = _command(call, named if job is None else queues_named([job]))
     result = _earlier_result(services, command)

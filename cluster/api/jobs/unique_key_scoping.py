@@ -23,6 +23,7 @@ from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
+from cluster.api.access.sending_job import SENDING_JOB
 from cluster.api.errors import require_level
 from cluster.machine import views
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_10, LEVEL_12, LEVEL_13
@@ -71,7 +72,7 @@ async def _store_keys(services: Services, group: JobGroup, keys: list[str], suff
     if not is_limited and all(key.startswith(scope) for key in keys):  # a limited key's rule
         is_limited, keys[:] = True, [unique_key_of(queue, key) for key in keys]
     has_tenant = "." in queue and services.data_keys.owner_of(queue) != NO_TENANT
-    is_scoped = is_limited or (has_tenant and state.level >= LEVEL_13)
+    is_scoped = is_limited or (has_tenant and (state.level >= LEVEL_13 or bool(SENDING_JOB.get())))
     own, other = (scope, "") if is_scoped else ("", scope)
     earlier = scope if is_limited else ""
     has_tenants = bool(state.tables.keys.tenants) or services.data_keys.is_on
@@ -158,6 +159,8 @@ async def _use_cache(services: Services, group: JobGroup, keys: list[str]) -> No
     replaces finished jobs instead of returning them."""
     queue, state, mode = group.spec.queue, services.raft.state, ON_CONFLICT_RETURN
     envelopes, slicer = services.data_keys.cipher_for_sealing(queue), TimeSlicer(services.clock)
+    if (job := SENDING_JOB.get()) is not None and not job.acting.sees(queue):
+        keys[:] = [f"{key}@{job.acting.tenant}" for key in keys]  # Tenants share no results.
     if envelopes is not None:  # A plain hash of the arguments would let a reader test guesses.
         for position, key in enumerate(keys):
             await slicer.step()

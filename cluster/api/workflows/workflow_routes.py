@@ -29,7 +29,6 @@ from cluster.api.http.client_disconnect import while_connected
 from cluster.api.http.idempotency import REPLAYED
 from cluster.api.job_rendering import output_json, pending_reason, time_field
 from cluster.api.jobs.admission import admit, reserve_job_quota
-from cluster.api.jobs.declared_task_defaults import with_defaults
 from cluster.api.jobs.job_dependencies import require_links_level
 from cluster.api.jobs.job_options import to_ms
 from cluster.api.jobs.lookup_and_listing import (
@@ -39,6 +38,7 @@ from cluster.api.jobs.lookup_and_listing import (
     truncated_text,
 )
 from cluster.api.jobs.request_to_job_groups import logical_time_of
+from cluster.api.jobs.tenant_placement import placed
 from cluster.api.jobs.write_route_helpers import (
     IDEMPOTENCY_KEY,
     KEY_TTL,
@@ -112,7 +112,7 @@ async def submit_workflow(call: ApiRequest[wire.WorkflowRequest, Query]) -> web.
     request, services = call.body, call.services
     require_links_level(services)
     quote_event_data(services, request)
-    fill = partial(with_defaults, services)
+    fill = partial(placed, services)
     plans = await TimeSlicer(services.clock).run(build_step_plans(request, services.settings, fill))
     if services.raft.feature_level < LEVEL_13:
         plans = tuple(map(_without_implied_flag, plans))

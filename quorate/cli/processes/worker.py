@@ -454,6 +454,8 @@ def _run_event_loop(work: Coroutine[Any, Any, None]) -> None:
     it, as `sys.exit()` in a task of a TaskGroup does."""
     import asyncio
 
+    from ...clients.job_tenant import TenantExecutor
+
     new_loop = None
     with suppress(ImportError):
         import uvloop
@@ -461,6 +463,7 @@ def _run_event_loop(work: Coroutine[Any, Any, None]) -> None:
         new_loop = uvloop.new_event_loop
     with asyncio.Runner(loop_factory=new_loop) as runner:
         loop = runner.get_loop()
+        loop.set_default_executor(TenantExecutor(thread_name_prefix="asyncio"))
         task = loop.create_task(work)
         task.add_done_callback(lambda _: loop.stop())
         while not task.done():

@@ -14,6 +14,7 @@ from aiohttp import web
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.role_permissions import SUBMIT_JOBS
+from cluster.api.access.sending_job import SENDING_JOB
 from cluster.api.endpoint_framework import (
     BODY_BYTES_MAX,
     ApiRequest,
@@ -36,6 +37,7 @@ from cluster.api.jobs.many.batch_body import (
     decode_batch,
 )
 from cluster.api.jobs.request_to_job_groups import group_jobs
+from cluster.api.jobs.tenant_placement import placed_batch
 from cluster.api.jobs.write_route_helpers import (
     IDEMPOTENCY_KEY,
     KEY_NUMBER,
@@ -108,7 +110,9 @@ async def submit_batch(call: ApiRequest[None, Query]) -> web.Response:
         decode_batch(call.raw, content_type, _job_bytes_max(services))
     )
     check_batch_size(len(items), pointer)
-    if has_declarations(services):
+    if SENDING_JOB.get() is not None:
+        items = await slicer.run(placed_batch(services, items))
+    elif has_declarations(services):
         items = await slicer.run(batch_with_defaults(services, items))
     queues = queues_named([items.head] if isinstance(items, CompactBatch) else items)
     key = request_key(request, call.raw, services, queues)

@@ -1,0 +1,205 @@
+"""Programs of earlier releases keep working on a shared worker, and strict mode is loud."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from quorate import ByKey, Client, Context, JobFailed, Scheduler, Worker, outside_tenant
+from quorate.clients import strict_mode
+from quorate.clients.job_tenant import TenantExecutor
+from quorate.testing import free_port, local_node
+
+QUEUES = ["default", "billing", "red.default", "blue.default", "green.mail"]
+Log = pytest.LogCaptureFixture
+
+
+class Site:
+    """An application whose jobs run the test's functions. Red and green are encrypted."""
+
+    def __init__(self, admin: Client, app: Scheduler) -> None:
+        self.admin, self.app = admin, app
+
+        @app.task(name="where")
+        async def where(ctx: Context, text: str = "") -> str:
+            return ctx.queue
+
+        @app.task(name="cached", cache="1h")
+        async def cached(ctx: Context) -> str:
+            return ctx.job_id
+
+        @app.task(name="account")
+        async def account(ctx: Context) -> None:
+            for turn in range(10):
+                await ctx.reply(await ctx.receive(("m", turn), timeout=600), ctx.queue)
+
+        @app.task(name="listen")
+        async def listen(ctx: Context) -> Any:
+            return (await ctx.event("paid", timeout=600)).payload
+
+        @app.task(name="probe")
+        async def probe(ctx: Context) -> Any:
+            return await self.body(ctx)
+
+        self.where, self.cached, self.account = where, cached, account
+
+    async def run(
+        self, body: Callable[[Context], Awaitable[Any]], queue: str = "red.default"
+    ) -> Any:
+        self.body = body
+        with outside_tenant():
+            return await result(self.admin.submit("probe", queue=queue, max_retries=0))
+
+    async def deposit(self, key: str, queue: str = "red.default") -> Any:
+        return await self.run(lambda _: self.app.messages.request(self.account.job(key=key)), queue)
+
+    async def workflow(self, key: str, queue: str) -> Any:
+        body = {"name": "f", "key": key, "steps": [{"id": "a", "name": "where"}]}
+        post = self.app.client.transport.json
+        return (await self.run(lambda _: post("POST", "/v1/workflows", body), queue))["id"]
+
+
+async def result(submission: Awaitable[Any]) -> Any:
+    return await (await submission).result(40)
+
+
+@pytest.fixture(autouse=True)
+def no_earlier_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(strict_mode, "_warned", set())
+
+
+@asynccontextmanager
+async def running(
+    folder: Path, *, strict: bool = False, key: str | None = None, **settings: Any
+) -> AsyncIterator[Site]:
+    (keys := folder / "keys").write_text(f"{'ab' * 32}\nred={'cd' * 32}\ngreen={'ef' * 32}\n")
+    async with AsyncExitStack() as stack:
+        enter = stack.enter_async_context
+        url = await enter(local_node(encryption_key_file=keys, data=folder / "data", **settings))
+        is_new, key = not key, key or (await (await enter(Client(url))).access.init()).key
+        admin = await enter(Client(url, key=key))
+        for tenant in ("red", "blue", "green") if is_new else ():
+            await admin.access.create(tenant, role="admin", tenant=tenant)
+            if tenant != "blue":
+                await admin.transport.json("PUT", f"/v1/tenants/{tenant}/encryption", {})
+        site = Site(admin, Scheduler(url, key=key, strict=strict))
+        stack.push_async_callback(site.app.close)
+        await enter(Worker(site.app, queues=QUEUES, grace=0))
+        yield site
+
+
+async def test_locks_queues_and_events_without_a_tenant_still_work(
+    tmp_path: Path, caplog: Log
+) -> None:
+    async with running(tmp_path) as site:
+
+        async def enter(_: Context) -> None:
+            async with site.app.lock("db", wait=0):
+                pass
+
+        async def locks_of_child(_: Context) -> Any:
+            return (await (await site.where.submit(locks=["db"])).job()).reason
+
+        async with site.app.lock("db"):
+            with pytest.raises(JobFailed, match="the lock is taken"):
+                await site.run(enter)
+            assert await site.run(locks_of_child) == "locks"
+        await site.run(enter)
+        assert "uses locks outside its tenant" in caplog.text
+
+        for queue in ("billing", "billing", "blue.default"):
+            assert await site.run(lambda _, q=queue: result(site.where.submit(queue=q))) == queue
+        assert caplog.text.count("The job goes to 'billing'") == 1
+        red, blue, again = [
+            await site.run(lambda _: result(site.cached.submit(queue="billing")), f"{name}.default")
+            for name in ("red", "blue", "red")
+        ]
+        assert red == again != blue
+        with pytest.raises(JobFailed, match=r"Add 'green\.default' to a worker"):
+            await site.run(lambda _: result(site.where.submit()), "green.mail")
+
+        listener = await site.admin.submit("listen")
+        while not (await listener.job()).attempt or await listener.status() != "pending":
+            await site.admin.jobs.get(listener.id, wait=0.1)
+        await site.run(lambda _: site.app.client.events.send("paid", 1))
+        assert await listener.result(40) == 1
+
+
+async def test_one_request_may_use_queues_inside_and_outside_the_tenant(tmp_path: Path) -> None:
+    async with running(tmp_path) as site:
+
+        async def batch(_: Context) -> Any:
+            queues = ("default", "billing", "default")
+            return await asyncio.gather(*(result(site.where.submit(queue=q)) for q in queues))
+
+        async def workflow(_: Context) -> Any:
+            steps = [
+                {"id": "w", "wait_for": {"seconds": 0.01}},
+                {"id": "a", "name": "where", "after": ["w"], "payload": {}},
+                {"id": "b", "name": "where", "queue": "billing", "after": ["a"]},
+            ]
+            ask = site.app.client.transport.json
+            flow = await ask("POST", "/v1/workflows", {"name": "f", "steps": steps})
+            flow = await ask("GET", f"/v1/workflows/{flow['id']}", params={"wait": 9})
+            return [step["output"] for step in flow["steps"][1:]]
+
+        assert await site.run(batch) == ["red.default", "billing", "red.default"]
+        assert await site.run(workflow) == ["red.default", "billing"]
+
+
+async def test_only_keys_from_before_the_upgrade_lead_outside(tmp_path: Path, caplog: Log) -> None:
+    address = f"127.0.0.1:{free_port()}"
+    node: dict[str, Any] = {"listen": address, "peers": (address,)}
+    async with running(tmp_path, feature_level_max=12, **node) as site:
+        assert await site.deposit("ann", "default") == await site.deposit("ann") == "default"
+        for queue in ("red.default", "blue.default"):
+            assert await site.deposit("eve", queue) == queue
+        old_flow = await site.workflow("old", "default")
+    async with running(tmp_path, key=site.app.key, **node) as site:
+        await site.admin.transport.json("POST", "/v1/cluster/upgrade", {})
+        assert await site.deposit("ann") == "default"
+        assert await site.workflow("old", "red.default") == old_flow
+        assert "before the upgrade" in caplog.text
+        queues = ["default", "red.default", "blue.default"]
+        assert [await site.deposit("bob", queue) for queue in queues] == queues
+        assert len({await site.workflow("new", queue) for queue in queues * 2}) == 3
+        for key, queue in (("ann", "default"), ("bob", "red.default"), ("eve", "red.default")):
+            by_key = ByKey(site.account, key)
+            assert await site.run(lambda _, to=by_key: site.app.messages.request(to)) == queue
+    async with running(tmp_path, key=site.app.key, strict=True, **node) as site:
+        with pytest.raises(JobFailed, match="before the upgrade"):
+            await site.deposit("ann")
+        with pytest.raises(JobFailed, match=r"Add 'red\.billing' to a worker"):
+            await site.run(lambda _: result(site.where.submit(queue="billing")))
+
+
+@pytest.mark.parametrize("strict", [False, True])
+async def test_ids_and_threads(tmp_path: Path, caplog: Log, strict: bool) -> None:
+    async with running(tmp_path, strict=strict) as site:
+
+        async def by_id(ctx: Context) -> Any:
+            with outside_tenant():
+                handle = await site.where.submit(queue="billing")
+            return [await handle.result(), (await site.app.client.jobs.get(ctx.job_id)).queue]
+
+        def submit() -> str:
+            return site.where.submit_sync().result()
+
+        assert await site.run(by_id) == ["billing", "red.default"]
+        run_in = asyncio.get_running_loop().run_in_executor
+        with TenantExecutor(1) as own, ThreadPoolExecutor(1) as foreign:
+            for queue in ("red.default", "default", "blue.default"):
+                assert await site.run(lambda _: run_in(own, submit), queue) == queue
+            assert "outside any job" not in caplog.text
+            if strict:
+                with pytest.raises(JobFailed, match="outside any job"):
+                    await site.run(lambda _: run_in(foreign, submit))
+            else:
+                assert await site.run(lambda _: run_in(foreign, submit)) == "default"
+                assert "outside any job" in caplog.text
