@@ -56,6 +56,7 @@ class Rejected(IntEnum):
     CALLS_STOPPING = 103  # calls of a failed function still run, and may have to be undone
     SUPERSEDED = 120  # a later run of the schedule has replaced this run
     PAST_UNFINISHED = 121  # the schedule's previous interval has not succeeded
+    OLD_INPUTS = 122  # the payload has a result of a workflow step that was rerun or marked since
 
 
 class Done(Struct, array_like=True, frozen=True, gc=False):

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import typing
 from collections import abc
+from dataclasses import is_dataclass
 from typing import TYPE_CHECKING, Any
 
-from msgspec import UNSET
+from msgspec import UNSET, Struct
 
 from ..errors import TaskDefinitionError
 from .item_results import streamed_type
 from .payload_binding import is_ended_job, union_members
+from .workflow_validation import is_resolvable, warn_once
 
 if TYPE_CHECKING:
+    from .tasks import Task
     from .workflow_functions import Flow, TaskStep
 
 ITEM = {"$item": True}
@@ -25,15 +28,59 @@ def named_inputs(flow: Flow, step: TaskStep) -> list[str]:
     if step.fields["each"] is None:
         return [n for n in signature.names if n in flow.steps] if step.fields["after"] else []
     earlier = [*flow.steps][: [*flow.steps].index(step.id)]
-    item = item_parameter(signature.names, earlier, step.fields["each"])
-    named = [name for name in signature.names if name != item and name in earlier]
-    # If further arguments are required, each item is an object with all the arguments.
-    return named if {item, *named}.issuperset(signature.needed) else []
+    after = [edge.step for edge in step.fields["after"]]
+    named = inputs_beside_item(flow, step.task, step.fields["each"], earlier, after)
+    ignored = [name for name in named if name not in (*step.ancestors, *signature.needed)]
+    for name in ignored:
+        warn_once(
+            f"parameter {name} of step {step.id} of {flow.name} keeps its default, because the "
+            f"step does not wait for step {name}: add {name} to after=, or rename the parameter"
+        )
+    return [name for name in named if name not in ignored]
 
 
-def item_parameter(names: abc.Sequence[str], steps: abc.Container[str], source: object) -> str:
-    """Returns the parameter that receives the item: the first that names no other step."""
-    return next((name for name in names if name == source or name not in steps), (*names, "")[0])
+def inputs_beside_item(
+    flow: Flow, task: Task[Any], each: object, earlier: abc.Container[str], after: abc.Sequence[str]
+) -> list[str]:
+    """Returns the parameters of a step with `each` that receive the results of earlier steps."""
+    names, needed = task.signature().names, {*task.signature().needed}
+    if needed.issubset(names[:1]):  # The first parameter gets the item, whatever its name is.
+        return [name for name in names[1:] if name in earlier]
+    required = [name for name in names if name in needed]
+    item = next((name for name in required if name == each or name not in earlier), names[0])
+    named = [name for name in names if name != item and name in earlier]
+    # With several required parameters, each item may instead be an object with all the arguments.
+    if not needed.issubset({item, *named}):
+        return []
+    hint, item_type = typing.get_type_hints(task.function).get(item, Any), _item_type(flow, each)
+    if item_type is Any:
+        return named if needed.issubset({item, *after}) else []
+    return [] if _is_object_type(item_type) and not _is_object_type(hint) else named
+
+
+def _item_type(flow: Flow, each: object) -> Any:
+    """Returns the type of the items, or Any if it is not declared."""
+    if isinstance(each, list):
+        return type(each[0]) if each else Any
+    source = flow.steps[str(each)]
+    task = getattr(source, "task", None)
+    if task is None or not is_resolvable(task):
+        return Any
+    returns = typing.get_type_hints(task.function).get("return", Any)
+    return returns if source.fields["each"] is not None else (*typing.get_args(returns), Any)[0]
+
+
+def _is_object_type(hint: Any) -> bool:
+    """Returns whether values of this type may be JSON objects."""
+    return any(
+        isinstance(cls, type)
+        and (
+            issubclass(cls, (abc.Mapping, Struct))
+            or is_dataclass(cls)
+            or hasattr(cls, "model_fields")
+        )
+        for cls in (typing.get_origin(member) or member for member in union_members(hint))
+    )
 
 
 def bound_payload(flow: Flow, step: TaskStep) -> Any:
@@ -76,14 +123,14 @@ def _reference(flow: Flow, step: TaskStep, source: str, hint: Any) -> dict[str, 
         )
     if is_ended_job(hint):
         return {"$outcome": source}
-    is_fan_out = flow.steps[source].fields.get("each") is not None
+    fan_out = flow.steps[source]._fan_out_id()
     if streamed_type(hint) is not None:
-        if not is_fan_out:
+        if not fan_out:
             raise TaskDefinitionError(
                 f"step {step.id} of {flow.name} takes Results from step {source}, which has no "
                 "each=: annotate the parameter with the type that this step returns"
             )
-        return {"$output": source, "as": "stream"}
-    if is_fan_out and all((typing.get_origin(t) or t) in LIST_TYPES for t in union_members(hint)):
-        return {"$output": source, "as": "list"}
+        return {"$output": fan_out, "as": "stream"}
+    if fan_out and all((typing.get_origin(t) or t) in LIST_TYPES for t in union_members(hint)):
+        return {"$output": fan_out, "as": "list"}
     return {"$output": source}

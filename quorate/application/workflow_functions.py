@@ -41,7 +41,7 @@ from ..wire.workers import BUILT_IN_TASKS
 from .compensation import Undoable
 from .computed_limit_keys import require_fixed
 from .option_validation import check_schedule, check_task, require_no_outbox, with_sample_time
-from .step_inputs import bound_payload, item_parameter
+from .step_inputs import bound_payload, inputs_beside_item
 from .workflow_validation import check_step, is_resolvable, warn_once
 
 if TYPE_CHECKING:
@@ -129,6 +129,10 @@ class FlowNode:
                     stack.append(self._flow.steps[parent])
         return found
 
+    def _fan_out_id(self) -> str | None:
+        """Returns the id of the step with `each` that gives this step its result, if any."""
+        return None if self.fields.get("each") is None else self.id
+
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id} of {self._flow.name}>"
 
@@ -163,6 +167,12 @@ class SubWorkflowStep(FlowNode):
     def __init__(self, flow: Flow, step_id: str, fields: dict[str, Any], inner: Flow) -> None:
         super().__init__(flow, step_id, fields)
         self.inner = inner
+
+    def _fan_out_id(self) -> str | None:
+        steps = [step for step in self.inner.steps.values() if "teardown_of" not in step.fields]
+        followed = {ancestor for step in steps for ancestor in step.ancestors}
+        last = [step._fan_out_id() for step in steps if step.id not in followed]
+        return f"{self.id}.{last[0]}" if len(last) == 1 and last[0] else None
 
 
 class BuiltInStep(FlowNode):
@@ -465,8 +475,10 @@ class Flow:
         """Returns the default dependencies: the earlier steps that parameters are named after."""
         parameters = dict(header_of(task.function).parameters)
         if each is not None:
-            names = task.signature().names if is_resolvable(task) else [*parameters]
-            parameters.pop(item_parameter(names, self.steps, each), None)
+            names = [*parameters][1:]
+            if is_resolvable(task):
+                names = inputs_beside_item(self, task, each, self.steps, ())
+            parameters = {name: parameters[name] for name in names}
         return [
             Edge(name, "ended" if _is_outcome(parameter.annotation) else "success")
             for name, parameter in parameters.items()

@@ -50,7 +50,7 @@ def _flattened(
 ) -> Iterator[tuple[str, StepOutline, bool]]:
     """Yields each step's id, its outline, and whether its function relies on exactly these inputs.
     A general task need not, because a program may build differing graphs under one name."""
-    ids = {**outer_ids, **{step_id: prefix + step_id for step_id in flow.steps}}
+    ids = {**outer_ids, **{path: prefix + path for path in _paths(flow)}}
     for step in flow.steps.values():
         step_id, each = ids[step.id], step.fields.get("each")
         after = [(ids[edge.step], edge.on) for edge in step.fields["after"]]
@@ -79,6 +79,14 @@ def _flattened(
             if isinstance(each, str):
                 inputs.add(input_name(ids[each], "each"))
         yield step_id, StepOutline(task, (*sorted(inputs),), (*sorted({*after}),)), is_binding
+
+
+def _paths(flow: Flow) -> Iterator[str]:
+    """Yields the ids of the steps, and those of the steps inside them, such as `load.a`."""
+    for step in flow.steps.values():
+        yield step.id
+        if isinstance(step, SubWorkflowStep):
+            yield from (f"{step.id}.{path}" for path in _paths(step.inner))
 
 
 def labels_of(app: Scheduler) -> dict[str, str]:

@@ -541,4 +541,5 @@ def test_refusals_keep_their_numbers() -> None:
         (101, "TOO_MANY_STATES"),
         (102, "STEPS_FOLLOWED"), (103, "CALLS_STOPPING"),
         (120, "SUPERSEDED"), (121, "PAST_UNFINISHED"),
+        (122, "OLD_INPUTS"),
     ]  # fmt: skip

@@ -24,6 +24,7 @@ from cluster.machine.workflows import advancing, item_results, step_readiness, v
 from cluster.machine.workflows.commands import (
     CancelWorkflow,
     EvictWorkflows,
+    MarkStep,
     PauseWorkflow,
     RerunSteps,
     RerunWithGraph,
@@ -135,3 +136,85 @@ def test_a_run_from_before_the_upgrade_keeps_only_a_real_fallback(is_needed: boo
     tell(state, SubmitWorkflow("flow", steps), c.RaiseLevel(LEVEL_13))
     run(state, {"first"}, random.Random(0))
     assert (state.tables.workflows.by_id[1].state == lifecycle.FAILED) == is_needed
+
+
+RESULTS = {"$output": "a", "as": "list"}
+
+
+def drain(state: State) -> list[tuple[str, Any]]:
+    """Completes all jobs, the newest first. Returns their tasks and payloads."""
+    ended = []
+    while state.tables.jobs:
+        ended.append(echo(state, max(state.tables.jobs)))
+        invariants.check_invariants(state)
+    return ended
+
+
+@pytest.mark.parametrize("load", ["queued", "running", "failing", "dead", "done"])
+@pytest.mark.parametrize("options", [{}, {"each": [1, 2], "max_parallel": 1}])
+def test_a_replay_repeats_the_steps_that_started_with_a_partial_result(
+    load: str, options: dict[str, Any]
+) -> None:
+    state = raised()
+    plans = graph(
+        {"id": "a", "each": [1, 2]},
+        {"id": "load", "after": [{"step": "a", "on": "ended"}], "payload": RESULTS, **options},
+        {"id": "publish", "after": ["load"], "payload": RESULTS},
+    )
+    tell(state, SubmitWorkflow("flow", plans))
+    echo(state, 2)
+    echo(state, 3, fails=True)
+    if load in ("dead", "done"):
+        echo(state, 4, fails=load == "dead")
+    elif load != "queued":
+        tell(state, c.AssignJobs(1, [4]))
+    tell(state, c.RetryJobs([*state.tables.dead][::-1]))
+    state = snapshot.load([dump(state)])
+    if load == "failing":
+        echo(state, 4, fails=True)
+    ended = drain(state)
+    assert ended[-2:] == [("load", [1, 2]), ("publish", [1, 2])]
+    assert options or (("load", [1]) in ended) == (load == "running")
+    assert state.tables.workflows.by_id[1].state == lifecycle.COMPLETED
+    assert not state.tables.dead
+
+
+@pytest.mark.parametrize("reader", [{"each": "a"}, {"after": ["a"], "payload": RESULTS}])
+def test_a_marked_fan_out_without_results_fails_its_reader(reader: dict[str, Any]) -> None:
+    state = raised()
+    plans = graph({"id": "list"}, {"id": "a", "each": "list"}, {"id": "load", **reader})
+    tell(state, SubmitWorkflow("flow", plans))
+    run(state, {"list"}, random.Random(0))
+    tell(state, MarkStep(1, "a"))
+    flow = state.tables.workflows.by_id[1]
+    assert flow.state == lifecycle.FAILED
+    assert "before any of its items" in flow.steps[2].reason
+
+
+@pytest.mark.parametrize(("items", "jobs"), [([1], 1), ([1, 2], 5)])
+def test_a_rerun_with_another_graph_compares_literal_items(items: list[int], jobs: int) -> None:
+    state = raised()
+    tell(state, SubmitWorkflow("flow", pipeline([1])))
+    run(state, {"load"}, random.Random(0))
+    tell(state, RerunWithGraph((1,), only_failed=True, plans=pipeline(items)))
+    ended = drain(state)
+    assert (ended[-1], len(ended)) == (("load", items), jobs)
+
+
+@pytest.mark.parametrize(
+    "change", [RerunSteps((1,), ("a",), False), MarkStep(1, "a", output=b"[7]")]
+)
+@pytest.mark.parametrize(("reader", "payload"), [({"each": "a"}, 7), ({"after": ["a"]}, [7])])
+def test_a_failed_step_does_not_run_again_with_old_inputs(
+    change: c.Command, reader: dict[str, Any], payload: object
+) -> None:
+    state = raised()
+    tell(state, SubmitWorkflow("flow", graph({"id": "a", "payload": [7]}, {"id": "b", **reader})))
+    tell(state, c.AssignJobs(1, [2]), c.CompleteJobs(1, [2], [1], [b"[1]"]))
+    echo(state, 3, fails=True)
+    tell(state, change)
+    drain(state)
+    tell(state, c.RetryJobs([3]))
+    assert not state.tables.jobs
+    tell(state, RetryWorkflow(1))
+    assert drain(state) == [("b", payload)]

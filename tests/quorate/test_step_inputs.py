@@ -130,6 +130,49 @@ async def test_an_item_comes_with_the_results_of_other_steps(rig: Rig, names_aft
     assert await (await rig.flow.submit()).result() == [0.0, 2.0]
 
 
+async def test_a_step_with_the_name_of_a_parameter_does_not_displace_the_item(rig: Rig) -> None:
+    rig.step("table")
+
+    @rig.flow.task(each=["eu"])
+    async def first(table: str, schema: str = "public") -> None:
+        rig.calls.append(f"{schema}.{table}")
+
+    @rig.flow.task(each=[{"table": "us", "schema": "raw"}])
+    async def spread(table: str, schema: str) -> None:
+        rig.calls.append(f"{schema}.{table}")
+
+    @rig.flow.task(each=["old"], after=first)
+    async def unrelated(schema: str, table: str = "all") -> None:
+        rig.calls.append(f"{schema}.{table}")
+
+    await (await rig.flow.submit()).result()
+    assert sorted(rig.calls) == ["old.all", "public.eu", "raw.us", "table"]
+
+
+async def test_an_included_workflow_passes_on_the_results_of_its_last_fan_out(rig: Rig) -> None:
+    innermost, inner, outer = map(rig.app.workflow, ("innermost", "inner", "outer"))
+
+    @innermost.task(each=[1, 2])
+    async def scale(number: int) -> int:
+        return number * 10
+
+    inner.include(innermost)
+    outer.include(inner)
+
+    @outer.task()
+    async def as_list(inner: list[int]) -> list[int]:
+        return inner
+
+    @outer.task()
+    async def as_stream(inner: Results[int]) -> list[int]:
+        return [each async for each in inner]
+
+    rig.flow.include(outer)
+    run = await rig.flow.submit()
+    assert await run.result() == {"as_list": [10, 20], "as_stream": [10, 20]}
+    assert (await run.view()).graph_version == rig.flow.version
+
+
 async def test_a_built_in_task_is_added_by_its_name() -> None:
     async with local_node() as url:
         app = Scheduler(url)

@@ -21,6 +21,7 @@ from cluster.api.jobs.name_validation import validation_error
 from cluster.api.shared_query_types import JobsQuery, PageQuery
 from cluster.api.workflows.workflow_routes import find_workflow
 from cluster.history.record_types import HistoryQuery
+from cluster.machine.jobs.lifecycle import COMPLETED
 from cluster.machine.views import JobFilter, JobView
 from cluster.machine.workflows.item_results import BLOCK_ITEMS, ItemResult, read_block
 from cluster.machine.workflows.job_tags import STEP_TAG, results_tag
@@ -164,7 +165,7 @@ async def jobs_in_item_order(
         return None
     flow, index = found
     step_id, reruns = flow.plans[index].id, flow.reruns.get(index, 0)
-    if not flow.steps[index].keeps_items:
+    if not (flow.steps[index].keeps_items and flow.steps[index].completed):
         return None
     await services.raft.between_entries()
     results, has_more = await _read(services, flow, index, query)
@@ -197,6 +198,8 @@ async def require_all_items(services: Services, job_filter: JobFilter) -> None:
     flow, index = found
     plan, step = flow.plans[index], flow.steps[index]
     least = step.completed
+    if step.marked and step.state == COMPLETED and not least:
+        raise ProblemError("conflict", why_outputs_are_lost(services.raft.state, flow, index))
     if not least <= await count_results(services, job_filter.tag, plan.spec.name) <= step.completed:
         raise _incomplete(flow, plan.id)
 

@@ -464,7 +464,7 @@ def _flatten(
     fill: FillDefaults | None,
 ) -> Iterator[FlattenedStep]:
     local_ids = {step.id: prefix + step.id for step in steps}
-    full_ids = {**outer_ids, **local_ids}
+    full_ids = {**outer_ids, **{path: prefix + path for path in _paths(steps)}}
     for position, original in enumerate(steps):
         step_pointer = f"{pointer}/{position}"
         enforce_rules(original, step_pointer)
@@ -496,6 +496,14 @@ def _flatten(
                 step_pointer, f"workflows are nested too deeply: {NESTED_MAX} levels are allowed"
             )
         yield from _nested_steps(step, original.id, step_pointer, full_ids, fill)
+
+
+def _paths(steps: Sequence[StepRequest]) -> Iterator[str]:
+    """Yields the ids of these steps, and those of the steps inside them, such as `load.a`."""
+    for step in steps:
+        yield step.id
+        if step.workflow:
+            yield from (f"{step.id}.{path}" for path in _paths(step.workflow))
 
 
 def _with_inherited(

@@ -218,7 +218,7 @@ def forget_call(state: State, watcher: JobWatcher, job_id: int, payload: bytes) 
 
 
 @on_revival(CALLERS)
-def reopen_waits(state: State, watcher: JobWatcher, job_id: int) -> None:
+def reopen_waits(state: State, watcher: JobWatcher, job_id: int, effects: Effects | None) -> None:
     """Reopen a retried caller's waits for its unfinished calls. A failed call may have been retried
     too, and must not be made a second time."""
     row = durable_functions(state).find(job_id)

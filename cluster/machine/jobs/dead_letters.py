@@ -394,8 +394,8 @@ def _retry_one(state: State, job_id: int, command: RetryJobs, effects: Effects) 
 def replay_refusal(state: State, dead: DeadJob, command: RetryJobs) -> Rejected | None:
     """Return the reason why a dead letter cannot be retried, or None if it can."""
     job_id, extra = dead.job.id, dead.job.extra
-    if state.tables.watched and notify_dependents_of_job_end.is_retry_vetoed(state, job_id):
-        return Rejected.UNDONE
+    if state.tables.watched and (veto := notify_dependents_of_job_end.retry_veto(state, job_id)):
+        return veto
     if extra is not None and (refusal := job_refusal(state, dead.job)):
         return refusal
     if extra is not None and not can_reacquire(state, extra, job_id):
@@ -472,7 +472,7 @@ def revive_dead_letter(
         effects.jobs_ready.append(job)
     tables.count(job, job.state, +1)
     if tables.watched:
-        notify_dependents_of_job_end.notify_revived(state, job.id)
+        notify_dependents_of_job_end.notify_revived(state, job.id, effects)
 
 
 def resume_dead_letter(state: State, job_id: int, effects: Effects) -> bool:

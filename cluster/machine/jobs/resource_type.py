@@ -186,6 +186,11 @@ RESOURCE_TYPE = ResourceType(
             "only a job among the dead letters can be retried; to run any other job "
             "again, clone it",
         ),
+        Rejected.OLD_INPUTS: (
+            "not_retryable",
+            "an earlier step has changed since this job got its inputs, so the job would use "
+            "outdated data: use `quorate workflows rerun --failed` on its workflow instead",
+        ),
         Rejected.UNDONE: (
             "not_retryable",
             "the workflow of this job was undone or torn down: retry the whole workflow instead",

@@ -596,6 +596,8 @@ def can_rejoin(state: State, job_id: int, flow_id: int, step_index: int) -> bool
         return False
     if step_index < 0:
         return flow.steps[~step_index].undo != WAITING
+    if flow.steps[step_index].has_old_inputs:
+        return False
     if scopes_to_repeat(flow, state.tables.workflows.graphs[flow.id], [step_index]):
         return False
     return flow.cancelled is None and not (

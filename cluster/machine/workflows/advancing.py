@@ -11,9 +11,11 @@ from msgspec.structs import replace
 
 from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.command_results import Rejected
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.feature_level_support import LEVEL_7, LEVEL_9, LEVEL_12
 from cluster.machine.jobs import lifecycle
+from cluster.machine.jobs.create_cancel_expire import cancel_one
 from cluster.machine.jobs.dead_letters import delete_dead_letter
 from cluster.machine.jobs.ending.outcome_json_for_dependents import (
     JobEnd,
@@ -81,6 +83,7 @@ from cluster.machine.workflows.which_failures_are_handled import (
     failures,
     has_begun_without,
     is_unneeded_wait,
+    would_begin_without,
 )
 
 UNBOUNDED = 1 << 62
@@ -349,6 +352,10 @@ def job_ended(
             step.outcome = outcome_json(finished)
         reason = "" if job.state == COMPLETED else _error_of(flow, finished)
         end_step(state, flow, step_index, job.state, reason)
+    if step.runs_again and step.is_over:
+        reset_step(state, flow, step_index)
+        reset_skipped_waits(state, flow)
+        flow.unjudged = True
     yield from advance(state, flow, effects, step_index)
 
 
@@ -372,7 +379,7 @@ def create_item_jobs(
     """Create jobs for a map step's next items, up to its parallelism limit. With a high limit, wait
     until a whole batch fits."""
     plan, step, watched = flow.plans[step_index], flow.steps[step_index], state.tables.watched
-    if flow.paused_ms or state.tables.stopping.has_workflow(flow.id):
+    if flow.paused_ms or step.runs_again or state.tables.stopping.has_workflow(flow.id):
         return
     if state.level >= LEVEL_9 and _deadline_forbids(flow, plan, state.now_ms):
         return
@@ -433,7 +440,7 @@ def _item_ended(
     )
     if not is_stopping:
         yield from create_item_jobs(state, flow, step_index, effects)
-    if not step.open and (is_stopping or not step.unstarted_items):
+    if not step.open and (is_stopping or step.runs_again or not step.unstarted_items):
         _end_map_step(state, flow, step_index)
 
 
@@ -515,21 +522,26 @@ def _advance_compensation(state: State, flow: Workflow, effects: Effects) -> boo
     return True
 
 
-def _was_undone(state: State, watcher: JobWatcher) -> bool:
+def _retry_veto(state: State, watcher: JobWatcher) -> Rejected | None:
     """Veto the retry of a step in an undone workflow: a refunded order must not be shipped. The
-    undo jobs themselves may be retried. A job also cannot be retried alone after a teardown."""
+    undo jobs themselves may be retried. A job also cannot be retried alone after a teardown, or
+    with outdated inputs."""
     table = state.tables.workflows
     flow, graph = table.by_id[watcher.id], table.graphs[watcher.id]
-    return watcher.place >= 0 and bool(
-        flow.undoes or scopes_to_repeat(flow, graph, [watcher.place])
-    )
+    if watcher.place < 0:
+        return None
+    if flow.undoes or scopes_to_repeat(flow, graph, [watcher.place]):
+        return Rejected.UNDONE
+    return Rejected.OLD_INPUTS if flow.steps[watcher.place].has_old_inputs else None
 
 
-RETRY_VETOES[WORKFLOWS] = _was_undone
+RETRY_VETOES[WORKFLOWS] = _retry_veto
 
 
 @on_revival(WORKFLOWS)
-def dead_letter_retried(state: State, watcher: JobWatcher, job_id: int) -> None:
+def dead_letter_retried(
+    state: State, watcher: JobWatcher, job_id: int, effects: Effects | None
+) -> None:
     """Reopen a step whose dead letter was retried, so that its dependents wait for it again."""
     flow, step_index = state.tables.workflows.by_id[watcher.id], watcher.place
     if step_index < 0:
@@ -544,25 +556,50 @@ def dead_letter_retried(state: State, watcher: JobWatcher, job_id: int) -> None:
             step.errors = [error for error in step.errors if error[0] != job_id]
         if step.state != RUNNING:
             step.state, step.reason, step.ended_ms = RUNNING, "", 0
-            _reset_dependents(state, flow, step_index)
+            _reset_dependents(state, flow, step_index, effects)
     reopen(state, flow)
 
 
-def _reset_dependents(state: State, flow: Workflow, changed_step: int) -> None:
-    """Reset the finished steps that depend on this one, so that they wait again."""
+def _reset_dependents(
+    state: State, flow: Workflow, changed_step: int, effects: Effects | None
+) -> None:
+    """Reset the steps that depend on this one, so that they wait again."""
     reset_steps = {changed_step}
     for step_index, plan in enumerate(flow.plans):
-        if not flow.steps[step_index].is_over or not any(
-            edge.step in reset_steps for edge in plan.after
-        ):
+        step = flow.steps[step_index]
+        if step.state == WAITING or not any(edge.step in reset_steps for edge in plan.after):
             continue
-        if state.level >= LEVEL_9 and has_begun_without(flow, step_index, reset_steps):
+        if step.is_over:
+            if state.level >= LEVEL_9 and has_begun_without(flow, step_index, reset_steps):
+                continue
+            reset_step(state, flow, step_index)
+        elif state.level < LEVEL_13 or would_begin_without(flow, step_index, reset_steps):
             continue
-        reset_step(state, flow, step_index)
+        else:
+            _reset_running_step(state, flow, step_index, effects)
         reset_steps.add(step_index)
         flow.unjudged = True
     if state.level >= LEVEL_9:
         reset_skipped_waits(state, flow)
+
+
+def _reset_running_step(
+    state: State, flow: Workflow, step_index: int, effects: Effects | None
+) -> None:
+    """Reset a running step, or arrange its reset for when its jobs have ended. Work in progress is
+    not interrupted, because it may be a teardown or a durable function."""
+    step, tables = flow.steps[step_index], state.tables
+    if not (step.job_id or step.open):
+        tables.workflows.stop_awaiting(flow, step_index)
+        reset_step(state, flow, step_index)
+        return
+    step.runs_again = True
+    if effects is None or step.job_id in tables.functions.by_job:
+        return
+    job = state.mutable_job(step.job_id)
+    if job is not None and job.state != RUNNING:
+        reset_step(state, flow, step_index)
+        cancel_one(state, job, "an earlier step of its workflow runs again", effects)
 
 
 def reset_skipped_waits(state: State, flow: Workflow) -> None:

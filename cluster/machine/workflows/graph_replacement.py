@@ -63,11 +63,11 @@ def steps_to_keep(
 
 def _definition(plans: Sequence[StepPlan], step_index: int) -> object:
     """Return what decides whether and for what a step runs. Payloads may be encrypted, and are not
-    compared."""
+    compared. A literal list of items is, so one that was encrypted again counts as changed."""
     plan = plans[step_index]
     conditions = {(plans[edge.step].id, edge.at_least, str(edge.when)) for edge in plan.after}
     kind = plan.is_group, plan.is_whole, plan.undo is None, plan.teardown_of is None
-    return outline_of(plans, plan), conditions, plan.join, kind
+    return outline_of(plans, plan), conditions, plan.join, kind, plan.items
 
 
 def replace_graph(

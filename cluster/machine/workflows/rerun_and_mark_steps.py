@@ -16,6 +16,7 @@ from typing import NamedTuple
 from msgspec import Raw
 from msgspec.structs import replace
 
+from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Rejected, Result
@@ -225,6 +226,8 @@ def rerun_steps(state: State, command: RerunSteps, effects: Effects) -> Yielding
         yield from _clear(state, flow, step_indexes, effects)
         if change := changes[flow.id]:
             replace_graph(state, flow, *change)
+        else:
+            _note_old_inputs(state, flow, {*step_indexes})
     for flow in [flow for flow, _ in work if not flow.is_queued]:
         yield from advance(state, flow, effects)
     for schedule_id in dict.fromkeys(flow.schedule_id for flow, _ in work if flow.is_queued):
@@ -252,8 +255,18 @@ def mark_step(state: State, command: MarkStep, effects: Effects) -> Yielding[Res
     for step_index in sorted(marked):
         yield from _stop_step(state, flow, step_index, "its step was marked", effects)
         _mark(state, flow, step_index, command)
+    _note_old_inputs(state, flow, {*marked, *dependents})
     yield from advance(state, flow, effects)
     return DONE
+
+
+def _note_old_inputs(state: State, flow: Workflow, changed: set[int]) -> None:
+    """Flag the steps whose jobs have the former result of a changed step in their payloads."""
+    if state.level < LEVEL_13:
+        return
+    for plan, step in zip(flow.plans, flow.steps, strict=True):
+        if step.started_ms and not changed.isdisjoint(plan.sources()):
+            step.has_old_inputs = True
 
 
 def _reopen(state: State, flow: Workflow, max_parallel: int) -> None:

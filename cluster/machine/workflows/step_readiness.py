@@ -111,7 +111,7 @@ def is_fulfilled(edge: Edge, step: Step) -> bool:
     if edge.at_least:
         if step.marked:
             return step.state == lifecycle.COMPLETED
-        return step.completed >= edge.at_least
+        return step.completed >= edge.at_least and not step.runs_again
     return _ended_as_required(edge, step) and (
         edge.when is None or str(edge.when) not in step.unmet
     )
@@ -215,6 +215,8 @@ def _input_json(state: State, flow: Workflow, input_ref: int) -> bytes:
 def why_outputs_are_lost(state: State, flow: Workflow, step_index: int) -> str:
     """Return why the workflow lacks the output of a completed item of this step, or ""."""
     step, step_id = flow.steps[step_index], flow.plans[step_index].id
+    if step.marked and not step.completed:  # An empty list would look like success.
+        return f"step {step_id} was marked before any of its items completed: rerun that step"
     if step.output_bytes > STEP_BYTES_MAX:
         return (
             f"the item results of step {step_id} have over {STEP_BYTES_MAX} bytes: return "

@@ -152,6 +152,7 @@ def retry_workflow(state: State, command: RetryWorkflow, effects: Effects) -> Yi
         if depends_on_rerun and state.level >= LEVEL_9:
             depends_on_rerun = not has_begun_without(flow, step_index, rerun_steps)
         restarts = restarts_all or step_index in torn_down
+        restarts |= step.has_old_inputs and step_index in failed
         if restarts or depends_on_rerun or (was_undone and plan.undo is not None):
             reset_step(state, flow, step_index)
         elif step_index not in failed:

@@ -85,6 +85,9 @@ class Step(Struct, array_like=True, gc=False):
     indexes: dict[int, int] = {}  # job id -> item index, for the open jobs and those in `bad`
     retried: list[int] = []  # the indexes of the last entries of `items`, which a retry put back
     torn_down_by: tuple[str, ...] = ()  # for a setup step, its teardowns that have started
+    # From level 13 on:
+    runs_again: bool = False  # An earlier step was replayed, so this step is reset when it ends.
+    has_old_inputs: bool = False  # A step that it read was rerun or marked after it had started.
 
     @property
     def is_over(self) -> bool:

@@ -17,6 +17,7 @@ from sortedcontainers import SortedDict
 if TYPE_CHECKING:
     from cluster.machine.base.cold_values import ColdBytes
     from cluster.machine.base.yielding_generators import Yielding
+    from cluster.machine.command_results import Rejected
     from cluster.machine.effects import Effects, Finished
     from cluster.machine.jobs.ending.stopping_jobs_table import Stopping
     from cluster.machine.state import State
@@ -89,12 +90,12 @@ class WatcherIndex:
 
 EndHandler = Callable[["State", JobWatcher, "Finished", "Effects"], "Yielding[None] | None"]
 PurgeHandler = Callable[["State", JobWatcher, int, bytes], None]
-RevivalHandler = Callable[["State", JobWatcher, int], None]
+RevivalHandler = Callable[["State", JobWatcher, int, "Effects | None"], None]
 END_HANDLERS: dict[str, EndHandler] = {}
 PURGE_HANDLERS: dict[str, PurgeHandler] = {}
 REVIVAL_HANDLERS: dict[str, RevivalHandler] = {}
 IMMEDIATE_WATCHER_KINDS: set[str] = set()  # kinds that start no work when a job is cancelled
-RETRY_VETOES: dict[str, Callable[[State, JobWatcher], bool]] = {}
+RETRY_VETOES: dict[str, Callable[[State, JobWatcher], Rejected | None]] = {}
 
 
 def on_end(kind: str) -> Callable[[EndHandler], EndHandler]:
@@ -163,17 +164,17 @@ def notify_purged(state: State, job_id: int, payload: ColdBytes) -> None:
             PURGE_HANDLERS[watcher.kind](state, watcher, job_id, bytes(payload))
 
 
-def is_retry_vetoed(state: State, job_id: int) -> bool:
-    """Return whether a watcher forbids retrying this dead letter, because its workflow was
-    undone."""
-    watchers = state.tables.watched.of(job_id)
-    return any(
-        each.kind in RETRY_VETOES and RETRY_VETOES[each.kind](state, each) for each in watchers
-    )
+def retry_veto(state: State, job_id: int) -> Rejected | None:
+    """Return why a watcher forbids retrying this dead letter, or None."""
+    for each in state.tables.watched.of(job_id):
+        if each.kind in RETRY_VETOES and (veto := RETRY_VETOES[each.kind](state, each)):
+            return veto
+    return None
 
 
-def notify_revived(state: State, job_id: int) -> None:
-    """Notify the watchers of a dead letter that it was replayed."""
+def notify_revived(state: State, job_id: int, effects: Effects | None = None) -> None:
+    """Notify the watchers of a dead letter that it was replayed. With `effects`, they may cancel
+    pending jobs that its failure had started."""
     for watcher in state.tables.watched.of(job_id):
         if watcher.kind in REVIVAL_HANDLERS:
-            REVIVAL_HANDLERS[watcher.kind](state, watcher, job_id)
+            REVIVAL_HANDLERS[watcher.kind](state, watcher, job_id, effects)
