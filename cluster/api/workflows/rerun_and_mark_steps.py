@@ -7,7 +7,7 @@ from difflib import get_close_matches
 from functools import partial
 from typing import Any
 
-from msgspec import UNSET
+from msgspec import UNSET, json
 from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
@@ -47,6 +47,7 @@ from cluster.machine.workflows.commands import (
     MarkStep,
     RerunSteps,
     RerunWithGraph,
+    StepPlan,
     parse_ref,
 )
 from cluster.machine.workflows.dag_index import Graph
@@ -322,6 +323,18 @@ def _preview(services: Services, workflow: Workflow, command: RerunSteps) -> Wor
     return preview
 
 
+def _same_items(services: Services, old: Workflow, new: Workflow) -> Iterator[tuple[int, str]]:
+    """Yields the steps with equal literal items. The state machine cannot decrypt them."""
+    keys, old_plans = services.data_keys, {plan.id: plan for plan in old.plans if plan.items}
+
+    def plain(plan: StepPlan) -> bytes:
+        return json.format(keys.decrypt(plan.items, keys.owner_of(plan.spec.queue)), indent=-1)
+
+    for plan in new.plans:
+        if plan.items and plan.id in old_plans and plain(plan) == plain(old_plans[plan.id]):
+            yield old.id, plan.id
+
+
 async def _rerun(
     services: Services,
     workflows: Sequence[Workflow],
@@ -339,6 +352,9 @@ async def _rerun(
         if graph is None:
             raise ProblemError("conflict", f"Workflow {workflow.id} is no longer kept. {UNCHANGED}")
         after = _preview(services, workflow, command)
+        if isinstance(command, RerunWithGraph):
+            same_items = (*command.same_items, *_same_items(services, workflow, after))
+            command = replace(command, same_items=same_items)
         indexes, change = rerun_and_mark_steps.plan_rerun(services.raft.state, workflow, command)
         if not (indexes or change):
             continue

@@ -204,6 +204,8 @@ class RerunWithGraph(RerunSteps, array_like=True, frozen=True, gc=False, tag=272
     of their schedule. `steps` are ids in that graph."""
 
     plans: Annotated[tuple[StepPlan, ...], Meta(max_length=STEPS_MAX)] = ()
+    # The workflows and steps whose literal items are unchanged, although encrypted differently.
+    same_items: tuple[tuple[int, str], ...] = ()
 
     def __post_init__(self) -> None:
         SubmitWorkflow("", self.plans)  # checks the order of the steps

@@ -36,7 +36,7 @@ def with_graph(flow: Workflow, plans: tuple[StepPlan, ...]) -> Workflow:
 
 
 def steps_to_keep(
-    flow: Workflow, preview: Workflow, graph: Graph, roots: set[int]
+    flow: Workflow, preview: Workflow, graph: Graph, roots: set[int], same_items: set[str]
 ) -> dict[int, int]:
     """Return the steps that keep their results, as new index -> old index. Such a step has ended
     well, is the same in both graphs, has stored what the new graph reads, and follows only other
@@ -48,6 +48,7 @@ def steps_to_keep(
             step.state not in (lifecycle.COMPLETED, lifecycle.SKIPPED)
             or _definition(flow.plans, old_indexes[plan.id])
             != _definition(preview.plans, step_index)
+            or (plan.id not in same_items and plan.items != flow.plans[old_indexes[plan.id]].items)
             or (step_index in graph.outcome_needed and not step.outcome)
             or (step_index in graph.items_needed and step.completed and not step.output_bytes)
         ):
@@ -63,11 +64,11 @@ def steps_to_keep(
 
 def _definition(plans: Sequence[StepPlan], step_index: int) -> object:
     """Return what decides whether and for what a step runs. Payloads may be encrypted, and are not
-    compared. A literal list of items is, so one that was encrypted again counts as changed."""
+    compared."""
     plan = plans[step_index]
     conditions = {(plans[edge.step].id, edge.at_least, str(edge.when)) for edge in plan.after}
     kind = plan.is_group, plan.is_whole, plan.undo is None, plan.teardown_of is None
-    return outline_of(plans, plan), conditions, plan.join, kind, plan.items
+    return outline_of(plans, plan), conditions, plan.join, kind
 
 
 def replace_graph(

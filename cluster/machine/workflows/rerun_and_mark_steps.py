@@ -106,7 +106,8 @@ def plan_rerun(
     has_failed = not command.steps and any(step.state in FAILED_STATES for step in flow.steps)
     if not plans or not (roots or has_failed):
         return [], None
-    kept = steps_to_keep(flow, preview, graph, roots)
+    same_items = {step for workflow_id, step in command.same_items if workflow_id == flow.id}
+    kept = steps_to_keep(flow, preview, graph, roots, same_items)
     return sorted({*range(len(flow.steps))} - {*kept.values()}), GraphChange(plans, kept)
 
 

@@ -152,3 +152,6 @@ async def test_item_results_are_encrypted_and_need_no_history(
     assert (await tenants.get("red", f"{path}/results?step=b"))["items"][0]["output"] == item
     assert (await tenants("blue", "GET", f"{path}/results?step=b")).status == 404
     assert (await tenants("red", "GET", f"{path}/results?step=b&reruns=1")).status == 409
+    steps[0] = {"id": "a", "name": "t", "each": [2]}
+    await tenants("red", "POST", f"{path}/rerun", {"steps": ["c"], "graph": steps})
+    assert await work() == 2
