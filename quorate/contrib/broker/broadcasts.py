@@ -109,7 +109,9 @@ class Inbox:
         while True:
             body = msgspec.json.encode(wire.BroadcastQuery(topics, self._cursor, WAIT_SECONDS))
             try:
-                response = await self._cluster.client.transport.request("POST", READ_PATH, body)
+                transport = self._cluster.client.transport
+                seconds = transport.answer_seconds_for(body) + WAIT_SECONDS
+                response = await transport.request("POST", READ_PATH, body, answer_seconds=seconds)
                 found = decode_broadcasts(response.body)
             except (QuorateError, ValueError) as error:
                 failures += 1
