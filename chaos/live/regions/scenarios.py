@@ -59,7 +59,7 @@ async def check_nothing_is_missing(world: World, reports: Sequence[dict[str, Any
     assert not wanted, f"jobs neither ran nor are pending: {sorted(wanted)[:9]}"
     for node in world.nodes:
         assert "backups of another cluster" not in node.log_text(), f"{node.name} takes no backups"
-    return {"acknowledged": len(world.acks), "returned_by_lost": len(missing)}
+    return {"acknowledged": len(world.acks), "returned_by_lost": len(reported.intersection(ids))}
 
 
 def _latency_ms(world: World, since: float, until: float) -> float:

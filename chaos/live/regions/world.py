@@ -325,7 +325,9 @@ class World:
             process.kill()
             await process.wait()
             raise
-        if process.returncode:
+        # The scenarios lose leases of locks too, which `cluster lost` lists but does not import.
+        is_listed = [b"these changes were not" in line for line in complaint.splitlines()] == [True]
+        if process.returncode and not is_listed:
             raise CommandError(f"{' '.join(words)}: {(complaint + printed).decode()[-3000:]}")
         return json.loads(printed.splitlines()[-1]) if printed.startswith(b"{") else None
 
