@@ -257,6 +257,19 @@ ROWS: Rows = {
         Body("100,000 items", _fan(1, 100_000)),
         Body("a hundred items in each of a thousand steps", _fan(1_000, 100)),
     ),
+    "GET /v1/workflows/{workflow_id}/results": _gets("step=s0&limit=500"),
+    "POST /v1/broker/messages": _bodies(Body("a long text", {"name": "t", "payload": TEXT_MIB})),
+    "POST /v1/broker/records": _bodies(
+        Body("a long text", {"put": {"name": "r", "payload": TEXT_MIB}}),
+        Body("many deletions", {"delete": [text(n, 1_000) for n in range(500)]}),
+    ),
+    "POST /v1/broker/records/read": _bodies(
+        Body("many names", {"versions": {text(n, 1_000): 0 for n in range(500)}})
+    ),
+    "POST /v1/broker/broadcasts": _bodies(
+        Body("many", {"items": [{"topic": "t", "payload": text(n, 2_000)} for n in range(500)]})
+    ),
+    "POST /v1/broker/broadcasts/read": _bodies(Body("all", {"topics": {"t": ""}, "cursor": ""})),
     "GET /v1/workflows": _gets("limit=500"),
     "GET /v1/workflows/{workflow_id}": PLAIN,
     "POST /v1/workflows/{workflow_id}/cancel": EMPTY,

@@ -124,11 +124,15 @@ class WaitForRequest(Request):
 OwnPriority = Annotated[Priority | None, Meta(description="Default: the workflow's priority.")]
 
 
-class UndoRequest(CallbackRequest, forbid_unknown_fields=True, gc=False, kw_only=True):
-    """The compensation job of a step. Its payload is an object, to which the cluster adds the field
-    `job` with the outcome of the step or its item."""
+class _WorkflowJob(CallbackRequest):
+    """This class is not `kw_only`, so that `priority` keeps its place among the fields."""
 
     priority: OwnPriority = None  # type: ignore[assignment]
+
+
+class UndoRequest(_WorkflowJob, forbid_unknown_fields=True, gc=False, kw_only=True):
+    """The compensation job of a step. Its payload is an object, to which the cluster adds the field
+    `job` with the outcome of the step or its item."""
 
 
 def _wait_step_violation(step: Any) -> RuleViolation | None:
@@ -145,7 +149,7 @@ NO_JOB = {
 }
 
 
-class StepRequest(CallbackRequest, forbid_unknown_fields=True, gc=False, kw_only=True):
+class StepRequest(_WorkflowJob, forbid_unknown_fields=True, gc=False, kw_only=True):
     """A workflow step: a job that is submitted once its dependencies are met. In its payload,
     `{"$output": "a"}` stands for the output of step `a`, `{"$outcome": "a"}` for its outcome, and
     `{"$item": true}` for the current item of `each`. The default payload is the item, or the
@@ -190,7 +194,6 @@ class StepRequest(CallbackRequest, forbid_unknown_fields=True, gc=False, kw_only
         UndoRequest | None,
         Meta(description="Runs if the step has completed and the workflow fails."),
     ] = None
-    priority: OwnPriority = None  # type: ignore[assignment]
     workflow: (
         Annotated[
             list[StepRequest],

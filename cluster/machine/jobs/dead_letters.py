@@ -549,7 +549,7 @@ def purge_dead(state: State, command: PurgeDead, effects: Effects) -> Yielding[R
 # There may be a million, of which a tenant owns a hundred. A filter on queues uses the index by
 # queue, unless it covers a large part of the table. The filter is evaluated once per spec.
 
-JOBS_PER_YIELD = 500
+JOBS_PER_YIELD = 250
 INDEX_SELECTIVITY_MIN = 8  # use the queue index if it selects at most one in 8 dead letters
 CACHED_SPECS_MAX = 1_000
 

@@ -9,10 +9,12 @@ from quorate.wire.workflow_graphs import StepOutline, graph_version, input_name
 
 
 def input_names(plans: Sequence[StepPlan], plan: StepPlan) -> tuple[str, ...]:
-    sources = [parse_ref(each) for each in dict.fromkeys(plan.inputs) if each != MAP_ITEM_REF]
+    refs = {*plan.inputs} - {MAP_ITEM_REF}
+    outputs = [plans[ref].id for ref in refs if ref >= 0]  # A graph can have 10,000 of these.
+    sources = [parse_ref(ref) for ref in refs if ref < 0]
     if plan.each is not None:
         sources.append((plan.each, "each"))
-    return tuple(sorted([input_name(plans[step].id, form) for step, form in sources]))
+    return tuple(sorted(outputs + [input_name(plans[step].id, form) for step, form in sources]))
 
 
 def outline_of(plans: Sequence[StepPlan], plan: StepPlan) -> StepOutline:

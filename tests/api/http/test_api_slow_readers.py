@@ -18,7 +18,9 @@ from cluster.api.route_table import TABLE
 READERS = 16
 PAGE_BYTES, ITEM_BYTES = 100_000, 25_000
 LISTS = [
-    row.path.replace("{schedule_id}", "at-0").replace("{job_id}", "1")
+    row.path.replace("{schedule_id}", "at-0")
+    .replace("{job_id}", "1")
+    .replace("{workflow_id}/results", "51/results?step=a")
     for row in TABLE
     if row.method == "GET"
     and "items" in getattr(get_origin(row.answer) or row.answer, "__struct_fields__", ())
@@ -37,6 +39,12 @@ async def fill(served: Served) -> None:
         ):
             client.send(post(msgspec.json.encode(body), path=path))
             assert (await client.answer())[0] == 201
+    steps = [
+        {"id": "a", "name": "t", "each": [1]},
+        {"id": "b", "name": "t", "after": ["a"], "payload": {"$output": "a", "as": "list"}},
+    ]
+    client.send(post(msgspec.json.encode({"name": "w", "steps": steps}), path="/v1/workflows"))
+    assert (await client.answer())[0] == 201
 
 
 async def slow_reader(port: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
