@@ -14,6 +14,7 @@ from ..clients.connection.sync_async_bridge import call_blocking
 from ..clients.connection.url_paths import path_of
 from ..clients.large_outputs import MARK
 from ..errors import NonRetryable
+from ..wire import decoders
 from .payload_binding import ArgumentDecoder, union_members
 
 if TYPE_CHECKING:
@@ -66,7 +67,7 @@ class _Page(msgspec.Struct):
     next_cursor: str | None = None
 
 
-_decode_page = msgspec.json.Decoder(_Page).decode
+_decode_page = decoders.decoder(_Page).decode
 
 
 class _StoredResults(Results[Any]):

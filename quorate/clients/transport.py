@@ -165,7 +165,7 @@ class Transport:
     starts as the configured list and then tracks the cluster's members.
     """
 
-    _acts_for_jobs = True  # Whether a request from inside a job acts for that job's tenant.
+    acts_for_jobs = True  # Whether a request from inside a job acts for that job's tenant.
     _strict = False  # Whether the transport belongs to a `Scheduler(strict=True)`.
 
     def __init__(
@@ -337,7 +337,7 @@ class Transport:
         """
         body, request_headers = (None, {}) if body is None else _body_and_headers(body)
         request_headers |= headers or {}
-        if (CURRENT.get(None) or ProcessJob.queue or SERVED_TENANTS) and self._acts_for_jobs:
+        if (CURRENT.get(None) or ProcessJob.queue or SERVED_TENANTS) and self.acts_for_jobs:
             request_headers |= tenant_headers(method, path, strict=self._strict)
         query = _query_of(params) if params else {}
         if method == "GET" and self.consistency is not None:

@@ -26,7 +26,7 @@ class ProxyAnswered(Unavailable):
 class NodeTransport(Transport):
     """A transport that repeats a request while a proxy answers in place of a node."""
 
-    _acts_for_jobs = False  # One request of the worker may concern the jobs of several tenants.
+    acts_for_jobs = False  # One request of the worker may concern the jobs of several tenants.
 
     async def request(self, *args: Any, **options: Any) -> Response:
         """Like `Transport.request`. Raises ProxyAnswered once `retry_seconds` have passed."""

@@ -33,6 +33,7 @@ from cluster.machine.jobs.resource_type import jobs_audit_target
 from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_AFTER, ON_CONFLICT_REPLACE
 from cluster.machine.state import State
 from cluster.machine.views import JobFilter
+from quorate.wire import decoders
 from quorate.wire.lost_work import (
     REFUSALS,
     LostWorkAnswer,
@@ -105,7 +106,7 @@ def _decode(text: str) -> tuple[Source, ImportLost]:
     if len(text) // 4 * 3 > BYTES_MAX:
         raise ProblemError("payload_too_large", f"an import may have {BYTES_MAX >> 20} MiB at most")
     try:
-        return msgspec.msgpack.decode(b64decode(text), type=tuple[Source, ImportLost])
+        return decoders.decode_msgpack(b64decode(text), type=tuple[Source, ImportLost])
     except (ValueError, msgspec.DecodeError, RecursionError):
         problem = "the data cannot be read: run `quorate cluster lost` with the nodes' release"
         raise ProblemError("validation", problem, pointer="/data") from None

@@ -14,7 +14,6 @@ from datetime import UTC, datetime
 from itertools import islice
 from typing import Any
 
-import msgspec
 from celery import exceptions, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.result import ResultSet
@@ -24,6 +23,7 @@ from kombu.utils.encoding import bytes_to_str
 from msgspec import Raw, Struct
 
 from quorate.wire import broker as wire
+from quorate.wire import decoders
 from quorate.wire.base import Page
 from quorate.wire.parsing.job_fields import YEAR_SECONDS
 
@@ -57,7 +57,7 @@ class _Job(Struct):
     error_message: str | None = None
 
 
-_decode_jobs = msgspec.json.Decoder(Page[_Job]).decode
+_decode_jobs = decoders.decoder(Page[_Job]).decode
 
 
 class Backend(KeyValueStoreBackend):

@@ -9,8 +9,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
-import msgspec
-
+from quorate.wire import decoders
 from quorate.wire.broker import NewRecord
 
 from .cluster import Cluster, Refused, as_json, label
@@ -76,7 +75,7 @@ class Bindings:
             bindings = []
             with _unless_forbidden():
                 records = self._cluster.pinned(self._prefix(exchange))
-                bindings = [msgspec.json.decode(each.payload, type=Binding) for each in records]
+                bindings = [decoders.decode(each.payload, type=Binding) for each in records]
             cached = self._cache[exchange] = time.monotonic(), bindings
         return cached[1]
 

@@ -18,6 +18,7 @@ import msgspec
 
 from quorate.errors import QuorateError
 from quorate.wire import broker as wire
+from quorate.wire import decoders
 
 from .bindings import Binding
 from .cluster import Cluster, Refused
@@ -34,7 +35,7 @@ MESSAGES_MAX = 10_000  # that wait in an inbox, or to be sent
 REQUEST_BYTES_TARGET = 512 << 10
 IDLE_INBOXES_MAX = 50
 
-decode_broadcasts = msgspec.json.Decoder(wire.FoundBroadcasts).decode
+decode_broadcasts = decoders.decoder(wire.FoundBroadcasts).decode
 
 
 def _topic(cluster: Cluster, exchange: str) -> str:

@@ -16,6 +16,7 @@ from quorate.clients.client import Client
 from quorate.errors import QuorateError, Unavailable
 from quorate.extend import BlockingRunner
 from quorate.wire import broker as wire
+from quorate.wire import decoders
 from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX
 
 T = TypeVar("T")
@@ -211,4 +212,4 @@ def _client(address: Address, default_seconds: float) -> Client:
 
 
 _clusters: dict[tuple[int, Address], Cluster] = {}
-_decode = msgspec.json.Decoder(wire.FoundRecords).decode
+_decode = decoders.decoder(wire.FoundRecords).decode

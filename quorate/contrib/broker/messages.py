@@ -18,6 +18,7 @@ from kombu.utils import json
 from msgspec import Raw, Struct
 
 from quorate.errors import error_from_problem
+from quorate.wire import decoders
 from quorate.wire.parsing.job_fields import YEAR_SECONDS
 from quorate.wire.parsing.nesting_depth import is_too_deep
 from quorate.wire.parsing.size_limits import NO_TIMEOUT_SECONDS
@@ -59,7 +60,7 @@ class _Payload(Struct):
     envelope: Raw
 
 
-_decode_payload = msgspec.json.Decoder(_Payload).decode
+_decode_payload = decoders.decoder(_Payload).decode
 
 
 def to_payload(message: Message) -> Raw:

@@ -99,7 +99,7 @@ class Relay:
             nodes, key = nodes or self._app.nodes, key or self._app.key
         tls = {} if self._app is None else self._app.client.transport.credentials.tls.options()
         client = Client(nodes, key=key, retry_seconds=RETRY_SECONDS, **tls)
-        client.transport._acts_for_jobs = False  # A relay in a worker runs outside of jobs.
+        client.transport.acts_for_jobs = False  # A relay in a worker runs outside of jobs.
         return client
 
     async def run(self) -> None:
