@@ -37,11 +37,11 @@ LEFT_OUT = {
     "/v1/channels/{name}/test",  # would contact an address that a generated request has configured
 }
 # Fields whose validity no schema can express: it depends on a syntax such as cron, the clock,
-# stored data or the order of two values.
+# stored data, the graph of steps or the order of two values.
 BEYOND = re.compile(
     r"/(schedule|cron_expression|timezone|from|to|at|anchor|run_at|expires_at|start_at|end_at|after"
     r"|rate|burst|probe_seconds|each|calendars|windows|blackouts|country|exchange|subdivision|years|cursor"
-    r"|minimum|notify|total_timeout_seconds|max_seconds)(/|$)"
+    r"|teardown_of|handles_failure|minimum|notify|total_timeout_seconds|max_seconds)(/|$)"
 )
 # These fields of a template contain a request with placeholders.
 OF_TEMPLATES = re.compile(r"^/(job|workflow|parameters)(/|$)")
@@ -75,6 +75,7 @@ PLAIN = {"type", "title", "description"}
 NOT_IN_SCHEDULES = (
     "description",
     "metadata",
+    "prefers",
     "workflow",
     "template",
     "template_version",
@@ -139,6 +140,9 @@ def _examine(operation: Any, mode: Any, found: list[str]) -> None:
         for part in (case.query, case.body):
             if isinstance(part, dict) and isinstance(part.get("wait"), (int, float)):
                 part["wait"] = 0
+            seconds = part.get("wait_seconds") if isinstance(part, dict) else None
+            if type(seconds) in (int, float) and 0 < seconds <= 20:  # a valid poll of the broker
+                part["wait_seconds"] = min(seconds, 1)
         response = case.call()
         try:
             case.validate_response(response, excluded_checks=excluded)
