@@ -158,12 +158,19 @@ class StoredOptions(Protocol):
 
 def request_fields(stored: StoredOptions) -> dict[str, Any]:
     """Returns the request that gives these options, without a payload and without empty fields."""
+    follow_ups = {
+        name: render_callback(callback)
+        for name in ("on_success", "on_failure")
+        if (callback := getattr(stored, name, None)) is not None
+    }
+    return _own_fields(stored) | follow_ups
+
+
+def _own_fields(stored: StoredOptions) -> dict[str, Any]:
     optional = {
         "queue_timeout_seconds": to_seconds(stored.queue_timeout_ms),
         "total_timeout_seconds": to_seconds(stored.total_timeout_ms),
         **_needs_fields(getattr(stored, "needs", None)),
-        "on_success": render_callback(getattr(stored, "on_success", None)),
-        "on_failure": render_callback(getattr(stored, "on_failure", None)),
     }
     given = {name: value for name, value in optional.items() if value}
     return {**spec_fields(stored.spec, PRINCIPAL.get().prefix), **given}
@@ -185,7 +192,11 @@ def render_callback(callback: Callback | None) -> Any:
     if callback is None:
         return None
     payload = Raw(callback.opening.removesuffix(b",") + b"}")
-    return CallbackAnswer(payload=payload, **request_fields(callback))
+    fields = _own_fields(callback)
+    for name in ("on_success", "on_failure"):  # The longest chain allows one stack frame per job.
+        if (next_job := getattr(callback, name)) is not None:
+            fields[name] = render_callback(next_job)
+    return CallbackAnswer(payload=payload, **fields)
 
 
 def placement_fields(wants: Wants) -> dict[str, Any]:

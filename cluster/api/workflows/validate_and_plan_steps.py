@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
 from heapq import heapify, heappop, heappush
+from itertools import accumulate
 from typing import Any, NamedTuple, TypeVar
 
 import msgspec
@@ -50,6 +51,7 @@ from quorate.wire.workflows import (
 
 _STEP_POINTER = re.compile(r"/steps/(\d+)(.*)", re.DOTALL)
 _MALFORMED_REFERENCE = re.compile(rb'[{,]\s*"\$(output|outcome|item)"\s*:')
+REFERENCE_HEAD_MAX = 256  # characters; longer than the id of any step
 EDGES_MAX = 10_000
 _text_of = msgspec.json.Decoder(str | list[msgspec.Raw]).decode
 
@@ -464,7 +466,7 @@ def _flatten(
     fill: FillDefaults | None,
 ) -> Iterator[FlattenedStep]:
     local_ids = {step.id: prefix + step.id for step in steps}
-    full_ids = {**outer_ids, **{path: prefix + path for path in _paths(steps)}}
+    full_ids = {**outer_ids, **local_ids}
     for position, original in enumerate(steps):
         step_pointer = f"{pointer}/{position}"
         enforce_rules(original, step_pointer)
@@ -496,14 +498,6 @@ def _flatten(
                 step_pointer, f"workflows are nested too deeply: {NESTED_MAX} levels are allowed"
             )
         yield from _nested_steps(step, original.id, step_pointer, full_ids, fill)
-
-
-def _paths(steps: Sequence[StepRequest]) -> Iterator[str]:
-    """Yields the ids of these steps, and those of the steps inside them, such as `load.a`."""
-    for step in steps:
-        yield step.id
-        if step.workflow:
-            yield from (f"{step.id}.{path}" for path in _paths(step.workflow))
 
 
 def _with_inherited(
@@ -572,6 +566,9 @@ def _prefixed_edge(edge: str | AfterRequest, prefix: str) -> str | AfterRequest:
     return replace(edge, step=prefix + edge.step)
 
 
-def _with_new_name(found: re.Match[bytes], names: Mapping[str, str]) -> bytes:
-    start, name, end = found.groups()
-    return start + names.get(name.decode(), name.decode()).encode() + end
+def _with_new_name(found: re.Match[bytes], full_ids: Mapping[str, str]) -> bytes:
+    """Prefixes a reference to a step, or to a step inside one, such as `load.a`."""
+    name = found[2].decode()
+    heads = accumulate(name[:REFERENCE_HEAD_MAX].split("."), "{}.{}".format)
+    head = name if name in full_ids else next(filter(full_ids.__contains__, heads), name)
+    return found[1] + (full_ids.get(head, head) + name[len(head) :]).encode() + found[3]

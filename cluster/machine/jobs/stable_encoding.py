@@ -73,4 +73,8 @@ def _trimmed(value: Any) -> Any:
         return value
     if _SCALARS.issuperset(map(type, value)):
         return value
-    return [each if type(each) in _SCALARS else _trimmed(each) for each in value]
+    items = [*value]
+    for position, each in enumerate(value):  # A chain of follow-up jobs allows one frame per job.
+        if type(each) not in _SCALARS:
+            items[position] = _trimmed(each)
+    return items
