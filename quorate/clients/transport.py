@@ -303,7 +303,7 @@ class Transport:
                 raise
             raise OutcomeUnknown(f"{error}; the request may have been applied") from error
 
-    async def request(
+    async def request(  # noqa: PLR0912
         self,
         method: str,
         path: str,
@@ -336,7 +336,8 @@ class Transport:
             QuorateError: The cluster refused the request. The subclass matches the error code.
         """
         body, request_headers = (None, {}) if body is None else _body_and_headers(body)
-        request_headers |= headers or {}
+        if headers:
+            request_headers |= headers
         if (CURRENT.get(None) or ProcessJob.queue or SERVED_TENANTS) and self.acts_for_jobs:
             request_headers |= tenant_headers(method, path, strict=self._strict)
         query = _query_of(params) if params else {}

@@ -58,7 +58,8 @@ def test_four_files_and_four_lines_make_a_resource_type(tmp_path: Path) -> None:
     for package in ("cluster", "quorate"):
         # The bytecode is copied too, except for files that another process is writing.
         shutil.copytree(ROOT / package, copy / package, ignore=shutil.ignore_patterns("*.pyc.*"))
-    files, lines = FILE.findall(PAGE), LINE.findall(PAGE)
+    section = PAGE.partition("## A replicated thing")[2]
+    files, lines = FILE.findall(section), LINE.findall(section)
     assert (len(files), len(lines)) == (4, 4)
     for name in files:
         assert not (copy / name).exists()

@@ -21,9 +21,9 @@ ENDS = ("success", "failure", "ended")
 tell = partial(apply_batch, check=False)
 
 
-def raised() -> State:
+def raised(level: int = HIGHEST_LEVEL) -> State:
     state = State()
-    tell(state, c.RaiseLevel(HIGHEST_LEVEL), c.RegisterWorker(WORKER))
+    tell(state, c.RaiseLevel(level), c.RegisterWorker(WORKER))
     return state
 
 

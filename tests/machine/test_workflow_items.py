@@ -177,9 +177,11 @@ def test_the_stored_format_of_a_partly_read_list_is_stable() -> None:
     assert (written[10], written[23:26]) == ([b"<20>"], [3, [16, 13, 6], [b"<", b">"]])
 
 
-def test_items_outlive_the_output_that_they_come_from() -> None:
-    """An operator retries the failed job whose failure triggered the step that made the list."""
-    state = raised()
+@pytest.mark.parametrize(("level", "items"), [(12, 3), (13, 1)])
+def test_items_outlive_the_output_that_they_come_from(level: int, items: int) -> None:
+    """An operator retries the failed job whose failure triggered the step that made the list. From
+    level 13 on, the outdated list starts no further items."""
+    state = raised(level)
     broken = StepPlan("broken", JobSpec("broken", max_retries=0), (b"1",))
     find = StepPlan("find", JobSpec("find"), (b"1",), (), (Edge(0, "failure"),))
     each = StepPlan(
@@ -196,7 +198,7 @@ def test_items_outlive_the_output_that_they_come_from() -> None:
         given += [state.tables.jobs[job_id].payload for job_id in ids]
         complete(state, ids)
         invariants.check_invariants(state)
-    assert given == [b"<10>", b"<11>", b"<12>"]
+    assert given == [b"<10>", b"<11>", b"<12>"][:items]
 
 
 def test_a_step_that_began_below_the_level_goes_on_above_it() -> None:

@@ -274,7 +274,7 @@ class TenantRemoval:
 REMOVAL_STEPS: dict[Callable[[TenantRemoval], Iterator[None]], tuple[str, ...]] = {
     TenantRemoval.unique_keys: ("uniques",),
     TenantRemoval.links: ("dependents", "callbacks", "callers", "mailboxes"),
-    TenantRemoval.workflows: ("workflows",),
+    TenantRemoval.workflows: ("workflows", "item_results"),
     TenantRemoval.jobs: (
         *("dead", "stopping", "job_keys", "job_notes", "spending", "checkpoints", "functions"),
         "function_declarations",

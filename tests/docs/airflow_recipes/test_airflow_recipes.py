@@ -108,7 +108,10 @@ class Recipe:
             self.notes.append(str(step0))
 
     def expand(self) -> None:
-        extract = self.step("extract", lambda: [*range(len(self.case))])
+        @self.flow.task()
+        async def extract() -> list[int]:
+            return [*range(len(self.case))]
+
         self.step("rate", lambda: 10)
 
         @self.flow.task(each=extract, max_retries=0)
