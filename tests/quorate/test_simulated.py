@@ -11,6 +11,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
+from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -254,6 +255,33 @@ async def test_a_killed_task_logs_nothing(caplog: pytest.LogCaptureFixture) -> N
         world.kill_worker()
         await job.result()
     assert [record for record in caplog.records if record.name == "shop"] == []
+
+
+async def test_a_killed_task_is_closed_inside_an_async_generator_too() -> None:
+    app, closed = Scheduler(), []
+
+    async def clean_up() -> None:
+        try:
+            await asyncio.sleep(600)
+        finally:
+            try:
+                await asyncio.sleep(1)
+            finally:
+                closed.append(True)
+
+    async def pages() -> AsyncIterator[None]:
+        yield await clean_up()
+
+    @app.task(max_retries=9)
+    async def visit() -> None:
+        async for _ in pages():
+            pass
+
+    async with simulated(app, seed=1) as world:
+        await visit.submit()
+        await world.run("1m")
+        world.kill_worker()
+        assert closed
 
 
 async def test_a_job_that_hangs_times_out() -> None:

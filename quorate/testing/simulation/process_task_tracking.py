@@ -5,6 +5,8 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import gc
+import inspect
 import logging
 import sys
 from collections.abc import Callable, Coroutine, Iterator
@@ -72,12 +74,26 @@ def _close_coroutine(work: Any) -> None:
     One `close` is not enough, because it ends at an `await` in a `finally` block. The garbage
     collector would close that coroutine later, and report its errors in an unrelated test.
     """
+    if not hasattr(work, "cr_await"):
+        for generator in filter(inspect.isasyncgen, gc.get_referents(work)):
+            _close_generator(generator, work)
     for _ in range(CLOSES_MAX):
         if isinstance(inner := getattr(work, "cr_await", None), Coroutine):
             _close_coroutine(inner)
         with suppress(BaseException):
             work.close()
             return
+
+
+def _close_generator(generator: Any, step: Any) -> None:
+    """Closes an async generator in the middle of `step`, whose own `close` does not reach it."""
+    for _ in range(CLOSES_MAX):
+        if generator.ag_await is None:
+            return
+        if isinstance(generator.ag_await, Coroutine):
+            _close_coroutine(generator.ag_await)
+        with suppress(BaseException):
+            step.throw(GeneratorExit)
 
 
 @contextmanager
