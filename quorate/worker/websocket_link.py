@@ -318,7 +318,9 @@ class WebSocketLink:
         loop, reports = asyncio.get_running_loop(), self._parts.reports
         while True:
             await reports.wake.wait()
-            if self._draining and not self._drain_sent:  # first, so no released job comes back
+            # The drain goes first, so that no released job comes back. After a signal, the runner
+            # releases jobs even before `stop_taking` is called.
+            if (self._draining or not self._parts.runner.accepting) and not self._drain_sent:
                 self._drain_sent = True
                 await socket.send_bytes(frames.encode(from_worker.Drain()))
             for frame in reports.take_frames():

@@ -297,6 +297,7 @@ async def test_sigterm_finishes_hands_back_and_exits_zero(
     app_file(
         tmp_path,
         "@app.task()\nasync def quick(ctx: Context) -> str:\n"
+        f"    open('{tmp_path}/begun', 'w').close()\n"
         "    while not ctx.shutdown_requested:\n        await asyncio.sleep(0.01)\n"
         "    return 'finished'\n"
         "@app.task()\nasync def endless() -> None:\n    await asyncio.Event().wait()\n",
@@ -311,7 +312,8 @@ async def test_sigterm_finishes_hands_back_and_exits_zero(
         "0.3",
         PYTHONPATH=f"{ROOT}:{tmp_path}",
     )
-    await observed.until((tmp_path / "pid").exists)
+    await observed.until((tmp_path / "begun").exists)
+    await observed.until(lambda: (tmp_path / "pid").exists() and (tmp_path / "pid").read_text())
     process.send_signal(signal.SIGTERM)
     _, err = await process.communicate()
     assert process.returncode == 0, err.decode()

@@ -286,3 +286,23 @@ while is_pool_process and not os.path.exists("{tmp_path}/ready"):
     (tmp_path / "ready").touch()
     await ended(process)
     assert (observed.status(job_id), observed.releases(job_id)) == ("pending", 1)
+
+
+async def test_a_job_that_arrives_with_the_signal_is_handed_back_once(
+    observed: ObservedNode, start_process: StartProcess
+) -> None:
+    source = """
+import signal
+from quorate import Scheduler
+app = Scheduler()
+
+@app.task()
+async def stop() -> None:
+    signal.raise_signal(signal.SIGTERM)
+"""
+    process = await start_process(source)
+    (link,) = observed.streams
+    await observed.api("POST", "/v1/jobs/batch", {"jobs": [{"name": "stop"}] * 2})
+    await ended(process)
+    assert [frame[0] for frame in link.sent("drain", "released")] == ["drain", "released"]
+    assert [observed.releases(job_id) for job_id in (1, 2)] == [0, 1]
