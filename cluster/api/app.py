@@ -39,8 +39,9 @@ from cluster.api.http.abort_requests_on_cell_split import INTERRUPTION, RequestI
 from cluster.api.http.cluster_identity import require_expected_cluster
 from cluster.api.http.connection_timeouts import HANDLER_ARGS
 from cluster.api.http.cross_site_protection import OriginChecker
+from cluster.api.http.fast_routes import FAST_ROUTES, FastRoutes
 from cluster.api.http.forwarding import ForwardingMiddleware, session_context
-from cluster.api.http.minimal_http import INDEX_HEADER, LEADER_HEADER
+from cluster.api.http.minimal_http import INDEX_HEADER, LEADER_HEADER, ROUTED_PATHS
 from cluster.api.http.request_body_decoding import explain_read_only_fields
 from cluster.api.http.response_cache import ResponseCache
 from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES, MemberChangeWatcher
@@ -83,10 +84,13 @@ def build_app(services: Services) -> web.Application:
     app[HANDLER_STATE] = HandlerState()
     app.on_cleanup.append(app[HANDLER_STATE].close)
     app.cleanup_ctx.append(session_context)
+    app[FAST_ROUTES] = FastRoutes(app)
     for location in route_locations():
-        handler = EndpointHandler(location, services).serve
+        handler = EndpointHandler(location, services)
+        if location.path in ROUTED_PATHS:
+            app[FAST_ROUTES].handlers[location.path] = handler
         for method in location.methods:
-            app.router.add_route(method, location.path, handler)
+            app.router.add_route(method, location.path, handler.serve)
     counts_stream.install_counts_stream(app, services)
     return app
 

@@ -448,6 +448,11 @@ class EndpointHandler:
         self.require_body_size(len(raw))
         return raw
 
+    def decode_json(self, raw: bytes) -> Any:
+        """Decodes a small body for a caller that has read it. Raises ProblemError."""
+        assert self._decoder is not None
+        return self._decoder.decode(raw, None)
+
     def fits(self, size: int) -> bool:
         return size <= self._body_bytes_max
 

@@ -24,6 +24,7 @@ from cluster.api.access.quota_enforcement import SUBMISSIONS
 from cluster.api.app import build_app
 from cluster.api.http.abort_requests_on_cell_split import INTERRUPTION
 from cluster.api.http.fast_connection_acceptor import Acceptor
+from cluster.api.http.fast_routes import FAST_ROUTES
 from cluster.api.http.tls import CHECK_INTERVAL_S, ServerCertificate
 from cluster.api.workers.stream_websocket import CONNECTIONS
 from cluster.machine.access.api_keys import Key
@@ -59,7 +60,9 @@ class ApiServers:
         self._runner = web.AppRunner(app, access_log=None, shutdown_timeout=settings.drain_seconds)
         await self._runner.setup()
         assert self._runner.server is not None
-        self._acceptor = Acceptor(self._services, self._runner.server, app[SUBMISSIONS])
+        self._acceptor = Acceptor(
+            self._services, self._runner.server, app[SUBMISSIONS], app[FAST_ROUTES]
+        )
         try:
             await self._acceptor.open(host, port, self._tls)
             self._refresh_certificate()

@@ -11,6 +11,7 @@ from api_fakes import ScriptedNode
 
 from cluster.api.access.quota_enforcement import SUBMISSIONS
 from cluster.api.http.fast_connection_acceptor import Acceptor
+from cluster.api.http.fast_routes import FAST_ROUTES
 
 JOB = b'{"name":"t","payload":{"to":"a"}}'
 
@@ -33,6 +34,8 @@ class RawClient:
 
     async def answer(self) -> tuple[int, dict[str, str], Any]:
         status, headers = await self.head()
+        if status == 204:
+            return status, headers, None
         async with asyncio.timeout(60):
             body = await self._reader.readexactly(int(headers["Content-Length"]))
         is_json = "json" in headers["Content-Type"]
@@ -53,7 +56,9 @@ class Served:
         assert runner.server is not None
         self.node = node
         self.server = runner.server
-        self.acceptor = Acceptor(node.services, runner.server, node.app[SUBMISSIONS])
+        self.acceptor = Acceptor(
+            node.services, runner.server, node.app[SUBMISSIONS], node.app[FAST_ROUTES]
+        )
         self.clients: list[RawClient] = []
 
     async def connect(self) -> RawClient:

@@ -22,6 +22,7 @@ from api_fakes import ScriptedNode
 from cluster.api.access.oidc_token_verification import IssuerMetadata, Issuers
 from cluster.api.access.quota_enforcement import SUBMISSIONS
 from cluster.api.http.fast_connection_acceptor import Acceptor
+from cluster.api.http.fast_routes import FAST_ROUTES
 
 ENCRYPTION_KEYS = f"{'ab' * 32} red={'cd' * 32}"
 WAITING = 0  # In place of a status: the request waits, as it was asked to.
@@ -150,7 +151,10 @@ async def running_node(folder: Path) -> AsyncIterator[Node]:
     await runner.setup()
     assert runner.server is not None
     try:
-        yield Node(fake, Acceptor(fake.services, runner.server, fake.app[SUBMISSIONS]))
+        yield Node(
+            fake,
+            Acceptor(fake.services, runner.server, fake.app[SUBMISSIONS], fake.app[FAST_ROUTES]),
+        )
     finally:
         await runner.cleanup()
         await fake.close()

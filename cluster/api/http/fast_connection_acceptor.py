@@ -34,12 +34,14 @@ from cluster.api.http.connection_timeouts import MalformedRequestLog, TimeoutCon
 from cluster.api.http.cross_site_protection import OriginChecker
 from cluster.api.http.fast_connection import FastConnection, FastConnections, ReplyCallback
 from cluster.api.http.fast_result_waits import JobLongPolls
+from cluster.api.http.fast_routes import FastRoutes
 from cluster.api.http.minimal_http import (
     BACKLOG,
     BATCH_PATH,
     HEAD_BYTES_MAX,
     HEAD_END,
     JOBS_PATH,
+    ROUTED_PATHS,
     SubmissionHead,
     WaitRequest,
     common_headers,
@@ -95,12 +97,17 @@ class Acceptor:
     body_bytes_max = 256 << 10  # The ordinary server reads larger bodies in chunks.
 
     def __init__(
-        self, services: Services, server: web.Server, rate_limits: SubmissionQuotas | None = None
+        self,
+        services: Services,
+        server: web.Server,
+        rate_limits: SubmissionQuotas | None = None,
+        routes: FastRoutes | None = None,
     ) -> None:
         """Sets up the acceptor. `rate_limits` is the per-tenant rate limiter, shared with the
         ordinary server."""
         self._services = services
         self._server = server
+        self._routes = routes
         self._keyring = Keyring.of(services)
         self._origins = OriginChecker(services.settings)
         self._rate_limits = rate_limits or SubmissionQuotas()
@@ -158,6 +165,8 @@ class Acceptor:
             async with asyncio.timeout(timeout_s):
                 while self._fast_connections:  # noqa: ASYNC110  (once in a node's life)
                     await asyncio.sleep(0.01)
+        if self._routes is not None:
+            self._routes.close()
 
     # -- what fast connections ask ------------------------------------------------------------
 
@@ -191,12 +200,20 @@ class Acceptor:
 
     def on_disconnect(self, reply: ReplyCallback) -> None:
         self.waits.forget(reply)
+        if self._routes is not None:
+            self._routes.on_disconnect(reply)
 
     def try_submit(self, head: SubmissionHead, body: bytes, reply: ReplyCallback) -> bool:
         principal = self._keyring.submitter(head.credential)
         if principal is None:
             return False
         PRINCIPAL.set(principal)
+        if head.path in ROUTED_PATHS:
+            return (
+                self._routes is not None
+                and self._origins.accepts_host(head.host)
+                and self._routes.try_start(head, body, reply, self._error_response)
+            )
         services = self._services
         try:
             if head.request_key:

@@ -51,7 +51,11 @@ _IGNORED_HEADERS = frozenset(
 # With these headers, Content-Length does not tell where the request ends.
 _FRAMING_HEADERS = frozenset((b"transfer-encoding", b"upgrade", b"expect"))
 JOBS_PATH, BATCH_PATH = "/v1/jobs", "/v1/jobs/batch"
-_PATHS = {f"POST {path} HTTP/1.1".encode(): path for path in (JOBS_PATH, BATCH_PATH)}
+# `fast_routes` serves these. Their heads are parsed like those of submissions.
+ROUTED_PATHS = frozenset(
+    f"/v1/broker/{name}" for name in ("records", "records/read", "broadcasts", "broadcasts/read")
+)
+_PATHS = {f"POST {path} HTTP/1.1".encode(): path for path in (JOBS_PATH, BATCH_PATH, *ROUTED_PATHS)}
 # These differ from request to request. They are cut out, so that the rest of a client's heads is
 # always the same, and is parsed once.
 _cut_varying = re.compile(
@@ -101,7 +105,7 @@ def parse_submission_head(head: bytes) -> SubmissionHead | None:
             constant_fields is None
             or key is None
             or length is None
-            or constant_fields[2] != BATCH_PATH
+            or constant_fields[2] == JOBS_PATH
         ):
             return None
         return SubmissionHead(int(length), *constant_fields, key.decode())
@@ -208,6 +212,13 @@ def json_response(status: bytes, fields: bytes, body: bytes) -> bytes:
         b"HTTP/1.1 %b\r\nContent-Type: application/json\r\n%bContent-Length: %d\r\nDate: %b\r\n"
         b"Server: %b\r\nX-Content-Type-Options: nosniff\r\n\r\n%b"
     ) % (status, fields, len(body), date_now(), _SERVER, body)
+
+
+def empty_response(fields: bytes) -> bytes:
+    return (
+        b"HTTP/1.1 204 No Content\r\n%bDate: %b\r\nServer: %b\r\n"
+        b"X-Content-Type-Options: nosniff\r\n\r\n"
+    ) % (fields, date_now(), _SERVER)
 
 
 def common_headers(index: int, leader: str | None) -> bytes:

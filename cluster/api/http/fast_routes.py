@@ -1,0 +1,136 @@
+"""Runs the handlers of the broker's routes on a fast connection. Celery calls them for each task.
+
+The handlers are those of the ordinary server. Only aiohttp and the middlewares are left out, so a
+request is declined if a middleware could refuse, redact, rewrite or forward it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Any, TypeVar
+
+from aiohttp import web
+
+from cluster.actors.errors import NotLeader
+from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
+from cluster.api.access.principals import PRINCIPAL
+from cluster.api.access.response_decryption import INLINE_BYTES_MAX, decrypt_payload
+from cluster.api.endpoint_framework import (
+    HANDLER_STATE,
+    SERVICES,
+    ApiRequest,
+    EndpointHandler,
+    Query,
+)
+from cluster.api.http.consistency import run_with_leader_proof
+from cluster.api.http.fast_connection import ReplyCallback
+from cluster.api.http.minimal_http import (
+    SubmissionHead,
+    common_headers,
+    empty_response,
+    json_response,
+)
+from cluster.api.http.request_body_decoding import encode_json
+from quorate.wire.parsing.stored_secret_references import EXPLICIT_SECRET
+
+T = TypeVar("T")
+ErrorRenderer = Callable[[BaseException, str], bytes]
+
+_NO_QUERY = Query()
+
+
+class _Call(ApiRequest[Any, Query]):
+    """A request without aiohttp's `request`."""
+
+    __slots__ = ("_routes", "is_abandoned", "task")
+    task: asyncio.Task[None]
+
+    def __init__(self, routes: FastRoutes, raw: bytes) -> None:
+        self.services, self.raw, self.query = routes.services, raw, _NO_QUERY
+        self.proof = LeadershipProof(self.services.raft, self.services.proposer)
+        self._routes, self.is_abandoned = routes, False
+
+    def singleton(self, kind: type[T]) -> T:
+        return self._routes.handler_state.of(kind)
+
+    def has_disconnected(self) -> bool:
+        return self.is_abandoned
+
+
+class FastRoutes:
+    """The running requests to `minimal_http.ROUTED_PATHS`. All of them are safe to repeat."""
+
+    def __init__(self, app: web.Application) -> None:
+        self.services, self.handler_state = app[SERVICES], app[HANDLER_STATE]
+        self.handlers: dict[str, EndpointHandler] = {}  # by path
+        self.answered_total = 0
+        self._calls: dict[ReplyCallback, _Call] = {}
+
+    def try_start(
+        self, head: SubmissionHead, body: bytes, reply: ReplyCallback, render_error: ErrorRenderer
+    ) -> bool:
+        """Starts a request of `PRINCIPAL`. Returns False if the ordinary server must handle it."""
+        services, handler = self.services, self.handlers[head.path]
+        if not (
+            handler.is_loaded
+            and handler.fits(head.length)
+            and PRINCIPAL.get().may(handler.endpoint.need)
+            and " " not in head.credential  # Otherwise a job acts for its tenant.
+            and services.raft.is_leader
+            and services.cells is None
+            and EXPLICIT_SECRET not in body
+            and 0 not in body[:4]  # UTF-16 or UTF-32
+        ):
+            return False
+        call = self._calls[reply] = _Call(self, body)
+        call.task = asyncio.create_task(self._serve(handler, call, reply, render_error))
+        return True
+
+    def on_disconnect(self, reply: ReplyCallback) -> None:
+        if (call := self._calls.get(reply)) is not None:
+            call.is_abandoned = True
+
+    def close(self) -> None:
+        """Passes the unanswered requests to the ordinary server, which stops next."""
+        while self._calls:
+            reply, call = self._calls.popitem()
+            call.task.cancel()
+            reply(None)
+
+    async def _serve(
+        self,
+        handler: EndpointHandler,
+        call: _Call,
+        reply: ReplyCallback,
+        render_error: ErrorRenderer,
+    ) -> None:
+        response: bytes | None = None
+        try:
+            call.body = handler.decode_json(call.raw)
+            run = partial(handler.endpoint.handler, call)
+            response = await self._render(await run_with_leader_proof(call.proof, run))
+            self.answered_total += 1
+        except NotLeader:
+            pass
+        except Exception as error:
+            response = render_error(error, handler.endpoint.path)
+        del self._calls[reply]
+        # If the cluster has become a cell meanwhile, the tenant may have moved.
+        reply(response if self.services.cells is None else None)
+
+    async def _render(self, answer: object) -> bytes:
+        services = self.services
+        headers = common_headers(services.raft.applied_index, services.raft.leader_http)
+        if answer is None:
+            return empty_response(headers)
+        body = encode_json(answer)
+        if services.data_keys.is_on and len(body) > INLINE_BYTES_MAX:
+            body = await asyncio.to_thread(decrypt_payload, services, body)
+        else:
+            body = decrypt_payload(services, body)
+        return json_response(b"200 OK", headers, body)
+
+
+FAST_ROUTES = web.AppKey("fast_routes", FastRoutes)
