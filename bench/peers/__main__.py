@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 from bench.__main__ import RUNS, commit
 from bench.machine import description
 from bench.peers import disk, install, page, table
-from bench.peers.catalogue import NOT_INSTALLABLE, PEERS, TABLES, Peer, chosen
+from bench.peers.catalogue import PEERS, TABLES, Peer, chosen
 from bench.peers.harness import Figures, Plan, measure
 
 START_S = 120.0  # the limit for starting and warming up one peer; most need a few seconds
@@ -34,7 +34,7 @@ def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m bench.peers", description=__doc__)
     add, names = parser.add_argument, dict.fromkeys(peer.name for peer in PEERS)
     add("--only", default="", help=f"comma-separated: {', '.join(names)}")
-    add("--tables", default="", help=f"comma-separated: {', '.join(TABLES)}; singles is row P17")
+    add("--tables", default="", help=f"comma-separated: {', '.join(TABLES)}")
     add("--seconds", type=float, default=Plan.seconds, help="duration of a throughput measurement")
     add("--latency-s", type=float, default=Plan.latency_s, help="duration of the latency run")
     add("--rounds", type=int, default=1, help="how many times each figure is measured")
@@ -117,7 +117,7 @@ def _compare(peers: Sequence[Peer], left_out: dict[str, str], arguments: argpars
         with RUNS.open("a", encoding="utf-8") as file:
             file.writelines(line + "\n" for line in lines)
     if arguments.fill:
-        page.fill(peers, rounds, NOT_INSTALLABLE | left_out | failed, folder)
+        page.fill(peers, rounds, left_out | failed, folder)
         print(f"\nThe tables are in {page.PAGE}. Check its text and the README against them.")
     return 1 if failed else 0
 

@@ -17,11 +17,12 @@ ADAPTERS = Path(__file__).with_name("adapters")
 HOME = Path(os.environ.get("PEERS_HOME") or ROOT / ".peers")
 MODULES = HOME / "node"
 
-# The tables, in the order in which they are measured. The first four share the workload "singles".
+# The tables, in the order in which they are measured. The first five share the workload "singles".
+MATCHED = "matched"  # single jobs, in groups of systems with the same replication and disk
 SINGLES, LATENCY, WAITING, ROUND_TRIPS = "singles", "latency", "waiting", "round-trips"
 BATCHES, DURABLE = "batches", "durable"
 ALL_SINGLES = (SINGLES, LATENCY, WAITING, ROUND_TRIPS)
-TABLES = (*ALL_SINGLES, BATCHES, DURABLE)
+TABLES = (MATCHED, *ALL_SINGLES, BATCHES, DURABLE)
 # The peers against which Quorate's targets are set.
 CLOSEST = ("huey", "dramatiq", "celery", "saq", "chasquimq", "bullmq", "dbos", "restate")
 
@@ -41,10 +42,19 @@ class Peer:
     env: Mapping[str, str] = field(default_factory=dict)
     keeps_results: bool = False
     is_node: bool = False
+    sync_delay_ms: int = 0  # added to each sync of the servers
+
+    @property
+    def system(self) -> str:
+        return self.name.partition("-")[0]
+
+    @property
+    def is_replicated(self) -> bool:
+        return self.server in ("quorate", "quorate-tls", "rabbitmq", "nats")
 
     @property
     def workload(self) -> str:
-        return SINGLES if self.tables[0] in ALL_SINGLES else self.tables[0]
+        return SINGLES if self.tables[0] in (MATCHED, *ALL_SINGLES) else self.tables[0]
 
     @property
     def is_quorate(self) -> bool:
@@ -54,7 +64,7 @@ class Peer:
     def takes_permits(self) -> bool:
         """Whether it is started anew in each round. The others run all their rounds back to back
         after one start, which saves minutes but makes their figures more sensitive to drift."""
-        return self.is_quorate or (self.name in CLOSEST and self.workload != BATCHES)
+        return self.is_quorate or (self.system in CLOSEST and self.workload != BATCHES)
 
     @property
     def version(self) -> str:
@@ -62,8 +72,7 @@ class Peer:
 
     @property
     def client(self) -> str:
-        adapter = self.name.partition("-")[0]
-        return f"node {adapter}_peer.mjs" if self.is_node else f"python {adapter}_peer.py"
+        return f"node {self.system}_peer.mjs" if self.is_node else f"python {self.system}_peer.py"
 
     @property
     def environment(self) -> Path | None:
@@ -89,13 +98,23 @@ _THREADS = "8 threads (64 for tasks that wait)"
 
 _THREE = Peer(
     "quorate", "Quorate, three nodes", "quorate", (), f"{_QUORATE} 64", "64 slots",
-    ALL_SINGLES, keeps_results=True,
+    (MATCHED, *ALL_SINGLES), keeps_results=True,
 )  # fmt: skip
 _ONE = replace(_THREE, name="quorate-1", title="Quorate, one node", server="quorate-1")
 _ON_REDIS = Peer(
     "celery", "Celery", "redis", ("celery[redis]==5.7.0", HIREDIS), f"{_CELERY} 8",
     f"{_THREADS}, prefetch multiplier 100", ALL_SINGLES, {WAITING: f"{_CELERY} 64"},
     keeps_results=True,
+)  # fmt: skip
+_DRAMATIQ_REDIS = Peer(
+    "dramatiq", "Dramatiq", "redis", ("dramatiq[redis]==2.2.1", HIREDIS), f"{_DRAMATIQ} 8",
+    f"{_THREADS}, prefetch 200, idle polling every 20 ms, results only for round trips",
+    (MATCHED, *ALL_SINGLES), {WAITING: f"{_DRAMATIQ} 64"},
+    env={"dramatiq_queue_prefetch": "200", "dramatiq_worker_timeout": "20"},
+)  # fmt: skip
+_DRAMATIQ_RABBITMQ = replace(
+    _DRAMATIQ_REDIS, name="dramatiq-rabbitmq", server="rabbitmq",
+    packages=("dramatiq[rabbitmq]==2.2.1", "pika==1.5.2"), tables=(MATCHED,),
 )  # fmt: skip
 _BULLMQ = Peer(
     "bullmq", "BullMQ", "redis", ("bullmq==6.7.0", "ioredis==5.11.1"),
@@ -135,6 +154,8 @@ _WITH_BATCHES = (
 
 PEERS = (
     _THREE,
+    replace(_THREE, name="quorate-options", title=f"{_THREE.title}, with options",
+            env={"PEERS_OPTIONS": "1"}, tables=(MATCHED,)),
     replace(_THREE, name="quorate-async", title=f"{_THREE.title}, `async def`", env=_ASYNC,
             tables=(SINGLES, WAITING)),
     replace(_THREE, name="quorate-tls", title=f"{_THREE.title}, TLS", server="quorate-tls",
@@ -151,12 +172,10 @@ PEERS = (
          ROUND_TRIPS: _HUEY.format("notifying", "process", 8)},
         keeps_results=True,
     ),
-    Peer(
-        "dramatiq", "Dramatiq", "redis", ("dramatiq[redis]==2.2.1", HIREDIS), f"{_DRAMATIQ} 8",
-        f"{_THREADS}, prefetch 200, idle polling every 20 ms, results only for round trips",
-        ALL_SINGLES, {WAITING: f"{_DRAMATIQ} 64"},
-        env={"dramatiq_queue_prefetch": "200", "dramatiq_worker_timeout": "20"},
-    ),
+    _DRAMATIQ_REDIS,
+    _DRAMATIQ_RABBITMQ,
+    *(replace(peer, name=f"{peer.name}-2ms", tables=(MATCHED,), sync_delay_ms=2)
+      for peer in (_ONE, _DRAMATIQ_REDIS, _THREE, _DRAMATIQ_RABBITMQ)),
     _ON_REDIS,
     replace(_ON_REDIS, name="celery-rabbitmq", server="rabbitmq", packages=("celery==5.7.0",),
             keeps_results=False),
@@ -204,8 +223,6 @@ PEERS = (
         "python temporal_peer.py work", "one activity per step, no workflow sandbox", (DURABLE,),
     ),
 )  # fmt: skip
-
-NOT_INSTALLABLE = {"PgQue": "its packages are clients, and no registry has the SQL of its queue"}
 
 
 def chosen(names: str = "", tables: str = "") -> list[Peer]:

@@ -9,7 +9,9 @@ import asyncio
 import os
 import secrets
 import signal
+import ssl
 import sys
+from collections.abc import Mapping
 from datetime import timedelta
 from pathlib import Path
 
@@ -26,19 +28,27 @@ START_S = 60.0
 TENANT = "shop"
 ROLES: tuple[Role, ...] = ("submitter", "worker")
 JOBS_MAX = 10_000_000  # more than any run has waiting, running or starting in a second
+JOBS_PER_CUSTOMER = 5
 
 
 class Quorate:
     """One node or three. With TLS, both the API and the traffic between nodes are encrypted."""
 
-    def __init__(self, folder: Path, nodes: int, *, has_tls: bool = False) -> None:
-        self._folder = folder
+    def __init__(
+        self,
+        folder: Path,
+        nodes: int,
+        *,
+        has_tls: bool = False,
+        env: Mapping[str, str] | None = None,
+    ) -> None:
+        self._folder, self._env = folder, env or {}
         (folder / "admin.key").write_text(f"qrt_0_{secrets.token_hex(32)}")
         places = loopback_places(nodes)
         flags = ["--log-level", "warning", "--access-key-file", str(folder / "admin.key")]
         if has_tls:
             flags += _certificates(folder, [place.raft for place in places])
-        self._cluster = LocalCluster(folder, flags=flags, places=places)
+        self._cluster = LocalCluster(folder, flags=flags, env=env, places=places)
         self._trust = {"SSL_CERT_FILE": str(folder / "ca.crt")} if has_tls else {}
         self.url = self._cluster.urls.replace("http:", "https:" if has_tls else "http:")
 
@@ -50,7 +60,7 @@ class Quorate:
     async def start(self) -> None:
         """The cluster is set up by a child process, which reads SSL_CERT_FILE as it starts."""
         await asyncio.gather(*(node.start() for node in self._cluster.nodes))
-        env = {**os.environ, "PYTHONPATH": str(ROOT), **self.env("admin")}
+        env = {**os.environ, **self._env, "PYTHONPATH": str(ROOT), **self.env("admin")}
         setup = Process("setup", [sys.executable, "-m", __name__], self._folder, env)
         await setup.start()
         try:
@@ -65,6 +75,17 @@ class Quorate:
 
     def pids(self) -> list[int]:
         return [node.pid for node in self._cluster.nodes]
+
+    async def leader_first(self) -> list[int]:
+        """The process ids of the nodes. The first one is the leader's."""
+        key = await asyncio.to_thread((self._folder / "admin.key").read_text)
+        trust = ssl.create_default_context(cafile=self._trust.get("SSL_CERT_FILE"))
+        async with aiohttp.ClientSession(headers={"Authorization": f"Bearer {key}"}) as session:
+            for url, pid in zip(self.url.split(","), self.pids(), strict=True):
+                async with session.get(f"{url}/v1/cluster", ssl=trust) as response:
+                    if (await response.json())["is_leader"]:
+                        return [pid, *(other for other in self.pids() if other != pid)]
+        raise RuntimeError("the cluster has no leader")
 
 
 def _certificates(folder: Path, nodes: list[str]) -> list[str]:
@@ -98,6 +119,8 @@ async def _set_up() -> None:
         await client.queues.change(
             f"{TENANT}.default", concurrency=JOBS_MAX, rate=f"{JOBS_MAX}/s", burst=JOBS_MAX
         )
+        if os.environ.get("PEERS_OPTIONS"):
+            await client.limits.set(f"{TENANT}.customer", concurrency=JOBS_PER_CUSTOMER)
 
 
 async def _is_ready(session: aiohttp.ClientSession, url: str) -> bool:

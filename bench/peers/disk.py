@@ -1,8 +1,9 @@
-"""Measures the disk's fsync latency, which bounds any queue that syncs for every job."""
+"""Measures the disk's fsync latency, which bounds every durable queue, and makes a disk slower."""
 
 from __future__ import annotations
 
 import os
+import subprocess
 import tempfile
 import time
 from pathlib import Path
@@ -23,6 +24,17 @@ def sync_ms(folder: Path) -> float:
             os.fdatasync(file.fileno())
             times.append((time.perf_counter() - began) * 1000)
     return quantile(times, 0.5)
+
+
+def slowed(folder: Path, delay_ms: int) -> dict[str, str]:
+    """The environment variables that delay each sync of a program that syncs through the C library.
+    The library that they name is compiled into `folder`."""
+    if not delay_ms:
+        return {}
+    source, library = Path(__file__).with_name("slow_sync.c"), folder.resolve() / "slow_sync.so"
+    flags = ["-shared", "-fPIC", f"-DDELAY_MS={delay_ms}"]
+    subprocess.run(["cc", *flags, "-o", library, source], check=True)
+    return {"LD_PRELOAD": str(library)}
 
 
 def kind(folder: Path, mounts: Path = Path("/proc/mounts")) -> str:

@@ -12,7 +12,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -22,7 +22,7 @@ from bench.peers.adapters import kit
 from bench.peers.catalogue import ADAPTERS, MODULES, ROOT, Peer
 from bench.peers.cluster import Quorate
 from bench.peers.outcome import Ledger, check, latencies_ms
-from bench.peers.processes import Driver, Process, cpu_seconds, memory_mib
+from bench.peers.processes import ORDER_S, Driver, Process, cpu_seconds, memory_mib
 
 PRODUCERS = 8
 FUNCTIONS = 32  # Concurrent durable functions.
@@ -31,6 +31,8 @@ BOOT_S = 60.0
 STALL_S = 20.0  # A load fails after this long without progress.
 WARM_SHARE = 0.25  # of the duration of a measurement
 JIT_WARM_SHARE = 1.0  # Node.js compiles code only after it has run many times.
+WARM_MAX_S = 2.0
+LOAD_MAX = 1_000_000  # jobs; the producers prepare all payloads in memory
 
 Figures = dict[str, float]  # one row of one table in one round, by column
 
@@ -39,7 +41,7 @@ Figures = dict[str, float]  # one row of one table in one round, by column
 class Plan:
     """How long to measure. Each peer gets about as many jobs as it can run in that time."""
 
-    seconds: float = 1.5
+    seconds: float = 30.0
     latency_s: float = 2.5
 
 
@@ -50,6 +52,7 @@ class Timing:
     count: int
     seconds: float
     cpu_s: Sequence[float]  # of the servers, the worker and the clients, until all is finished
+    server_cpu_s: Mapping[int, float]  # by process id
 
     @property
     def capacity(self) -> float:
@@ -65,7 +68,7 @@ class Run:
         (folder / "records").mkdir()
         (folder / "server").mkdir()
         self.peer, self.folder = peer, folder
-        self.server = servers.make(peer.server, folder / "server")
+        self.server = servers.make(peer, folder / "server")
         self.ledger = Ledger(folder / "records")
         self.clients = [
             Driver(f"client-{n}", _command(peer, peer.client), folder, self._env("submitter", n))
@@ -117,34 +120,45 @@ class Run:
         worker = [self.worker.pid] if self.worker else []
         return self.server.pids(), worker, [client.pid for client in self.clients]
 
-    async def load(self, count: int, tasks: Sequence[str] = kit.QUICK, rate: int = 0) -> Timing:
-        """Submit `count` jobs, as fast as possible or at `rate` a second, and wait for them."""
+    async def load(
+        self, count: int, tasks: Sequence[str] = kit.QUICK, rate: int = 0, seconds: float = 0
+    ) -> Timing:
+        """Submit `count` jobs, as fast as possible or at `rate` a second, and wait for them.
+        `seconds` is the expected duration."""
         first, stride = self.submitted, len(self.clients)
         share = {"first": first, "count": count, "stride": stride, "tasks": tasks, "rate": rate}
         await asyncio.gather(
             *(each.order("prepare", offset=n, **share) for n, each in enumerate(self.clients))
         )
         before = [cpu_seconds(group) for group in self.groups()]
-        start_ns = time.time_ns()
-        await asyncio.gather(*(each.order("go", start_ns=start_ns) for each in self.clients))
+        servers_before = {pid: cpu_seconds([pid]) for pid in self.server.pids()}
+        start_ns, timeout_s = time.time_ns(), ORDER_S + 5 * seconds
+        await asyncio.gather(
+            *(each.order("go", timeout_s, start_ns=start_ns) for each in self.clients)
+        )
         submitted_ns = time.time_ns()
         self.submitted += count
         await self._all_ran(BOOT_S if first == 0 else STALL_S)
         await self._nothing_left()
         cpu_s = [cpu_seconds(group) - s for group, s in zip(self.groups(), before, strict=True)]
+        server_cpu_s = {pid: cpu_seconds([pid]) - s for pid, s in servers_before.items()}
         end_ns = max(submitted_ns, self.ledger.last_ns())
-        return Timing(count, (end_ns - start_ns) / 1e9, cpu_s)
+        return Timing(count, (end_ns - start_ns) / 1e9, cpu_s, server_cpu_s)
 
     async def timed(self, seconds: float, least: int, tasks: Sequence[str] = kit.QUICK) -> Timing:
         """Measure a load that takes about `seconds`. The first call warms up with growing loads."""
         if tasks not in self._counts:
             await self.load(len(self.clients), tasks)  # The clients connect and load their code.
             timing = await self.load(least, tasks)
-            warm_s = seconds * (JIT_WARM_SHARE if self.peer.is_node else WARM_SHARE)
+            warm_s = min(
+                seconds * (JIT_WARM_SHARE if self.peer.is_node else WARM_SHARE), WARM_MAX_S
+            )
             while timing.count < timing.capacity * warm_s / 2:
                 timing = await self.load(math.ceil(timing.capacity * warm_s), tasks)
-            self._counts[tasks] = max(int(timing.capacity * seconds), least)
-        return await self.load(self._counts[tasks], tasks)
+            self._counts[tasks] = min(
+                max(int(timing.capacity * seconds), least), LOAD_MAX // self.records_each
+            )
+        return await self.load(self._counts[tasks], tasks, seconds=seconds)
 
     async def _all_ran(self, stall_s: float) -> None:
         seen, since, expected = -1, time.monotonic(), self.submitted * self.records_each
@@ -201,6 +215,7 @@ def _throughput(timing: Timing, each: int = 1) -> Figures:
     count = timing.count * each
     server, worker, client = (seconds / count * 1e6 for seconds in timing.cpu_s)
     return {
+        "seconds": timing.seconds,
         "rate": count / timing.seconds,
         "server_us": server,
         "worker_us": worker,
@@ -209,10 +224,25 @@ def _throughput(timing: Timing, each: int = 1) -> Figures:
     }
 
 
-async def _singles(run: Run, plan: Plan) -> Figures:
-    figures = _throughput(await run.timed(plan.seconds, 4 * PRODUCERS))
+async def _single_jobs(run: Run, plan: Plan) -> Timing:
+    timing = await run.timed(plan.seconds, 4 * PRODUCERS)
     if run.peer.keeps_results:
         await asyncio.gather(*(client.order("verify") for client in run.clients))
+    return timing
+
+
+async def _matched(run: Run, plan: Plan) -> Figures:
+    nodes = await servers.leader_first(run.server)
+    timing = await _single_jobs(run, plan)
+    if nodes != await servers.leader_first(run.server):
+        raise RuntimeError("the leader changed during the measurement")
+    leader_us, *followers = (timing.server_cpu_s[pid] / timing.count * 1e6 for pid in nodes)
+    figures = _throughput(timing) | {"leader_us": leader_us}
+    return figures | ({"follower_us": sum(followers) / len(followers)} if followers else {})
+
+
+async def _singles(run: Run, plan: Plan) -> Figures:
+    figures = _throughput(await _single_jobs(run, plan))
     server, worker, _ = run.groups()
     return figures | {"memory_mib": memory_mib([*server, *worker])}
 
@@ -221,18 +251,23 @@ async def _latency(run: Run, plan: Plan) -> Figures:
     """Milliseconds from just before the submitting call to the first line of the task."""
     await run.load(PRODUCERS)
     first = run.submitted
-    await run.load(max(int(plan.latency_s * RATE_PER_S), 1), rate=RATE_PER_S)
+    count = max(int(plan.latency_s * RATE_PER_S), 1)
+    timing = await run.load(count, rate=RATE_PER_S, seconds=plan.latency_s)
     sent = [record for record in run.ledger.sent() if record[0] >= first]
     latencies = latencies_ms(sent, run.ledger.ran())
-    return {"p50_ms": quantile(latencies, 0.5), "p99_ms": quantile(latencies, 0.99)}
+    return {
+        "seconds": timing.seconds,
+        "p50_ms": quantile(latencies, 0.5),
+        "p99_ms": quantile(latencies, 0.99),
+    }
 
 
 async def _waiting(run: Run, plan: Plan) -> Figures:
-    return _throughput(await run.timed(plan.seconds * 2 / 3, 16 * PRODUCERS, (kit.WAITING,)))
+    return _throughput(await run.timed(plan.seconds, 16 * PRODUCERS, (kit.WAITING,)))
 
 
 async def _round_trips(run: Run, plan: Plan) -> Figures:
-    return _throughput(await run.timed(plan.seconds * 2 / 3, 4 * PRODUCERS, (kit.ROUND_TRIP,)))
+    return _throughput(await run.timed(plan.seconds, 4 * PRODUCERS, (kit.ROUND_TRIP,)))
 
 
 async def _batches(run: Run, plan: Plan) -> Figures:
@@ -244,6 +279,7 @@ async def _durable(run: Run, plan: Plan) -> Figures:
 
 
 MEASUREMENTS = {
+    catalogue.MATCHED: _matched,
     catalogue.SINGLES: _singles,
     catalogue.LATENCY: _latency,
     catalogue.WAITING: _waiting,

@@ -42,6 +42,8 @@ def missing(peer: Peer) -> list[str]:
         lacks.append(NATS_HINT)
     if peer.server == "postgres" and None in (postgres_program("initdb"), _postgres()):
         lacks.append(POSTGRES_HINT)
+    if peer.sync_delay_ms and shutil.which("cc") is None:
+        lacks.append("a C compiler, for the slow disk (Debian: apt-get install gcc libc6-dev)")
     needs_npm = peer.is_node or peer.server == "restate"
     if needs_npm and (shutil.which("node") is None or shutil.which("npm") is None):
         lacks.append(NODE_HINT)

@@ -11,6 +11,7 @@ import re
 import textwrap
 from collections.abc import Mapping, Sequence
 from pathlib import Path
+from statistics import median
 
 from bench.machine import processor
 from bench.peers import catalogue, disk, table
@@ -23,11 +24,15 @@ WIDTH = 150
 def fill(
     peers: Sequence[Peer], rounds: Sequence[table.Round], missing: Mapping[str, str], folder: Path
 ) -> None:
-    """Replace the tables that were measured, and the description of the run."""
+    """Replace the tables that were measured. Each table ends with the conditions of its run."""
     parts = {name: table.lines(name, peers, rounds) for name in catalogue.TABLES}
     if not any(parts.values()):
         raise ValueError(f"Nothing was measured, so {PAGE} was not changed.")
-    parts["conditions"] = [_conditions(len(rounds), missing, folder)]
+    if ratios := table.ratios(catalogue.MATCHED, peers, rounds):
+        parts[catalogue.MATCHED] += ["", *ratios]
+    for name, lines in parts.items():
+        if lines:
+            lines.extend(["", _conditions(name, rounds, missing, folder)])
     parts["settings"] = settings()
     text = PAGE.read_text(encoding="utf-8")
     for name, lines in parts.items():
@@ -55,12 +60,16 @@ def settings() -> list[str]:
     return ["| system | configuration |", "|---|---|", *rows]
 
 
-def _conditions(rounds: int, missing: Mapping[str, str], folder: Path) -> str:
+def _conditions(
+    measured: str, rounds: Sequence[table.Round], missing: Mapping[str, str], folder: Path
+) -> str:
+    seconds = median(
+        row["seconds"] for each in rounds for (name, _), row in each.items() if name == measured
+    )
     text = (
-        f"All processes share one machine with {os.cpu_count()} cores ({processor()}, Python "
-        f"{platform.python_version()}, {disk.kind(folder)}, {disk.sync_ms(folder):.1f} ms per "
-        f"fdatasync). Rounds: {rounds}. Each figure is the median, and ± "
-        "is half of the range between the lowest and the highest round."
+        f"Rounds: {len(rounds)}, of about {seconds:.0f} s each. Machine: {os.cpu_count()} cores "
+        f"({processor()}), Python {platform.python_version()}, {disk.kind(folder)}, "
+        f"{disk.sync_ms(folder):.1f} ms per fdatasync."
     )
     text += "".join(f" Not measured: {name} ({why})." for name, why in missing.items())
     return textwrap.fill(text, WIDTH)

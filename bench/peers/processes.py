@@ -65,19 +65,21 @@ class Driver(Process):
         await self.start()
         await self._answer()
 
-    async def order(self, do: str, **fields: object) -> dict[str, int]:
+    async def order(
+        self, do: str, timeout_s: float = ORDER_S, /, **fields: object
+    ) -> dict[str, int]:
         assert isinstance(self._process, asyncio.subprocess.Process)
         assert self._process.stdin is not None
         self._process.stdin.write(json.dumps({"do": do, **fields}).encode() + b"\n")
-        return await self._answer()
+        return await self._answer(timeout_s)
 
-    async def _answer(self) -> dict[str, int]:
+    async def _answer(self, timeout_s: float = ORDER_S) -> dict[str, int]:
         assert isinstance(self._process, asyncio.subprocess.Process)
         assert self._process.stdout is not None
         try:
-            line = await asyncio.wait_for(self._process.stdout.readline(), ORDER_S)
+            line = await asyncio.wait_for(self._process.stdout.readline(), timeout_s)
         except TimeoutError:
-            raise TimeoutError(f"{self.name} did not answer within {ORDER_S:g} s") from None
+            raise TimeoutError(f"{self.name} did not answer within {timeout_s:g} s") from None
         if not line:
             await self._process.wait()
             self.check_running()

@@ -14,12 +14,13 @@ import re
 import shutil
 import signal
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Protocol
 
-from bench.peers.catalogue import HOME
+from bench.peers import disk
+from bench.peers.catalogue import HOME, Peer
 from bench.peers.cluster import Quorate
 from bench.peers.processes import Process
 from chaos.live.processes import free_ports
@@ -48,13 +49,13 @@ class Server(Protocol):
 class Redis:
     """One Redis server that acknowledges a write after an fsync of its append-only file."""
 
-    def __init__(self, folder: Path, program: str) -> None:
+    def __init__(self, folder: Path, program: str, env: Mapping[str, str]) -> None:
         (port,) = free_ports(1)
         self.url = f"redis://127.0.0.1:{port}/0"
         self._port = port
         argv = [program, "--bind", "127.0.0.1", "--port", str(port), "--dir", str(folder)]
         argv += ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
-        self._process = Process("redis", argv, folder, os.environ)
+        self._process = Process("redis", argv, folder, {**os.environ, **env})
 
     async def start(self) -> None:
         await self._process.start()
@@ -138,11 +139,11 @@ class Nats:
 class RabbitMq:
     """A cluster of three nodes. A quorum queue confirms a message once two have synced it."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, env: Mapping[str, str]) -> None:
         mapper, *ports = free_ports(1 + 2 * RABBITMQ_NODES)
         self._ports = [mapper, *ports[:RABBITMQ_NODES]]
         self.url = f"amqp://guest:guest@127.0.0.1:{ports[0]}//"
-        shared = {**os.environ, "HOME": str(folder), "ERL_EPMD_PORT": str(mapper)}
+        shared = {**os.environ, **env, "HOME": str(folder), "ERL_EPMD_PORT": str(mapper)}
         self._processes = [Process("epmd", ["epmd", "-address", "127.0.0.1"], folder, shared)]
         (folder / "plugins").write_text("[].")
         for number in range(RABBITMQ_NODES):
@@ -228,20 +229,30 @@ class Temporal:
         return [self._process.pid]
 
 
-def make(kind: str, folder: Path) -> Server:
-    if kind.startswith("redis"):
-        return Redis(folder, program(kind))
-    if kind == "postgres":
-        return Postgres(folder)
-    if kind == "nats":
-        return Nats(folder)
+def make(peer: Peer, folder: Path) -> Server:
+    kind, env = peer.server, {**peer.env, **disk.slowed(folder, peer.sync_delay_ms)}
+    if kind.startswith("quorate"):
+        nodes = 3 if peer.is_replicated else 1
+        return Quorate(folder, nodes, has_tls=kind == "quorate-tls", env=env)
     if kind == "rabbitmq":
-        return RabbitMq(folder)
-    if kind == "restate":
-        return Restate(folder)
-    if kind == "temporal":
-        return Temporal(folder)
-    return Quorate(folder, 1 if kind == "quorate-1" else 3, has_tls=kind == "quorate-tls")
+        return RabbitMq(folder, env)
+    if kind.startswith("redis"):
+        return Redis(folder, program(kind), env)
+    assert not peer.sync_delay_ms, f"the syncs of {kind} cannot be delayed"
+    others: dict[str, Callable[[Path], Server]] = {
+        "postgres": Postgres, "nats": Nats, "restate": Restate, "temporal": Temporal,
+    }  # fmt: skip
+    return others[kind](folder)
+
+
+async def leader_first(server: Server) -> list[int]:
+    """The process ids of the server's nodes. The first one is the leader's."""
+    if isinstance(server, Quorate):
+        return await server.leader_first()
+    if isinstance(server, RabbitMq):
+        # A queue's leader is the node on which it was declared, and all clients use the first node.
+        return server.pids()[-RABBITMQ_NODES:]
+    return server.pids()
 
 
 def program(kind: str) -> str:

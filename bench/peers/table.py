@@ -33,6 +33,12 @@ def _cpu(unit: str, clients: str) -> tuple[Column, ...]:
 
 _JOBS = Column("jobs/s", "rate", has_spread=True)
 COLUMNS = {
+    catalogue.MATCHED: (
+        _JOBS,
+        Column("CPU µs per job: leader", "leader_us"),
+        Column("each follower", "follower_us"),
+        *_cpu("job", "producers")[1:],
+    ),
     catalogue.SINGLES: (_JOBS, *_cpu("job", "producers"), Column("memory, MiB", "memory_mib")),
     catalogue.LATENCY: (
         Column("p50, ms", "p50_ms", ".2f", has_spread=True),
@@ -46,15 +52,26 @@ COLUMNS = {
     catalogue.BATCHES: (_JOBS, Column("CPU µs per job, all processes", "cpu_us", ",.1f")),
     catalogue.DURABLE: (Column("steps/s", "rate", has_spread=True), *_cpu("step", "client")),
 }
+# The ratios of the table MATCHED: a description, the figure, and the two peers that are divided.
+PAIRS = (
+    ("leader's CPU time with options, to that without", "leader_us", "quorate-options", "quorate"),
+    ("jobs/s of three nodes, to RabbitMQ", "rate", "quorate", "dramatiq-rabbitmq"),
+    ("jobs/s of three nodes with options, to RabbitMQ", "rate", "quorate-options",
+     "dramatiq-rabbitmq"),
+    ("jobs/s of three nodes, to RabbitMQ, on the slow disk", "rate", "quorate-2ms",
+     "dramatiq-rabbitmq-2ms"),
+    ("jobs/s of one node, to Redis", "rate", "quorate-1", "dramatiq"),
+    ("jobs/s of one node, to Redis, on the slow disk", "rate", "quorate-1-2ms", "dramatiq-2ms"),
+)  # fmt: skip
 
 
 def values(table: str, name: str, figure: str, rounds: Sequence[Round]) -> list[float]:
     """One figure of one peer, from every round in which the peer was measured."""
-    return [each[table, name][figure] for each in rounds if (table, name) in each]
+    return [each[table, name][figure] for each in rounds if figure in each.get((table, name), ())]
 
 
 def lines(table: str, peers: Sequence[Peer], rounds: Sequence[Round]) -> list[str]:
-    """The table in Markdown, with the best row first. It is empty if no peer was measured."""
+    """The table in Markdown, with the best row of each group first. Empty if no peer ran."""
     columns = COLUMNS[table]
     sign = -1 if columns[0].figure == "rate" else 1
     first = {
@@ -68,7 +85,10 @@ def lines(table: str, peers: Sequence[Peer], rounds: Sequence[Round]) -> list[st
     notes = ["keeps results"] if table == catalogue.SINGLES else []
     headings = ["system", *(column.heading for column in columns), *notes]
     found_lines = [f"| {' | '.join(headings)} |", "|---" * len(headings) + "|"]
-    for peer in sorted(rows, key=lambda peer: sign * median(first[peer.name])):
+    rows.sort(key=lambda p: (not p.is_replicated, p.sync_delay_ms, sign * median(first[p.name])))
+    for previous, peer in zip([None, *rows], rows, strict=False):
+        if previous is None or _group(previous) != _group(peer):
+            found_lines.append(f"| *{_group(peer)}*" + " |" * len(headings))
         cells = [f"**{peer.title}**" if peer.is_quorate else title(peer)]
         cells += [cell(values(table, peer.name, c.figure, rounds), c) for c in columns]
         cells += ["yes" if peer.keeps_results else "no" for _ in notes]
@@ -76,8 +96,15 @@ def lines(table: str, peers: Sequence[Peer], rounds: Sequence[Round]) -> list[st
     return found_lines
 
 
+def _group(peer: Peer) -> str:
+    delay = f", {peer.sync_delay_ms} ms added to each sync" if peer.sync_delay_ms else ""
+    return ("Replicated" if peer.is_replicated else "One copy") + delay
+
+
 def cell(found: Sequence[float], column: Column) -> str:
     """The median. The spread is half of the range between the lowest and the highest value."""
+    if not found:
+        return ""
     middle = median(found)
     text = f"{middle:{column.format}}"
     if column.has_spread and len(found) > 1:
@@ -88,6 +115,8 @@ def cell(found: Sequence[float], column: Column) -> str:
 
 def ratios(table: str, peers: Sequence[Peer], rounds: Sequence[Round]) -> list[str]:
     """Quorate's figures as multiples of each peer's. Each ratio is taken within one round."""
+    if table == catalogue.MATCHED:
+        return _matched_ratios(rounds)
     rows = [peer for peer in peers if table in peer.tables]
     figures = [column.figure for column in COLUMNS[table] if column.has_spread]
     found_lines = []
@@ -103,6 +132,16 @@ def ratios(table: str, peers: Sequence[Peer], rounds: Sequence[Round]) -> list[s
         if parts:
             found_lines.append(f"* {ours}: {', '.join(parts)}")
     return found_lines
+
+
+def _matched_ratios(rounds: Sequence[Round]) -> list[str]:
+    rows = []
+    for text, figure, *names in PAIRS:
+        a, b = ((catalogue.MATCHED, name) for name in names)
+        if times := [r[a][figure] / r[b][figure] for r in rounds if a in r and b in r]:
+            by_round = ", ".join(f"{each:.2f}" for each in times)
+            rows.append(f"| {text} | {median(times):.2f} | {by_round} |")
+    return ["| ratio | median | each round |", "|---|---|---|", *rows] if rows else []
 
 
 def title(peer: Peer) -> str:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -20,7 +22,7 @@ from bench.peers.processes import Driver, cpu_seconds, family, memory_mib
 pytestmark = pytest.mark.nightly
 
 SOME = chosen("quorate,celery,dramatiq", "singles,latency")
-CPU = {"server_us": 1.0, "worker_us": 2.0, "client_us": 3.0, "memory_mib": 4.0}
+CPU = {"server_us": 1.0, "worker_us": 2.0, "client_us": 3.0, "memory_mib": 4.0, "seconds": 30.0}
 # A queue that runs each job inside the call that submits it.
 INLINE = """
 import asyncio, os, kit
@@ -62,7 +64,7 @@ async def measure_inline(
     folder: Path, monkeypatch: pytest.MonkeyPatch, tables: tuple[str, ...], switch: str
 ) -> dict[str, harness.Figures]:
     (folder / "inline_peer.py").write_text(INLINE)
-    monkeypatch.setattr(servers, "make", lambda kind, folder: NoServer())
+    monkeypatch.setattr(servers, "make", lambda peer, folder: NoServer())
     monkeypatch.setattr(harness, "PRODUCERS", 2)
     env = {switch: "1"}
     peer = catalogue.Peer("inline", "", "", (), "", "", tables, env=env, keeps_results=True)
@@ -111,15 +113,47 @@ def test_a_ratio_compares_within_one_round() -> None:
 
 
 def test_a_table_shows_the_median_and_half_the_range_with_the_best_row_first() -> None:
-    rounds = [singles(celery=rate) for rate in (400, 500, 640)] + [singles(quorate=450)]
+    rounds = [singles(celery=rate) for rate in (400, 500, 640)] + [singles(quorate=450, dramatiq=9)]
     assert table.lines("singles", SOME, rounds)[2:] == [
-        "| Celery 5.7 on Redis 7 | 500 ±24% | 1 | 2 | 3 | 4 | yes |",
+        "| *Replicated* | | | | | | |",
         "| **Quorate, three nodes** | 450 | 1 | 2 | 3 | 4 | yes |",
+        "| *One copy* | | | | | | |",
+        "| Celery 5.7 on Redis 7 | 500 ±24% | 1 | 2 | 3 | 4 | yes |",
+        "| Dramatiq 2.2 on Redis 7 | 9 | 1 | 2 | 3 | 4 | no |",
     ]
     latency = {
-        ("latency", n): {"p50_ms": ms, "p99_ms": 9} for n, ms in (("celery", 2), ("quorate", 1))
+        ("latency", n): {"p50_ms": ms, "p99_ms": 9} for n, ms in (("celery", 1), ("dramatiq", 2))
     }
-    assert "Quorate" in table.lines("latency", SOME, [latency])[2]
+    assert "Celery" in table.lines("latency", SOME, [latency])[3]
+
+
+def test_a_system_on_a_slow_disk_is_compared_only_with_systems_on_that_disk() -> None:
+    rates = {"quorate-1": 90, "quorate-1-2ms": 30, "dramatiq-2ms": 20}
+    rounds = [{("matched", n): CPU | {"rate": r, "leader_us": 7} for n, r in rates.items()}]
+    assert table.lines("matched", PEERS, rounds)[4:] == [
+        "| *One copy, 2 ms added to each sync* | | | | | |",
+        "| **Quorate, one node** | 30 | 7 |  | 2 | 3 |",
+        "| Dramatiq 2.2 on Redis 7 | 20 | 7 |  | 2 | 3 |",
+    ]
+    assert table.ratios("matched", PEERS, rounds)[2:] == [
+        "| jobs/s of one node, to Redis, on the slow disk | 1.50 | 1.50 |"
+    ]
+    paired = {name for pair in table.PAIRS for name in pair[2:]}
+    assert paired == {peer.name for peer in chosen(tables="matched")}
+
+
+@pytest.mark.skipif(not shutil.which("cc"), reason="needs a C compiler")
+@pytest.mark.parametrize("call", ["fsync", "fdatasync"])
+def test_a_slow_sync_waits_and_still_reaches_the_kernel(call: str, tmp_path: Path) -> None:
+    program = (
+        "import os, time\nbegan = time.monotonic()\n"
+        f"try: os.{call}(999)\n"
+        "except OSError as error: print(error.errno, time.monotonic() - began >= 0.05)"
+    )
+    printed = subprocess.check_output(
+        [sys.executable, "-c", program], env=disk.slowed(tmp_path, 50)
+    )
+    assert printed.decode() == f"{errno.EBADF} True\n"
 
 
 def test_a_run_replaces_only_the_tables_that_it_measured(

@@ -3,15 +3,47 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
+from typing import Any
 
 import kit
 import uvloop
 
 from quorate import Context, Scheduler, SyncClient
 
+HAS_OPTIONS = bool(os.environ.get("PEERS_OPTIONS"))
+CUSTOMERS = 5_000
+
+
+def logging_function(name: str) -> Callable[..., kit.Result]:
+    """Like `kit.function`, but the task also writes a line to the job's log."""
+
+    def task(order: int, email: str, items: list[dict[str, Any]], ctx: Context) -> dict[str, int]:
+        ctx.log(f"order {order} has {len(items)} items")
+        kit.ran(order)
+        return kit.result_of(order, email, items)
+
+    task.__name__ = task.__qualname__ = name
+    return task
+
+
+def submit(name: str, arguments: kit.Arguments) -> object:
+    if not HAS_OPTIONS:
+        return TASKS[name].submit_sync(*arguments)
+    order = arguments[0]
+    return TASKS[name].submit_sync(
+        *arguments,
+        key=f"order-{order}",
+        keys={"customer": f"c{order % CUSTOMERS}"},
+        metadata={"order": str(order), "source": "web"},
+    )
+
+
 app = Scheduler(kit.URL)
 make = kit.coroutine if os.environ.get("PEERS_ASYNC") else kit.function
-TASKS = {name: app.task()(make(name)) for name in kit.TASKS}
+TASKS = {
+    name: app.task()(logging_function(name) if HAS_OPTIONS else make(name)) for name in kit.TASKS
+}
 
 
 @app.task()
@@ -53,7 +85,7 @@ def produce() -> None:
             return queue.scheduled + queue.ready + queue.retrying + queue.running
 
         kit.produce(
-            lambda name, arguments: TASKS[name].submit_sync(*arguments),
+            submit,
             unfinished,
             lambda handle: handle.result(timeout=kit.RESULT_S),
         )
