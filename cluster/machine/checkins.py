@@ -7,13 +7,12 @@ does not make the check-in late.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import TYPE_CHECKING, Annotated, Literal
 
 from msgspec import Meta, Struct
 from msgspec.structs import replace
 
-from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_10, LEVEL_12, LEVEL_13
 from cluster.machine.base.named_resources import (
     Delete,
     NamedTable,
@@ -112,9 +111,6 @@ class Checkins(NamedTable[Checkin]):
     section, row, rows_max = "checkins", Checkin, 10_000
     timestamp_fields = ("changed_ms", "heard_ms", "began_ms")
 
-    def expiries(self) -> Iterator[tuple[str, int]]:
-        return ((TIMER_PREFIX + row.name, row.due_ms) for row in self.rows())
-
     def set_back(self, shift: ClockCorrection) -> None:
         recorded_ms = {row.name: max(row.changed_ms, row.heard_ms) for row in self.rows()}
         super().set_back(shift)
@@ -128,7 +124,28 @@ def checkins(state: State) -> Checkins:
 
 def _store(state: State, row: Checkin) -> None:
     checkins(state).put(row)
-    state.timers.expire_key(TIMER_PREFIX + row.name, row.due_ms)
+    _arm_timer(state, row)
+
+
+def _arm_timer(state: State, row: Checkin) -> None:
+    """Watch a due time that lies ahead. A timer for a past one would fire late, which looks like an
+    outage and excuses a late check-in. That does happen below level 13."""
+    if key_bucket(row.due_ms) > state.now_ms or state.level < LEVEL_13:
+        state.timers.expire_key(TIMER_PREFIX + row.name, row.due_ms)
+
+
+def rearm_checkins(state: State) -> None:
+    """Recreate the timers after the time was set back."""
+    for row in checkins(state).rows():
+        _arm_timer(state, row)
+
+
+def arm_loaded_checkins(state: State) -> None:
+    """Create the timers that had not fired when the snapshot was taken. Below level 13, they
+    include that of an overdue check-in which the last batch has changed."""
+    for row in checkins(state).rows():
+        if key_bucket(row.due_ms) > state.now_ms or row.changed_ms == state.now_ms:
+            _arm_timer(state, row)
 
 
 def on_due_timer(state: State, name: str, due_ms: int, effects: Effects) -> None:

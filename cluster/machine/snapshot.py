@@ -18,6 +18,7 @@ from msgspec import Struct
 from cluster.machine.base.cold_values import encode_with_values
 from cluster.machine.base.reducer_registry import AnyTable, RecordTable, Table
 from cluster.machine.base.snapshot_record_splitting import DictRecords, batch_rows, chunks_by_weight
+from cluster.machine.checkins import arm_loaded_checkins
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
     HIGHEST_LEVEL,
@@ -490,4 +491,5 @@ class SnapshotLoader:
         for key, expires_ms in self._state.tables.expiries():
             self._state.timers.expire_key(key, expires_ms)
         arm_packed_keys(self._state)
+        arm_loaded_checkins(self._state)
         self._jobs.arm_timers()

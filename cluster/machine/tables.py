@@ -32,7 +32,6 @@ from cluster.machine.base.schedule_timing_types import TimingPlan
 from cluster.machine.broker_records import BrokerRecords
 from cluster.machine.calendars import Calendars
 from cluster.machine.cell_split_table import Splits
-from cluster.machine.checkins import Checkins
 from cluster.machine.durable.child_call_table import Callers
 from cluster.machine.durable.declarations import Declarations
 from cluster.machine.durable.questions import Questions
@@ -354,11 +353,11 @@ class Tables:
         return [*map(len, self._digest_tables)]
 
     def expiries(self) -> Iterator[tuple[str, int]]:
-        """Yield the prefixed key and expiry time of every expiring row, except idempotency and
-        unique keys."""
+        """Yield the prefixed key and expiry time of every expiring row, except check-ins,
+        idempotency keys and unique keys."""
         tables = (
             *(self.locks, self.events, self.workflows, self[BrokerRecords]),
-            *(self[Checkins], self[PastEvents], self[Backlogs], self.undo_log, self.mailboxes),
+            *(self[PastEvents], self[Backlogs], self.undo_log, self.mailboxes),
         )
         return chain.from_iterable(table.expiries() for table in tables)
 

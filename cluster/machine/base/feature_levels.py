@@ -72,6 +72,7 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "work that a failover has lost is imported as it was stored; "
     "workflows keep the results of items, have teardown steps and declared failure handlers, and "
     "can be rerun with another graph; "
+    "a late check-in stays late when its settings change; "
     "cells record which cluster each cell is; "
     "finished work is kept within byte budgets",
 }

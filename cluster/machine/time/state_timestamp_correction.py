@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from cluster.machine.base.feature_levels import LEVEL_10
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
+from cluster.machine.checkins import rearm_checkins
 from cluster.machine.command_results import DONE, Rejected, Result
 from cluster.machine.commands import SetTimeBack
 from cluster.machine.effects import Effects
@@ -231,6 +232,7 @@ class TimerWheelBuilder:
                 if record.expires_ms:
                     self._timers.expire_key(prefix + key, record.expires_ms)
         arm_packed_keys(self._state)
+        rearm_checkins(self._state)
         for key, expires_ms in tables.expiries():
             self._timers.expire_key(key, expires_ms)
 
