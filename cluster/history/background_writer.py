@@ -24,6 +24,7 @@ import math
 import threading
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import Protocol, Self, TypeVar
@@ -59,6 +60,7 @@ from cluster.machine.jobs.lifecycle import STATUS
 from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.vitals.throttle_background_threads import UNTHROTTLED, ThreadThrottle
 
+IDS_PER_READ = 50
 BATCH_WAIT_SECONDS = 0.2  # how long the writer waits to batch more rows with the first
 BATCH_ROWS = 8192  # the writer stops waiting at this many rows
 BUFFER_ROWS_MAX = 500_000
@@ -293,6 +295,21 @@ class History:
             return row
         stored = await self._readers.look_up(lambda store: store.find(job_id))
         return row if stored is None else self.visible(_latest(row, stored))
+
+    async def queues_of(self, job_ids: Iterable[int]) -> dict[int, str]:
+        """Returns the queues of those jobs that `lookup` would find. Raises HistoryError."""
+
+        def read(ids: Iterable[int], store: HistoryDatabase) -> dict[int, str]:
+            return {each: row.queue for each in ids if (row := store.find(each)) is not None}
+
+        wanted = {*job_ids}
+        queues = {each: row.queue for each in wanted if (row := self.get(each)) is not None}
+        stored = sorted(wanted - queues.keys())
+        for start in range(0, len(stored), IDS_PER_READ):
+            queues |= await self._readers.look_up(
+                partial(read, stored[start : start + IDS_PER_READ])
+            )
+        return queues
 
     async def list(
         self,

@@ -152,6 +152,29 @@ async def test_a_job_that_was_moved_out_of_sight_is_neither_named_nor_replaced(s
     assert (moved["status"], moved["unique_key"]) == ("pending", "k")
 
 
+@pytest.mark.parametrize("kind", ["unique key", "cache", "mailbox"])
+async def test_a_job_that_has_ended_out_of_sight_is_not_named(site: Site, kind: str) -> None:
+    caller = await limited(site, "red", "mail")
+    await post(caller, "/v1/jobs/batch", [job(caller, name="other")] * 70)  # for a distinct id
+    request = job(caller, unique_key="k", unique_ttl_seconds=600)
+    path, body = {
+        "unique key": ("/v1/jobs", request),
+        "cache": ("/v1/jobs", {**request, "on_conflict": "cache"}),
+        "mailbox": ("/v1/messages", {"job": request}),
+    }[kind]
+    job_id, must = await post(caller, path, body), site.admin.must
+    await must("PATCH", f"/v1/jobs/{job_id}", {"queue": "red.hidden"})
+    worker = await must("POST", "/v1/workers", {"tasks": ["t"], "queues": ["red.hidden"]})
+    await must("POST", f"/v1/workers/{worker['worker_id']}/poll", {"wait": 20})
+    await must("PUT", f"/v1/jobs/{job_id}/complete", {"attempt": 1})
+    answer = await caller.request("POST", path, body)
+    if kind == "cache":
+        assert id_in(answer) != job_id
+    else:
+        assert answer.status in (409, 422) and job_id not in answer.json["detail"], answer.raw
+        assert job_id not in answer.json.values()
+
+
 async def test_repeating_the_request_of_a_wider_key_reveals_no_job(site: Site) -> None:
     whole, narrow = await site.tenant("red"), await limited(site, "red", "other")
     await whole.must("PUT", "/v1/rules/r", {"event": "e", "job": job(whole)})

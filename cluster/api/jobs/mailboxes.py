@@ -206,6 +206,8 @@ async def _submit_or_send(
         quotas: Sequence[QuotaDemand] = ()
         if holder:
             queue = group.spec.queue if view is None else view.spec.queue
+            if view is None and PRINCIPAL.get().queues:
+                queue = await queue_of_finished(services, holder) or queue
             if not PRINCIPAL.get().sees(queue):
                 raise validation_error(
                     "/job/unique_key",

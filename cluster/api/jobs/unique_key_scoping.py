@@ -61,7 +61,8 @@ async def scope_unique_keys(services: Services, groups: list[JobGroup]) -> None:
         else:
             suffix = stored_key("", group.spec.name) if level >= LEVEL_6 else ""
             await _store_keys(services, group, keys, suffix)
-        scoped += _rejecting_hidden(services, group, keys) if PRINCIPAL.get().queues else (group,)
+        is_limited = PRINCIPAL.get().queues
+        scoped += await _rejecting_hidden(services, group, keys) if is_limited else (group,)
     groups[:] = scoped
 
 
@@ -136,11 +137,32 @@ async def queue_of_finished(services: Services, job_id: int) -> str | None:
     return rows[0].queue if rows else None
 
 
-def _rejecting_hidden(services: Services, group: JobGroup, keys: list[str]) -> list[JobGroup]:
+async def _held_by_hidden_finished(services: Services, keys: list[str]) -> set[str]:
+    """Returns the keys of finished jobs in queues that the caller may not use. Only this node's
+    history is read, so that a repeated submission never waits for another node."""
+    state, sees = services.raft.state, PRINCIPAL.get().sees
+    if not state.tables.uniques.has_any(keys):
+        return set()
+    holders, slicer = dict[str, int](), TimeSlicer(services.clock)
+    for key in keys:
+        await slicer.step()
+        if (holder := views.key_holder(state, key)) and holder not in state.tables.jobs:
+            holders[key] = holder
+    if not holders:
+        return set()
+    await services.raft.between_entries()
+    queues = {each: queue for each in holders.values() if (queue := views.queue_of(state, each))}
+    queues |= await services.history.queues_of({*holders.values()} - queues.keys())
+    return {key for key, holder in holders.items() if holder in queues and not sees(queues[holder])}
+
+
+async def _rejecting_hidden(services: Services, group: JobGroup, keys: list[str]) -> list[JobGroup]:
     """Returns the group, with the policy `reject` for each key that a hidden job holds."""
+    finds_finished = group.on_conflict == ON_CONFLICT_RETURN
+    hidden = await _held_by_hidden_finished(services, keys) if finds_finished else set()
     state, principal = services.raft.state, PRINCIPAL.get()
     live = state.tables.uniques.plain
-    hidden = {
+    hidden |= {
         key
         for key in filter(live.__contains__, keys)
         if not principal.sees(views.queue_of(state, live[key].job_id) or group.spec.queue)
@@ -177,6 +199,8 @@ async def _use_cache(services: Services, group: JobGroup, keys: list[str]) -> No
                 mode = ON_CONFLICT_REPLACE
             elif not key.startswith(scope) and owner_of(row.queue) != owner_of(queue):
                 keys[position] = scope + key
+            elif not PRINCIPAL.get().sees(row.queue):
+                mode = ON_CONFLICT_REPLACE
     force_setattr(group, "on_conflict", mode)
 
 
