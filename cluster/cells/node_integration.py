@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import json
 import logging
 from collections.abc import Callable
 from functools import partial
@@ -39,6 +40,8 @@ from cluster.cells.directory_replication import (
 )
 from cluster.cells.peer_cell_client import PeerCellClient, own_urls
 from cluster.cells.router import (
+    FILTER_ROUTES,
+    OMITS_CELLS,
     ROUTED_TO,
     TENANT_ROUTE,
     CellRouter,
@@ -52,7 +55,7 @@ from cluster.machine.cell_split_table import DropMoved, splits
 from cluster.machine.cells import HOME, ConfirmDirectory, CopyDirectory, PlaceTenant, PutCell
 from cluster.machine.commands import Command
 from quorate.wire import decoders
-from quorate.wire.cluster import OWN_CELL_HEADER
+from quorate.wire.cluster import OWN_CELL_HEADER, WARNINGS_HEADER
 from quorate.wire.cluster_identity import ALL_CELLS_HEADER
 
 log = logging.getLogger("quorate.cells")
@@ -176,6 +179,8 @@ class CellRuntime:
         """Return the handler for a request that this cell answers."""
         if endpoint.path == "/v1/access":
             return partial(self._add_cell_header, handler)
+        if endpoint.path in FILTER_ROUTES:
+            return partial(self._name_omitted_cells, handler)
         if self.publisher is None or not changes_directory(endpoint):
             return handler
         if endpoint.path == TENANT_ROUTE:
@@ -191,6 +196,19 @@ class CellRuntime:
         caller = PRINCIPAL.get()
         active = tables.cells(self._raft.state).active() if caller.id and not caller.tenant else []
         response.headers[ALL_CELLS_HEADER] = ",".join(row.name for row in active)
+        return response
+
+    async def _name_omitted_cells(
+        self, handler: Handler, request: web.Request
+    ) -> web.StreamResponse:
+        response = await handler(request)
+        others = {row.name for row in tables.cells(self._raft.state).active()} - {self.name}
+        if others and request.get(OMITS_CELLS) and not response.prepared:
+            text = (
+                f"{request.path} covers only the cell {self.name}, and not "
+                f"{', '.join(sorted(others))}. To choose a cell, append `@NAME` to the API key."
+            )
+            response.headers[WARNINGS_HEADER] = json.dumps([text])
         return response
 
     async def _publish(self, handler: Handler, request: web.Request) -> web.StreamResponse:

@@ -7,10 +7,13 @@ request, but cannot make the wrong cell apply it.
 
 from __future__ import annotations
 
+import asyncio
 import re
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Annotated, Any
+from urllib.parse import unquote
 
 import aiohttp
 import msgspec
@@ -46,9 +49,11 @@ from cluster.machine.cells import HOME, ID_RANGE_BITS
 from cluster.machine.state import State
 from quorate.wire import decoders
 from quorate.wire.cluster import CELL_HEADER
+from quorate.wire.cluster_identity import QUEUE_HEADER
 
 ROUTED_TO = "X-Quorate-Routed-To"  # Each node that forwards a request adds the target cell.
 HOPS_MAX = 2
+OMITS_CELLS = web.RequestKey("omits_cells", bool)  # No name, id or key has chosen the cell.
 
 
 class CellRouter:
@@ -77,6 +82,13 @@ class CellRouter:
             raise ProblemError(
                 "unknown_cell", f"No cell is called {principal.cell:.40}. See `quorate cells list`."
             )
+        if _covers_all_cells(request, endpoint, principal):
+            if not hops:
+                endpoint_handler.require_body_size(request.content_length or 0)
+                return await self._send_to_all(request, endpoint)
+            if hops == [own_cell]:
+                return None
+            raise ProblemError("conflict", f"The cell {hops[0]:.40} runs an earlier release.")
         cells = await targets_of(state, request, endpoint_handler, principal)
         if endpoint.method == "DELETE" and endpoint.path == TENANT_ROUTE:
             cells = cells if hops[-1:] == cells else [HOME]  # `home` leads a tenant's deletion.
@@ -111,6 +123,30 @@ class CellRouter:
         if cells[0] == principal.cell and not response.prepared:
             response.headers[CELL_HEADER] = principal.cell
         return response
+
+    async def _send_to_all(self, request: web.Request, endpoint: Endpoint) -> web.StreamResponse:
+        """Apply a repeatable request in every cell, and return the response of `home`. A cell that
+        fails does not hold up the others."""
+        await request.read()  # A streamed body could be sent only once.
+        rows = tables.cells(self._services.raft.state).active()
+        cells = sorted({HOME, *(row.name for row in rows)})
+        responses: dict[str, web.StreamResponse] = {}
+
+        async def send(cell: str) -> None:
+            with suppress(ProblemError):
+                responses[cell] = await self._send(request, endpoint, cell)
+
+        await asyncio.gather(*map(send, cells))
+        done = [cell for cell in cells if cell in responses and responses[cell].status < 300]
+        if done == cells or (not done and HOME in responses):
+            return responses[HOME]
+        missing = ", ".join(cell for cell in cells if cell not in done)
+        raise ProblemError(
+            "outcome_unknown",
+            f"The request was applied in {', '.join(done) or 'no cell'}, but not confirmed by "
+            f"{missing}. Repeat it, or choose one cell with `--cell NAME` or a key that ends with "
+            "`@NAME`.",
+        )
 
     async def _search(
         self, request: web.Request, endpoint: Endpoint, cells: list[str]
@@ -235,6 +271,16 @@ CLUSTER_ROUTES = ("/v1/cluster", "/v1/debug", "/metrics", "/v1/cells")
 DISCOVERY_ROUTES = ("/v1/cluster", "/v1/cluster/members")
 # The names in these paths never have a tenant's prefix.
 UNPREFIXED_ROUTES = ("/v1/tasks/", "/v1/calendars/")
+TASK_SWITCHES = ("/v1/tasks/{name}/pause", "/v1/tasks/{name}/resume")
+QUEUE_SWITCHES = ("/v1/queues/{name}/pause", "/v1/queues/{name}/resume")
+# These routes change the jobs that match a filter.
+FILTER_ROUTES = (
+    "/v1/jobs/cancel",
+    "/v1/jobs/retry",
+    "/v1/jobs/clone",
+    "/v1/dlq/replay",
+    "/v1/dlq/purge",
+)
 ID_PARAMETERS = ("job_id", "workflow_id", "question_id", "undo_id", "incident_id", "worker_id")
 # The bodies of these routes define jobs, and a job without a queue goes to the default queue.
 DEFINES_JOBS = (
@@ -400,6 +446,15 @@ def is_about_cluster(endpoint: Endpoint) -> bool:
     )  # fmt: skip
 
 
+def _covers_all_cells(request: web.Request, endpoint: Endpoint, principal: Principal) -> bool:
+    """Return whether the request pauses or resumes a task or all queues, for every tenant."""
+    path = endpoint.path
+    is_wide = path in TASK_SWITCHES or (
+        path in QUEUE_SWITCHES and request.match_info["name"] == "*"
+    )
+    return is_wide and not (principal.tenant or principal.is_pinned)
+
+
 async def targets_of(
     state: State, request: web.Request, endpoint_handler: EndpointHandler, principal: Principal
 ) -> list[str]:
@@ -439,6 +494,8 @@ async def targets_of(
         if default != own_cell:
             return [default]  # That cell checks the names, because it may hold stranded work.
         choice.restrict_to([default], "what you address with `--cell` or `@`")
+    elif queue := request.headers.get(QUEUE_HEADER):
+        choice.name("queue", unquote(queue))
     _narrow_by_url(state, choice, request, endpoint)
     if endpoint.method != "GET" and request.body_exists and path.startswith(NAMES_IN_BODY):
         endpoint_handler.require_body_size(request.content_length or 0)
@@ -448,6 +505,7 @@ async def targets_of(
         choice.narrow_by_body(
             part, defines_jobs=path in DEFINES_JOBS and not endpoint.is_partial_update
         )
+    request[OMITS_CELLS] = not choice.cells
     return choice.cells or [default]
 
 

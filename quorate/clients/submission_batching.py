@@ -254,16 +254,44 @@ async def submit_all(transport: Transport, requests: Sequence[JobRequest]) -> li
                 raise
             chunk_ids, chunk_errors = _all_refused(1, error)
         except QuorateError as error:
-            if not any(ids):
+            if error.code == "spans_cells" and len(_by_tenant(encoded[start:end])) > 1:
+                end, parts = len(encoded), _by_tenant(encoded[start:])
+                chunk_ids, chunk_errors = await _submit_parts(transport, [*requests][start:], parts)
+            elif any(ids):
+                end = len(encoded)
+                chunk_ids, chunk_errors = _all_refused(end - start, error)
+            else:
                 raise
-            end = len(encoded)
-            chunk_ids, chunk_errors = _all_refused(end - start, error)
         ids += chunk_ids
         errors.update({start + index: error for index, error in chunk_errors.items()})
         start = end
     if errors:
         raise BatchRefused([None if job_id is None else str(job_id) for job_id in ids], errors)
     return [job_id for job_id in ids if job_id is not None]
+
+
+async def _submit_parts(
+    transport: Transport, requests: Sequence[JobRequest], parts: Sequence[Sequence[int]]
+) -> IdsAndErrors:
+    """Submits each list of indexes separately. After an outage has used up the retry time, the
+    remaining parts fail without being sent."""
+    ids: dict[int, str | None] = {}
+    errors: dict[int, QuorateError] = {}
+    outage: QuorateError | None = None
+    for part in parts:
+        if outage is not None:
+            errors |= dict.fromkeys(part, Unavailable(f"this job was not sent, because: {outage}"))
+            continue
+        try:
+            accepted = await submit_all(transport, [requests[index] for index in part])
+            ids.update(zip(part, accepted, strict=True))
+        except BatchRefused as refusal:
+            ids.update(zip(part, refusal.ids, strict=True))
+            errors |= {part[index]: error for index, error in refusal.errors.items()}
+        except QuorateError as error:
+            errors |= dict.fromkeys(part, error)
+            outage = error if isinstance(error, Unavailable | OutcomeUnknown) else None
+    return [*map(ids.get, range(len(requests)))], dict(sorted(errors.items()))
 
 
 def _shrink_requests(transport: Transport, refused: Sequence[bytes]) -> bool:
@@ -297,15 +325,23 @@ class _Queued(msgspec.Struct):
     queue: object = ""
 
 
+def _by_tenant(jobs: Sequence[bytes]) -> list[list[int]]:
+    """Groups the indexes of encoded jobs by the tenants of their queues."""
+    parts: dict[str, list[int]] = {}
+    for index, job in enumerate(jobs):
+        queue = "" if _json_error(job) else decoders.decode(job, type=_Queued).queue
+        tenant, dot, _ = str(queue).partition(".")
+        parts.setdefault(tenant if dot else "", []).append(index)
+    return [*parts.values()]
+
+
 def _divided(batch: Sequence[_PendingSubmission]) -> list[Sequence[_PendingSubmission]]:
     """Divides a batch that spans cells by the tenants of its queues, and keeps each tenant's jobs
     in order. A batch of one tenant is halved, so that only a job that itself spans cells fails."""
-    by_tenant: dict[str, list[_PendingSubmission]] = {}
-    for item in batch:
-        tenant, dot, _ = str(decoders.decode(item.job, type=_Queued).queue).partition(".")
-        by_tenant.setdefault(tenant if dot else "", []).append(item)
-    middle = len(batch) // 2
-    return [*by_tenant.values()] if len(by_tenant) > 1 else [batch[:middle], batch[middle:]]
+    parts, middle = _by_tenant([item.job for item in batch]), len(batch) // 2
+    if len(parts) == 1:
+        return [batch[:middle], batch[middle:]]
+    return [[batch[index] for index in part] for part in parts]
 
 
 class BatchingSubmitter:

@@ -6,17 +6,24 @@ import argparse
 import asyncio
 import io
 import json
+import sqlite3
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
+from unittest.mock import DEFAULT, AsyncMock
 
 import pytest
 from cell_rig import ADMIN, Cells, running_cells, until
 
-from quorate import Client
+from quorate import BatchRefused, Client, QuorateError, Scheduler
 from quorate.cli.cell_scopes import SCOPES, command_name
 from quorate.cli.command_line import COMMANDS, build_parser, run
 from quorate.clients import wait_for_many
+from quorate.clients.job_request_builder import JobRequest
+from quorate.contrib.outbox import relay
+from quorate.contrib.outbox.row_claims import ClaimedBatch, OutboxRow
+from quorate.wire.cluster import WARNINGS_HEADER
 
 pytest.importorskip("cryptography", reason="encryption needs the package cryptography")
 
@@ -142,6 +149,75 @@ async def test_the_client_divides_its_own_batches(
         waiter = wait_for_many.JobWaiter(client.jobs)
         ended = await asyncio.gather(*(waiter.wait(job.id, 60) for job in jobs))
         assert {job.status for job in ended} == {"cancelled"}
+
+
+async def test_submit_many_is_divided_and_names_the_jobs_that_span_cells(cells: Cells) -> None:
+    await cells.tenant("red", "c2")
+    async with Client(cells.url("home"), key=ADMIN) as client:
+        queues = ["red.a", "blue.a", "red.b", "a"] * 3
+        jobs = await client.submit_many([JobRequest(name="t", queue=queue) for queue in queues])
+        assert [(await each.job()).queue for each in jobs] == queues
+        spanning = JobRequest(name="t", queue="red.a", locks=["of-home"])
+        with pytest.raises(BatchRefused) as refused:
+            await client.submit_many([spanning, JobRequest(name="t")])
+        assert [*map(bool, refused.value.ids)] == [False, True]
+        assert refused.value.errors[0].code == "spans_cells"
+
+
+async def test_the_outbox_sends_whole_batches_to_each_cell(
+    cells: Cells, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await cells.tenant("red", "c2")
+    path, spy = cells.folder / "shop.db", AsyncMock(wraps=relay.hand_over)
+    monkeypatch.setattr(relay, "hand_over", spy)
+    assert await asyncio.to_thread(run, ["outbox", "create", f"sqlite:///{path}"]) == 0
+    app = Scheduler(cells.url("home"), key=ADMIN)
+    with closing(sqlite3.connect(path)) as database, database:
+        for queue in ["red.a", "a"] * 100:
+            await app.submit("t", queue=queue, outbox=database)
+    totals = [node.raft.state.totals for node in cells.nodes.values()]
+    async with relay.Relay(f"sqlite:///{path}", app):
+        await until(lambda: sum(each.submitted for each in totals) >= 200)
+    await app.close()
+    assert [each.submitted for each in totals] == [100, 100]
+    assert spy.call_count < 40
+
+
+async def test_the_outbox_asks_the_right_cell_whether_a_batch_has_arrived(cells: Cells) -> None:
+    await cells.tenant("red", "c2")
+    claim = ClaimedBatch("ab.1", [OutboxRow(1, '{"name":"t","queue":"red.a"}', 0)])
+    async with Client(cells.url("home"), key=ADMIN) as client:
+        await relay.hand_over(client.transport, claim)  # The relay dies before it records this.
+        submit = client.transport.submit_stored_batch
+        outcomes = [QuorateError("a proxy has refused the repeat", status=429), DEFAULT]
+        client.transport.submit_stored_batch = AsyncMock(wraps=submit, side_effect=outcomes)
+        assert not (await relay.hand_over(client.transport, claim)).again
+
+
+async def test_a_request_covers_all_cells_or_names_the_others(cells: Cells) -> None:
+    red = await cells.tenant("red", "c2")
+
+    async def paused(path: str) -> list[bool]:
+        keys = (f"{ADMIN}@{cell}" for cell in cells.nodes)
+        return [(await cells.must("home", "GET", path, key=key))["paused"] for key in keys]
+
+    for via, path in (("home", "/v1/queues/*"), ("c2", "/v1/tasks/t")):
+        await cells.call(via, "POST", f"{path}/pause", {}, red)
+        await cells.must(via, "POST", f"{path}/pause", {}, f"{ADMIN}@home")
+        assert await paused(path) == [True, False]
+        await cells.must(via, "POST", f"{path}/pause", {})
+        assert await paused(path) == [True, True]
+        await cells.must(via, "POST", f"{path}/resume")
+        assert await paused(path) == [False, False]
+    for narrow in ({"filter": {"queue": "a"}}, {"ids": ["1"]}):
+        answer = await cells.call("c2", "POST", "/v1/jobs/cancel", narrow)
+        assert WARNINGS_HEADER not in answer.headers
+    answer = await cells.call("c2", "POST", "/v1/jobs/cancel", {"filter": {"name": "t"}})
+    assert "covers only the cell home, and not c2" in answer.headers[WARNINGS_HEADER]
+    await cells.nodes["c2"].stop()
+    answer = await cells.call("home", "POST", "/v1/tasks/t/pause", {})
+    assert answer.status >= 500 and "applied in home" in answer.json["detail"]
+    assert (await cells.must("home", "GET", "/v1/tasks/t"))["paused"]
 
 
 async def test_jobs_that_a_restored_home_took_for_another_cell_are_reported_and_exported(

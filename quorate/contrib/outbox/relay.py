@@ -15,6 +15,7 @@ from contextlib import suppress
 from datetime import datetime
 from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Self, TypeVar, cast
+from urllib.parse import quote
 from uuid import uuid4
 
 import msgspec
@@ -25,6 +26,7 @@ from ...errors import Conflict, PayloadTooLarge, QuorateError, ValidationError, 
 from ...extend import ThreadPool, Transport
 from ...wire import decoders
 from ...wire.bulk_operations import BatchAnswer
+from ...wire.cluster_identity import QUEUE_HEADER
 from . import relay_wakeup
 from .database_drivers import database_at
 from .insert_in_transaction import undo_ascii_escapes
@@ -346,6 +348,7 @@ JOB_SPECIFIC_STATUSES = (
 )  # statuses after which a batch of other jobs may succeed
 UNREADABLE = (msgspec.MsgspecError, ValueError, OverflowError, RecursionError)
 SMALLER = "keep the data in a table of this database, and submit its key"
+QUEUE_CHARACTERS_MAX = 100  # enough for any tenant's prefix
 NEAR_SECONDS = 60  # Allowance for clock skew.
 TIMES = ('"delay_seconds"', '"run_at"')
 
@@ -358,7 +361,7 @@ async def hand_over(transport: Transport, claim: ClaimedBatch) -> Outcome:
     """Submits the batch and returns its outcome. Raises QuorateError if it must be resent later."""
     began_at = time.monotonic()
     try:
-        response, is_atomic = await _submit(transport, claim.batch, claim.rows)
+        response, is_atomic = await _submit(transport, claim, claim.rows)
     except QuorateError as error:
         if error.code == SETTLED:
             return Outcome(claim)
@@ -374,7 +377,7 @@ async def hand_over(transport: Transport, claim: ClaimedBatch) -> Outcome:
         # under the same key either returns that attempt's answer or uses the key up. Only then may
         # the rows go into another batch.
         try:
-            response, is_atomic = await _submit(transport, claim.batch, ())
+            response, is_atomic = await _submit(transport, claim, ())
         except QuorateError:
             raise error from None  # The first error is more informative.
         if not response.ids:
@@ -390,6 +393,8 @@ def _after_refusal(claim: ClaimedBatch, error: QuorateError, is_invalid: bool) -
     is_forbidden = error.status == FORBIDDEN and not _forbids_queue(str(error), first)
     if len(ids) == 1 and (is_invalid or is_forbidden):
         return Outcome(claim, {first.id: str(error)})
+    if error.code == "spans_cells" and len({ordering_key_of(r.job).queue for r in claim.rows}) > 1:
+        return Outcome(claim, {}, ids, no_room=str(error))  # Each queue gets its own batches.
     if is_invalid:
         return Outcome(claim, {}, ids, needs_smaller_batch=True)
     return Outcome(claim, {}, ids, no_room=str(error))
@@ -408,11 +413,13 @@ def _forbids_queue(detail: str, row: OutboxRow) -> bool:
 
 
 async def _submit(
-    transport: Transport, batch: str, rows: Sequence[OutboxRow]
+    transport: Transport, claim: ClaimedBatch, rows: Sequence[OutboxRow]
 ) -> tuple[BatchAnswer, bool]:
     """Sends the batch. Returns the response, and whether the cluster accepts batches atomically."""
     body = undo_ascii_escapes(f"[{','.join(map(text_now, rows))}]").encode()
-    headers = {"Idempotency-Key": batch, NUMBER_HEADER: batch.rpartition(".")[2]}
+    headers = {"Idempotency-Key": claim.batch, NUMBER_HEADER: claim.batch.rpartition(".")[2]}
+    if "." in (queue := ordering_key_of(claim.rows[0].job).queue):
+        headers[QUEUE_HEADER] = quote(queue[:QUEUE_CHARACTERS_MAX])  # Only that cell has the key.
     response = await transport.submit_stored_batch(body, headers)
     is_atomic = NUMBER_HEADER in response.headers
     if not is_atomic:
