@@ -181,6 +181,9 @@ PEERS = (
             keeps_results=False),
     replace(_ON_REDIS, name="celery-quorate", title="Celery, on three Quorate nodes",
             server="quorate", packages=()),
+    replace(_ON_REDIS, name="celery-quorate-rpc", server="quorate", packages=(),
+            title="Celery with `rpc://` results, on three Quorate nodes",
+            env={"PEERS_BACKEND": "rpc://"}, keeps_results=False),
     replace(_ON_REDIS, name="celery-quorate-1", title="Celery, on one Quorate node",
             server="quorate-1", packages=()),
     Peer(

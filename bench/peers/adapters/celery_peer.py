@@ -1,10 +1,12 @@
 """Celery on Redis, RabbitMQ or Quorate. As by default, it acknowledges early.
 
 Redis and Quorate are also the result backend. With RabbitMQ, results return as transient messages.
+`PEERS_BACKEND=rpc://` gives Quorate that workload too.
 """
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 
 import kit
@@ -17,7 +19,9 @@ app = Celery("celery_peer", broker=kit.URL, backend=kit.URL)
 if SCHEME == "http":
     import quorate.broker
 
-    app = Celery("celery_peer", broker="quorate://", backend="quorate://")
+    app = Celery(
+        "celery_peer", broker="quorate://", backend=os.environ.get("PEERS_BACKEND", "quorate://")
+    )
 elif SCHEME == "amqp":
     app = Celery("celery_peer", broker=kit.URL, backend="rpc://")
     app.conf.task_default_queue_type = "quorum"

@@ -35,6 +35,7 @@ BYTES_MAX = 16 << 20
 MESSAGE_BYTES = 400  # The memory of a message, without its texts.
 TOPICS_MAX = 100  # per tenant
 SCANNED_MAX = 2_000  # messages per read
+WAKE_CHARACTERS = 8
 
 
 class _Message(NamedTuple):
@@ -49,6 +50,17 @@ class _Topic:
         self.messages = deque[_Message]()
         self.size = 0
         self.dropped_number = 0  # of the last message that is no longer kept
+
+    def after(self, number: int) -> list[_Message]:
+        """Returns the newer messages. It starts at the end, because they are usually few."""
+        count = len(self.messages) - bisect_right(self.messages, number, key=_number_of)
+        return [*islice(reversed(self.messages), count)][::-1]
+
+
+def _poll_name(owner: str, topic: str, key: str) -> str:
+    """Groups a topic's listeners by the start of their routing keys. All `rpc://` results share a
+    topic, and each should wake only its own caller."""
+    return f"{owner}{topic}/{key[:WAKE_CHARACTERS] if len(key) >= WAKE_CHARACTERS else ''}"
 
 
 class BroadcastBuffer:
@@ -93,7 +105,8 @@ class BroadcastBuffer:
         topic.messages.append(_Message(self._number, loop.time() + KEPT_SECONDS, size, view))
         topic.size += size
         self.usage.add(owner, size)
-        self.polls.wake(owner + name)
+        for key in ("", routing_key):
+            self.polls.wake(_poll_name(owner, name, key))
         self._timer = self._timer or loop.call_later(SWEEP_SECONDS, self._sweep)
 
     def read(
@@ -104,10 +117,7 @@ class BroadcastBuffer:
         identity, _, digits = cursor.partition("-")
         after = int(digits) if identity == self._identity and digits.isdecimal() else 0
         topics = [*filter(None, map(self._topics.get(owner, {}).get, prefixes))]
-        unread = (
-            islice(each.messages, bisect_right(each.messages, after, key=_number_of), None)
-            for each in topics
-        )
+        unread = [each.after(after) for each in topics]
         items, size, cursor = list[wire.BroadcastView](), 0, self.cursor
         for count, message in enumerate(merge(*unread), 1):
             if message.view.routing_key.startswith(prefixes[message.view.topic]):
@@ -185,7 +195,7 @@ async def send_broadcasts(call: ApiRequest[wire.Broadcasts, Query]) -> None:
 async def read_broadcasts(call: ApiRequest[wire.BroadcastQuery, Query]) -> wire.FoundBroadcasts:
     query, buffer, owner = call.body, buffer_of(call), common.name_prefix()
     until = asyncio.get_running_loop().time() + query.wait_seconds
-    names = [owner + topic for topic in query.topics]
+    names = {_poll_name(owner, *each) for each in query.topics.items()}
     found = buffer.read(owner, query.topics, query.cursor)
     while not (found.items or found.missed or found.more):
         if not await buffer.polls.wait(call, names, until):
