@@ -1,7 +1,9 @@
 """Named values with an expiry, for Celery's task states, chords, bindings and periodic tasks.
 
 A *pinned* record belongs to unfinished work, such as a chord. It is never evicted, so a write is
-refused at the limit. All other records describe tasks, and the oldest make room for new ones.
+refused at the limit. All other records describe tasks, and the oldest make room for new ones. A
+small final record is usually a result that its job also has. Such records form an eviction queue of
+their own, so that many of them do not displace a few large results, failures or saved groups.
 
 Every name starts with its tenant and a dot. The name that has nothing after the dot marks a tenant
 whose records were evicted, until the last of them would have expired.
@@ -38,6 +40,7 @@ TIMER_PREFIX = "v:"  # prefix of this table's expiry timers
 SWEEP_MS = 60_000  # Records that expire within this time share a timer.
 ROW_BYTES = 500  # The memory of a record, without its name and its payload.
 MEMORY_SHARE, PAYLOAD_SHARE = 512 << 10, 1 << 20  # of pinned records, guaranteed to each tenant
+SMALL_BYTES = 64 << 10  # The default limit of a job's output.
 ROWS_PER_YIELD = 500
 LAST_CHARACTER = "\U0010ffff"
 
@@ -83,6 +86,16 @@ class _Usage:
         self.payloads.add(owner, sign * len(row.payload))
 
 
+class _EvictionQueue:
+    def __init__(self) -> None:
+        self.names = OrderedDict[str, None]()  # the oldest first
+        self.payload_bytes = 0
+
+
+def _queue_key(row: BrokerRecord) -> tuple[str, bool]:
+    return prefix_owner(row.name), row.is_final and len(row.payload) <= SMALL_BYTES
+
+
 def _memory_of(name: str) -> int:
     return ROW_BYTES + len(name) * (1 if name.isascii() else 4)
 
@@ -106,7 +119,7 @@ class BrokerRecords(KeyedTable[str, BrokerRecord]):
         self.by_name = self._rows
         self.warm = WarmRows()  # shared with `Tables`
         self.pinned_usage, self.evictable_usage = _Usage(), _Usage()
-        self.evictable: dict[str, OrderedDict[str, None]] = {}  # by tenant, the oldest first
+        self.evictable: dict[tuple[str, bool], _EvictionQueue] = {}  # by `_queue_key`
         # Invariant: each key has a timer. An entry stays until that fires, even if it is empty.
         self.by_sweep: dict[int, dict[str, None]] = {}
         self._pinned = SortedList()
@@ -136,7 +149,10 @@ class BrokerRecords(KeyedTable[str, BrokerRecord]):
             self._pinned.add(name)
         else:
             self.evictable_usage.add(row, +1)
-            self.evictable.setdefault(prefix_owner(name), OrderedDict())[name] = None
+            if (queue := self.evictable.get(key := _queue_key(row))) is None:
+                queue = self.evictable[key] = _EvictionQueue()
+            queue.names[name] = None
+            queue.payload_bytes += len(row.payload)
 
     def drop(self, name: str) -> None:
         if (row := self.by_name.pop(name, None)) is None:
@@ -151,9 +167,11 @@ class BrokerRecords(KeyedTable[str, BrokerRecord]):
             self._pinned.remove(name)
         else:
             self.evictable_usage.add(row, -1)
-            del self.evictable[owner := prefix_owner(name)][name]
-            if not self.evictable[owner]:
-                del self.evictable[owner]
+            queue = self.evictable[key := _queue_key(row)]
+            del queue.names[name]
+            queue.payload_bytes -= len(row.payload)
+            if not queue.names:
+                del self.evictable[key]
 
     def records_in_parts(self) -> DictRecords:
         return DictRecords([self.by_name], lambda rows: chunks_by_weight(rows.values(), _weight))
@@ -169,7 +187,7 @@ class BrokerRecords(KeyedTable[str, BrokerRecord]):
     def check(self) -> None:
         rows, usages = [*self.rows()], (self.pinned_usage, self.evictable_usage)
         assert _weight(rows) == sum(each.payloads.total for each in usages), "bytes of records"
-        evictable = sum(map(len, self.evictable.values()))
+        evictable = sum(len(queue.names) for queue in self.evictable.values())
         assert len(rows) == len(self._pinned) + evictable, "a record is in no index"
         expiring = sum(row.expires_ms > 0 for row in rows)
         assert expiring == sum(map(len, self.by_sweep.values())), "a record would not expire"
@@ -205,7 +223,7 @@ def put_record(state: State, command: PutRecord, effects: Effects) -> Yielding[R
     usage, count = table.evictable_usage, 0
     for used, limit in ((usage.memory, command.memory_max), (usage.payloads, command.payloads_max)):
         while used.total > limit:
-            _evict_oldest(state, table, used.largest())
+            _evict_oldest(state, table, used.largest(), by_payload=used is usage.payloads)
             if (count := count + 1) % ROWS_PER_YIELD == 0:
                 yield
     return DONE
@@ -225,8 +243,11 @@ def _has_room_to_pin(state: State, command: PutRecord, old: BrokerRecord | None)
     )
 
 
-def _evict_oldest(state: State, table: BrokerRecords, owner: str) -> None:
-    row = table.by_name[next(iter(table.evictable[owner]))]
+def _evict_oldest(state: State, table: BrokerRecords, owner: str, *, by_payload: bool) -> None:
+    """Evict from the tenant's queue that has more payload bytes, or else more records."""
+    queues = filter(None, map(table.evictable.get, [(owner, True), (owner, False)]))
+    queue = max(queues, key=lambda each: each.payload_bytes if by_payload else len(each.names))
+    row = table.by_name[next(iter(queue.names))]
     table.drop(row.name)
     mark, until_ms = table.by_name.get(f"{owner}."), _sweep_ms(row)
     if mark is None or (mark.expires_ms and not 0 < until_ms <= mark.expires_ms):

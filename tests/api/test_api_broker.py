@@ -6,9 +6,10 @@ import asyncio
 from typing import Any
 
 import pytest
-from api_fakes import Api
+from api_fakes import Api, until
 
-from cluster.api.broker import broadcasts, record_routes
+from cluster.api.broker import broadcasts, common, record_routes
+from cluster.api.endpoint_framework import HANDLER_STATE
 from cluster.api.workers.frame_codec import HEARTBEAT
 from cluster.api.workers.stream_websocket import FrameQueue
 from cluster.machine import broker_records
@@ -106,3 +107,31 @@ async def test_a_flood_on_one_topic_displaces_only_its_own_messages(
     assert (found["items"], found["missed"]) == ([], False)
     topics = [{"topic": str(n), "payload": 1} for n in range(broadcasts.TOPICS_MAX)]
     assert (await api("POST", BROADCASTS, {"items": topics})).status == 409
+
+
+async def test_many_small_results_do_not_displace_the_records_that_have_no_copy(
+    api: Api, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(record_routes, "MEMORY_BYTES_MAX", 2_600)  # five records
+    await put(api, "large", "x" * broker_records.SMALL_BYTES, final=True)
+    await put(api, "group")
+    for name in "abcdef":
+        await put(api, name, final=True)
+    assert [*await values(api, "large", "group", *"abcdef")] == ["large", "group", *"def"]
+    for name in "uvwxyz":  # Nor can the others take all the room.
+        await put(api, name)
+    assert [*await values(api, "large", "group", *"defuvwxyz")] == [*"efxyz"]
+
+
+@pytest.mark.parametrize("prefix", ["", "reply", "reply-to", "reply-to-me"])
+async def test_a_broadcast_wakes_the_listeners_of_its_routing_key(
+    api: Api, prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(common, "CHECK_SECONDS", 20)
+    buffer = api.node.app[HANDLER_STATE].of(broadcasts.BroadcastBuffer)
+    reading = asyncio.create_task(read(api, BROADCASTS, topics={"t": prefix}, wait_seconds=20))
+    await until(lambda: buffer.polls._by_name)
+    ((waiter,),) = buffer.polls._by_name.values()
+    buffer.add("default.", "t", "reply-to-me", b"1")
+    assert waiter.done()
+    assert len((await reading)["items"]) == 1

@@ -4,6 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
+import threading
+import uuid
+from datetime import UTC, datetime
+from decimal import Decimal
 from pathlib import Path
 from typing import Any
 
@@ -13,17 +18,20 @@ pytest.importorskip("celery")
 
 from celery import exceptions
 from celery.app.task import Context
+from celery.result import ResultSet
 from kombu import Connection
 from kombu.exceptions import OperationalError
+from kombu.utils import json as kombu_json
 
 from bench.peers.cluster import Quorate
 from chaos.live.processes import free_ports
 from quorate import SyncClient
 from quorate.clients.sync import LoopThread
+from quorate.contrib.broker import messages
 from quorate.contrib.broker.chords import Chord
 from quorate.contrib.broker.cluster import Address, Cluster, ConnectionFailed
 
-from .conftest import PATIENCE, Project
+from .conftest import PATIENCE, Project, until
 from .project import make_app
 
 pytestmark = pytest.mark.e2e
@@ -95,6 +103,40 @@ def test_a_retry_by_kombu_makes_no_second_job(
     assert (len(project.jobs(project.call("echo", countdown=5))), losses) == (1, [])
 
 
+def test_headers_arrive_as_with_kombus_encoder() -> None:
+    plain = [None, True, 1.0, 1e300, 10**40, "é", "secret://a", [{"a": []}], "__type__"]
+    typed = [datetime.now(UTC), uuid.uuid4(), Decimal(1), b"", b"\xff", math.nan, "\ud800"]
+    for value in [*plain, *typed, (1, 2), {1: 2}, {None: 1}]:
+        properties = {"delivery_tag": messages.Publication("t"), "delivery_info": {}}
+        sent = {"body": "", "content-type": "", "headers": {"x": value}, "properties": properties}
+        received = messages.from_payload(messages.to_payload(sent))["headers"]["x"]
+        assert repr(received) == repr(kombu_json.loads(kombu_json.dumps(value)))
+
+
+def test_a_sender_is_answered_before_its_own_process_receives_the_message(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    submit, events = messages._submit_small, list[str]()
+    monkeypatch.setattr(messages, "RESPONSE_SECONDS", PATIENCE)
+    with Connection(project.url) as sending, Connection(project.url) as receiving:
+        queue = receiving.SimpleQueue("plain")
+
+        def answered_late(*arguments: Any) -> bool:
+            submit(*arguments)
+            until(lambda: queue.channel.jobs and queue.channel.jobs.open)
+            until(lambda: not receiving.transport._calls)  # The consumer has taken the job.
+            events.append("answered")
+            return True
+
+        monkeypatch.setattr(messages, "_submit_small", answered_late)
+        sender = threading.Thread(target=sending.SimpleQueue("plain").put, args=[1])
+        sender.start()
+        queue.get(timeout=PATIENCE).ack()
+        events.append("received")
+        sender.join()
+    assert events == ["answered", "received"]
+
+
 def test_plain_kombu_messages_are_durable(project: Project) -> None:
     with Connection(project.url) as connection:
         connection.SimpleQueue("plain").put({"n": 1})
@@ -150,12 +192,21 @@ def test_evicted_results_come_from_the_history(tmp_path: Path, monkeypatch: Any)
         with SyncClient(url) as client, Project(client, f"quorate{url[4:]}", tmp_path) as project:
             project.worker("solo")
             failed = project.call("read", "missing")
-            project.ended_job(failed)
+            large, expired = project.call("echo", "x" * 70_000), project.call("echo", expires=0.001)
+            ignored = project.call("echo", ignore_result=True)
+            for result in (failed, large, expired, ignored):
+                project.ended_job(result)
+            for n in range(5):
+                project.app.backend.mark_as_started(f"other-{n}")
             results = [project.ended_job(r := project.call("echo", n)) and r for n in range(12)]
             backend = project.app.backend
             assert backend.get(backend.get_key_for_task(results[1].id)) is None
             assert isinstance(failed.result, FileNotFoundError)
             assert project.app.ResultSet(results).get(PATIENCE) == [*range(12)]
+            assert (large.state, expired.state, ignored.state) == ("SUCCESS", "REVOKED", "PENDING")
+            for read in (lambda r: r.result, lambda r: r.get(), lambda r: ResultSet([r]).get()):
+                with pytest.raises(exceptions.BackendGetMetaError, match="was evicted"):
+                    read(project.app.AsyncResult(large.id))
             results[0].forget()
             assert project.app.AsyncResult(results[0].id).state == "PENDING"
     finally:

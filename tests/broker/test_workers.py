@@ -39,6 +39,15 @@ def test_only_tasks_with_acks_late_or_unstarted_ones_run_after_a_kill(project: P
     assert project.ended_job(early).status == "completed"
 
 
+def test_a_worker_logs_a_waiting_task_that_no_worker_knows(project: Project) -> None:
+    project.app.send_task("elsewhere", queue="unserved")
+    result, log = project.app.send_task("misspelt"), project.folder / "celery-0.log"
+    project.worker()
+    until(lambda: "unregistered task of type 'misspelt'" in log.read_text())
+    assert "elsewhere" not in log.read_text()
+    assert (result.state, project.jobs(result)[0].reason) == ("PENDING", "no_worker")
+
+
 def test_tasks_that_a_pool_process_does_not_survive(project: Project) -> None:
     project.worker("prefork")
     limited, crashed = project.call("hold", "slow", time_limit=0.5), project.call("detour", "exit")

@@ -12,6 +12,7 @@
     backend       stores and awaits results; `chords` counts the members of chords
     beat          lets several `celery beat` processes send each run once
     worker_hooks  connects the transport to a Celery worker
+    unknown_tasks logs the waiting tasks that no worker has registered
     cluster       the URL, the HTTP client and the errors
 
 Invariants:

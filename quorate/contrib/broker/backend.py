@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
 from datetime import UTC, datetime
 from itertools import islice
 from typing import Any
@@ -17,10 +16,9 @@ from typing import Any
 from celery import exceptions, states
 from celery.backends.base import KeyValueStoreBackend
 from celery.result import ResultSet
-from kombu.exceptions import DecodeError
 from kombu.utils.compat import detect_environment
 from kombu.utils.encoding import bytes_to_str
-from msgspec import Raw, Struct
+from msgspec import Raw, Struct, json
 
 from quorate.wire import broker as wire
 from quorate.wire import decoders
@@ -52,12 +50,30 @@ FORGOTTEN = Raw(b'""')  # Unlike a missing record, this does not lead to the his
 
 class _Job(Struct):
     finished_at: datetime
+    attempt: int = 0
     output: Raw = Raw(b"null")
     error_type: str | None = None
     error_message: str | None = None
 
 
 _decode_jobs = decoders.decoder(Page[_Job]).decode
+
+
+class _EvictedResult(Meta):
+    """The state of a task that has succeeded, but whose return value is gone."""
+
+    def __missing__(self, key: str) -> Any:
+        if key != "result":
+            raise KeyError(key)
+        raise exceptions.BackendGetMetaError(
+            f"Task {self['task_id']} succeeded, but its result was evicted to make room for newer "
+            "results, and its job has no copy. Return smaller results, or raise the nodes' "
+            "output_max_bytes.",
+            task_id=self["task_id"],
+        )
+
+    def get(self, key: str, default: Any = None) -> Any:
+        return self[key] if key == "result" else super().get(key, default)
 
 
 class Backend(KeyValueStoreBackend):
@@ -152,19 +168,25 @@ class Backend(KeyValueStoreBackend):
         return meta or {"status": states.PENDING, "result": None}
 
     def _meta_from_history(self, task_id: str) -> Meta | None:
+        def ended(job: _Job, status: str) -> Meta:
+            return {"task_id": task_id, "status": status, "date_done": job.finished_at.isoformat()}
+
         for job in self._finished_jobs(task_id, "completed"):
             # The output is only a description if the result was ignored or is too large.
-            with suppress(ValueError, KeyError, TypeError, DecodeError):
-                if (meta := self._meta_of(job.output)) is not None and "result" in meta:
-                    return meta
+            output = json.decode(job.output)
+            fields = output if isinstance(output, dict) else {}
+            if isinstance(output, str) or "result" in fields:
+                return self._meta_of(job.output)
+            if fields.get("stored"):
+                return _EvictedResult(ended(job, states.SUCCESS))
         for job in self._finished_jobs(task_id, "failed"):
             error = {"exc_type": job.error_type, "exc_message": [job.error_message]}
-            return {
-                "task_id": task_id,
-                "status": states.FAILURE,
-                "result": self.exception_to_python({**error, "exc_module": "builtins"}),
-                "date_done": job.finished_at.isoformat(),
-            }
+            result = self.exception_to_python({**error, "exc_module": "builtins"})
+            return {**ended(job, states.FAILURE), "result": result}
+        for job in self._finished_jobs(task_id, "cancelled"):
+            if job.attempt:  # Otherwise it was purged, which Celery does not record.
+                result = exceptions.TaskRevokedError("revoked")
+                return {**ended(job, states.REVOKED), "result": result}
         return None
 
     def _finished_jobs(self, task_id: str, status: str) -> Iterator[_Job]:

@@ -10,6 +10,7 @@ wraps the callbacks of the task's `Request`.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import socket
@@ -33,7 +34,8 @@ from quorate.wire.frames.from_node import Assignment
 
 from .backend import Backend
 from .cluster import ConnectionFailed, label
-from .messages import PLAIN_MESSAGE, from_payload
+from .messages import PLAIN_MESSAGE, from_payload, wait_until_sent
+from .unknown_tasks import report_unknown_tasks
 from .worker_hooks import DELIVERIES
 
 if TYPE_CHECKING:
@@ -81,9 +83,12 @@ class Delivery:
         self._end(self._feed.fail, kind, text or kind, log)
 
     def _complete(self, status: str, text: object, record: str = "") -> None:
-        """The leader replaces the output by the record, if that exists."""
+        """The leader replaces the output by the record, if that exists and fits. Otherwise
+        `stored` tells the backend that the task had a result, which the job lacks."""
         shown = safe_str(text)[:TEXT_CHARACTERS_MAX].encode(errors="replace").decode()
-        output = msgspec.json.encode([record, {"status": status, "repr": shown}])
+        output = msgspec.json.encode(
+            [record, {"status": status, "repr": shown, "stored": bool(record)}]
+        )
         self._end(self._feed.complete, output)
 
     # -- the message -----------------------------------------------------------------------------
@@ -155,8 +160,7 @@ class Delivery:
             elif outcome[0]:
                 self._note_error(outcome[1])
             else:
-                request, backend = self._request, self._request.task.backend
-                record = backend.record_name(request.id) if isinstance(backend, Backend) else ""
+                record = _record_of(self._request.task, self._request)
                 self._complete(states.SUCCESS, outcome[1], record)
             self._end_with_error()
 
@@ -220,7 +224,7 @@ class Delivery:
                 meta = task.backend.get_task_meta(request.id)
             if meta["status"] == states.SUCCESS:
                 task.backend.mark_as_done(request.id, meta["result"], request, store_result=False)
-                self._complete(states.SUCCESS, repr(meta["result"]))
+                self._complete(states.SUCCESS, repr(meta["result"]), _record_of(task, request))
                 return
             logger.error("Task %s[%s] failed: %s", request.task, request.id, error)
             is_stored = not request.ignore_result or task.store_errors_even_if_ignored
@@ -232,6 +236,13 @@ class Delivery:
 
 class MessageRejected(Exception):
     """The error of a job whose message a consumer has rejected."""
+
+
+def _record_of(task: Any, request: Any) -> str:
+    """Returns the name of the record that has the task's result, or "" if there is none."""
+    backend = task.backend
+    is_stored = isinstance(backend, Backend) and not request.ignore_result
+    return backend.record_name(request.id) if is_stored else ""
 
 
 def _context_of(message: Any) -> Any:
@@ -265,6 +276,9 @@ class JobConsumer:
             has_watchdog=pool in BLOCKING_POOLS,
         )
         self.set_prefetch(channel.qos.prefetch_count)
+        self._reporting = worker and asyncio.run_coroutine_threadsafe(
+            report_unknown_tasks(cluster, self.queues, self._app.tasks), cluster.runner.loop
+        )
 
     def set_prefetch(self, count: int) -> None:
         self.feed.set_prefetch(min(count or PREFETCH_MAX, PREFETCH_MAX))
@@ -281,6 +295,8 @@ class JobConsumer:
 
     def close(self) -> None:
         self._is_closed = True
+        if self._reporting is not None:
+            self._reporting.cancel()
         self.feed.close()
         while self.open:
             DELIVERIES.pop(self.open.popitem()[1].tag, None)
@@ -295,6 +311,7 @@ class JobConsumer:
         except ValueError as error:
             delivery.fail(ValueError(f"{error}. Send this task with Celery."))
             return False
+        wait_until_sent(message["properties"]["delivery_tag"])
         message["properties"]["delivery_tag"] = delivery.tag
         delivery.message = self._channel.message_to_python(message)
         if job.checkpoint and self.worker is not None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import threading
 from base64 import b64decode, b64encode
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -35,8 +36,10 @@ LOST_WORKERS_MAX = 20  # Celery does the retries, so only the loss of a worker u
 SMALL_BYTES = 200 << 10
 NESTED_MAX = 400
 KEY_TTL_SECONDS = "600"
+RESPONSE_SECONDS = 0.1  # How long a delivery waits for its sender in the same process.
 
 _unique_keys: ContextVar[Iterator[dict[str, Any]] | None] = ContextVar("unique_keys", default=None)
+_sending: dict[str, threading.Lock] = {}  # by delivery tag
 
 
 def embed(data: bytes | str, *, is_json: bool) -> Raw:
@@ -61,19 +64,35 @@ class _Payload(Struct):
 
 
 _decode_payload = decoders.decoder(_Payload).decode
+_encode_plain = msgspec.json.Encoder(enc_hook=str.__str__).encode  # The hook takes subclasses.
 
 
 def to_payload(message: Message) -> Raw:
     envelope = dict(message)
     body = embed(envelope.pop("body"), is_json=message["content-type"] == JSON)
-    return Raw(msgspec.json.encode(_Payload(body, embed(json.dumps(envelope), is_json=True))))
+    return Raw(msgspec.json.encode(_Payload(body, _encode_envelope(envelope))))
+
+
+def _encode_envelope(envelope: Message) -> Raw:
+    """Uses Kombu's slower encoder only for values that plain JSON would change, such as times."""
+    with suppress(TypeError, ValueError, RecursionError):
+        data = _encode_plain(envelope)
+        if msgspec.json.decode(data) == envelope and not is_too_deep(data, NESTED_MAX):
+            return Raw(escape_secret_refs(data))
+    return embed(json.dumps(envelope), is_json=True)
+
+
+def _decode_envelope(value: Raw) -> Any:
+    data = bytes(value)
+    is_plain = data[:1] == b"{" and b"__type__" not in data  # Kombu's mark for other types.
+    return msgspec.json.decode(data) if is_plain else json.loads(extract(value))
 
 
 def from_payload(payload: bytes | Raw, *, is_redelivered: bool = False) -> Message:
     """Raises ValueError if the payload was not made by `to_payload`."""
     try:
         parts = _decode_payload(payload)
-        message: Message = json.loads(extract(parts.envelope))
+        message: Message = _decode_envelope(parts.envelope)
         message["body"], message["headers"] = extract(parts.body), {**message["headers"]}
         message["properties"]["delivery_tag"] = str(message["properties"]["delivery_tag"])
         message["properties"]["delivery_info"]["redelivered"] = is_redelivered
@@ -138,8 +157,22 @@ def submit(
     key = f"{tag}-{[*tag.options].index(queue)}"
     headers = {"Idempotency-Key": key, "X-Quorate-Key-TTL": KEY_TTL_SECONDS}
     job |= tag.options[queue]
-    if len(payload) > SMALL_BYTES or not _submit_small(cluster, job, headers):
-        cluster.request("POST", "/v1/broker/messages", job, is_patient=True, headers=headers)
+    with (lock := threading.Lock()):
+        _sending[tag] = lock
+        try:
+            if len(payload) > SMALL_BYTES or not _submit_small(cluster, job, headers):
+                cluster.request(
+                    "POST", "/v1/broker/messages", job, is_patient=True, headers=headers
+                )
+        finally:
+            _sending.pop(tag, None)
+
+
+def wait_until_sent(tag: str) -> None:
+    """Lets a sender in this process continue before its message is delivered. The leader pushes a
+    job before it answers the sender, but tests with an embedded worker expect the reverse order."""
+    if (lock := _sending.get(tag)) is not None and lock.acquire(timeout=RESPONSE_SECONDS):
+        lock.release()
 
 
 def _submit_small(cluster: Cluster, job: dict[str, Any], headers: dict[str, str]) -> bool:
