@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from ..wire.cluster import TENANT_HEADER, WARNINGS_HEADER
+from ..wire.cluster_identity import SENDER_HEADER
 from .current_job import CURRENT
 from .strict_mode import warn_once
 
@@ -43,15 +44,18 @@ class ProcessJob:
 
     queue = os.environ.get("QUORATE_QUEUE", "") if "QUORATE_JOB_ID" in os.environ else ""
     strict = False
+    worker_id = ""  # A container has none, because another worker may adopt it.
 
 
 def job_tenant() -> str:
-    """Returns the tenant that a request from here names, or ""."""
+    """Returns the tenant that a request from here names and its sender, as in "red w7", or "".
+    Only work with equal values may share a request."""
     get_context = CURRENT.get(None)
     queue = _thread_job.get(ProcessJob).queue if get_context is None else get_context().queue
     if "." not in queue or _is_outside.get():
         return ""
-    return found[1] if (found := _match_prefix(queue)) else ""
+    sender = _job().worker_id or os.environ.get("QUORATE_JOB_ID", "")
+    return f"{found[1]} {sender}" if (found := _match_prefix(queue)) else ""
 
 
 def _job() -> Any:
@@ -66,10 +70,12 @@ def lacks_job() -> bool:
 
 def tenant_headers(method: str, path: str, *, strict: bool) -> dict[str, str]:
     """Returns the header that tells the node for whom a request acts."""
-    if tenant := job_tenant():
+    if origin := job_tenant():
         if method != "PATCH" and _is_by_id(path):
             return {}  # An id needs no namespace, so a handle works wherever it was made.
-        return {TENANT_HEADER: f"{tenant}; {'strict' if strict or _job().strict else 'compatible'}"}
+        tenant, _, sender = origin.partition(" ")
+        mode = "strict" if strict or _job().strict else "compatible"
+        return {TENANT_HEADER: f"{tenant}; {mode}", SENDER_HEADER: sender}
     if method == "POST" and _is_submission(path) and lacks_job():
         names = ",".join(SERVED_TENANTS)
         names = "*" if "*" in names or len(names) > NAMES_CHARACTERS_MAX else names

@@ -257,6 +257,7 @@ class Process:
         meter = ProcessMeter() if self._measures else None
         token = CURRENT.set(lambda: context)
         ProcessJob.queue, ProcessJob.strict = job.queue, task.app.strict
+        ProcessJob.worker_id = job.worker_id
         try:
             signature = task.signature()
             arguments = signature.bind(job.payload)

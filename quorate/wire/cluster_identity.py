@@ -10,6 +10,8 @@ EXPECTED_CLUSTER_HEADER = "X-Quorate-Expected-Cluster"
 # In a request: the client has not compared the clusters at its addresses. In a 503: it has to.
 COMPARE_HEADER = "X-Quorate-Compare-Clusters"
 ALL_CELLS_HEADER = "X-Quorate-Cells"  # In `GET /v1/access`, for a key without a tenant.
+# The id of the worker whose job sends a request. A command or a container gives its job's id.
+SENDER_HEADER = "X-Quorate-Job-Sender"
 # A percent-encoded queue, which leads a batch to its cell even if the batch is empty.
 QUEUE_HEADER = "X-Quorate-Cell-Of-Queue"
 

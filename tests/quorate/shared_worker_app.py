@@ -108,7 +108,7 @@ async def wait_for_event(ctx: Context) -> Any:
 
 @app.task()
 async def flood() -> list[str]:
-    calls = (app.submit("nobody") for _ in range(5))
+    calls = (app.submit("upstream", delay=600) for _ in range(5))
     results = await asyncio.gather(*calls, return_exceptions=True)
     return sorted(
         {str(each).partition(",")[0] for each in results if isinstance(each, QuorateError)}

@@ -14,7 +14,10 @@ import pytest
 from quorate import ByKey, Client, Context, JobFailed, Scheduler, Worker, outside_tenant
 from quorate.clients import strict_mode
 from quorate.clients.job_tenant import TenantExecutor
+from quorate.errors import Conflict
 from quorate.testing import free_port, local_node
+from quorate.wire.cluster import TENANT_HEADER
+from quorate.wire.cluster_identity import SENDER_HEADER
 
 QUEUES = ["default", "billing", "red.default", "blue.default", "green.mail"]
 Log = pytest.LogCaptureFixture
@@ -121,8 +124,8 @@ async def test_locks_queues_and_events_without_a_tenant_still_work(
             for name in ("red", "blue", "red")
         ]
         assert red == again != blue
-        with pytest.raises(JobFailed, match=r"Add 'green\.default' to a worker"):
-            await site.run(lambda _: result(site.where.submit()), "green.mail")
+        assert await site.run(lambda _: result(site.where.submit()), "green.mail") == "default"
+        assert await site.deposit("ann", "green.mail") == "default"
 
         listener = await site.admin.submit("listen")
         while not (await listener.job()).attempt or await listener.status() != "pending":
@@ -175,8 +178,48 @@ async def test_only_keys_from_before_the_upgrade_lead_outside(tmp_path: Path, ca
     async with running(tmp_path, key=site.app.key, strict=True, **node) as site:
         with pytest.raises(JobFailed, match="before the upgrade"):
             await site.deposit("ann")
-        with pytest.raises(JobFailed, match=r"Add 'red\.billing' to a worker"):
-            await site.run(lambda _: result(site.where.submit(queue="billing")))
+        with pytest.raises(JobFailed, match="only inside"):
+            await site.run(lambda _: result(site.where.submit(queue="blue.default")))
+
+
+@pytest.mark.parametrize("strict", [False, True])
+async def test_other_workers_do_not_affect_the_queue(tmp_path: Path, strict: bool) -> None:
+    async with running(tmp_path, strict=strict) as site:
+
+        async def queues(_: Context) -> list[str]:
+            jobs = await asyncio.gather(
+                site.where.submit(),
+                site.where.submit(queue="billing"),
+                site.where.submit(requires={"gpu": "yes"}),
+                site.app.submit("foreign"),
+            )
+            return [(await each.job()).queue for each in jobs]
+
+        prefix, ask = "red." * strict, site.admin.transport.json
+        expected = ["red.default", f"{prefix}billing", f"{prefix}default", f"{prefix}default"]
+        assert await site.run(queues) == expected
+        for served in ("default", "*"):
+            body = {"tasks": ["where", "foreign"], "queues": [served]}
+            worker = await ask("POST", "/v1/workers", body)
+            assert await site.run(queues) == expected
+            await ask("DELETE", f"/v1/workers/{worker['worker_id']}")
+            assert await site.run(queues) == expected
+
+
+async def test_a_container_is_known_by_its_job_and_a_lost_worker_is_refused(tmp_path: Path) -> None:
+    async with running(tmp_path) as site:
+        site.admin.transport.acts_for_jobs = False
+
+        async def queue_for(sender: str) -> Any:
+            headers = {TENANT_HEADER: "red; compatible", SENDER_HEADER: sender}
+            post = site.admin.transport.request
+            response = await post("POST", "/v1/jobs", b'{"name":"where"}', headers=headers)
+            return response.json()["queue"]
+
+        assert await site.run(lambda ctx: queue_for(ctx.job_id)) == "red.default"
+        assert await queue_for("1") == await queue_for("9" * 99) == "default"
+        with pytest.raises(Conflict, match="no worker w99"):
+            await queue_for("w99")
 
 
 @pytest.mark.parametrize("strict", [False, True])

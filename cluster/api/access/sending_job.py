@@ -10,6 +10,7 @@ The header `X-Quorate-Job-Tenant` has a tenant and, from the SDK, a mode:
 
 from __future__ import annotations
 
+import re
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -19,9 +20,12 @@ from aiohttp import web
 from cluster.api.access.principals import Principal, for_job_of, names_a_tenant
 from cluster.api.errors import ProblemError
 from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.jobs import lifecycle
+from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.templates import templates
 from quorate.wire.cluster import TENANT_HEADER
+from quorate.wire.cluster_identity import SENDER_HEADER
 
 if TYPE_CHECKING:
     from cluster.api.endpoint_framework import Endpoint
@@ -34,6 +38,8 @@ TENANT_ROUTES = ("/v1/broker",)
 PLACING_ROUTES = ("/v1/jobs", "/v1/jobs/batch", "/v1/messages", "/v1/workflows")
 NAMED_KINDS = ("locks", "queues", "limits", "schedules", "templates", "checkins", "rules", "dlq")
 
+_match_sender = re.compile(r"(w?)([0-9]{1,18})").fullmatch
+
 
 @dataclass(slots=True)
 class SendingJob:
@@ -42,12 +48,33 @@ class SendingJob:
     key: Principal
     acting: Principal
     is_strict: bool
+    sender: str  # see SENDER_HEADER
     warnings: list[str] = field(default_factory=list)
 
     def warn(self, text: str) -> None:
         """Adds a warning that the SDK logs once. The text must not contain a job's data."""
         if text not in self.warnings and len(self.warnings) < WARNINGS_MAX:
             self.warnings.append(text)
+
+    def worker(self, state: State) -> WorkerSpec | None:
+        """Returns the registration of the job's worker, or None for a process that has outlived its
+        job. Raises ProblemError if the job has lost its worker."""
+        if (found := _match_sender(self.sender)) is None:
+            return None
+        worker_id = int(found[2])
+        if not found[1]:
+            if (row := state.tables.jobs.get(int(found[2]))) is None:
+                return None
+            if row.state != lifecycle.RUNNING:
+                raise ProblemError("not_ready", "The sending job has no worker now. Try again.")
+            worker_id = row.worker_id
+        if (worker := state.tables.workers.get(worker_id)) is None:
+            raise ProblemError(
+                "conflict",
+                f"This cluster has no worker w{worker_id}, so the sending job's attempt is over. "
+                f"If the job belongs to another cluster, use {OUTSIDE}.",
+            )
+        return worker.spec
 
     def warn_shared(self, kind: str) -> None:
         self.warn(
@@ -90,9 +117,9 @@ def sending_job(request: web.Request, state: State, key: Principal) -> SendingJo
     if mode not in ("strict", "compatible"):
         return None
     acting = for_job_of(state, key, tenant)
-    return (
-        SendingJob(key, acting, mode == "strict") if acting.shared_key and acting.rights else None
-    )
+    if not (acting.shared_key and acting.rights):
+        return None
+    return SendingJob(key, acting, mode == "strict", request.headers.get(SENDER_HEADER, ""))
 
 
 def warnings_without_job(request: web.Request, state: State, key: Principal) -> list[str]:

@@ -1,8 +1,10 @@
 """Chooses the queues of the jobs that a tenant's job submits or addresses from a shared worker.
 
-A job goes to the tenant's queue of its name if a worker runs its task there. Otherwise it stays in
-the queue that earlier releases chose, so that it is not stranded. Pools that were scaled to zero
-count as workers. Locks and limit keys keep their names, so they still exclude other holders.
+A job goes to the tenant's queue of its name if the sender's own worker can run it there. Otherwise
+it stays in the queue that earlier releases chose, so that it is not stranded. In strict mode it
+always goes to the tenant's queue. Which other workers are connected never affects the choice.
+
+Locks and limit keys keep their names, so they still exclude other holders.
 """
 
 from __future__ import annotations
@@ -24,10 +26,12 @@ from cluster.api.jobs.declared_task_defaults import (
     default_queue,
     with_defaults,
 )
+from cluster.api.jobs.keys_and_worker_requirements import requirements_of
 from cluster.api.jobs.many.batch_body import CompactBatch
 from cluster.api.jobs.unique_key_scoping import unique_key_holders
 from cluster.machine import views
 from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.workers.job_requirements import meets_requirements
 from cluster.machine.workers.remembered_pools import is_or_was_served
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.encoded_attributes import queue_scoped_key, stored_key
@@ -59,6 +63,8 @@ def placed_batch(services: Services, items: Batch) -> Yielding[Batch]:
         try:
             items[position] = item if isinstance(item, ProblemError) else place(item)
         except ProblemError as problem:
+            if problem.code == "not_ready":
+                raise
             items[position] = problem
     return items
 
@@ -85,6 +91,9 @@ def _queue_for(
     owner = services.data_keys.owner_of(named)
     if owner == tenant or (owner != NO_TENANT and not job.is_strict):
         return named
+    if owner != NO_TENANT:
+        text = f"A job of the tenant {tenant} may submit to {named!r} only inside {OUTSIDE}."
+        raise ProblemError("validation", text, pointer="/queue")
     variants = declared_variants(services, tenant, task)
     own: str = prefix + (request.queue or default_queue(services, tenant, task, variants))
     policy = getattr(request, "on_conflict", None) or "reject"
@@ -94,36 +103,49 @@ def _queue_for(
             return own
         or_finished = policy in ("return", "reject") and not is_mailbox
         holder = next(_holders_outside(services, task, key, named, or_finished), 0)
-    is_served = _is_served(services, job, own, task)
-    may_move = is_served or named == DEFAULT_QUEUE
-    if holder and may_move and job.finds_outside(state, holder, f"a job of {task!r}"):
+    if not _stays_in_tenant(services, job, named, own, task, request):
+        job.warn(
+            f"A job of the tenant {tenant} submits {task!r}, which its own worker cannot run in "
+            f"{own!r}. The job goes to {named!r}, without the tenant's encryption and quotas. For "
+            f"the tenant's queue, use Scheduler(strict=True) or write {own!r}. If you mean "
+            f"{named!r}, use {OUTSIDE}."
+        )
         return named
-    if is_served:
-        if not job.is_strict:
-            job.warn(
-                f"A tenant's job submits to the queue {named!r}, which now means the tenant's "
-                "queue of that name, with its own limits and keys. Scheduler(strict=True) confirms "
-                f"that. For the queue without a tenant, use {OUTSIDE}."
-            )
-        return own
-    problem = f"A job of the tenant {tenant} submits {task!r}, which no worker runs in {own!r}."
-    fix = f"Add {own!r} to a worker's --queues, or submit to {named!r} inside {OUTSIDE}."
-    if not is_or_was_served(state, named, task) and (job.is_strict or named == DEFAULT_QUEUE):
-        job.warn(f"{problem} The job waits there. {fix}")
-        return own
-    # A program that names a queue has chosen where its data goes. `default` is no such choice.
-    is_private = is_mailbox or services.data_keys.cipher_for_sealing(own) is not None
-    if job.is_strict or job.key.cell != job.acting.cell or (named == DEFAULT_QUEUE and is_private):
-        raise ProblemError("validation", f"{problem} {fix}", pointer="/queue")
-    job.warn(
-        f"{problem} The job goes to {named!r}, without the tenant's encryption and quotas. {fix} "
-        "(Scheduler(strict=True) makes this an error)"
-    )
-    return named
+    if holder and job.finds_outside(state, holder, f"a job of {task!r}"):
+        return named
+    if not is_or_was_served(state, own, task):
+        job.warn(
+            f"A job of the tenant {tenant} submits {task!r}, which no worker runs in {own!r}. The "
+            f"job waits there. Add {own!r} to a worker's --queues, or submit to {named!r} inside "
+            f"{OUTSIDE}."
+        )
+    elif not job.is_strict:
+        job.warn(
+            f"A tenant's job submits to the queue {named!r}, which now means the tenant's "
+            "queue of that name, with its own limits and keys. Scheduler(strict=True) confirms "
+            f"that. For the queue without a tenant, use {OUTSIDE}."
+        )
+    return own
 
 
-def _is_served(services: Services, job: SendingJob, queue: str, task: str) -> bool:
-    return job.key.sees(queue) and is_or_was_served(services.raft.state, queue, task)
+def _stays_in_tenant(
+    services: Services, job: SendingJob, named: str, own: str, task: str, request: Any = None
+) -> bool:
+    """Returns whether the queue `named` means the tenant's queue `own`. Raises ProblemError."""
+    if job.is_strict or not job.key.sees(named):
+        return True
+    worker = job.worker(services.raft.state) if job.key.sees(own) else None
+    if worker and task in worker.tasks and (own in worker.queues or "*" in worker.queues):
+        wants = requirements_of(request) if hasattr(request, "requires") else None
+        if wants is None or meets_requirements(worker.labels, wants):
+            return True
+    if job.key.cell != job.acting.cell and request is not None:
+        text = (
+            f"The queue {named!r} is in another cell than the tenant {job.acting.tenant}. Submit "
+            f"to it inside {OUTSIDE}, or write {own!r} for the tenant's queue."
+        )
+        raise ProblemError("validation", text, pointer="/queue")
+    return False
 
 
 def _holders_outside(
@@ -149,7 +171,7 @@ def resolve_address(services: Services, task: str, key: str, queue: str) -> str:
     if not outside or any(job.acting.sees(views.queue_of(state, each) or "") for each in holders):
         return queue
     found = queue or views.queue_of(state, outside) or DEFAULT_QUEUE
-    if not _is_served(services, job, prefix + found, task):
+    if not _stays_in_tenant(services, job, found, prefix + found, task):
         job.warn_shared("unique keys")
     elif not job.finds_outside(state, outside, f"a job of {task!r}"):
         return queue
