@@ -27,7 +27,7 @@ from bench.peers.cluster import Quorate
 from chaos.live.processes import free_ports
 from quorate import SyncClient
 from quorate.clients.sync import LoopThread
-from quorate.contrib.broker import messages
+from quorate.contrib.broker import broadcasts, messages
 from quorate.contrib.broker.chords import Chord
 from quorate.contrib.broker.cluster import Address, Cluster, ConnectionFailed
 
@@ -135,6 +135,20 @@ def test_a_sender_is_answered_before_its_own_process_receives_the_message(
         events.append("received")
         sender.join()
     assert events == ["answered", "received"]
+
+
+def test_unread_replies_stay_on_the_leader_until_one_is_taken(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(broadcasts, "UNREAD_SECONDS", 10 * PATIENCE)
+    inbox = project.app.backend.cluster.part(broadcasts.Broadcasts).open_inbox("replies")
+    with Connection(project.url) as connection:
+        for number in (1, 2, 3):
+            connection.Producer().publish(number, routing_key="replies", delivery_mode=1)
+            until(lambda number=number: len(inbox) == min(number, 2))
+    until(lambda: inbox._wanted)
+    assert [until(inbox.take)["body"] for _ in range(3)] == [b"1", b"2", b"3"]
+    inbox.close()
 
 
 def test_plain_kombu_messages_are_durable(project: Project) -> None:

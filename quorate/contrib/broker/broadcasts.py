@@ -30,6 +30,7 @@ PATH, READ_PATH = "/v1/broker/broadcasts", "/v1/broker/broadcasts/read"
 WAIT_SECONDS = 5.0
 PAUSE_SECONDS = 1.0  # after a failure
 LINGER_SECONDS = 0.02  # A worker's events of this period share a request.
+UNREAD_SECONDS = 0.25  # between two requests for `rpc://` results that nobody reads
 FLUSH_SECONDS = 3.0
 MESSAGES_MAX = 10_000  # that wait in an inbox, or to be sent
 REQUEST_BYTES_TARGET = 512 << 10
@@ -57,6 +58,7 @@ class Inbox:
         self._payloads = deque[bytes]()
         self._returned = deque[Message]()
         self._seen_tags: dict[str, None] = {}  # A repeated request sends its messages twice.
+        self._wanted: asyncio.Event | None = None  # Exists while the listener pauses.
         self._bindings = {_topic(cluster, ""): [Binding(queue, None, queue)]}
         self._cursor = decode_broadcasts(cluster.request("POST", READ_PATH, {})).cursor
         self._listening = self._start()
@@ -77,6 +79,12 @@ class Inbox:
         self._listening = self._start()
 
     def take(self) -> Message | None:
+        message = self._next_message()
+        if (wanted := self._wanted) is not None:
+            self._cluster.runner.loop.call_soon_threadsafe(wanted.set)
+        return message
+
+    def _next_message(self) -> Message | None:
         with suppress(IndexError):
             return self._returned.popleft()
         while True:
@@ -123,6 +131,7 @@ class Inbox:
             self._cursor, failures = found.cursor, 0
             if found.missed:
                 logger.warning("%s was read too slowly, and may have lost messages", self._queue)
+            is_unread = bool(self._payloads) and not (self.is_bound or found.more)
             self._payloads.extend([
                 bytes(item.payload)
                 for item in found.items
@@ -130,8 +139,18 @@ class Inbox:
             ])  # fmt: skip
             if self._payloads and (wake := self.wake) is not None:
                 wake()
-            while len(self._payloads) >= MESSAGES_MAX:  # noqa: ASYNC110 (another thread reads them)
-                await asyncio.sleep(LINGER_SECONDS)
+            while is_unread or len(self._payloads) >= MESSAGES_MAX:
+                is_unread = False
+                await self._pause()
+
+    async def _pause(self) -> None:
+        """Lets messages collect on the leader for a moment, or until somebody takes one."""
+        wanted = self._wanted = asyncio.Event()
+        if self._payloads:  # Another thread may just have taken the last one.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(UNREAD_SECONDS):
+                    await wanted.wait()
+        self._wanted = None
 
 
 class Broadcasts:
