@@ -62,7 +62,7 @@ def _item_type(flow: Flow, each: object) -> Any:
     """Returns the type of the items, or Any if it is not declared."""
     if isinstance(each, list):
         return type(each[0]) if each else Any
-    source = flow.steps[str(each)]
+    source = flow.steps[str(each)]._result_steps()[0]
     task = getattr(source, "task", None)
     if task is None or not is_resolvable(task):
         return Any

@@ -133,6 +133,10 @@ class FlowNode:
         """Returns the id of the step with `each` that gives this step its result, if any."""
         return None if self.fields.get("each") is None else self.id
 
+    def _result_steps(self) -> list[FlowNode]:
+        """Returns the steps whose results make up this step's result."""
+        return [self]
+
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.id} of {self._flow.name}>"
 
@@ -168,10 +172,16 @@ class SubWorkflowStep(FlowNode):
         super().__init__(flow, step_id, fields)
         self.inner = inner
 
-    def _fan_out_id(self) -> str | None:
+    def _last_steps(self) -> list[FlowNode]:
         steps = [step for step in self.inner.steps.values() if "teardown_of" not in step.fields]
         followed = {ancestor for step in steps for ancestor in step.ancestors}
-        last = [step._fan_out_id() for step in steps if step.id not in followed]
+        return [step for step in steps if step.id not in followed]
+
+    def _result_steps(self) -> list[FlowNode]:
+        return [inner for step in self._last_steps() for inner in step._result_steps()] or [self]
+
+    def _fan_out_id(self) -> str | None:
+        last = [step._fan_out_id() for step in self._last_steps()]
         return f"{self.id}.{last[0]}" if len(last) == 1 and last[0] else None
 
 

@@ -54,8 +54,9 @@ def _flattened(
     for step in flow.steps.values():
         step_id, each = ids[step.id], step.fields.get("each")
         after = [(ids[edge.step], edge.on) for edge in step.fields["after"]]
-        if isinstance(each, str) and ids[each] not in dict(after):
-            after.append((ids[each], "success"))
+        if isinstance(each, str):
+            named, each = each, flow.steps[each]._fan_out_id() or each
+            after += [(n, "success") for n in {ids[named], ids[each]} - dict(after).keys()]
         after = after or [*inherited]
         task, inputs, is_binding = "", set[str](), False
         if isinstance(step, SubWorkflowStep):

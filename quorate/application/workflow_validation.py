@@ -53,7 +53,13 @@ def _problems(flow: Flow, step: FlowNode) -> Iterator[str]:
             yield f"counts the items of step {edge.step}, which has no each="
     if (limit := fields.get("max_parallel")) is not None and (each is None or limit < 1):
         yield "has max_parallel=, which needs each= and must be at least 1"
-    if isinstance(each, str) and _returns_no_list(flow.steps[each]):
+    sources = flow.steps[each]._result_steps() if isinstance(each, str) else []
+    if len(sources) > 1:
+        yield (
+            f"has each={each}, but that workflow has several last steps: end it with one step "
+            "that returns a list or has each="
+        )
+    if any(map(_returns_no_list, sources)):
         yield f"has each={each}, but the return annotation of that step is not a list"
     if fields.get("handles_failure") and all(edge.on == "success" for edge in after):
         yield "has handles_failure=True, but waits for no failure: use after=step.failed"

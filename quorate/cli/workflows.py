@@ -74,6 +74,11 @@ def add(verbs: Subparsers) -> None:
         metavar="JSON",
         help="the completed step's output, or - to read it from stdin; later steps may need it",
     )
+    mark.add_argument(
+        "--allow-partial",
+        action="store_true",
+        help="let later steps continue with only the completed items of a fan-out",
+    )
     selection_group = retry.add_mutually_exclusive_group()
     selection_group.add_argument(
         "--failed", action="store_true", help="rerun only the failed steps (the default)"
@@ -147,7 +152,9 @@ def run_mark(args: Namespace) -> int:
     output_argument = {} if args.result is None else {"output": parse_json_arg(args.result)}
     view = with_client(
         args,
-        lambda client: client.workflows.mark(args.id, args.step, args.status, **output_argument),
+        lambda client: client.workflows.mark(
+            args.id, args.step, args.status, allow_partial=args.allow_partial, **output_argument
+        ),
     )
     _status_printer(view)(args)
     return 0

@@ -522,9 +522,12 @@ class SyncRun:
         status: Literal["completed", "skipped"] = "completed",
         *,
         output: Any = UNSET,
+        allow_partial: bool = False,
     ) -> WorkflowView:
         """Ends a step as completed or skipped without running it; see `Workflows.mark`."""
-        return self._thread.call(self._run.mark(step, status, output=output))
+        return self._thread.call(
+            self._run.mark(step, status, output=output, allow_partial=allow_partial)
+        )
 
     def wait(self, timeout: Duration | None = None) -> WorkflowView:
         """Waits until the workflow has finished and returns it; see `Run.wait`."""

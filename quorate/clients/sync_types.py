@@ -724,8 +724,8 @@ class SyncWorkflows:
     def rerun(self, workflow_id: str, *steps: str, downstream: bool=True, only_failed: bool=False, ignore_missing: bool=False, dry_run: bool=False, graph: Graph='original') -> RerunAnswer:
         """Clears steps so that they run again, and returns which steps were cleared. The workflow may be running or finished. Running jobs of the cleared steps are cancelled."""
         ...
-    def mark(self, workflow_id: str, step: str, status: Literal['completed', 'skipped']='completed', *, output: Any=...) -> WorkflowView:
-        """Ends a step as completed or skipped without running it, and lets the workflow continue. Pass `output` if a later step reads the completed step's result."""
+    def mark(self, workflow_id: str, step: str, status: Literal['completed', 'skipped']='completed', *, output: Any=..., allow_partial: bool=False) -> WorkflowView:
+        """Ends a step as completed or skipped without running it, and lets the workflow continue. Pass `output` if a later step reads the completed step's result. Pass `allow_partial` if later steps may continue with only the completed items of a step with `each`."""
         ...
 
 class SyncDeadLetters:

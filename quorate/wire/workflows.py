@@ -8,6 +8,7 @@ from msgspec import UNSET, Meta, Raw, UnsetType, json
 
 from .base import Answer, JsonValue, Request, Time, choice
 from .cross_field_rules import (
+    ABSENT,
     NULL,
     FieldRule,
     FieldRules,
@@ -16,6 +17,7 @@ from .cross_field_rules import (
     excludes_others,
     nested_rules,
     not_both,
+    object_schema,
     only_with,
     optional_schema,
 )
@@ -149,6 +151,47 @@ NO_JOB = {
 }
 
 
+def _handler_violation(step: Any) -> RuleViolation | None:
+    if step.handles_failure and all(isinstance(e, str) or e.on == "success" for e in step.after):
+        detail = 'this step waits for no failure: add a dependency with "on": "failure"'
+        return "/handles_failure", detail
+    return None
+
+
+def _teardown_violation(step: Any) -> RuleViolation | None:
+    if step.each is not UNSET or step.join != "all" or step.undo or step.handles_failure:
+        return "/teardown_of", "a teardown cannot have `each`, `join`, `undo` or `handles_failure`"
+    edges = (edge for edge in step.after if not isinstance(edge, str))
+    if not step.after or any(edge.when or edge.at_least or edge.on == "failure" for edge in edges):
+        detail = "a teardown lists the last steps that use its setup in `after`, without conditions"
+        return "/after", detail
+    return None
+
+
+# These rules use `if`, because `anyOf` would multiply the types of a generated client.
+_FAILURE_EDGE = {"type": "object", **object_schema({"on": {"enum": ["failure", "ended"]}}, "on")}
+_PLAIN_EDGE = optional_schema(
+    {"on": {"enum": ["success", "ended"]}, "when": NULL, "at_least": NULL}
+)
+_HANDLER = {
+    "if": object_schema({"handles_failure": {"const": True}}, "handles_failure"),
+    "then": object_schema({"after": {"contains": _FAILURE_EDGE}}, "after"),
+}
+_TEARDOWN = {
+    "if": optional_schema({"teardown_of": NULL}),
+    "else": object_schema(
+        {
+            "after": {"minItems": 1, "items": _PLAIN_EDGE},
+            "each": ABSENT,
+            "join": {"const": "all"},
+            "undo": NULL,
+            "handles_failure": {"const": False},
+        },
+        "after",
+    ),
+}
+
+
 class StepRequest(_WorkflowJob, forbid_unknown_fields=True, gc=False, kw_only=True):
     """A workflow step: a job that is submitted once its dependencies are met. In its payload,
     `{"$output": "a"}` stands for the output of step `a`, `{"$outcome": "a"}` for its outcome, and
@@ -172,6 +215,8 @@ class StepRequest(_WorkflowJob, forbid_unknown_fields=True, gc=False, kw_only=Tr
         work("workflow", "wait_for"),
         only_with("max_parallel", "each"),
         nested_rules("wait_for"),
+        FieldRule(_teardown_violation, lambda kind: _TEARDOWN, "teardown_of"),
+        FieldRule(_handler_violation, lambda kind: _HANDLER),
     )  # fmt: skip
 
     id: StepId
@@ -298,6 +343,10 @@ class MarkRequest(Request):
         Raw | UnsetType,
         Meta(description="The completed step's result. Required if a later step reads it."),
     ] = UNSET
+    allow_partial: Annotated[
+        bool,
+        Meta(description="Lets later steps continue with only the completed items of `each`."),
+    ] = False
 
 
 # -- answers -------------------------------------------------------------------------------------

@@ -41,7 +41,7 @@ LEFT_OUT = {
 BEYOND = re.compile(
     r"/(schedule|cron_expression|timezone|from|to|at|anchor|run_at|expires_at|start_at|end_at|after"
     r"|rate|burst|probe_seconds|each|calendars|windows|blackouts|country|exchange|subdivision|years|cursor"
-    r"|teardown_of|handles_failure|minimum|notify|total_timeout_seconds|max_seconds)(/|$)"
+    r"|teardown_of/\d+|minimum|notify|total_timeout_seconds|max_seconds)(/|$)"
 )
 # These fields of a template contain a request with placeholders.
 OF_TEMPLATES = re.compile(r"^/(job|workflow|parameters)(/|$)")

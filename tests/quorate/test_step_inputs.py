@@ -173,6 +173,101 @@ async def test_an_included_workflow_passes_on_the_results_of_its_last_fan_out(ri
     assert (await run.view()).graph_version == rig.flow.version
 
 
+@pytest.mark.parametrize("join", ["all", "any"])
+async def test_a_fan_out_follows_an_included_fan_out(rig: Rig, join: Any) -> None:
+    innermost, inner, outer = map(rig.app.workflow, ("innermost", "inner", "outer"))
+    rig.broken = {2}
+
+    @innermost.task(each=[1, 2], max_retries=0)
+    async def scale(number: int) -> int:
+        assert number not in rig.broken
+        return number * 10
+
+    rig.step("drop", inner, after=inner.include(innermost), teardown_of=[])
+    rig.step("unit", outer)
+
+    @outer.task(each=outer.include(inner), join=join)
+    async def label(number: int, unit: str) -> str:
+        return f"{number} {unit}"
+
+    rig.flow.include(outer)
+
+    @rig.flow.task()
+    async def load(outer: list[str]) -> list[str]:
+        return outer
+
+    run = await rig.flow.submit()
+    assert (await run.wait()).step("outer.label").status == "skipped"
+    rig.repair()
+    await run.retry()
+    assert await run.result() == ["10 unit", "20 unit"]
+    await run.rerun("outer.inner")
+    assert await run.result() == ["10 unit", "20 unit"]
+    assert (await run.view()).graph_version == rig.flow.version
+
+
+async def test_a_fan_out_cannot_follow_an_included_workflow_without_a_list(rig: Rig) -> None:
+    inner = rig.app.workflow("inner")
+    included = rig.flow.include(inner)
+    for name, message in (("a", "is not a list"), ("b", "several last steps")):
+        rig.step(name, inner)
+        with pytest.raises(TaskDefinitionError, match=message):
+            rig.step(f"after_{name}", each=included)
+    steps = [*rig.flow.definition(), {"id": "c", "name": "c", "each": "inner"}]
+    with pytest.raises(QuorateError, match="several last steps"):
+        await rig.app.client.workflows.submit("raw", steps)
+
+
+@pytest.mark.parametrize("is_included", [False, True])
+@pytest.mark.parametrize("form", ["list", "stream", "summary", "each"])
+async def test_a_mark_passes_on_a_partial_result_only_on_request(
+    rig: Rig, form: str, is_included: bool
+) -> None:
+    flow, loaded = rig.app.workflow("parse") if is_included else rig.flow, list[int]()
+
+    @flow.task(each=[1, 2, 3], max_retries=0)
+    async def parse(number: int) -> int:
+        assert number != 2
+        return number
+
+    async def as_list(parse: list[int]) -> None:
+        loaded.extend(parse)
+
+    async def as_stream(parse: Results[int]) -> None:
+        loaded.extend([each async for each in parse])
+
+    async def by_tag(parse: dict[str, Any]) -> None:
+        jobs = rig.app.client.jobs.iterate(tag=parse["tag"], status="completed")
+        loaded.extend([job.output async for job in jobs])
+
+    async def by_item(number: int) -> None:
+        loaded.append(number)
+
+    source = rig.flow.include(flow) if is_included else parse
+    readers: dict[str, Any] = {"list": as_list, "stream": as_stream, "summary": by_tag}
+    rig.flow.task(each=source if form == "each" else None)(readers.get(form, by_item))
+    run = await rig.flow.submit()
+    with pytest.raises(QuorateError, match="Only 2 of the 3 items"):
+        await run.mark("parse")
+    assert ((await run.wait()).status, loaded) == ("failed", [])
+    await run.mark("parse", allow_partial=True)
+    assert ((await run.wait()).status, loaded) == ("completed", [1, 3])
+
+
+async def test_a_fan_out_can_be_marked_if_no_step_needs_all_its_results(rig: Rig) -> None:
+    @rig.flow.task(each=[1, 2], max_retries=0)
+    async def parse(number: int) -> None:
+        assert number == 1
+
+    @rig.flow.task(after=parse.ended)
+    async def report(parse: list[None]) -> None: ...
+
+    rig.step("next", after=parse)
+    run = await rig.flow.submit()
+    await run.mark("parse")
+    assert ((await run.wait()).status, rig.calls) == ("completed", ["next"])
+
+
 async def test_a_built_in_task_is_added_by_its_name() -> None:
     async with local_node() as url:
         app = Scheduler(url)

@@ -134,6 +134,8 @@ async def mark_step(call: ApiRequest[wire.MarkRequest, Query]) -> wire.WorkflowV
         _require_changeable(services, workflow, marked)
         if not command.skips:
             _require_outputs(workflow, graph, marked, has_output=bool(output))
+            if not request.allow_partial:
+                _require_all_items(workflow, marked)
         await _propose(services, command)
     return await render_workflow(services, find_workflow(services, str(workflow.id)))
 
@@ -461,6 +463,35 @@ def _check_output(workflow: Workflow, index: int, command: MarkStep) -> None:
         if later.each == index and not output.startswith(b"["):
             raise validation_error(
                 "/output", f"The output must be a list, because step {later.id} iterates it."
+            )
+
+
+def _require_all_items(workflow: Workflow, marked: set[int]) -> None:
+    """Raises ProblemError if a later step would take some of a marked fan-out's results for all."""
+    steps = workflow.steps
+    # Maps each step with a partial result to its fan-out. A nested workflow passes the result on.
+    origins = {index: index for index in marked if steps[index].completed < steps[index].total}
+    for later, reader in enumerate(workflow.plans):
+        if later in marked or not (sources := origins.keys() & reader.sources()):
+            continue
+        if reader.is_whole:
+            origins[later] = origins[min(sources)]
+            continue
+        # These dependencies tell that the reader expects a partial result, or only counts.
+        tolerated = {
+            origins.get(edge.step)
+            for edge in reader.after
+            if edge.on != "success"
+            or 0 < edge.at_least <= steps[edge.step].completed
+            or (edge.at_least and edge.step not in reader.item_sources())
+        } - {reader.each}
+        for index in sorted({origins[source] for source in sources} - tolerated):
+            raise ProblemError(
+                "conflict",
+                f"Only {steps[index].completed:,} of the {steps[index].total:,} items of step "
+                f"{workflow.plans[index].id} have completed, so step {reader.id} would get a "
+                f"partial result. {UNCHANGED} Let the items finish or retry the workflow. To "
+                "continue without them, set allow_partial (--allow-partial).",
             )
 
 

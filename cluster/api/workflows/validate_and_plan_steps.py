@@ -111,8 +111,14 @@ def _plans(
         position_by_id[request.id] = position
     fan_out_steps = {request.id for request in requests if request.each is not UNSET}
     edges: list[list[AfterRequest]] = []
+    last_steps = {each.step.id: each.last_steps for each in flattened if each.is_whole}
     for position, request in enumerate(requests):
         edges.append(_edges(request, position, position_by_id, fan_out_steps))
+        source = _nested_item_source(request, position, last_steps)
+        if source in fan_out_steps:
+            requests[position] = replace(request, each=Raw(msgspec.json.encode(source)))
+            if all(edge.step != source for edge in edges[position]):
+                edges[position].append(AfterRequest(source))
         yield
     order = yield from _topological_order(requests, edges, position_by_id)
     index_by_id = {requests[position].id: n for n, position in enumerate(order)}
@@ -131,6 +137,24 @@ def _plans(
         except ProblemError as problem:
             raise problem.with_pointer_prefix(f"/steps/{position}") from None
     return tuple(_with_inherited_priority(_with_thresholds(plans)))
+
+
+def _nested_item_source(
+    request: StepRequest, position: int, last_steps: Mapping[str, Sequence[str]]
+) -> str:
+    """If `each` names a nested workflow, returns the step that provides its output, or else ""."""
+    source = _fan_out_step_id(request)
+    if source not in last_steps:
+        return ""
+    while last_steps.get(source):
+        if len(last_steps[source]) > 1:
+            raise validation_error(
+                f"/steps/{position}/each",
+                f"workflow {source!r} has several last steps, so its output is not a list: name "
+                f"one of them, such as {last_steps[source][0]!r}",
+            )
+        (source,) = last_steps[source]
+    return source
 
 
 def _check_item_sources(plans: Sequence[StepPlan]) -> None:
@@ -155,22 +179,11 @@ def _setups(
     return tuple(sorted({index_by_id[setup] for setup in request.teardown_of}))
 
 
-def _checked_edges(step: StepRequest, pointer: str) -> Sequence[str | AfterRequest]:
-    """Checks a failure handler or a teardown, and returns the dependencies of any step."""
-    if step.teardown_of is None and not step.handles_failure:
+def _dependencies(step: StepRequest) -> Sequence[str | AfterRequest]:
+    """Returns the step's `after`. A teardown waits for any end of these steps."""
+    if step.teardown_of is None:
         return step.after
     after = [AfterRequest(edge) if isinstance(edge, str) else edge for edge in step.after]
-    if step.teardown_of is None:
-        if all(edge.on == "success" for edge in after):
-            detail = 'this step waits for no failure: add a dependency with "on": "failure"'
-            raise validation_error(f"{pointer}/handles_failure", detail)
-        return after
-    if step.each is not UNSET or step.join != "all" or step.undo or step.handles_failure:
-        detail = "a teardown cannot have `each`, `join`, `undo` or `handles_failure`"
-        raise validation_error(f"{pointer}/teardown_of", detail)
-    if not after or any(edge.when or edge.at_least or edge.on == "failure" for edge in after):
-        detail = "a teardown lists the last steps that use its setup in `after`, without conditions"
-        raise validation_error(f"{pointer}/after", detail)
     return [replace(edge, on="ended") for edge in after]
 
 
@@ -312,9 +325,9 @@ def _edges_and_join(
 ) -> tuple[tuple[Edge, ...], int]:
     """Returns the step's incoming edges, and how many must be satisfied (0 means all)."""
     join = request.join if isinstance(request.join, int) else int(request.join == "any")
-    # `join` does not count the implicit edge of `each`.
+    # `join` does not count the implicit edges of `each`.
     if join and len(after) > len(request.after):
-        join = min(join + 1, len(after))
+        join = min(join + len(after) - len(request.after), len(after))
     edges = tuple(
         Edge(index_by_id[e.step], e.on, e.at_least or 0, _condition(e.when)) for e in after
     )
@@ -439,6 +452,7 @@ class FlattenedStep(NamedTuple):
     id: str
     pointer: str
     is_whole: bool = False
+    last_steps: Sequence[str] = ()  # the steps that provide the sub-workflow's output
 
 
 def flatten_steps(
@@ -470,9 +484,7 @@ def _flatten(
     for position, original in enumerate(steps):
         step_pointer = f"{pointer}/{position}"
         enforce_rules(original, step_pointer)
-        after = tuple(
-            _prefixed_edge(edge, prefix) for edge in _checked_edges(original, step_pointer)
-        )
+        after = tuple(_prefixed_edge(edge, prefix) for edge in _dependencies(original))
         each, source = original.each, _fan_out_step_id(original)
         if source:
             each = Raw(b'"%b"' % (prefix + source).encode())
@@ -551,7 +563,9 @@ def _nested_steps(
         payload=Raw(payload),
         handles_failure=sub_workflow.handles_failure,
     )
-    yield FlattenedStep(step, own_id, pointer, is_whole=True)
+    yield FlattenedStep(
+        step, own_id, pointer, is_whole=True, last_steps=[prefix + end for end in leaf_ids]
+    )
 
 
 def _fan_out_step_id(step: StepRequest) -> str:

@@ -260,11 +260,15 @@ class Workflows(Resource[WorkflowView]):
         status: Literal["completed", "skipped"] = "completed",
         *,
         output: Any = UNSET,
+        allow_partial: bool = False,
     ) -> WorkflowView:
         """Ends a step as completed or skipped without running it, and lets the workflow continue.
-        Pass `output` if a later step reads the completed step's result."""
+        Pass `output` if a later step reads the completed step's result. Pass `allow_partial` if
+        later steps may continue with only the completed items of a step with `each`."""
         raw_output = UNSET if output is UNSET else Raw(payloads.encode_payload(output))
-        return await self._act(workflow_id, "mark", MarkRequest(step, status, raw_output))
+        return await self._act(
+            workflow_id, "mark", MarkRequest(step, status, raw_output, allow_partial)
+        )
 
     async def _act(
         self, workflow_id: str, verb: str, body: object, *, replayable: bool = False
@@ -340,9 +344,12 @@ class Run:
         status: Literal["completed", "skipped"] = "completed",
         *,
         output: Any = UNSET,
+        allow_partial: bool = False,
     ) -> WorkflowView:
         """Ends a step as completed or skipped without running it; see `Workflows.mark`."""
-        return await self._workflows.mark(self.id, step, status, output=output)
+        return await self._workflows.mark(
+            self.id, step, status, output=output, allow_partial=allow_partial
+        )
 
     async def wait(self, timeout: Duration | None = None) -> WorkflowView:
         """Waits until the workflow has finished, successfully or not, and returns it.

@@ -132,10 +132,13 @@ export function Mark({ workflow, step, close }) {
   const hasOutput = fields.status === "completed";
   const act = (report) => post(`${workflowPath(workflow.id)}/mark`, {
     step: step.id, status: fields.status, output: hasOutput ? jsonOf(fields.output, "output") : undefined,
+    allow_partial: fields.allow_partial || undefined,
   }, report);
   return html`<${Dialog} title=${`Mark step ${step.id}`} verb=${`Mark as ${fields.status}`} act=${act} close=${close} labels=${LABELS}>
     <p>The step ends without running, and the workflow continues.${step.status === "running" && " The step's running jobs are cancelled."}
       ${" "}Later steps that have already run keep their results.</p>
     <${Select} title="Mark as" name="status" options=${[["completed", "Completed"], ["skipped", "Skipped"]]} fields=${fields} set=${set} />
+    ${hasOutput && workflow.steps.some((each) => each.counts && `${each.id}.`.startsWith(`${step.id}.`))
+      && html`<${Check} name="allow_partial" fields=${fields} set=${set}>Allow a partial result: continue with only the completed items<//>`}
     ${hasOutput && html`<${JsonArea} title="Output" hint="JSON, required if a later step reads it" name="output" fields=${fields} set=${set} />`}<//>`;
 }
