@@ -57,7 +57,7 @@ function answerOf(method, { status, ok, headers }, text) {
 
 // Sends a request until a node accepts or refuses it, or returns null once `signal` is aborted.
 // Every request here may be repeated, because `attempt` fences each report.
-async function ask(method, path, body, { timeoutMs = 10_000, signal } = {}) {
+async function ask(method, path, body, { timeoutMs = 10_000, signal = undefined } = {}) {
   const encoded = encode(body); // outside the loop: a retry cannot fix a bad value
   let timesTooLarge = 0;
   for (let turn = 0, node = preferred; !signal?.aborted; turn++, node = (node + 1) % nodes.length) {
