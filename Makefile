@@ -109,7 +109,7 @@ sim: setup  ## seeded simulations of whole clusters: SEEDS=1000 make sim
 chaos: setup  ## kill -9, pauses and restarts of real nodes under load: CYCLES=500 SEED=7 make chaos
 	@$(BIN)/python -m chaos.live --scenario processes --faults $(or $(CYCLES),50) --seed $(or $(SEED),1)
 
-bench: setup  ## measure all rows, P1 to P14, F, S1 and variants (SCALE=full for the record, ROWS=P2,V), append to bench/runs.md
+bench: setup  ## run the benchmarks and append the results to bench/runs.md: make bench SCALE=full ROWS=due,restart
 	@$(BIN)/python -m bench --scale $(or $(SCALE),quick) $(if $(ROWS),--rows $(ROWS))
 
 peers: setup  ## the same work on other queues, side by side: ROUNDS=3 FILL=yes for docs/judge/comparison.md

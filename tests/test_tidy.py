@@ -143,6 +143,13 @@ def test_files_of_tests_have_names_of_their_own() -> None:
     assert [name for name, count in names.items() if count > 1] == []
 
 
+def test_no_test_module_imports_another() -> None:
+    """Shared helpers belong in a module whose name does not start with `test_`."""
+    modules = [path for path in FILES if path.name.startswith("test_")]
+    statement = re.compile(r"(?m)^ *(?:from|import) (?:tests[\w.]*(?:\.| import ))?test_\w+")
+    assert [path.name for path in modules if statement.search(text_of(path))] == []
+
+
 # Every guard of consensus and every known defect of its library has its tests.
 
 GUARDS = ROOT / "cluster" / "consensus" / "pysyncobj_safety_guards.py"

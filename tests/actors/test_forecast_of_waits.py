@@ -31,10 +31,8 @@ from cluster.insight.forecast.worker_pools import (
     CallerVisibility,
     RequestedSize,
 )
-from cluster.machine.apply import apply
 from cluster.machine.commands import (
     AssignJobs,
-    Batch,
     Command,
     CompleteJobs,
     JobGroup,
@@ -51,6 +49,7 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
 from quorate.wire.parsing.encoded_attributes import caller_as_creator, creator_tags
+from tests.machine_driver import apply_batch
 
 PART, PART_MS = JobSpec("send", "parts"), 2_000
 
@@ -70,7 +69,7 @@ class Nights:
 
     def tell(self, *commands: Command, after_ms: int = 0) -> None:
         self.now_ms, self.index = self.now_ms + after_ms, self.index + 1
-        _, effects = apply(self.state, Batch(1, self.now_ms, list(commands)))
+        _, effects = apply_batch(self.state, *commands, now_ms=self.now_ms, check=False)
         if ended := list(effects.jobs_finished):
             self.store.write(FinishedBatch.of([(self.index, ended)]), self.index, durable=False)
 

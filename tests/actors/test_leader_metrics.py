@@ -10,11 +10,11 @@ from cluster.actors import leader_metrics
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.leader_metrics import LeaderMetrics
 from cluster.machine import commands as c
-from cluster.machine.apply import apply
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.projections.metrics import Metrics
+from tests.machine_driver import apply_batch
 
 
 class Node:
@@ -30,7 +30,7 @@ class Node:
         self.tell(c.RegisterWorker(WorkerSpec("w", 9, ("*",), ("mail", "sms"))))
 
     def tell(self, *commands: c.Command) -> None:
-        _, effects = apply(self.state, c.Batch(1, self.now_ms, list(commands)))
+        _, effects = apply_batch(self.state, *commands, now_ms=self.now_ms, check=False)
         self.ready.feed(effects)
         self.leading.feed(effects)
 

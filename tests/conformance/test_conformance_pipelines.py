@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from conformance_examples import routes, taken
 from conformance_site import ENCRYPTED, WAYS, Caller, Site
-from test_conformance_secrecy import MARKER, markers_on_disk
+from disk_markers import MARKER, markers_on_disk
 
 DATES = {"from": "2020-01-01T00:00:00Z", "to": "2021-01-01T00:00:00Z"}
 

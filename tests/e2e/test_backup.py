@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import shutil
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -15,19 +13,12 @@ from chaos.live.judge.health import equal_digests
 from chaos.live.processes import LocalCluster
 from cluster.backup.log_archive import read_entries
 from quorate import Client, JobRequest
-from tests.e2e.conftest import FLAGS, TASKS, insist, output_of
+from tests.e2e.cli_commands import offline
+from tests.e2e.conftest import FLAGS, TASKS, insist
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 
 LATER = 3_600.0
-
-
-async def offline(*arguments: str) -> dict[str, Any]:
-    """Runs `python -m cluster.backup`, which must succeed, and returns its JSON output."""
-    told: dict[str, Any] = json.loads(
-        await output_of(sys.executable, "-m", "cluster.backup", *arguments)
-    )
-    return told
 
 
 async def restored(cluster: LocalCluster, backup: Path | str, *more: str) -> dict[str, Any]:

@@ -10,24 +10,9 @@ from pathlib import Path
 import pytest
 
 from chaos.live.processes import ROOT, START_S, LocalCluster, free_ports
+from tests.e2e.cli_commands import addresses, run_node
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(90)]
-
-
-async def run_node(*flags: str) -> tuple[int, str]:
-    """Exit code and standard error of a node that is expected to end by itself."""
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, str(ROOT / "node.py"), *flags,
-        stdout=asyncio.subprocess.DEVNULL, stderr=asyncio.subprocess.PIPE,
-    )  # fmt: skip
-    _, errors = await asyncio.wait_for(process.communicate(), START_S)
-    assert process.returncode is not None
-    return process.returncode, errors.decode()
-
-
-def addresses() -> list[str]:
-    raft, http = free_ports(2)
-    return ["--listen", f"127.0.0.1:{raft}", "--http", f"127.0.0.1:{http}"]
 
 
 async def test_a_bad_settings_file_names_the_key(tmp_path: Path) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from contextvars import ContextVar
 from typing import Any
 
 import aiohttp
@@ -13,12 +12,10 @@ import pytest
 
 from chaos.live.processes import LocalCluster, NodeChild
 from quorate import Client, Scheduler, Worker
-from quorate.worker import WorkerAborted
 from tests.e2e.conftest import make_leader
+from tests.e2e.tcp_proxy import is_outside, outside, pipe
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
-
-is_outside: ContextVar[bool] = ContextVar("is_outside", default=False)
 
 
 class Proxy:
@@ -44,27 +41,6 @@ class Proxy:
             far_reader, far_writer = await asyncio.open_connection(host, int(port))
             await asyncio.gather(pipe(reader, far_writer), pipe(far_reader, writer))
         writer.close()
-
-
-async def pipe(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    with suppress(OSError):
-        while data := await reader.read(65_536):
-            writer.write(data)
-            await writer.drain()
-    writer.close()
-
-
-@asynccontextmanager
-async def outside(worker: Worker) -> AsyncIterator[None]:
-    is_outside.set(True)
-    task = asyncio.create_task(worker.run())
-    is_outside.set(False)
-    try:
-        yield
-    finally:
-        worker.abort()
-        with suppress(WorkerAborted):
-            await task
 
 
 async def test_a_worker_behind_a_proxy_works_whoever_leads(

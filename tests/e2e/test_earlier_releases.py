@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from chaos.live.processes import LocalCluster, NodeAddress, free_ports
+from tests.e2e.cli_commands import offline
 from tests.e2e.conftest import FLAGS
-from tests.e2e.test_backup import offline
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 

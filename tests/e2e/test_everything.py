@@ -24,10 +24,10 @@ from cluster.api.jobs.finished_job_peer_lookup import PEER_LOOKUP_HEADER
 from cluster.backup import open_backup_file
 from cluster.backup.job_history_backup import read_history
 from quorate import Client, JobRequest, Scheduler, Worker
+from tests.e2e.certificates import authority, issue
 from tests.e2e.conftest import FLAGS, insist
-from tests.e2e.test_behind_proxy import outside, pipe
-from tests.e2e.test_history import is_complete
-from tests.e2e.test_tls import authority, issue
+from tests.e2e.history_checks import is_complete
+from tests.e2e.tcp_proxy import outside, pipe
 from tests.quorate.left_on_disk import pieces
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]

@@ -8,7 +8,7 @@ import pytest
 
 from chaos.live.processes import LocalCluster, NodeChild
 from quorate import Client, SyncClient
-from tests.e2e.test_members import newcomer
+from tests.e2e.new_members import newcomer
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 

@@ -3,24 +3,19 @@ damaged node fetches them from its peers."""
 
 from __future__ import annotations
 
-import hashlib
 from pathlib import Path
 
-import msgspec
 import pytest
 
 from chaos.live.processes import LocalCluster, NodeChild, loopback_places
 from quorate import Client, JobRequest
 from tests.e2e.conftest import FLAGS, TASKS
+from tests.e2e.history_checks import BATCH, JOBS, PAYLOAD, TEXT, digest_of, is_complete
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 
 # Each half writes more than the 32 MiB of journal that nodes keep for lagging peers. Once a
 # snapshot covers the first half, a node that joins gets that snapshot instead of the log.
-JOBS = 2_000
-BATCH = 100
-TEXT = "x" * 18_000
-PAYLOAD = msgspec.Raw(f'"{TEXT}"'.encode())
 
 
 @pytest.mark.slow
@@ -82,26 +77,3 @@ async def run_half(cluster: LocalCluster, client: Client) -> list[str]:
         ids += [handle.id for handle in await client.submit_many(jobs)]
     await cluster.finished(90)
     return ids
-
-
-async def is_complete(cluster: LocalCluster, node: NodeChild) -> bool:
-    """Returns whether the node has caught up and has no gaps. It may not know of gaps earlier."""
-    leader, asked = await cluster.leader(), await cluster.get("/v1/cluster", node)
-    index = (await cluster.get("/v1/cluster", leader))["commit_index"]
-    shown = await cluster.get("/v1/cluster/history", node)
-    return bool(asked["applied_index"] >= index and shown["complete"])
-
-
-async def digest_of(cluster: LocalCluster, node: NodeChild, ids: list[str]) -> str:
-    """Returns a hash of all jobs that the node lists locally, which must be exactly `ids`."""
-    found: list[dict[str, object]] = []
-    cursor = ""
-    while True:
-        page = await cluster.get(f"/v1/jobs?limit=100&consistency=stale{cursor}", node)
-        found += page["items"]
-        if page["next_cursor"] is None:
-            break
-        cursor = f"&cursor={page['next_cursor']}"
-    assert {item["job_id"] for item in found} == set(ids)
-    assert len(found) == len(ids)
-    return hashlib.sha256(msgspec.json.encode(found, order="sorted")).hexdigest()

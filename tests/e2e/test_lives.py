@@ -11,8 +11,8 @@ import pytest
 
 from chaos.live.processes import LocalCluster, NodeChild
 from quorate import Client
+from tests.e2e.cli_commands import offline
 from tests.e2e.conftest import FLAGS, insist
-from tests.e2e.test_backup import offline
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 

@@ -4,22 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from chaos.live.processes import LocalCluster, NodeChild, free_ports, loopback_places
+from chaos.live.processes import LocalCluster, NodeChild, free_ports
 from quorate import Client, QuorateError
-from tests.e2e.conftest import FLAGS, insist, submitting
+from tests.e2e.conftest import insist, submitting
+from tests.e2e.new_members import newcomer
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
-
-
-async def newcomer(cluster: LocalCluster) -> NodeChild:
-    """Starts one more node, which waits to be added to the cluster."""
-    place = loopback_places(1, ())[0]
-    peers = [node.raft for node in cluster.nodes if node.is_running]
-    number = len(cluster.nodes) + 1
-    node = NodeChild(number, place, peers, cluster.folder, [*FLAGS, "--join"], {})
-    cluster.nodes.append(node)
-    await node.start()
-    return node
 
 
 async def standings(client: Client) -> dict[str, str]:

@@ -8,7 +8,7 @@ import pytest
 
 from chaos.live.processes import LocalCluster
 from quorate import Client
-from tests.e2e.test_schedules import schedules
+from tests.e2e.cli_commands import schedules
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 

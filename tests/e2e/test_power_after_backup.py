@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
 from pathlib import Path
-from random import Random
-from typing import TypeVar
 
 import pytest
 
@@ -17,18 +14,11 @@ from chaos.live.processes import Child, LocalCluster, loopback_places
 from quorate import Client, JobRequest
 from quorate.clients.resources.backups import verify_backup
 from tests.e2e.conftest import FLAGS, TASKS
+from tests.e2e.worst_power_cut import Unlucky
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 
-T = TypeVar("T")
 JOBS = 20
-
-
-class Unlucky(Random):
-    """Always picks the first choice, so that no unsynced write survives."""
-
-    def choice(self, seq: Sequence[T]) -> T:  # type: ignore[override]
-        return seq[0]
 
 
 @pytest.mark.slow

@@ -13,7 +13,7 @@ from chaos.live.power.oplog import OperationLog
 from chaos.live.processes import LocalCluster, loopback_places
 from quorate import Client
 from tests.e2e.conftest import FLAGS, TASKS
-from tests.e2e.test_power_after_backup import Unlucky
+from tests.e2e.worst_power_cut import Unlucky
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 

@@ -10,7 +10,7 @@ from chaos.live.processes import LocalCluster, NodeChild, loopback_places
 from quorate import Client, JobRequest
 from quorate.errors import HistoryAtRisk
 from tests.e2e.conftest import FLAGS, TASKS
-from tests.e2e.test_history import BATCH, JOBS, PAYLOAD, digest_of, is_complete
+from tests.e2e.history_checks import BATCH, JOBS, PAYLOAD, digest_of, is_complete
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
 

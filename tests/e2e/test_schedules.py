@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -11,18 +10,13 @@ import pytest
 from chaos.live.processes import LocalCluster
 from quorate import Client
 from quorate.clients.response_types import JobView
-from tests.e2e.conftest import insist, quorate
+from tests.e2e.cli_commands import schedules
+from tests.e2e.conftest import insist
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
 
 TASKS = "tests.e2e.tasks:app"
 SECOND = timedelta(seconds=1)
-
-
-async def schedules(cluster: LocalCluster, *argv: str) -> list[dict[str, Any]]:
-    """Runs `quorate schedules ...`, and parses each line of its output as JSON."""
-    out = await quorate("schedules", *argv, "--nodes", cluster.urls)
-    return [json.loads(line) for line in out.splitlines()]
 
 
 async def has_run(cluster: LocalCluster, client: Client, schedule_id: str, count: int) -> None:

@@ -12,25 +12,11 @@ import pytest
 
 from chaos.live.processes import LocalCluster, NodeChild, loopback_places
 from quorate import Client
-from quorate.cli import main
+from tests.e2e.certificates import authority, issue
+from tests.e2e.cli_commands import addresses, run_node
 from tests.e2e.conftest import FLAGS
-from tests.e2e.test_bad_start import addresses, run_node
 
 pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
-
-
-def authority(folder: Path) -> Path:
-    assert main(["tls", "ca", "--out", str(folder)]) == 0
-    return folder
-
-
-def issue(ca: Path, out: Path, *nodes: str) -> list[str]:
-    """Issues a certificate for these node ids, and returns the flags that use it."""
-    named = [part for node in nodes for part in ("--node", node)]
-    assert main(["tls", "cert", "--ca", str(ca), "--out", str(out), *named]) == 0
-    (certificate,) = (path for path in out.glob("*.crt") if path.name != "ca.crt")
-    flags = ["--raft-tls-ca", str(ca / "ca.crt"), "--raft-tls-cert", str(certificate)]
-    return [*flags, "--raft-tls-key", str(certificate.with_suffix(".key"))]
 
 
 async def test_a_cluster_with_certificates_survives_its_leader_and_a_renewal(

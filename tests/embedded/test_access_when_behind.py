@@ -12,7 +12,7 @@ from typing import Any
 import aiohttp
 import pytest
 from msgspec.structs import replace
-from test_regions import Site, audited, until
+from region_site import Site, audited, until
 
 from cluster.api.access import api_keys_from_unapplied_log
 from cluster.api.http import consistency

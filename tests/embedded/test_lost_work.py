@@ -8,7 +8,7 @@ from collections import Counter
 from typing import Any
 
 import pytest
-from test_regions import TENANT_KEY, Site, audited, site, start_and_be_fenced, until  # noqa: F401
+from region_site import TENANT_KEY, Site, audited, start_and_be_fenced, until
 
 from cluster.api.nodes import lost_work_import
 from quorate import Client, Context, QuorateError, Scheduler, Worker
@@ -45,7 +45,7 @@ class Disaster:
 
 
 @pytest.fixture
-async def disaster(site: Site) -> Disaster:  # noqa: F811
+async def disaster(site: Site) -> Disaster:
     keys = site.folder / "keys"
     keys.write_text("".join(TENANT_KEY.replace("default", name) for name in ("red", "blue")))
     settings = {"encryption_key_file": keys, "payload_max_bytes": 1 << 20}

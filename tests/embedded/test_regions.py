@@ -8,17 +8,14 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import AsyncIterator, Callable
-from contextlib import redirect_stdout, suppress
 from datetime import UTC, datetime
-from io import StringIO
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, MagicMock, Mock, patch
 
 import pytest
 from msgspec.structs import replace
+from region_site import TENANT_KEY, Site, audited, region_of, start_and_be_fenced, until
 
 from cluster.actors.proposals.proposer import DISTANT_ENTRIES_IN_FLIGHT_MAX, ENTRIES_IN_FLIGHT_MAX
 from cluster.api.workflows.rebuild_submit_request import rebuild_request
@@ -28,9 +25,8 @@ from cluster.consensus import MembershipError
 from cluster.consensus.members.member_list import Member, MemberList, after_failover, config_entry
 from cluster.consensus.members.regions_and_generations import FailoverRecord, RegionLayout
 from cluster.consensus.read_only_views import applied_members, regions_of
-from cluster.consensus.regions import failover, lease, switchover_decisions
+from cluster.consensus.regions import failover, switchover_decisions
 from cluster.consensus.regions.new_generation_election import would_lose_entries
-from cluster.machine.audit.trail import Entry
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
 from cluster.machine.workflows.output_conditions import Condition
@@ -38,7 +34,6 @@ from cluster.recovery.folders import find_losses
 from cluster.recovery.report import list_losses
 from cluster.recovery.stored_items import stored_items
 from quorate import Client, QuorateError, SyncClient
-from quorate.cli import main
 from quorate.clients.switchover_and_failover import fail_over, switch_over
 from quorate.errors import Conflict
 from quorate.node import Node, NodeStartError, Settings
@@ -46,96 +41,10 @@ from quorate.testing import free_port
 
 pytestmark = pytest.mark.usefixtures("forked")
 
-TENANT_KEY = f"default={'ab' * 32}\n"
-
-
-class Site:
-    """Nodes in several regions. The first node starts the cluster, and the others join it."""
-
-    def __init__(self, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-        self.folder = folder
-        self.nodes: list[Node] = []
-        self._capsys = capsys
-        self.client: Client
-
-    async def start(self, region: str, *, learner: bool = True, **more: Any) -> Node:
-        http, raft = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"
-        peers = tuple(node.settings.advertise for node in self.nodes)
-        node = await self.run(
-            Settings(
-                http=http, listen=raft, data=self.folder / raft.replace(":", "-"), fsync=False,
-                region=region, peers=peers, join=bool(peers), drain_seconds=0.1, **more,
-            )
-        )  # fmt: skip
-        if not peers:
-            self.client = Client(http, retry_seconds=60)
-            return node
-        await self.client.members.add(raft, learner=learner)
-        self.client.transport.nodes.append(f"http://{http}")
-        await until(lambda: region_of(node) == region and node.raft.caught_up)
-        if not learner:  # The next member cannot be added while this one is joining.
-            consensuses = [each.raft.consensus for each in self.nodes]
-            await until(lambda: all(raft in applied_members(each).voters for each in consensuses))
-        return node
-
-    async def run(self, settings: Settings) -> Node:
-        self.nodes.append(Node(settings))
-        await self.nodes[-1].start()
-        return self.nodes[-1]
-
-    async def require_keys(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        """Switch access control on, and use the admin's key from now on."""
-        monkeypatch.setenv("QUORATE_KEY", (await self.client.access.init(grace=0)).key)
-        await self.client.close()
-        self.client = Client([node.settings.http for node in self.nodes], retry_seconds=60)
-
-    async def command(self, *words: str) -> tuple[int, Any, str]:
-        """Run `quorate cluster ...`, and return its exit code, its JSON and its complaints."""
-        urls = ",".join(node.settings.http for node in self.nodes)
-        with redirect_stdout(StringIO()) as printed:
-            code = await asyncio.to_thread(main, ["cluster", *words, "--nodes", urls, "--json"])
-        return code, json.loads(printed.getvalue() or "null"), self._capsys.readouterr().err
-
-    async def metrics(self, node: Node) -> str:
-        async with Client(node.settings.http) as client:
-            return (await client.transport.request("GET", "/metrics")).body.decode()
-
-
-def region_of(node: Node) -> str:
-    """Return the node's region as its own configuration records it."""
-    layout = node.raft.consensus.members().layout
-    return "" if layout is None else layout.region_of(node.settings.advertise)
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
-
-
-def audited(node: Node, action: str) -> list[Entry]:
-    return [entry for entry in node.raft.state.tables.audit.rows() if entry.action == action]
-
 
 def warnings_of(node: Node) -> str:
     assert node.services.region_watch is not None
     return "\n".join(node.services.region_watch.warnings())
-
-
-@pytest.fixture
-async def site(
-    no_pauses: object,
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    capfd: pytest.CaptureFixture[str],
-) -> AsyncIterator[Site]:
-    monkeypatch.setattr(lease, "SILENCE_MIN_S", 0.2)
-    monkeypatch.setattr(failover, "DOUBT_S", 1.2)
-    monkeypatch.setattr(switchover_decisions, "STEADY_S", 0.1)
-    made = Site(tmp_path, capfd)
-    yield made
-    await made.client.close()
-    await asyncio.gather(*(node.stop() for node in made.nodes))
 
 
 async def test_a_cluster_without_regions_records_none_and_promotes_a_learner(site: Site) -> None:
@@ -688,12 +597,6 @@ async def test_of_two_rival_failovers_the_later_survives_and_lost_returns_the_ot
 
     assert (await site.command("remove", loser.settings.advertise))[0] == 0
     assert dialled() == {primary.settings.advertise}
-
-
-async def start_and_be_fenced(site: Site, node: Node) -> None:
-    with suppress(NodeStartError):  # It may be fenced before its start is complete.
-        await (await site.run(node.settings)).ended()
-    assert "is fenced" in (site.nodes[-1].failure or "")
 
 
 RICH = {

@@ -6,7 +6,6 @@ import random
 from pathlib import Path
 
 from history_rig import ended, job
-from test_totals import NOW_MS
 
 from cluster.api.access.principals import ANYBODY
 from cluster.api.nodes.outcome_and_cost_report import ReportQuery, _notes, _rows, _visible_totals
@@ -17,6 +16,7 @@ from cluster.history.sqlite_store import HistoryDatabase
 from cluster.machine.workers.attempt_cost import price_of
 from quorate.wire.outcome_and_cost_report import By
 
+NOW_MS = 40 * DAY_MS
 TENANTS = ("red", "blue")
 
 

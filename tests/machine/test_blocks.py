@@ -9,12 +9,12 @@ from typing import Any
 
 import msgspec
 import pytest
+from golden_logs import GOLDEN, LOGS, entries_of
 from hypothesis import HealthCheck, given, settings
 from machine_moves import batch_of
 from machine_replicas import Script, book, dump
 from machine_scripts import scripts
 from snapshot_records import record, records
-from test_golden_log import GOLDEN, LOGS, entries_of
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot, views

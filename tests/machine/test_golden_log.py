@@ -6,14 +6,12 @@ Do not fix a failure here by regenerating the files. Add a command, or a field w
 from __future__ import annotations
 
 import json
-import struct
-from collections.abc import Iterator
-from pathlib import Path
 from typing import get_args
 from unittest.mock import patch
 
 import msgspec
 import pytest
+from golden_logs import GOLDEN, LOGS, entries_of
 from machine_replicas import book
 
 from cluster.machine import cell_split_table, cells, invariants, snapshot
@@ -131,9 +129,6 @@ from cluster.machine.workflows.commands import (
 )
 from cluster.machine.workflows.output_conditions import Condition
 from quorate.wire.schedule_logical_time import LogicalTime
-
-GOLDEN = Path(__file__).parent / "golden"
-LOGS = sorted(path.stem for path in GOLDEN.glob("*.bin"))
 
 SPEC = JobSpec("mail", "slow", 2, 7, RetrySpec("fixed", 5, 6, False), 9_000, ("a", "b"))
 ONE_STEP = StepPlan("a", SPEC, (b"1",))
@@ -432,14 +427,6 @@ EARLIER_BYTES = [
     for level in (4, 8)
     for name, told in json.loads((GOLDEN / f"commands-{level}.json").read_text()).items()
 ]
-
-
-def entries_of(name: str) -> Iterator[bytes]:
-    data, at = (GOLDEN / f"{name}.bin").read_bytes(), 0
-    while at < len(data):
-        (length,) = struct.unpack_from("<I", data, at)
-        yield data[at + 4 : at + 4 + length]
-        at += 4 + length
 
 
 @pytest.mark.parametrize("name", LOGS)

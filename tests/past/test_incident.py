@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import json
-import re
-import tarfile
 from pathlib import Path
 
 import pytest
+from incident_files import content
 from past_rig import START_MS, keep, limited, signed, submitted
 
 from cluster.insight.replay.__main__ import main
@@ -38,13 +37,6 @@ def exported(folder: Path, until: str, *more: str) -> Path:
     flags = ["--until", until, "--into", str(file), *RANGE, *more]
     assert main(["export", *flags, str(folder / "log")]) == 0
     return file
-
-
-def content(file: Path) -> bytes:
-    """Without checksums, in which any number may stand by chance."""
-    with tarfile.open(file) as tar:
-        whole = b"".join(part.read() for one in tar if (part := tar.extractfile(one)) is not None)
-    return re.sub(rb"[0-9a-f]{64}", b"", whole)
 
 
 def test_it_shows_the_trouble_without_what_is_secret(

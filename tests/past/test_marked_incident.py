@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from test_incident import content
+from incident_files import content
 
 from cluster.insight.replay.__main__ import main
 from quorate import Context, Scheduler, Worker

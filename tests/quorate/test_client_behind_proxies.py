@@ -29,8 +29,7 @@ from quorate import (
 )
 from quorate.cli import main
 from quorate.worker import watchdog, watchdog_process
-from tests.quorate.test_client_failures import BOTH, call
-from tests.quorate.test_client_in_programs import needs, run
+from tests.quorate.client_runs import BOTH, call, needs, run
 
 
 @contextmanager

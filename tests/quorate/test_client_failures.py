@@ -29,15 +29,10 @@ from quorate import (
 from quorate.clients import transport
 from quorate.clients.connection import sync_async_bridge
 from quorate.clients.resources import locks
-from quorate.clients.sync import BlockingRunner
 from quorate.testing import local_node
+from tests.quorate.client_runs import BOTH, call
 
-BOTH = pytest.mark.parametrize("is_blocking", [False, True], ids=["async", "blocking"])
 LOST, FROZEN, CREATED = (0, "lost"), (0, "frozen"), (201, "")
-
-
-async def call(client: Client, work: Any, is_blocking: bool) -> Any:
-    return await (asyncio.to_thread(BlockingRunner(client).call, work) if is_blocking else work)
 
 
 @asynccontextmanager

@@ -2,32 +2,16 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 import urllib.request
-from importlib.util import find_spec
 from pathlib import Path
 from socket import create_server
 
 import pytest
 
 from tests import nightly
-
-
-def run(program: str, node: str = "http://127.0.0.1:1") -> str:
-    done = subprocess.run(
-        [sys.executable, "-X", "faulthandler", "-W", "ignore::DeprecationWarning", "-c", program],
-        env={**os.environ, "QUORATE_NODES": node},
-        capture_output=True, text=True, timeout=120, check=False,
-    )  # fmt: skip
-    assert (done.returncode, done.stderr) == (0, ""), done.stderr
-    return done.stdout.strip()
-
-
-def needs(package: str) -> pytest.MarkDecorator:
-    return pytest.mark.skipif(find_spec(package) is None, reason=f"{package} is not installed")
-
+from tests.quorate.client_runs import needs, run
 
 FIRST_CALLS = """
 import sys, threading

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 import pytest
-from test_seeds import printed
+from printed_runs import printed
 
 from chaos.sim.raft.host import SimDisk
 from chaos.sim.raft.world import Shape, run_seed

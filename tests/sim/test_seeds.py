@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import os
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
+from printed_runs import printed
 
 from chaos.sim.schedules import many
 from chaos.sim.world import run_seed
@@ -15,7 +13,6 @@ from tests import nightly
 
 SEEDS = int(os.environ.get("SEEDS", "2"))
 MINUTES = 1.0
-ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.parametrize("seed", range(1, SEEDS + 1))
@@ -58,9 +55,3 @@ def test_a_seed_is_one_history() -> None:
     assert first.digest != other.digest
     code = "from chaos.sim.world import run_seed; print(run_seed(7, 0.2).digest)"
     assert printed(code) == first.digest
-
-
-def printed(code: str) -> str:
-    environ = {**os.environ, "PYTHONHASHSEED": "4711"}
-    command = [sys.executable, "-c", code]
-    return subprocess.check_output(command, env=environ, cwd=ROOT, text=True).strip()

@@ -23,14 +23,14 @@ from cluster.history.hourly_and_daily_totals import (
 )
 from cluster.history.sqlite_store import HistoryDatabase
 from cluster.machine.alerts.table import Alert, SetAlert
-from cluster.machine.apply import apply
-from cluster.machine.commands import Batch, Command, RegisterWorker, RemoveWorker
+from cluster.machine.commands import Command, RegisterWorker, RemoveWorker
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
 from cluster.projections.outcome_counts_for_alerts import TENANT_TASK, OutcomeTracker
 from quorate import Client, Scheduler, Worker
 from quorate.testing import local_node
+from tests.machine_driver import apply_batch
 
 USUAL = Baseline(completed=990, failed=10, mean_ms=2_000, p99_ms=9_000)
 
@@ -117,7 +117,9 @@ class Fleet:
         self.tell(SetAlert("a", Alert("a", "workers_lost", 0.3)))
 
     def tell(self, *commands: Command) -> list[Any]:
-        results, effects = apply(self.state, Batch(1, self.state.now_ms + 1_000, list(commands)))
+        results, effects = apply_batch(
+            self.state, *commands, now_ms=self.state.now_ms + 1_000, check=False
+        )
         self.ended.feed(effects)
         return list(results)
 

@@ -30,9 +30,8 @@ from cluster.machine.alerts.table import (
     escalations,
     incident_responses,
 )
-from cluster.machine.apply import apply
 from cluster.machine.command_results import DONE, Rejected
-from cluster.machine.commands import Batch, CancelJobs, Command, JobGroup, SubmitJobs
+from cluster.machine.commands import CancelJobs, Command, JobGroup, SubmitJobs
 from cluster.machine.effects import new_effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_12
 from cluster.machine.shared_value_types import JobSpec
@@ -43,6 +42,7 @@ from quorate.cli import main
 from quorate.errors import Conflict, NotFound, QuorateError, ValidationError
 from quorate.node import Node, Settings
 from quorate.testing import free_port, local_node
+from tests.machine_driver import apply_batch
 
 DELAY_MS = 900_000
 ALERT = Alert("full", "waiting", 1, "queue", "*", quiet_ms=2 * DELAY_MS, notify=("ops",))
@@ -70,7 +70,7 @@ class Site:
         self._watch = watch.AlertEvaluator(site, site, self.clock, ReadyQueues(), ended)
 
     def tell(self, *commands: Command) -> list[Any]:
-        results, _ = apply(self.state, Batch(1, self.clock.now_ms(), list(commands)))
+        results, _ = apply_batch(self.state, *commands, now_ms=self.clock.now_ms(), check=False)
         for command, result in zip(commands, results, strict=True):
             if result == DONE and (messages := getattr(command, "messages", None)):
                 payloads = map(msgspec.json.decode, messages.payloads)

@@ -18,13 +18,13 @@ from cluster.actors.alerts.watched_values import AlertMeasurements
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.clock import SystemClock
 from cluster.machine.alerts.table import OPEN_MAX, Alert, SetAlert
-from cluster.machine.apply import apply
-from cluster.machine.commands import Batch, Command, SubmitJobs
+from cluster.machine.commands import Command, SubmitJobs
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.projections.outcome_counts_for_alerts import OutcomeTracker
+from tests.machine_driver import apply_batch
 
 
 class Site:
@@ -37,7 +37,7 @@ class Site:
         self.tell(*(SubmitJobs([JobGroup(JobSpec("work", name), [b"1"])]) for name in names))
 
     def tell(self, *commands: Command) -> None:
-        apply(self.state, Batch(1, self.state.now_ms + 1, list(commands)))
+        apply_batch(self.state, *commands, now_ms=self.state.now_ms + 1, check=False)
 
     async def propose_all(self, commands: Sequence[Command]) -> None:
         self.tell(*commands)

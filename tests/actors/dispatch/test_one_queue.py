@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
-from cluster.machine.apply import apply
-from cluster.machine.commands import Batch, Command, JobGroup, RaiseLevel, SubmitJobs
+from cluster.machine.commands import Command, JobGroup, RaiseLevel, SubmitJobs
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
+from tests.machine_driver import apply_batch
 
 
 def test_a_query_or_pause_of_one_queue_touches_only_its_lanes() -> None:
     state, ready = State(), ReadyQueues()
 
     def tell(command: Command) -> None:
-        _, effects = apply(state, Batch(1, 1_000, [command]))
+        _, effects = apply_batch(state, command, now_ms=1_000, check=False)
         ready.feed(effects)
 
     tell(RaiseLevel(HIGHEST_LEVEL))

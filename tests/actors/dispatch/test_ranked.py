@@ -10,13 +10,13 @@ import pytest
 from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine import commands as c
-from cluster.machine.apply import apply
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
 from cluster.machine.jobs.commands import ChangeJob
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
 from cluster.machine.limits.table import SetLimit
 from cluster.machine.shared_value_types import JobChanges, JobSpec, WorkerSpec
 from cluster.machine.state import State
+from tests.machine_driver import apply_batch
 
 MINUTE_MS = 60_000
 
@@ -30,7 +30,7 @@ class Node:
 
     def tell(self, *commands: c.Command, after_ms: int = 0) -> None:
         self.now_ms += after_ms
-        _, effects = apply(self.state, c.Batch(1, self.now_ms, list(commands)))
+        _, effects = apply_batch(self.state, *commands, now_ms=self.now_ms, check=False)
         self.ready.feed(effects)
 
     def submit(

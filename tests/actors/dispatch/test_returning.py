@@ -11,7 +11,6 @@ from cluster.actors.dispatch.queues.limit_headroom import Headroom
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.machine import commands as c
 from cluster.machine import invariants
-from cluster.machine.apply import apply
 from cluster.machine.feature_level_support import HIGHEST_LEVEL, LEVEL_10
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyJobs, KeySet
@@ -19,6 +18,7 @@ from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.time.correct_one_timestamp import mark_as_computed
 from cluster.machine.undo.log import BeginUndo, Undo
+from tests.machine_driver import apply_batch
 
 CUSTOMERS = [KeySet((JobKey("customer", name),)) for name in ("ann", "bob", "eve")]
 ONE_AT_A_TIME = c.SetLimit("key", "customer", concurrency=1)
@@ -41,7 +41,7 @@ class Node:
 
     def tell(self, *commands: c.Command) -> Any:
         self.now_ms += 1
-        results, effects = apply(self.state, c.Batch(1, self.now_ms, [*commands]))
+        results, effects = apply_batch(self.state, *commands, now_ms=self.now_ms, check=False)
         self.ready.feed(effects)
         return results[0]
 

@@ -5,13 +5,17 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable
+from itertools import count
 from types import SimpleNamespace
 from typing import Any
+
+import msgspec
 
 from quorate.clients.connection.credentials import Credentials
 from quorate.errors import (
     QuorateError,
 )
+from quorate.worker.durable_step_frames import StepOutbox
 from quorate.worker.step_store import StepLink
 
 Moves = list[dict[str, Any]]
@@ -37,3 +41,24 @@ class Cluster:
             raise outcome
         answers = [{"code": code} for code in outcome(moves)]
         return SimpleNamespace(body=json.dumps({"moves": answers}).encode())
+
+
+class Stream(Cluster):
+    """A cluster with an open stream."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.outbox = StepOutbox(asyncio.Event())
+        self.link = StepLink(["http://127.0.0.1:1"], Credentials(None), self.outbox)
+        self.link._transport = self  # type: ignore[assignment]
+        self.outbox.is_supported = True
+        self._numbers = count(1)
+
+    def frames(self) -> list[list[tuple[int, int, str]]]:
+        """Returns the job id, move number and step name of each item in each pending frame."""
+        sent: list[Any] = []
+        for frame in self.outbox.frames(lambda: next(self._numbers)):
+            kind, _, items = msgspec.msgpack.decode(frame)
+            assert kind == "steps"
+            sent.append([(item[0], item[2], json.loads(item[3])) for item in items])
+        return sent

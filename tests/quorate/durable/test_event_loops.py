@@ -11,7 +11,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 from attempts import Attempts
 from functions_of_users import RETURNS
-from test_functions_of_users import job
+from users_function_job import job
 
 from quorate import Context, Scheduler
 from quorate.testing import run_task

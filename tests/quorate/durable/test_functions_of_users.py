@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 from attempts import Attempts
-from functions_of_users import MAY_REPEAT, RETURNS, Function, Steps
+from functions_of_users import MAY_REPEAT, RETURNS, Function
+from users_function_job import job
 
-from quorate import Context
 from quorate.application.durable.step_store_interface import DurableRequest
 from quorate.testing.memory_step_store import MemoryStepStore
 from quorate.wire.durable import MoveAnswer
@@ -34,17 +34,6 @@ class Interrupting(MemoryStepStore):
             self.attempts.runner.drop([self.attempts.run.key])
             self.saved = {bytes(item.result) for item in self.ended if item.kind == "step"}
         return answer
-
-
-def job(function: Function, store: MemoryStepStore) -> tuple[Attempts, Steps]:
-    step = Steps()
-
-    async def task(ctx: Context) -> Any:
-        return await function(ctx, step)
-
-    for number, event in enumerate(("b", "a", "a"), 1):
-        store.send(event, number)
-    return Attempts(task, store), step
 
 
 @each

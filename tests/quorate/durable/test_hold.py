@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from attempts import Attempts
-from test_step_frames import Stream
+from step_link_cluster import Stream
 
 from quorate import Context
 from quorate.application.durable.step_store_interface import DurableRequest, confirm_ownership

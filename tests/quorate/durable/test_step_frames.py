@@ -4,40 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import json
-from itertools import count
 from typing import Any
 
 import msgspec
 import pytest
-from step_link_cluster import Cluster
+from step_link_cluster import Stream
 
 from quorate.application.durable.step_store_interface import DurableRequest
-from quorate.clients.connection.credentials import Credentials
 from quorate.wire.frames.from_node import Begun, Saved
 from quorate.worker import durable_step_frames
-from quorate.worker.durable_step_frames import StepOutbox
-from quorate.worker.step_store import StepLink
-
-
-class Stream(Cluster):
-    """A cluster with an open stream."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.outbox = StepOutbox(asyncio.Event())
-        self.link = StepLink(["http://127.0.0.1:1"], Credentials(None), self.outbox)
-        self.link._transport = self  # type: ignore[assignment]
-        self.outbox.is_supported = True
-        self._numbers = count(1)
-
-    def frames(self) -> list[list[tuple[int, int, str]]]:
-        """Returns the job id, move number and step name of each item in each pending frame."""
-        sent: list[Any] = []
-        for frame in self.outbox.frames(lambda: next(self._numbers)):
-            kind, _, items = msgspec.msgpack.decode(frame)
-            assert kind == "steps"
-            sent.append([(item[0], item[2], json.loads(item[3])) for item in items])
-        return sent
 
 
 def said(name: str, kind: Any = "completed", size: int = 1) -> DurableRequest:
