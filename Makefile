@@ -87,7 +87,8 @@ TESTS_lowest = tests/api/http/test_api_msgpack_json.py tests/api/http/test_api_v
 	tests/api/workers/test_api_worker_stream.py tests/api/test_openapi_names.py \
 	tests/machine/test_golden_log.py tests/policy/timing/test_timing_zones.py tests/projections \
 	tests/test_fast_zlib.py tests/quorate/test_values.py tests/quorate/test_tasks.py \
-	tests/quorate/test_real_node.py tests/quorate/durable/test_event_loops.py tests/broker
+	tests/quorate/test_real_node.py tests/quorate/durable/test_event_loops.py tests/broker \
+	tests/quorate/test_tls_cli.py tests/api/access/test_api_encryption.py
 test-lowest: setup
 	@test -d build/lowest/site-packages || { echo 'The lowest versions are not installed. Run: .ci/install lowest'; exit 2; }
 	@echo "make $@"; PYTHONPATH="$(CURDIR)/build/lowest/site-packages" $(PYTEST) -m "not nightly and not slow" $(TESTS_lowest)
