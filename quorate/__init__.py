@@ -92,7 +92,7 @@ if TYPE_CHECKING:
     from .worker import Worker
     from .worker.embedding import Embedded, embedded
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 aliases.install()
 
