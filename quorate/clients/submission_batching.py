@@ -122,7 +122,8 @@ def _ids_and_errors(body: bytes, job_count: int) -> IdsAndErrors:
             "the response to a batch submission is inconsistent: the node answered "
             f"{len(response.ids)} ids for {job_count} jobs"
         )
-    _warn(response.warnings)
+    if response.warnings:
+        _warn(response.warnings)
     ids = response.ids
     for index in response.existing:
         if 0 <= index < len(ids) and (job_id := ids[index]) is not None:

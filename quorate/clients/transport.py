@@ -35,13 +35,13 @@ from ..errors import (
     Unavailable,
     error_from_problem,
 )
-from ..wire.cluster import CELL_HEADER, TENANT_HEADER
+from ..wire.cluster import CELL_HEADER, SPREAD_HEADER, WARNINGS_HEADER
 from ..wire.cluster_identity import COMPARE_HEADER
 from ..wire.parsing import secret_references_in_requests as markers
 from ..wire.parsing.env_value_cleanup import strip_quotes
 from ..wire.parsing.retry_after import retry_after_seconds
 from . import payloads, secret_reference
-from .connection import sync_async_bridge
+from .connection import spreading, sync_async_bridge
 from .connection.addresses import NodeAddresses, TwoClustersError, is_url
 from .connection.blocking_sockets import SocketPool
 from .connection.credentials import Credentials
@@ -86,7 +86,8 @@ BACKOFF_MAX_SECONDS = 1.0
 CONNECT_TIMEOUT_SECONDS = 3.0
 ATTEMPT_TIMEOUT_SECONDS = 10.0
 SLOWEST_BYTES_PER_SECOND = 200_000  # The slowest network that the timeout allows for.
-SUBMISSION_PATHS = ("/v1/jobs", "/v1/jobs/batch")
+BATCH_PATH = "/v1/jobs/batch"
+SUBMISSION_PATHS = ("/v1/jobs", BATCH_PATH)
 KEY_MARGIN_SECONDS = 300.0
 KEY_TTL_MAX_SECONDS = 999_999_999  # The nodes have a lower limit of their own.
 # Refused before anything was written to the log, so any request may be repeated.
@@ -162,11 +163,13 @@ class Transport:
     """Sends requests to the leader if its URL is known, and otherwise to the last working node.
 
     Any node can serve a request, but followers forward writes, which costs an extra hop. `nodes`
-    starts as the configured list and then tracks the cluster's members.
+    starts as the configured list and then tracks the cluster's members. While the leader says that
+    it is busy, small submissions take a detour through a follower.
     """
 
     acts_for_jobs = True  # Whether a request from inside a job acts for that job's tenant.
     _strict = False  # Whether the transport belongs to a `Scheduler(strict=True)`.
+    _detour: spreading.Detour | None = None
 
     def __init__(
         self,
@@ -346,10 +349,13 @@ class Transport:
         retries = _Retries(self, method, replayable, answer_seconds, waited_seconds)
         if method == "POST" and "Idempotency-Key" not in request_headers:
             request_headers |= _idempotency_headers(path, retries.seconds + answer_seconds)
+        sent_at = retries.begun_at
         while True:
             if self._poll_limit is not None and "wait" in query:
                 query["wait"] = str(self.poll_seconds(float(query["wait"])))
-            node, sent_at = self.node, sync_async_bridge.now()
+            node = self.node
+            if self._detour and path == BATCH_PATH and not (headers or retries.tries):
+                node = self._detour_for(body) or node
             outcome = await self._send_and_track_node(
                 node, method, path, body=body, query=query, head=request_headers,
                 timeout=retries.timeout, is_repeated=retries.unknown_outcome is not None,
@@ -375,6 +381,7 @@ class Transport:
                 if retries.unknown_outcome is None:
                     raise
                 raise _ClosedDuringWrite(outcome.error) from None
+            sent_at = sync_async_bridge.now()
 
     def poll_seconds(self, wanted: float) -> float:
         """Returns how long a long poll may wait without being cut off by a proxy."""
@@ -400,7 +407,7 @@ class Transport:
         if self._is_closed:
             raise ClosedMeanwhile(trouble)
 
-    async def _send_and_track_node(
+    async def _send_and_track_node(  # noqa: PLR0912 - a call more would cost each request
         self,
         node: str,
         method: str,
@@ -430,10 +437,13 @@ class Transport:
                 raise _still_unknown(error, "its answer was lost") from error
             outcome = _Failure(error, False, getattr(error, "retry_after", None))
         if isinstance(outcome, _Failure):
+            self._detour = None
             self._switch_from(node, is_silent=not outcome.error.status)
         else:
             if node != self._compared_node or self._addresses.avoided:
                 self._note_answer(node, path)
+            if SPREAD_HEADER in outcome.headers or (self._detour and path == BATCH_PATH):
+                self._follow_offer(outcome.headers.get(SPREAD_HEADER))
             leader = outcome.headers.get(LEADER_HEADER)
             if leader != self._node:
                 is_routed = CELL_HEADER in outcome.headers  # Another cell has answered.
@@ -447,8 +457,26 @@ class Transport:
     def _note_answer(self, node: str, path: str) -> None:
         self._addresses.answered(node)
         self._has_responded = True
-        if not path.startswith("/v1/cluster"):  # Nodes report their status without a comparison.
+        # Nodes report their status without a comparison.
+        if not (path.startswith("/v1/cluster") or self._is_detour(node)):
             self._compared_node = self._addresses.last_used = node
+
+    def _follow_offer(self, offer: str | None) -> None:
+        self._detour = (
+            spreading.choose_detour(self._detour, offer, self._addresses, time.monotonic())
+            if offer
+            else None
+        )
+
+    def _detour_for(self, body: bytes | None) -> str:
+        detour = self._detour  # Another thread may end the detour.
+        if detour is None or len(body or b"") > spreading.BODY_BYTES_MAX:
+            return ""
+        return detour.usable_node(self._addresses, time.monotonic())
+
+    def _is_detour(self, node: str) -> bool:
+        """Returns whether the leader has named this node, which therefore needs no comparison."""
+        return (detour := self._detour) is not None and detour.node == node
 
     @property
     def node(self) -> str:
@@ -485,7 +513,7 @@ class Transport:
         head: Mapping[str, str],
         timeout: Timeout,
     ) -> Response | _Failure:
-        if self._compares and node != self._compared_node:
+        if self._compares and node != self._compared_node and not self._is_detour(node):
             head = {**head, COMPARE_HEADER: "1"}
         try:
             if not is_blocking():
@@ -498,7 +526,7 @@ class Transport:
             response = Response(*raw_response)
             if response.headers.get(PAYLOADS_HEADER) == "hidden":
                 self.hides_payloads = True
-            if TENANT_HEADER in head:
+            if WARNINGS_HEADER in response.headers:
                 log_warnings(response.headers)
         except NOT_SENT as error:
             message = f"cannot reach {node}: {error}"
@@ -555,7 +583,7 @@ class _Retries:
 
     unknown_outcome: OutcomeUnknown | None = None  # A later refusal does not resolve this.
     _refusal: QuorateError | None = None  # More informative than a later timeout.
-    _tries = 0
+    tries = 0
     _poll_used_seconds = 0.0
 
     def __init__(
@@ -579,7 +607,8 @@ class _Retries:
         else:
             first_seconds = max(seconds, ATTEMPT_TIMEOUT_SECONDS) - waited_seconds
         self.seconds, self._answer_seconds, self._replayable = seconds, answer_seconds, replayable
-        self._deadline = sync_async_bridge.now() + seconds - waited_seconds
+        self.begun_at = now = sync_async_bridge.now()
+        self._deadline = now + seconds - waited_seconds
         self.poll_seconds = max(0.0, answer_seconds - ATTEMPT_TIMEOUT_SECONDS)
         self._error_by_node: dict[str, str] = {}  # The last error of each node that failed.
         self.timeout = Timeout(
@@ -589,18 +618,18 @@ class _Retries:
     def after_failure(self, node: str, failure: _Failure, took_seconds: float) -> float:
         """Returns the pause before the next try, or raises the request's error if time is up."""
         timeout, errors, node_count = self.timeout, self._error_by_node, len(self._nodes)
-        self._tries += 1
+        self.tries += 1
         poll_left_seconds = self.poll_seconds - self._poll_used_seconds
         polled = min(_polled_seconds(failure, took_seconds, timeout), poll_left_seconds)
         self._deadline += polled
         self._poll_used_seconds += polled
-        backoff = _pause_seconds(self._tries, node_count, failure.wait_seconds)
+        backoff = _pause_seconds(self.tries, node_count, failure.wait_seconds)
         remaining_seconds = self._deadline - sync_async_bridge.now() - backoff
         # Keep the earlier error if the last try had hardly any time.
         errors[node] = (timeout.total < timeout.connect and errors.get(node)) or str(failure.error)
         if failure.error.status:
             self._refusal = failure.error
-        has_tried_all = len(errors) >= node_count or self._tries >= 2 * node_count
+        has_tried_all = len(errors) >= node_count or self.tries >= 2 * node_count
         may_give_up = has_tried_all or failure.is_timeout or not self._is_default
         # A non-idempotent request must not start so late that a timeout leaves its outcome unknown.
         reserve_seconds = 0.0 if self._replayable else min(2.0, self.seconds / 5)

@@ -13,6 +13,7 @@ from .cluster_identity import ClusterIdentity
 ADDRESS = r"^(\[[0-9A-Fa-f:.]+\]|[^\x00-\x20\x7f-\xa0\s:/@\[\]]+):[1-9][0-9]{0,4}$(?!\n)"
 ADDRESS_RULE = "host:port, like 10.0.0.4:7001 or [fd00::4]:7001"
 CELL_HEADER = "X-Quorate-Cell"  # Names the caller's cell in a response that was forwarded from it.
+SPREAD_HEADER = "X-Quorate-Spread"  # While the leader is busy, the nodes to submit through.
 TENANT_HEADER = "X-Quorate-Job-Tenant"  # Names the tenant of the job that sends a request.
 WARNINGS_HEADER = "X-Quorate-Job-Warnings"  # In the response to such a request, a JSON list.
 OWN_CELL_HEADER = "X-Quorate-Own-Cell"  # In `GET /v1/access`, names the answering node's cell.
