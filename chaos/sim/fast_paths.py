@@ -73,7 +73,7 @@ PATHS: dict[str, dict[str, Probe]] = {
         "submit": (Acceptor, "try_submit", bool),
         "wait": (JobLongPolls, "try_wait", bool),
     },
-    "cached plans": {"read with a plan": (ValidatedOptionsCache, "decode_single_job", bool)},
+    "cached plans": {"read with a plan": (ValidatedOptionsCache, "check", bool)},
     "step frames": {"save steps": (durable_step_frames, "_numbers", any)},
     "short runs of Raft": {
         "one message": (RaftCore, "try_fast_path", bool),

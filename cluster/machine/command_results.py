@@ -76,6 +76,13 @@ class Submitted(Struct, array_like=True, frozen=True, gc=False):
     replayed: bool = False
 
 
+class SubmittedEach(Struct, array_like=True, frozen=True, gc=False):
+    """The result of each request in a `SubmitEach`, and the jobs that each worker was assigned."""
+
+    results: list[Submitted | Rejected]
+    assigned: dict[int, list[int]]
+
+
 class Settled(Struct, array_like=True, frozen=True, gc=False):
     """The result of a command for many jobs. The command was applied to all of them except the
     stale or unknown ones in `refused`."""
@@ -164,6 +171,7 @@ Result = (
     Rejected
     | Done
     | Submitted
+    | SubmittedEach
     | Settled
     | PerJobCodes
     | ScheduleSaved

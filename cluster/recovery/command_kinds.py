@@ -8,6 +8,7 @@ from __future__ import annotations
 # The command creates or changes jobs, workflows or messages, and the import brings that back. If it
 # has changed a job or workflow that the new primary has too, it is reported.
 RECOVERED = frozenset({
+    "SubmitEach",
     "SubmitJobs", "SubmitMixed", "SubmitLinked", "SubmitDated", "KeyJobs", "KeyColumns", "NoteJobs",
     "CancelJobs", "CancelWithoutCleanUp", "RetryJobs", "RetryFunctions", "ChangeJob", "RemakeJobs",
     "AdvanceFunctions", "AnswerQuestion", "SendMessage", "ImportLost",

@@ -18,6 +18,7 @@ from cluster.machine.command_results import (
     Result,
     ScheduleFired,
     Submitted,
+    SubmittedEach,
 )
 from cluster.machine.commands import Batch, decode_command
 from cluster.machine.durable.child_call_table import CALLS
@@ -150,6 +151,10 @@ class Tail:
             return
         if name not in RECOVERED:
             self.other_changes[name] += 1
+        elif isinstance(result, SubmittedEach):
+            for at, job, each in zip(command.places, command.jobs, result.results, strict=True):
+                if isinstance(each, Submitted):
+                    self._note_command(job.submission(command.options[at]), each, first_id)
         elif isinstance(result, Submitted) and hasattr(command, "request_key"):
             if not result.replayed:
                 self._note_submission(command, result, first_id)

@@ -29,6 +29,7 @@ from cluster import Node, Settings
 from cluster.consensus.raft_protocol import RaftCore
 from cluster.consensus.replication.replicator import ANNOUNCE_AFTER_S
 from cluster.machine.effects import Effects
+from quorate import Context
 from quorate.testing import free_port
 from quorate.worker import Worker
 from quorate.worker.watchdog import Watchdog
@@ -37,7 +38,16 @@ from tests.stopped_clock import StoppedClock, stopped_clock
 PAYLOAD_BYTES = 100
 GIVE_UP_S = 60.0
 POLL_S = 0.01
+REQUEST = (
+    b"POST /v1/jobs/batch HTTP/1.1\r\nHost: localhost\r\nX-Quorate-Key-TTL: 300\r\n"
+    b"Idempotency-Key: %b\r\nContent-Length: %d\r\n\r\n%b"
+)
 AT_WORK: ContextVar[Node | None] = ContextVar("AT_WORK", default=None)
+
+
+@app.task()
+async def say(payload: str, ctx: Context) -> None:
+    ctx.log(payload)
 
 
 class FrameCounter:
@@ -132,6 +142,24 @@ class Rig:
             self._clock.forward(0.001)
             await self._completed()
         await self._settled()
+        return steps
+
+    async def run_together(self, node: Node, bodies: list[bytes]) -> StepsOf:
+        """Counts like `run_one`, for requests that arrive at once on separate connections."""
+        host, port = str(self.leader.settings.http).split(":")
+        streams = [await asyncio.open_connection(host, int(port)) for _ in bodies]
+        await self._settled()
+        self._clock.forward(0.01)
+        self._submitted += len(bodies)
+        with (steps := StepsOf(node)).counting():
+            for (_, writer), body in zip(streams, bodies, strict=True):
+                writer.write(REQUEST % (os.urandom(16).hex().encode(), len(body), body))
+            for reader, _ in streams:
+                assert b" 201 " in await reader.readuntil(b"}")
+            self._clock.forward(0.01)
+            await self._completed()
+        for _, writer in streams:
+            writer.close()
         return steps
 
     async def _completed(self) -> None:

@@ -67,6 +67,14 @@ LONE_STEPS = {
     "follower: functions": about(379, 0.08),
 }
 
+# Instructions for each of eight single jobs that arrive together, from request to completion.
+OPTIONS_STEPS = {
+    "leader: plain": about(4_892, 0.05),
+    "leader: with_options": about(7_081, 0.05),
+    "follower: plain": about(2_163, 0.08),
+    "follower: with_options": about(3_348, 0.08),
+}
+
 # Instructions of the client library for submitting a single job.
 SUBMISSION_STEPS = {"client": about(1_762, 0.05)}
 

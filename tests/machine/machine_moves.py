@@ -46,7 +46,7 @@ from cluster.machine.alerts.table import (
     SetEscalatingAlert,
 )
 from cluster.machine.audit import trail
-from cluster.machine.base.feature_levels import LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.broker_records import DeleteRecords, PutRecord
 from cluster.machine.checkins import Checkin, CheckinSignal, DeleteCheckin, HearCheckin, PutCheckin
@@ -68,6 +68,7 @@ from cluster.machine.jobs.keys.limit_key_table import (
 )
 from cluster.machine.jobs.keys.outbox_deduplication import numbered_key
 from cluster.machine.jobs.links.commands import AssignNext, Callback, Dependency, LinkedGroup
+from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
 from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import NO_RATE, rate_of
 from cluster.machine.locks import AcquireLock, ReleaseLock, RenewLock, SizeLock
@@ -113,7 +114,28 @@ def _submit(state: State, m: Move) -> c.Command:
         fields = msgspec.structs.astuple(groups[0])
         priorities = bytes(1 + (m.b + n) % 10 for n in range(len(groups[0].payloads)))
         return c.SubmitMixed([c.MixedGroup(*fields, priorities)], key, m.c % 2, 700)
+    if m.a in (3, 7) and m.d % 2 and state.level >= LEVEL_13:
+        return submit_each(state, m)
     return c.SubmitJobs(groups, key, m.c % 2, (0, 700, 2_000)[m.d % 3])
+
+
+def submit_each(state: State, m: Move) -> SubmitEach:
+    groups = _group(state, m), _group(state, Move(m.kind, m.b, m.a, m.d, m.c))
+    one, other = JobKey("customer", f"c{m.a % 2}"), JobKey("zone", "z", m.c % 3)
+    jobs = [
+        SingleJob(
+            b"%d" % n, ("", "k1", "", "k2")[n * m.b % 4], m.c % 2, 700, KEYS[n * m.d % 4],
+            ((), (one,), (other,), (one, other))[(n + m.b) % 4],
+            b'{"description":"%d"}' % n if (n + m.c) % 3 else b"",
+        )
+        for n in range(1, 2 + m.c % 4)
+    ]  # fmt: skip
+    return SubmitEach(
+        [msgspec.structs.replace(each, payloads=[], unique_keys=None) for each in groups],
+        [n % 2 for n in range(len(jobs))],
+        jobs,
+        [_worker(state, m.a + n) for n in range(m.b % 5)],
+    )
 
 
 def _submit_linked(state: State, m: Move) -> c.Command:

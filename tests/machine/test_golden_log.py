@@ -82,6 +82,7 @@ from cluster.machine.jobs.links.commands import (
     Needs,
     SubmitDated,
 )
+from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
 from cluster.machine.jobs.stable_encoding import encode_stable
 from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import Rate
@@ -205,6 +206,12 @@ SAMPLES: list[Command] = [
     c.SetReleases("tzdata 2026.6"),
     c.AssignNew(1, 2),
     c.AssignSubmitted(1, [2, 1]),
+    SubmitEach(
+        [c.JobGroup(SPEC, [])],
+        [0],
+        [SingleJob(b"x", "k", 9, 5, "u", (JobKey("a", "b"),), b"{}")],
+        [1],
+    ),
     c.AssignRun(1, "s"),
     c.SubmitMixed([c.MixedGroup(SPEC, [b"x", b""], 1, 2, 3, priorities=b"\1\2")], "k", 9, 5),
     c.AssignMany([1, 2], [1, 2], [3, 4, 5]),

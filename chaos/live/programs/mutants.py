@@ -14,8 +14,9 @@ from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
 from cluster.actors.workers.registry import WorkerRegistry
 from cluster.machine.base.reducer_registry import REDUCERS, Reducer
 from cluster.machine.command_results import Result
-from cluster.machine.commands import CompleteJobs, CompleteMany, SubmitJobs
+from cluster.machine.commands import CompleteJobs, CompleteMany
 from cluster.machine.effects import Effects
+from cluster.machine.jobs.keys import unique_and_idempotency_keys
 from cluster.machine.jobs.storage.waiting_job_ranges import to_queue_entry
 from cluster.machine.state import State
 from cluster.machine.tables import JobEntry
@@ -40,12 +41,7 @@ def _of_now(honest: Reducer) -> Reducer:
 
 def no_keys() -> None:
     """The state machine ignores idempotency keys."""
-    honest = REDUCERS[SubmitJobs]
-
-    def submit(state: State, command: SubmitJobs, effects: Effects) -> Result:
-        return honest(state, msgspec.structs.replace(command, request_key=""), effects)
-
-    REDUCERS[SubmitJobs] = submit
+    unique_and_idempotency_keys.find_prior_result = lambda state, command: None
 
 
 def newest_first() -> None:

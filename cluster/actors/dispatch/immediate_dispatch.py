@@ -18,16 +18,17 @@ from cluster.actors.proposals.proposer import Proposal, Proposer
 from cluster.actors.workers.completion_merging import CompletionReport
 from cluster.actors.workers.registry import WorkerRegistry, cancelled_before_send
 from cluster.actors.workers.session import Session
-from cluster.machine.command_results import AssignedIds, Result
-from cluster.machine.commands import AssignNew, AssignRun, AssignSubmitted, JobGroup, MixedGroup
+from cluster.machine.command_results import AssignedIds, Result, SubmittedEach
+from cluster.machine.commands import AssignNew, AssignRun, JobGroup, MixedGroup
 from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.machine.jobs.links.commands import AssignNext
+from cluster.machine.jobs.single_submissions import SubmitEach
 from cluster.machine.jobs.storage.waiting_job_ranges import BULK_ASSIGN_MIN
 from cluster.machine.shared_value_types import JobSpec
 from cluster.raft_state import RaftState
 
 ASSIGN_NEW_LEVEL, RUNS_LEVEL = COMMAND_LEVELS[AssignNew], COMMAND_LEVELS[AssignRun]
-ASSIGN_SUBMITTED_LEVEL = COMMAND_LEVELS[AssignSubmitted]
+SUBMIT_EACH_LEVEL = COMMAND_LEVELS[SubmitEach]
 RECIPIENTS_MAX = 64  # Workers per submission. The dispatcher assigns any remaining jobs.
 
 
@@ -82,29 +83,46 @@ class ImmediateDispatch:
         return proposals
 
     @property
-    def supports_assign_submitted(self) -> bool:
-        """Whether every member can read the commands of `assign_single_jobs`."""
-        return self._raft.feature_level >= ASSIGN_SUBMITTED_LEVEL
+    def has_submit_each(self) -> bool:
+        """Whether every member can read the command of `assign_single_jobs`."""
+        return self._raft.feature_level >= SUBMIT_EACH_LEVEL
 
-    def assign_single_jobs(self, groups: Sequence[JobGroup]) -> list[Proposal]:
-        """Choose a worker for each submission of one job, and deduct the worker's credit. Return
-        one command per worker. The commands must directly follow the submissions in the entry."""
+    def assign_single_jobs(self, command: SubmitEach) -> dict[Session, int]:
+        """Fill in the command's workers, and deduct their credit. Return how many jobs each worker
+        got, which the caller must pass to `settle_single_jobs`."""
+        reserved: dict[Session, int] = {}
         if not (self.is_on and self._dispatcher.is_idle):
-            return []
-        positions_by_worker: dict[Session, list[int]] = {}
-        reserved = 0
-        for position, group in enumerate(groups):
-            if (session := self._choose_worker(group, reserved)) is not None:
-                session.credit -= 1
-                reserved += 1
-                positions_by_worker.setdefault(session, []).append(position)
-        proposals: list[Proposal] = []
-        for session, positions in positions_by_worker.items():
-            own_position = len(groups) + len(proposals)
-            offsets = [own_position - each for each in positions]
-            command = AssignSubmitted(session.worker_id, offsets)
-            proposals.append((command, _AssignmentCallback(self, session, len(positions))))
-        return proposals
+            return reserved
+        ready, capacity, worker_ids = self._ready, self._registry.capacity, command.worker_ids
+        room = [0 if each.run_at_ms else ready.room_for_new(each.spec) for each in command.options]
+        for place, job in zip(command.places, command.jobs, strict=True):
+            session = None
+            if self.in_flight < room[place] and (not job.keys or ready.are_keys_free(job.keys)):
+                options = command.options[place]
+                if capacity.is_mixed:
+                    session = self._choose_among_mixed(options)
+                else:
+                    spec = options.spec
+                    session = capacity.worker_with_most_credit((spec.queue, spec.name))
+            if session is None:
+                worker_ids.append(0)
+                continue
+            session.credit -= 1
+            self.in_flight += 1
+            reserved[session] = reserved.get(session, 0) + 1
+            worker_ids.append(session.worker_id)
+        return reserved
+
+    def settle_single_jobs(self, reserved: dict[Session, int], outcome: Result | Exception) -> None:
+        """Send the jobs that a `SubmitEach` has assigned, and refund the credit of the others."""
+        assigned = outcome.assigned if isinstance(outcome, SubmittedEach) else {}
+        for session, count in reserved.items():
+            self.in_flight -= count
+            if isinstance(outcome, Exception):
+                self.on_assignment_failed(session, count, outcome)
+            else:
+                job_ids = assigned.get(session.worker_id, [])
+                self.deliver_assigned(session, count, AssignedIds(job_ids))
 
     def assign_child_jobs(self, groups: Sequence[JobGroup]) -> list[Proposal]:
         """Do what `assign_groups` does, for the child jobs that an `AdvanceFunctions` command
@@ -161,14 +179,9 @@ class ImmediateDispatch:
                 proposals.append((command, _AssignmentCallback(self, session, count)))
         return proposals
 
-    def _choose_worker(self, group: JobGroup, reserved: int) -> Session | None:
-        """Return the worker for a single job. `reserved` jobs have been given a worker already, and
-        are not counted in `in_flight` yet."""
+    def _choose_among_mixed(self, group: JobGroup) -> Session | None:
+        """Return the worker for a single job when only some workers are preemptible."""
         queue, name, capacity = group.spec.queue, group.spec.name, self._registry.capacity
-        if group.waits or not self._ready.can_start_now(queue, name, self.in_flight + reserved + 1):
-            return None
-        if not capacity.is_mixed:
-            return capacity.worker_with_most_credit((queue, name))
         recipients = capacity.choose_recipients(
             queue, name, 1, 1, 1, capacity.preemption_costs.prefer_new(group)
         )
@@ -179,7 +192,7 @@ class ImmediateDispatch:
         line."""
         queue, name = group.spec.queue, group.spec.name
         count, capacity = len(group.payloads), self._registry.capacity
-        if group.waits or not self._ready.can_start_now(queue, name, self.in_flight + count):
+        if group.waits or self._ready.room_for_new(group.spec) < self.in_flight + count:
             return []
         prefers_preemptible = (
             capacity.preemption_costs.prefer_new(group) if capacity.is_mixed else None

@@ -47,6 +47,7 @@ from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.jobs.commands import ChangeJob, RemakeJobs
 from cluster.machine.jobs.dead_letters import RetryFunctions
 from cluster.machine.jobs.links.commands import Callback, LinkedGroup, SubmitDated, SubmitLinked
+from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
 from cluster.machine.jobs.storage.submit_commands import JobGroup
 from cluster.machine.mailboxes.resource_type import SendMessage
 from cluster.machine.resource_types import RESOURCE_TYPES
@@ -133,6 +134,11 @@ class PayloadSealer:
             group = cast(Group, replace(group, on_success=on_success, on_failure=on_failure))
         return group
 
+    def single_job(self, options: c.JobGroup, job: SingleJob) -> SingleJob:
+        """Encrypt a job's payload with its queue's key. Raises KeyMissing."""
+        envelopes = self.data_keys.cipher_for_sealing(options.spec.queue)
+        return replace(job, payload=_seal_value(envelopes, job.payload))
+
     def columns(
         self,
         job_ids: Sequence[int],
@@ -158,6 +164,10 @@ class PayloadSealer:
 
     def _groups(self, command: Any) -> Any:
         return replace(command, groups=[*map(self.group, command.groups)])
+
+    def _each(self, command: SubmitEach) -> SubmitEach:
+        options = [command.options[place] for place in command.places]
+        return replace(command, jobs=[*map(self.single_job, options, command.jobs)])
 
     def _completed(self, command: Any) -> Any:
         outputs, logs = self.columns(command.job_ids, command.outputs, command.logs)
@@ -499,6 +509,7 @@ def queues_in(definition: bytes) -> list[str]:
 
 _SEAL_METHODS: dict[type, Callable[[PayloadSealer, Any], Any]] = {
     c.SubmitJobs: PayloadSealer._groups,
+    SubmitEach: PayloadSealer._each,
     c.SubmitMixed: PayloadSealer._groups,
     SubmitLinked: PayloadSealer._groups,
     SubmitDated: PayloadSealer._groups,

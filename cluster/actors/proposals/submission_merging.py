@@ -4,19 +4,21 @@ This saves a command, an encoding and a group for each single-job request. A pen
 more jobs until the proposer takes it. Consecutive jobs with the same options share a group. A
 command's job ids are consecutive, so each caller's ids follow from its offset.
 
-A single job with an idempotency key, which is what the SDK sends, keeps its own command. Such jobs
-share only the commands that assign them (`_SingleJobSubmissions`).
+A single job with an idempotency key, which is what the SDK sends, needs a result of its own. So
+does one with a unique key. Such jobs share a `SubmitEach`, which also has their keys and notes.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextvars import Context, copy_context
+from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from msgspec.structs import replace
 
-from cluster.actors.errors import LevelTooLow, NotLeader, Overloaded
+from cluster.actors.errors import Overloaded
 from cluster.actors.proposals.proposer import (
     IDEMPOTENCY_RECORD,
     FutureCallback,
@@ -24,22 +26,28 @@ from cluster.actors.proposals.proposer import (
     Proposal,
     Proposer,
 )
-from cluster.machine.command_results import Rejected, Result, Submitted
+from cluster.machine.command_results import Rejected, Result, Submitted, SubmittedEach
 from cluster.machine.commands import Command, JobGroup, SubmitJobs, SubmitLinked, SubmitMixed
 from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.feature_level_support import FIELD_LEVELS
 from cluster.machine.jobs.description_and_metadata import NoteJobs
-from cluster.machine.jobs.keys.limit_key_table import KeyCommand
+from cluster.machine.jobs.keys.limit_key_table import JobKey, KeyColumns, KeyCommand, KeyJobs
 from cluster.machine.jobs.links.commands import SubmitDated
+from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
 
 if TYPE_CHECKING:
     from cluster.actors.dispatch.immediate_dispatch import ImmediateDispatch
+    from cluster.actors.workers.session import Session
 
 MERGED_JOBS_MAX = 500
 MERGED_BYTES_MAX = 256 << 10
 WAITING_BYTES_MAX = 64 << 20
 MERGEABLE_JOBS_MAX = 20
 HAS_LATER_OPTIONS = any(name.startswith(("JobSpec.", "RetrySpec.")) for name in FIELD_LEVELS)
+
+# One result for each job, or the error of `Proposer.propose` that concerns them all.
+SingleOutcomes = Sequence[Submitted | Rejected] | Exception
+OnSubmitted = Callable[[SingleOutcomes], None]
 
 
 def is_mergeable(group: JobGroup) -> bool:
@@ -49,12 +57,36 @@ def is_mergeable(group: JobGroup) -> bool:
     return is_plain and len(group.payloads) <= MERGEABLE_JOBS_MAX
 
 
-def _is_single(command: SubmitJobs) -> bool:
-    """Return whether the command submits exactly one job, and that job has no unique key."""
-    if len(command.groups) != 1:
-        return False
+def _as_single_job(command: Command, attachments: Sequence[Command]) -> SingleJob | None:
+    """Return the row of a `SubmitEach` that does what these commands do, if there is one."""
+    if type(command) is not SubmitJobs or len(command.groups) != 1:
+        return None
     group = command.groups[0]
-    return len(group.payloads) == 1 and type(group) is JobGroup and group.unique_keys is None
+    if len(group.payloads) != 1 or type(group) is not JobGroup or group.unique_keys == [""]:
+        return None
+    job = SingleJob(
+        group.payloads[0], command.request_key, command.fingerprint, command.request_ttl_ms
+    )
+    if group.unique_keys:
+        job.unique_key = group.unique_keys[0]
+    for each in attachments:
+        match each:
+            case NoteJobs([text], [1]):
+                job.notes = text
+            case KeyColumns(names, values):
+                job.keys = tuple(map(JobKey, names, [column[0] for column in values]))
+            case KeyJobs([key_set], [1]) if key_set.wants is None:
+                job.keys = key_set.keys
+            case _:
+                return None
+    return job
+
+
+def _resolve(callback: FutureCallback[Result], outcomes: SingleOutcomes) -> None:
+    if isinstance(outcomes, Exception):
+        callback.on_failed(outcomes)
+    else:
+        callback.on_applied(outcomes[0])
 
 
 class SubmissionBatcher:
@@ -92,32 +124,59 @@ class SubmissionBatcher:
         command: SubmitJobs | SubmitMixed | SubmitLinked | SubmitDated,
         *attachments: KeyCommand | NoteJobs | AdvanceFunctions,
     ) -> asyncio.Future[Result]:
-        """Queue a complete command, and return a future for its result. Unlike `submit`, this never
-        adds other callers' jobs to the command. Errors are the same as for `Proposer.propose`.
+        """Queue a complete command, and return a future for its result. Errors are the same as for
+        `Proposer.propose`.
 
         The commands in `attachments` follow it in the same entry, and carry the jobs' keys, notes
-        or initial steps. Jobs with limit keys skip immediate dispatch, as the dispatcher enforces
-        per-key limits.
+        or initial steps. Batches with limit keys are left to the dispatcher.
         """
-        if (
-            attachments
-            or not self._immediate.supports_assign_submitted
-            or IDEMPOTENCY_RECORD.get()  # That record must directly precede its request's command.
-            or type(command) is not SubmitJobs
-            or not _is_single(command)
-        ):
+        job = _as_single_job(command, attachments)
+        # An idempotency record must directly precede its request's command.
+        if job is None or IDEMPOTENCY_RECORD.get() or not self._immediate.has_submit_each:
             return self._submit_separately(command, attachments)
+        callback: FutureCallback[Result] = FutureCallback()
+        options = replace(command.groups[0], payloads=[], unique_keys=None)
+        self.submit_each(options, (job,), partial(_resolve, callback))
+        return callback.future
+
+    def submit_each(
+        self, options: JobGroup, jobs: Sequence[SingleJob], on_done: OnSubmitted
+    ) -> None:
+        """Queue the jobs of separate requests, which share the options of an empty group. Unless
+        this raises, `on_done` is called once, in a later turn and in the caller's context."""
+        if not self._immediate.has_submit_each:
+            self._submit_each_separately(options, jobs, on_done)
+            return
         if HAS_LATER_OPTIONS:
-            self._proposer.require_known_options(command.groups[0])
+            self._proposer.require_known_options(options)
         if self._proposer.sealer.is_on:
-            command = cast(SubmitJobs, self._proposer.sealer.command(command))
+            jobs = [*map(partial(self._proposer.sealer.single_job, options), jobs)]
         singles = self._open_singles
         if singles is None or singles.is_closed:
             singles = _SingleJobSubmissions(self, self._immediate)
             self._propose_lazily(singles)  # The proposer calls `singles.build` in a later turn.
             self._open_singles = singles
         self._proposer.count_submission()
-        return singles.add(command)
+        singles.add(options, jobs, on_done)
+
+    def _submit_each_separately(
+        self, options: JobGroup, jobs: Sequence[SingleJob], on_done: OnSubmitted
+    ) -> None:
+        """Propose commands that members below the level of `SubmitEach` can read."""
+        callbacks, proposals = list[FutureCallback[Result]](), list[Proposal]()
+        for job in jobs:
+            command = job.submission(options)
+            callbacks.append(FutureCallback())
+            proposals += [(command, callbacks[-1]), *((each, None) for each in job.attachments())]
+        if len(jobs) == 1 and not jobs[0].keys:
+            proposals += self._immediate.assign_groups(jobs[0].submission(options).groups)
+        self._propose_together(proposals)
+
+        def answer(last: asyncio.Future[Result]) -> None:
+            outcomes = last.exception() or [each.future.result() for each in callbacks]
+            on_done(cast(SingleOutcomes, outcomes))
+
+        callbacks[-1].future.add_done_callback(answer)
 
     def _submit_separately(
         self,
@@ -140,14 +199,17 @@ class SubmissionBatcher:
         if not assignments:
             return self._proposer.propose(command)
         callback: FutureCallback[Result] = FutureCallback()
-        try:
-            self._proposer.propose_together([(command, callback), *assignments])
-        except (NotLeader, Overloaded, LevelTooLow) as error:
-            for _, assignment_callback in assignments:
-                if assignment_callback is not None:
-                    assignment_callback.on_failed(error)
-            raise
+        self._propose_together([(command, callback), *assignments])
         return callback.future
+
+    def _propose_together(self, proposals: list[Proposal]) -> None:
+        try:
+            self._proposer.propose_together(proposals)
+        except Exception as error:  # The assignments must return their workers' credit.
+            for _, callback in proposals:
+                if callback is not None:
+                    callback.on_failed(error)
+            raise
 
     def assignments(self, groups: list[JobGroup]) -> list[Proposal]:
         """Return the immediate assignments that follow the command that creates these jobs."""
@@ -220,43 +282,68 @@ class _MergedSubmissions:
 
 
 class _SingleJobSubmissions:
-    """Submissions of one job each that wait for the same log entry.
+    """A `SubmitEach` that still accepts jobs, with the callers that wait for its result. The
+    workers are chosen when the entry is built."""
 
-    Each keeps its own command, because each has its own idempotency key. They share the commands
-    that assign their jobs, and the workers are chosen when the entry is built."""
-
-    __slots__ = ("_bytes", "_groups", "_immediate", "_owner", "_proposals", "is_closed")
+    __slots__ = (
+        "_bytes",
+        "_command",
+        "_immediate",
+        "_owner",
+        "_places",
+        "_reserved",
+        "_waiting",
+        "is_closed",
+    )
 
     def __init__(self, owner: SubmissionBatcher, immediate: ImmediateDispatch) -> None:
         self._owner = owner
         self._immediate = immediate
-        self._proposals: list[Proposal] = []
-        self._groups: list[JobGroup] = []
+        self._command = SubmitEach([], [], [])
+        self._places: dict[int, int] = {}  # by the `id` of options, which the command keeps alive
+        self._waiting: list[tuple[OnSubmitted, Context, int]] = []  # with the end of their jobs
+        self._reserved: dict[Session, int] = {}
         self._bytes = 0
         self.is_closed = False
 
-    def add(self, command: SubmitJobs) -> asyncio.Future[Result]:
-        callback: FutureCallback[Result] = FutureCallback()
-        group = command.groups[0]
-        self._proposals.append((command, callback))
-        self._groups.append(group)
-        size = len(group.payloads[0])
+    def add(self, options: JobGroup, jobs: Sequence[SingleJob], on_done: OnSubmitted) -> None:
+        command, size = self._command, 0
+        place = self._places.get(id(options))
+        if place is None:
+            place = self._places[id(options)] = len(command.options)
+            command.options.append(options)
+        for job in jobs:
+            size += len(job.payload) + len(job.notes)
+            command.places.append(place)
+        command.jobs.extend(jobs)
+        count = len(command.jobs)
+        self._waiting.append((on_done, copy_context(), count))
         self._bytes += size
         self._owner.waiting_bytes += size
-        if len(self._proposals) >= MERGED_JOBS_MAX or self._bytes >= MERGED_BYTES_MAX:
+        if count >= MERGED_JOBS_MAX or self._bytes >= MERGED_BYTES_MAX:
             self.is_closed = True
-        return callback.future
 
     def build(self) -> list[Proposal]:
-        """Return the submissions, followed by the commands that assign their jobs."""
         self._close()
-        return self._proposals + self._immediate.assign_single_jobs(self._groups)
+        self._reserved = self._immediate.assign_single_jobs(self._command)
+        return [(self._command, self)]
+
+    def on_applied(self, result: Result) -> None:
+        if isinstance(result, SubmittedEach):
+            results = result.results
+        else:
+            results = [cast(Rejected, result)] * len(self._command.jobs)
+        call_soon, start = asyncio.get_running_loop().call_soon, 0
+        for on_done, context, end in self._waiting:  # They run after the workers have their jobs.
+            call_soon(on_done, results[start:end], context=context)
+            start = end
+        self._immediate.settle_single_jobs(self._reserved, result)
 
     def on_failed(self, error: Exception) -> None:
         self._close()
-        for _, callback in self._proposals:
-            assert callback is not None
-            callback.on_failed(error)
+        for on_done, context, _ in self._waiting:
+            asyncio.get_running_loop().call_soon(on_done, error, context=context)
+        self._immediate.settle_single_jobs(self._reserved, error)
 
     def _close(self) -> None:
         self.is_closed = True

@@ -12,14 +12,15 @@ import contextlib
 import logging
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Protocol, cast
+from typing import Protocol, cast
 
 from aiohttp import web
+from msgspec.structs import replace
 
 from cluster.actors.errors import NotLeader
 from cluster.actors.proposals.quota_reservations import QuotaDemand
+from cluster.actors.proposals.submission_merging import SingleOutcomes
 from cluster.actors.services_for_api import Services
-from cluster.api.access.key_namespaces import stored_request_key
 from cluster.api.access.principals import PRINCIPAL, Keyring, Principal
 from cluster.api.access.quota_enforcement import SubmissionQuotas
 from cluster.api.access.response_decryption import decrypt_payload
@@ -52,30 +53,26 @@ from cluster.api.http.minimal_http import (
 )
 from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.http.tls import ServerCertificate
-from cluster.api.jobs.admission import admission_error
-from cluster.api.jobs.declared_task_defaults import has_declarations
+from cluster.api.jobs.admission import capacity_error
 from cluster.api.jobs.fast_submission import (
-    FastSubmission,
-    fill_defaults,
-    read_fast_submission,
-    submit_fast,
+    read_batch,
+    store_keys,
+    submit_batch,
 )
 from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError
 from cluster.api.jobs.lookup_and_listing import fetch_job_response, live_job_response
-from cluster.api.jobs.many.batch_submission import accepted_response
-from cluster.api.jobs.validated_options_cache import ValidatedOptionsCache
-from cluster.api.jobs.write_route_helpers import fingerprint_of
+from cluster.api.jobs.many.batch_submission import accepted_response, unique_keys_response
+from cluster.api.jobs.validated_options_cache import ValidatedOptions, ValidatedOptionsCache
 from cluster.history import HistoryError
 from cluster.machine.command_results import Rejected, Submitted
-from cluster.machine.commands import JobGroup, SubmitJobs
+from cluster.machine.jobs.single_submissions import SingleJob
 
 log = logging.getLogger("quorate.api")
 
 # After a refusal, the ordinary server keeps a connection for this many requests. A follower or a
-# client that sends unique keys then does not pay for a hand-over with every request.
+# client that sends linked jobs then does not pay for a hand-over with every request.
 REQUESTS_AFTER_REFUSAL = 32
 
-_POST_BATCH = f"POST {BATCH_PATH}"
 SubmitOutcome = Submitted | Rejected
 
 
@@ -111,7 +108,6 @@ class Acceptor:
         self._keyring = Keyring.of(services)
         self._origins = OriginChecker(services.settings)
         self._rate_limits = rate_limits or SubmissionQuotas()
-        self._key_ttl_max_s = services.settings.idempotency_ttl_seconds
         self._options_cache = ValidatedOptionsCache(services)
         self.waits = JobLongPolls(services, self._keyring)
         self._fast_connections = FastConnections()
@@ -205,128 +201,117 @@ class Acceptor:
 
     def try_submit(self, head: SubmissionHead, body: bytes, reply: ReplyCallback) -> bool:
         principal = self._keyring.submitter(head.credential)
-        if principal is None:
+        if principal is None or not self._origins.accepts_host(head.host):
             return False
         PRINCIPAL.set(principal)
         if head.path in ROUTED_PATHS:
-            return (
-                self._routes is not None
-                and self._origins.accepts_host(head.host)
-                and self._routes.try_start(head, body, reply, self._error_response)
+            return self._routes is not None and self._routes.try_start(
+                head, body, reply, self._error_response
             )
-        services = self._services
         try:
-            if head.request_key:
-                validated = self._options_cache.decode_single_job(principal, head, body)
-                if validated is not None:
-                    return self._submit_validated(principal, head, body, validated, reply)
-            # The cache does not cover this request, so all of it is decoded and validated.
-            now_ms, declared = services.clock.now_ms(), has_declarations(services)
-            submission = read_fast_submission(
-                head, body, now_ms, services.settings, needs_given=declared
-            )
+            self._rate_limits.require(self._services, principal, head.length)
+            if (checked := self._options_cache.check(principal, head, body)) is not None:
+                is_submitted = self._submit_single(principal, head, *checked, reply)
+            else:
+                is_submitted = self._submit_batch(principal, head, body, reply)
         except Exception:
-            return False  # The ordinary server hits the same error and reports it.
-        return submission is not None and self._submit(principal, submission, reply)
+            return False  # Nothing was submitted. The ordinary server reports the error, or waits.
+        if is_submitted:
+            self._rate_limits.record_usage(principal, head.length)
+            self.submitted_total += 1
+        return is_submitted
 
-    def _submit_validated(
+    def _submit_single(
         self,
         principal: Principal,
         head: SubmissionHead,
-        body: bytes,
-        validated: tuple[JobGroup, Sequence[QuotaDemand]],
+        plan: ValidatedOptions,
+        job: SingleJob,
         reply: ReplyCallback,
     ) -> bool:
-        """Submits one job whose options are already validated. If this raises or returns False,
-        nothing was submitted."""
-        services, (group, quotas) = self._services, validated
-        if not self._origins.accepts_host(head.host) or admission_error(
-            services, group.spec.queue, 1
+        services, options, quotas = self._services, plan.options, plan.quotas
+        if (
+            (job.unique_key and head.path == JOBS_PATH)  # Its response may show an older job.
+            or capacity_error(services, options.spec.queue, 1)
+            or not store_keys(services, principal, options, job)
+            or (quotas and not services.quota_reservations.try_reserve(quotas))
         ):
             return False
-        self._rate_limits.require(services, principal, head.length)
-        key, fingerprint = head.request_key, fingerprint_of(_POST_BATCH, body)
-        if principal.queues or services.raft.state.tables.keys.limited:
-            key = stored_request_key(services, key, fingerprint, (group.spec.queue,))
-        command = SubmitJobs([group], key, fingerprint, head.key_ttl_ms(self._key_ttl_max_s))
-        if quotas and not services.quota_reservations.try_reserve(quotas):
-            return False
+        respond = partial(self._respond_to_single, principal, head, quotas, reply)
         try:
-            future = services.submissions.submit_command(command)
+            if job.request_key or job.unique_key or job.keys or job.notes:
+                services.submissions.submit_each(options, (job,), respond)
+            else:  # It needs no result of its own, so it can share a block with other jobs.
+                future = services.submissions.submit(replace(options, payloads=[job.payload]))
+                future.add_done_callback(lambda done: respond(done.exception() or [done.result()]))
         except BaseException:
             services.quota_reservations.end(quotas)
             raise
-        self._rate_limits.record_usage(principal, head.length)
-        self.submitted_total += 1
-        future.add_done_callback(partial(self._respond_with_id, principal, head, quotas, reply))
         return True
 
-    def _respond_with_id(
+    def _respond_to_single(
         self,
         principal: Principal,
         head: SubmissionHead,
         quotas: Sequence[QuotaDemand],
         reply: ReplyCallback,
-        future: asyncio.Future[Any],
+        outcomes: SingleOutcomes | BaseException,
     ) -> None:
-        """Responds with the new job's id. `_respond_to_submission` handles all other outcomes."""
+        """Responds with the new job's id. `_respond` handles all other outcomes."""
         if quotas:
             self._services.quota_reservations.end(quotas)
-        result = future.exception() or future.result()
-        if type(result) is not Submitted or result.replayed or head.is_minimal:
-            self._respond_to_submission(principal, head, reply, future)
+        result = outcomes if isinstance(outcomes, BaseException) else outcomes[0]
+        if (
+            type(result) is not Submitted
+            or result.replayed
+            or not result.count
+            or head.is_minimal
+            or head.path == JOBS_PATH
+        ):
+            self._respond(principal, head, reply, result)
             return
         raft = self._services.raft
         headers = common_headers(raft.applied_index, raft.leader_http)
         reply(json_response(b"201 Created", headers, b'{"ids":["%d"],"errors":[]}' % result.first))
 
-    def _submit(
-        self, principal: Principal, submission: FastSubmission, reply: ReplyCallback
+    def _submit_batch(
+        self, principal: Principal, head: SubmissionHead, body: bytes, reply: ReplyCallback
     ) -> bool:
-        if not self._origins.accepts_host(submission.head.host):
+        batch = read_batch(self._services, principal, body) if head.path == BATCH_PATH else None
+        if batch is None:
             return False
-        try:
-            self._rate_limits.require(self._services, principal, submission.size)
-            if submission.given is not None and not fill_defaults(self._services, submission):
-                return False
-            future = submit_fast(self._services, submission)
-        except Exception:
-            # Nothing was submitted. The ordinary server rejects it or waits for quota.
-            return False
-        self._rate_limits.record_usage(principal, submission.size)
-        self.submitted_total += 1
-        future.add_done_callback(
-            partial(self._respond_to_submission, principal, submission.head, reply)
+        submit_batch(self._services, head, body, batch).add_done_callback(
+            lambda done: self._respond(principal, head, reply, done.exception() or done.result())
         )
         return True
 
-    def _respond_to_submission(
+    def _respond(
         self,
         principal: Principal,
         head: SubmissionHead,
         reply: ReplyCallback,
-        future: asyncio.Future[SubmitOutcome],
+        result: SubmitOutcome | BaseException,
     ) -> None:
-        error = future.exception()
-        if isinstance(error, NotLeader):
+        if isinstance(result, NotLeader):
             # Nothing was applied, so the new leader can take it.
             self._pass_to_server(principal, head, reply)
-        elif error is not None:
-            reply(self._error_response(error, head.path))
+        elif isinstance(result, BaseException):
+            reply(self._error_response(result, head.path))
+        elif isinstance(result, Rejected):
+            reply(self._problem(problem_from_rejection(result), head.path))
+        elif head.path == JOBS_PATH:
+            self._respond_with_job(reply, result.first)
+        elif result.replayed:
+            # The ordinary server looks up what was accepted the first time.
+            self._pass_to_server(principal, head, reply)
+        elif result.ids is not None:
+            status, body = unique_keys_response(result)
+            reply(http_response(status, JSON_HEADERS, self._common_headers(), body))
         else:
-            result = future.result()
-            if isinstance(result, Rejected):
-                reply(self._problem(problem_from_rejection(result), head.path))
-            elif head.path == JOBS_PATH:
-                self._respond_with_job(reply, result.first)
-            elif result.replayed:
-                # The ordinary server looks up what was accepted the first time.
-                self._pass_to_server(principal, head, reply)
-            else:
-                headers, body = accepted_response(
-                    result, head.is_minimal, self._services.raft.feature_level
-                )
-                reply(http_response(201, {**JSON_HEADERS, **headers}, self._common_headers(), body))
+            headers, body = accepted_response(
+                result, head.is_minimal, self._services.raft.feature_level
+            )
+            reply(http_response(201, {**JSON_HEADERS, **headers}, self._common_headers(), body))
 
     def _pass_to_server(
         self, principal: Principal, head: SubmissionHead, reply: ReplyCallback

@@ -101,10 +101,11 @@ def reserve_job_quota(
 
 
 def _remaining_capacity(services: Services, queue: str, count: int) -> int:
-    pending, maximum = (
-        views.pending_in_queue(services.raft.state, queue),
-        _queue_jobs_max(services, queue),
-    )
+    state, maximum = services.raft.state, services.settings.queue_jobs_max
+    control = state.tables.controls.queues.get(queue)
+    if control and 0 < control.jobs_max < maximum:
+        maximum = control.jobs_max
+    pending = views.pending_in_queue(state, queue)
     if pending + count > maximum:
         raise _queue_full_error(queue, pending, count, maximum)
     return maximum - pending
@@ -113,19 +114,24 @@ def _remaining_capacity(services: Services, queue: str, count: int) -> int:
 def admission_error(services: Services, queue: str, count: int) -> ProblemError | None:
     """Returns an error if the API key may not use the queue, space is short, or the queue is full.
     Raises too_busy at the highest overload stage."""
-    problem: ProblemError | None = queue_access_error(queue)
-    if problem is None and services.cells is not None:
-        problem = services.cells.problem_with(queue)
-    if problem is not None:
+    return queue_access_error(queue) or capacity_error(services, queue, count)
+
+
+def capacity_error(services: Services, queue: str, count: int) -> ProblemError | None:
+    """Does what `admission_error` does, for a caller who may use the queue."""
+    problem: ProblemError | None
+    if services.cells is not None and (problem := services.cells.problem_with(queue)):
         return problem
     overload = services.proposer.overload
     if overload.stage == STAGE_MAX:
         text = "the cluster is overloaded and temporarily rejects new jobs; try again later"
         raise ProblemError("too_busy", text, retry_after_s=overload.retry_after_s)
-    pending, maximum = (
-        views.pending_in_queue(services.raft.state, queue),
-        _queue_jobs_max(services, queue),
-    )
+    state, maximum = services.raft.state, services.settings.queue_jobs_max
+    if maximum == QUEUE_JOBS_MAX:
+        maximum = min(maximum, services.vitals.queue_jobs_max)
+    if (control := state.tables.controls.queues.get(queue)) and control.jobs_max:
+        maximum = min(maximum, control.jobs_max)
+    pending = views.pending_in_queue(state, queue)
     if services.storage.is_making_room:
         text = "the leader's disk is nearly full until a snapshot is written; try again later"
         raise ProblemError("overloaded", text, retry_after_s=1)
@@ -133,14 +139,6 @@ def admission_error(services: Services, queue: str, count: int) -> ProblemError 
     if is_short and (problem := _shortage(services, queue, pending + count)) is not None:
         return problem
     return None if pending + count <= maximum else _queue_full_error(queue, pending, count, maximum)
-
-
-def _queue_jobs_max(services: Services, queue: str) -> int:
-    maximum = services.settings.queue_jobs_max
-    if maximum == QUEUE_JOBS_MAX:
-        maximum = min(maximum, services.vitals.queue_jobs_max)
-    queue_limit = views.control(services.raft.state, "queue", queue).jobs_max
-    return min(maximum, queue_limit) if queue_limit else maximum
 
 
 def _queue_full_error(queue: str, pending: int, count: int, maximum: int) -> ProblemError:

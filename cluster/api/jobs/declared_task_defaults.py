@@ -163,7 +163,7 @@ def _resolve_declaration(
     )
     variants = declared_variants(services, tenant, task)
     if queue is None:
-        name = _queue_with_key(services, task, variants, unique_key) or default_queue(
+        name = queue_with_key(services, task, variants, unique_key) or default_queue(
             services, tenant, task, variants
         )
     variant = variant_for_queue(variants, name)
@@ -172,7 +172,7 @@ def _resolve_declaration(
     return tenant, name, variant
 
 
-def _queue_with_key(
+def queue_with_key(
     services: Services, task: str, variants: DeclaredVariants, key: str | None
 ) -> str:
     """Returns the queue in which this unique key is taken, or "". For tenants and queue-limited
@@ -391,7 +391,7 @@ def batch_with_defaults(
         queue = ""  # The queue may depend on the unique key only where such keys count per queue.
         if principal.queues and job.unique_key and job.queue is UNSET and job.name:
             variants = declared_variants(services, principal.tenant, job.name)
-            queue = _queue_with_key(services, job.name, variants, job.unique_key)
+            queue = queue_with_key(services, job.name, variants, job.unique_key)
         key_names = job.keys and [*job.keys]
         options = (
             _shared_fields(job),
@@ -419,19 +419,25 @@ def _may_apply(services: Services, jobs: Sequence[Any]) -> bool:
     )
 
 
-def are_defaults_cacheable(
-    services: Services, spec: JobSpec, explicit_options: frozenset[str]
-) -> bool:
-    """Returns whether the result of `spec_with_defaults` can be cached until a task's declaration
+def are_defaults_cacheable(services: Services, request: JobRequest) -> bool:
+    """Returns whether the result of `with_defaults` can be cached until a task's declaration
     changes. It cannot if it also depends on which tenants exist, or on which queues workers have
     served.
     """
     tenant = PRINCIPAL.get().tenant
-    if "queue" in explicit_options:
-        return bool(tenant) or "." not in spec.queue
-    variants = declared_variants(services, tenant, spec.name)
+    if request.queue is not UNSET:
+        return bool(tenant) or "." not in request.queue
+    variants = declared_variants(services, tenant, request.name or "")
     is_routed = any(variant.routes and variant.options.queue is not None for variant in variants)
     return not is_routed or variant_for_queue(variants, DEFAULT_QUEUE) is not None
+
+
+def variants_for_unique_key(services: Services, request: JobRequest) -> DeclaredVariants:
+    """Returns the task's variants if `queue_with_key` can change the request's queue, or ()."""
+    principal = PRINCIPAL.get()
+    if not (principal.queues and request.unique_key and request.name and request.queue is UNSET):
+        return ()
+    return declared_variants(services, principal.tenant, request.name)
 
 
 def spec_with_defaults(

@@ -55,7 +55,7 @@ def notes_of(request: LaterRequest) -> bytes:
 def encode_notes(description: str | None, metadata: Mapping[str, str] | None) -> bytes:
     """Encodes a description and metadata for storage. Raises ProblemError for an invalid name."""
     for name in metadata or ():
-        if _NAME_VALUE_SEPARATOR.search(name):
+        if ":" in name or "=" in name:
             message = (
                 f"{name!r:.50}: write the name without : and =, because filters use them "
                 "to separate name and value"

@@ -16,7 +16,7 @@ from msgspec import UNSET, Raw, UnsetType
 from cluster.api.access.queue_scope import require_queue_access
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.errors import ProblemError, enforce_rules
-from cluster.api.http.request_body_decoding import BodyDecoder, encode_json
+from cluster.api.http.request_body_decoding import encode_json
 from cluster.api.jobs.description_and_metadata import notes_of
 from cluster.api.jobs.job_options import priority_of, spec_of, to_ms
 from cluster.api.jobs.keys_and_worker_requirements import (
@@ -78,7 +78,6 @@ ON_CONFLICT = {
 # Grouping yields after this many bytes of work. Checking payloads takes about 20 ms per MiB, and
 # creating a group costs as much as 1 KiB.
 BYTES_AT_ONCE, GROUP_COSTS_BYTES, PRIORITY_COSTS_BYTES = 64 << 10, 1 << 10, 64
-decode_job = BodyDecoder(JobRequest, optional=False).decode
 _fields_of = msgspec.json.Decoder(dict[str, Raw]).decode
 
 

@@ -1,10 +1,8 @@
-"""Caches the validated options of single-job submissions, so that the node validates them once for
-all jobs that repeat them.
+"""Splits a request for one job into a plan, which is validated once, and the job's own values.
 
-An application submits the same few tasks again and again, with different payloads. The node
-therefore derives a `ValidatedOptions` once for each principal and set of options, through the
-general code in `fast_submission.py`. A later job with the same options needs only its payload
-checked and room in its queue.
+An application submits the same few tasks again and again. The payload, unique key, values of limit
+keys, description, metadata and trace context differ from job to job. Every other field belongs to
+the plan, which is derived with the functions of the ordinary route.
 
 Invariant: a plan is used only while its stamp equals the current one. The stamp covers everything
 in the state that the plan was derived from, so a changed key, declaration or limit applies to the
@@ -14,54 +12,63 @@ very next job.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from zlib import crc32
 
-from msgspec import UNSET, Raw, Struct, UnsetType
-from msgspec.structs import astuple
+import msgspec
+from msgspec import UNSET, Struct
 
 from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import Principal
-from cluster.api.http.minimal_http import SubmissionHead
+from cluster.api.errors import enforce_rules
+from cluster.api.http.minimal_http import BATCH_PATH, SubmissionHead
 from cluster.api.jobs.admission import quotas_of
-from cluster.api.jobs.declared_task_defaults import are_defaults_cacheable
-from cluster.api.jobs.fast_submission import fill_defaults, read_fast_submission
+from cluster.api.jobs.declared_task_defaults import (
+    DeclaredVariants,
+    are_defaults_cacheable,
+    queue_with_key,
+    variants_for_unique_key,
+    with_defaults,
+)
+from cluster.api.jobs.description_and_metadata import encode_notes, notes_of
+from cluster.api.jobs.keys_and_worker_requirements import keys_of
+from cluster.api.jobs.request_to_job_groups import (
+    check_payload,
+    definition_payload,
+    empty_group_for,
+)
+from cluster.api.jobs.write_route_helpers import fingerprint_of
 from cluster.machine.commands import JobGroup
-from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.jobs.keys.limit_key_table import JobKey
+from cluster.machine.jobs.single_submissions import SingleJob
 from cluster.machine.task_declarations import Declarations
 from quorate.wire import decoders
+from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.encoded_attributes import EXPLICIT_NULL, NO_PAYLOAD, with_traceparent
-from quorate.wire.parsing.job_fields import RetryRequest, Traceparent
-from quorate.wire.parsing.nesting_depth import SHALLOW_BYTES, is_too_deep
+from quorate.wire.parsing.name_validation import is_label
+from quorate.wire.parsing.nesting_depth import SHALLOW_BYTES
 from quorate.wire.parsing.stored_secret_references import EXPLICIT_SECRET
 
 PLANS_MAX = 1_024
-OPTIONS_BYTES_MAX = 2_048  # Of a request without its payload. With PLANS_MAX, it bounds the memory.
+OPTIONS_BYTES_MAX = 2_048  # With PLANS_MAX, it bounds the memory.
+
+_BATCH_FINGERPRINT = fingerprint_of(f"POST {BATCH_PATH}", b"")
+_decode_batch = decoders.decoder(tuple[JobRequest]).decode
+_decode_job = decoders.decoder(JobRequest).decode
+_encode = msgspec.msgpack.Encoder().encode
 
 
-class _Job(Struct, forbid_unknown_fields=True, gc=False):
-    """The fields from `name` on identify a plan. The general code checks their values."""
+class ValidatedOptions(Struct, frozen=True, eq=False):
+    """A plan: what all jobs share that one principal submits with the same options."""
 
-    payload: Raw | UnsetType = UNSET
-    traceparent: Traceparent | UnsetType = UNSET
-    name: str | UnsetType = UNSET
-    queue: str | UnsetType = UNSET
-    priority: int | str | UnsetType = UNSET
-    max_retries: int | UnsetType = UNSET
-    timeout_seconds: float | UnsetType = UNSET
-    retry: RetryRequest | UnsetType = UNSET
-    tags: tuple[str, ...] | UnsetType = UNSET
-
-
-_decode = decoders.decoder(tuple[_Job]).decode
-
-
-class ValidatedOptions(NamedTuple):
-    """The cached spec and quotas for all jobs that one principal submits with the same options."""
-
-    spec: JobSpec
+    options: JobGroup  # without jobs
     quotas: Sequence[QuotaDemand]
     stamp: tuple[object, ...]
+    request: JobRequest  # with the task's declared defaults, and without the job's own values
+    keys: tuple[JobKey, ...]  # in the order of `key_names`
+    key_names: list[str]  # as the request spells them
+    notes: bytes  # of a job that has none of its own
+    variants: DeclaredVariants  # If there are any, the job's queue depends on its unique key.
 
 
 class ValidatedOptionsCache:
@@ -72,60 +79,106 @@ class ValidatedOptionsCache:
         self._plans: dict[tuple[object, ...], ValidatedOptions] = {}
         settings = services.settings
         self._body_bytes_max = min(settings.request_max_bytes, settings.payload_max_bytes)
+        self._unchecked_bytes_max = min(settings.payload_max_bytes, SHALLOW_BYTES)
+        self._key_ttl_max_ms = round(settings.idempotency_ttl_seconds * 1000)
 
-    def decode_single_job(
+    def check(  # noqa: PLR0912 - a call more would cost each job
         self, principal: Principal, head: SubmissionHead, body: bytes
-    ) -> tuple[JobGroup, Sequence[QuotaDemand]] | None:
-        """Returns the job in a batch of one, and the quotas that it counts against. Returns None
-        for any other body, which the general code then reads. Raises what that code raises."""
+    ) -> tuple[ValidatedOptions, SingleJob] | None:
+        """Validates a request for one job. The job's idempotency key and unique key are not yet in
+        their stored form. Returns None or raises if the request is invalid, has several jobs, or
+        has a job with links to other jobs or requirements of workers."""
         if head.length > self._body_bytes_max or EXPLICIT_SECRET in body:
             return None
         try:
-            (job,) = _decode(body)
+            request = _decode_batch(body)[0] if head.path == BATCH_PATH else _decode_job(body)
             if not body.isascii():
                 body.decode()  # The decoder does not check the text of a payload.
         except (ValueError, RecursionError):
             return None
-        payload = NO_PAYLOAD
-        if job.payload is not UNSET:
-            payload = bytes(job.payload)
+        if request.payload is UNSET or request.command is not None:
+            payload = definition_payload(request, self._services.settings)
+        else:
+            payload, request.payload = bytes(request.payload), UNSET
             if payload == NO_PAYLOAD:
                 payload = EXPLICIT_NULL
-        if job.traceparent is not UNSET:
-            payload = with_traceparent(payload, job.traceparent)
-        size = len(payload)
-        if size > self._body_bytes_max or (size > SHALLOW_BYTES and is_too_deep(payload)):
-            return None
-        key = principal, astuple(job)[2:]  # all fields except the payload and the trace context
-        plan = self._plans.get(key)
-        if plan is None or plan.stamp != self._stamp(principal, plan.spec.queue):
-            plan = (
-                self._derive(principal, head, body)
-                if head.length - size < OPTIONS_BYTES_MAX
-                else None
-            )
-            if plan is None:
+        if request.traceparent is not None:
+            payload, request.traceparent = with_traceparent(payload, request.traceparent), None
+        if len(payload) > self._unchecked_bytes_max:
+            check_payload(payload, self._services.settings)
+
+        unique_key, keys = request.unique_key, request.keys
+        description, metadata = request.description, request.metadata
+        request.unique_key = request.keys = request.description = request.metadata = None
+        shared = _encode((request, not unique_key, keys and [*keys]))
+        plan = self._plans.get((principal, shared))
+        if (
+            plan is None
+            or plan.stamp != self._stamp(principal, plan.options.spec.queue)
+            or (plan.variants and self._is_key_taken(plan, unique_key))
+        ):
+            request.unique_key, request.keys = unique_key, keys
+            if (plan := self._derive(principal, request, shared)) is None:
                 return None
-            if len(self._plans) >= PLANS_MAX:
-                self._plans.clear()
-            if plan.stamp:
-                self._plans[key] = plan
-        return JobGroup(plan.spec, [payload]), plan.quotas
+
+        fingerprint = crc32(body, _BATCH_FINGERPRINT)  # Only batches have an idempotency key here.
+        ttl_ms = min(head.key_ttl_s * 1000, self._key_ttl_max_ms) or self._key_ttl_max_ms
+        job = SingleJob(
+            payload, head.request_key, fingerprint, ttl_ms, unique_key or "", plan.keys, plan.notes
+        )
+        if keys:
+            job.keys = ()
+            for at, key in enumerate(plan.keys):
+                if not is_label(value := keys[plan.key_names[at]]):
+                    return None
+                job.keys += (JobKey(key.name, value, key.cost),)
+        if metadata is not None or description is not None:
+            job.notes = encode_notes(
+                plan.request.description if description is None else description,
+                plan.request.metadata if metadata is None else metadata,
+            )
+        return plan, job
 
     def _derive(
-        self, principal: Principal, head: SubmissionHead, body: bytes
+        self, principal: Principal, given: JobRequest, shared: bytes
     ) -> ValidatedOptions | None:
-        """Builds a plan through the general code. A plan with an empty stamp must not be cached."""
+        """Builds a plan, and caches it unless it depends on the time or on more than the stamp."""
         services = self._services
-        submission = read_fast_submission(head, body, services.clock.now_ms(), services.settings)
-        if submission is None or submission.given is None:
+        request = with_defaults(services, given)
+        enforce_rules(request)
+        options = empty_group_for(request, services.clock.now_ms(), services.settings)
+        key_set, queue = keys_of(request), options.spec.queue
+        if (
+            type(options) is not JobGroup
+            or (key_set and key_set.wants)
+            or not principal.sees(queue)
+        ):
             return None
-        is_stable = are_defaults_cacheable(services, submission.groups[0].spec, submission.given[0])
-        if not fill_defaults(services, submission):
-            return None
-        spec = submission.groups[0].spec
-        stamp = self._stamp(principal, spec.queue) if is_stable else ()
-        return ValidatedOptions(spec, quotas_of(services, 1, {spec.queue: 1}), stamp)
+        plan = ValidatedOptions(
+            options,
+            quotas_of(services, 1, {queue: 1}),
+            self._stamp(principal, queue),
+            request,
+            key_set.keys if key_set else (),
+            sorted(request.keys or ()),
+            notes_of(request),
+            variants_for_unique_key(services, given),
+        )
+        if (
+            not (given.run_at or options.run_at_ms or options.expires_at_ms or options.deadline_ms)
+            and len(shared) <= OPTIONS_BYTES_MAX
+            and are_defaults_cacheable(services, given)
+            and not self._is_key_taken(plan, given.unique_key)
+        ):
+            if len(self._plans) >= PLANS_MAX:
+                self._plans.clear()
+            self._plans[principal, shared] = plan
+        return plan
+
+    def _is_key_taken(self, plan: ValidatedOptions, unique_key: str | None) -> bool:
+        return bool(
+            queue_with_key(self._services, plan.options.spec.name, plan.variants, unique_key)
+        )
 
     def _stamp(self, principal: Principal, queue: str) -> tuple[object, ...]:
         tables = self._services.raft.state.tables

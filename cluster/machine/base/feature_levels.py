@@ -73,6 +73,7 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "workflows keep the results of items, have teardown steps and declared failure handlers, and "
     "can be rerun with another graph; "
     "a late check-in stays late when its settings change; "
+    "SubmitEach: the jobs of many requests are created and assigned in one command; "
     "cells record which cluster each cell is; "
     "finished work is kept within byte budgets",
 }

@@ -24,6 +24,28 @@ from quorate.wire.schedule_logical_time import LogicalTime
 CANCEL = lifecycle.transitions("cancel")
 
 
+def create_job(state: State, options: JobGroup, payload: bytes, effects: Effects) -> Job:
+    """Create one job with the spec and times of a group."""
+    tables, now_ms, job_id = state.tables, state.now_ms, state.next_job_id
+    spec_row = tables.intern_spec(options.spec)
+    state.next_job_id = job_id + 1
+    state.totals.submitted += 1
+    spec_row.jobs += 1
+    job = Job(job_id, spec_row, payload, lifecycle.READY, now_ms, now_ms)
+    tables.jobs.add(job)
+    if options.run_at_ms <= now_ms:
+        spec_row.queue.ready += 1
+        effects.jobs_ready.append(job)
+    else:
+        job.state, job.run_at_ms = lifecycle.SCHEDULED, options.run_at_ms
+        spec_row.queue.scheduled += 1
+        create_delay_discard.delay(state, job.run_at_ms, [job])
+    if options.expires_at_ms or options.deadline_ms:
+        ids = range(job_id, job_id + 1)
+        attach_time_limits(state, options.expires_at_ms, options.deadline_ms, [job], ids)
+    return job
+
+
 def create_group(state: State, group: JobGroup, effects: Effects) -> range:
     """Create all jobs of a group; they share a spec, a due time and one timer."""
     tables, now_ms = state.tables, state.now_ms
@@ -33,6 +55,9 @@ def create_group(state: State, group: JobGroup, effects: Effects) -> range:
         return ids
     if isinstance(group, MixedGroup) and group.priorities:
         return _create_mixed(state, group, ids, effects)
+    if count == 1:
+        create_job(state, group, group.payloads[0], effects)
+        return ids
     spec_row = tables.intern_spec(group.spec)
     state.next_job_id = first_id + count
     state.totals.submitted += count
@@ -41,15 +66,9 @@ def create_group(state: State, group: JobGroup, effects: Effects) -> range:
     job_state = lifecycle.READY if is_due else lifecycle.SCHEDULED
     tables.count_by_spec(spec_row, job_state, count)
     due_ms = now_ms if is_due else group.run_at_ms
-    entries: list[JobEntry] = []
-    if count == 1:
-        row = Job(first_id, spec_row, group.payloads[0], job_state, now_ms, due_ms)
-        tables.jobs.add(row)
-        entries.append(row)
-    else:
-        entries = create_delay_discard.create(
-            state, Job(first_id, spec_row, b"", job_state, now_ms, due_ms), group.payloads, effects
-        )
+    entries = create_delay_discard.create(
+        state, Job(first_id, spec_row, b"", job_state, now_ms, due_ms), group.payloads, effects
+    )
     if is_due:
         effects.jobs_ready += entries
     else:

@@ -49,6 +49,7 @@ from cluster.machine.jobs.links.commands import AssignNext, SubmitDated, SubmitL
 from cluster.machine.jobs.links.tables import CallbackTable, DependentTable
 from cluster.machine.jobs.lock_queues import LockQueues
 from cluster.machine.jobs.per_job_cost_totals import Spending
+from cluster.machine.jobs.single_submissions import SubmitEach
 from cluster.machine.jobs.storage.submit_commands import SubmitJobs, SubmitMixed
 from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR
 
@@ -118,7 +119,7 @@ RESOURCE_TYPE = ResourceType(
             *(Spending, MeasureJobs),
         ),
         LEVEL_12: (SubmitDated, RetryFunctions, AssignSubmitted),
-        LEVEL_13: (CancelWithoutCleanUp,),
+        LEVEL_13: (CancelWithoutCleanUp, SubmitEach),
     },
     counts_as="jobs",
     counted_apart={DeadLetters: "dead_letters", Relays: "keys"},
@@ -128,6 +129,7 @@ RESOURCE_TYPE = ResourceType(
     ),
     commands=(
         SubmitJobs,
+        SubmitEach,
         SubmitMixed,
         SubmitLinked,
         SubmitDated,

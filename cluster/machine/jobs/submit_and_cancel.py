@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.command_results import PerJobCodes, Rejected, Result, Submitted
+from cluster.machine.command_results import PerJobCodes, Rejected, Result, Submitted, SubmittedEach
 from cluster.machine.commands import (
     IN_ORDER_POLICIES,
     ON_CONFLICT_REJECT,
@@ -29,15 +29,17 @@ from cluster.machine.durable.cleanup_on_cancel import (
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.commands import CancelWithoutCleanUp
-from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group, extra_of
+from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group, create_job
 from cluster.machine.jobs.keys import unique_and_idempotency_keys
 from cluster.machine.jobs.keys.in_order_and_debounce import replace_waiting_job, submit_in_order
 from cluster.machine.jobs.keys.key_table import UniqueRecord
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import forms_in_use
+from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
 from cluster.machine.jobs.storage import bulk_fast_paths
+from cluster.machine.jobs.storage.attempt_start import start_attempts
 from cluster.machine.jobs.storage.rows import shared_number
 from cluster.machine.state import NO_JOBS, State
-from cluster.machine.tables import Job
+from cluster.machine.tables import Job, JobExtra
 from quorate.wire.parsing.encoded_attributes import is_cache_key
 
 CREATIONS_PER_YIELD = 200  # groups, or jobs with unique keys, between yields
@@ -95,6 +97,63 @@ def submit_mixed(state: State, command: SubmitMixed, effects: Effects) -> Result
     return submit_jobs(state, SubmitJobs([*command.groups], key, fingerprint, ttl_ms), effects)
 
 
+@reduces(SubmitEach)
+def submit_each(state: State, command: SubmitEach, effects: Effects) -> Yielding[Result]:
+    """Create the job of each request, and assign the new jobs in the order of the requests."""
+    state.new_jobs, state.submitted = NO_JOBS, None
+    options, places = command.options, command.places
+    results: list[Submitted | Rejected] = []
+    for index, job in enumerate(command.jobs):
+        if index and not index % CREATIONS_PER_YIELD:
+            yield
+        results.append(_submit_single(state, options[places[index]], job, effects))
+    return SubmittedEach(results, _assign_new(state, results, command.worker_ids, effects))
+
+
+def _submit_single(
+    state: State, options: JobGroup, job: SingleJob, effects: Effects
+) -> Submitted | Rejected:
+    if job.request_key:
+        earlier_result = unique_and_idempotency_keys.find_prior_result(state, job)
+        if earlier_result is not None:
+            return earlier_result
+    tables, new_id = state.tables, state.next_job_id
+    if key := job.unique_key:
+        if tables.keys.limited:
+            (key,) = forms_in_use(state, options.spec.queue, [key])
+        holder_id = _create_one_unique(state, options, key, job.payload, effects)
+        result = Submitted(new_id, state.next_job_id - new_id, [holder_id])
+    else:
+        create_job(state, options, job.payload, effects)
+        result = Submitted(new_id, 1)
+    if job.keys and result.count:
+        tables.job_keys.add(new_id, job.keys)
+    if job.notes and result.count:
+        tables.job_notes.by_job[new_id] = job.notes
+    if job.request_key:
+        unique_and_idempotency_keys.remember_request(state, job, result)
+    return result
+
+
+def _assign_new(
+    state: State, results: list[Submitted | Rejected], worker_ids: list[int], effects: Effects
+) -> dict[int, list[int]]:
+    """Start the jobs that these results have created. Return their ids by worker."""
+    workers = state.tables.workers
+    worker_of: dict[int, int] = {}
+    assigned: dict[int, list[int]] = {}
+    for result, worker_id in zip(results, worker_ids, strict=False):
+        if type(result) is Submitted and result.count and not result.replayed:
+            worker = workers.get(worker_id)
+            if worker is not None and not worker.draining:
+                worker_of[result.first] = worker_id
+                assigned.setdefault(worker_id, []).append(result.first)
+    if worker_of:
+        for job_id in start_attempts(state, [*worker_of], [*worker_of.values()], effects):
+            assigned[worker_of[job_id]].remove(job_id)
+    return assigned
+
+
 def _create_unique(
     state: State, group: JobGroup, ids: list[int], effects: Effects
 ) -> Yielding[None]:
@@ -136,21 +195,18 @@ def _create_one_unique(
             cancel_one(state, old, "replaced", effects)
             if has_predecessor:
                 return replace_waiting_job(state, group, key, payload, old.id, effects)
-    single_job = JobGroup(
-        group.spec, [payload], group.run_at_ms, group.expires_at_ms, group.deadline_ms
-    )
-    job_id = create_group(state, single_job, effects)[0]
+    job = create_job(state, group, payload, effects)
     if key:
-        job = state.tables.jobs.row(job_id)
-        assert job is not None
-        extra = extra_of(job)
-        extra.unique_key, extra.unique_ttl_ms = key, shared_number(group.unique_ttl_ms)
-        job_id = job.id  # The side tables then share this object.
-        if unique_record is None:
-            state.tables.uniques.add(key, UniqueRecord(job_id, 0))
+        ttl_ms = shared_number(group.unique_ttl_ms)
+        if job.extra is None:
+            job.extra = JobExtra(key, ttl_ms)
         else:
-            unique_and_idempotency_keys.acquire_unique(state, key, job_id)
-    return job_id
+            job.extra.unique_key, job.extra.unique_ttl_ms = key, ttl_ms
+        if unique_record is None:
+            state.tables.uniques.add(key, UniqueRecord(job.id, 0))
+        else:
+            unique_and_idempotency_keys.acquire_unique(state, key, job.id)
+    return job.id
 
 
 def _running_ids(rows: Iterable[Job | None]) -> set[int]:

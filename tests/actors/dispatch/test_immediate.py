@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 
 import pytest
 from actor_rig import SPEC, FakeSink, Rig, virtual
@@ -17,7 +18,6 @@ from cluster.machine.command_results import Result, Submitted
 from cluster.machine.commands import (
     AssignJobs,
     AssignNew,
-    AssignSubmitted,
     Batch,
     BeginLife,
     CancelJobs,
@@ -30,6 +30,7 @@ from cluster.machine.commands import (
 )
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import Dependency, LinkedGroup, SubmitLinked
+from cluster.machine.jobs.single_submissions import SubmitEach
 from cluster.machine.limits.table import rate_of
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 
@@ -39,11 +40,13 @@ def submit(rig: Rig, *groups: JobGroup) -> asyncio.Future[Result]:
 
 
 def assigned_anew(rig: Rig) -> list[tuple[int, int]]:
-    return [
-        (c.worker_id, c.count if isinstance(c, AssignNew) else len(c.offsets))
-        for c in rig.log.commands()
-        if isinstance(c, AssignNew | AssignSubmitted)
-    ]
+    shares: list[tuple[int, int]] = []
+    for command in rig.log.commands():
+        if isinstance(command, AssignNew):
+            shares.append((command.worker_id, command.count))
+        elif isinstance(command, SubmitEach):
+            shares += Counter(filter(None, command.worker_ids)).items()
+    return shares
 
 
 def assigned_later(rig: Rig) -> list[int]:

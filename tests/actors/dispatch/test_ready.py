@@ -423,7 +423,7 @@ def test_thousands_of_jobs_of_different_queues_are_enqueued_over_several_rounds(
     groups = [c.JobGroup(JobSpec("mail", f"q{n}"), [b""]) for n in range(count)]
     ready = node.ready
     node.tell(c.SubmitJobs(groups))
-    assert ready.opens_ms == 1 and not ready.can_start_now("new", "mail", 1)
+    assert ready.opens_ms == 1 and not ready.room_for_new(JobSpec("mail", "new"))
     node.submit(1, queue=f"q{count - 1}")  # waits behind the first of its queue
     node.tell(c.CancelJobs([count - 1]))
     rounds, taken = 0, list[int]()
@@ -432,7 +432,7 @@ def test_thousands_of_jobs_of_different_queues_are_enqueued_over_several_rounds(
         taken += [job.id for job in ready.take(ready.lanes_of(["*"], ["mail"]), count + 1)]
         rounds += 1
     assert taken == [*range(1, count - 1), count, count + 1]
-    assert rounds > 1 and ready.can_start_now("new", "mail", 1)
+    assert rounds > 1 and ready.room_for_new(JobSpec("mail", "new"))
 
 
 def test_the_jobs_of_a_removed_worker_are_requeued_in_portions() -> None:

@@ -13,12 +13,14 @@ from cluster.actors.proposals.proposer import CLIENTS_MIN, DELAY_S
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import (
     AssignNew,
-    AssignSubmitted,
+    CompleteJobs,
     SetLimit,
     SubmitJobs,
     decode_batch,
 )
 from cluster.machine.feature_level_support import COMMAND_LEVELS
+from cluster.machine.jobs.keys.limit_key_table import JobKey
+from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
 from cluster.machine.shared_value_types import WorkerSpec
 
 
@@ -36,7 +38,7 @@ async def test_single_jobs_share_one_assignment() -> None:
     worker_id, sink = await free_worker(rig, 10)
     results = await asyncio.gather(*(single(rig, f"k{number}") for number in range(3)))
     assert results == [Submitted(1, 1), Submitted(2, 1), Submitted(3, 1)]
-    assert last_entry(rig) == [SubmitJobs, SubmitJobs, SubmitJobs, AssignSubmitted]
+    assert last_entry(rig) == [SubmitEach]
     assert (sink.ids(), rig.credit(worker_id), rig.immediate.in_flight) == ([1, 2, 3], 7, 0)
 
 
@@ -77,7 +79,28 @@ async def test_a_concurrency_limit_counts_all_jobs_of_the_entry() -> None:
     await asyncio.gather(*(single(rig, f"k{number}") for number in range(4)))
     await asyncio.sleep(0.1)
     assert (sink.ids(), rig.credit(worker_id)) == ([1, 2], 8)
-    assert AssignSubmitted(worker_id, [4, 3]) in rig.log.commands()
+    assert rig.log.commands()[-1].worker_ids == [worker_id, worker_id, 0, 0]
+
+
+def keyed(rig: Rig, unique_key: str, customer: str) -> asyncio.Future[Result]:
+    job = SingleJob(b"1", unique_key=unique_key, keys=(JobKey("customer", customer),), notes=b"{}")
+    return rig.submissions.submit_command(job.submission(work()), *job.attachments())
+
+
+@virtual
+async def test_jobs_with_keys_start_in_their_entry_within_their_limits() -> None:
+    rig = await leading()
+    await rig.proposer.propose(SetLimit("key", "customer", "", 1))
+    worker_id, sink = await free_worker(rig, 10)
+    entries = len(rig.log.entries)
+    await asyncio.gather(*(keyed(rig, *each) for each in ("ax", "ay", "bx", "cy")))
+    await asyncio.sleep(0.1)
+    assert (sink.ids(), rig.credit(worker_id), len(rig.log.entries)) == ([1, 3], 8, entries + 1)
+    # A new job does not take the place that its own entry frees for an older job.
+    completion = rig.proposer.propose(CompleteJobs(worker_id, [1], [1]))
+    await asyncio.gather(completion, keyed(rig, "d", "x"), keyed(rig, "e", "z"))
+    await asyncio.sleep(0.1)
+    assert (sink.ids(), rig.credit(worker_id), rig.immediate.in_flight) == ([1, 3, 5, 2], 6, 0)
 
 
 @virtual
@@ -94,7 +117,7 @@ async def test_waiting_submissions_are_refused_when_leadership_ends() -> None:
 
 @virtual
 async def test_a_cluster_with_older_members_assigns_each_job_by_itself() -> None:
-    rig = Rig(level=COMMAND_LEVELS[AssignSubmitted] - 1)
+    rig = Rig(level=COMMAND_LEVELS[SubmitEach] - 1)
     await rig.lead([rig.dispatcher])
     _, sink = await free_worker(rig, 10)
     await asyncio.gather(single(rig, "a"), single(rig, "b"))

@@ -165,12 +165,12 @@ ELSEWHERE = {
     "an empty body": (post(b""), 400),
     "a batch with a bad job": (post(b'[{"name":"t"},{"name":1}]', path="/v1/jobs/batch"), 207),
     "a batch of none": (post(b"[]", path="/v1/jobs/batch"), 201),
-    "a batch with keys": (
-        post(b'[{"name":"t","keys":{"customer":"a"}}]', path="/v1/jobs/batch"),
+    "a batch with requirements": (
+        post(b'[{"name":"t","requires":{"zone":"a"}}]', path="/v1/jobs/batch"),
         201,
     ),
-    "a batch with unique keys": (
-        post(b'[{"name":"t","unique_key":"u"}]', path="/v1/jobs/batch"),
+    "a batch with locks": (
+        post(b'[{"name":"t","locks":["l"]}]', path="/v1/jobs/batch"),
         201,
     ),
     "no HTTP at all": (b"hello\r\n\r\n", 400),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from itertools import count
+from random import Random
 from typing import Any
 
 import msgspec
@@ -84,18 +85,79 @@ async def test_a_planned_job_is_the_job_that_the_ordinary_server_creates(served:
         assert found[0] == found[1] == found[2], job[:80]
 
 
+OPTIONS: dict[str, list[Any]] = {
+    "keys": [{"c": "1"}, {"c": "2"}, {"d": "3", "c": "4"}, {"c": "5", "d": "6"}, {}, {"c": " "}],
+    "metadata": [{"a": "1"}, {"b": "ä"}, {}, {"a:": "1"}],
+    "description": ["one", "two", ""],
+}
+RARE_OPTIONS = [
+    {"costs": {"c": 3}}, {"on_conflict": "reject"}, {"on_conflict": "replace"},
+    {"on_conflict": "in_order"}, {"on_conflict": "after"}, {"unique_ttl_seconds": 5},
+    {"delay_seconds": 9}, {"queue_timeout_seconds": 9}, {"queue": "red.default"}, {"command": "ls"},
+]  # fmt: skip
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_jobs_with_options_are_those_that_the_ordinary_server_creates(
+    served: Served, seed: int
+) -> None:
+    admin, state = await open_access(served), served.node.raft.state
+    callers = [admin]
+    for scope in [
+        {"queues": ["default"], "role": "submitter", "payloads": True},
+        {"tenant": "red"},
+    ][:seed]:
+        callers.append((await new_key(served, admin, **scope))[0])
+    defaults = {"keys": {"c": "0"}, "costs": {"c": 2}, "description": "d", "metadata": {"m": "0"}}
+    await ask(served, "POST", "/v1/tasks", {"queues": ["default"], "tasks": {"u": defaults}}, admin)
+
+    def stored(job_id: int, first_id: int, mark: str) -> object:
+        job, tables = state.tables.jobs.get(job_id), state.tables
+        return job and (
+            job_id - first_id, job.spec_row.spec, job.payload, job.state,
+            tables.job_keys.of(job_id), tables.job_notes.of(job_id),
+            job.extra and (job.extra.unique_key.replace(mark, ""), job.extra.unique_ttl_ms),
+        )  # fmt: skip
+
+    async def outcomes(mark: str, *more: str) -> list[object]:
+        rng, first_id, found = Random(seed), state.next_job_id, list[object]()
+        for _ in range(120):
+            jobs = [
+                {"name": rng.choice("tu")}
+                | {name: rng.choice(some) for name, some in OPTIONS.items() if rng.random() < 0.5}
+                | rng.choice([{}, {"unique_key": f"{mark}{rng.randrange(8)}"}])
+                | rng.choice([{}, rng.choice(RARE_OPTIONS)])
+                for _ in range(rng.choice((1, 1, 1, 2)))
+            ]
+            client, body = await served.connect(), msgspec.json.encode(jobs)[1:-1]
+            status, answer = await submit(client, body, rng.choice(callers), *more)
+            client.close()
+            rows = [stored(int(each or 0), first_id, mark) for each in answer.pop("ids", ())]
+            found.append((status, answer, rows))
+        return found
+
+    assert await outcomes("fast") == await outcomes("slow", ORDINARY)
+    assert served.acceptor.submitted_total > 20
+
+
 async def test_a_plan_is_derived_once_for_each_task_and_key(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    admin, derived, read = await open_access(served), list[bytes](), one.read_fast_submission
+    admin, derived, read = await open_access(served), list[bytes](), one.with_defaults
     monkeypatch.setattr(
-        one, "read_fast_submission", lambda *given: derived.append(given[1]) or read(*given)
+        one, "with_defaults", lambda *given: derived.append(given[1]) or read(*given)
     )
     red, _ = await new_key(served, admin, tenant="red")
     client = await served.connect()
     for number in range(12):
         key, queue = (admin, "default") if number % 2 else (red, "red.default")
-        _, answer = await submit(client, b'{"name":"t%d","payload":%d}' % (number % 3, number), key)
+        own = {
+            "unique_key": f"u{number}",
+            "keys": {"c": f"{number}"},
+            "metadata": {f"{number}": ""},
+        }
+        body = msgspec.json.encode({"name": f"t{number % 3}", "payload": number, **own})
+        _, answer = await submit(client, body, key)
         job = await ask(served, "GET", f"/v1/jobs/{answer['ids'][0]}", None, admin)
         assert (job["name"], job["queue"], job["payload"]) == (f"t{number % 3}", queue, number)
     assert (len(derived), served.acceptor.submitted_total) == (6, 12)
@@ -136,7 +198,7 @@ async def test_a_connection_becomes_fast_again_after_a_refusal(
 ) -> None:
     monkeypatch.setattr(fast_connection_acceptor, "REQUESTS_AFTER_REFUSAL", 2)
     client = await served.connect()
-    await submit(client, b'{"name":"t","unique_key":"u"}')
+    await submit(client, b'{"name":"t","locks":["l"]}')
     for _ in range(5):
         assert (await submit(client, b'{"name":"t"}'))[0] == 201
     assert served.acceptor.submitted_total == 3

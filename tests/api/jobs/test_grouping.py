@@ -11,6 +11,7 @@ import pytest
 
 from cluster.api.access.principals import ANYBODY, PRINCIPAL
 from cluster.api.errors import ProblemError
+from cluster.api.http.request_body_decoding import BodyDecoder
 from cluster.api.jobs import request_to_job_groups
 from cluster.api.jobs.description_and_metadata import KeysAndNotes, encode_notes, notes_of
 from cluster.api.jobs.keys_and_worker_requirements import job_keys_of, keys_of
@@ -21,6 +22,7 @@ from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.command_results import Submitted
 from cluster.machine.jobs.keys.limit_key_table import KeySet
 from cluster.settings import Settings
+from quorate.wire.jobs import JobRequest
 
 NOW_MS = 1_700_000_000_000
 PAYLOADS = ("{}", '{"n": 1}', "7", '"two words"', "null", "[1,\n2]", '"%s"' % ("x" * 5_000))
@@ -121,7 +123,9 @@ def test_keys_and_notes_of_a_job_are_the_same_alone_and_in_a_batch() -> None:
             assert (at in together.errors) == (0 in alone.errors)
             if at not in together.errors:
                 assert beside(together, at) == beside(alone, 0)
-                request = request_to_job_groups.decode_job(json.dumps(job).encode(), None)
+                request = BodyDecoder(JobRequest, optional=False).decode(
+                    json.dumps(job).encode(), None
+                )
                 assert beside(together, at) == (keys_of(request), notes_of(request))
 
 

@@ -78,6 +78,13 @@ class KeyBlockedJobs:
         if opens_ms:
             heappush(self._reopen_heap, (opens_ms, subject))
 
+    def waits_for(self, asks: SubjectCosts) -> bool:
+        """Return whether a line is parked under the limit or the breaker of one of these keys."""
+        parked = self._parked
+        return bool(parked) and any(
+            subject in parked or subject._replace(kind="breaker") in parked for subject, _ in asks
+        )
+
     def clear_in_flight(self, job_ids: Sequence[int]) -> None:
         """Release the capacity reserved for these jobs, whose outcome the state now shows."""
         settled = self.headroom.clear_in_flight(job_ids) if self.headroom is not None else ()

@@ -72,19 +72,16 @@ class Headroom:
         """Return whether any limit applies to the lane's queue or task."""
         return bool(limit_checks(self._state().tables, lane))
 
-    def has_room_for_new(self, lane: LaneKey, count: int) -> bool:
-        """Return whether the limits let `count` new jobs of this lane start now. Always False if
-        the queue uses a fair-share key or sticky routing.
-        """
-        tables = self._state().tables
-        job_demands = limit_checks(tables, lane)
+    def room_for_new(self, lane: LaneKey) -> int:
+        """Return how many new jobs of this lane the limits let start now. Always 0 if the queue
+        uses a fair-share key or sticky routing."""
+        tables, room = self._state().tables, COUNT_MAX
         limit = tables.limits.queues.get(lane[0])
         if limit is not None and (limit.sticky_by or limit.fair_by):
-            return False
-        for demand in job_demands:  # noqa: SIM110  (a generator would cost as much as the rest)
-            if self._for_demand(demand)[0] < count:
-                return False
-        return True
+            return 0
+        for demand in limit_checks(tables, lane):
+            room = min(room, self._for_demand(demand)[0])
+        return room
 
     def for_lane(self, lane: LaneKey, *, is_entered: bool = False) -> int:
         """Return how many jobs of this lane can start now. Pass `is_entered` for resuming durable
@@ -123,6 +120,12 @@ class Headroom:
         return 0, -(-limit.opens_ns(free_ns, cost) // MS_NS)
 
     # -- keys ------------------------------------------------------------------------------------
+
+    @property
+    def counts_only_running(self) -> bool:
+        """Whether only running jobs can block a key, and no rate, pause or circuit breaker."""
+        tables = self._state().tables
+        return not (tables.breakers.open or tables.limits.keys_with_rate_or_pause)
 
     def may_start(self, row: KeyRow) -> bool:
         """Return whether a job with these keys can start now."""

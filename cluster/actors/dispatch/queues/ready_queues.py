@@ -40,10 +40,11 @@ from cluster.actors.dispatch.queues.newly_ready_buffer import (
 )
 from cluster.actors.dispatch.queues.queue_position import StartRates, jobs_before
 from cluster.machine.access.tenant_task_names import TENANT_SEPARATOR
+from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.durable.table import Functions
 from cluster.machine.effects import Effects
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.keys.limit_key_table import JobKeys, KeyRow
+from cluster.machine.jobs.keys.limit_key_table import JobKey, JobKeys, KeyRow, subject_costs
 from cluster.machine.jobs.storage.waiting_job_ranges import (
     QueueEntry,
     surely_none_in,
@@ -51,6 +52,7 @@ from cluster.machine.jobs.storage.waiting_job_ranges import (
 )
 from cluster.machine.limits.table import Limit
 from cluster.machine.queue_and_task_controls import ALL_QUEUES, Control, Controls
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job, JobEntry
 from cluster.machine.workers.job_requirements import Wants
@@ -634,19 +636,28 @@ class ReadyQueues:
             return len(lane)
         return min(len(lane), headroom_of(self.headroom, lane))
 
-    def can_start_now(self, queue: str, name: str, count: int) -> bool:
-        """Return whether `count` new jobs would be first in their lane, with nothing blocking
-        them."""
-        key = queue, name
+    def room_for_new(self, spec: JobSpec) -> int:
+        """Return how many new jobs would be first in their lane, with nothing blocking them. For a
+        job with limit keys, also ask `are_keys_free`."""
+        key = spec.queue, spec.name
         lane = self._lanes.get(key)
         keyed = self._keyed.get(key) if self._keyed else None
-        if (lane is not None and lane.head()) or (keyed is not None and keyed.head()):
-            return False
-        if self._arrivals:
-            return False
-        if self.headroom is not None and not self.headroom.has_room_for_new(key, count):
-            return False  # The dispatcher works out how many can start.
-        return not self.held_from_priority and self.may_start(queue, name)
+        if lane is not None and lane.head():
+            return 0
+        if keyed is not None and (keyed.head() or self.has_more_work):
+            return 0
+        if self._arrivals or self.held_from_priority or not self.may_start(*key):
+            return 0
+        return COUNT_MAX if self.headroom is None else self.headroom.room_for_new(key)
+
+    def are_keys_free(self, keys: Sequence[JobKey]) -> bool:
+        """Return whether the limits let a new job with these keys start, and no older job waits for
+        one of them. New jobs in flight are not counted: the state machine refuses the excess."""
+        headroom = self.headroom
+        if headroom is None or (headroom.counts_only_running and not self._keys.is_in_use(keys)):
+            return True
+        asks = subject_costs(keys)
+        return headroom.for_keys(asks)[0] > 0 and not self._blocked_jobs.waits_for(asks)
 
     def requeue(self, jobs: Sequence[Job]) -> None:
         """Return taken but unassigned jobs to their old positions. The order of calls does not

@@ -155,8 +155,8 @@ async def submit_batch(call: ApiRequest[None, Query]) -> web.Response:
 
 
 def accepted_response(result: Submitted, minimal: bool, level: int) -> tuple[dict[str, str], bytes]:
-    """Returns the headers and body of the response for a fully accepted batch. `level` is the
-    cluster's feature level."""
+    """Returns the headers and body of the response for a fully accepted batch without unique keys.
+    `level` is the cluster's feature level."""
     offers_compact = (
         result.count > 1 and level >= LEVEL_11
     )  # The compact form does not help single jobs.
@@ -167,6 +167,16 @@ def accepted_response(result: Submitted, minimal: bool, level: int) -> tuple[dic
         return headers, _all_ids(result)
     headers["Preference-Applied"] = "return=minimal"
     return headers, encode_json(_minimal_answer(result, []))
+
+
+def unique_keys_response(result: Submitted) -> tuple[int, bytes]:
+    """Returns the status and body of the response for an array of valid jobs with unique keys."""
+    ids = submitted_ids(result)
+    positions = range(len(ids))
+    errors = [_error(at, unique_conflict(), "") for at in positions if not ids[at]]
+    existing = _duplicate_positions(positions, result)
+    body = BatchAnswer(_ids(positions, result, len(ids)), errors, existing)
+    return 207 if errors else 201, encode_json(body)
 
 
 @contextmanager

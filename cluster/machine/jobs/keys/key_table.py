@@ -30,7 +30,7 @@ from sortedcontainers import SortedList
 from cluster.machine.base.cold_values import ColdBytes
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.utils.fast_zlib import compress, decompress
-from quorate.wire.parsing.encoded_attributes import key_forms
+from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR, key_forms
 
 PAGE_WEIGHT = 128
 BUFFER_WEIGHT = 4 * PAGE_WEIGHT
@@ -153,6 +153,12 @@ class KeyTable(Generic[R]):
             return self._buffer[key]
         found = self._find(key)
         return None if found is None else found[2]
+
+    def has(self, key: str) -> bool:
+        """Return `has_any` for one key."""
+        if key in self.plain or key in self._buffer:
+            return True
+        return (SCOPE_SEPARATOR in key, "\n" in key) in self._paged_forms and key in self
 
     def has_any(self, keys: list[str]) -> bool:
         """Return whether one of the keys is stored. Pages are skipped if none has such a form."""

@@ -245,6 +245,13 @@ class JobKeys:
         values = self._values.get(subject.name) if subject.kind == "key" else None
         return values.get(subject.value) if values is not None else None
 
+    def is_in_use(self, keys: Iterable[JobKey]) -> bool:
+        """Return whether a live job or a dead letter has one of these key values."""
+        for key in keys:  # noqa: SIM110  (a generator would cost as much as the rest)
+            if key.value in self._values.get(key.name, ()):
+                return True
+        return False
+
     def _all_usages(self) -> Iterator[KeyUsage]:
         return chain.from_iterable(values.values() for values in self._values.values())
 
@@ -294,6 +301,16 @@ class JobKeys:
 
     def put(self, job_id: int, keys: KeySet) -> None:
         self.attach(job_id, self.row_of(keys))
+
+    def add(self, job_id: int, keys: tuple[JobKey, ...]) -> None:
+        """Give keys to a job that has neither keys nor worker requirements."""
+        key = keys[0]
+        if len(keys) > 1 or key.cost != 1:
+            self.put(job_id, KeySet(keys))
+            return
+        values = self._values.get(key.name) or self._values_of(key.name)
+        row = self.jobs[job_id] = values.setdefault(key.value, KeyUsage(values.name, key.value))
+        row.jobs += 1
 
     def attach(self, job_id: int, row: KeyRow) -> None:
         row.jobs += 1

@@ -21,6 +21,7 @@ from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR, is_cache_ke
 
 if TYPE_CHECKING:
     from cluster.machine.commands import SubmitJobs
+    from cluster.machine.jobs.single_submissions import SingleJob
     from cluster.machine.jobs.storage.rows import JobExtra
     from cluster.machine.state import State
 
@@ -32,10 +33,10 @@ PACKED_LIFETIME_MS = {REQUEST: 900_000, UNIQUE: 60_000}
 KEYS_PER_YIELD = 500
 
 
-def find_prior_result(state: State, command: SubmitJobs) -> Submitted | Rejected | None:
+def find_prior_result(state: State, command: SubmitJobs | SingleJob) -> Submitted | Rejected | None:
     """Return the earlier result for this idempotency key, a refusal if the request differs, or
     None."""
-    if _has_numbered_key(state, command):
+    if command.request_key.startswith(NUMBERED_PREFIX) and state.level >= LEVEL_10:
         return state.tables[Relays].stored_result(command.request_key)
     record = state.tables.requests.get(command.request_key)
     if record is None:
@@ -45,15 +46,11 @@ def find_prior_result(state: State, command: SubmitJobs) -> Submitted | Rejected
     return Submitted(record.first, record.count, record.ids, replayed=True)
 
 
-def _has_numbered_key(state: State, command: SubmitJobs) -> bool:
-    return command.request_key.startswith(NUMBERED_PREFIX) and state.level >= LEVEL_10
-
-
-def remember_request(state: State, command: SubmitJobs, result: Submitted) -> None:
-    if _has_numbered_key(state, command):
+def remember_request(state: State, command: SubmitJobs | SingleJob, result: Submitted) -> None:
+    if command.request_key.startswith(NUMBERED_PREFIX) and state.level >= LEVEL_10:
         state.tables[Relays].remember(command.request_key, result)
         return
-    if not (command.request_ttl_ms or command.groups) and state.level >= LEVEL_12:
+    if not (command.request_ttl_ms or getattr(command, "groups", True)) and state.level >= LEVEL_12:
         return  # The client only asked whether the key is known. A retry must find it unused.
     expires_ms = max(state.now_ms + command.request_ttl_ms, 1)  # 0 would mean never
     record = KeyRecord(command.fingerprint, result.first, result.count, result.ids, expires_ms)

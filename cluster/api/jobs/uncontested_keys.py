@@ -1,0 +1,33 @@
+"""Chooses the stored form of a unique key without waiting, for jobs on a fast connection.
+
+`unique_key_scoping` describes the forms, and is the reference.
+"""
+
+from __future__ import annotations
+
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import Principal
+from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_CACHE, JobGroup
+from quorate.wire.parsing.encoded_attributes import SCOPE_SEPARATOR, stored_key
+
+
+def uncontested_key(services: Services, principal: Principal, group: JobGroup, key: str) -> str:
+    """Returns the stored form of a unique key, or "" if the form depends on a job that holds the
+    key. `scope_unique_keys` then decides, which may have to read the history."""
+    state, queue = services.raft.state, group.spec.queue
+    if state.level < LEVEL_13 or group.on_conflict == ON_CONFLICT_CACHE or SCOPE_SEPARATOR in key:
+        return ""
+    table, scope = state.tables.uniques, queue + SCOPE_SEPARATOR
+    wide = stored_key(key, group.spec.name)
+    if principal.queues:
+        is_held = table.has(scope + key) or table.has(wide) or table.has(scope + wide)
+        return "" if is_held else scope + wide
+    if table.has(key):
+        return ""
+    if "." in queue and services.data_keys.owner_of(queue) != NO_TENANT:
+        return "" if table.has(wide) else scope + wide
+    if wide in table.plain and (state.tables.keys.tenants or services.data_keys.is_on):
+        return ""
+    return "" if table.has(scope + wide) else wide
