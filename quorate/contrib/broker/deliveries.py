@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 from billiard.einfo import ExceptionWithTraceback
-from celery import current_app, states
+from celery import VERSION, current_app, states
 from celery.app.task import Context
 from celery.exceptions import Ignore, Retry, TaskRevokedError, TimeLimitExceeded, WorkerLostError
 from celery.worker import state as worker_state
@@ -267,6 +267,9 @@ class JobConsumer:
         cluster, pool = self._transport.cluster, worker and type(worker.pool).__module__
         # Only the pool of threads has a queue of its own, behind `execute_using_pool`.
         self.start_method = "on_accepted" if pool == THREAD_POOL else "execute_using_pool"
+        if pool == THREAD_POOL and VERSION < (5, 7) and worker.event_dispatcher is not None:
+            # Celery's buffer loses the events that other threads add while it is being sent.
+            worker.event_dispatcher.buffer_group = frozenset()
         self.feed = JobFeed(
             cluster.runner,
             cluster.client.transport,
