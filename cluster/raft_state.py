@@ -154,6 +154,7 @@ class RaftState:
         self._leader_listeners: list[Callable[[str | None], None]] = []
         self._epoch_gates: list[Callable[[], bool]] = []
         self._truncate_gates: list[Callable[[int], Awaitable[None]]] = []
+        self.propose_waiting: Callable[[], None] = lambda: None  # The proposer replaces it.
         self.consensus = make_consensus(config, self, self._on_role)
 
     # -- subscriptions ---------------------------------------------------------------------------
@@ -215,6 +216,9 @@ class RaftState:
         self._truncate_gates.append(gate)
 
     # -- what consensus calls --------------------------------------------------------------------
+
+    def on_all_committed(self) -> None:
+        self.propose_waiting()
 
     def apply(self, entry: bytes, index: int) -> object:
         """Apply one committed entry. This never raises: every node rejects a malformed entry in the

@@ -46,6 +46,15 @@ class AppliesIncrementally(Protocol):
         """Apply an entry like `apply`. At each yield, the entry is only partly applied."""
 
 
+@runtime_checkable
+class BatchesProposals(Protocol):
+    """A state machine that holds its next proposal back while an entry is being committed."""
+
+    def on_all_committed(self) -> None:
+        """Called on the leader between the commit of its last entry and applying that entry. What
+        it proposes now is replicated while the entry is applied."""
+
+
 # Installs a loaded state, and returns a function that frees the old state in a thread.
 InstallState = Callable[[], Callable[[], None]]
 

@@ -52,6 +52,7 @@ from .network.message_format import (
     VoteReply,
 )
 from .public_types import (
+    BatchesProposals,
     ConsensusConfig,
     FatalError,
     LogDivergedError,
@@ -123,6 +124,8 @@ class RaftCore:
         self._reported_role: RoleTermLeader | None = None
         self._last_run = now()
         self._will_tick = False  # True while the current run has yet to tick the engine.
+        self._batching_machine = machine if isinstance(machine, BatchesProposals) else None
+        self._is_about_to_apply = False  # True during `on_all_committed`.
         # True if only plain replication is in progress, which allows the fast path.
         self._allows_fast_path = False
         # When a follower must apply its deferred entries; 0 if there are none.
@@ -225,6 +228,7 @@ class RaftCore:
         if engine.is_leader:
             self.replicator.send(heartbeat=False)  # The reply may have opened the send window.
             self.replicator.commit()
+            self._start_next_entry()
             self.applier.apply(engine.commit_index)
             self.proposals.run_callbacks()
             self.announcer.announce_if_advanced()
@@ -284,6 +288,9 @@ class RaftCore:
         engine, journal = self.engine, self.journal
         self._will_tick = True
         self._append_and_send()
+        if engine.is_leader and engine.applied_index < journal.last_index:
+            self.replicator.commit()
+            self._start_next_entry()
         self._will_tick = False
         engine.tick()
         journal.start_flush()
@@ -323,7 +330,21 @@ class RaftCore:
         self.take_proposals()
         # Send first: the path through the followers' disks is longer.
         self.replicator.send(heartbeat=False)
-        self.journal.start_flush()
+        self.journal.start_flush(is_loop_busy=self._is_about_to_apply)
+
+    def _start_next_entry(self) -> None:
+        """Let the machine propose before the leader applies, if the disks would be idle
+        meanwhile."""
+        if self._batching_machine is None or self.applier.is_mid_entry:
+            return
+        if self.engine.applied_index < self.appliable() == self.journal.last_index:
+            self._is_about_to_apply = True
+            try:
+                self._batching_machine.on_all_committed()
+            except Exception:  # As in a callback, a bug must not stop the node.
+                self.counters.errors["callback"] += 1
+                logger.exception("building a log entry raised an exception: this is a bug")
+            self._is_about_to_apply = False
 
     def on_durable(self, batch: JournalBatch) -> None:
         """Record that a batch is on disk, and send the messages that waited for it."""
@@ -366,7 +387,7 @@ class RaftCore:
         else:
             refusal = self.space.refusal()
         # Later proposals are queued, so that they share a disk write and a message.
-        is_first = len(self.proposals) == 0
+        is_first = self._is_about_to_apply or len(self.proposals) == 0
         self.proposals.submit(entry, callback, refusal)
         if is_first and refusal is None:
             self._run_guarded(self._append_and_send)

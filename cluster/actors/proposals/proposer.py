@@ -1,9 +1,9 @@
 """Group commit: commands that arrive while an entry is in flight share the next entry.
 
 A single command is proposed without delay, and a burst shares one entry, one fsync and one apply.
-An entry costs far more than a command, so a second entry is sent early only if the first is slow
-(distant replicas, a slow disk). The proposer does not interpret commands. A proposal without a
-result is reported as unknown, never as failed.
+An entry costs far more than a command, so the next one is sent only when the first has committed,
+or if the first is slow (distant replicas). The proposer does not interpret commands. A proposal
+without a result is reported as unknown, never as failed.
 """
 
 from __future__ import annotations
@@ -122,8 +122,6 @@ class Proposer:
         self._scheduled_entry: asyncio.Handle | None = None
         self._last_entry_at = 0.0
         self._tick_wanted = False
-        self._commit_delay = CommitDelay()
-        self._last_commit = 0.0
         self._expiry_timer: asyncio.TimerHandle | None = None
         self.batches_total = 0
         # The number of the latest committed batch, counted like `batches_total`.
@@ -131,6 +129,7 @@ class Proposer:
         self.committed_epoch = 0  # The epoch in which that batch was proposed.
         self.commands_total = 0
         raft.on_leadership(self._on_leadership)
+        raft.propose_waiting = self._propose_waiting
 
     def propose(self, command: Command) -> asyncio.Future[Result]:
         """Propose a command. Return a future for its result after it is committed and applied.
@@ -228,15 +227,11 @@ class Proposer:
             loop = asyncio.get_running_loop()
             self._expiry_timer = loop.call_later(QUEUE_WAIT_S, self._expire)
 
-    def count_submission(self) -> None:
-        """Count a client's submission that has joined the waiting commands."""
-        if (
-            self._commit_delay.arrived()
-            and self._scheduled_entry is not None
-            and not self._in_flight
-        ):
+    def _propose_waiting(self) -> None:
+        """Propose the next entry now, so that the disks write it while the last one is applied."""
+        if self._scheduled_entry is not None and self._queue:
             self._scheduled_entry.cancel()
-            self._scheduled_entry = asyncio.get_running_loop().call_soon(self._propose_entry)
+            self._propose_entry()
 
     def tick(self) -> None:
         """Propose a batch even if there is no command, to advance the replicated time."""
@@ -254,8 +249,8 @@ class Proposer:
 
     def _schedule_entry(self) -> None:
         """Schedule `_propose_entry`, normally for the next turn of the event loop. It is delayed
-        while another entry is in flight or the commit delay is on, so that more commands can join.
-        At `in_flight_max`, nothing is scheduled until an entry has committed."""
+        while another entry is in flight, so that more commands can join. At `in_flight_max`,
+        nothing is scheduled until an entry has committed."""
         if self._scheduled_entry is not None or self._in_flight >= self.in_flight_max:
             return
         loop = asyncio.get_running_loop()
@@ -263,8 +258,6 @@ class Proposer:
             self._scheduled_entry = loop.call_at(
                 self._last_entry_at + IN_FLIGHT_WAIT_S, self._propose_entry
             )
-        elif self._commit_delay.is_on:
-            self._scheduled_entry = loop.call_at(self._last_commit + DELAY_S, self._propose_entry)
         else:
             self._scheduled_entry = loop.call_soon(self._propose_entry)
 
@@ -281,16 +274,11 @@ class Proposer:
         if self.overload.note(waited_s, now_s):
             self._log_overload_stage(waited_s)
         encoded, callbacks = self._take_queued()
-        submission_count = self._commit_delay.take()
         self._in_flight += 1
         self.batches_total += 1
         self.commands_total += len(encoded)
         on_outcome = partial(
-            self._on_entry_outcome,
-            callbacks,
-            self.batches_total,
-            self._raft.epoch,
-            submission_count,
+            self._on_entry_outcome, callbacks, self.batches_total, self._raft.epoch
         )
         self._raft.propose_raw(encoded, on_outcome)
         if self._queue:
@@ -320,7 +308,6 @@ class Proposer:
         callbacks: list[ResultCallback | None],
         batch_number: int,
         epoch: int,
-        submission_count: int,
         outcome: ProposalOutcome,
         results: object,
     ) -> None:
@@ -332,9 +319,6 @@ class Proposer:
             self._scheduled_entry = None
         if outcome is ProposalOutcome.APPLIED and _is_applied_in_own_epoch(results):
             self.committed_batch, self.committed_epoch = batch_number, epoch
-            if submission_count and not self._in_flight:
-                self._last_commit = asyncio.get_running_loop().time()
-                self._commit_delay.committed(submission_count)
         self._deliver_results(callbacks, outcome, results)
         if self._queue or self._tick_wanted:
             self._schedule_entry()
@@ -429,63 +413,6 @@ def _fail(callbacks: Sequence[ResultCallback | None], error: Exception) -> None:
     for callback in callbacks:
         if callback is not None:
             callback.on_failed(error)
-
-
-# -- commit delay ----------------------------------------------------------------------------------
-# Decides whether the next log entry waits a moment for clients that have just been answered.
-#
-# Blocking clients that submit in a loop split into two groups: one waits for the entry in flight,
-# and the other for the next entry. An entry costs every node as much as several jobs do, so it is
-# cheaper to let both groups share one entry. PostgreSQL's `commit_delay` serves the same purpose.
-#
-# The delay applies only while it works. If the clients do not come back in time, the following
-# entries do not wait, and their number doubles with every further miss.
-
-DELAY_S = 0.002
-CLIENTS_MIN = 3  # With fewer clients, latency matters more than the cost of an entry.
-CLIENTS_MAX = 32  # With more clients, entries are large anyway.
-SKIPPED_MAX = 1_024  # entries
-
-
-class CommitDelay:
-    """Counts submissions. The proposer owns the timer."""
-
-    def __init__(self) -> None:
-        self._waiting = 0  # submissions for the next entry
-        self._expected = 0  # the number that ends the delay; 0: there is no delay
-        self._skip = 0  # entries that will not be delayed
-        self._backoff = 0  # what `_skip` was after the last miss
-
-    @property
-    def is_on(self) -> bool:
-        return self._expected > 0
-
-    def arrived(self) -> bool:
-        """Counts a submission. Returns whether it ends the delay."""
-        self._waiting += 1
-        if self._waiting != self._expected:
-            return False
-        self._expected = 0
-        self._backoff //= 2
-        return True
-
-    def take(self) -> int:
-        """Returns and resets the number of submissions for the entry that is being built."""
-        if self._expected:
-            self._expected = 0
-            self._skip = self._backoff = min(2 * self._backoff + 1, SKIPPED_MAX)
-        taken, self._waiting = self._waiting, 0
-        return taken
-
-    def committed(self, count: int) -> None:
-        """Records that `count` submissions were committed, whose clients may now submit again."""
-        clients = count + self._waiting
-        if not count or not CLIENTS_MIN <= clients <= CLIENTS_MAX:
-            return
-        if self._skip:
-            self._skip -= 1
-        else:
-            self._expected = clients
 
 
 # -- record idempotency key ------------------------------------------------------------------------

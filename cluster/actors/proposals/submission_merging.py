@@ -111,7 +111,6 @@ class SubmissionBatcher:
             merged = _MergedSubmissions(self)
             self._propose_lazily(merged)
             self._open_merged = merged
-        self._proposer.count_submission()
         return merged.add(group)
 
     def _propose_lazily(self, lazy: LazyProposals) -> None:
@@ -156,7 +155,6 @@ class SubmissionBatcher:
             singles = _SingleJobSubmissions(self, self._immediate)
             self._propose_lazily(singles)  # The proposer calls `singles.build` in a later turn.
             self._open_singles = singles
-        self._proposer.count_submission()
         singles.add(options, jobs, on_done)
 
     def _submit_each_separately(

@@ -5,8 +5,9 @@ shares each fsync. On a full disk the thread waits and retries. Any other error 
 the page cache cannot be trusted after a failed fsync.
 
 For a small batch on an idle, fast disk, the event loop waits briefly for the result, which saves a
-loop iteration. The loop never writes by itself, because a hung disk would then block the whole
-node.
+loop iteration. If the loop has other work, it waits only until the sync begins, because the thread
+needs the GIL to get that far. The loop never writes by itself, because a hung disk would then block
+the whole node.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from .segments import DiskFullError, JournalBatch, SegmentFiles
 
 HOUSEKEEPING_EVERY_S = 0.05
 SMALL_BYTES = 4_096
+HAND_OVER_BYTES = 256 << 10  # The loop lets the thread write this much before it goes on.
 BLOCKING_WAIT_S = 0.001
 # After a timeout, skip waiting for this many timeouts, so the loop loses at most 1 %.
 BACKOFF_FACTOR = 100
@@ -121,6 +123,7 @@ class DiskThread:
             None  # The last batch that is not yet reported durable.
         )
         self._is_awaited = False  # True while the loop blocks for the next report.
+        self._sync_begins: threading.Lock | None = None  # The thread releases it.
         # The loop does not wait before this time, because the disk was slow.
         self._no_wait_before = 0.0
         self._housekeeping_at = time.perf_counter()
@@ -133,11 +136,21 @@ class DiskThread:
 
     def write(self, batch: JournalBatch) -> None:
         is_idle, self._unreported = self._unreported is None, batch
-        may_wait = is_idle and is_small(batch) and not self._group_commit.is_full
-        if may_wait and time.perf_counter() >= self._no_wait_before:
+        if not is_idle or self._group_commit.is_full:
+            self._queue.put(batch)
+        elif batch.is_loop_busy and sum(map(len, batch.parts)) <= HAND_OVER_BYTES:
+            self._hand_over(batch)
+        elif is_small(batch) and time.perf_counter() >= self._no_wait_before:
             self._wait_for(batch)
         else:
             self._queue.put(batch)
+
+    def _hand_over(self, batch: JournalBatch) -> None:
+        sync_begins = threading.Lock()
+        sync_begins.acquire()
+        self._sync_begins = sync_begins
+        self._queue.put(batch)
+        sync_begins.acquire(timeout=BLOCKING_WAIT_S)
 
     def _wait_for(self, batch: JournalBatch) -> None:
         self._is_awaited = True
@@ -202,6 +215,10 @@ class DiskThread:
         for task in tasks:
             if isinstance(task, JournalBatch):
                 self._group_commit.add(task)
+        if (sync_begins := self._sync_begins) is not None and self._files.has_buffered:
+            self._sync_begins = None
+            self._group_commit.write()
+            sync_begins.release()
         last_batch = self._group_commit.sync()
         if last_batch is not None:
             self._report(last_batch, time.perf_counter() - started)

@@ -35,6 +35,7 @@ class JournalBatch:
     last_index: int  # lowered by the journal when a truncation overtakes the write
     parts: list[bytes]
     opening: list[bytes] = field(default_factory=list)
+    is_loop_busy: bool = False  # The event loop has other work to do during this write.
 
 
 class SegmentFiles:

@@ -18,7 +18,7 @@ from cluster.consensus import (
     TransferError,
 )
 from cluster.consensus.members.member_list import MemberList, initial_members
-from cluster.consensus.public_types import ReplicatedMachine, RoleCallback
+from cluster.consensus.public_types import BatchesProposals, ReplicatedMachine, RoleCallback
 from quorate.testing.simulation.replicated_log import (
     SimProposal,
     SimRaftGroup,
@@ -66,6 +66,7 @@ class SimConsensus:
         self._ledger = ledger
         self._config = config
         self._machine = machine
+        self._batching_machine = machine if isinstance(machine, BatchesProposals) else None
         self._on_role = on_role
         self._fail = fail
         self._expiry: asyncio.TimerHandle | None = None
@@ -177,6 +178,9 @@ class SimConsensus:
         if not self.alive or (self.node_id in self._ledger.isolated):
             return
         self.commit_index = max(self.commit_index, commit_index)
+        is_all_committed = self.applied_index < self.commit_index and not self.tail
+        if is_all_committed and self.role is Role.LEADER and self._batching_machine is not None:
+            self._batching_machine.on_all_committed()
         applied: list[tuple[SimProposal, object]] = []
         while self.applied_index < self.commit_index:
             index = self.applied_index + 1

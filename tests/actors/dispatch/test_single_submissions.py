@@ -9,7 +9,6 @@ from actor_rig import Rig, virtual
 from immediate_rig import free_worker, leading, work
 
 from cluster.actors.errors import NotLeader
-from cluster.actors.proposals.proposer import CLIENTS_MIN, DELAY_S
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import (
     AssignNew,
@@ -123,48 +122,3 @@ async def test_a_cluster_with_older_members_assigns_each_job_by_itself() -> None
     await asyncio.gather(single(rig, "a"), single(rig, "b"))
     assert last_entry(rig) == [SubmitJobs, AssignNew] * 2
     assert sink.ids() == [1, 2]
-
-
-async def client(rig: Rig, name: str, jobs: int, start_s: float, pause_s: float) -> None:
-    await asyncio.sleep(start_s)
-    for number in range(jobs):
-        await single(rig, f"{name}{number}")
-        await asyncio.sleep(pause_s)
-
-
-@virtual
-async def test_clients_in_a_loop_end_up_in_the_same_entry() -> None:
-    rig = await leading()
-    before, pause_s = len(rig.log.entries), DELAY_S / 4
-    await asyncio.gather(*(client(rig, f"c{n}.", 50, n * pause_s, pause_s) for n in range(8)))
-    assert len(rig.log.entries) - before < 55
-
-
-@virtual
-async def test_few_clients_never_wait_for_each_other() -> None:
-    rig = await leading()
-    rig.log.held = True
-    first = [single(rig, f"k{number}") for number in range(CLIENTS_MIN - 2)]
-    await asyncio.sleep(0)
-    single(rig, "next")
-    rig.log.commit()
-    await asyncio.gather(*first)
-    await asyncio.sleep(0)
-    assert len(rig.log.pending) == 1
-
-
-@virtual
-async def test_the_delay_becomes_rare_if_clients_do_not_come_back() -> None:
-    rig = await leading()
-    rig.log.held, delayed = True, 0
-    single(rig, "first")
-    await asyncio.sleep(0)
-    for round_ in range(100):
-        for number in range(CLIENTS_MIN):
-            single(rig, f"{round_}.{number}")
-        rig.log.commit()
-        await asyncio.sleep(DELAY_S / 2)
-        delayed += not rig.log.pending
-        await asyncio.sleep(DELAY_S)
-        assert len(rig.log.pending) == 1
-    assert 1 <= delayed <= 7

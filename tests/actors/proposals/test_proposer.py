@@ -61,6 +61,24 @@ async def test_a_second_entry_is_proposed_only_if_the_first_is_slow() -> None:
 
 
 @virtual
+async def test_the_next_entry_is_proposed_before_the_last_one_is_applied() -> None:
+    rig = Rig()
+    await rig.lead()
+    rig.log.held = True
+    first = rig.proposer.propose(submission(1))
+    await asyncio.sleep(0)
+    rig.raft.on_all_committed()
+    assert len(rig.log.pending) == 1  # Nothing was waiting.
+    second = rig.proposer.propose(submission(2))
+    rig.raft.on_all_committed()
+    assert len(rig.log.pending) == 2
+    rig.log.commit(2)
+    assert [(await first).count, (await second).count] == [1, 2]
+    await asyncio.sleep(2 * proposer_module.IN_FLIGHT_WAIT_S)
+    assert not rig.log.pending
+
+
+@virtual
 async def test_the_rest_of_a_burst_waits_no_longer_than_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

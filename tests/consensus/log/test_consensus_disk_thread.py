@@ -82,6 +82,20 @@ async def test_the_loop_does_not_wait_while_an_earlier_write_is_pending(
     written.disk.close()
 
 
+async def test_a_busy_loop_waits_for_the_write_but_not_for_the_sync(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    written, synced, batch = Written(monkeypatch), threading.Event(), batch_of(2)
+    written.before_sync, batch.is_loop_busy = synced.wait, True
+    size = written.disk.size_bytes()
+    written.disk.write(batch)
+    assert written.disk.size_bytes() > size
+    assert written.durable == []
+    synced.set()
+    await until(lambda: written.durable == [batch])
+    written.disk.close()
+
+
 async def test_a_disk_that_hangs_holds_up_no_loop(monkeypatch: pytest.MonkeyPatch) -> None:
     written, mended = Written(monkeypatch), threading.Event()
     written.before_sync = mended.wait
