@@ -481,7 +481,7 @@ class Context(DurableMethods):
 
     def log(self, *parts: object) -> None:
         """Adds a line to the job's log; the last 16 KiB of an attempt are kept."""
-        text = " ".join(str(part) for part in parts)
+        text = " ".join(map(str, parts))
         if self._function is not None and self._function.silences(text):
             return
         self.keep_log(text)

@@ -248,6 +248,9 @@ class ReportQueue:
             frames += self.measures.frames()
         if self.stream_chunks:
             frames += self.stream_chunks.frames(self.mask.json, self._next_seq)
+        if self._log and (done := self._queued["done"]):  # A result carries its attempt's log.
+            ended = {item[:2] for item in done if item[3]}
+            self._log = [line for line in self._log if line[:2] not in ended]
         self._add_results(frames)
         if not self._overruns_reported:
             self._overruns_reported = True

@@ -70,9 +70,9 @@ LONE_STEPS = {
 # Instructions for each of eight single jobs that arrive together, from request to completion.
 OPTIONS_STEPS = {
     "leader: plain": about(4_892, 0.05),
-    "leader: with_options": about(7_081, 0.05),
+    "leader: with_options": about(6_181, 0.05),
     "follower: plain": about(2_163, 0.08),
-    "follower: with_options": about(3_348, 0.08),
+    "follower: with_options": about(3_034, 0.08),
 }
 
 # Instructions of the client library for submitting a single job.

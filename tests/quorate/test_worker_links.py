@@ -113,6 +113,15 @@ async def test_large_results_are_spread_over_frames() -> None:
     assert [frame[3] for frame in sent] == [5, 0, 0, 0, 0]
 
 
+async def test_log_lines_that_a_result_carries_are_not_also_sent_live() -> None:
+    outbox = ReportQueue()
+    outbox.log((1, 1), "finished")
+    outbox.log((2, 1), "running")
+    outbox.add_success((1, 1), None, "finished")
+    sent = b"".join(outbox.take_frames())
+    assert (sent.count(b"finished"), sent.count(b"running")) == (1, 1)
+
+
 async def test_a_flood_of_live_log_is_cut() -> None:
     outbox = ReportQueue()
     for _ in range(1000):

@@ -26,6 +26,7 @@ from cluster.actors.workers.session import Session
 from cluster.machine.commands import Command
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.ending.failed_attempts import is_stopping
+from cluster.machine.jobs.storage.rows import NO_TIMING
 from cluster.machine.jobs.storage.waiting_job_ranges import id_ranges, ids_of, rows_of
 from cluster.machine.tables import Job
 from cluster.raft_state import RaftState
@@ -107,11 +108,14 @@ class AssignmentSender:
 
     def _sendable_jobs(self, session: Session, jobs: Sequence[Job]) -> tuple[Sequence[Job], bool]:
         """Release the jobs that have changed, must stop or cannot be decrypted. Return the others,
-        and whether any of them may have optional fields (`Job.extra`)."""
+        and whether any of them may have a `JobTiming`."""
         sendable = self._still_assigned(session, rows_of(jobs, self._raft.state))
         if len(sendable) < len(jobs) and (changed := self._cancelled_or_edited(session, jobs)):
             self._spawn(self._release(session.worker_id, changed))
         have_extras = [job.extra for job in sendable].count(None) < len(sendable)
+        if have_extras:  # A unique key or earlier attempts do not change what is sent.
+            timings = [job.extra.timing for job in sendable if job.extra is not None]
+            have_extras = timings.count(NO_TIMING) < len(timings)
         if have_extras and (stopping := [*filter(is_stopping, sendable)]):
             sendable = [job for job in sendable if not is_stopping(job)]
             self._spawn(self._release(session.worker_id, stopping))

@@ -39,7 +39,7 @@ class AssignedJobs:
         have_extras: bool = True,
     ) -> None:
         """Pass `data_keys` to decrypt payloads for the worker. `have_extras=False` promises that no
-        job has an `extra`."""
+        job has a `JobTiming`."""
         self._jobs = jobs
         self._functions = functions or None  # None if the table is empty, as it usually is.
         self._have_extras = have_extras

@@ -10,6 +10,7 @@ import asyncio
 from collections import deque
 from collections.abc import Coroutine, Iterable, Iterator
 from itertools import chain
+from operator import attrgetter
 from typing import Any
 
 from cluster.actors.actor import Actor
@@ -46,6 +47,9 @@ ASSIGNING_MAX = 4_000  # Assignments in flight. Further jobs stay in their queue
 IN_FLIGHT_JOBS_MAX = 10_000  # Jobs in those assignments, whose results may all arrive at once.
 DELIVERED_AT_ONCE = 1_000  # Jobs sent to workers before yielding to the event loop.
 RECHECK_MS = 1_000  # How often to check again while an overload holds jobs back.
+QUEUES_CHECKED_MAX = 200  # Searching more queues for a ready job costs more than an empty round.
+
+_ready_of = attrgetter("ready")
 
 
 class Dispatcher(Actor):
@@ -113,13 +117,18 @@ class Dispatcher(Actor):
             effects.workers_changed
             or effects.controls_changed
             or effects.limits_changed
-            or effects.places_freed
+            or (effects.places_freed and self._may_have_ready_jobs)
             or (have_jobs_ended and self._waits_for_job_end)
         )
         if self._active and effects.workers_left:
             self._quarantine.note_lost_jobs(effects.jobs_ready)
         if self._active and (is_freed or _any_ready(effects.jobs_ready)):
             self.wake()
+
+    @property
+    def _may_have_ready_jobs(self) -> bool:
+        queues = self._raft.state.tables.queues
+        return len(queues) > QUEUES_CHECKED_MAX or any(map(_ready_of, queues.values()))
 
     @property
     def _waits_for_job_end(self) -> bool:

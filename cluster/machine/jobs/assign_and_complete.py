@@ -21,6 +21,7 @@ from cluster.machine.jobs.has_side_table_entries import has_any
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import release_unique
 from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.jobs.storage.attempt_start import start_attempts
+from cluster.machine.jobs.storage.rows import NO_TIMING
 from cluster.machine.jobs.storage.running_jobs import CompletionSummary
 from cluster.machine.limits import circuit_breakers
 from cluster.machine.state import State
@@ -136,7 +137,7 @@ def _remove_completed(
     """Remove each job whose report matches its current attempt and worker, and add a `Finished` to
     the effects. The worker id 0 matches any worker."""
     tables, timers, now_ms = state.tables, state.timers, state.now_ms
-    job_table, workers = tables.jobs, tables.workers
+    job_table, workers, noted = tables.jobs, tables.workers, tables.job_notes.by_job
     outputs, logs, needs_of = command.outputs, command.logs, needs_lookup(tables)
     finished = effects.jobs_finished
     refused: list[int] = []
@@ -165,17 +166,19 @@ def _remove_completed(
             worker.running.pop(job_id, None)
         extra = job.extra
         if extra is not None:
-            timers.release_extra(extra)
+            if extra.timing is not NO_TIMING:
+                timers.release_extra(extra)
+                if extra.schedule_id:
+                    state.runs_ended.append(job)
             if extra.unique_key:
                 release_unique(state, extra, job_id, has_completed=True)
-            if extra.schedule_id:
-                state.runs_ended.append(job)
         job_table.remove(job_id)
         completed.append(job)
         output = outputs[index] if outputs is not None else None
         log = (logs[index] or "") if logs is not None else ""
         needs = needs_of(job_id) if needs_of is not None else None
-        finished.append(Finished(job, now_ms, output, log=log, needs=needs))
+        notes = tables.job_notes.take(job_id) if job_id in noted else b""
+        finished.append(Finished(job, now_ms, output, "", "", log, needs, notes))
     runs = groupby([(job.spec_row, job.timer) for job in completed])
     counts = [(spec_row, timer, len(list(run))) for (spec_row, timer), run in runs]
     if workers.rates or tables.spending:

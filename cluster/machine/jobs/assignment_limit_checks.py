@@ -6,7 +6,7 @@ everything that it needs at once, and a refused job takes nothing.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -14,7 +14,7 @@ from cluster.machine.access.tenant_task_names import tenant_task_name
 from cluster.machine.base.schedule_timing_types import COUNT_MAX
 from cluster.machine.feature_level_support import LEVEL_6, LEVEL_10
 from cluster.machine.jobs.keys.limit_key_table import KeyRow, KeyUsage, SubjectCosts
-from cluster.machine.jobs.storage.rows import SpecRow
+from cluster.machine.jobs.storage.rows import Job, SpecRow
 from cluster.machine.limits.table import MS_NS, Limit, LimitSubject
 from cluster.machine.state import State
 from cluster.machine.tables import Tables
@@ -22,10 +22,8 @@ from cluster.machine.workers.job_requirements import Wants, meets_requirements
 
 _name_of, _running_of = attrgetter("name"), attrgetter("running")
 
-Admit = Callable[[SpecRow, Sequence[int], Sequence[int]], Sequence[int]]
 
-
-def admission_filter(state: State) -> Admit | None:
+def admission_filter(state: State) -> _Admission | None:
     """Return a function, valid for one command, that takes a spec, job ids and their workers and
     returns the ids that may start. Returns None if there are no pauses, limits or keys, so that all
     may."""
@@ -127,10 +125,31 @@ class _Admission:
         self._has_pauses = tables.controls.has_pauses
         self._key_rows = tables.job_keys.jobs
         self._is_limited = len(tables.limits) > 0 or len(tables.breakers.open) > 0
+        self._gated_lanes: dict[tuple[str, str], bool] = {}
         # Fast path: key limits restrict only concurrency, so comparing counters suffices.
         self._only_concurrency_limits = (
             not tables.breakers.open and not tables.limits.keys_with_rate_or_pause
         )
+
+    def admits(self, job: Job, worker_id: int) -> bool:
+        """Admit one job. Its lane is checked only once if no limit or pause concerns the lane."""
+        lane, row = job.spec_row.lane, self._key_rows.get(job.id)
+        is_gated = self._gated_lanes.get(lane)
+        if is_gated is None:
+            has_limit = self._is_limited and bool(limit_checks(self._tables, lane))
+            is_gated = self._gated_lanes[lane] = has_limit or self._has_pauses
+        if is_gated:
+            return bool(self(job.spec_row, (job.id,), (worker_id,)))
+        if row is None:
+            return True
+        if (
+            self._only_concurrency_limits
+            and type(row) is KeyUsage
+            and row.running < self._tables.limits.key_concurrency.get(row.name, COUNT_MAX)
+        ):
+            row.running += 1
+            return True
+        return bool(self._admit_by_keys((job.id,), (worker_id,), 1))
 
     def __call__(
         self, spec_row: SpecRow, ids: Sequence[int], worker_ids: Sequence[int]
@@ -171,7 +190,7 @@ class _Admission:
         their ids."""
         keyed, admitted, is_counted = self._key_rows, list[int](), self._only_concurrency_limits
         rows = list(map(keyed.get, ids))
-        if is_counted and len(ids) <= headroom and self._all_have_room(rows):
+        if is_counted and 1 < len(ids) <= headroom and self._all_have_room(rows):
             for row in rows:
                 row.running += 1  # type: ignore[union-attr]
             return ids

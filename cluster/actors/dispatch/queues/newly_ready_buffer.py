@@ -27,7 +27,7 @@ JOBS_PER_ROW_COST = 10  # Without requirements, this many jobs of one entry cost
 
 PLACED_AT_ONCE = 300  # The batch size for jobs with requirements, which may each need a lane.
 
-spec_row_of = attrgetter("spec_row")
+spec_row_of, _live_of = attrgetter("spec_row"), attrgetter("live")
 
 
 NewlyReadyEntry = JobEntry | QueueEntry
@@ -84,6 +84,8 @@ def _split(entry: NewlyReadyEntry) -> list[QueueEntry]:
 
 def _batch_size(entries: Sequence[NewlyReadyEntry], keys: JobKeys) -> int:
     """Return how many of the entries fit into one batch."""
+    if keys.jobs and max(len(entries), sum(map(_live_of, entries))) <= MIXED_AT_ONCE // 2:
+        return MIXED_AT_ONCE
     if keys.jobs and not surely_none_in(keys.jobs, entries):
         checks = 1 if keys.sets_with_requirements else JOBS_PER_ROW_COST
         weights = accumulate(1 if e.live == 1 else 1 + e.live // checks for e in entries)

@@ -233,7 +233,8 @@ class KeyTable(Generic[R]):
 
     def pack(self, key: str, record: R) -> None:
         """Store a key that `expire` will remove."""
-        del self[key]
+        if self.plain.pop(key, None) is None:
+            self._discard_packed(key)
         self._add_to_buffer(key, record)
 
     def expire(self, until_ms: int) -> Yielding[None]:

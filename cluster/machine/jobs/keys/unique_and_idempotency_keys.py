@@ -129,10 +129,11 @@ def drop_cache_key(state: State, extra: JobExtra | None, job_id: int) -> None:
 def release_unique(state: State, extra: JobExtra, job_id: int, has_completed: bool = False) -> None:
     """Release a finished job's unique key, immediately or after its TTL. If the job had a
     predecessor that is still live, the key returns to the predecessor."""
-    record = state.tables.uniques.get(extra.unique_key)
+    uniques, is_in_order = state.tables.uniques, state.tables.dependents.predecessor(job_id)
+    record = uniques.plain.get(extra.unique_key) or uniques.get(extra.unique_key)
     if record is None or record.job_id != job_id:
         return
-    if predecessor_id := live_predecessor(state, extra.unique_key, job_id):
+    if is_in_order and (predecessor_id := live_predecessor(state, extra.unique_key, job_id)):
         acquire_unique(state, extra.unique_key, predecessor_id)
     elif extra.unique_ttl_ms <= 0 or (not has_completed and is_cache_key(extra.unique_key)):
         del state.tables.uniques[extra.unique_key]

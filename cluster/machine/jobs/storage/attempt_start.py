@@ -51,7 +51,7 @@ def start_attempts(
         if (
             isinstance(job, Job)
             and job.state in STATE_AFTER_ASSIGN
-            and (admit is None or admit(job.spec_row, (job.id,), (worker_ids[index],)))
+            and (admit is None or admit.admits(job, worker_ids[index]))
         ):
             _start_attempt(state, job, worker_ids[index], overdue)
             effects.jobs_assigned.append(job)
@@ -99,7 +99,7 @@ def _start_attempt(state: State, job: Job, worker_id: int, overdue: _OverdueTime
     job.spec_row.task.running += 1
     if state.tables.tenants_running:
         state.tables.count_tenant(job.spec_row, 1)
-    if job.extra is not None:
+    if job.extra is not None and job.extra.timing.expire_timer is not None:
         state.timers.release_expiry(job.extra)
 
 

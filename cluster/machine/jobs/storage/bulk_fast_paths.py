@@ -162,7 +162,7 @@ def _complete_rows(
         jobs, id_set = [*map(rows.page_of(ids[0]).__getitem__, ids)], {*ids}
     except KeyError:
         return None
-    if len(id_set) < len(ids) or has_any(tables.spending, id_set):
+    if jobs[0].extra is not None or len(id_set) < len(ids) or has_any(tables.spending, id_set):
         return None
     runs: SpecRuns = []
     spans: list[tuple[int, int, int]] = []  # (start, end, worker id)
