@@ -28,6 +28,7 @@ from cluster.recovery.folders import find_losses
 from cluster.recovery.report import list_losses
 from cluster.recovery.stored_items import import_parts, stored_items
 from cluster.recovery.tail import Tail
+from quorate.wire.lost_work import export_key
 
 
 def _parser() -> argparse.ArgumentParser:
@@ -81,7 +82,7 @@ def _export(
         item_id, path = item.origin.id, paths[type(item)]
         if path is None or item_id not in exported:
             continue
-        key = f"lost-{report['generation']}-{item_id}"  # A request that is sent twice acts once.
+        key = export_key(report["generation"], item_id)
         if isinstance(item, StoredWorkflow):
             request = export.workflow_request(item, key, decrypt)
         elif isinstance(item, StoredJob):

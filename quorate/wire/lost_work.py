@@ -54,3 +54,8 @@ class LostWorkAnswer(Answer):
     """The outcomes of an import, in the order of the ids."""
 
     items: list[LostWorkOutcome]
+
+
+def export_key(generation: int, lost_id: int) -> str:
+    """Returns the key of exported work that had none, so that a repeated request acts once."""
+    return f"lost-{generation}-{lost_id}"

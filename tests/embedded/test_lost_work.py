@@ -8,6 +8,7 @@ from collections import Counter
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from region_site import TENANT_KEY, Site, audited, start_and_be_fenced, until
 
 from cluster.api.nodes import lost_work_import
@@ -382,3 +383,20 @@ async def test_requests_that_clients_repeat_are_recognised_or_reported(disaster:
         await app.client.jobs.cancel(ids["b2"])
         assert [await price("b1"), await price("b2")] == [ids["b2"]] * 2
         assert actions((await disaster.recover("--with-finished"))[1])[ids["r1"]] == "finished"
+
+
+async def test_work_lost_at_level_12_is_exported_or_imported_after_the_upgrade(site: Site) -> None:
+    nodes = [await site.start(region, feature_level_max=12) for region in ("eu", "us")]
+    disaster, file = Disaster(site, *nodes), site.folder / "lost.ndjson"
+    await disaster.cut()
+    urgent, other = [await disaster.submit(name="t", payload=number) for number in (1, 2)]
+    await disaster.fail_over()
+    code, _, complaint = await disaster.recover("--export", str(file))
+    assert code == 1 and "cluster upgrade" in complaint
+    copy = await disaster.submit(**json.loads(file.read_text().splitlines()[0]))
+    await disaster.standby.stop()
+    node = await site.run(replace(disaster.standby.settings, feature_level_max=13))
+    assert (await site.command("upgrade"))[0] == 0
+    code, report, _ = await disaster.recover()
+    assert (code, actions(report)) == (0, {urgent: "superseded", other: "exported"})
+    assert {*node.raft.state.tables.jobs} == {int(copy), int(other)}

@@ -18,8 +18,10 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.role_permissions import ADMIN
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError, require_level
+from cluster.api.http.cluster_identity import own_generation
 from cluster.api.jobs.job_dependencies import resolve_dependency
 from cluster.api.jobs.lookup_and_listing import find_job_on_any_node, list_jobs_page
+from cluster.api.jobs.unique_key_scoping import unique_key_holders
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.machine import cells
 from cluster.machine.audit.trail import NoteAct
@@ -40,6 +42,7 @@ from quorate.wire.lost_work import (
     LostWorkOutcome,
     LostWorkRequest,
     Refusal,
+    export_key,
 )
 from quorate.wire.parsing.encoded_attributes import parse_unique_key
 
@@ -77,7 +80,8 @@ class Source(msgspec.Struct, array_like=True, frozen=True):
 async def import_lost_work(call: ApiRequest[LostWorkRequest, Query]) -> LostWorkAnswer:
     """`quorate cluster lost --resubmit` sends this request. It may be repeated."""
     services = call.services
-    require_level(services.raft.feature_level, LEVEL_13, "importing lost work needs")
+    subject = "nothing was imported, so keep the old data folders. Importing lost work needs"
+    require_level(services.raft.feature_level, LEVEL_13, subject)
     source, command = _decode(call.body.data)
     _require_same_cluster(services, source)
     _require_wrapping_keys(services, command)
@@ -86,7 +90,9 @@ async def import_lost_work(call: ApiRequest[LostWorkRequest, Query]) -> LostWork
         if isinstance(item, StoredJob) and not receipts.imported_as(
             services.raft.state, item.origin.id, is_rerun=item.is_rerun
         ):
-            item.superseded_by = await _finished_successor(services, command, item)
+            item.superseded_by = _submitted_copy(services, item) or await _finished_successor(
+                services, command, item
+            )
             await _add_ended_dependencies(services, item, ended)
     result: Imported = await propose(services, replace(command, ended=tuple(ended.values())))
     if result.new_ids and (signer := SIGNER.get()):
@@ -146,6 +152,14 @@ def _require_wrapping_keys(services: Services, command: ImportLost) -> None:
                 f"lost jobs of {row.tenant} are encrypted with a key that this node lacks: copy "
                 f"the line `{row.tenant}=...` from the old primary's encryption_key_file",
             )
+
+
+def _submitted_copy(services: Services, item: StoredJob) -> int:
+    """Return the job that an export or an earlier release's recovery has submitted for this one,
+    or 0. Such a copy has the lost job's unique key, or else the key that is sought here."""
+    task, queue = item.letter().job.spec_row.spec.name, item.origin.queue
+    keys = (export_key(each, item.origin.id) for each in range(own_generation(services.raft) + 1))
+    return next((job for key in keys for job in unique_key_holders(services, key, task, queue)), 0)
 
 
 async def _finished_successor(services: Services, command: ImportLost, item: StoredJob) -> int:
