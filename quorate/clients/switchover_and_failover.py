@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any
 
-from ..errors import Conflict, NotCaughtUp, QuorateError, Unavailable
+from ..errors import Conflict, NotCaughtUp, OutcomeUnknown, QuorateError, Unavailable
 from .client import Client
 
 View = dict[str, Any]
@@ -23,7 +23,22 @@ FAILOVER_SECONDS = 60.0  # The time that a node may take for a failover, besides
 async def switch_over(client: Client, region: str, timeout_seconds: float = 60.0) -> View:
     """Starts a switchover and waits for its end. Returns the cluster's status."""
     deadline = time.monotonic() + timeout_seconds
-    await client.transport.json("POST", "/v1/cluster/switchover", {"to": region})
+    try:
+        await client.transport.json("POST", "/v1/cluster/switchover", {"to": region})
+    except (Unavailable, OutcomeUnknown) as error:
+        views: Iterable[View] = ()
+        with suppress(QuorateError):
+            views = (await node_views(client)).values()
+        targets = {(view.get("regions") or {}).get("moving_to") for view in views} - {None, region}
+        if not targets:
+            raise
+        raise type(error)(
+            f"{error}. A switchover to {targets.pop()} is under way, and the cluster may need that "
+            "region's votes. Start its nodes. If they are lost, make sure that they are stopped, "
+            f"and run `quorate cluster failover --to {region} --force`",
+            code=error.code,
+            status=error.status,
+        ) from error
     while True:
         try:
             view = await client.cluster(consistency="leader")

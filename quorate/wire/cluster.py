@@ -42,6 +42,7 @@ class MemberView(Answer):
     # The age of the oldest committed entry that it lacks. Only the leader knows this, and only in a
     # cluster with learners or regions.
     lag_seconds: float | None = None
+    is_other_cluster: bool = False  # Another cluster was the last to answer at its address.
 
 
 class MembersAnswer(Answer):

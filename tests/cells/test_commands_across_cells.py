@@ -19,7 +19,7 @@ from cell_rig import ADMIN, Cells, running_cells, until
 from quorate import BatchRefused, Client, QuorateError, Scheduler
 from quorate.cli.cell_scopes import SCOPES, command_name
 from quorate.cli.command_line import COMMANDS, build_parser, run
-from quorate.clients import wait_for_many
+from quorate.clients import strict_mode, wait_for_many
 from quorate.clients.job_request_builder import JobRequest
 from quorate.contrib.outbox import relay
 from quorate.contrib.outbox.row_claims import ClaimedBatch, OutboxRow
@@ -194,7 +194,9 @@ async def test_the_outbox_asks_the_right_cell_whether_a_batch_has_arrived(cells:
         assert not (await relay.hand_over(client.transport, claim)).again
 
 
-async def test_a_request_covers_all_cells_or_names_the_others(cells: Cells) -> None:
+async def test_a_request_covers_all_cells_or_names_the_others(
+    cells: Cells, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
     red = await cells.tenant("red", "c2")
 
     async def paused(path: str) -> list[bool]:
@@ -212,8 +214,10 @@ async def test_a_request_covers_all_cells_or_names_the_others(cells: Cells) -> N
     for narrow in ({"filter": {"queue": "a"}}, {"ids": ["1"]}):
         answer = await cells.call("c2", "POST", "/v1/jobs/cancel", narrow)
         assert WARNINGS_HEADER not in answer.headers
-    answer = await cells.call("c2", "POST", "/v1/jobs/cancel", {"filter": {"name": "t"}})
-    assert "covers only the cell home, and not c2" in answer.headers[WARNINGS_HEADER]
+    monkeypatch.setattr(strict_mode, "_warned", set())
+    async with Client(cells.url("c2"), key=ADMIN) as client:
+        await client.transport.json("POST", "/v1/jobs/cancel", {"filter": {"name": "t"}})
+    assert "covers only the cell home, and not c2" in caplog.text
     await cells.nodes["c2"].stop()
     answer = await cells.call("home", "POST", "/v1/tasks/t/pause", {})
     assert answer.status >= 500 and "applied in home" in answer.json["detail"]
@@ -248,3 +252,6 @@ async def test_jobs_that_a_restored_home_took_for_another_cell_are_reported_and_
     for line in ("jobs cancel --queue blue.default", "schedules delete blue.s"):
         assert (await quorate(f"{line} --cell home"))[0] == 0
     await until(lambda: not home.services.cells.stranded.tenants)
+    await cells.nodes["c2"].stop()
+    code, _, complaint = await quorate("cells stranded")
+    assert code == 1 and "c2 is unreachable" in complaint

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from region_site import Site
 
-from cluster.consensus.regions import failover, lease, switchover_decisions
+from cluster.consensus.regions import emptied_node_fencing, failover, lease, switchover_decisions
 
 
 @pytest.fixture
@@ -22,6 +22,7 @@ async def site(
     monkeypatch.setattr(lease, "SILENCE_MIN_S", 0.2)
     monkeypatch.setattr(failover, "DOUBT_S", 1.2)
     monkeypatch.setattr(switchover_decisions, "STEADY_S", 0.1)
+    monkeypatch.setattr(emptied_node_fencing, "FIRST_ELECTION_AFTER_S", 0.0)
     made = Site(tmp_path, capfd)
     yield made
     await made.client.close()

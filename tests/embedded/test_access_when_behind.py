@@ -18,7 +18,7 @@ from cluster.api.access import api_keys_from_unapplied_log
 from cluster.api.http import consistency
 from cluster.consensus.log.durable_position_file import FILE as MARK
 from cluster.consensus.read_only_views import connected_peers, has_leader_contact
-from cluster.consensus.regions import failover, lease
+from cluster.consensus.regions import emptied_node_fencing, failover, lease
 from cluster.machine import views
 from quorate import Client
 from quorate.clients.resources.debug import ASKED
@@ -56,6 +56,7 @@ async def site(
     monkeypatch.setattr(failover, "RECENT_CONTACT_MS", 200)
     monkeypatch.setattr(failover, "DOUBT_S", 60.0)
     monkeypatch.setattr(api_keys_from_unapplied_log, "ASK_SECONDS", 60.0)
+    monkeypatch.setattr(emptied_node_fencing, "FIRST_ELECTION_AFTER_S", 0.0)
     made = Site(tmp_path, capfd)
     yield made
     await made.client.close()

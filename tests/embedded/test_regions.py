@@ -25,7 +25,7 @@ from cluster.consensus import MembershipError
 from cluster.consensus.members.member_list import Member, MemberList, after_failover, config_entry
 from cluster.consensus.members.regions_and_generations import FailoverRecord, RegionLayout
 from cluster.consensus.read_only_views import applied_members, regions_of
-from cluster.consensus.regions import failover, switchover_decisions
+from cluster.consensus.regions import emptied_node_fencing, failover, switchover_decisions
 from cluster.consensus.regions.new_generation_election import would_lose_entries
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.commands import Edge, StepPlan, SubmitWorkflow
@@ -241,11 +241,14 @@ async def test_an_emptied_node_of_the_old_primary_is_fenced_until_it_joins(
     await fail_over(site.client, "us")
     address, peers = primary.settings.advertise, (f"127.0.0.1:{free_port()}",) * has_other_peers
     emptied = replace(primary.settings, data=site.folder / "emptied", peers=peers)
-    await start_and_be_fenced(site, Mock(settings=emptied))
+    with patch.object(emptied_node_fencing, "FIRST_ELECTION_AFTER_S", 60.0):
+        await start_and_be_fenced(site, Mock(settings=emptied))
+    assert not site.nodes[-1].raft.state.epoch, "it has served before it was fenced"
     with pytest.raises(NodeStartError, match="started as a new cluster"):
         await site.run(emptied)
     await until(lambda: f"another cluster has answered at {address}" in warnings_of(standby))
-    assert "is not connected" in (await site.command("add", address, "--learner"))[2]
+    code, _, complaint = await site.command("add", address, "--learner")
+    assert code == 1 and "belongs to another cluster" in complaint
     peers = (standby.settings.advertise,)
     joined = await site.run(replace(emptied, data=site.folder / "new", join=True, peers=peers))
     await until(lambda: region_of(joined) == "eu" and not warnings_of(standby))

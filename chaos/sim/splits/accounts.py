@@ -34,7 +34,8 @@ class Accounts:
         self.jobs: dict[str, str] = {}  # the acknowledged id of each label
         self.messages = defaultdict[str, list[str]](list)  # the acknowledged labels of each account
         self.steps: set[tuple[str, str]] = set()  # acknowledged, as (job id, step)
-        self._repeated_steps: set[tuple[str, str]] = set()
+        self._repeated_steps = Counter[tuple[str, str]]()
+        self._saved: set[tuple[str, str]] = set()  # acknowledged since they last ran
         self._step_keys = defaultdict[tuple[str, str], set[str]](set)
         self._ran_as = defaultdict[str, set[str]](set)
         self._rng, self._numbers = Random(world.rng.random()), count()
@@ -53,13 +54,15 @@ class Accounts:
         async def effect(name: str) -> str:
             step = ctx.job_id, name
             self._step_keys[step].add(ctx.step_key)
-            self._repeated_steps |= self.steps & {step}
+            self._repeated_steps[step] += step in self._saved
+            self._saved.discard(step)
             return label * 100  # This is large enough to be kept on disk.
 
         self._ran_as[label].add(ctx.job_id)
         for name in ("charge", "confirm"):
             assert await ctx.run(name, effect, name) == label * 100
             self.steps.add((ctx.job_id, name))
+            self._saved.add((ctx.job_id, name))
             if name == "charge":
                 await ctx.call("ship", self._mark, f"{label} child", delay=delay_s)
         return label
@@ -103,9 +106,15 @@ class Accounts:
             self.jobs[label] = (await self._mark.submit(label, **options.get(kind, {}))).id
         self.world.trace(f"{self.name} has sent {label}: {self.jobs.get(label)}")
 
-    async def check(self, runs_again: Container[str]) -> None:
-        """Account for everything that was acknowledged. The report has announced that the jobs in
-        `runs_again` may repeat work."""
+    async def check(
+        self, runs_again: Container[str], replicated: Container[tuple[str, str]]
+    ) -> None:
+        """Account for everything that was acknowledged. The jobs in `runs_again` may repeat a step
+        or a call once, unless it is `replicated`."""
+
+        def repeats_max(step: tuple[str, str]) -> int:
+            return int(step[0] in runs_again and step not in replicated)
+
         name = self.name
         for label, job_id in self.jobs.items():
             output = await self.app.client.handle(job_id).result()
@@ -114,14 +123,15 @@ class Accounts:
                 holder = (await self._mark.submit(label, key=label)).id
                 assert holder == job_id, f"job {job_id} of {name} has lost its key"
             assert self._ran_as[label] == {job_id}, f"{label} ran as {self._ran_as[label]}"
-            if label.startswith("pay") and job_id not in runs_again:
-                assert len(self._ran_as[f"{label} child"]) == 1, f"{label} has called twice"
+            if label.startswith("pay"):
+                repeats = len(self._ran_as[f"{label} child"]) - 1
+                assert 0 <= repeats <= repeats_max((job_id, "ship")), f"{label} has called twice"
         for account, sent in self.messages.items():
             recipient = self._account.job(key=account)
             handle = await self.app.messages.submit_or_send(recipient, LAST_MESSAGE)
             received = await handle.result()
             assert Counter(received) == Counter(sent), f"messages: sent {sent}, received {received}"
-        repeated = sorted(step for step in self._repeated_steps if step[0] not in runs_again)
+        repeated = sorted(step for step, n in self._repeated_steps.items() if n > repeats_max(step))
         assert not repeated, f"acknowledged steps of {name} ran again: {repeated}"
         changed = [step for step, keys in self._step_keys.items() if len(keys) > 1]
         assert not changed, f"steps of {name} ran with two step keys: {changed}"

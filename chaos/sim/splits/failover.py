@@ -6,8 +6,10 @@ empty disks: unchanged, so that they must be fenced, or as the new standby. The 
 twice. Meanwhile the tenants go on, the new primary may crash, and red may be split off.
 
 Every acknowledged job must complete under its id, every acknowledged step must run once, and every
-acknowledged message must be received once. Only replicated jobs that the report lists as
-`runs_again` may repeat work, with the same step keys.
+acknowledged message must be received once. There is one exception. The new primary resumes the jobs
+that it has before anybody can read the old disks, so it repeats their lost steps and calls. Such a
+job must be listed as `runs_again` and keep its step keys. What was replicated is taken from the
+standby's state, because the report is under test.
 """
 
 from __future__ import annotations
@@ -56,17 +58,30 @@ class FailoverWorld(World):
         self.accounts: list[Accounts] = []
         self.counts = Counter[str]()
         self._is_primary_lost = False
+        self._replicated_steps: set[tuple[str, str]] = set()
+        self._standby_ends: set[int] = set()
+        self._inherited_jobs: set[int] = set()
         self._ends = defaultdict[int, set[int]](set)  # the times at which each job has ended
 
     def watch(self, node: RaftNode, raft: RaftState) -> None:
         """The checks of the world apply to the log that survives."""
         raft.on_effects(self._note_ends, "jobs_finished")
+        if node in self.source:
+            raft.on_effects(self._note_standby_ends, "jobs_finished")
         if node not in self.primary or node.settings.join:
             super().watch(node, raft)
 
     def _note_ends(self, effects: Effects, index: int) -> None:
         for finished in effects.jobs_finished:
             self._ends[finished.job.id].add(finished.finished_ms)
+
+    def _note_standby_ends(self, effects: Effects, index: int) -> None:
+        self._standby_ends.update(finished.job.id for finished in effects.jobs_finished)
+
+    def _note_replicated_steps(self) -> None:
+        for job_id, function in self.source[0].raft.state.tables.functions.by_job.items():
+            names = [each.name for each in function.records] + [w.name for w in function.waits]
+            self._replicated_steps |= {(str(job_id), str(json.loads(name))) for name in names}
 
     def has_ordered(self, message: str) -> bool:
         return self._is_primary_lost and "is fenced" in message
@@ -86,15 +101,19 @@ class FailoverWorld(World):
         self._plan, self._cancel_step = [], ""
         await self._set_up()
         await self._work(2)
+        await asyncio.sleep(rng.choice((0.0, 0.2)))  # lets some steps reach the standby
         self.loop.network.partitions.append(cut := {node.name for node in self.source})
         await self._work(5)
         await asyncio.sleep(rng.choice((0.0, 0.05, 0.4)))
         folders = self._lose_primary()
+        self._note_replicated_steps()
         await asyncio.sleep(0.1)
         self.loop.network.partitions.remove(cut)
         async with self._cell_admin(self.source) as admin:
             await fail_over(admin, "us")
         await self.until("the directory", lambda: tables.is_confirmed(self.source[0].raft.state))
+        await self.source[0].raft.between_entries()
+        self._inherited_jobs = {*self.source[0].raft.state.tables.jobs, *self._standby_ends}
         await asyncio.gather(self._empty_disks(), self._work(2))
         split_before = rng.randrange(2) if rng.random() < SPLIT_SHARE else None
         reports = []
@@ -163,6 +182,7 @@ class FailoverWorld(World):
             for node in self.primary:
                 node.boot()
             await self.until("the fencing", lambda: not any(node.alive for node in self.primary))
+            assert not any(n.raft.state.epoch for n in self.primary), "emptied nodes have served"
             return
         self.counts["emptied and joined"] += 1
         node = self.primary[0]
@@ -193,7 +213,9 @@ class FailoverWorld(World):
     async def _check(self, report: dict[str, Any]) -> None:
         assert not (left := [*unrecovered(report)]), left
         again = {job["job_id"] for job in report["jobs"] if job["action"] == "runs_again"}
-        await asyncio.gather(*(each.process.spawn(each.check(again)) for each in self.accounts))
+        assert {*map(int, again)} <= self._inherited_jobs, f"not all of {again} were replicated"
+        kept = self._replicated_steps
+        await asyncio.gather(*(a.process.spawn(a.check(again, kept)) for a in self.accounts))
         twice = [i for i, times in self._ends.items() if len(times) > 1 + (str(i) in again)]
         assert not twice, f"jobs {twice} have ended twice"
         for node in self.cluster.members:
@@ -205,6 +227,7 @@ class FailoverWorld(World):
         self.counts["lost messages"] += len(report["messages"])
         self.counts["lost steps"] += sum(job["steps"] for job in report["jobs"])
         for each in self.accounts:
+            self.counts["replicated steps"] += len(each.steps & kept)
             self.counts["acknowledged steps"] += len(each.steps)
             self.counts["acknowledged messages"] += sum(map(len, each.messages.values()))
 

@@ -7,6 +7,9 @@ its replies to surveys. Switchover, failover and promotion then refuse that node
 
 from __future__ import annotations
 
+import asyncio
+import time
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from cluster.actors.actor import Actor
@@ -28,6 +31,7 @@ if TYPE_CHECKING:
 
 CHECK_S = 1.0
 NAMED_MAX = 3
+CONTACT_FILE = "last-contact"  # When this node last heard a leader, in epoch milliseconds.
 
 
 class RegionMonitor(Actor):
@@ -47,7 +51,29 @@ class RegionMonitor(Actor):
 
     async def receive(self, message: Any) -> None:
         self.check()
+        await self._record_contact()
         self._call_in(CHECK_S, self.tell, "check")
+
+    async def _record_contact(self) -> None:
+        """Keep the time of the last heartbeat across restarts. An idle cluster's log lacks it."""
+        regions = regions_of(self._raft.consensus)
+        if regions is None or not regions.layout.region_of(self._raft.node_id):
+            return
+        silent_s = regions.lease.silent_s()
+        if len(regions.layout.names) > 1 and regions.lease.has_heard_leader and silent_s < CHECK_S:
+            await asyncio.to_thread(self._write_contact, int((time.time() - silent_s) * 1000))
+
+    def _write_contact(self, at_ms: int) -> None:
+        path = self._settings.data / CONTACT_FILE
+        with suppress(OSError), path.open("r+b" if path.exists() else "wb") as file:
+            file.write(b"%015d\n" % at_ms)  # It overwrites, so a crash leaves the earlier time.
+
+    def last_contact_ms(self) -> int:
+        """Return when this node or its previous process last heard a leader, or 0. It blocks."""
+        try:
+            return int((self._settings.data / CONTACT_FILE).read_bytes())
+        except (OSError, ValueError):
+            return 0
 
     def check(self) -> None:
         """Record which encryption keys this node lacks, and allow more log entries in flight if

@@ -25,7 +25,7 @@ from cluster.api.http.forwarding import HANDED_OVER
 from cluster.api.nodes.member_change_notifications import MEMBER_CHANGES
 from cluster.consensus import ConsensusStartError, MembershipError, TransferError
 from cluster.consensus.members.regions_and_generations import FailoverRecord, generation_of
-from cluster.consensus.read_only_views import regions_of
+from cluster.consensus.read_only_views import other_clusters, regions_of
 from cluster.consensus.regions.region_coordinator import RegionCoordinator
 from quorate.wire import decoders
 from quorate.wire.base import WAIT_SECONDS_MAX
@@ -108,9 +108,11 @@ def members_view(services: Services) -> list[MemberView]:
     disk_full_by_member[raft.node_id] = raft.health.disk_is_full
     regions = _regions(services)
     lags_s = services.region_watch.lags_s() if services.region_watch is not None else {}
+    strangers = other_clusters(raft.consensus)
 
     def reported(member_id: str) -> dict[str, Any]:
         facts: dict[str, Any] = {"disk_full": disk_full_by_member.get(member_id)}
+        facts["is_other_cluster"] = member_id in strangers
         peer_clock = clocks.peers.get(member_id)
         if member_id == raft.node_id:
             facts |= {"version": clocks.version, "releases": clocks.releases}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 
@@ -95,9 +96,10 @@ async def fail_over(call: ApiRequest[FailoverRequest, Query]) -> FailoverAnswer:
     expired. Writes that the standby has not received are lost. The request may be repeated."""
     services, request = call.services, call.body
     raft, had_lease = services.raft, _require_regions(services).lease_seconds is not None
+    heard_ms = replicated_ms = _last_replicated_ms(services)
     if services.region_watch is not None:
         services.region_watch.check()
-    replicated_ms = _last_replicated_ms(services)
+        heard_ms = max(heard_ms, await asyncio.to_thread(services.region_watch.last_contact_ms))
     if not request.dry_run:
         caller = SIGNER.get() or "an operator"
         log.warning("a failover to the region %s is requested by %s", request.to, caller)
@@ -124,7 +126,7 @@ async def fail_over(call: ApiRequest[FailoverRequest, Query]) -> FailoverAnswer:
         code = "failover_unfinished" if error.code == "unknown" else "region_refused"
         raise ProblemError(code, str(error)) from None
     if (silent_s := result.silent_s) is None:
-        silent_s = max(0, services.clock.now_ms() - replicated_ms) / 1000
+        silent_s = max(0, services.clock.now_ms() - heard_ms) / 1000
     return FailoverAnswer(
         request.to, failover_view(result.founding), time_field(replicated_ms),
         round(silent_s, 3), had_lease, list(result.absent), dry_run=request.dry_run,

@@ -4,6 +4,9 @@ Without `--join`, such nodes form a new cluster, which clients and workers still
 of addresses. The new primary therefore keeps dialling the nodes that its failover left out, and
 says so in its `Hello`. The node that is dialled decides whether it has to stop.
 
+An empty node with a region waits for that call before its first election, so that it accepts no job
+if the primary can reach it.
+
 Only a leader stops a node that has data. A single node that is left over from an abandoned cluster
 therefore cannot stop the cluster that was started in its place.
 """
@@ -21,9 +24,14 @@ from cluster.consensus.members.data_folder_identity import (
     derive_handshake_key,
 )
 from cluster.consensus.members.incarnation import UNNAMED_INCARNATION
+from cluster.consensus.network.mesh import CONNECT_TIMEOUT_S, REDIAL_MAX_S
 from cluster.consensus.network.message_format import Hello
+from cluster.consensus.pysyncobj_patches import now
 from cluster.consensus.raft_protocol import RaftCore
+from cluster.consensus.regions.switchover_decisions import REGION
 
+# An attempt that has just missed this node, the pause after it, and a handshake between regions.
+FIRST_ELECTION_AFTER_S = CONNECT_TIMEOUT_S + REDIAL_MAX_S + 1.0
 MESSAGE = (
     "this node is fenced: it was started as a new cluster, but its address belongs to the cluster "
     "of {peer}, which has failed over to another region. Move {folder} away, start the node with "
@@ -40,6 +48,9 @@ class EmptiedNodeFencing:
         self._core = core
         self._identity = identity
         self._folder = folder
+        is_empty = not (core.member_tracker.current.log_incarnation or core.config.join)
+        if is_empty and core.config.meta.get(REGION):
+            core.election.campaigns_from = now() + FIRST_ELECTION_AFTER_S
 
     def complete_hello(self, hello: Hello, peer: str) -> Hello:
         """Return the `Hello` with which this node dials `peer`."""

@@ -37,6 +37,7 @@ class Election(RaftComponent):
         self._space = space
         self.last_contact_at = -math.inf
         self._contact_before_loss = -math.inf
+        self.campaigns_from = -math.inf  # see `EmptiedNodeFencing`
         self._stall_resets = 0
         self._pre_vote_round = 0
         self._pre_votes: set[str] = set()
@@ -94,7 +95,7 @@ class Election(RaftComponent):
         is_voter = self._member_tracker.is_voter and (
             generation_of(engine.term) <= self._member_tracker.current.generation
         )
-        if not is_voter or not self._space.may_campaign():
+        if not is_voter or not self._space.may_campaign() or now() < self.campaigns_from:
             self._transfer_requested = self._won_pre_vote = False
             engine.rearm()  # Non-voters and nodes with a full disk do not campaign.
             return

@@ -192,12 +192,14 @@ async def run_confirm(client: Client, args: Namespace) -> Printer:
     return text_printer(f"The cell {cell.name} is {cell.status}.", cell)
 
 
-def run_stranded(args: Namespace) -> None:
-    """Runs `quorate cells stranded`."""
+def run_stranded(args: Namespace) -> int:
+    """Runs `quorate cells stranded`. Returns 1 if the list may be incomplete."""
+    code = 0
     jobs: list[dict[str, Any]] = []
     for cell in with_client(args, lambda client: client.cells.list()):
         if cell.status == "unreachable":
             complain(f"the cell {cell.name} is unreachable, and was not searched")
+            code = 1
         if cell.stranded_tenants:
             with in_cell(cell.name):
                 jobs += with_client(args, partial(_stranded_jobs, cell=cell))
@@ -206,6 +208,7 @@ def run_stranded(args: Namespace) -> None:
         with os.fdopen(descriptor, "w", encoding="utf-8") as file:
             file.writelines(json.dumps(job) + "\n" for job in jobs)
     print_rows(args, jobs, ("cell", "job_id", "queue", "name", "status", "created_at"))
+    return code
 
 
 async def _stranded_jobs(client: Client, cell: CellView) -> list[dict[str, Any]]:

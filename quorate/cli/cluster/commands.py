@@ -235,6 +235,12 @@ async def run_add(client: Client, args: Namespace) -> Printer:
         member = await client.members.wait_voting(args.id, args.timeout, on_silence=complain)
         standing = member.standing
     elif not await _connects_soon(client, args.id):
+        if any(m.id == args.id and m.is_other_cluster for m in await client.members.list()):
+            raise Conflict(
+                f"{args.id} was added, but copies nothing: the node at that address belongs to "
+                "another cluster. Move its data folder away and start it with --join, or run "
+                f"`quorate cluster remove {args.id}`"
+            )
         complain(
             f"{args.id} is not connected, so it copies nothing yet. Start it with an empty data "
             "folder and --join, and check `quorate cluster status`"
