@@ -374,6 +374,7 @@ ROWS: Rows = {
     "POST /v1/cluster/backup": PLAIN,
     **dict.fromkeys(("GET /v1/cluster/log", "GET /v1/cluster/log/entries"), PLAIN),
     "GET /v1/cluster/history": PLAIN,
+    "GET /v1/cluster/submissions": PLAIN,
     "GET /v1/cluster/history/piece": PLAIN,
     "POST /v1/cluster/history/read": PLAIN,
     "GET /v1/access": PLAIN,

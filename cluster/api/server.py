@@ -63,6 +63,8 @@ class ApiServers:
         self._acceptor = Acceptor(
             self._services, self._runner.server, app[SUBMISSIONS], app[FAST_ROUTES]
         )
+        if settings.fast_paths:
+            self._acceptor.enable_merging(app)
         try:
             await self._acceptor.open(host, port, self._tls)
             self._refresh_certificate()

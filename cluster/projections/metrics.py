@@ -337,6 +337,7 @@ GAUGE_HELP = {
     "quorate_assigned_jobs": "Jobs that this node's dispatcher has assigned",
     "quorate_dead_letters_dropped": "Dead letters deleted to stay within the limits",
     "quorate_feature_level": "The cluster's current feature level",
+    "quorate_submissions_merged": "Submissions that this node has received merged from followers",
     "quorate_http_malformed": "Requests that were not valid HTTP",
     "quorate_listener_errors": "Internal errors in listeners of the replicated log",
     "quorate_loop_longest_stall_seconds": "Longest stall of the event loop",

@@ -11,7 +11,7 @@ from typing import Any
 from cluster.consensus import Consensus, ConsensusConfig, TlsFiles
 from cluster.consensus.members.regions_and_generations import generation_of
 from cluster.consensus.regions.switchover_decisions import PREFERRED, REGION
-from cluster.machine.feature_level_support import LevelSupport
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, LevelSupport
 from cluster.settings import Settings
 from cluster.vitals import memory
 from cluster.vitals.budgets import Budgets, volume_bytes
@@ -22,12 +22,19 @@ LOG_MEMORY_DIVISOR = (
 )
 LOG_GROWTH_DIVISOR = 12  # A leader waits 1.5 times as long for a snapshot, which gives that 1/8.
 LOG_VOLUME_DIVISOR = 32
+MERGES = "merges"  # In a node's metadata, its `merge_protocol`.
 
 
 @cache
 def release() -> str:
     """Return the installed version, or `dev` in a checkout that is not installed."""
     return package_version("quorate", "dev")
+
+
+def merge_protocol() -> str:
+    """Return the WebSocket subprotocol for merged submissions. A leader relies on a follower's
+    checks only if both run the same release."""
+    return f"quorate.submissions.{HIGHEST_LEVEL}.{release()}"
 
 
 def api_url(meta: Mapping[str, str]) -> str:
@@ -111,6 +118,7 @@ def consensus_config(
             "version": release(),
             "name": settings.name,
             **({"tls": "1"} if settings.http_tls_cert is not None else {}),
+            **({MERGES: merge_protocol()} if settings.fast_paths else {}),
             **support.meta(),
             **_region_meta(settings),
         },

@@ -55,6 +55,7 @@ LARGE = ("dlq", "jobs", "schedules", "steps", "templates", "workers", "workflows
 EXEMPT = {
     "POST /v1/cluster/backup": "It reads the journal, which this node lacks. It takes one switch.",
     "GET /v1/cluster/log/entries": "It streams the journal, which this node lacks.",
+    "GET /v1/cluster/submissions": "It is a WebSocket between nodes.",
     "GET /v1/workers/stream": "It is a WebSocket, and the document does not describe its frames.",
     "GET /v1/cells/{name}/member": "Only nodes call it; see tests/cells.",
     "PUT /v1/cells/{name}/reservation": "Only nodes call it; see tests/cells.",

@@ -22,7 +22,7 @@ from hypothesis.internal.conjecture import providers  # noqa: E402
 
 EXAMPLES = 2  # of each kind for each operation
 LEFT_OUT = {
-    "/v1/workers/stream",  # a WebSocket
+    *("/v1/workers/stream", "/v1/cluster/submissions"),  # WebSockets
     "/v1/access/init",  # Afterwards, every other request would need an API key.
     "/v1/stats/stream",  # an endless stream
     "/v1/cluster/log/entries",  # an endless stream

@@ -118,8 +118,8 @@ class SubmissionQuotas:
         self.require(services, principal, size)
         self.record_usage(principal, size)
 
-    def require(self, services: Services, principal: Principal, size: int) -> None:
-        """Raises ProblemError if one more request of `size` bytes would exceed a quota."""
+    def require(self, services: Services, principal: Principal, size: int, count: int = 1) -> None:
+        """Raises ProblemError if `count` more requests, of `size` bytes in all, exceed a quota."""
         if not principal.id:
             return  # Callers without a key have no quota.
         now_s = asyncio.get_running_loop().time()
@@ -129,7 +129,7 @@ class SubmissionQuotas:
             self._window_end_s = now_s + MINUTE_S
         row = views.tenant(services.raft.state, principal.tenant or NO_TENANT)
         maximum = row.submissions_max or SUBMISSIONS_MAX
-        if self._requests[principal.quota_identity] >= maximum:
+        if self._requests[principal.quota_identity] + count > maximum:
             raise self._rate_quota_error(
                 "submissions_per_minute", maximum, principal, "this API key has reached that quota"
             )
@@ -137,9 +137,9 @@ class SubmissionQuotas:
             detail = f"{sent} bytes were sent this minute, and this request has {size}"
             raise self._rate_quota_error("bytes_per_minute", row.bytes_max, principal, detail)
 
-    def record_usage(self, principal: Principal, size: int) -> None:
+    def record_usage(self, principal: Principal, size: int, count: int = 1) -> None:
         if principal.id:
-            self._requests[principal.quota_identity] += 1
+            self._requests[principal.quota_identity] += count
             self._bytes[principal.tenant] += size
 
     def refund(self, principal: Principal, size: int) -> None:

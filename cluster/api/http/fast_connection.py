@@ -2,7 +2,7 @@
 
 Most of the cost of a single `POST /v1/jobs` is HTTP machinery that it does not use. This protocol
 handles only simple requests of those two kinds. For anything else (another path, an unusual header,
-an invalid body, a node that is not the leader), it hands the connection and its buffered bytes to
+an invalid body, a cluster without a leader), it hands the connection and its buffered bytes to
 the ordinary server, which thus remains the only place that validates and rejects such requests. The
 connection returns with the next simple request, or some requests later if one was refused here.
 """
@@ -17,6 +17,7 @@ from cluster.api.http.connection_timeouts import KEEP_ALIVE_S, SILENT_S
 from cluster.api.http.minimal_http import (
     HEAD_BYTES_MAX,
     HEAD_END,
+    JOBS_PATH,
     SubmissionHead,
     WaitRequest,
     parse_submission_head,
@@ -24,7 +25,9 @@ from cluster.api.http.minimal_http import (
 )
 
 CHECK_INTERVAL_S = 15.0
+_HEAD_END_BYTES = len(HEAD_END)
 _GET = ord("G")
+_SUBMISSION = f"POST {JOBS_PATH}".encode()
 
 # Sends the response to a request. None hands the request to the ordinary server instead.
 ReplyCallback = Callable[[bytes | None], None]
@@ -73,6 +76,10 @@ class FastConnections:
 
     def discard(self, connection: FastConnection) -> None:
         self._fast_connections.discard(connection)
+
+    def count_submitting(self) -> int:
+        """Counts the connections that wait for the answer to a submission."""
+        return sum(connection.is_submitting() for connection in self._fast_connections)
 
     def close(self) -> None:
         """Closes every connection once it has answered its current request."""
@@ -132,22 +139,28 @@ class FastConnection(asyncio.Protocol):
 
     # -- requests --------------------------------------------------------------------------------
 
+    def is_submitting(self) -> bool:
+        return self._received.startswith(_SUBMISSION)
+
     def _start_request(self) -> None:
         """Starts the first request in the buffer, or returns if its body is incomplete."""
         received = self._received
         head_end = received.find(HEAD_END, 0, HEAD_BYTES_MAX)
-        if head_end > 0 and received[0] == _GET:
-            self._request_length = head_end + len(HEAD_END)
+        if head_end <= 0:
+            self._hand_over()
+            return
+        body_start = head_end + _HEAD_END_BYTES
+        if received[0] == _GET:
+            self._request_length = body_start
             request = parse_wait_head(received[:head_end])
             if request is None or not self._handler.try_wait(request, self._send_response):
                 self._request_length = 0
                 self._hand_over(is_refused=request is not None)
             return
-        head = parse_submission_head(received[:head_end]) if head_end > 0 else None
+        head = parse_submission_head(received[:head_end])
         if head is None or head.length > self._handler.body_bytes_max:
             self._hand_over()
             return
-        body_start = head_end + len(HEAD_END)
         body_end = body_start + head.length
         if len(received) < body_end:
             return

@@ -24,7 +24,7 @@ from cluster.actors.services_for_api import Services
 from cluster.api.access.principals import PRINCIPAL, Keyring, Principal
 from cluster.api.access.quota_enforcement import SubmissionQuotas
 from cluster.api.access.response_decryption import decrypt_payload
-from cluster.api.endpoint_framework import JSON_HEADERS
+from cluster.api.endpoint_framework import HANDLER_STATE, JSON_HEADERS
 from cluster.api.errors import (
     ProblemError,
     outcome_unknown,
@@ -36,6 +36,7 @@ from cluster.api.http.cross_site_protection import OriginChecker
 from cluster.api.http.fast_connection import FastConnection, FastConnections, ReplyCallback
 from cluster.api.http.fast_result_waits import JobLongPolls
 from cluster.api.http.fast_routes import FastRoutes
+from cluster.api.http.forwarding import SESSION
 from cluster.api.http.minimal_http import (
     BACKLOG,
     BATCH_PATH,
@@ -63,6 +64,9 @@ from cluster.api.jobs.finished_job_peer_lookup import NotInLocalHistoryError
 from cluster.api.jobs.lookup_and_listing import fetch_job_response, live_job_response
 from cluster.api.jobs.many.batch_submission import accepted_response, unique_keys_response
 from cluster.api.jobs.validated_options_cache import ValidatedOptions, ValidatedOptionsCache
+from cluster.api.merging.busy_signal import BusySignal
+from cluster.api.merging.follower import SubmissionMerger
+from cluster.api.merging.leader import MergeReceiver
 from cluster.history import HistoryError
 from cluster.machine.command_results import Rejected, Submitted
 from cluster.machine.jobs.single_submissions import SingleJob
@@ -102,21 +106,29 @@ class Acceptor:
     ) -> None:
         """Sets up the acceptor. `rate_limits` is the per-tenant rate limiter, shared with the
         ordinary server."""
-        self._services = services
+        self._services, self._raft = services, services.raft
         self._server = server
         self._routes = routes
         self._keyring = Keyring.of(services)
         self._origins = OriginChecker(services.settings)
-        self._rate_limits = rate_limits or SubmissionQuotas()
-        self._options_cache = ValidatedOptionsCache(services)
+        self.rate_limits = rate_limits or SubmissionQuotas()
+        self.options_cache = ValidatedOptionsCache(services)
         self.waits = JobLongPolls(services, self._keyring)
+        self._receiver = MergeReceiver(services, self)
+        self._merger: SubmissionMerger | None = None
         self._fast_connections = FastConnections()
+        self.busy = BusySignal(services, self._fast_connections)
         self._listener: asyncio.Server | None = None
         self._history_lookups: set[asyncio.Task[None]] = set()
         self.port = 0  # the bound port, known after `open`
         self.submitted_total = 0
         self._malformed = MalformedRequestLog()
         services.metrics.add_gauges(lambda: {"quorate_http_malformed": self._malformed.total})
+
+    def enable_merging(self, app: web.Application) -> None:
+        """Lets this node merge submissions while it follows, and accept them while it leads."""
+        app[HANDLER_STATE][MergeReceiver] = self._receiver
+        self._merger = SubmissionMerger(self._services, self.options_cache, app[SESSION])
 
     async def open(self, host: str, port: int, tls: ServerCertificate | None = None) -> None:
         """Starts listening. Raises OSError if the address cannot be bound."""
@@ -132,6 +144,7 @@ class Acceptor:
         self.port = self._listener.sockets[0].getsockname()[1]
 
     def _new_connection(self) -> NewConnection:
+        self.busy.watch()
         connection = (
             FastConnection(self, self._fast_connections)
             if self._services.settings.fast_paths
@@ -157,10 +170,14 @@ class Acceptor:
             self._listener.close()
         self._fast_connections.close()
         self.waits.close()
+        self._receiver.drain()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
-                while self._fast_connections:  # noqa: ASYNC110  (once in a node's life)
+                while self._fast_connections or self.busy.merged_waiting:  # noqa: ASYNC110
                     await asyncio.sleep(0.01)
+        await self._receiver.close()
+        if self._merger is not None:
+            await self._merger.close()
         if self._routes is not None:
             self._routes.close()
 
@@ -186,6 +203,7 @@ class Acceptor:
         return head.length <= self.body_bytes_max
 
     def take_over(self, transport: asyncio.Transport, received: bytes) -> None:
+        self.busy.watch()
         connection = FastConnection(self, self._fast_connections)
         transport.set_protocol(connection)
         connection.connection_made(transport)
@@ -208,16 +226,19 @@ class Acceptor:
             return self._routes is not None and self._routes.try_start(
                 head, body, reply, self._error_response
             )
+        if not self._raft.is_leader:
+            merger = self._merger
+            return merger is not None and merger.try_submit(principal, head, body, reply)
         try:
-            self._rate_limits.require(self._services, principal, head.length)
-            if (checked := self._options_cache.check(principal, head, body)) is not None:
+            self.rate_limits.require(self._services, principal, head.length)
+            if (checked := self.options_cache.check(principal, head, body)) is not None:
                 is_submitted = self._submit_single(principal, head, *checked, reply)
             else:
                 is_submitted = self._submit_batch(principal, head, body, reply)
         except Exception:
             return False  # Nothing was submitted. The ordinary server reports the error, or waits.
         if is_submitted:
-            self._rate_limits.record_usage(principal, head.length)
+            self.rate_limits.record_usage(principal, head.length)
             self.submitted_total += 1
         return is_submitted
 
@@ -257,7 +278,7 @@ class Acceptor:
         reply: ReplyCallback,
         outcomes: SingleOutcomes | BaseException,
     ) -> None:
-        """Responds with the new job's id. `_respond` handles all other outcomes."""
+        """Responds with the new job's id. `respond` handles all other outcomes."""
         if quotas:
             self._services.quota_reservations.end(quotas)
         result = outcomes if isinstance(outcomes, BaseException) else outcomes[0]
@@ -268,10 +289,10 @@ class Acceptor:
             or head.is_minimal
             or head.path == JOBS_PATH
         ):
-            self._respond(principal, head, reply, result)
+            self.respond(principal, head, reply, result)
             return
-        raft = self._services.raft
-        headers = common_headers(raft.applied_index, raft.leader_http)
+        raft = self._raft
+        headers = common_headers(raft.applied_index, raft.leader_http) + self.busy.header
         reply(json_response(b"201 Created", headers, b'{"ids":["%d"],"errors":[]}' % result.first))
 
     def _submit_batch(
@@ -281,11 +302,11 @@ class Acceptor:
         if batch is None:
             return False
         submit_batch(self._services, head, body, batch).add_done_callback(
-            lambda done: self._respond(principal, head, reply, done.exception() or done.result())
+            lambda done: self.respond(principal, head, reply, done.exception() or done.result())
         )
         return True
 
-    def _respond(
+    def respond(
         self,
         principal: Principal,
         head: SubmissionHead,
@@ -317,7 +338,7 @@ class Acceptor:
         self, principal: Principal, head: SubmissionHead, reply: ReplyCallback
     ) -> None:
         """Passes a request to the ordinary server and undoes its count, as it is counted again."""
-        self._rate_limits.refund(principal, head.length)
+        self.rate_limits.refund(principal, head.length)
         reply(None)
 
     def _respond_with_job(self, reply: ReplyCallback, job_id: int) -> None:
@@ -362,7 +383,8 @@ class Acceptor:
         return http_response(status, headers, self._common_headers(), body)
 
     def _common_headers(self) -> bytes:
-        return common_headers(self._services.raft.applied_index, self._services.raft.leader_http)
+        raft = self._raft
+        return common_headers(raft.applied_index, raft.leader_http) + self.busy.header
 
 
 class DescriptorTracker(Protocol):

@@ -115,7 +115,7 @@ class ValidatedOptionsCache:
         if (
             plan is None
             or plan.stamp != self._stamp(principal, plan.options.spec.queue)
-            or (plan.variants and self._is_key_taken(plan, unique_key))
+            or (plan.variants and self.is_key_taken(plan, unique_key))
         ):
             request.unique_key, request.keys = unique_key, keys
             if (plan := self._derive(principal, request, shared)) is None:
@@ -168,14 +168,14 @@ class ValidatedOptionsCache:
             not (given.run_at or options.run_at_ms or options.expires_at_ms or options.deadline_ms)
             and len(shared) <= OPTIONS_BYTES_MAX
             and are_defaults_cacheable(services, given)
-            and not self._is_key_taken(plan, given.unique_key)
+            and not self.is_key_taken(plan, given.unique_key)
         ):
             if len(self._plans) >= PLANS_MAX:
                 self._plans.clear()
             self._plans[principal, shared] = plan
         return plan
 
-    def _is_key_taken(self, plan: ValidatedOptions, unique_key: str | None) -> bool:
+    def is_key_taken(self, plan: ValidatedOptions, unique_key: str | None) -> bool:
         return bool(
             queue_with_key(self._services, plan.options.spec.name, plan.variants, unique_key)
         )

@@ -1,0 +1,11 @@
+"""Lets followers and learners take the work of single submissions off the leader.
+
+Most of what a single job costs is its HTTP request. A `follower` therefore parses and checks the
+submissions of its own clients, and sends them to the `leader` together, as `frames` on one
+WebSocket. The `busy_signal` tells clients when that is worth the extra hop.
+
+Invariant: the leader decides. A follower's state may be out of date, so it never refuses a request
+here. The leader checks the API key, the task's defaults, admission and quotas against its own
+state. If either node declines a request, nothing was submitted, and the follower forwards that
+request alone through `http.forwarding`. The client then gets the ordinary route's answer.
+"""
