@@ -13,8 +13,20 @@ from cluster.machine import commands as c
 from cluster.machine import invariants
 from cluster.machine.command_results import Submitted
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
+from cluster.machine.jobs.keys.outbox_deduplication import numbered_key
+from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.state import State
+
+
+def long_runs(rng: Random, options: list[c.JobGroup]) -> SubmitEach:
+    """Returns two runs of similar jobs. One job may be a repeat, or differ in another way."""
+    ttl_ms, has_keys = rng.choice((0, 700, 1_000_000)), rng.random() < 0.8
+    jobs = [SingleJob(b"%d" % n, f"r{rng.random()}" * has_keys, n, ttl_ms) for n in range(20)]
+    keys = "", "k1", jobs[0].request_key, numbered_key("relay", 1)
+    changes = [("request_ttl_ms", 5), ("unique_key", "u"), ("notes", b'{"description":"d"}')]
+    setattr(rng.choice(jobs), *rng.choice([*changes, *(("request_key", key) for key in keys)]))
+    return SubmitEach(options, [0] * 10 + [1] * 10, jobs, [1] * rng.randrange(20))
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -30,6 +42,8 @@ def test_results_and_state_equal_those_of_separate_commands(seed: int) -> None:
     for _ in range(15):
         now_ms += rng.randrange(400)
         command = submit_each(merged, Move(0, *rng.choices(range(10), k=4)))
+        if rng.random() < 0.3:
+            command = long_runs(rng, command.options)
         (result,) = apply(merged, command)
         commands, positions = list[c.Command](), list[int]()
         for place, job in zip(command.places, command.jobs, strict=True):

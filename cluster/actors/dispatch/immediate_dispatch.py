@@ -10,6 +10,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from cluster.actors.dispatch.available_worker_index import Recipient
 from cluster.actors.dispatch.dispatcher import ASSIGN_JOBS_MAX, Dispatcher
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
@@ -22,7 +24,7 @@ from cluster.machine.command_results import AssignedIds, Result, SubmittedEach
 from cluster.machine.commands import AssignNew, AssignRun, JobGroup, MixedGroup
 from cluster.machine.feature_level_support import COMMAND_LEVELS
 from cluster.machine.jobs.links.commands import AssignNext
-from cluster.machine.jobs.single_submissions import SubmitEach
+from cluster.machine.jobs.single_submissions import RUN_JOBS_MIN, SubmitEach
 from cluster.machine.jobs.storage.waiting_job_ranges import BULK_ASSIGN_MIN
 from cluster.machine.shared_value_types import JobSpec
 from cluster.raft_state import RaftState
@@ -93,6 +95,8 @@ class ImmediateDispatch:
         reserved: dict[Session, int] = {}
         if not (self.is_on and self._dispatcher.is_idle):
             return reserved
+        if len(command.jobs) >= RUN_JOBS_MIN and self._assign_runs(command, reserved):
+            return reserved
         ready, capacity, worker_ids = self._ready, self._registry.capacity, command.worker_ids
         room = [0 if each.run_at_ms else ready.room_for_new(each.spec) for each in command.options]
         for place, job in zip(command.places, command.jobs, strict=True):
@@ -112,6 +116,25 @@ class ImmediateDispatch:
             reserved[session] = reserved.get(session, 0) + 1
             worker_ids.append(session.worker_id)
         return reserved
+
+    def _assign_runs(self, command: SubmitEach, reserved: dict[Session, int]) -> bool:
+        """Assign long runs of similar jobs like batches, so that each worker gets consecutive jobs.
+        Return False if the workers must be chosen job by job."""
+        runs = [*command.runs()]
+        if len(command.jobs) < RUN_JOBS_MIN * len(runs) or [j for j in command.jobs if j.keys]:
+            return False
+        for options, jobs in runs:
+            count = min(len(jobs), self._ready.room_for_new(options.spec) - self.in_flight)
+            group = replace(options, payloads=[b""] * count, unique_keys=None)
+            unassigned = len(jobs)
+            for session, share in self._choose_workers(group) if count > 0 else ():
+                session.credit -= share
+                self.in_flight += share
+                reserved[session] = reserved.get(session, 0) + share
+                command.worker_ids.extend([session.worker_id] * share)
+                unassigned -= share
+            command.worker_ids.extend([0] * unassigned)
+        return True
 
     def settle_single_jobs(self, reserved: dict[Session, int], outcome: Result | Exception) -> None:
         """Send the jobs that a `SubmitEach` has assigned, and refund the credit of the others."""

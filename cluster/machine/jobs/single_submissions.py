@@ -7,6 +7,8 @@ commands that attach its keys and notes.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from itertools import groupby
 from typing import Annotated
 
 from msgspec import Meta, Struct
@@ -16,6 +18,9 @@ from cluster.machine.base.schedule_timing_types import Count, Ms
 from cluster.machine.jobs.description_and_metadata import NoteJobs, NoteText
 from cluster.machine.jobs.keys.limit_key_table import KEYS_MAX, JobKey, KeyJobs, KeySet
 from cluster.machine.jobs.storage.submit_commands import JobGroup, SubmitJobs
+
+# With fewer jobs, a run is not worth handling like a batch. Replicas must agree on this number.
+RUN_JOBS_MIN = 8
 
 
 class SingleJob(Struct, array_like=True, gc=False):
@@ -56,3 +61,10 @@ class SubmitEach(Struct, array_like=True, frozen=True, gc=False, tag=33):
     def __post_init__(self) -> None:
         if len(self.places) != len(self.jobs) or max(self.places, default=-1) >= len(self.options):
             raise ValueError("the log command is malformed: a job has no options")
+
+    def runs(self) -> Iterator[tuple[JobGroup, list[SingleJob]]]:
+        """Yield the runs of consecutive jobs that have the same options."""
+        end = 0
+        for place, run in groupby(self.places):
+            start, end = end, end + len([*run])
+            yield self.options[place], self.jobs[start:end]

@@ -33,8 +33,9 @@ from cluster.machine.jobs.create_cancel_expire import cancel_one, create_group, 
 from cluster.machine.jobs.keys import unique_and_idempotency_keys
 from cluster.machine.jobs.keys.in_order_and_debounce import replace_waiting_job, submit_in_order
 from cluster.machine.jobs.keys.key_table import UniqueRecord
+from cluster.machine.jobs.keys.request_runs import remember_if_all_new
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import forms_in_use
-from cluster.machine.jobs.single_submissions import SingleJob, SubmitEach
+from cluster.machine.jobs.single_submissions import RUN_JOBS_MIN, SingleJob, SubmitEach
 from cluster.machine.jobs.storage import bulk_fast_paths
 from cluster.machine.jobs.storage.attempt_start import start_attempts
 from cluster.machine.jobs.storage.rows import shared_number
@@ -103,11 +104,32 @@ def submit_each(state: State, command: SubmitEach, effects: Effects) -> Yielding
     state.new_jobs, state.submitted = NO_JOBS, None
     options, places = command.options, command.places
     results: list[Submitted | Rejected] = []
-    for index, job in enumerate(command.jobs):
-        if index and not index % CREATIONS_PER_YIELD:
-            yield
-        results.append(_submit_single(state, options[places[index]], job, effects))
+    if len(places) < RUN_JOBS_MIN:
+        for index, job in enumerate(command.jobs):
+            results.append(_submit_single(state, options[places[index]], job, effects))
+    else:
+        yield from _submit_runs(state, command, results, effects)
     return SubmittedEach(results, _assign_new(state, results, command.worker_ids, effects))
+
+
+def _submit_runs(
+    state: State, command: SubmitEach, results: list[Submitted | Rejected], effects: Effects
+) -> Yielding[None]:
+    """Append each request's result. A run of new requests whose jobs differ only in their payloads
+    is created as one group, so that it is stored and dispatched like a batch."""
+    for options, jobs in command.runs():
+        if (
+            len(jobs) >= RUN_JOBS_MIN
+            and not [job for job in jobs if job.unique_key or job.keys or job.notes]
+            and remember_if_all_new(state, jobs)
+        ):
+            group = replace(options, payloads=[job.payload for job in jobs], unique_keys=None)
+            results += [Submitted(job_id, 1) for job_id in create_group(state, group, effects)]
+            continue
+        for job in jobs:
+            results.append(_submit_single(state, options, job, effects))
+            if not len(results) % CREATIONS_PER_YIELD:
+                yield
 
 
 def _submit_single(

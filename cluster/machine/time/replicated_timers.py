@@ -124,6 +124,11 @@ class Timers:
             self._key_timers[bucket_ms] = self.add(bucket_ms, KEYS, [""])
         bucket.append(key)
 
+    def expire_keys(self, keys: list[str], expires_ms: int) -> None:
+        """Do `expire_key` for one or more keys."""
+        self.expire_key(keys[0], expires_ms)
+        self._key_buckets[key_bucket(expires_ms)] += keys[1:]
+
     def expire_packed_keys(self, expires_ms: int) -> None:
         """Make sure that a timer is due when a packed key expires, or earlier."""
         if not 0 < self.packed_keys_due_ms <= expires_ms:

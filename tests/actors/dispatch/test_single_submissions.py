@@ -13,6 +13,7 @@ from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import (
     AssignNew,
     CompleteJobs,
+    JobGroup,
     SetLimit,
     SubmitJobs,
     decode_batch,
@@ -57,6 +58,18 @@ async def test_a_repeated_request_does_not_shift_jobs_to_the_wrong_worker() -> N
     await asyncio.sleep(0.1)
     assert (mails.ids(), bills.ids()) == ([1, 3], [2])
     assert (rig.credit(mailer), rig.credit(biller)) == (3, 4)
+
+
+@virtual
+async def test_a_long_run_gives_each_worker_consecutive_jobs() -> None:
+    rig = await leading()
+    workers = [await free_worker(rig, 8, WorkerSpec(n, 8, ("default",), ("work",))) for n in "ab"]
+    jobs, done = [SingleJob(b"1", f"k{n}", 0, 60_000) for n in range(20)], asyncio.Event()
+    rig.submissions.submit_each(JobGroup(work().spec, []), jobs, lambda _: done.set())
+    await done.wait()
+    assert sorted(sink.ids() for _, sink in workers) == [[*range(1, 9)], [*range(9, 17)]]
+    assert [rig.credit(worker_id) for worker_id, _ in workers] == [0, 0]
+    assert (last_entry(rig), rig.immediate.in_flight) == ([SubmitEach], 0)
 
 
 @virtual
