@@ -3,12 +3,17 @@
 A later assignment costs a second commit, which is most of a job's latency when workers are free.
 This module chooses the workers that the dispatcher's next round would choose. If that choice is not
 simple, or other jobs are waiting, it leaves the jobs to the dispatcher.
+
+An entry is often built before the previous one is applied. The ready queues do not show the jobs of
+that entry yet, so this module remembers their lanes and limit keys until then.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import compress
+from operator import not_
 
 from msgspec.structs import replace
 
@@ -23,6 +28,7 @@ from cluster.actors.workers.session import Session
 from cluster.machine.command_results import AssignedIds, Result, SubmittedEach
 from cluster.machine.commands import AssignNew, AssignRun, JobGroup, MixedGroup
 from cluster.machine.feature_level_support import COMMAND_LEVELS
+from cluster.machine.jobs.keys.limit_key_table import JobKey
 from cluster.machine.jobs.links.commands import AssignNext
 from cluster.machine.jobs.single_submissions import RUN_JOBS_MIN, SubmitEach
 from cluster.machine.jobs.storage.waiting_job_ranges import BULK_ASSIGN_MIN
@@ -57,6 +63,10 @@ class ImmediateDispatch:
         self._dispatcher = dispatcher
         self._resolutions: set[asyncio.Task[None]] = set()
         self.in_flight = 0  # Jobs with an assignment in flight, which limits do not count yet.
+        # By unapplied submission: the lanes in which it leaves due jobs to the dispatcher, and how
+        # much its jobs take from the limit of each key value.
+        self._waiting_lanes: dict[object, set[tuple[str, str]]] = {}
+        self._key_demands: dict[object, dict[tuple[str, str], int]] = {}
         registry.completions.successor_assignments = self.assign_successors
 
     def assign_groups(self, groups: Sequence[JobGroup]) -> list[Proposal]:
@@ -89,19 +99,62 @@ class ImmediateDispatch:
         """Whether every member can read the command of `assign_single_jobs`."""
         return self._raft.feature_level >= SUBMIT_EACH_LEVEL
 
+    def note_unassigned(self, submission: object, groups: Iterable[JobGroup]) -> None:
+        """Keep newer jobs behind these groups, until `forget(submission)` is called."""
+        lanes = {(each.spec.queue, each.spec.name) for each in groups if not each.waits}
+        self._waiting_lanes[submission] = lanes
+
+    def forget(self, submission: object) -> None:
+        """Note that a submission has been applied or has failed."""
+        self._waiting_lanes.pop(submission, None)
+        self._key_demands.pop(submission, None)
+
+    def _room_for_new(self, spec: JobSpec) -> int:
+        room = self._ready.room_for_new(spec)
+        if self._waiting_lanes and room:
+            lane = spec.queue, spec.name
+            if any(lane in lanes for lanes in self._waiting_lanes.values()):
+                # These jobs would hold back those of the next entry in turn, and so on for ever.
+                if self._registry.capacity.worker_with_most_credit(lane) is not None:
+                    self._proposer.skips_overlap = True
+                return 0
+        return room
+
+    def _reserve_keys(self, submission: object, keys: Sequence[JobKey]) -> bool:
+        """Return whether the limits on these keys have room for a job after all unapplied jobs."""
+        own, ahead = self._key_demands.setdefault(submission, {}), 0
+        for key in keys:
+            value = key.name, key.value
+            for demands in self._key_demands.values():
+                if value in demands:
+                    ahead += demands[value]
+            own[value] = own.get(value, 0) + (key.cost or 1)
+        return self._ready.are_keys_free(keys, ahead)
+
     def assign_single_jobs(self, command: SubmitEach) -> dict[Session, int]:
         """Fill in the command's workers, and deduct their credit. Return how many jobs each worker
         got, which the caller must pass to `settle_single_jobs`."""
         reserved: dict[Session, int] = {}
-        if not (self.is_on and self._dispatcher.is_idle):
-            return reserved
-        if len(command.jobs) >= RUN_JOBS_MIN and self._assign_runs(command, reserved):
-            return reserved
-        ready, capacity, worker_ids = self._ready, self._registry.capacity, command.worker_ids
-        room = [0 if each.run_at_ms else ready.room_for_new(each.spec) for each in command.options]
+        is_possible = self.is_on and self._dispatcher.is_idle
+        if is_possible and (
+            len(command.jobs) < RUN_JOBS_MIN or not self._assign_runs(command, reserved)
+        ):
+            self._assign_one_by_one(command, reserved)
+        if not reserved:
+            self.note_unassigned(id(reserved), command.options)
+        elif 0 in command.worker_ids:
+            places = set(compress(command.places, map(not_, command.worker_ids)))
+            self.note_unassigned(id(reserved), map(command.options.__getitem__, places))
+        return reserved
+
+    def _assign_one_by_one(self, command: SubmitEach, reserved: dict[Session, int]) -> None:
+        capacity, worker_ids, submission = self._registry.capacity, command.worker_ids, id(reserved)
+        room = [0 if each.run_at_ms else self._room_for_new(each.spec) for each in command.options]
         for place, job in zip(command.places, command.jobs, strict=True):
             session = None
-            if self.in_flight < room[place] and (not job.keys or ready.are_keys_free(job.keys)):
+            if self.in_flight < room[place] and (
+                not job.keys or self._reserve_keys(submission, job.keys)
+            ):
                 options = command.options[place]
                 if capacity.is_mixed:
                     session = self._choose_among_mixed(options)
@@ -115,7 +168,6 @@ class ImmediateDispatch:
             self.in_flight += 1
             reserved[session] = reserved.get(session, 0) + 1
             worker_ids.append(session.worker_id)
-        return reserved
 
     def _assign_runs(self, command: SubmitEach, reserved: dict[Session, int]) -> bool:
         """Assign long runs of similar jobs like batches, so that each worker gets consecutive jobs.
@@ -138,6 +190,7 @@ class ImmediateDispatch:
 
     def settle_single_jobs(self, reserved: dict[Session, int], outcome: Result | Exception) -> None:
         """Send the jobs that a `SubmitEach` has assigned, and refund the credit of the others."""
+        self.forget(id(reserved))
         assigned = outcome.assigned if isinstance(outcome, SubmittedEach) else {}
         for session, count in reserved.items():
             self.in_flight -= count
@@ -215,7 +268,7 @@ class ImmediateDispatch:
         line."""
         queue, name = group.spec.queue, group.spec.name
         count, capacity = len(group.payloads), self._registry.capacity
-        if group.waits or self._ready.room_for_new(group.spec) < self.in_flight + count:
+        if group.waits or self._room_for_new(group.spec) < self.in_flight + count:
             return []
         prefers_preemptible = (
             capacity.preemption_costs.prefer_new(group) if capacity.is_mixed else None

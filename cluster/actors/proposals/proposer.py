@@ -129,6 +129,7 @@ class Proposer:
         self.committed_epoch = 0  # The epoch in which that batch was proposed.
         self.commands_total = 0
         raft.on_leadership(self._on_leadership)
+        self.skips_overlap = False  # Set it to build the next entry after the last one is applied.
         raft.propose_waiting = self._propose_waiting
 
     def propose(self, command: Command) -> asyncio.Future[Result]:
@@ -229,7 +230,9 @@ class Proposer:
 
     def _propose_waiting(self) -> None:
         """Propose the next entry now, so that the disks write it while the last one is applied."""
-        if self._scheduled_entry is not None and self._queue:
+        if self.skips_overlap:
+            self.skips_overlap = False
+        elif self._scheduled_entry is not None and self._queue:
             self._scheduled_entry.cancel()
             self._propose_entry()
 

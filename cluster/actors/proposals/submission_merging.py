@@ -14,7 +14,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextvars import Context, copy_context
 from functools import partial
-from typing import TYPE_CHECKING, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from msgspec.structs import replace
 
@@ -27,7 +27,14 @@ from cluster.actors.proposals.proposer import (
     Proposer,
 )
 from cluster.machine.command_results import Rejected, Result, Submitted, SubmittedEach
-from cluster.machine.commands import Command, JobGroup, SubmitJobs, SubmitLinked, SubmitMixed
+from cluster.machine.commands import (
+    AssignNew,
+    Command,
+    JobGroup,
+    SubmitJobs,
+    SubmitLinked,
+    SubmitMixed,
+)
 from cluster.machine.durable.step_journal import AdvanceFunctions
 from cluster.machine.feature_level_support import FIELD_LEVELS
 from cluster.machine.jobs.description_and_metadata import NoteJobs
@@ -166,9 +173,11 @@ class SubmissionBatcher:
             command = job.submission(options)
             callbacks.append(FutureCallback())
             proposals += [(command, callbacks[-1]), *((each, None) for each in job.attachments())]
-        if len(jobs) == 1 and not jobs[0].keys:
-            proposals += self._immediate.assign_groups(jobs[0].submission(options).groups)
-        self._propose_together(proposals)
+        groups = jobs[0].submission(options).groups
+        is_assignable = len(jobs) == 1 and not jobs[0].keys
+        assignments = self._immediate.assign_groups(groups) if is_assignable else []
+        self._propose_together(proposals + assignments)
+        self._keep_order(callbacks[-1].future, groups, assignments)
 
         def answer(last: asyncio.Future[Result]) -> None:
             outcomes = last.exception() or [each.future.result() for each in callbacks]
@@ -182,9 +191,20 @@ class SubmissionBatcher:
         attachments: Sequence[Command],
     ) -> asyncio.Future[Result]:
         attached: list[Proposal] = [(each, None) for each in attachments]
-        if any(isinstance(each, KeyCommand) for each in attachments):
-            return self._propose(command, attached)
-        return self._propose(command, [*attached, *self._immediate.assign_groups(command.groups)])
+        has_keys = any(isinstance(each, KeyCommand) for each in attachments)
+        assignments = [] if has_keys else self._immediate.assign_groups(command.groups)
+        future = self._propose(command, attached + assignments)
+        self._keep_order(future, command.groups, assignments)
+        return future
+
+    def _keep_order(
+        self, outcome: asyncio.Future[Any], groups: Sequence[JobGroup], assignments: list[Proposal]
+    ) -> None:
+        """If some of these jobs are unassigned, keep newer jobs behind them until `outcome`."""
+        assigned = sum([cast(AssignNew, command).count for command, _ in assignments])
+        if assigned < sum([len(group.payloads) for group in groups]):
+            self._immediate.note_unassigned(outcome, groups)
+            outcome.add_done_callback(self._immediate.forget)
 
     def submit_calls(
         self, command: AdvanceFunctions, groups: Sequence[JobGroup]
@@ -209,9 +229,11 @@ class SubmissionBatcher:
                     callback.on_failed(error)
             raise
 
-    def assignments(self, groups: list[JobGroup]) -> list[Proposal]:
+    def assignments(self, groups: list[JobGroup], outcome: asyncio.Future[Any]) -> list[Proposal]:
         """Return the immediate assignments that follow the command that creates these jobs."""
-        return self._immediate.assign_groups(groups)
+        assignments = self._immediate.assign_groups(groups)
+        self._keep_order(outcome, groups, assignments)
+        return assignments
 
 
 class _MergedSubmissions:
@@ -250,7 +272,8 @@ class _MergedSubmissions:
     def build(self) -> list[Proposal]:
         """Close the command and return it with its immediate assignments."""
         self._close()
-        return [(SubmitJobs(self._groups), self), *self._owner.assignments(self._groups)]
+        assignments = self._owner.assignments(self._groups, self._waiting[-1][0])
+        return [(SubmitJobs(self._groups), self), *assignments]
 
     def on_applied(self, result: Result) -> None:
         # Answer in the next turn of the event loop, so that workers get their jobs first.

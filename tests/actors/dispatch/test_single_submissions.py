@@ -105,7 +105,7 @@ async def test_jobs_with_keys_start_in_their_entry_within_their_limits() -> None
     await rig.proposer.propose(SetLimit("key", "customer", "", 1))
     worker_id, sink = await free_worker(rig, 10)
     entries = len(rig.log.entries)
-    await asyncio.gather(*(keyed(rig, *each) for each in ("ax", "ay", "bx", "cy")))
+    await asyncio.gather(*(keyed(rig, *each) for each in ("ax", "aw", "bx", "cy")))
     await asyncio.sleep(0.1)
     assert (sink.ids(), rig.credit(worker_id), len(rig.log.entries)) == ([1, 3], 8, entries + 1)
     # A new job does not take the place that its own entry frees for an older job.
@@ -135,3 +135,66 @@ async def test_a_cluster_with_older_members_assigns_each_job_by_itself() -> None
     await asyncio.gather(single(rig, "a"), single(rig, "b"))
     assert last_entry(rig) == [SubmitJobs, AssignNew] * 2
     assert sink.ids() == [1, 2]
+
+
+SUBMITTERS = {
+    "single": lambda rig: single(rig, ""),
+    "merged": lambda rig: rig.submissions.submit(work()),
+    "batch": lambda rig: rig.submissions.submit_command(SubmitJobs([work(2)])),
+}
+
+
+async def commit_overlapping(rig: Rig) -> None:
+    """Builds the next entry before the pending one is applied, and then applies all."""
+    rig.raft.on_all_committed()
+    rig.log.release()
+    await asyncio.sleep(0.1)
+
+
+@pytest.mark.parametrize("older", SUBMITTERS)
+@pytest.mark.parametrize("newer", SUBMITTERS)
+@virtual
+async def test_a_job_does_not_overtake_one_of_an_unapplied_entry(older: str, newer: str) -> None:
+    rig = await leading()
+    worker_id, sink = await free_worker(rig, 0)
+    rig.log.held = True
+    SUBMITTERS[older](rig)
+    await asyncio.sleep(0)
+    rig.registry.grant(worker_id, 1)
+    await asyncio.sleep(0)
+    SUBMITTERS[newer](rig)
+    await commit_overlapping(rig)
+    assert sink.ids() == [1]
+
+
+@virtual
+async def test_a_job_does_not_take_the_key_that_one_of_an_unapplied_entry_waits_for() -> None:
+    rig = await leading()
+    await rig.proposer.propose(SetLimit("key", "customer", "", 2))
+    worker_id, sink = await free_worker(rig, 10)
+    await keyed(rig, "a", "x")
+    rig.log.held = True
+    for unique_key in "bc":
+        keyed(rig, unique_key, "x")
+    await asyncio.sleep(0)
+    rig.proposer.propose(CompleteJobs(worker_id, [1], [1]))
+    keyed(rig, "d", "x")
+    await commit_overlapping(rig)
+    assert sink.ids() == [1, 2, 3]
+
+
+@virtual
+async def test_immediate_dispatch_resumes_while_entries_keep_overlapping() -> None:
+    rig = await leading()
+    worker_id, sink = await free_worker(rig, 0)
+    rig.log.held = True
+    single(rig, "")
+    await asyncio.sleep(0)
+    rig.registry.grant(worker_id, 100)
+    for _ in range(8):
+        await asyncio.sleep(0)
+        single(rig, "")
+        rig.raft.on_all_committed()
+        rig.log.commit(1)
+    assert rig.log.commands()[-1].worker_ids == [worker_id]
+    assert sorted(sink.ids()) == [*range(1, 9)]

@@ -650,14 +650,16 @@ class ReadyQueues:
             return 0
         return COUNT_MAX if self.headroom is None else self.headroom.room_for_new(key)
 
-    def are_keys_free(self, keys: Sequence[JobKey]) -> bool:
-        """Return whether the limits let a new job with these keys start, and no older job waits for
-        one of them. New jobs in flight are not counted: the state machine refuses the excess."""
+    def are_keys_free(self, keys: Sequence[JobKey], ahead: int) -> bool:
+        """Return whether the limits let a new job with these keys start after `ahead` others, and
+        no older job waits for one of the keys."""
         headroom = self.headroom
-        if headroom is None or (headroom.counts_only_running and not self._keys.is_in_use(keys)):
+        if headroom is None:
+            return True
+        if not ahead and headroom.counts_only_running and not self._keys.is_in_use(keys):
             return True
         asks = subject_costs(keys)
-        return headroom.for_keys(asks)[0] > 0 and not self._blocked_jobs.waits_for(asks)
+        return headroom.for_keys(asks)[0] > ahead and not self._blocked_jobs.waits_for(asks)
 
     def requeue(self, jobs: Sequence[Job]) -> None:
         """Return taken but unassigned jobs to their old positions. The order of calls does not
