@@ -17,7 +17,6 @@ from cluster.actors.dispatch.queues.newly_ready_buffer import (
 )
 from cluster.actors.dispatch.queues.ready_queues import PRUNE_THRESHOLD_MIN, Lane, ReadyQueues
 from cluster.machine import commands as c
-from cluster.machine.apply import apply
 from cluster.machine.command_results import Settled
 from cluster.machine.effects import Effects
 from cluster.machine.feature_level_support import HIGHEST_LEVEL
@@ -31,6 +30,7 @@ from cluster.machine.state import State
 from cluster.machine.tables import Job
 from cluster.machine.workers.job_requirements import Wants
 from cluster.machine.workers.table import RemoveWorker
+from tests.machine_driver import apply_batch
 
 NAMES = ("mail", "report")
 QUEUES = ("default", "slow")
@@ -47,7 +47,7 @@ class Node:
 
     def tell(self, *commands: c.Command, after_ms: int = 0) -> Effects:
         self.now_ms += after_ms
-        results, effects = apply(self.state, c.Batch(1, self.now_ms, list(commands)))
+        results, effects = apply_batch(self.state, *commands, now_ms=self.now_ms, check=False)
         self.last_results = results
         self.ready.feed(effects)
         return effects
