@@ -106,8 +106,9 @@ async def measure(
     followers = [node for node in cluster.nodes if node is not leader]
     ways = {
         BATCHES: (await connect([leader], BATCH_CONNECTIONS), BATCH_JOBS),
-        FOLLOWERS: (await connect(followers, options.connections), 1),
         LEADER: (await connect([leader], options.connections), 1),
+        # Clients come to the followers after they have made the leader busy.
+        FOLLOWERS: (await connect(followers, options.connections), 1),
     }
     costs = {way: Cost() for way in ways}
     task = "logs" if has_options else options.task
@@ -140,7 +141,7 @@ async def main() -> int:
     parser.add_argument("--rounds", type=int, default=2)
     parser.add_argument("--connections", type=int, default=256)
     parser.add_argument("--nodes", type=int, default=3, choices=range(2, 10))
-    parser.add_argument("--slots", type=int, default=256, help="of the worker")
+    parser.add_argument("--slots", type=int, default=64, help="of the worker")
     parser.add_argument(
         "--task", default="blocking", choices=("blocking", "noop"),
         help="of the jobs without options: a `def` task or an `async def` task",
