@@ -119,9 +119,10 @@ def admission_error(services: Services, queue: str, count: int) -> ProblemError 
 
 def capacity_error(services: Services, queue: str, count: int) -> ProblemError | None:
     """Does what `admission_error` does, for a caller who may use the queue."""
-    problem: ProblemError | None
-    if services.cells is not None and (problem := services.cells.problem_with(queue)):
-        return problem
+    if services.cells is not None:
+        problem: ProblemError | None = services.cells.problem_with(queue)
+        if problem is not None:
+            return problem
     overload = services.proposer.overload
     if overload.stage == STAGE_MAX:
         text = "the cluster is overloaded and temporarily rejects new jobs; try again later"
