@@ -2,6 +2,7 @@
 
     python -m chaos.live.production deploys --count 300
     python -m chaos.live.production --release ../older-checkout deploys --minutes 5
+    python -m chaos.live.production upgrade ../older-checkout
     python -m chaos.live.production year
 
 After a failure, the exit code is 1, and the folder with the logs and the ledger is kept.
@@ -23,6 +24,7 @@ from chaos.live.processes import ROOT
 from chaos.live.production.deploys import Deploys
 from chaos.live.production.installation import install
 from chaos.live.production.rig import find_nginx
+from chaos.live.production.upgrade import Upgrade
 from chaos.live.production.year import Year
 from chaos.live.testbed import NotPossibleError
 
@@ -60,6 +62,9 @@ def _parser() -> argparse.ArgumentParser:
     deploys.add_argument("--rate", type=positive, default=20, help="orders per second")
     deploys.add_argument("--busy", type=int, default=1, help="processes that only use CPU time")
     deploys.add_argument("--seed", type=int, default=1)
+    upgrade = scenarios.add_parser("upgrade", help="upgrade nodes and workers under load")
+    upgrade.add_argument("earlier", type=Path, help="a checkout of the release to start with")
+    upgrade.set_defaults(scenario=lambda args: Upgrade(args.earlier))
     year = scenarios.add_parser("year", help="a year on small nodes; needs root privileges")
     year.set_defaults(scenario=_year)
     for flag, meaning in {

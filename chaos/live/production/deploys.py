@@ -45,7 +45,9 @@ class Deploys:
                 await rig.start_process(f"busy{number}", sys.executable, "-c", BUSY_LOOP)
             workers = await asyncio.gather(*map(rig.start_worker, QUEUES))
             async with asyncio.TaskGroup() as group:
-                customers = group.create_task(self._send_orders(rig, group))
+                customers = group.create_task(
+                    send_orders(rig, group, self.orders_per_second, self.seed)
+                )
                 replace = partial(self._replace_repeatedly, rig, group, self._deploy_numbers())
                 await asyncio.gather(*map(replace, workers, QUEUES))
                 customers.cancel()
@@ -74,11 +76,12 @@ class Deploys:
             group.create_task(rig.stop_worker(worker))
             worker = successor
 
-    async def _send_orders(self, rig: Rig, group: asyncio.TaskGroup) -> None:
-        rng = Random(f"orders/{self.seed}")
-        while True:
-            await asyncio.sleep(rng.expovariate(self.orders_per_second))
-            group.create_task(_order(rig, Random(rng.random())))
+
+async def send_orders(rig: Rig, group: asyncio.TaskGroup, per_second: float, seed: int) -> None:
+    rng = Random(f"orders/{seed}")
+    while True:
+        await asyncio.sleep(rng.expovariate(per_second))
+        group.create_task(_order(rig, Random(rng.random())))
 
 
 async def _order(rig: Rig, rng: Random) -> None:
@@ -97,5 +100,6 @@ async def _order(rig: Rig, rng: Random) -> None:
     rig.ledger.expected[order] = effects
     job = await rig.visit(tenant, "submit", task=task, order=order, seconds=seconds)
     if job is not None and effects is ledger.REFUNDED:
+        await rig.may_cancel.wait()
         await asyncio.sleep(rng.uniform(0, rng.choice(CANCEL_AFTER_S)))
         await rig.visit(tenant, "cancel", job=job)

@@ -63,8 +63,10 @@ class Rig(LocalCluster):
         self.programs = programs  # Each process starts from the release that this names.
         self.ledger = Ledger(folder / "ledger")
         self.faults: list[str] = []
+        self.may_cancel = asyncio.Event()  # Customers wait for it before they cancel an order.
+        self.may_cancel.set()
         self._key = f"qrt_0_{secrets.token_hex(32)}"
-        self._proxy_port, self._web_port = free_ports(2)
+        self._proxy_port, self._web_port = free_ports(1)[0], 0
         self._worker_numbers = itertools.count(1)
         self._servers: list[Child] = []
         (folder / "admin.key").write_text(self._key)
@@ -115,24 +117,33 @@ class Rig(LocalCluster):
             config.write_text(NGINX_CONFIG.format(servers=servers, port=self._proxy_port))
             proxy = [find_nginx(), "-e", "stderr", "-p", str(self.folder), "-c", str(config)]
             await self.start_process("nginx", *proxy)
-            web = f"gunicorn --preload --workers 2 --threads 4 --bind 127.0.0.1:{self._web_port}"
-            await self.start_process("web", *web.split(), "shop.web")
-            await self.until(self._is_web_listening, "gunicorn")
+            await self.start_web("web")
             connector = aiohttp.TCPConnector(force_close=True)
             self._customers = await stack.enter_async_context(
-                aiohttp.ClientSession(f"http://127.0.0.1:{self._web_port}", connector=connector)
+                aiohttp.ClientSession(connector=connector)
             )
             yield
 
-    async def _is_web_listening(self) -> bool:
+    async def start_web(self, name: str) -> None:
+        """Starts a web server, which takes all further requests."""
+        (port,) = free_ports(1)
+        web = f"gunicorn --preload --workers 2 --threads 4 --bind 127.0.0.1:{port}"
+        await self.start_process(name, *web.split(), "shop.web")
+        await self.until(lambda: self._is_listening(port), "gunicorn")
+        self._web_port = port
+
+    async def _is_listening(self, port: int) -> bool:
         with suppress(OSError):
-            _, writer = await asyncio.open_connection("127.0.0.1", self._web_port)
+            _, writer = await asyncio.open_connection("127.0.0.1", port)
             writer.close()
             return True
         return False
 
+    def admin(self) -> Client:
+        return Client(self.urls, key=self._key)
+
     async def _create_tenants(self) -> None:
-        async with Client(self.urls, key=self._key) as admin:
+        async with self.admin() as admin:
             await admin.access.encrypt("red")
             for tenant in TENANTS:
                 await admin.access.set_quotas(tenant, Quotas(submissions_per_minute=1_000_000))
@@ -143,8 +154,9 @@ class Rig(LocalCluster):
 
     async def visit(self, tenant: str, action: str, **arguments: Any) -> Any:
         """Sends one request to the shop. A request that fails is a fault, and returns None."""
+        url = f"http://127.0.0.1:{self._web_port}/{tenant}/{action}"
         try:
-            async with self._customers.post(f"/{tenant}/{action}", json=arguments) as response:
+            async with self._customers.post(url, json=arguments) as response:
                 response.raise_for_status()
                 return await response.json()
         except (aiohttp.ClientError, TimeoutError) as error:
