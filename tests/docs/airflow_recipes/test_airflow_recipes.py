@@ -23,9 +23,11 @@ import pytest
 
 from quorate import Context, EndedJob, Scheduler, Worker, sensors
 from quorate.application.workflow_functions import Flow
+from quorate.clients.resources.workflows import Run
 from quorate.testing import local_node
 
 AIRFLOW = "apache-airflow==3.3.2"
+DRIVERS = ("psycopg2-binary", "psycopg[binary]", "asyncpg")
 INSTALLER_ENVIRONMENT = dict(os.environ)  # read before a fixture hides the CA certificates
 HERE = Path(__file__).parent
 RECORDED = HERE / "airflow_results.json"
@@ -41,6 +43,14 @@ RULES: dict[str, Callable[[Any, Any], dict[str, Any]]] = {
     "one_failed": lambda a, b: {"after": [a.failed, b.failed], "join": "any"},
     "none_failed_min_one_success": lambda a, b: {"after": [a, b], "join": "any"},
 }
+# These recipes span several dates. A case begins with the outcome of the run of 1 March.
+FIRST_RUNS = ("success", "extract failed", "load failed", "load skipped")
+DATED: dict[str, Any] = {
+    "clear": product(FIRST_RUNS, ("downstream", "no downstream", "only failed")),
+    "backfill": product((*FIRST_RUNS, "no run"), ("completed", "failed")),
+    "Asset": product(FIRST_RUNS),
+    "depends_on_past": product((*FIRST_RUNS, "no run", "gap")),
+}
 OUTCOMES: dict[str, Any] = {
     **dict.fromkeys((*RULES, "TaskGroup"), PAIRS),
     "XCom": product(ENDS),
@@ -55,6 +65,7 @@ OUTCOMES: dict[str, Any] = {
     "data_interval": product(
         ("0 0 * * *", "0 2 * * *"), ("2025-03-02", "2025-03-30", "2025-03-31", "2025-10-26")
     ),
+    **DATED,
 }
 CASES = [(name, case) for name, cases in OUTCOMES.items() for case in cases]
 KEYS = [" ".join((name, *case)) for name, case in CASES]
@@ -195,6 +206,102 @@ class Recipe:
         return [self.notes, has_succeeded]
 
 
+class DatedRecipe:
+    """The Quorate side of a case in `DATED`. Each step notes its name and the day of its run."""
+
+    def __init__(self, app: Scheduler, number: int) -> None:
+        self.name, self.case = CASES[number]
+        self.id, self.client = f"case{number}", app.client
+        self.notes: list[str] = []
+        self.is_repaired = False
+        flow, downstream = app.workflow(self.id), app.workflow(f"{self.id}-consumer")
+
+        @flow.task(max_retries=0)
+        async def extract(ctx: Context) -> str:
+            return self.work("extract", ctx)
+
+        @flow.task(after=extract.output != "load skipped", max_retries=0)
+        async def load(ctx: Context) -> None:
+            self.work("load", ctx)
+            if self.name == "Asset":
+                await app.client.events.send(self.id)
+
+        @downstream.task()
+        async def consumer(ctx: Context) -> None:
+            self.work("consumer", ctx)
+
+        app.on(self.id)(downstream)
+        app.cron("0 0 * * *", paused=True, depends_on_past=self.name == "depends_on_past")(flow)
+
+    def work(self, step: str, ctx: Context) -> str:
+        day = ctx.run_date and ctx.run_date.day
+        outcome = self.case[0] if day == 1 and not self.is_repaired else ""
+        act(outcome.removeprefix(f"{step} "))
+        self.notes.append(f"{step} {day or 'without a date'}")
+        return outcome
+
+    async def start(self, first: int, last: int, **options: Any) -> None:
+        await self.client.schedules.backfill(self.id, march(first), march(last), **options)
+
+    async def settled(self, day: int, *, may_wait: bool = False) -> Any:
+        """Waits until the day's run has ended or may wait for an earlier date, and returns it."""
+        while True:
+            for run in await self.dates(day, day):
+                is_waiting = may_wait and "depends_on_past" in (run.text or "")
+                if is_waiting or run.status in ("completed", "failed"):
+                    return run
+            await asyncio.sleep(0.1)
+
+    async def dates(self, first: int, last: int) -> Any:
+        return (await self.client.schedules.dates(self.id, march(first), march(last))).items
+
+    async def repair(self, *steps: str, **options: Any) -> None:
+        self.is_repaired = True
+        await self.client.schedules.rerun(self.id, march(1), march(1), *steps, **options)
+        await self.settled(1)
+
+    async def run(self) -> list[Any]:
+        if self.case[0] != "no run":
+            await self.start(1, 1)
+            await self.settled(1)
+        if self.name != "Asset":
+            self.notes.clear()
+        await getattr(self, self.name.lower())()
+        return [
+            self.notes,
+            {run.status for run in await self.dates(1, 3)} <= {"completed", "missing"},
+        ]
+
+    async def clear(self) -> None:
+        if self.case[1] == "only failed":
+            await self.repair(only_failed=True)
+        else:
+            await self.repair("extract", downstream=self.case[1] == "downstream")
+
+    async def backfill(self) -> None:
+        self.is_repaired = True
+        await self.start(1, 2, max_parallel=1, skip_succeeded=self.case[1] == "failed")
+        await self.settled(2)
+
+    async def asset(self) -> None:
+        workflows = self.client.workflows
+        for view in (await workflows.list(name=f"{self.id}-consumer")).items:
+            await Run(workflows, view.id).wait()
+
+    async def depends_on_past(self) -> None:
+        day = 3 if self.case[0] == "gap" else 2
+        await self.start(day, day)
+        if (await self.settled(day, may_wait=True)).status == "missing":
+            self.notes.append("waits")
+            await (self.start(2, 2) if day == 3 else self.repair(only_failed=True))
+            await self.settled(day)
+            self.notes = [note for note in self.notes if not note.endswith(" 1")]
+
+
+def march(day: int) -> str:
+    return f"2026-03-{day:02}"
+
+
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
     (tmp_path / "present").mkdir()
@@ -211,7 +318,10 @@ def described(result: list[Any]) -> str:
 async def test_the_page_lists_exactly_the_differences_from_airflow(folder: Path) -> None:
     async with local_node() as url, asyncio.timeout(120):
         app = Scheduler(url)
-        recipes = [Recipe(app, number, folder) for number in range(len(CASES))]
+        recipes = [
+            DatedRecipe(app, number) if name in DATED else Recipe(app, number, folder)
+            for number, (name, _) in enumerate(CASES)
+        ]
         await app.sync_schedules()
         async with Worker(app):
             results = await asyncio.gather(*(recipe.run() for recipe in recipes))
@@ -228,18 +338,32 @@ async def test_the_page_lists_exactly_the_differences_from_airflow(folder: Path)
     assert [name for name in OUTCOMES if name not in page] == []
 
 
-@pytest.mark.nightly
-@pytest.mark.timeout(3600)
-def test_real_airflow_gives_the_recorded_results(folder: Path) -> None:
+@pytest.fixture(scope="module")
+def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The interpreter of an environment with Airflow. AIRFLOW_PYTHON names an existing one."""
+    if existing := INSTALLER_ENVIRONMENT.get("AIRFLOW_PYTHON"):
+        return Path(existing)
+    folder = tmp_path_factory.mktemp("airflow")
     python = folder / "venv" / "bin" / "python"
     subprocess.run([sys.executable, "-m", "venv", folder / "venv"], check=True)
     install = [python, "-m", "pip", "install"]
     if uv := shutil.which("uv"):
         install = [uv, "pip", "install", "--python", python]
-    subprocess.run([*install, "--quiet", AIRFLOW], env=INSTALLER_ENVIRONMENT, check=True)
+    subprocess.run([*install, "--quiet", AIRFLOW, *DRIVERS], env=INSTALLER_ENVIRONMENT, check=True)
+    return python
+
+
+@pytest.mark.nightly
+@pytest.mark.timeout(3600)
+@pytest.mark.parametrize("dags", ["recipe_dags.py", "dated_dags.py"])
+def test_real_airflow_gives_the_recorded_results(
+    folder: Path, python: Path, dags: str, request: pytest.FixtureRequest
+) -> None:
+    is_dated = dags == "dated_dags.py"
+    cases = {k: case for k, case in zip(KEYS, CASES, strict=True) if (case[0] in DATED) == is_dated}
     (folder / "dags").mkdir()
-    script = shutil.copy(HERE / "recipe_dags.py", folder / "dags")
-    (folder / "cases.json").write_text(json.dumps(CASES))
+    script = shutil.copy(HERE / dags, folder / "dags")
+    (folder / "cases.json").write_text(json.dumps([*cases.values()]))
     environment = {
         "PATH": f"{python.parent}:{os.environ['PATH']}",
         "HOME": str(folder),
@@ -247,10 +371,14 @@ def test_real_airflow_gives_the_recorded_results(folder: Path) -> None:
         "AIRFLOW__CORE__LOAD_EXAMPLES": "false",
         "AIRFLOW_CONN_FS_DEFAULT": "fs://",
     }
+    if is_dated:  # With SQLite, Airflow refuses a backfill while its scheduler writes.
+        url = request.getfixturevalue("postgresql").url
+        environment["AIRFLOW__DATABASE__SQL_ALCHEMY_CONN"] = url
     for arguments in (["-m", "airflow", "db", "migrate"], [script, "cases.json", "results.json"]):
         subprocess.run([python, *arguments], env=environment, cwd=folder, check=True)
     results = map(described, json.loads((folder / "results.json").read_text()))
-    found = dict(zip(KEYS, results, strict=True))
+    found = dict(zip(cases, results, strict=True))
     if os.environ.get("RECORD"):
-        RECORDED.write_text(json.dumps(found, indent=1) + "\n")
-    assert found == json.loads(RECORDED.read_text())
+        RECORDED.write_text(json.dumps(json.loads(RECORDED.read_text()) | found, indent=1) + "\n")
+    recorded = json.loads(RECORDED.read_text())
+    assert found == {key: recorded[key] for key in cases}
