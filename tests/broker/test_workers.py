@@ -157,8 +157,14 @@ def test_chords_survive_kills_of_leaders_and_workers(
             for each in ranges
         ]
         workers = [project.worker("prefork"), project.worker("threads")]
+
+        def wait_for_runs(count: int) -> None:
+            """Fails if the workers stall, but not if they are merely slow."""
+            while (seen := len(project.runs())) < count:
+                until(lambda: len(project.runs()) > seen)
+
         for kill in range(1, kills + 1):
-            until(lambda kill=kill: len(project.runs()) >= kill * chords * size // (kills + 2))
+            wait_for_runs(kill * chords * size // (kills + 2))
             leader = nodes.run(nodes.cluster.leader())
             if kill % 3:
                 project.kill(workers.pop(0))
@@ -167,6 +173,7 @@ def test_chords_survive_kills_of_leaders_and_workers(
                 nodes.run(leader.kill())
                 nodes.run(nodes.cluster.leader(but=leader))
                 nodes.run(leader.start())
+        wait_for_runs(chords * size)
         assert [each.get(3 * PATIENCE) for each in results] == [*map(sum, ranges)]
         counts = nodes.run(nodes.cluster.finished(PATIENCE))
         assert (counts["completed"], counts["failed"]) == (chords * (size + 1), 0)  # one body each
