@@ -65,7 +65,7 @@ class ImmediateDispatch:
         self.in_flight = 0  # Jobs with an assignment in flight, which limits do not count yet.
         # By unapplied submission: the lanes in which it leaves due jobs to the dispatcher, and how
         # much its jobs take from the limit of each key value.
-        self._waiting_lanes: dict[object, set[tuple[str, str]]] = {}
+        self._waiting_lanes: dict[object, dict[tuple[str, str], JobSpec]] = {}
         self._key_demands: dict[object, dict[tuple[str, str], int]] = {}
         registry.completions.successor_assignments = self.assign_successors
 
@@ -101,7 +101,7 @@ class ImmediateDispatch:
 
     def note_unassigned(self, submission: object, groups: Iterable[JobGroup]) -> None:
         """Keep newer jobs behind these groups, until `forget(submission)` is called."""
-        lanes = {(each.spec.queue, each.spec.name) for each in groups if not each.waits}
+        lanes = {(each.spec.queue, each.spec.name): each.spec for each in groups if not each.waits}
         self._waiting_lanes[submission] = lanes
 
     def forget(self, submission: object) -> None:
@@ -112,22 +112,25 @@ class ImmediateDispatch:
     def _room_for_new(self, spec: JobSpec) -> int:
         room = self._ready.room_for_new(spec)
         if self._waiting_lanes and room:
-            lane = spec.queue, spec.name
-            if any(lane in lanes for lanes in self._waiting_lanes.values()):
-                # These jobs would hold back those of the next entry in turn, and so on for ever.
-                if self._registry.capacity.worker_with_most_credit(lane) is not None:
-                    self._proposer.skips_overlap = True
-                return 0
+            free_worker = self._registry.capacity.worker_with_most_credit
+            for lanes in self._waiting_lanes.values():
+                for lane, older in lanes.items():
+                    if free_worker(lane) is not None and self._ready.room_for_new(older):
+                        # The older jobs may need the same worker or key. The new jobs would hold
+                        # back those of the next entry in turn, so that entry waits.
+                        self._proposer.skips_overlap = True
+                        return 0
         return room
 
     def _reserve_keys(self, submission: object, keys: Sequence[JobKey]) -> bool:
         """Return whether the limits on these keys have room for a job after all unapplied jobs."""
         own, ahead = self._key_demands.setdefault(submission, {}), 0
         for key in keys:
-            value = key.name, key.value
+            value, taken = (key.name, key.value), 0
             for demands in self._key_demands.values():
                 if value in demands:
-                    ahead += demands[value]
+                    taken += demands[value]
+                    ahead = max(ahead, taken)
             own[value] = own.get(value, 0) + (key.cost or 1)
         return self._ready.are_keys_free(keys, ahead)
 
@@ -150,18 +153,19 @@ class ImmediateDispatch:
     def _assign_one_by_one(self, command: SubmitEach, reserved: dict[Session, int]) -> None:
         capacity, worker_ids, submission = self._registry.capacity, command.worker_ids, id(reserved)
         room = [0 if each.run_at_ms else self._room_for_new(each.spec) for each in command.options]
+        passed_over = 0  # Their keys may turn out to be free, so each of them keeps a slot.
         for place, job in zip(command.places, command.jobs, strict=True):
             session = None
-            if self.in_flight < room[place] and (
-                not job.keys or self._reserve_keys(submission, job.keys)
-            ):
+            if job.keys and room[place] and not self._reserve_keys(submission, job.keys):
+                passed_over += 1
+            elif self.in_flight + passed_over < room[place]:
                 options = command.options[place]
                 if capacity.is_mixed:
                     session = self._choose_among_mixed(options)
                 else:
                     spec = options.spec
                     session = capacity.worker_with_most_credit((spec.queue, spec.name))
-            if session is None:
+            if session is None or session.credit <= passed_over:
                 worker_ids.append(0)
                 continue
             session.credit -= 1

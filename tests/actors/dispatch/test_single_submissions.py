@@ -184,6 +184,32 @@ async def test_a_job_does_not_take_the_key_that_one_of_an_unapplied_entry_waits_
 
 
 @virtual
+async def test_a_job_of_another_task_does_not_take_the_slot_of_an_unapplied_one() -> None:
+    rig = await leading()
+    worker_id, _ = await free_worker(rig, 0, WorkerSpec("w", 5, ("default",), ("work", "mail")))
+    rig.log.held = True
+    SUBMITTERS["batch"](rig)
+    await asyncio.sleep(0)
+    rig.registry.grant(worker_id, 1)
+    await asyncio.sleep(0)
+    single(rig, "", "mail")
+    await commit_overlapping(rig)
+    (command,) = [each for each in rig.log.commands() if isinstance(each, SubmitEach)]
+    assert not any(command.worker_ids)
+
+
+@virtual
+async def test_a_job_keeps_its_slot_if_only_a_duplicate_seemed_to_hold_its_key() -> None:
+    rig = await leading()
+    await rig.proposer.propose(SetLimit("key", "customer", "", 1))
+    _, sink = await free_worker(rig, 3)
+    await keyed(rig, "a", "w")
+    await asyncio.gather(*(keyed(rig, *each) for each in ("ax", "bx", "cy")))
+    await asyncio.sleep(0.1)
+    assert sink.ids() == [1, 2, 3]
+
+
+@virtual
 async def test_immediate_dispatch_resumes_while_entries_keep_overlapping() -> None:
     rig = await leading()
     worker_id, sink = await free_worker(rig, 0)
