@@ -9,6 +9,7 @@ import asyncio
 from collections import Counter, OrderedDict
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Protocol
+from weakref import WeakValueDictionary
 
 from cluster.actors.durable_step_backpressure import StepCapacity
 from cluster.actors.proposals.quota_reservations import QuotaReservations
@@ -138,6 +139,7 @@ class Services:
     scale_in_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     # The stored forms that the latest requests have chosen for their keys; see `key_namespaces`.
     key_choices: OrderedDict[object, str] = field(default_factory=OrderedDict)
+    key_locks: WeakValueDictionary[str, asyncio.Lock] = field(default_factory=WeakValueDictionary)
     draining: bool = False
     log_readers: int = 0  # The number of log replays in progress.
     # When each rule or hook was last logged for starting a job without its key.

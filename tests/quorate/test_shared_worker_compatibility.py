@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -246,3 +247,57 @@ async def test_ids_and_threads(tmp_path: Path, caplog: Log, strict: bool) -> Non
             else:
                 assert await site.run(lambda _: run_in(foreign, submit)) == "default"
                 assert "outside any job" in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["job", "batch", "workflow"])
+async def test_a_shared_key_never_returns_another_tenants_work(tmp_path: Path, kind: str) -> None:
+    async with running(tmp_path) as site:
+        site.admin.transport.acts_for_jobs = False
+
+        async def submit(tenant: str, key: str, text: str) -> Any:
+            job = {"name": "where", "queue": "billing", "payload": {"text": text}}
+            keyed = {**job, "unique_key": key, "unique_ttl_seconds": 600}
+            path, body = {
+                "job": ("jobs", keyed),
+                "batch": ("jobs/batch", {"jobs": [keyed, keyed]}),
+                "workflow": ("workflows", {"name": "f", "key": key, "steps": [{"id": "a", **job}]}),
+            }[kind]
+            headers = {TENANT_HEADER: f"{tenant}; compatible"} if tenant else {}
+            response = await site.admin.transport.request(
+                "POST", f"/v1/{path}", json.dumps(body).encode(), headers=headers
+            )
+            view = response.json()
+            if kind == "batch":
+                return view["ids"][1]
+            assert view["unique_key" if kind == "job" else "key"] == key
+            return view["id"]
+
+        tenants = ("red", "blue", "green")
+        ids = await asyncio.gather(*(submit(each, "invoice", each) for each in tenants))
+        assert len({*ids}) == 3
+        assert [await submit(each, "invoice", "changed") for each in tenants] == ids
+        assert len({await submit(each, "rates", "equal") for each in (*tenants, "")}) == 1
+        assert len({await submit(each, "public", each) for each in ("", *tenants)}) == 1
+
+
+async def test_finished_keys_and_mailboxes_in_a_shared_queue(tmp_path: Path, caplog: Log) -> None:
+    async with running(tmp_path) as site:
+
+        async def keyed(ctx: Context) -> Any:
+            handle = await site.where.submit(ctx.queue, key="eve", queue="billing")
+            await handle.result(40)
+            query = {"name": "where", "unique_key": "eve"}
+            page = await site.app.client.transport.json("GET", "/v1/jobs", params=query)
+            assert [each["id"] for each in page["items"]] == [handle.id]
+            return handle.id
+
+        async def send(ctx: Context) -> Any:
+            account = site.account.job(key="eve", queue="billing")
+            return (await site.app.messages.submit_or_send(account, ctx.queue)).job_id
+
+        queues = ["red.default", "blue.default"] * 2
+        ids = [await site.run(keyed, queue) for queue in queues]
+        assert ids[0] != ids[1] and ids[:2] == ids[2:]
+        assert len({await site.run(send, queue) for queue in queues}) == 1
+        for kind in ("unique keys", "mailboxes"):
+            assert caplog.text.count(f"uses {kind} outside its tenant") == 1

@@ -181,7 +181,7 @@ async def list_jobs(call: ApiRequest[None, JobsQuery]) -> Page[wire.JobView]:
     notes_search = build_notes_search(query.metadata, query.description)
     queue = query.queue
     if query.unique_key and query.name:
-        queue = resolve_address(services, query.name, query.unique_key, queue)
+        queue = await resolve_address(services, query.name, query.unique_key, queue)
     job_filter = JobFilter(
         query.status,
         with_tenant(queue),

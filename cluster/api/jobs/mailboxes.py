@@ -121,7 +121,7 @@ async def send_by_key(call: ApiRequest[wire.AddressedMessageRequest, SendQuery])
     services, body = call.services, call.body
     job = body.job and placed(services, body.job, is_mailbox=True)
     if body.task and body.unique_key:
-        queue = resolve_address(services, body.task, body.unique_key, body.queue or "")
+        queue = await resolve_address(services, body.task, body.unique_key, body.queue or "")
         body = replace(body, queue=queue or None)
     named = [with_tenant(body.queue)] if body.queue else []
     command = _command(call, named if job is None else queues_named([job]))

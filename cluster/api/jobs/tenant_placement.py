@@ -28,7 +28,7 @@ from cluster.api.jobs.declared_task_defaults import (
 )
 from cluster.api.jobs.keys_and_worker_requirements import requirements_of
 from cluster.api.jobs.many.batch_body import CompactBatch
-from cluster.api.jobs.unique_key_scoping import unique_key_holders
+from cluster.api.jobs.unique_key_scoping import queue_of_finished, unique_key_holders
 from cluster.machine import views
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.workers.job_requirements import meets_requirements
@@ -77,6 +77,8 @@ def _moved(services: Services, job: SendingJob, request: Any, is_mailbox: bool =
     }
     if task := "command" if request.command is not None else request.name:
         changes["queue"] = _queue_for(services, job, request, task, is_mailbox)
+        if is_mailbox and not changes["queue"].startswith(job.acting.prefix):
+            job.warn_shared("mailboxes")
     names = (*(request.locks or ()), *(request.keys or ()))
     if not job.is_strict and not all(name.startswith(job.acting.prefix) for name in names):
         job.warn_shared("locks or limit keys")
@@ -159,7 +161,7 @@ def _holders_outside(
             yield holder
 
 
-def resolve_address(services: Services, task: str, key: str, queue: str) -> str:
+async def resolve_address(services: Services, task: str, key: str, queue: str) -> str:
     """Returns the queue in which to look for a unique key, or "" for any. Unless the key leads
     outside the sending job's tenant, the rest of the request acts for that tenant."""
     job, state = SENDING_JOB.get(), services.raft.state
@@ -170,7 +172,8 @@ def resolve_address(services: Services, task: str, key: str, queue: str) -> str:
     holders = unique_key_holders(services, key, task, queue and prefix + queue)
     if not outside or any(job.acting.sees(views.queue_of(state, each) or "") for each in holders):
         return queue
-    found = queue or views.queue_of(state, outside) or DEFAULT_QUEUE
+    found = queue or views.queue_of(state, outside)
+    found = found or await queue_of_finished(services, outside) or DEFAULT_QUEUE
     if not _stays_in_tenant(services, job, found, prefix + found, task):
         job.warn_shared("unique keys")
     elif not job.finds_outside(state, outside, f"a job of {task!r}"):

@@ -23,7 +23,7 @@ from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.sending_job import SENDING_JOB
+from cluster.api.access.sending_job import SENDING_JOB, SendingJob
 from cluster.api.errors import require_level
 from cluster.machine import views
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_10, LEVEL_12, LEVEL_13
@@ -36,6 +36,8 @@ from cluster.machine.jobs.storage.submit_commands import (
 )
 from quorate.wire.parsing.encoded_attributes import (
     CACHE_KEY_SUFFIX,
+    given_key,
+    private_key,
     queue_scoped_key,
     stored_key,
     unique_key_of,
@@ -61,9 +63,20 @@ async def scope_unique_keys(services: Services, groups: list[JobGroup]) -> None:
         else:
             suffix = stored_key("", group.spec.name) if level >= LEVEL_6 else ""
             await _store_keys(services, group, keys, suffix)
+            if job := sender_outside_tenant(services, queue := group.spec.queue):
+                for position, key in enumerate(keys):
+                    own = private_key(queue, job.acting.tenant, given_key(queue, key)) + suffix
+                    keys[position] = own if views.key_holder(services.raft.state, own) else key
         is_limited = PRINCIPAL.get().queues
         scoped += await _rejecting_hidden(services, group, keys) if is_limited else (group,)
     groups[:] = scoped
+
+
+def sender_outside_tenant(services: Services, queue: str) -> SendingJob | None:
+    """Returns the tenant's job that sent the request, if the queue has no tenant. Such a job may
+    have private keys there: see `keys_in_shared_queues`."""
+    job = SENDING_JOB.get()
+    return job if job and services.data_keys.owner_of(queue) == NO_TENANT else None
 
 
 async def _store_keys(services: Services, group: JobGroup, keys: list[str], suffix: str) -> None:
@@ -225,6 +238,12 @@ def unique_key_holders(
     API key without `in_queue`, `in_tenants` says whether the queues of tenants are searched."""
     state, principal = services.raft.state, PRINCIPAL.get()
     tables, wide = state.tables, stored_key(key, name)
+    if (job := SENDING_JOB.get()) is not None and not principal.tenant:
+        names = filter(principal.sees, [in_queue] if in_queue else tables.queues)
+        own = (views.key_holder(state, private_key(q, job.acting.tenant, wide)) for q in names)
+        if private := [*filter(None, own)]:
+            yield from private
+            return
     if principal.queues:
         queues = [in_queue, ""] if in_queue else [*filter(principal.sees, tables.queues), ""]
     elif in_queue:

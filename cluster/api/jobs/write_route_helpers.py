@@ -19,6 +19,7 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.key_namespaces import earlier_request_key, stored_request_key
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_follow_ups
+from cluster.api.access.sending_job import SENDING_JOB
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import Header
 from cluster.api.errors import ProblemError, problem_from_rejection
@@ -26,6 +27,7 @@ from cluster.api.http.idempotency import idempotency_key
 from cluster.api.jobs.admission import admit, count_by_queue, quotas_of
 from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes, key_and_note_commands
 from cluster.api.jobs.job_dependencies import submit_linked
+from cluster.api.jobs.keys_in_shared_queues import separated_jobs
 from cluster.api.jobs.unique_key_scoping import scope_unique_keys
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import (
@@ -251,6 +253,8 @@ async def _create(
     key: IdempotencyKey,
     keys: Sequence[KeysOrNotes],
     steps: AdvanceFunctions | None,
+    *,
+    is_scoped: bool = False,
 ) -> Submitted:
     attachments = (
         await TimeSlicer(services.clock).run(key_and_note_commands(services, keys))
@@ -262,7 +266,10 @@ async def _create(
     if len(keys) > PART_JOBS:
         await asyncio.sleep(0)  # Encoding the keys takes as long again, so yield.
     result: Result
-    if any(group.unique_keys is not None for group in groups):
+    if any(group.unique_keys is not None for group in groups) and not is_scoped:
+        if SENDING_JOB.get() is not None:
+            async with separated_jobs(services, groups):
+                return await _create(services, groups, key, keys, steps, is_scoped=True)
         await scope_unique_keys(services, groups)
     kinds = set(map(type, groups))
     is_linked = LinkedGroup in kinds or DatedGroup in kinds

@@ -31,6 +31,7 @@ from cluster.api.job_rendering import output_json, pending_reason, time_field
 from cluster.api.jobs.admission import admit, reserve_job_quota
 from cluster.api.jobs.job_dependencies import require_links_level
 from cluster.api.jobs.job_options import to_ms
+from cluster.api.jobs.keys_in_shared_queues import separated_workflow
 from cluster.api.jobs.lookup_and_listing import (
     decode_cursor,
     encode_cursor,
@@ -130,7 +131,10 @@ async def submit_workflow(call: ApiRequest[wire.WorkflowRequest, Query]) -> web.
     try:
         jobs_by_queue = Counter(plan.spec.queue for plan in plans if plan.has_job)
         admit(services, jobs_by_queue)
-        async with reserve_job_quota(services, len(plans), jobs_by_queue):
+        async with (
+            reserve_job_quota(services, len(plans), jobs_by_queue),
+            separated_workflow(services, command) as command,
+        ):
             result = await propose(services, command)
     except ProblemError as problem:
         if (earlier := await earlier_result_if_full(services, key, problem)) is None:

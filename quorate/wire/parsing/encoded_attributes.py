@@ -75,6 +75,7 @@ _HIDDEN = "\x1e"  # Users' tags have only printable characters.
 _CREATOR, _CALLER = f"{_HIDDEN}by=", "job "
 HOOK_TAG, RULE_TAG, TEMPLATE_TAG = ORIGIN_TAGS = ("hook:", "rule:", "template:")
 WORKFLOW_TAG = "workflow:"
+SENDER_TAG = "sent-by-tenant:"  # on keyed work that a tenant's job submits outside its tenant
 PER_RUN_TAGS = (WORKFLOW_TAG, _CREATOR + _CALLER)  # Each workflow and each caller has its own.
 
 
@@ -179,6 +180,12 @@ def key_without_task(stored: str) -> str:
 
 def queue_scoped_key(queue: str, key: str) -> str:
     return f"{queue}{SCOPE_SEPARATOR}{key}"
+
+
+def private_key(queue: str, tenant: str, key: str) -> str:
+    """Returns a tenant's own form of a key in a queue without a tenant. Its scope is no valid queue
+    name, and `given_key` removes it."""
+    return queue_scoped_key(f"{queue}.{_HIDDEN}{tenant}", key)
 
 
 def unique_key_of(queue: str, scoped: str) -> str:
