@@ -8,6 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from cluster.api.job_rendering import time_text
+from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.imports.commands import Item, StoredJob, StoredMessage, StoredWorkflow
 from cluster.machine.jobs import lifecycle
 from cluster.machine.tables import Job
@@ -57,6 +58,11 @@ def _job(tail: Tail, job: Job, item: StoredJob | None, now_ms: int) -> Entry:
         )
     elif item is not None and job.id in tables.stopping.by_job and (item.callbacks or item.calls):
         entry["reason"] = "it was being cancelled, and its follow-up and undo jobs will not run"
+    elif item is not None and item.is_replaceable and item.follows and tail.state.level < LEVEL_13:
+        entry["reason"] = (
+            f"below feature level 13, job {item.follows[-1].id} may have taken a newer submission "
+            "of its unique key unnoticed; submit the current payload again"
+        )
     return entry
 
 

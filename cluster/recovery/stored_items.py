@@ -18,6 +18,7 @@ from cluster.machine.imports.commands import (
     ImportLost,
     Item,
     Origin,
+    Predecessor,
     StoredJob,
     StoredWorkflow,
 )
@@ -27,6 +28,7 @@ from cluster.machine.jobs.dead_letters import DeadJob, encode_dead_letters
 from cluster.machine.jobs.ending.side_data_for_history import needs_of
 from cluster.machine.jobs.links.commands import Needs
 from cluster.machine.jobs.links.tables import CALLBACKS
+from cluster.machine.jobs.storage.submit_commands import IN_ORDER_POLICIES
 from cluster.machine.shared_value_types import Attempt
 from cluster.machine.splitting.cross_tenant_references import queue_of
 from cluster.machine.tables import Job, JobExtra
@@ -35,6 +37,7 @@ from cluster.recovery.tail import Tail
 
 PART_BYTES = 512 << 10
 REQUESTS_PER_JOB_MAX = 1_000
+PREDECESSORS_MAX = 2  # With debouncing, one job runs and one waits.
 RERUN_STATES = (lifecycle.COMPLETED, lifecycle.FAILED)  # Nobody wants cancelled work back.
 
 
@@ -47,7 +50,7 @@ def stored_items(tail: Tail, *, with_finished: bool) -> list[Item]:
         for job_id, each in tail.finished.items()
         if job_id not in tail.lost and each.job.extra and each.job.state == lifecycle.CANCELLED
     }
-    predecessors = _replicated_predecessors(tail)
+    predecessors, last_ids = _replicated_predecessors(tail), _last_to_run(tail)
     for lost_id, creation in tail.lost.items():
         may_rerun = with_finished and not creation.parent_id
         origin = Origin(lost_id, "", creation.request_key, creation.position, creation.parent_id)
@@ -58,29 +61,48 @@ def stored_items(tail: Tail, *, with_finished: bool) -> list[Item]:
             origin = replace(origin, queue=job.spec_row.spec.queue)
             items.append(item := _stored_job(tail, origin, job, may_rerun=may_rerun))
             item.on_conflict, item.is_recipient = creation.on_conflict, creation.is_recipient
-            if job.extra is not None and job.extra.unique_key:
-                item.replaces = cancelled.get(job.extra.unique_key)
-                item.follows = predecessors.get(job.extra.unique_key)
+            if job.extra is not None and (key := job.extra.unique_key):
+                item.replaces, is_last = cancelled.get(key), last_ids.get(key) == job.id
+                is_ordered = item.is_replaceable or item.on_conflict in IN_ORDER_POLICIES
+                will_run = item.is_rerun or not lifecycle.is_finished(job.state)
+                if is_ordered and (is_last or will_run):
+                    item.follows = predecessors.get(key, [])[-PREDECESSORS_MAX:]
                 item.other_keys = [*filter(None, creation.other_keys)][-REQUESTS_PER_JOB_MAX:]
-                if views.key_holder(state, job.extra.unique_key) == job.id:
-                    item.overwritten = tail.submissions[job.extra.unique_key][
-                        -REQUESTS_PER_JOB_MAX:
-                    ]
+                if is_last or views.key_holder(state, key) == job.id:
+                    item.overwritten = tail.submissions[key][-REQUESTS_PER_JOB_MAX:]
+                elif job.state == lifecycle.CANCELLED and item.other_keys:
+                    own = {*item.other_keys}
+                    item.overwritten = [each for each in tail.submissions[key] if each[0] in own]
     # If a split in the tail has moved a tenant, the new cell has all of its work.
     here = (None, cells.own_cell(state))
     kept = (item for item in items if cells.owner_of(state, item.origin.queue) in here)
     return sorted(kept, key=lambda item: item.origin.id)
 
 
-def _replicated_predecessors(tail: Tail) -> dict[str, tuple[int, int]]:
-    """Return the id and the payload's checksum of the last replicated job of each unique key,
-    unless its payload may have changed in the tail."""
-    tables, found = tail.state.tables, dict[str, tuple[int, int]]()
+def _last_to_run(tail: Tail) -> dict[str, int]:
+    """Return the last lost job of each unique key that has run or will run."""
+    return {
+        job.extra.unique_key: job.id
+        for job in filter(None, map(tail.job, tail.lost))
+        if job.extra is not None and (job.attempt or not lifecycle.is_finished(job.state))
+    }
+
+
+def _replicated_predecessors(tail: Tail) -> dict[str, list[Predecessor]]:
+    """Return the replicated jobs of each unique key that were unfinished at the cut."""
+    tables, found = tail.state.tables, dict[str, list[Predecessor]]()
     ids = {*tail.finished, *map(tables.dependents.predecessor, tail.lost)}
-    for job in filter(None, map(tail.job, sorted(ids - tail.edited - tail.lost.keys()))):
+    for job in filter(None, map(tail.job, sorted(ids - tail.recreated - tail.lost.keys()))):
+        if job.extra is None or not job.extra.unique_key:
+            continue
         function = tables.functions.find(job.id) or tail.journals.get(job.id)
-        if job.extra is not None and not (function and function.restarts):
-            found[job.extra.unique_key] = job.id, crc32(bytes(job.payload).strip())
+        is_edited = job.id in tail.edited or (function and function.restarts)
+        checksum = None if is_edited else crc32(bytes(job.payload).strip())
+        is_needed = function is not None or job.id in tail.recreators
+        predecessor = Predecessor(
+            job.id, checksum, lifecycle.is_finished(job.state) and not is_needed
+        )
+        found.setdefault(job.extra.unique_key, []).append(predecessor)
     return found
 
 

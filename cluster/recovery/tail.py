@@ -77,6 +77,7 @@ class Tail:
         self.submissions = defaultdict[str, list[tuple[str, int]]](list)
         self.lost: dict[int, Creation] = {}
         self.recreated: set[int] = set()
+        self.recreators: set[int] = set()  # the jobs and workflows for which those were created
         self.workflows: dict[int, Workflow] = {}
         self.messages: list[StoredMessage] = []
         self.requests: dict[str, KeyRecord] = {}
@@ -140,6 +141,7 @@ class Tail:
             self._note_lost(new_id, Creation())  # Its schedule is lost too.
         elif job is not None:
             self.recreated.add(new_id)
+            self.recreators.add(parent_id)
 
     # -- commands --------------------------------------------------------------------------------
 

@@ -13,7 +13,7 @@ IMPORT_DAYS_MAX = 90
 Refusal = Literal[
     "too_old", "other_cell", "other_data_key", "no_tenant", "tenant_deleted", "parent_missing",
     "dependency_missing", "no_room", "no_recipient", "id_in_use", "key_in_use",
-    "older_request_repeated",
+    "older_request_repeated", "history_missing",
 ]  # fmt: skip
 REFUSALS: dict[Refusal, str] = {
     "too_old": f"it was lost more than {IMPORT_DAYS_MAX} days ago; export and submit it yourself",
@@ -28,6 +28,8 @@ REFUSALS: dict[Refusal, str] = {
     "id_in_use": "the cluster already has a job or workflow with its id",
     "older_request_repeated": "a client has repeated an older request for its unique key, so the "
     "job with that key may have an outdated payload; export this job and compare the two",
+    "history_missing": "the history since the failover is incomplete, so a newer job with its "
+    "unique key may have run; export this job, and submit it if it is still current",
     "key_in_use": "an older job holds its unique key; repeat the command when that job has ended",
 }
 
@@ -42,7 +44,8 @@ class LostWorkRequest(Request):
 class LostWorkOutcome(Answer):
     """What became of one job, workflow or message. `imported_as` is its own id, or the id of newer
     work that supersedes it. Otherwise `reason` says why it was refused, and `cell` is set if
-    another cell must import it."""
+    another cell must import it. Together with `imported_as`, `reason` describes work that
+    takes effect twice or out of order."""
 
     id: str
     imported_as: str | None = None

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from region_site import TENANT_KEY, Site, audited, start_and_be_fenced, until
 
 from cluster.api.nodes import lost_work_import
+from cluster.history.retention.policy import Retention
 from quorate import Client, Context, QuorateError, Scheduler, Worker
 from quorate.clients.switchover_and_failover import fail_over
 from quorate.node import Node
@@ -400,3 +401,123 @@ async def test_work_lost_at_level_12_is_exported_or_imported_after_the_upgrade(s
     code, report, _ = await disaster.recover()
     assert (code, actions(report)) == (0, {urgent: "superseded", other: "exported"})
     assert {*node.raft.state.tables.jobs} == {int(copy), int(other)}
+
+
+class Prices:
+    """Submits jobs whose unique key is the first letter of their payload, and records the runs."""
+
+    def __init__(self, disaster: Disaster) -> None:
+        self.disaster, self.runs = disaster, list[str]()
+
+    async def post(self, path: str, key: str, **request: Any) -> str:
+        body, headers = json.dumps(request).encode(), {"Idempotency-Key": key} if key else {}
+        response = await self.disaster.site.client.transport.request(
+            "POST", f"/v1/{path}", body, headers=headers
+        )
+        return str(response.json().get("job_id") or response.json()["id"])
+
+    async def submit(self, label: str, mode: str = "after", key: str = "", **more: Any) -> str:
+        return await self.post(
+            "jobs", key, name="price", payload=label, unique_key=label[0], on_conflict=mode, **more
+        )
+
+    async def run(self, *ids: str) -> None:
+        app = Scheduler(self.disaster.urls, retry_seconds=60)
+
+        @app.task(name="price")
+        async def price(label: str) -> None:
+            self.runs.append(label)
+
+        @app.task(name="account")
+        async def account(ctx: Context) -> None:
+            for turn in range(2):
+                await ctx.receive(("in", turn), int, timeout="1h")
+
+        async with app.client, Worker(app):
+            await asyncio.gather(*(app.client.handle(each).result() for each in ids))
+
+
+def reported(report: Any, kind: str = "job") -> set[str]:
+    return {each[f"{kind}_id"] for each in report[f"{kind}s"] if "reason" in each}
+
+
+async def test_newer_work_wins_from_another_queue_and_with_an_old_payload(
+    disaster: Disaster,
+) -> None:
+    prices, brief = Prices(disaster), {"unique_ttl_seconds": 0}
+    first = await prices.submit("a0")
+    await disaster.cut()
+    await prices.run(first)
+    older = [await prices.submit(label, queue="parked") for label in ("a1", "b1")]
+    older.append(await prices.submit("c1", "replace", queue="parked", **brief))
+    await disaster.fail_over()
+    newer = [await prices.submit(label) for label in ("a0", "b2")]
+    newer.append(await prices.submit("c2", "replace", **brief))
+    await prices.run(*newer)
+    code, report, _ = await disaster.recover()
+    assert (code, [job["new_job_id"] for job in report["jobs"][1:]]) == (0, newer)
+
+
+async def test_a_job_is_refused_if_the_history_may_have_dropped_its_successor(
+    disaster: Disaster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await disaster.cut()
+    keyed, plain = await Prices(disaster).submit("a1"), await disaster.submit(name="t")
+    await disaster.fail_over()
+    monkeypatch.setattr(disaster.standby.history.pruner, "retention", Retention(default_ms=1))
+    code, report, _ = await disaster.recover()
+    assert (code, actions(report)) == (1, {keyed: "manual", plain: "exported"})
+
+
+@pytest.mark.parametrize("has_run", [False, True])
+async def test_a_replicated_job_does_not_silently_run_after_its_finished_successor(
+    disaster: Disaster, has_run: bool
+) -> None:
+    prices = Prices(disaster)
+    modes = {"a": "after", "b": "replace", "c": "in_order", "d": "after", "e": "replace"}
+    first = [await prices.submit(f"{key}0", modes[key]) for key in "abcd"]
+    first.append(await prices.submit("e0", "replace", on_success={"name": "receipt"}))
+    await disaster.cut()
+    await prices.run(*first)
+    second = {key: await prices.submit(f"{key}1", mode) for key, mode in modes.items()}
+    await prices.run(*second.values())
+    await disaster.fail_over()
+    await prices.submit("d0")
+    if has_run:
+        await prices.run(*first)
+    code, report, _ = await disaster.recover()
+    assert (code, reported(report)) == (1, {second[key] for key in ("abce" if has_run else "ce")})
+    assert (await disaster.recover())[1] == report
+    statuses = [(await disaster.site.client.jobs.get(each)).status for each in first]
+    assert statuses == (["completed"] * 5 if has_run else ["cancelled"] * 2 + ["pending"] * 3)
+
+
+async def test_repeated_requests_for_finished_work_are_reported(disaster: Disaster) -> None:
+    prices, client = Prices(disaster), disaster.site.client
+    account = {"job": {"name": "account", "unique_key": "ann"}, "payload": 1}
+
+    async def requests() -> list[str]:
+        return [
+            await prices.submit("a1", "after", "a1"),
+            await prices.submit("b1", "replace", "b1"),
+            await prices.post("jobs", "plain", name="t"),
+            await prices.post("workflows", "flow", name="f", steps=[{"id": "a", "name": "t"}]),
+            await prices.post("messages", "message", **account),
+        ]
+
+    await disaster.cut()
+    await prices.post("messages", "", **account)
+    debounced, replaced, cancelled, flow, recipient = await requests()
+    await client.jobs.cancel(cancelled)
+    await client.transport.json("POST", f"/v1/workflows/{flow}/cancel", {})
+    last = await prices.submit("b2", "replace", "b2")
+    await prices.run(await prices.submit("a2", "after", "a2"), last, recipient)
+    await disaster.fail_over()
+    repeats = await requests()
+    code, report, _ = await disaster.recover()
+    assert (code, reported(report)) == (1, {debounced, replaced, cancelled, last})
+    assert reported(report, "workflow") == {flow}
+    assert ["reason" in each for each in report["messages"]] == [False, True]
+    assert (await disaster.recover())[1] == report
+    await asyncio.gather(*map(client.jobs.cancel, repeats[:3]))
+    assert not reported((await disaster.recover())[1])

@@ -6,7 +6,6 @@ from base64 import b64decode
 from contextlib import suppress
 from hashlib import sha256
 from typing import cast
-from zlib import crc32
 
 import msgspec
 from msgspec.structs import replace
@@ -20,21 +19,18 @@ from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.http.cluster_identity import own_generation
 from cluster.api.jobs.job_dependencies import resolve_dependency
-from cluster.api.jobs.lookup_and_listing import find_job_on_any_node, list_jobs_page
 from cluster.api.jobs.unique_key_scoping import unique_key_holders
 from cluster.api.jobs.write_route_helpers import propose
+from cluster.api.nodes.lost_work_conflicts import find_successor, remaining_conflict
 from cluster.machine import cells
 from cluster.machine.audit.trail import NoteAct
 from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.imports import receipts
-from cluster.machine.imports.commands import Imported, ImportLost, Origin, StoredJob
+from cluster.machine.imports.commands import Imported, ImportLost, Item, StoredJob
 from cluster.machine.jobs import lifecycle
-from cluster.machine.jobs.key_and_date_filter import END_MS, KeysAndDates
 from cluster.machine.jobs.links.commands import Dependency
 from cluster.machine.jobs.resource_type import jobs_audit_target
-from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_AFTER, ON_CONFLICT_REPLACE
 from cluster.machine.state import State
-from cluster.machine.views import JobFilter
 from quorate.wire import decoders
 from quorate.wire.lost_work import (
     REFUSALS,
@@ -44,11 +40,8 @@ from quorate.wire.lost_work import (
     Refusal,
     export_key,
 )
-from quorate.wire.parsing.encoded_attributes import parse_unique_key
 
 BYTES_MAX = 24 << 20  # A log entry must fit into one message between nodes.
-CLOCK_SKEW_MS = 3_600_000  # between the regions
-NEWER_JOBS_MAX = 10
 
 routes = Routes("cluster")
 
@@ -90,20 +83,24 @@ async def import_lost_work(call: ApiRequest[LostWorkRequest, Query]) -> LostWork
         if isinstance(item, StoredJob) and not receipts.imported_as(
             services.raft.state, item.origin.id, is_rerun=item.is_rerun
         ):
-            item.superseded_by = _submitted_copy(services, item) or await _finished_successor(
-                services, command, item
-            )
+            if not lifecycle.is_finished(item.letter().job.state):
+                copy_id = _submitted_copy(services, item)
+                item.superseded_by = copy_id or await find_successor(services, command, item)
             await _add_ended_dependencies(services, item, ended)
     result: Imported = await propose(services, replace(command, ended=tuple(ended.values())))
     if result.new_ids and (signer := SIGNER.get()):
         await propose(services, NoteAct(signer, "import", jobs_audit_target(result.new_ids)))
     pairs = zip(command.items, result.outcomes, strict=True)
-    return LostWorkAnswer([_render(services.raft.state, item.origin, each) for item, each in pairs])
+    return LostWorkAnswer([await _render(services, command, item, each) for item, each in pairs])
 
 
-def _render(state: State, origin: Origin, outcome: int | str) -> LostWorkOutcome:
+async def _render(
+    services: Services, command: ImportLost, item: Item, outcome: int | str
+) -> LostWorkOutcome:
+    state, origin = services.raft.state, item.origin
     if isinstance(outcome, int):
-        return LostWorkOutcome(str(origin.id), str(outcome))
+        conflict = await remaining_conflict(services, command, item, outcome)
+        return LostWorkOutcome(str(origin.id), str(outcome), conflict)
     cell = cells.owner_of(state, origin.queue) if outcome == "other_cell" else None
     return LostWorkOutcome(str(origin.id), None, REFUSALS[cast(Refusal, outcome)], cell)
 
@@ -160,28 +157,6 @@ def _submitted_copy(services: Services, item: StoredJob) -> int:
     task, queue = item.letter().job.spec_row.spec.name, item.origin.queue
     keys = (export_key(each, item.origin.id) for each in range(own_generation(services.raft) + 1))
     return next((job for key in keys for job in unique_key_holders(services, key, task, queue)), 0)
-
-
-async def _finished_successor(services: Services, command: ImportLost, item: StoredJob) -> int:
-    """Return a newer job that would have replaced this one, or 0. Such a job may have finished and
-    released the key, so that only the history knows of it."""
-    if item.is_recipient or item.on_conflict not in (ON_CONFLICT_REPLACE, ON_CONFLICT_AFTER):
-        return 0
-    job = item.letter().job
-    if job.extra is None or not job.extra.unique_key or lifecycle.is_finished(job.state):
-        return 0
-    if item.follows is not None:  # Debouncing gives a newer payload to a job with an old id.
-        with suppress(ProblemError):
-            earlier = await find_job_on_any_node(services, item.follows[0])
-            if earlier.payload and crc32(earlier.payload.strip()) != item.follows[1]:
-                return earlier.id
-    spec, stored = job.spec_row.spec, job.extra.unique_key
-    since = max(command.cut_ms - CLOCK_SKEW_MS, 0), END_MS
-    wanted = KeysAndDates(parse_unique_key(stored, spec.queue).key, finished=since)
-    job_filter = JobFilter(queue=spec.queue, name=spec.name, keys_and_dates=wanted)
-    found, _ = await list_jobs_page(services, job_filter, 0, NEWER_JOBS_MAX)
-    state = services.raft.state
-    return next((view.id for view in found if receipts.is_newer(state, command, view.id)), 0)
 
 
 async def _add_ended_dependencies(

@@ -69,7 +69,7 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "a dead letter keeps its workflow; "
     "records for Celery's results and chords; "
     "unique keys and idempotency keys belong to the tenant of their resource; "
-    "work that a failover has lost is imported as it was stored; "
+    "work that a failover has lost is imported as it was stored, and yields to newer work; "
     "workflows keep the results of items, have teardown steps and declared failure handlers, and "
     "can be rerun with another graph; "
     "a late check-in stays late when its settings change; "

@@ -22,6 +22,7 @@ from cluster.machine.jobs.keys.key_table import KeyRecord
 from cluster.machine.jobs.links.commands import Dependency, Needs
 from cluster.machine.jobs.links.tables import Callbacks, Dependents
 from cluster.machine.jobs.per_job_cost_totals import SpentByJob
+from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_AFTER, ON_CONFLICT_REPLACE
 from cluster.machine.mailboxes.table import Mailbox, Message
 from cluster.machine.workflows.item_results import ResultPage
 from cluster.machine.workflows.table import Workflow
@@ -45,6 +46,18 @@ class Origin(Struct, array_like=True, frozen=True, gc=False):
     parent_id: Id = 0
 
 
+class Predecessor(Struct, array_like=True, frozen=True, gc=False):
+    """A replicated job that had the unique key of a lost job before it.
+
+    `checksum` is that of its payload, or None if the payload may have changed in the lost entries.
+    If `is_obsolete`, the job had ended, and had started no work that only its next run brings back.
+    """
+
+    id: Id
+    checksum: int | None
+    is_obsolete: bool
+
+
 class StoredJob(Struct, array_like=True, gc=False, tag=0):
     """A live or finished job with its rows in the side tables.
 
@@ -53,14 +66,15 @@ class StoredJob(Struct, array_like=True, gc=False, tag=0):
     * `is_recipient`: it was submitted together with a message.
     * `replaces`: the id and the payload's checksum of a replicated job with the same unique key
       that the old primary had cancelled.
-    * `follows`: like `replaces`, for the last replicated job with the key, whatever became of it.
+    * `follows`: the last replicated jobs with the key, oldest first. A finished job has them only
+      if no later lost job with the key has run or will run.
     * `other_keys`: the idempotency keys of further requests that were answered with this job.
     * `overwritten`: the idempotency keys and positions of the earlier submissions of its unique
       key, whose payloads it replaces.
     * `key_expires_ms`: until when a finished job holds its unique key.
     * `is_rerun`: the job had finished, and the operator wants it to run again.
-    * `superseded_by`: a newer job with the same key that has finished. The leader finds it in the
-      history.
+    * `superseded_by`: a newer job with the same key, which the leader has found. None means that
+      the history may have dropped such a job.
     """
 
     origin: Origin
@@ -81,8 +95,8 @@ class StoredJob(Struct, array_like=True, gc=False, tag=0):
     replaces: tuple[int, int] | None = None
     key_expires_ms: Ms = 0
     is_rerun: bool = False
-    superseded_by: Id = 0
-    follows: tuple[int, int] | None = None
+    superseded_by: Id | None = 0
+    follows: list[Predecessor] = []
     other_keys: list[str] = []
     overwritten: list[tuple[str, Count]] = []
 
@@ -96,6 +110,15 @@ class StoredJob(Struct, array_like=True, gc=False, tag=0):
             raise ValueError("a stored job has rows of another job")
         if job.spec_row.spec.queue != self.origin.queue or job.state not in lifecycle.STATUS:
             raise ValueError("a stored job has a wrong queue or state")
+
+    @property
+    def is_replaceable(self) -> bool:
+        """Whether only the newest submission of the job's unique key has to run."""
+        overwrites = self.on_conflict in (ON_CONFLICT_REPLACE, ON_CONFLICT_AFTER)
+        return overwrites and not self.is_recipient
+
+    def overwritten_requests(self) -> list[Origin]:
+        return [Origin(self.origin.id, "", *request) for request in self.overwritten]
 
     def letter(self) -> DeadJob:
         """Decode the job into a new row."""

@@ -12,12 +12,13 @@ from cluster.machine.durable.step_and_wait_reducers import deliver_past_event, r
 from cluster.machine.durable.steps_kept_on_retry import has_begun
 from cluster.machine.effects import Effects, Finished
 from cluster.machine.imports import receipts
-from cluster.machine.imports.commands import ImportLost, Origin, StoredJob
+from cluster.machine.imports.commands import ImportLost, StoredJob
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import cancel_one, extra_of, fail_pending_job
 from cluster.machine.jobs.dead_letters import DeadJob, delete_dead_letter
 from cluster.machine.jobs.ending.failed_attempts import make_due_now
 from cluster.machine.jobs.keys import unique_and_idempotency_keys as keys
+from cluster.machine.jobs.keys.in_order_and_debounce import was_debounced_since
 from cluster.machine.jobs.keys.key_table import UniqueRecord
 from cluster.machine.jobs.links.dependencies_and_callbacks import skip_dependents
 from cluster.machine.jobs.links.notify_dependents_of_job_end import notify_purged
@@ -53,6 +54,7 @@ def import_job(
     newer_id = receipts.repeated_as(state, command, item.origin)
     is_held_by_newer = receipts.is_newer(state, command, holder_id)
     if lifecycle.is_finished(job.state):
+        _cancel_outdated(state, command, item, effects)
         _add_finished(state, item, letter, key, effects)
         if job.state != lifecycle.COMPLETED or item.mailbox is not None:
             return job.id
@@ -62,10 +64,13 @@ def import_job(
     if newer_id:
         return newer_id
     yields = is_held_by_newer and _yields_to(state, item, holder_id)
-    if newer_id := item.superseded_by or (holder_id if yields else 0):
-        earlier = (Origin(job.id, "", *request) for request in item.overwritten)
+    successor_id = item.superseded_by or receipts.resubmitted_as(state, command, item)
+    if newer_id := holder_id if yields else successor_id:
+        earlier = item.overwritten_requests()
         is_stale = any(receipts.repeated_as(state, command, each) == newer_id for each in earlier)
         return "older_request_repeated" if is_stale else newer_id
+    if item.superseded_by is None:
+        return "history_missing"
     if not _has_room(state, item):
         return "no_room"
     return _enqueue(state, command, item, job, holder_id, effects) or job.id
@@ -84,7 +89,7 @@ def _enqueue(
     if None in ended:
         return "dependency_missing"
     has_dependencies = bool(open_ids) and not waits.in_order
-    is_replacement = _replaces(state, item, holder_id)
+    is_replacement = _replaces(state, command, item, holder_id)
     if has_dependencies and holder_id in tables.jobs and not is_replacement:
         return "key_in_use"
 
@@ -129,16 +134,39 @@ def _has_room(state: State, item: StoredJob) -> bool:
     )
 
 
-def _replaces(state: State, item: StoredJob, holder_id: int) -> bool:
+def _untouched(state: State, command: ImportLost, job_id: int) -> Job | None:
+    """Return a replicated job if it still waits, and has taken no newer submission."""
+    job = state.tables.jobs.get(job_id)
+    if job is None or job.state == lifecycle.RUNNING or has_begun(state, job_id):
+        return None
+    return None if was_debounced_since(state, job_id, command.first_lost_id) else job
+
+
+def _replaces(state: State, command: ImportLost, item: StoredJob, holder_id: int) -> bool:
     """Return whether the item had replaced the holder of its key, and the holder has neither
     started nor got a newer payload, nor does other work need it."""
-    holder = state.tables.jobs.get(holder_id)
-    if holder is None or holder.state == lifecycle.RUNNING or has_begun(state, holder_id):
+    if (holder := _untouched(state, command, holder_id)) is None:
         return False
     watchers = state.tables.watched.of(holder_id)
     if any(each.kind in (DEPENDENTS, CALLS, MAILBOXES) for each in watchers):
         return False
     return item.replaces == (holder_id, crc32(bytes(holder.payload)))
+
+
+def _cancel_outdated(state: State, command: ImportLost, item: StoredJob, effects: Effects) -> None:
+    """Cancel the replicated jobs that would otherwise run after their finished successor."""
+
+    def cancel(job_id: int) -> None:
+        if (job := state.mutable_job(job_id)) is not None:
+            cancel_one(state, job, "replaced", effects)
+
+    if item.replaces and _replaces(state, command, item, item.replaces[0]):
+        cancel(item.replaces[0])
+    for each in reversed(item.follows) if item.is_replaceable else ():
+        job = _untouched(state, command, each.id)
+        is_unchanged = job is not None and crc32(bytes(job.payload).strip()) == each.checksum
+        if each.is_obsolete and is_unchanged and not state.tables.watched.of(each.id):
+            cancel(each.id)
 
 
 def _add_side_data(state: State, item: StoredJob) -> None:
@@ -256,9 +284,6 @@ def _add_finished(
 ) -> None:
     """Record a finished job without notifying its watchers, which have already seen its end."""
     tables, job, needs = state.tables, letter.job, item.needs
-    if item.replaces and _replaces(state, item, item.replaces[0]):
-        for replaced in filter(None, state.mutable_jobs(item.replaces[:1])):
-            cancel_one(state, replaced, "replaced", effects)
     status = lifecycle.STATUS[job.state]
     state.totals.submitted += 1
     setattr(state.totals, status, getattr(state.totals, status) + 1)

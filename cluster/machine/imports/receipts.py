@@ -7,7 +7,8 @@ and both sides of a split inherit it.
 from __future__ import annotations
 
 from cluster.machine.command_results import Submitted
-from cluster.machine.imports.commands import ImportLost, Origin
+from cluster.machine.imports.commands import ImportLost, Origin, StoredJob
+from cluster.machine.jobs.keys.in_order_and_debounce import was_debounced_since
 from cluster.machine.jobs.keys.key_table import KeyRecord
 from cluster.machine.jobs.keys.outbox_deduplication import NUMBERED_PREFIX
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
@@ -42,6 +43,13 @@ def write_receipt(
 def is_newer(state: State, command: ImportLost, job_id: int) -> bool:
     """Return whether a job or workflow of this cluster was created after the failover."""
     return job_id >= command.first_lost_id and not imported_as(state, job_id)
+
+
+def resubmitted_as(state: State, command: ImportLost, item: StoredJob) -> int:
+    """Return the replicated job that has taken a submission of the item's unique key after the
+    failover, or 0."""
+    ids = (each.id for each in item.follows if item.is_replaceable)
+    return next((i for i in ids if was_debounced_since(state, i, command.first_lost_id)), 0)
 
 
 def repeated_as(state: State, command: ImportLost, origin: Origin) -> int:

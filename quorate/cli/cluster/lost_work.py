@@ -160,8 +160,10 @@ async def _send(client: Client, part: View) -> list[View]:
 
 def _note_outcome(entry: View, kind: str, outcome: View) -> None:
     new_id = entry[f"new_{kind}_id"] = outcome.get("imported_as")
+    if reason := outcome.get("reason"):
+        entry["reason"] = reason
     if new_id is None:
-        entry.update(action="manual", reason=outcome["reason"])
+        entry["action"] = "manual"
     elif new_id != outcome["id"]:
         entry["action"] = "superseded"
         if entry.get("status") == "completed":

@@ -14,10 +14,17 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.durable.steps_kept_on_retry import has_begun
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.create_cancel_expire import attach_time_limits, create_group, extra_of
-from cluster.machine.jobs.keys.unique_and_idempotency_keys import acquire_unique, next_predecessor
+from cluster.machine.jobs.keys.key_table import KeyRecord
+from cluster.machine.jobs.keys.unique_and_idempotency_keys import (
+    REQUEST,
+    acquire_unique,
+    keep_until_expiry,
+    next_predecessor,
+)
 from cluster.machine.jobs.links.tables import Dependents
 from cluster.machine.jobs.storage.submit_commands import (
     ON_CONFLICT_AFTER,
@@ -26,6 +33,7 @@ from cluster.machine.jobs.storage.submit_commands import (
 )
 from cluster.machine.time.correct_one_timestamp import is_user_chosen
 from cluster.machine.time.replicated_timers import DUE
+from quorate.wire.lost_work import IMPORT_DAYS_MAX
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
@@ -33,6 +41,7 @@ if TYPE_CHECKING:
     from cluster.machine.tables import Job
 
 WAKE = lifecycle.transitions("due")
+DEBOUNCED_PREFIX = "\x1ddebounced "  # in the table of idempotency keys; users' keys are printable
 
 
 def submit_in_order(
@@ -52,11 +61,28 @@ def submit_in_order(
         assert job is not None
         job.payload = payload
         state.tables.warm.jobs.add(job.id)
+        if job.id < state.first_id_after_restore and state.level >= LEVEL_13:
+            _note_debounced(state, job.id)
         _defer(state, job, group, effects)
         return job.id
     holder_id = holder.id if holder is not None else 0
     predecessor_id = next_predecessor(state, key, state.next_job_id, holder_id, is_strict=is_strict)
     return _create(state, group, key, payload, predecessor_id, is_strict, effects)
+
+
+def _note_debounced(state: State, job_id: int) -> None:
+    """Record that a job from before a failover stands for a submission after it. Neither its id nor
+    its payload need show that, and the import of lost work must yield to the submission."""
+    first_id = state.first_id_after_restore
+    if not was_debounced_since(state, job_id, first_id - 1):
+        record = KeyRecord(0, first_id, 0, None, state.now_ms + IMPORT_DAYS_MAX * 86_400_000)
+        keep_until_expiry(state, REQUEST, f"{DEBOUNCED_PREFIX}{job_id}", record)
+
+
+def was_debounced_since(state: State, job_id: int, skipped_id: int) -> bool:
+    """Return whether the job has taken a submission since the failover that skipped this id."""
+    record = state.tables.requests.get(f"{DEBOUNCED_PREFIX}{job_id}")
+    return record is not None and record.first > skipped_id
 
 
 def replace_waiting_job(
