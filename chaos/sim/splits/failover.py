@@ -9,13 +9,15 @@ Every acknowledged job must complete under its id, every acknowledged step must 
 acknowledged message must be received once. There is one exception. The new primary resumes the jobs
 that it has before anybody can read the old disks, so it repeats their lost steps and calls. Such a
 job must be listed as `runs_again` and keep its step keys. What was replicated is taken from the
-standby's state, because the report is under test.
+standby's state, because the report is under test. If such a job runs again after its successor in
+the order of a key, the recovery reports that.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections import Counter, defaultdict
 from functools import partial
 from pathlib import Path
@@ -41,6 +43,7 @@ from quorate.clients.switchover_and_failover import fail_over
 # Idle heartbeats would take most of a run's time.
 SETTINGS: dict[str, Any] = {"heartbeat_ms": 300, "election_min_ms": 1_000, "election_max_ms": 1_500}
 SPLIT_SHARE = 0.15
+OUT_OF_ORDER = re.compile(r"job (\d+) .* the older job (\d+) with its unique key runs after it")
 
 
 class FailoverWorld(World):
@@ -211,11 +214,15 @@ class FailoverWorld(World):
         return report
 
     async def _check(self, report: dict[str, Any]) -> None:
-        assert not (left := [*unrecovered(report)]), left
+        left = {text: OUT_OF_ORDER.match(text) for text in unrecovered(report)}
+        assert all(left.values()), [*left]
         again = {job["job_id"] for job in report["jobs"] if job["action"] == "runs_again"}
         assert {*map(int, again)} <= self._inherited_jobs, f"not all of {again} were replicated"
         kept = self._replicated_steps
         await asyncio.gather(*(a.process.spawn(a.check(again, kept)) for a in self.accounts))
+        for match in filter(None, left.values()):
+            newer, older = map(int, match.groups())
+            assert older < newer and len(self._ends[older]) == 2, f"false report: {match[0]}"
         twice = [i for i, times in self._ends.items() if len(times) > 1 + (str(i) in again)]
         assert not twice, f"jobs {twice} have ended twice"
         for node in self.cluster.members:

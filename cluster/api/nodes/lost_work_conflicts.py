@@ -19,8 +19,8 @@ from cluster.machine.imports.commands import ImportLost, Item, Origin, StoredJob
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.key_and_date_filter import END_MS, KeysAndDates
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import form_in_use
+from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
-from cluster.machine.tables import Job
 from quorate.wire.parsing.encoded_attributes import parse_unique_key
 
 CLOCK_SKEW_MS = 3_600_000  # between the regions
@@ -38,16 +38,18 @@ async def find_successor(services: Services, command: ImportLost, item: StoredJo
     if receipts.is_newer(state, command, holder_id):
         return holder_id
     found = (
-        await _finished_successor(services, command, job, key)
+        await _finished_successor(services, command, job.spec_row.spec, key)
         or receipts.resubmitted_as(state, command, item)
         or await _edited_predecessor(services, item)
     )
     return found or (0 if _has_history(services, item.origin.queue, command.cut_ms) else None)
 
 
-async def _finished_successor(services: Services, command: ImportLost, job: Job, key: str) -> int:
+async def _finished_successor(
+    services: Services, command: ImportLost, spec: JobSpec, key: str
+) -> int:
     """A key without a queue's scope covers all queues of its owner: see `unique_key_scoping`."""
-    spec, owner_of = job.spec_row.spec, services.data_keys.owner_of
+    owner_of = services.data_keys.owner_of
     parts = parse_unique_key(key, spec.queue)
     wanted = KeysAndDates(parts.key, finished=(max(command.cut_ms - CLOCK_SKEW_MS, 0), END_MS))
     job_filter = views.JobFilter(queue=parts.scope, name=spec.name, keys_and_dates=wanted)
