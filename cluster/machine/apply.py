@@ -49,7 +49,7 @@ from cluster.machine.time.replicated_timers import (
     in_firing_order,
 )
 from cluster.machine.time.timer_handlers import fire
-from cluster.machine.workflows.submit_pause_cancel_retry import start_held_steps
+from cluster.machine.workflows.submit_pause_cancel_retry import on_attempts_stopped
 
 for _name in (name for resource_type in RESOURCE_TYPES for name in resource_type.reducers):
     import_module(f"cluster.machine.{_name}")
@@ -341,6 +341,5 @@ def _start_waiting_work(state: State, row: Stopping, effects: Effects) -> Yieldi
         error = letter.error_type, str(letter.error_message)
         finished = Finished(letter.job, letter.finished_ms, None, *error)
         yield from notify_dependents_of_job_end.notify_stopped(state, row, finished, effects)
-    workflow = tables.workflows.by_id.get(row.workflow_id)
-    if workflow is not None and not tables.stopping.has_workflow(workflow.id):
-        yield from start_held_steps(state, workflow, effects)
+    if row.workflow_id and not tables.stopping.has_workflow(row.workflow_id):
+        yield from on_attempts_stopped(state, row.workflow_id, effects)

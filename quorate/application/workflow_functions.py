@@ -294,7 +294,7 @@ class Flow:
                 for each item or result.
             max_parallel: The maximum number of items that run at once.
             handles_failure: If this step completes, the failures that it waits for do not fail the
-                workflow.
+                workflow. With False, it does not replace the failed steps even at a later join.
             teardown_of: Makes this step the teardown of these setup steps, which may be `[]`. It
                 runs when all steps before it have ended, also after a cancellation.
             **options: The options of `app.task`.
@@ -383,8 +383,8 @@ class Flow:
 
     def _register(self, step: FlowNode, handles_failure: bool | None = None) -> None:
         """Adds a step to the graph. Raises TaskDefinitionError if it cannot work."""
-        if handles_failure:
-            step.fields["handles_failure"] = True
+        if handles_failure is not None:
+            step.fields["handles_failure"] = handles_failure
         check_step(self, step)
         self.steps[step.id] = step
         if isinstance(step, TaskStep) and step.payload is UNSET and is_resolvable(step.task):

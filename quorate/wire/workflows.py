@@ -185,7 +185,7 @@ _TEARDOWN = {
             "each": ABSENT,
             "join": {"const": "all"},
             "undo": NULL,
-            "handles_failure": {"const": False},
+            "handles_failure": {"enum": [False, None]},
         },
         "after",
     ),
@@ -258,8 +258,12 @@ class StepRequest(_WorkflowJob, forbid_unknown_fields=True, gc=False, kw_only=Tr
         WaitForRequest | None, Meta(description="An event or a time to wait for instead of a job.")
     ] = None
     handles_failure: Annotated[
-        bool, Meta(description="If it completes, the failures in `after` do not fail the workflow.")
-    ] = False
+        bool | None,
+        Meta(
+            description="With true, the failures in `after` do not fail the workflow if this step "
+            "completes. With false, it does not replace the failed steps even at a later join."
+        ),
+    ] = None
     teardown_of: Annotated[
         Annotated[tuple[StepId, ...], Meta(max_length=STEPS_MAX)] | None,
         Meta(

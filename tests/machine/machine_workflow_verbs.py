@@ -57,7 +57,7 @@ def plan_of(word: str, names: list[str]) -> StepPlan:
         name, JobSpec(name), texts, inputs, tuple(edges), int(join or 0), source_step,
         each.encode() if each.startswith("[") else b"",
         undo=Callback(JobSpec(undo)) if undo else None,
-        awaited_counts=(2,), wait=wait, handles_failure=handles,
+        awaited_counts=(2,), wait=wait, handles_failure=handles or None,
     )  # fmt: skip
 
 

@@ -48,10 +48,19 @@ def by_hand(state: State, rng: random.Random) -> list[c.Command]:
     return []
 
 
-@pytest.mark.parametrize("seed", range(60))
+def with_teardowns(plans: tuple[StepPlan, ...], rng: random.Random) -> tuple[StepPlan, ...]:
+    for name in ("inner", "outer"):
+        after = tuple(Edge(step, "ended") for step in range(len(plans)))
+        setups = tuple({rng.randrange(len(plans)) for _ in range(2)})
+        plans += (StepPlan(name, JobSpec(name), (b"1",), (), after, teardown_of=setups),)
+    return plans
+
+
+@pytest.mark.parametrize("seed", range(120))
 def test_a_workflow_finishes_whatever_is_cleared_and_marked(seed: int) -> None:
     rng, state = random.Random(seed), raised()
-    tell(state, SubmitWorkflow("flow", plans_of(rng)))
+    plans = plans_of(rng)
+    tell(state, SubmitWorkflow("flow", plans if seed < 60 else with_teardowns(plans, rng)))
     for _ in range(40):
         tell(state, *(by_hand if rng.random() < 0.5 else move)(state, rng))
         invariants.check_invariants(state)

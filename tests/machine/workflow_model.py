@@ -32,8 +32,8 @@ def random_steps(rng: random.Random, depth: int = 0) -> list[Step]:
         step: Step = {"id": f"s{place}", "after": after, "join": "all"}
         if after and rng.random() < 0.3:
             step["join"] = rng.randint(1, len(after))
-        if any(edge["on"] != "success" for edge in after) and rng.random() < 0.6:
-            step["handles_failure"] = True
+        if any(edge["on"] != "success" for edge in after) and (chance := rng.random()) < 0.8:
+            step["handles_failure"] = chance < 0.5
         kind = rng.random()
         if kind < 0.2 and depth < 2:
             step["workflow"] = random_steps(rng, depth + 1)
@@ -98,11 +98,36 @@ def is_missed(steps: list[Step], ends: Ends, prefix: str, step_id: str) -> bool:
         for on, later, became in followers
     ):
         return False
+    for step in steps:
+        needs_it = any(
+            edge["step"] == step_id and edge["on"] != "failure" and not handles(step, edge)
+            for edge in step["after"]
+        )
+        has_run = ends[prefix + step["id"]] != "skipped"
+        accepts_failures = step.get("handles_failure", False)
+        if needs_it and has_run and not has_enough(steps, ends, prefix, step, accepts_failures):
+            return True
     wanted = [(later, became) for on, later, became in followers if on == "success"]
     return not wanted or any(
         became == "skipped" and is_missed(steps, ends, prefix, later) for later, became in wanted
     )
 
 
+def has_enough(
+    steps: list[Step], ends: Ends, prefix: str, step: Step, accepts_failures: bool
+) -> bool:
+    """Returns whether the step's join is satisfied by work, as opposed to notifications."""
+    count = 0
+    for edge in step["after"]:
+        end = ends[prefix + edge["step"]]
+        (earlier,) = (each for each in steps if each["id"] == edge["step"])
+        if end == "completed":
+            counts = has_enough(steps, ends, prefix, earlier, earlier.get("handles_failure", True))
+        else:
+            counts = accepts_failures
+        count += counts and end in FITS[edge["on"]]
+    return count >= (len(step["after"]) if step["join"] == "all" else step["join"])
+
+
 def handles(step: Step, edge: Step) -> bool:
-    return edge["on"] != "success" and "handles_failure" in step
+    return edge["on"] != "success" and step.get("handles_failure", False)

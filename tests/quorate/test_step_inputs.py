@@ -356,6 +356,48 @@ async def test_a_fallback_must_be_declared_or_rejoin(
     assert ("handles_failure=True" in caplog.text) == (how == "neither")
 
 
+@pytest.mark.parametrize("through", ["edge", "step", "chain", "included"])
+async def test_a_join_that_the_failure_satisfied_handles_nothing(rig: Rig, through: str) -> None:
+    extract, rig.broken = rig.step("extract"), {"extract"}
+    load, alarm = rig.step("load", after=extract), extract.failed
+    if through == "included":
+        rig.step("page", inner := rig.app.workflow("inner"))
+        alarm = rig.flow.include(inner, after=alarm, handles_failure=False)
+    elif through != "edge":
+        alarm = rig.step("page", after=alarm, handles_failure=False)
+    if through == "chain":
+        alarm = rig.step("ticket", after=alarm)
+    rig.step("finish", after=[load, alarm], join="any")
+    run = await rig.flow.submit()
+    assert ((await run.wait()).status, rig.calls[-1]) == ("failed", "finish")
+    rig.repair()
+    await run.retry()
+    assert ((await run.wait()).status, rig.calls) == ("completed", ["extract", "load", "finish"])
+
+
+@pytest.mark.parametrize("last", ["plain", "indirect", "handler", "quorum", "teardown"])
+async def test_a_join_does_not_cover_another_path_that_waits_for_any_end(
+    rig: Rig, last: str
+) -> None:
+    @rig.flow.task(each=[1, 0], max_retries=0)
+    async def parse(number: int) -> None:
+        assert number
+
+    preview = rig.step("preview", after=parse.at_least(1))
+    clean = rig.step("clean", after=parse)
+    rig.step("first", after=[preview, clean], join="any")
+    options: dict[str, dict[str, Any]] = {
+        "plain": {"after": parse.ended},
+        "indirect": {"after": clean.ended},
+        "handler": {"after": parse.ended, "handles_failure": True},
+        "quorum": {"after": [parse.ended, parse.at_least(1)]},
+        "teardown": {"after": parse, "teardown_of": []},
+    }
+    rig.step("last", **options[last])
+    view = await (await rig.flow.submit()).wait()
+    assert view.status == ("failed" if last in ("plain", "indirect") else "completed")
+
+
 # -- teardowns -----------------------------------------------------------------------------------
 
 
@@ -404,6 +446,64 @@ async def test_a_failed_setup_or_teardown_fails_the_run(
     rig.repair()
     await run.retry()
     assert (await run.result(), len(rig.calls)) == ("work", retried)
+
+
+def machines(rig: Rig, *, waits: bool = False, **options: Any) -> list[str]:
+    """Declares a setup, its work and its teardown. Returns the machines that exist."""
+    existing: list[str] = []
+
+    @rig.flow.task(**options)
+    async def create(ctx: Context) -> str:
+        rig.calls.append("create")
+        existing.append(ctx.job_id)
+        return ctx.job_id
+
+    work = rig.step("work", after=create)
+    last = rig.flow.wait("gate", event="go", after=work) if waits else work
+
+    @rig.flow.task(after=last, teardown_of=create, max_retries=0)
+    async def drop(create: str) -> None:
+        rig.calls.append("drop")
+        assert "drop" not in rig.broken
+        existing.remove(create)
+
+    return existing
+
+
+@pytest.mark.parametrize("repair", ["retry", "rerun", "graph", "mark"])
+async def test_a_failed_teardown_must_complete_before_the_next_setup(rig: Rig, repair: str) -> None:
+    existing, rig.broken = machines(rig), {"work", "drop"}
+    run = await rig.flow.submit()
+    await run.retry()
+    assert "teardown drop" in str((await run.wait()).reason)
+    assert rig.calls == ["create", "work", "drop", "drop"]
+    rig.repair()
+    if repair == "mark":
+        existing.clear()
+        await run.mark("drop")
+    if repair in ("retry", "mark"):
+        await run.retry()
+    else:
+        await run.rerun(**{"graph": rig.flow.definition()} if repair == "graph" else {})
+    assert ((await run.wait()).status, existing) == ("completed", [])
+    assert rig.calls == ["drop"] * (repair != "mark") + ["create", "work", "drop"]
+
+
+@pytest.mark.parametrize("how", ["all", "alone", "graph", "replay"])
+async def test_a_setup_in_use_is_torn_down_before_it_runs_again(rig: Rig, how: str) -> None:
+    existing, rig.broken = machines(rig, waits=True, after=rig.step("first").ended), {"first"}
+    run = await rig.flow.submit()
+    rig.repair()
+    if how == "replay":
+        view = await rig.app.client.workflows.get(run.id)
+        await rig.app.client.jobs.retry(str(view.step("first").job_id))
+    elif how == "alone":
+        await run.rerun("create", downstream=False)
+    else:
+        await run.rerun(**{"graph": rig.flow.definition()} if how == "graph" else {})
+    assert [each for each in rig.calls if each != "first"] == ["drop", "create", "work"]
+    await run.cancel()
+    assert not existing
 
 
 async def test_a_mark_does_not_start_a_step_whose_setup_is_gone(rig: Rig) -> None:

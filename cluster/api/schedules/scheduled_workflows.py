@@ -158,6 +158,8 @@ async def _steps_of(services: Services, workflow: WorkflowRequest) -> tuple[Step
     steps = await slicer.run(
         build_step_plans(workflow, services.settings, partial(with_defaults, services))
     )
+    if services.raft.feature_level < LEVEL_13:  # These levels cannot store False.
+        steps = tuple(replace(step, handles_failure=step.handles_failure or None) for step in steps)
     require_supported_features(services, workflow, steps)
     for step in steps:
         _check_placeholders(step)

@@ -144,7 +144,8 @@ def _steps(plans: Sequence[StepPlan], prefix: str) -> list[Fields]:
         after = [edge for edge in entry_step.after if plans[edge.step].id.startswith(prefix)]
         edges = [_edge(edge, plans[edge.step].id.removeprefix(prefix)) for edge in after]
         links = _nonempty(after=edges, join=edges and entry_step.join)
-        links |= _nonempty(handles_failure=plan.handles_failure)
+        if plan.handles_failure is not None:
+            links["handles_failure"] = plan.handles_failure
         if plan.teardown_of is not None:
             links["teardown_of"] = [plans[n].id.removeprefix(prefix) for n in plan.teardown_of]
         steps.append({"id": plan.id.removeprefix(prefix), **fields, **links})

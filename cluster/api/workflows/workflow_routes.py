@@ -157,7 +157,8 @@ def _without_implied_flag(plan: StepPlan) -> StepPlan:
     its fallbacks before the cluster is upgraded."""
     edges = [edge for edge in plan.after if edge.on != "success" and not plan.is_whole]
     is_implied = all(e.on == "failure" and outcome_ref(e.step) not in plan.inputs for e in edges)
-    return msgspec.structs.replace(plan, handles_failure=False) if is_implied else plan
+    is_needed = plan.handles_failure and not is_implied
+    return plan if is_needed else msgspec.structs.replace(plan, handles_failure=None)
 
 
 def _key_ttl_ms(services: Services, request: wire.WorkflowRequest) -> int:

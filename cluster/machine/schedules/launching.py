@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from cluster.machine.base.schedule_timing_types import TimingPlan, Trigger
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.commands import JobChanges
@@ -80,7 +82,7 @@ def launch(
             nominal_ms, start_ms, timezone, lifecycle.RUNNING, run_id, kind, state.now_ms, 1,
             workflow is not None, backfill.id if backfill else 0,
         )  # fmt: skip
-        _enter_run(state, ledger, interval)
+        _enter_run(state, ledger, interval, workflow)
     elif row.id in tables.run_index.by_id:
         run = RunRecord(nominal_ms, start_ms, run_id, lifecycle.RUNNING, kind, state.now_ms)
         run.backfill_id, run.is_workflow = backfill.id if backfill else 0, workflow is not None
@@ -109,10 +111,26 @@ def _start_and_zone(
     ) if row.zones else row.plan.timezone
 
 
-def _enter_run(state: State, ledger: Ledger, interval: Interval) -> None:
+def _enter_run(state: State, ledger: Ledger, interval: Interval, workflow: Workflow | None) -> None:
     for replaced in record_run(ledger, interval):
         retire_dead_letters(state, replaced.run_id)
+    if workflow is not None and interval.kind != TRIGGERED:
+        workflow.awaited_runs = tuple(_stopping_runs(state, workflow.schedule_id, ledger, interval))
     state.tables.ledgers.trim(state, ledger)
+
+
+def _stopping_runs(state: State, schedule_id: str, ledger: Ledger, new: Interval) -> Iterator[int]:
+    """Yield the workflows whose cancelled attempts could still overwrite a new run's data."""
+    for run_id in state.tables.stopping.workflow_ids():
+        flow = state.tables.workflows.by_id.get(run_id)
+        if run_id in new.superseded:
+            yield run_id
+        elif flow is not None and flow.logical is not None and flow.schedule_id == schedule_id:
+            old = Interval(flow.logical.nominal_ms, flow.logical.start_ms, "")
+            is_triggered = any(each.run_id == run_id for each in ledger.unplanned)
+            overlaps = old.begin_ms < new.nominal_ms and new.begin_ms < old.nominal_ms
+            if overlaps or (is_triggered and ledger.is_superseded(run_id, old.nominal_ms)):
+                yield run_id
 
 
 def _cuts_other_run(row: ScheduleRow, ledger: Ledger, logical: LogicalTime) -> bool:

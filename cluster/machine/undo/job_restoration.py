@@ -680,7 +680,7 @@ def _withdraw_step(
         return
     state.tables.watched.drop(step.job_id, JobWatcher(WORKFLOWS, flow.id, step_index))
     to_cancel.append(step.job_id)
-    flow.steps[step_index], flow.unjudged = Step(), True
+    flow.steps[step_index], flow.unjudged = Step(owed_payload=step.owed_payload), True
 
 
 def _abort_compensation(state: State, flow: Workflow) -> list[int]:

@@ -72,7 +72,11 @@ from cluster.machine.workflows.step_readiness import (
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS, Step, Workflow
 from cluster.machine.workflows.teardowns import (
     TORN_DOWN,
+    awaits_owed_teardown,
+    completed_setups,
     is_torn_down,
+    may_start_owed,
+    note_owed_teardowns,
     scopes_to_repeat,
     teardown_verdict,
 )
@@ -210,6 +214,8 @@ def _advance_step(
             end_step(state, flow, step_index, lifecycle.CANCELLED, flow.cancelled)
     if step.state != WAITING:
         return 0
+    if step.owed_payload is not None:
+        return _start_owed_teardown(state, flow, step_index, step.owed_payload, effects)
     if flow.cancelled is not None and plan.teardown_of is None:
         end_step(state, flow, step_index, lifecycle.CANCELLED, flow.cancelled)
         return 0
@@ -223,7 +229,7 @@ def _advance_step(
     elif verdict is StepVerdict.START and is_late:
         end_step(state, flow, step_index, FAILED, TIMEOUT_REASON)
     elif verdict is StepVerdict.START and not (
-        flow.paused_ms or state.tables.stopping.has_workflow(flow.id)
+        flow.paused_ms or state.tables.workflows.awaits_old_attempts(flow)
     ):
         return (yield from _start_step(state, flow, step_index, byte_budget, effects))
     return 0
@@ -238,6 +244,8 @@ def _verdict(state: State, flow: Workflow, step_index: int) -> tuple[StepVerdict
     if verdict is StepVerdict.START and graph.teardowns:
         if plan.teardown_of is not None:
             return teardown_verdict(flow, graph, step_index)
+        if awaits_owed_teardown(flow, graph, step_index):
+            return StepVerdict.WAIT, ""
         if plan.has_job and is_torn_down(flow, graph, step_index):
             raise StepStartError(TORN_DOWN)
     return verdict, cause
@@ -281,6 +289,23 @@ def _start_step(
     except StepStartError as error:
         end_step(state, flow, step_index, FAILED, str(error))
         return 0
+    (step.job_id,) = _create_jobs(state, flow, plan, [payload], effects)
+    state.tables.watched.add(step.job_id, JobWatcher(WORKFLOWS, flow.id, step_index))
+    return len(payload)
+
+
+def _start_owed_teardown(
+    state: State, flow: Workflow, step_index: int, payload: bytes, effects: Effects
+) -> int:
+    """Start the teardown of a setup that was reset, if it is ready. Return the payload bytes."""
+    table, plan = state.tables.workflows, flow.plans[step_index]
+    is_held = flow.paused_ms or table.awaits_old_attempts(flow)
+    if is_held or not may_start_owed(flow, table.graphs[flow.id], step_index):
+        return 0
+    for setup in completed_setups(flow, step_index):  # A replay may have reset only some setups.
+        if plan.id not in flow.steps[setup].torn_down_by:
+            flow.steps[setup].torn_down_by += (plan.id,)
+    step = flow.steps[step_index] = Step(RUNNING, started_ms=state.now_ms, owed_payload=payload)
     (step.job_id,) = _create_jobs(state, flow, plan, [payload], effects)
     state.tables.watched.add(step.job_id, JobWatcher(WORKFLOWS, flow.id, step_index))
     return len(payload)
@@ -348,15 +373,25 @@ def job_ended(
         if step.state == RUNNING and step.completed not in flow.plans[step_index].awaited_counts:
             return
     elif job.id == step.job_id:
-        if is_outcome_read(state, flow, step_index):
-            step.outcome = outcome_json(finished)
-        reason = "" if job.state == COMPLETED else _error_of(flow, finished)
-        end_step(state, flow, step_index, job.state, reason)
+        _end_job_step(state, flow, step_index, finished)
     if step.runs_again and step.is_over:
+        note_owed_teardowns(state, flow, (step_index,))
         reset_step(state, flow, step_index)
         reset_skipped_waits(state, flow)
         flow.unjudged = True
     yield from advance(state, flow, effects, step_index)
+
+
+def _end_job_step(state: State, flow: Workflow, step_index: int, finished: Finished) -> None:
+    step, job = flow.steps[step_index], finished.job
+    if is_outcome_read(state, flow, step_index):
+        step.outcome = outcome_json(finished)
+    reason = "" if job.state == COMPLETED else _error_of(flow, finished)
+    end_step(state, flow, step_index, job.state, reason)
+    if step.owed_payload is not None:
+        flow.unjudged = True  # Its scope has waited.
+        if job.state == COMPLETED:
+            step.owed_payload, step.runs_again = None, True
 
 
 def _error_of(flow: Workflow, finished: Finished) -> str:
@@ -379,7 +414,7 @@ def create_item_jobs(
     """Create jobs for a map step's next items, up to its parallelism limit. With a high limit, wait
     until a whole batch fits."""
     plan, step, watched = flow.plans[step_index], flow.steps[step_index], state.tables.watched
-    if flow.paused_ms or step.runs_again or state.tables.stopping.has_workflow(flow.id):
+    if flow.paused_ms or step.runs_again or state.tables.workflows.awaits_old_attempts(flow):
         return
     if state.level >= LEVEL_9 and _deadline_forbids(flow, plan, state.now_ms):
         return
@@ -572,6 +607,7 @@ def _reset_dependents(
         if step.is_over:
             if state.level >= LEVEL_9 and has_begun_without(flow, step_index, reset_steps):
                 continue
+            note_owed_teardowns(state, flow, (step_index,))
             reset_step(state, flow, step_index)
         elif state.level < LEVEL_13 or would_begin_without(flow, step_index, reset_steps):
             continue
@@ -591,6 +627,7 @@ def _reset_running_step(
     step, tables = flow.steps[step_index], state.tables
     if not (step.job_id or step.open):
         tables.workflows.stop_awaiting(flow, step_index)
+        note_owed_teardowns(state, flow, (step_index,))
         reset_step(state, flow, step_index)
         return
     step.runs_again = True
@@ -619,7 +656,7 @@ def reset_step(state: State, flow: Workflow, step_index: int) -> None:
     if flow.steps[step_index].started_ms and state.level >= LEVEL_12:
         flow.reruns[step_index] = flow.reruns.get(step_index, 0) + 1
     state.tables.workflows.results.drop_step(flow.id, flow.plans[step_index].id)
-    flow.steps[step_index] = Step()
+    flow.steps[step_index] = Step(owed_payload=flow.steps[step_index].owed_payload)
 
 
 def reopen(state: State, flow: Workflow) -> None:

@@ -97,7 +97,8 @@ class StepPlan(Struct, array_like=True, frozen=True, gc=False):
     on_success: Callback | None = None  # Callbacks for each job of the step, from level 9 on.
     on_failure: Callback | None = None
     # From level 13 on:
-    handles_failure: bool = False  # It makes up for the steps whose failure or end it waits for.
+    # Whether it makes up for the steps whose failure or end it waits for. None: only at a join.
+    handles_failure: bool | None = None
     teardown_of: tuple[Count, ...] | None = None  # the setup steps of a teardown, perhaps none
 
     @property

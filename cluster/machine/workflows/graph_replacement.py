@@ -53,7 +53,7 @@ def steps_to_keep(
             or (step_index in graph.items_needed and step.completed and not step.output_bytes)
         ):
             cleared.add(step_index)
-    cleared |= scopes_to_repeat(preview, graph, cleared)
+    cleared |= scopes_to_repeat(preview, graph, cleared, resets_setups=True)
     kept: dict[int, int] = {}
     for step_index, plan in enumerate(preview.plans):
         is_ready = all(edge.step in kept for edge in plan.after)
@@ -84,5 +84,8 @@ def replace_graph(
     flow.plans, table.graphs[flow.id] = plans, graph_of(plans)
     table.usage.add(flow.owner)
     protect_topics(state, flow)
+    for plan, step in zip(plans, flow.steps, strict=True):
+        if plan.teardown_of is None:
+            step.owed_payload = None
     for step_index in kept:
         note_unmet_conditions(state, flow, step_index)

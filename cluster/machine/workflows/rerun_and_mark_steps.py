@@ -50,7 +50,7 @@ from cluster.machine.workflows.graph_replacement import (
 from cluster.machine.workflows.step_ending import end_step, is_outcome_read
 from cluster.machine.workflows.step_readiness import map_step_output
 from cluster.machine.workflows.table import RUNNING, WAITING, WORKFLOWS_MAX, Step, Workflow
-from cluster.machine.workflows.teardowns import scopes_to_repeat
+from cluster.machine.workflows.teardowns import note_owed_teardowns, scopes_to_repeat
 from cluster.machine.workflows.unique_keys import holder
 from cluster.machine.workflows.which_failures_are_handled import FAILED_STATES, NOT_NEEDED
 
@@ -82,7 +82,9 @@ def steps_to_clear(flow: Workflow, graph: Graph, command: RerunSteps) -> list[in
     """Return the steps that a rerun resets, in order. Steps that still wait need no reset."""
     roots = first_steps(flow, graph, command)
     affected = roots | _affected_by(flow, graph, roots, everything=command.downstream)
-    while scopes := scopes_to_repeat(flow, graph, affected, downstream=False) - affected:
+    while scopes := (
+        scopes_to_repeat(flow, graph, affected, downstream=False, resets_setups=True) - affected
+    ):
         affected |= scopes | _affected_by(flow, graph, scopes, everything=command.downstream)
     return sorted(step_index for step_index in affected if flow.steps[step_index].state != WAITING)
 
@@ -224,6 +226,7 @@ def rerun_steps(state: State, command: RerunSteps, effects: Effects) -> Yielding
     for flow, _ in work:  # All reopen first, because a workflow that ends may evict a finished one.
         _reopen(state, flow, command.max_parallel)
     for flow, step_indexes in work:
+        note_owed_teardowns(state, flow, {*step_indexes})
         yield from _clear(state, flow, step_indexes, effects)
         if change := changes[flow.id]:
             replace_graph(state, flow, *change)
@@ -324,6 +327,10 @@ def _mark(state: State, flow: Workflow, step_index: int, command: MarkStep) -> N
     """Mark a step as completed or skipped, after its jobs were cancelled. A map step keeps its
     counts, and the outcomes that the undo of its completed items needs."""
     plan, old = flow.plans[step_index], flow.steps[step_index]
+    if old.owed_payload is not None:  # The next setup still needs its own teardown.
+        old.owed_payload = None
+        reset_step(state, flow, step_index)
+        return
     step = flow.steps[step_index] = Step(
         started_ms=old.started_ms or max(state.now_ms, 1), total=old.total, completed=old.completed,
         errors=old.errors, done=old.done, done_bytes=old.done_bytes, marked=True,

@@ -42,7 +42,7 @@ from cluster.machine.workflows.commands import (
 from cluster.machine.workflows.dag_index import NO_STEP
 from cluster.machine.workflows.handled_events import protect_topics
 from cluster.machine.workflows.table import RUNNING, WORKFLOWS, Step, Workflow
-from cluster.machine.workflows.teardowns import scopes_to_repeat
+from cluster.machine.workflows.teardowns import note_owed_teardowns, scopes_to_repeat
 from cluster.machine.workflows.unique_keys import hold_key, holder
 from cluster.machine.workflows.wait_steps import arm_pause_deadline
 from cluster.machine.workflows.which_failures_are_handled import (
@@ -146,6 +146,7 @@ def retry_workflow(state: State, command: RetryWorkflow, effects: Effects) -> Yi
     reopen(state, flow)
     rerun_steps: set[int] = set()
     torn_down = scopes_to_repeat(flow, state.tables.workflows.graphs[flow.id], failed)
+    note_owed_teardowns(state, flow, range(len(flow.steps)) if restarts_all else torn_down)
     for step_index, plan in enumerate(flow.plans):
         step = flow.steps[step_index]
         depends_on_rerun = any(edge.step in rerun_steps for edge in plan.after)
@@ -259,6 +260,17 @@ def start_held_steps(state: State, flow: Workflow, effects: Effects) -> Yielding
         if step.state == RUNNING and flow.plans[step_index].is_group:
             yield from create_item_jobs(state, flow, step_index, effects)
     yield from advance(state, flow, effects)
+
+
+def on_attempts_stopped(state: State, workflow_id: int, effects: Effects) -> Yielding[None]:
+    """Continue a workflow whose cancelled attempts have stopped, and the later runs of its date."""
+    by_id, runs = state.tables.workflows.by_id, state.tables.runs
+    if (flow := by_id.get(workflow_id)) is not None:
+        yield from start_held_steps(state, flow, effects)
+    schedule_ids = [*runs] if flow is None else [flow.schedule_id]  # It may have been evicted.
+    for run_id in sorted(run_id for each in schedule_ids for run_id in runs.get(each, ())):
+        if (later := by_id.get(run_id)) is not None and workflow_id in later.awaited_runs:
+            yield from start_held_steps(state, later, effects)
 
 
 def end_pause(state: State, flow: Workflow, effects: Effects) -> Yielding[None]:

@@ -88,6 +88,7 @@ class Step(Struct, array_like=True, gc=False):
     # From level 13 on:
     runs_again: bool = False  # An earlier step was replayed, so this step is reset when it ends.
     has_old_inputs: bool = False  # A step that it read was rerun or marked after it had started.
+    owed_payload: bytes | None = None  # for a teardown that is owed; see `teardowns`
 
     @property
     def is_over(self) -> bool:
@@ -131,6 +132,8 @@ class Workflow(Struct, array_like=True, gc=False):
     # the overlap policy.
     was_reopened: bool = False
     is_superseded: bool = False  # A later run of its schedule has replaced it; from level 13 on.
+    # From level 13 on: earlier runs of its date whose attempts were stopping when it was created.
+    awaited_runs: tuple[int, ...] = ()
 
     @property
     def owner(self) -> str:
@@ -150,6 +153,7 @@ class Workflow(Struct, array_like=True, gc=False):
         plans = sum(sum(map(len, plan.texts)) + len(plan.items) + 500 for plan in self.plans)
         return plans + sum(
             len(step.outcome)
+            + len(step.owed_payload or b"")
             + sum(map(len, step.items))
             + sum(map(len, step.frame))
             + sum(map(len, step.done))
@@ -258,6 +262,11 @@ class WorkflowTable:
     def may_reopen(self, state: State, owner: str, count: int) -> bool:
         """Return whether this many finished workflows of the owner may run again."""
         return self.usage.has_room(state, owner, count, limit=WORKFLOWS_MAX, share=WORKFLOWS_SHARE)
+
+    def awaits_old_attempts(self, row: Workflow) -> bool:
+        """Return whether cancelled attempts still run that could overwrite a new job's work."""
+        is_stopping = self._stopping.has_workflow
+        return is_stopping(row.id) or any(map(is_stopping, row.awaited_runs))
 
     def rows(self) -> Iterator[Workflow]:
         """Yield all workflows: first the evictable ones in order of their end, then the rest."""
@@ -477,7 +486,7 @@ class WorkflowTable:
             assert row.paused_ms or not row.is_queued, f"{name}: queued, but not paused"
             running = any(step.state == RUNNING for step in row.steps)
             undoing = any(step.undo == RUNNING for step in row.steps)
-            has_stopping_jobs = self._stopping.has_workflow(row.id)
+            has_stopping_jobs = self.awaits_old_attempts(row)
             is_active = running or undoing or row.paused_ms > 0
             may_be_running = is_active or (has_stopping_jobs and row.state == RUNNING)
             assert (row.state == RUNNING) == may_be_running, (

@@ -255,7 +255,7 @@ def _step_view(level: int, flow: Workflow, step_index: int) -> StepView:
         after, plan.join or len(after), map_source, step.job_id, step.started_ms, step.ended_ms,
         _output(level, flow, step_index), _counts(step) if plan.is_group else None,
         list(step.errors), "" if step.undo == WAITING else lifecycle.STATUS[step.undo],
-        step.undo_id, step.marked, flow.reruns.get(step_index, 0), plan.handles_failure,
+        step.undo_id, step.marked, flow.reruns.get(step_index, 0), bool(plan.handles_failure),
         None if plan.teardown_of is None else [flow.plans[n].id for n in plan.teardown_of],
     )  # fmt: skip
 

@@ -4,6 +4,10 @@ A failure is handled in two cases. The work rejoins: every path that needed the 
 a join that was satisfied without it. Or a step with `handles_failure` has run in its place. Nothing
 handles the timeout of the workflow.
 
+A step that waits for any end needs the failed step too, unless it is a teardown. A join is not
+satisfied by the failure itself, nor by a *notification*: a step with `handles_failure=False` that
+the failure started, or a step that ran only because of a notification.
+
 Below level 13, every step that runs on a failure handles it, unless it receives the outcome.
 """
 
@@ -42,11 +46,17 @@ def unhandled_failures(state: State, flow: Workflow, sub_workflow: int = NO_STEP
     ]
     if not any(steps[step_index].state in FAILED_STATES for step_index in direct_steps):
         return []
+    bypassed = _bypassed_steps(flow, graph, direct_steps) if state.level >= LEVEL_13 else ()
     essential_steps = set[int]()  # steps that the workflow could not do without
     for step_index in reversed(direct_steps):
         did_not_complete = steps[step_index].state in (lifecycle.SKIPPED, *FAILED_STATES)
         if did_not_complete and not _continues_without(
-            state.level, flow, graph, step_index, essential_steps
+            state.level,
+            flow,
+            graph,
+            step_index,
+            essential_steps,
+            is_bypassed=step_index in bypassed,
         ):
             essential_steps.add(step_index)
     return [
@@ -56,10 +66,42 @@ def unhandled_failures(state: State, flow: Workflow, sub_workflow: int = NO_STEP
     ]
 
 
+def _bypassed_steps(flow: Workflow, graph: Graph, direct_steps: list[int]) -> set[int]:
+    """Return the steps needed by a dependent that ran although too little work had completed."""
+    bypassed, notifications = set[int](), set[int]()
+    for step_index in sorted({each for step in direct_steps for each in graph.followers[step]}):
+        plan, step = flow.plans[step_index], flow.steps[step_index]
+        sibling = _at_same_level(graph, step_index, direct_steps[0])
+        if sibling == NO_STEP or not step.started_ms or step.marked:
+            continue
+        handles, required = flow.plans[sibling].handles_failure, plan.join or len(plan.after)
+        fulfilled = [edge for edge in plan.after if is_fulfilled(edge, flow.steps[edge.step])]
+        quorums = {edge.step for edge in fulfilled if edge.at_least}
+        by_work = by_failure = 0
+        for edge in fulfilled:
+            if edge.step in quorums or flow.steps[edge.step].state == lifecycle.COMPLETED:
+                by_work += edge.step not in notifications
+            else:
+                by_failure += 1
+        if by_work + (0 if handles is False else by_failure) < required:
+            notifications.add(sibling)
+        is_teardown = flow.plans[sibling].teardown_of is not None
+        if by_work + (by_failure if handles else 0) < required and not is_teardown:
+            needs = ("success",) if handles else ("success", "ended")
+            bypassed |= {edge.step for edge in plan.after if edge.on in needs} - quorums
+    return bypassed
+
+
 def _continues_without(
-    level: int, flow: Workflow, graph: Graph, step_index: int, essential_steps: Container[int]
+    level: int,
+    flow: Workflow,
+    graph: Graph,
+    step_index: int,
+    essential_steps: Container[int],
+    *,
+    is_bypassed: bool,
 ) -> bool:
-    has_success_edge = is_essential = False
+    has_success_edge, is_essential = False, is_bypassed
     step = flow.steps[step_index]
     can_be_replaced = step.state in FAILED_STATES and not flow.is_late(step.ended_ms)
     for dependent_index in graph.followers[step_index]:

@@ -302,6 +302,18 @@ async def test_a_change_of_a_declared_schedule_warns(api):
     assert "shop:app" in (await store(api, JOB))["warning"]
 
 
+@pytest.mark.parametrize("level", [12, 13])
+async def test_a_declared_notification_is_stored_from_level_13_on(api, worker, level):
+    api.node.set_level(level)
+    page = {"id": "b", "name": "t", "after": [{"step": "a", "on": "failure"}]}
+    steps = [{"id": "a", "name": "t"}, page | {"handles_failure": False}]
+    await store(api, workflow={"name": "etl", "steps": steps})
+    await fire(api)
+    await api("POST", "/v1/workflows", {"name": "etl", "steps": steps})
+    flows = api.node.raft.state.tables.workflows.by_id.values()
+    assert [flow.plans[1].handles_failure for flow in flows] == [False if level > 12 else None] * 2
+
+
 async def test_the_runs_of_feature_level_12_continue_in_the_ledger(api, worker):
     api.node.set_level(12)
     await store(api, ONE_STEP)
@@ -359,6 +371,34 @@ async def test_a_backfill_that_cannot_begin_holds_no_other_date_back(api, worker
     assert not api.node.raft.state.tables.jobs
     await fire(api)
     assert (await summary(api))[-1] == "running"
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "cancelled again", "evicted", "recreated"])
+async def test_a_new_run_waits_for_the_cancelled_attempts_of_its_date(api, worker, meanwhile):
+    tables = api.node.raft.state.tables
+
+    async def cancel_newest():
+        await api("POST", f"/v1/workflows/{max(tables.workflows.by_id)}/cancel", {})
+
+    await store(api, ONE_STEP)
+    await api("POST", f"{X}/backfill", DAY)
+    (stale,) = await take(worker)
+    await cancel_newest()
+    if meanwhile == "cancelled again":
+        await api("POST", f"{X}/backfill", DAY)
+        await cancel_newest()
+    elif meanwhile == "evicted":
+        tables.workflows.forget(*tables.workflows.by_id.values())
+    elif meanwhile == "recreated":
+        await api("DELETE", X)
+        await store(api, ONE_STEP)
+    await api("POST", f"{X}/backfill", DAY)
+    assert not tables.jobs
+    check_invariants(copy_of(api.node.raft.state))
+    await backfill(api, worker, {"from": DAYS[1], "to": DAYS[1]})
+    await complete(api, worker, stale)
+    (fresh,) = await take(worker)
+    assert day(fresh) == DAYS[0]
 
 
 async def test_a_superseded_run_keeps_the_dead_letter_of_its_teardown(api, worker):

@@ -102,6 +102,9 @@ class StoppingJobs:
         """Return whether any job of this cancelled workflow is still stopping."""
         return workflow_id in self._by_workflow
 
+    def workflow_ids(self) -> list[int]:
+        return sorted(self._by_workflow)
+
     def records(self) -> Iterator[StoppingColumns]:
         for rows in chunks_by_weight(self.by_job.values(), _weight):
             letters = encode_dead_letters([row.letter for row in rows])
