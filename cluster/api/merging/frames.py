@@ -12,6 +12,7 @@ from msgspec import Struct
 from cluster.api.http.minimal_http import SubmissionHead
 from cluster.machine.commands import JobGroup
 from cluster.machine.jobs.single_submissions import SingleJob
+from quorate.wire.decoders import msgpack_decoder
 
 PATH = "/v1/cluster/submissions"
 FRAME_BYTES_MAX = 8 << 20
@@ -52,5 +53,5 @@ class Answers(Struct, array_like=True, gc=False):
 
 
 encode = msgspec.msgpack.Encoder().encode
-decode_parts = msgspec.msgpack.Decoder(list[Part]).decode
-decode_answers = msgspec.msgpack.Decoder(Answers).decode
+decode_parts = msgpack_decoder(list[Part]).decode
+decode_answers = msgpack_decoder(Answers).decode
