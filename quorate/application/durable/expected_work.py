@@ -158,17 +158,26 @@ class ExpectedWork:
             return False
         return (record.number if record.kind == "step" else record.began) > since
 
-    def skipped_undo(self) -> str:
-        """Returns an error message if the replay has not reached a step that must be undone."""
+    @property
+    def has_unreached_undo(self) -> bool:
+        """Whether the replay has yet to reach a step with an undo that this release has saved."""
+        return any(self.is_certain(entry) for entry, _ in self._steps_with_undo())
+
+    def _steps_with_undo(self) -> Iterator[tuple[Expected, StepView]]:
         for entry in self.entries if self._journal.with_undo else ():
             if (record := entry.record) is None or record.status != "completed":
                 continue
             if names.read(record.name) in self._journal.with_undo:
-                return (
-                    f"The job must undo the step {name_text(record.name)!r}, but its replay ended "
-                    "before that step. It is tried again until a replay reaches the step. To end "
-                    "the job without its undos, cancel it twice, at least 30 seconds apart."
-                )
+                yield entry, record
+
+    def skipped_undo(self) -> str:
+        """Returns an error message if the replay has not reached a step that must be undone."""
+        for _, record in self._steps_with_undo():
+            return (
+                f"The job must undo the step {name_text(record.name)!r}, but its replay ended "
+                "before that step. It is tried again until a replay reaches the step. To end "
+                "the job without its undos, cancel it twice, at least 30 seconds apart."
+            )
         return ""
 
     def skipped_handler(self) -> str:
@@ -177,8 +186,9 @@ class ExpectedWork:
         last = self._journal.in_handler
         if last is None or self.find(last) is None:
             return ""
-        if any(each.record and each.place < last.place for each in self.ahead()):
-            return ""
+        calls = (each for each in self.ahead() if each.record and each.record.kind != "sleep")
+        if any(each.place <= last.raised_after for each in calls):
+            return ""  # The replay has yet to reach the code that raised the error.
         return (
             f"An earlier attempt began {name_text(last.of)!r} in the handler of an error from "
             "outside steps, and was interrupted. The error did not recur, and the job does not "

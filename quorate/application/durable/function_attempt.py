@@ -168,6 +168,12 @@ class Function:
         for task in self.tasks():
             task.cancel()
 
+    @property
+    def must_follow_journal(self) -> bool:
+        """Whether skipped work stops the replay. No program that relies on the warning has a step
+        with an undo, because those are newer."""
+        return self.context.strict or self.expected.has_unreached_undo
+
     def warn(self, problem: str) -> None:
         """Reports skipped work without `strict`. A released program may skip or add a step on
         purpose, such as a login whose token the process has cached."""
@@ -273,6 +279,8 @@ class Function:
             handled = branch.handled
         task: Any = (branch and branch.task) or asyncio.current_task()
         call = OpenCall(key, kind, task, branch, None if handled is scope.ambient else handled)
+        if handled is not None:
+            self.undos.note_error(handled)
         if self.context.shields:
             call.is_shielded = SHIELDED.get()
         if self.context.is_cleaning_up:
@@ -690,7 +698,7 @@ class Function:
             if problem := self.expected.skipped_handler():
                 self.halted = NonRetryable(problem)
             elif problem := self.expected.skipped_work(None):
-                if self.context.strict:
+                if self.must_follow_journal:
                     self.halted = ReplayDiverged(problem)
                 else:
                     self.warn(problem)
@@ -710,7 +718,7 @@ class Function:
             self.final_errors.append(error)
         if error is not None and not self.context.is_cleaning_up:
             await self.undos.refuse_retry(error)
-        if not self.undos.are_due(error):
+        if not await self.undos.are_due(error):
             return error
         self.is_finishing = False
         failure: BaseException | None = await observed(self.context, self.undos.run(error))

@@ -6,9 +6,10 @@ import asyncio
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
+from ...errors import ReplayDiverged
 from .calls_from_sync_functions import STOP_SECONDS
 from .recorded_cancels_and_timeouts import JOB_CANCELLED
-from .replay_order import ORDER_SECONDS, REACH_SECONDS
+from .replay_order import ORDER_SECONDS, REACH_SECONDS, THREAD_SECONDS
 from .task_scope import START
 
 if TYPE_CHECKING:
@@ -59,8 +60,11 @@ class JobCancellation:
             added = self._added_calls()
             if calls and function.is_busy and has_time(self, ORDER_SECONDS):
                 return {call for call in added if call.state != "held"}
-            if added:
-                return added
+            diverging = {call for call in added if self._skipped_by(call)}
+            if added - diverging:
+                return added - diverging
+            if diverging and (first := self._before_divergence(diverging)) is not None:
+                return first
             reason = self, function.calls
             if function.is_busy and (not calls or has_time(reason, REACH_SECONDS)):
                 return ()
@@ -88,6 +92,30 @@ class JobCancellation:
             c for c in calls if c.is_brief or c.is_hurried or (is_replay and c.state == "ready")
         }
 
+    def _skipped_by(self, call: OpenCall) -> str:
+        """Returns an error message if the call would start in place of saved work."""
+        if call.kind in ("sleep", "value") or call.defers_cancellation:
+            return ""
+        sequencer = self._function.sequencer
+        is_checked = sequencer.checks_release and sequencer.is_new(call)
+        return self._function.expected.skipped_work(call.key) if is_checked else ""
+
+    def _before_divergence(self, calls: set[OpenCall]) -> Collection[OpenCall] | None:
+        """Like `calls_before`, for calls that would skip saved work. They start only if that work
+        may be queued behind them, as at a lock."""
+        function, scope = self._function, self._function.scope
+        if scope.root is None:
+            if function.sequencer.has_time((self, "threads"), THREAD_SECONDS):
+                return ()
+            may_be_queued = function.is_busy
+        else:
+            may_be_queued = function.sequencer.may_be_queued_behind(calls)
+            reason = self, function.calls
+            if function.is_busy and function.sequencer.has_time(reason, REACH_SECONDS):
+                return ()
+        function.sequencer.checks_release = not may_be_queued
+        return calls if may_be_queued else None
+
     def _grace_seconds(self) -> float:
         function = self._function
         if function.main_task is None:  # Only in a call can a replay stop a thread again.
@@ -99,6 +127,15 @@ class JobCancellation:
     def deliver(self) -> None:
         function, threads = self._function, self._context.threads
         if (recorded := self._journal.cancelled_at) is None:
+            problem = next(filter(None, map(self._skipped_by, function.open)), "")
+            if problem and function.expected.has_effects_ahead:
+                if function.must_follow_journal:
+                    function.halt(ReplayDiverged(problem))
+                    return
+                function.warn(
+                    f"{problem} The job was cancelled before the new step, so check whether the "
+                    "skipped work needs a clean-up."
+                )
             key = next((call.key for call in function.open), START)
             decision, self._is_recorded = function.decisions.add(JOB_CANCELLED, key), True
             decision.seconds = function.age if key == START else 0.0

@@ -70,6 +70,7 @@ class SavedInterruption(msgspec.Struct, omit_defaults=True):
     fired: list[TimerId] = []
     deadline: float = 0.0
     restarts: int = 0  # For IN_HANDLER: the count of manual retries.
+    raised_after: int = 0  # For IN_HANDLER: the last result before the handler's first call.
     slot: list[int] = []  # For NUMBERED: the branch, its own count, and the number that it got.
     timers: list[int] = []
     outer_timers: list[int] = []

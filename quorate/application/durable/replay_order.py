@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from contextvars import Context as Variables
 from heapq import heappop, heappush
@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from ...errors import NonRetryable, ReplayDiverged
 from .asyncio_hooks import LoopHooks, hooks_of
-from .task_scope import TIMERS_MAX, Timer
+from .task_scope import TIMERS_MAX, Branch, Timer
 
 if TYPE_CHECKING:
     from .expected_work import Expected
@@ -56,8 +56,9 @@ class Sequencer:
         self._deadlines: dict[object, float] = {}  # By what the replay waits for.
         self._alarm: asyncio.TimerHandle | None = None
         self._hooks: LoopHooks | None = None
+        self._awaited: dict[Branch, object] = {}  # See `may_be_queued_behind`.
         self._sequence = 0
-        self._keeps_order = self._checks_release = True
+        self._keeps_order = self.checks_release = True
         self.is_settling = False
         self.is_reacting = False  # It is settling after an input.
         self.is_active = False  # It is settling, or holds something back.
@@ -188,7 +189,19 @@ class Sequencer:
             return True
         if (turn is None or self.decisions.inputs % 2) and self._fire_due():
             return True  # New results and timers alternate, so that neither starves.
-        return self._deliver(turn) if turn else self._reprieve()
+        return self._deliver(turn) if turn else self._reprieve() or self._resume_undos()
+
+    def _resume_undos(self) -> bool:
+        """Ends the replay of a job that has failed, so that its undos need not outlast a wait."""
+        function = self._function
+        if function.journal.undoing is None or function.is_refused or function.undos.is_running:
+            return False
+        if {call.state for call in function.open} != {"waiting"} or self._expected.skipped_undo():
+            return False
+        error = function.undos.interrupted_failure()
+        assert error is not None
+        function.halt(error)
+        return True
 
     def _replay_until(self, place: float) -> bool | None:
         """Fires a recorded timer (True), or waits for the code to reach a saved call (False).
@@ -217,6 +230,8 @@ class Sequencer:
         if turn.place < self._expected.end:
             self._expected.position = turn.place
         self.decisions.note_input(turn.place)
+        if self._awaited:
+            self._awaited.clear()
         turn.signal.set_result(None)
         return True
 
@@ -296,14 +311,13 @@ class Sequencer:
         """Returns why the call must not start, "" if it may, or None if that is not known yet."""
         expected, scope = self._expected, self._scope
         in_any_release = expected.skipped_handler() or expected.unknown_patch(call.key)
-        problem = in_any_release or (
-            expected.skipped_work(call.key) if self._checks_release else ""
-        )
+        problem = in_any_release or (expected.skipped_work(call.key) if self.checks_release else "")
         if not problem or self._function.undos.interrupted_failure():
             return ""
-        if not (in_any_release or self._function.context.strict):
-            if not self._function.is_busy:
-                self._checks_release = False
+        if not (in_any_release or self._function.must_follow_journal):
+            has_waited = scope.root is not None and not self._keeps_order
+            if has_waited or not self._function.is_busy:
+                self.checks_release = False
                 self._function.warn(problem)
             return ""
         reason = "check", len(expected.entries)
@@ -312,20 +326,28 @@ class Sequencer:
                 return None
             is_unknown = self._function.is_busy
         else:
+            may_be_queued = self.may_be_queued_behind((call,))
             is_moving = self._function.is_busy or self._cut_off or self._turns
             if is_moving and self.has_time(reason, REACH_SECONDS):
                 return None
             # Saved work may be behind slow I/O, or in the queue of a lock that this call holds.
             others = scope.branches.keys() - (call.branch.lineage() if call.branch else ())
-            is_unknown = any(
-                (each.is_busy and not each.unrecorded)
-                or (scope.has_concurrent_io and each.primitive is not None)
-                for each in others
-            )
+            is_unknown = may_be_queued or any(b.is_busy and not b.unrecorded for b in others)
         if is_unknown and not in_any_release:
-            self._checks_release = False
+            self.checks_release = False
             return ""
         return problem
+
+    def may_be_queued_behind(self, calls: Iterable[OpenCall]) -> bool:
+        """Whether I/O may have put another branch behind these held calls, as at a lock. A busy
+        branch that has moved since this was first asked, such as a heartbeat, is not queued."""
+        own = {each for call in calls if call.branch for each in call.branch.lineage()}
+        others = self._scope.branches.keys() - own
+        still = [b for b in others if self._awaited.setdefault(b, b.awaited) is b.awaited]
+        return self._scope.has_concurrent_io and (
+            any(each.primitive is not None for each in others)
+            or any(each.is_busy and not each.timers for each in still)
+        )
 
     def _reprieve(self) -> bool:
         function = self._function

@@ -40,6 +40,7 @@ class Undos:
         self.declared: dict[bytes, tuple[Options, Decoder]] = {}
         self._results: dict[bytes, tuple[int, bytes]] = {}  # The record's number, and its value.
         self._handled: list[tuple[BaseException, bytes, int]] = []
+        self._handler: tuple[BaseException | None, int] = None, 0  # With its `raised_after`.
         self.is_running = False
 
     async def declare(self, step: OpenCall, options: Options, decode: Decoder) -> None:
@@ -69,7 +70,15 @@ class Undos:
             return
         is_timeout = isinstance(error.__context__, asyncio.CancelledError)
         if not (is_timeout or isinstance(error, BeginAgain) or function.has_raised(error)):
-            function.decisions.add(IN_HANDLER, call.key).restarts = function.journal.restarts
+            decision = function.decisions.add(IN_HANDLER, call.key)
+            decision.restarts, decision.raised_after = function.journal.restarts, self._handler[1]
+
+    def note_error(self, error: BaseException) -> None:
+        """Notes where the handler of `error` begins. An error inside a handler continues it."""
+        last, place = self._handler
+        if last is None or (last is not error and last is not error.__context__):
+            place = self._function.decisions.received
+        self._handler = error, place
 
     def note_result(self, key: bytes, number: int, text: bytes) -> None:
         if key in self.declared:
@@ -135,13 +144,16 @@ class Undos:
         saved, function = saved_errors.encode_error(error, name), self._function
         await function.send_move(DurableRequest("failed", names.read(name), saved, function.known))
 
-    def are_due(self, error: BaseException | None) -> bool:
+    async def are_due(self, error: BaseException | None) -> bool:
         """Raises ReplayDiverged if they are, but the replay has not registered all of them."""
         function = self._function
         is_over = function.context.is_cleaning_up or function.journal.undoing is not None
         if not (is_over or (error is not None and self._is_final(error))):
             return False
         if problem := function.expected.skipped_undo():
+            has_acted = self._handled or function.is_live
+            if error is not None and has_acted and not (is_over or function.journal.cancellation):
+                await self._save_error(UNDOING, error)  # The next replay may only run the undos.
             raise ReplayDiverged(f"{problem} The replay ended with {error!r}.")
         return bool(self._results)
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from quorate import Context, NonRetryable, Scheduler, SyncContext, current
+from quorate import Context, NonRetryable, RetryLater, Scheduler, SyncContext, current
 from quorate.errors import Conflict
 from quorate.testing import run_task, simulated
 
@@ -621,3 +621,128 @@ async def test_a_step_is_undone_although_its_task_group_cancels_it(order: Order)
     async with order.running(function, max_retries=0):
         assert await order.job.status() == "failed"
     assert sorted(order.done) == ["car", "hotel", "undo"]
+
+
+@pytest.mark.parametrize("is_woken", [False, True])
+@pytest.mark.parametrize("in_step", [False, True])
+async def test_a_refunded_job_is_replayed_only_for_its_undos(
+    order: Order, in_step: bool, is_woken: bool
+) -> None:
+    async def check() -> None:
+        raise NonRetryable("no stock") if in_step else ConnectionError("no stock")
+
+    async def function(ctx: Context) -> None:
+        try:
+            await order.step("charge")
+            if order.release == 2:
+                await (ctx.run("check", check) if in_step else check())
+            await ctx.with_options(undo=order.effect).run("reserve", str, "release")
+            await asyncio.gather(order.wait(), ctx.sleep("pause", "10m"))
+            await order.step("ship")
+        except BaseException:
+            await order.step("refund")
+            await order.step("mail")
+            raise
+
+    async with order.running(function):
+        await order.deploy()
+        await (order.wake() if is_woken else order.world.run("5m"))
+        await order.deploy(3)
+        await order.world.run("1h")
+        assert order.done == ["charge", "refund", "mail", "release"]
+        assert await order.job.status() == "failed" and "no stock" in await order.errors()
+
+
+@pytest.mark.parametrize("first", ["step", "publish", "sleep"])
+async def test_a_job_does_not_ship_after_half_of_a_handler(order: Order, first: str) -> None:
+    async def function(ctx: Context) -> None:
+        try:
+            await order.step("charge")
+            if order.release == 1:
+                raise ConnectionError
+            await order.step("ship")
+        except ConnectionError:
+            if first == "step":
+                await ctx.run("note", str, "refunding")
+            else:
+                await (ctx.sleep("pause", 1) if first == "sleep" else ctx.publish("state", 1))
+            await order.step("refund", 400)
+            raise
+
+    async with order.running(function):
+        await order.deploy()
+    assert (order.done, order.status) == (["charge", "refund"], "failed")
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize("pause", [None, slow_io, asyncio.sleep])
+async def test_a_cancelled_job_starts_no_step_in_place_of_a_saved_step(
+    order: Order, pause: Any, strict: bool, caplog: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("quorate.clients.strict_mode._warned", set())
+    order.app, setting = Scheduler(strict=strict), ["card"]
+
+    async def beat() -> None:
+        while pause and setting == ["invoice"]:
+            await pause(20)
+
+    async def function(ctx: Context) -> None:
+        beating = asyncio.create_task(beat())
+        try:
+            await order.step(setting[0])
+            await order.wait()
+        finally:
+            beating.cancel()
+            await order.step("refund")
+
+    async with order.running(function):
+        setting[0] = "invoice"
+        await order.job.cancel()
+        await order.world.run("5m")
+        assert order.done == (["card"] if strict else ["card", "refund"])
+        assert "would start 'invoice'" in (await order.errors() if strict else caplog.text)
+        setting[0] = "card"
+    assert (order.done, order.status) == (["card", "refund"], "cancelled")
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+async def test_a_cancellation_reaches_saved_work_behind_a_lock(
+    order: Order, is_shared: bool
+) -> None:
+    shared = asyncio.Lock()
+
+    async def pay(lock: asyncio.Lock, number: int) -> None:
+        await slow_io(1 + number if current().attempt == 1 else 2 - number)
+        async with lock:
+            if number and current().attempt == 1:
+                raise RetryLater("1h")
+            await current().with_options(undo=order.effect).run(number, str, number)
+
+    async def function(ctx: Context) -> None:
+        lock = shared if is_shared else asyncio.Lock()
+        await asyncio.gather(pay(lock, 0), pay(lock, 1))
+
+    async with order.running(function):
+        await order.job.cancel()
+        await order.world.run("10m")
+        assert await order.job.status() == "cancelled"
+    assert (order.done, order.status) == (["1", "0"], "cancelled")
+
+
+@pytest.mark.parametrize("returns", [False, True])
+async def test_skipping_a_step_with_an_undo_stops_without_strict(
+    order: Order, returns: bool
+) -> None:
+    order.app, setting = Scheduler(), ["card"]
+
+    async def function(ctx: Context) -> None:
+        if setting == ["card"] or not returns:
+            await ctx.with_options(undo=order.effect).run(setting[0], order.effect, setting[0])
+            await order.wait()
+
+    async with order.running(function):
+        setting[0] = "invoice"
+        await order.wake()
+        assert await order.job.status() != "completed" and "'card' instead" in await order.errors()
+        setting[0] = "card"
+    assert (order.done, order.status) == (["card"], "completed")
