@@ -13,7 +13,7 @@ FIGURE = r"\| ([\d,.]+) "
 @pytest.mark.parametrize(
     ("row", "section"),
     [
-        ("One job per call", "singles"),
+        ("One job per call", "matched"),
         ("From submission to start", "latency"),
         ("Batches of 1,000 jobs", "batches"),
         ("Durable functions", "durable"),
