@@ -370,7 +370,7 @@ EXAMPLES: dict[str, Example] = {
     "PUT /v1/channels/{name}": Example(body={"kind": "webhook", "url": "{receiver}"}),
     "PUT /v1/alerts/{name}": Example(body={"watch": "waiting", "limit": 10**6, "queue": "{queue}"}),
     "POST /v1/locks/{name}": Example(nothing, {"owner": "o", "ttl_seconds": 600}),
-    "PUT /v1/locks/{name}": Example(held_lock),
+    "PUT /v1/locks/{name}": Example(held_lock, {"owner": "o", "ttl_seconds": 600}),
     "PATCH /v1/locks/{name}": Example(nothing),
     "DELETE /v1/locks/{name}": Example(held_lock, query="?owner=o"),
     "PATCH /v1/queues/{name}": Example(other_queue, {"paused": True, "concurrency": 5}),
