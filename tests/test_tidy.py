@@ -104,6 +104,12 @@ def test_only_the_job_storage_knows_the_form_of_a_job(pattern: str) -> None:
     assert outside_the_job_storage(pattern) == []
 
 
+def test_the_loaded_modules_are_copied_before_they_are_walked() -> None:
+    """Even `list(sys.modules.items())` fails if another thread imports: it allocates tuples, so the
+    garbage collector can run a finalizer, which lets that thread continue."""
+    assert [path for path in PRODUCT if "sys.modules.items()" in text_of(path)] == []
+
+
 def test_the_root_script_imports_neither_raft_nor_pickle() -> None:
     """The contracts cover packages only."""
     assert not re.search(r"(import|from) (pysyncobj|pickle)", text_of(ROOT / "node.py"))

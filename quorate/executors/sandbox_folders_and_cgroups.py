@@ -272,7 +272,7 @@ def _home() -> str:
 
 def _module_paths() -> Iterator[str]:
     """Yields the file or the folders of each top-level module that has been imported."""
-    for name, module in list(sys.modules.items()):
+    for name, module in sys.modules.copy().items():
         if "." not in name:
             names = getattr(module, "__dict__", {})
             paths = names.get("__path__") or [names.get("__file__")]

@@ -688,7 +688,7 @@ class FakeCluster:
             self._refresh()
             if not skips:
                 return None
-            parked = {job_id for job_id, run in [*self._runs.items()] if run.is_parked}
+            parked = {job_id for job_id, run in self._runs.copy().items() if run.is_parked}
             if delayed := node.delayed(
                 n for n in candidate_ids if n not in parked and n not in tried
             ):

@@ -164,7 +164,7 @@ class Broadcasts:
 
     def open_inbox(self, queue: str) -> Inbox:
         if (inbox := self.inboxes.pop(queue, None)) is None:
-            idle = [name for name, each in [*self.inboxes.items()] if each.wake is None]
+            idle = [name for name, each in self.inboxes.copy().items() if each.wake is None]
             for name in idle[:-IDLE_INBOXES_MAX]:
                 self.close_inbox(name)
             inbox = Inbox(self._cluster, queue)

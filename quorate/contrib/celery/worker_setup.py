@@ -49,7 +49,7 @@ class CeleryScheduler(FrameworkScheduler):
 
     def load_tasks(self) -> None:
         self.celery.finalize()
-        for name, task in [*self.celery.tasks.items()]:
+        for name, task in self.celery.tasks.copy().items():
             if name not in self.celery_tasks:
                 self.app_module = self.app_module or place_of(self.celery)[0]
                 _register_task(self, task, self.app_module)
@@ -102,8 +102,8 @@ def equip(app: Celery, module: str) -> Scheduler:
 
 def place_of(app: Celery) -> tuple[str, str]:
     """Returns the module and the variable that hold the application, or empty strings."""
-    for name, module in [*sys.modules.items()]:
-        for attribute, value in [*getattr(module, "__dict__", {}).items()]:
+    for name, module in sys.modules.copy().items():
+        for attribute, value in dict(getattr(module, "__dict__", {})).items():
             if value is app:
                 return name, attribute
     return "", ""

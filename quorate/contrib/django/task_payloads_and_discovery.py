@@ -124,8 +124,8 @@ def _loaded_tasks(module_count: int) -> dict[str, Any]:
     """
     return {
         value.module_path: value
-        for name, module in list(sys.modules.items())
-        for attribute, value in list(getattr(module, "__dict__", {}).items())
+        for name, module in sys.modules.copy().items()
+        for attribute, value in dict(getattr(module, "__dict__", {})).items()
         # Not isinstance, which would evaluate lazy objects.
         if issubclass(type(value), Task) and value.module_path == f"{name}.{attribute}"
     }

@@ -154,7 +154,7 @@ def _schedulers() -> Iterator[Scheduler]:
     names = [each.name for each in apps.get_app_configs() if each.name != "quorate.django"]
     names.append(str(settings.SETTINGS_MODULE).partition(".")[0])
     seen: set[int] = set()
-    for name, module in list(sys.modules.items()):
+    for name, module in sys.modules.copy().items():
         if not any(name == each or name.startswith(f"{each}.") for each in names):
             continue
         for value in list(getattr(module, "__dict__", {}).values()):

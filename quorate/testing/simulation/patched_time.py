@@ -79,7 +79,7 @@ def _patched(
 
 def _imported_clock_functions(patched_by_id: dict[int, Any]) -> Iterator[tuple[Any, str, Any]]:
     """Finds the module attributes that imports such as `from time import sleep` have created."""
-    for module_name, module in [*sys.modules.items()]:
+    for module_name, module in sys.modules.copy().items():
         package = module_name.partition(".")[0]
         if package in RUNNERS or (
             package in sys.stdlib_module_names and module_name not in OWN_NAMES
@@ -88,7 +88,7 @@ def _imported_clock_functions(patched_by_id: dict[int, Any]) -> Iterator[tuple[A
         table = getattr(module, "__dict__", None)
         # Few modules have a match, and this first check runs in C.
         if type(table) is dict and not patched_by_id.keys().isdisjoint(map(id, [*table.values()])):
-            for name, value in [*table.items()]:
+            for name, value in table.copy().items():
                 if id(value) in patched_by_id:
                     yield module, name, value
 
