@@ -259,6 +259,7 @@ class WorkerConnection:
 
     async def serve(self) -> None:
         """Serves the connection from registration until the socket is closed."""
+        self._send_queue.is_registering = True
         writer = asyncio.create_task(self._send_queue.run())
         try:
             if await self._register():
@@ -348,6 +349,7 @@ class WorkerConnection:
             f"w{self.worker_id}", self._ttl_s, attempts_to_drop, capabilities
         )
         self._send_queue.put_first(frame_codec.encode_trimmed(welcome))
+        self._send_queue.is_registering = False
         if wire.MEMBERS in offer.speaks:
             self._send_members()
             self._member_changes.add_listener(self._send_members)
@@ -594,6 +596,7 @@ class FrameQueue:
         # Otherwise two thirds of the TTL can pass without a frame. A Celery worker holds its tasks
         # back after half of the TTL.
         self.beats_always = False
+        self.is_registering = False  # A worker accepts no heartbeat before `registered`.
         self._transport = transport
         self._socket = socket
         self._ttl_s = ttl_s
@@ -706,7 +709,7 @@ class FrameQueue:
         elif self._is_quiet and now_s - self._last_frame_s > self._ttl_s:
             self.close(None)
         elif not self.closing:
-            if self._is_quiet or self.beats_always:
+            if (self._is_quiet or self.beats_always) and not self.is_registering:
                 self.put(frame_codec.HEARTBEAT)
             self._is_quiet = True
         self._timer = self._loop.call_at(self._next_tick_s(), self._tick)

@@ -330,6 +330,22 @@ async def test_heartbeats_flow_and_silence_ends_the_link(tmp_path):
         await until(lambda: not api.node.app[stream_websocket.CONNECTIONS])
 
 
+async def test_no_heartbeat_precedes_a_slow_registration(api, node, monkeypatch):
+    """A worker reconnects if the first frame is not `registered`."""
+    register = node.registry.register
+
+    async def register_after_a_tick(spec, previous_id, running, connection):
+        connection._send_queue._timer.cancel()
+        connection._send_queue._tick()
+        await asyncio.sleep(0)
+        return await register(spec, previous_id, running, connection)
+
+    monkeypatch.setattr(node.registry, "register", register_after_a_tick)
+    async with linked(api) as link:
+        await link.send("register", OFFER)
+        assert msgspec.msgpack.decode(await link.socket.receive_bytes())[0] == "registered"
+
+
 async def test_a_worker_that_reads_nothing_is_cut_off(api, node, monkeypatch):
     monkeypatch.setattr(stream_websocket, "BYTES_MAX", 1 << 20)
     async with linked(api) as link:
