@@ -63,12 +63,22 @@ def repeated_as(state: State, command: ImportLost, origin: Origin) -> int:
         return 0
     ids = range(result.first, result.first + result.count) if result.ids is None else result.ids
     found = ids[origin.position] if origin.position < len(ids) else 0
-    return 0 if found == origin.id else found
+    is_redirected = len(ids) == 1 and result.first != found == imported_as(state, result.first)
+    return 0 if found == origin.id or is_redirected else found
 
 
-def restore_request(state: State, command: ImportLost, key: str, ids: list[int] | None) -> None:
-    """Store an idempotency key again, unless it has expired or is in use. `ids` replaces the ids of
-    the original response."""
+def redirect_request(state: State, command: ImportLost, key: str, lost_id: int, as_id: int) -> None:
+    """Store the idempotency key of a superseded item, so that a repeated request gets the newer
+    work instead of replacing it. The lost id in `first` tells `repeated_as` that no client has
+    repeated the request. A batch keeps its original response."""
+    record = command.requests.get(key)
+    is_single = record is not None and (len(record.ids or ()) or record.count) == 1
+    restore_request(state, command, key, Submitted(lost_id, 0, [as_id]) if is_single else None)
+
+
+def restore_request(state: State, command: ImportLost, key: str, new: Submitted | None) -> None:
+    """Store an idempotency key again, unless it has expired or is in use. `new` replaces the
+    original response."""
     record = command.requests.get(key)
     if record is None:
         return
@@ -76,4 +86,4 @@ def restore_request(state: State, command: ImportLost, key: str, ids: list[int] 
     request = SubmitJobs([], key, record.fingerprint, ttl_ms)
     if (ttl_ms or key.startswith(NUMBERED_PREFIX)) and find_prior_result(state, request) is None:
         response = Submitted(record.first, record.count, record.ids)
-        remember_request(state, request, response if ids is None else Submitted(ids[0], 0, ids))
+        remember_request(state, request, response if new is None else new)

@@ -7,7 +7,7 @@ from copy import deepcopy
 from cluster.machine import cells
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.command_results import Rejected, Result
+from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.effects import Effects
 from cluster.machine.ids_after_restore import FAILOVER_IDS
 from cluster.machine.imports import receipts
@@ -107,13 +107,18 @@ def _import(
         outcome = yield from import_workflow(state, command, item, effects)
     else:
         outcome = import_job(state, command, item, effects)
+    job = item if isinstance(item, StoredJob) else None
+    keys = [origin.request_key, *(job.other_keys if job else ())]
     if outcome == origin.id:
-        receipts.restore_request(state, command, origin.request_key, None)
-        for key in item.other_keys if isinstance(item, StoredJob) else ():
+        for key in keys:
             receipts.restore_request(state, command, key, None)
         record_imported_run(state, item)
-    elif isinstance(outcome, int) and isinstance(item, StoredJob):
-        repeat_calls_of(state, origin.id, effects)
+    elif isinstance(outcome, int):
+        # A recipient's own key returns with its message.
+        for key in keys[1:] if job and job.is_recipient else keys:
+            receipts.redirect_request(state, command, key, origin.id, outcome)
+        if job:
+            repeat_calls_of(state, origin.id, effects)
     return outcome
 
 
@@ -139,6 +144,6 @@ def _import_message(
                 mailbox.unread = dict(sorted(mailbox.unread.items()))
             state.tables.mailboxes.grow(mailbox, message.size)
             deliver(state, job_id, effects)
-    ids = None if job_id == item.job_id else [job_id, message.id]
-    receipts.restore_request(state, command, origin.request_key, ids)
+    response = None if job_id == item.job_id else Submitted(job_id, 0, [job_id, message.id])
+    receipts.restore_request(state, command, origin.request_key, response)
     return origin.id
