@@ -9,7 +9,7 @@ import argparse
 import os
 import sys
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -24,6 +24,7 @@ from cluster.consensus.members.regions_and_generations import FailoverRecord
 from cluster.machine.imports.commands import Item, StoredJob, StoredMessage, StoredWorkflow
 from cluster.raft_state import RaftState
 from cluster.recovery import export
+from cluster.recovery.copies import copies
 from cluster.recovery.folders import find_losses
 from cluster.recovery.report import list_losses
 from cluster.recovery.stored_items import import_parts, stored_items
@@ -37,6 +38,7 @@ def _parser() -> argparse.ArgumentParser:
     parser.add_argument("--foundings", default="[]", help="the cluster's past failovers, as JSON")
     parser.add_argument("--incarnation", default="", help="the id of the cluster of --foundings")
     parser.add_argument("--parts", type=Path, help="a new file for the requests of the import")
+    parser.add_argument("--copies", type=Path, help="a new file for requests that submit copies")
     for flag in ("--export", "--export-workflows", "--export-messages", "--encryption-key-file"):
         parser.add_argument(flag, type=Path, help="as for `quorate cluster lost`")
     parser.add_argument("--with-finished", action="store_true")
@@ -70,29 +72,38 @@ def _export(
         StoredWorkflow: args.export_workflows,
         StoredMessage: args.export_messages,
     }
-    lines = {path: list[bytes]() for path in paths.values() if path is not None}
     exported = {
         int(entry[f"{kind}_id"])
         for kind in ("job", "workflow", "message")
         for entry in report[f"{kind}s"]
         if entry["action"] == "exported"
     }
-    failed = []
-    for item in items:
-        item_id, path = item.origin.id, paths[type(item)]
-        if path is None or item_id not in exported:
-            continue
-        key = export_key(report["generation"], item_id)
-        if isinstance(item, StoredWorkflow):
-            request = export.workflow_request(item, key, decrypt)
-        elif isinstance(item, StoredJob):
-            request = export.job_request(item, tail.lost[item_id], key, decrypt, now_ms)
-        else:
-            request = export.message_record(item)
+
+    def requests(
+        chosen: Iterable[Item], at_ms: int
+    ) -> Iterator[tuple[Item, export.Request | None]]:
+        for item in chosen:
+            if (item_id := item.origin.id) not in exported:
+                continue
+            key = export_key(report["generation"], item_id)
+            if isinstance(item, StoredWorkflow):
+                yield item, export.workflow_request(item, key, decrypt)
+            elif isinstance(item, StoredJob):
+                yield item, export.job_request(item, tail.lost[item_id], key, decrypt, at_ms)
+            else:
+                yield item, export.message_record(item)
+
+    def line(value: object) -> bytes:
+        return b" ".join(decrypt(msgspec.json.encode(value)).splitlines())
+
+    failed, lines = [], {path: list[bytes]() for path in paths.values() if path is not None}
+    for item, request in requests((each for each in items if paths[type(each)]), now_ms):
         if request is None:
-            failed.append(str(item_id))
+            failed.append(str(item.origin.id))
         else:
-            lines[path].append(b" ".join(decrypt(msgspec.json.encode(request)).splitlines()))
+            lines[paths[type(item)]].append(line(request))
+    if args.copies is not None:  # With the log's time, every run sends the same requests.
+        lines[args.copies] = [*map(line, copies(tail, requests(items, tail.state.now_ms), report))]
     for path, content in lines.items():
         _write(path, content)
     return failed

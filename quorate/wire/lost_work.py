@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from msgspec import Meta
+from msgspec import Meta, Raw, Struct
 
 from .base import Answer, Request
 
 IMPORT_DAYS_MAX = 90
+OTHER_CLUSTER = "the data folders belong to another cluster"
 
 Refusal = Literal[
     "too_old", "other_cell", "other_data_key", "no_tenant", "tenant_deleted", "parent_missing",
@@ -62,3 +63,23 @@ class LostWorkAnswer(Answer):
 def export_key(generation: int, lost_id: int) -> str:
     """Returns the key of exported work that had none, so that a repeated request acts once."""
     return f"lost-{generation}-{lost_id}"
+
+
+def copy_request_key(lost_id: int, created_ms: int) -> str:
+    """Returns the idempotency key of a `Copy`, by which a later import recognises it."""
+    return f"lost-{lost_id}-at-{created_ms}"
+
+
+class Copy(Struct):
+    """The request that submits lost work under a new id, if it cannot be imported. `refusal` says
+    why it must not be sent, and `omission` names the progress that it lacks. `successor` is a later
+    lost job that would replace it, and is submitted instead."""
+
+    kind: Literal["job", "workflow"]
+    id: str
+    request_key: str
+    request: dict[str, Raw]
+    has_own_key: bool = False
+    refusal: str = ""
+    omission: str = ""
+    successor: str = ""

@@ -291,7 +291,7 @@ async def test_a_workflow_continues_and_finished_work_runs_again_on_request(
                 assert sorted(runs) == expected
 
 
-async def test_a_large_job_fails_alone_and_another_cluster_refuses_everything(
+async def test_a_large_job_fails_alone_and_another_cluster_gets_copies(
     disaster: Disaster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     place = disaster.site
@@ -309,9 +309,12 @@ async def test_a_large_job_fails_alone_and_another_cluster_refuses_everything(
     await start_and_be_fenced(place, disaster.primary)
     await asyncio.gather(place.client.close(), disaster.standby.stop())
     place.nodes.clear()
-    stranger = await place.start("ap")
+    stranger = await place.start("ap", payload_max_bytes=1 << 20)
+    monkeypatch.setattr(lost_work_import, "BYTES_MAX", 1 << 20)
+    assert await disaster.submit(name="t") in actions(report)  # It has the id of a lost job.
     code, _, complaints = await disaster.recover()
-    assert code == 1 and "another cluster" in complaints and not stranger.raft.state.tables.jobs
+    assert code == 0 and "another cluster" in complaints
+    assert len(stranger.raft.state.tables.jobs) == 4
 
 
 async def test_the_newest_payload_of_a_replicated_key_runs_last(disaster: Disaster) -> None:
@@ -384,23 +387,6 @@ async def test_requests_that_clients_repeat_are_recognised_or_reported(disaster:
         await app.client.jobs.cancel(ids["b2"])
         assert [await price("b1"), await price("b2")] == [ids["b2"]] * 2
         assert actions((await disaster.recover("--with-finished"))[1])[ids["r1"]] == "finished"
-
-
-async def test_work_lost_at_level_12_is_exported_or_imported_after_the_upgrade(site: Site) -> None:
-    nodes = [await site.start(region, feature_level_max=12) for region in ("eu", "us")]
-    disaster, file = Disaster(site, *nodes), site.folder / "lost.ndjson"
-    await disaster.cut()
-    urgent, other = [await disaster.submit(name="t", payload=number) for number in (1, 2)]
-    await disaster.fail_over()
-    code, _, complaint = await disaster.recover("--export", str(file))
-    assert code == 1 and "cluster upgrade" in complaint
-    copy = await disaster.submit(**json.loads(file.read_text().splitlines()[0]))
-    await disaster.standby.stop()
-    node = await site.run(replace(disaster.standby.settings, feature_level_max=13))
-    assert (await site.command("upgrade"))[0] == 0
-    code, report, _ = await disaster.recover()
-    assert (code, actions(report)) == (0, {urgent: "superseded", other: "exported"})
-    assert {*node.raft.state.tables.jobs} == {int(copy), int(other)}
 
 
 class Prices:
@@ -521,3 +507,127 @@ async def test_repeated_requests_for_finished_work_are_reported(disaster: Disast
     assert (await disaster.recover())[1] == report
     await asyncio.gather(*map(client.jobs.cancel, repeats[:3]))
     assert not reported((await disaster.recover())[1])
+
+
+async def test_a_request_that_is_repeated_after_the_import_has_no_effect(
+    disaster: Disaster,
+) -> None:
+    prices, flow = Prices(disaster), {"name": "f", "steps": [{"id": "a", "name": "t"}]}
+
+    async def requests() -> list[str]:
+        return [
+            await prices.post("jobs", "plain", name="price", payload="plain"),
+            await prices.submit("a1", "return"),
+            await prices.submit("b1", "in_order", "b1"),
+            await prices.submit("c1", "replace", "c1"),
+            await prices.submit("d1", "return", "d1"),
+            await prices.post("workflows", "flow", **flow),
+            await prices.submit("e1", "replace", "e1", queue="parked"),
+        ]
+
+    await disaster.cut()
+    ids = await requests()
+    await prices.run(*ids[:5])
+    await disaster.fail_over()
+    ids[4] = await prices.submit("d2", "return", unique_ttl_seconds=0)
+    ids[6] = await prices.submit("e2", "replace", queue="parked")
+    report = (await disaster.recover())[1]
+    await prices.run(ids[4])
+    assert await requests() == ids
+    assert (await disaster.recover())[1] == report
+
+
+def new_ids(report: Any) -> dict[str, str | None]:
+    return {
+        each[f"{kind}_id"]: each[f"new_{kind}_id"]
+        for kind in ("job", "workflow")
+        for each in report[f"{kind}s"]
+        if f"new_{kind}_id" in each and each["action"] != "finished"
+    }
+
+
+@pytest.mark.parametrize(("level", "queues"), [(12, []), (13, ["default", "parked"])])
+async def test_copies_run_once_and_yield_to_newer_work(
+    site: Site, monkeypatch: pytest.MonkeyPatch, level: int, queues: list[str]
+) -> None:
+    nodes = [await site.start(region, feature_level_max=level) for region in ("eu", "us")]
+    prices = Prices(disaster := Disaster(site, *nodes))
+    await site.require_keys(monkeypatch)
+    role: Any = "submitter" if queues else "admin"
+    key = (await site.client.access.create("runbook", role, queues=queues)).key
+    await prices.submit("r0", "replace", delay_seconds=900)
+    await disaster.cut()
+    await prices.run(await prices.submit("d0"))  # With --with-finished, d1 takes its place.
+    prices.runs.clear()
+    ids = [await prices.submit(label, "in_order") for label in ("o1", "o2")]
+    ids += [await prices.submit("r1", "replace"), await prices.submit("d1")]
+    ids.append(await prices.submit("k1", "return", unique_ttl_seconds=0, delay_seconds=0.5))
+    ids.append(await disaster.submit(name="price", payload="next", depends_on=ids[:1]))
+    older = [await prices.submit("a1"), await prices.submit("b1", "replace")]
+    await prices.post(
+        "workflows", "", name="f", steps=[{"id": "a", "name": "t", "queue": "parked"}]
+    )
+    await disaster.fail_over()
+    newer = [await prices.submit("a2"), await prices.submit("b2", "replace")]
+    await prices.run(*newer)
+
+    async def copy() -> dict[str, str | None]:
+        with monkeypatch.context() as patch:
+            patch.setenv("QUORATE_KEY", key)
+            code, report, complaints = await disaster.recover("--with-finished")
+        unsure = {ids[2]} if level == 12 else set()  # Level 12 does not record debouncing.
+        assert (code, reported(report)) == (len(unsure), unsure), complaints
+        assert report["import_refused"]
+        return new_ids(report)
+
+    copies = await copy()
+    assert [copies[each] for each in older] == newer
+    await prices.run(*(str(copies[each]) for each in ids))
+    assert sorted(prices.runs) == ["a2", "b2", "d1", "k1", "next", "o1", "o2", "r1"]
+    assert await copy() == copies
+    if level == 12:
+        await disaster.standby.stop()
+        disaster.standby = await site.run(replace(nodes[1].settings, feature_level_max=13))
+        assert (await site.command("upgrade"))[0] == 0
+    assert new_ids((await disaster.recover("--with-finished"))[1]).items() >= copies.items()
+    assert len(disaster.standby.raft.state.tables.jobs) == 1  # the workflow's step
+
+
+async def test_work_that_no_copy_restores_is_listed_and_left_for_the_import(
+    disaster: Disaster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await disaster.site.require_keys(monkeypatch)
+    app, access = Scheduler(disaster.urls, retry_seconds=60), disaster.site.client.access
+
+    @app.task(name="order")
+    async def order(ctx: Context) -> None:
+        await ctx.run("charge", lambda: 1)
+        await ctx.event("packed", timeout="1h")
+
+    tenant = await access.create("app", "admin", tenant="red")
+    narrow = await access.create("narrow", "submitter", queues=["default", "red.default"])
+    await access.encrypt("red")
+    await disaster.cut()
+    async with app.client, Worker(app):
+        function = await order.submit()
+        await until(lambda: disaster.primary.raft.state.tables.functions.waiting_for("packed"))
+        await function.send(1)
+    child = await disaster.submit(name="t", unique_key=f"{function.id}:child")
+    hidden = await disaster.submit(name="t", queue="other")
+    secret = await disaster.submit(name="t", queue="red.default", payload="private")
+    await disaster.fail_over()
+
+    async def copy(key: str) -> tuple[int, Any, str]:
+        with monkeypatch.context() as patch:
+            patch.setenv("QUORATE_KEY", key)
+            return await disaster.recover(f"--encryption-key-file={disaster.site.folder}/keys")
+
+    jobs = disaster.standby.raft.state.tables.jobs
+    code, _, complaints = await copy(tenant.key)
+    assert code and "use a key without a tenant" in complaints and not jobs
+    code, report, _ = await copy(narrow.key)
+    assert (code, reported(report), len(jobs)) == (1, {function.id, child, hidden}, 1)
+    assert reported(report, "message")
+    assert (await disaster.site.client.jobs.get(str(new_ids(report)[secret]))).payload == "private"
+    assert (await disaster.recover())[0] == 0
+    assert (reported((await copy(narrow.key))[1]), len(jobs)) == ({hidden}, 4)

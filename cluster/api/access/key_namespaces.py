@@ -94,6 +94,15 @@ def earlier_request_key(principal: Principal, key: str) -> str:
     return f"{principal.id}{SCOPE_SEPARATOR}{key}" if principal.queues else key
 
 
+def key_prefixes(services: Services, queue: str) -> list[str]:
+    """Returns the prefixes with which API keys without a tenant store keys for this queue."""
+    api_keys, tenant = services.raft.state.tables.keys, _tenant_of(services, (queue,))
+    prefixes = [r.id + SCOPE_SEPARATOR for r in api_keys.rows() if r.queues and not r.tenant]
+    for owner in dict.fromkeys(("", tenant)):  # A workflow's steps may have several owners.
+        prefixes += _namespaces(api_keys, api_keys.cache_token, owner, queue)
+    return prefixes
+
+
 def stored_request_key(
     services: Services, key: str, fingerprint: int, queues: Iterable[str] = (), event: str = ""
 ) -> str:

@@ -14,6 +14,7 @@ from cluster.actors.payloads.encryption_at_rest import CannotEncrypt
 from cluster.actors.payloads.tenant_key_cache import associated_data_of
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.services_for_api import Services
+from cluster.api.access.key_namespaces import key_prefixes
 from cluster.api.access.role_permissions import ADMIN
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.errors import ProblemError, require_level
@@ -26,18 +27,21 @@ from cluster.machine import cells
 from cluster.machine.audit.trail import NoteAct
 from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.imports import receipts
-from cluster.machine.imports.commands import Imported, ImportLost, Item, StoredJob
+from cluster.machine.imports.commands import Imported, ImportLost, Item, StoredJob, StoredWorkflow
 from cluster.machine.jobs import lifecycle
 from cluster.machine.jobs.links.commands import Dependency
 from cluster.machine.jobs.resource_type import jobs_audit_target
 from cluster.machine.state import State
+from cluster.machine.workflows.unique_keys import holder
 from quorate.wire import decoders
 from quorate.wire.lost_work import (
+    OTHER_CLUSTER,
     REFUSALS,
     LostWorkAnswer,
     LostWorkOutcome,
     LostWorkRequest,
     Refusal,
+    copy_request_key,
     export_key,
 )
 
@@ -73,14 +77,15 @@ class Source(msgspec.Struct, array_like=True, frozen=True):
 async def import_lost_work(call: ApiRequest[LostWorkRequest, Query]) -> LostWorkAnswer:
     """`quorate cluster lost --resubmit` sends this request. It may be repeated."""
     services = call.services
-    subject = "nothing was imported, so keep the old data folders. Importing lost work needs"
-    require_level(services.raft.feature_level, LEVEL_13, subject)
+    require_level(services.raft.feature_level, LEVEL_13, "importing lost work needs")
     source, command = _decode(call.body.data)
     _require_same_cluster(services, source)
     _require_wrapping_keys(services, command)
     ended: dict[int, Dependency] = {}
     for item in command.items:
-        if isinstance(item, StoredJob) and not receipts.imported_as(
+        if isinstance(item, StoredWorkflow) and item.row.state == lifecycle.RUNNING:
+            item.superseded_by = _submitted_copy(services, item)
+        elif isinstance(item, StoredJob) and not receipts.imported_as(
             services.raft.state, item.origin.id, is_rerun=item.is_rerun
         ):
             if not lifecycle.is_finished(item.letter().job.state):
@@ -125,11 +130,7 @@ def _require_same_cluster(services: Services, source: Source) -> None:
         lineage.append(row.parent)
     is_related = b"" != source.secret_hash == own.secret_hash and source.cell in lineage
     if source.incarnation != own.incarnation and not is_related:
-        raise ProblemError(
-            "conflict",
-            "the data folders belong to another cluster: check --nodes and --cell, or use --export "
-            "and submit the jobs yourself",
-        )
+        raise ProblemError("conflict", OTHER_CLUSTER)
     if not state.first_id_after_restore:
         raise ProblemError(
             "conflict", "this cluster has not failed over: give the new primary in --nodes"
@@ -151,11 +152,19 @@ def _require_wrapping_keys(services: Services, command: ImportLost) -> None:
             )
 
 
-def _submitted_copy(services: Services, item: StoredJob) -> int:
-    """Return the job that an export or an earlier release's recovery has submitted for this one,
-    or 0. Such a copy has the lost job's unique key, or else the key that is sought here."""
-    task, queue = item.letter().job.spec_row.spec.name, item.origin.queue
+def _submitted_copy(services: Services, item: StoredJob | StoredWorkflow) -> int:
+    """Return the copy that an operator has submitted for this item, or 0. A copy with the item's
+    own unique key is found only by its idempotency key here."""
+    state, queue = services.raft.state, item.origin.queue
+    prefixes = key_prefixes(services, queue)
+    request_key = copy_request_key(item.origin.id, item.created_ms)
+    for prefix in prefixes:
+        if (record := state.tables.requests.get(prefix + request_key)) and record.count:
+            return record.first
     keys = (export_key(each, item.origin.id) for each in range(own_generation(services.raft) + 1))
+    if isinstance(item, StoredWorkflow):
+        return max(holder(state, prefix + key) for key in keys for prefix in prefixes)
+    task = item.letter().job.spec_row.spec.name
     return next((job for key in keys for job in unique_key_holders(services, key, task, queue)), 0)
 
 

@@ -117,6 +117,10 @@ class StoredJob(Struct, array_like=True, gc=False, tag=0):
         overwrites = self.on_conflict in (ON_CONFLICT_REPLACE, ON_CONFLICT_AFTER)
         return overwrites and not self.is_recipient
 
+    @property
+    def created_ms(self) -> int:
+        return self.letter().job.created_ms
+
     def overwritten_requests(self) -> list[Origin]:
         return [Origin(self.origin.id, "", *request) for request in self.overwritten]
 
@@ -127,17 +131,23 @@ class StoredJob(Struct, array_like=True, gc=False, tag=0):
 
 
 class StoredWorkflow(Struct, array_like=True, gc=False, tag=1):
-    """A workflow with the progress of its steps. Its jobs follow as items of their own."""
+    """A workflow with the progress of its steps. Its jobs follow as items of their own.
+    `superseded_by` is a copy that an operator has submitted, which the leader has found."""
 
     origin: Origin
     row: Workflow
     is_rerun: bool = False
     results: list[ResultPage] = []
+    superseded_by: Id = 0
 
     def __post_init__(self) -> None:
         ids = {self.row.id, *(page.workflow_id for page in self.results)}
         if ids != {self.origin.id} or len(self.row.plans) != len(self.row.steps):
             raise ValueError("a stored workflow has a wrong id or number of steps")
+
+    @property
+    def created_ms(self) -> int:
+        return self.row.created_ms
 
 
 class StoredMessage(Struct, array_like=True, gc=False, tag=2):

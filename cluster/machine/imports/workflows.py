@@ -25,7 +25,7 @@ def import_workflow(
     if existing is not None and not (item.is_rerun and existing.state != RUNNING):
         return "id_in_use"
     other_id = receipts.repeated_as(state, command, item.origin) or holder(state, flow.key)
-    newer_id = other_id if receipts.is_newer(state, command, other_id) else 0
+    newer_id = other_id if receipts.is_newer(state, command, other_id) else item.superseded_by
     if flow.state != RUNNING and not (newer_id and flow.state == lifecycle.COMPLETED):
         table.results.load(item.results)
         table.load([flow])

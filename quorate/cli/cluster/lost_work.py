@@ -1,4 +1,4 @@
-"""`quorate cluster lost`: lists the work that a failover lost, and imports it."""
+"""`quorate cluster lost`: lists the work that a failover lost, and recovers it."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ import json
 from argparse import Namespace
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from ...errors import QuorateError
+from ...errors import AccessDenied, QuorateError
 from ...run_installed_module import module_command_line
 from ..options import Subparsers, add_subcommand, option, with_client
 from ..output import complain, print_done, print_records, wants_json
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
 View = dict[str, Any]
 
 KINDS = ("job", "workflow", "message")
+# The last two come from nodes of an earlier release.
+NO_IMPORT_CODES = ("forbidden", "feature_level", "not_found", "method_not_allowed")
 ACTIONS = {
     "exported": "were accepted and had not finished",
     "finished": "were accepted and finished in the old primary: only their results are imported",
@@ -30,6 +33,14 @@ ACTIONS = {
     "recreated": "came from a replicated schedule, workflow or job, which creates them again",
     "superseded": "were not imported, because newer jobs have their keys",
     "manual": "could not be imported",
+}
+ACTIONS_WITHOUT_IMPORT = ACTIONS | {
+    "finished": "were accepted and finished in the old primary: their results are not restored",
+    "expired": "had not started, and their start deadline has passed: they are not submitted",
+    "lost_workflow": "belong to a lost workflow, and are not submitted on their own",
+    "lost_parent": "were called by a lost function, and are not submitted on their own",
+    "superseded": "were not submitted, because newer jobs have their keys",
+    "manual": "could not be submitted",
 }
 
 
@@ -50,7 +61,7 @@ def add(verbs: Subparsers) -> None:
     for kind in ("workflows", "messages"):
         text = f"write the {kind} to a new file, one per line"
         lost.add_argument(f"--export-{kind}", metavar="FILE", help=text)
-    text = "import the jobs, workflows and messages into the cluster, under their old ids"
+    text = "import the lost work under its old ids, or submit copies if no import is possible"
     lost.add_argument("--resubmit", action="store_true", help=text)
     lost.add_argument(
         "--with-finished",
@@ -58,35 +69,29 @@ def add(verbs: Subparsers) -> None:
         help="also export and run again the lost jobs and workflows that the old primary region "
         "had already finished",
     )
-    text = "the nodes' encryption_key_file, which is needed to export encrypted payloads"
+    text = "the nodes' encryption_key_file, which is needed to export or copy encrypted payloads"
     option(lost, "--encryption-key-file", help=text)
 
 
 def run_lost(args: Namespace) -> int:
     """Runs `quorate cluster lost`. The command contacts the cluster only to import, or to ask for
     past failovers if none of the data folders has been fenced yet."""
-    import subprocess
-
-    from ...wire.self_cleaning_temp_folders import LockedTempFolder
+    from subprocess import CalledProcessError
 
     arguments = [*args.data, *["--with-finished"] * args.with_finished]
-    for name in ("encryption_key_file", "export", "export_workflows", "export_messages"):
-        if path := getattr(args, name):
-            arguments.append(f"--{name.replace('_', '-')}={path}")
-    # The folders may have been fenced by a rival that has lost since, so an import always asks.
-    if args.resubmit or not any((Path(folder) / "fenced").is_file() for folder in args.data):
+    arguments += _path_arguments(args, "encryption_key_file")
+    exports = _path_arguments(args, "export", "export_workflows", "export_messages")
+    if not any((Path(folder) / "fenced").is_file() for folder in args.data):
         arguments += with_client(args, failover_arguments)
-    with LockedTempFolder("quorate-lost-") as scratch:
-        parts = scratch / "parts.ndjson"
-        arguments += [f"--parts={parts}"] * args.resubmit
-        # Unlike the analyses of the log, a recovery does not run at a low priority.
-        command = module_command_line("cluster.recovery", *arguments)
-        process = subprocess.run(command, stdout=subprocess.PIPE, check=False)
-        if process.returncode:
-            return process.returncode
-        losses = json.loads(process.stdout)
-        if args.resubmit:
-            with_client(args, lambda client: import_losses(client, losses, lambda: _read(parts)))
+    elif args.resubmit:  # The folders may have been fenced by a rival that has lost since.
+        with suppress(AccessDenied):  # A key may be allowed to submit, and not to read the status.
+            arguments += with_client(args, failover_arguments)
+    try:
+        losses = (
+            _recover(args, arguments, exports) if args.resubmit else _replay(*arguments, *exports)
+        )
+    except CalledProcessError as error:
+        return error.returncode
     if not wants_json(args):
         for records in filter(None, (losses[f"{kind}s"] for kind in KINDS)):
             print_records(records)
@@ -95,6 +100,41 @@ def run_lost(args: Namespace) -> int:
     for text in problems:
         complain(text)
     return 1 if problems else 0
+
+
+def _path_arguments(args: Namespace, *names: str) -> list[str]:
+    return [f"--{name.replace('_', '-')}={path}" for name in names if (path := getattr(args, name))]
+
+
+def _replay(*arguments: str) -> View:
+    import subprocess
+
+    # Unlike the analyses of the log, a recovery does not run at a low priority.
+    command = module_command_line("cluster.recovery", *arguments)
+    losses: View = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True).stdout)
+    return losses
+
+
+def _recover(args: Namespace, arguments: list[str], exports: list[str]) -> View:
+    """Imports the lost work. Submits copies if the API key or the cluster allows no import."""
+    from ...wire.lost_work import OTHER_CLUSTER
+    from ...wire.self_cleaning_temp_folders import LockedTempFolder
+    from .lost_work_copies import submit_copies
+
+    with LockedTempFolder("quorate-lost-") as scratch:
+        parts, copies = scratch / "parts.ndjson", scratch / "copies.ndjson"
+        losses = _replay(*arguments, *exports, f"--parts={parts}")
+        try:
+            with_client(args, lambda client: import_losses(client, losses, lambda: _read(parts)))
+        except QuorateError as error:
+            if error.code not in NO_IMPORT_CODES and error.message != OTHER_CLUSTER:
+                raise
+            complain(f"submitting copies under new ids, because the import was refused: {error}")
+            # Only copies need decrypted payloads, so the first replay has not written them.
+            losses = _replay(*arguments, f"--copies={copies}") | {"import_refused": error.message}
+            with copies.open("rb") as lines:
+                with_client(args, lambda client: submit_copies(client, losses, lines))
+    return losses
 
 
 def _read(path: Path) -> Iterator[View]:
@@ -173,7 +213,7 @@ def _note_outcome(entry: View, kind: str, outcome: View) -> None:
 
 
 def unrecovered(losses: View) -> Iterator[str]:
-    """Describes everything that an import has left for the operator."""
+    """Describes everything that a recovery has left for the operator."""
     for kind in KINDS:
         for entry in losses[f"{kind}s"]:
             if "reason" in entry:
@@ -181,7 +221,7 @@ def unrecovered(losses: View) -> Iterator[str]:
     if losses["other_changes"]:
         yield f"these changes were not recovered, so repeat them yourself: {_changes_text(losses)}"
     if {"PublishEvent", "SendEvent"} & losses["other_changes"].keys():
-        yield "the jobs that rules started for lost events are imported: a new event repeats them"
+        yield "the jobs that rules started for lost events are restored: a new event repeats them"
 
 
 def _gaps(losses: View) -> Iterator[str]:
@@ -210,7 +250,14 @@ def _losses_text(losses: View, args: Namespace) -> str:
     lines = [
         f"The failover lost {losses['entries']} log entries, {losses['from']} to {losses['to']}."
     ]
-    lines += [f"{counts[name]} jobs {text}." for name, text in ACTIONS.items() if counts[name]]
+    actions = ACTIONS_WITHOUT_IMPORT if "import_refused" in losses else ACTIONS
+    lines += [f"{counts[name]} jobs {text}." for name, text in actions.items() if counts[name]]
+    if "import_refused" in losses:
+        jobs, workflows = (
+            sum(each["action"] == "exported" for each in losses[name])
+            for name in ("jobs", "workflows")
+        )
+        return "\n".join([*lines, f"{jobs} jobs and {workflows} workflows were submitted again."])
     if args.resubmit:
         jobs, workflows, messages = (
             sum(each.get(f"new_{kind}_id") == each[f"{kind}_id"] for each in losses[f"{kind}s"])

@@ -1,0 +1,135 @@
+"""Submits copies of lost jobs and workflows, where the API key or the cluster allows no import.
+
+The copies are ordinary requests, so the cluster applies the API key's rights and quotas. They are
+sent one by one in their original order, because each has its own idempotency key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+import msgspec
+
+from ...clients.client import Client
+from ...errors import AccessDenied, NotFound, QuorateError, Unavailable, ValidationError
+from ...wire.lost_work import Copy
+from ...wire.parsing import secret_references_in_requests as markers
+
+View = dict[str, Any]
+
+
+async def submit_copies(client: Client, losses: View, lines: Iterable[bytes]) -> None:
+    """Submits the `Copy` on each line, and notes the outcomes in `losses`."""
+    if (await client.transport.json("GET", "/v1/access")).get("tenant"):
+        raise AccessDenied(
+            "nothing was submitted, because this API key would put all lost jobs into the queues "
+            "of its tenant: use a key without a tenant"
+        )
+    entries = {each[f"{k}_id"]: each for k in ("job", "workflow") for each in losses[f"{k}s"]}
+    submitter = _Submitter(client)
+    copies = map(msgspec.json.Decoder(Copy).decode, lines)
+    for copy in sorted(copies, key=lambda each: bool(each.successor)):
+        entry, new_id = entries[copy.id], None
+        try:
+            new_id = submitter.new_ids[copy.id] = await submitter.recover(copy, entry)
+        except QuorateError as error:
+            if isinstance(error, Unavailable) or error.status == 401:
+                raise
+            entry |= {"action": "manual", "reason": str(error)}
+        entry[f"new_{copy.kind}_id"] = new_id
+    for entry in losses["messages"]:
+        reason = "only an import delivers messages; --export-messages writes them to a file"
+        entry |= {"action": "manual", "new_message_id": None, "reason": reason}
+
+
+class _Submitter:
+    def __init__(self, client: Client) -> None:
+        self._transport = client.transport
+        self._created: set[str] = set()
+        self.new_ids: dict[str, str] = {}
+
+    async def recover(self, copy: Copy, entry: View) -> str:
+        """Returns the id that stands for the lost work. Raises QuorateError if there is none."""
+        if await self._is_imported(copy, entry):
+            return copy.id
+        if copy.refusal:
+            raise QuorateError(copy.refusal)
+        if copy.successor:
+            if copy.successor not in self.new_ids:
+                raise QuorateError(f"job {copy.successor} replaces it, and was not submitted")
+            entry["action"] = "superseded"
+            return self.new_ids[copy.successor]
+        if copy.omission:
+            entry["reason"] = copy.omission
+        request: View = dict(copy.request)
+        if awaited := _field(copy, "depends_on"):
+            if not self.new_ids.keys() >= set(awaited):
+                raise QuorateError("it depends on a job that this command has not submitted")
+            request["depends_on"] = [*dict.fromkeys(map(self.new_ids.get, awaited))]
+        if _field(copy, "on_conflict") in ("replace", "after"):
+            last = await self._last_with_key(copy)
+            if last is None:  # A newer job that arrives meanwhile must not be replaced.
+                del request["on_conflict"]
+                request.pop("delay_max_seconds", None)
+            elif last["job_id"] not in self._created and not _is_older(last, entry):
+                return self._yield_to(last, copy, entry)
+        is_new, view = await self._post(copy, request)
+        if copy.has_own_key and not is_new:
+            return self._yield_to(view, copy, entry)
+        self._created.add(new_id := _id_of(view))
+        return new_id
+
+    async def _is_imported(self, copy: Copy, entry: View) -> bool:
+        try:
+            view = await self._transport.json("GET", f"/v1/{copy.kind}s/{copy.id}")
+        except NotFound:
+            return False
+        # Another cluster may have used the id for something else.
+        return all(view[name] == entry[name] for name in ("name", "created_at"))
+
+    async def _last_with_key(self, copy: Copy) -> View | None:
+        query = {name: _field(copy, name) for name in ("name", "queue", "unique_key")}
+        while True:
+            page = await self._transport.json("GET", "/v1/jobs", params=query | {"limit": 1})
+            if page["items"] or not page["next_cursor"]:
+                return next(iter(page["items"]), None)
+            query["cursor"] = page["next_cursor"]
+
+    def _yield_to(self, holder: View, copy: Copy, entry: View) -> str:
+        """Accepts the holder of the key in place of the lost work, if it is known to be newer."""
+        holder_id = _id_of(holder)
+        is_newer = (holder["created_at"] or "") > entry["created_at"]
+        if not is_newer or holder_id in self._created or holder.get("queue") != entry.get("queue"):
+            raise QuorateError(
+                f"{copy.kind} {holder_id} has its key, and may be older or unrelated: export the "
+                f"lost {copy.kind} and compare the two"
+            )
+        entry["action"] = "superseded"
+        return holder_id
+
+    async def _post(self, copy: Copy, request: View) -> tuple[bool, View]:
+        # The payloads are in their stored form.
+        headers = {markers.HEADER: markers.VERBATIM, "Idempotency-Key": copy.request_key}
+        try:
+            response = await self._transport.request(
+                "POST", f"/v1/{copy.kind}s", msgspec.json.encode(request), headers=headers
+            )
+        except ValidationError as error:
+            if error.pointer != "/run_at" or request.pop("run_at", None) is None:
+                raise
+            return await self._post(copy, request)  # The job has become due.
+        return response.status == 201, response.json()
+
+
+def _field(copy: Copy, name: str) -> Any:
+    return msgspec.json.decode(copy.request.get(name, b"null"))
+
+
+def _id_of(view: View) -> str:
+    return str(view.get("job_id") or view["id"])
+
+
+def _is_older(job: View, lost: View) -> bool:
+    """Id and time must agree: clocks differ between regions, and ids between clusters."""
+    return int(job["job_id"]) < int(lost["job_id"]) and job["created_at"] <= lost["created_at"]
