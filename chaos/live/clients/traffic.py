@@ -166,14 +166,16 @@ class Clients:
             answer = await self._asker.insist(rng, "POST", path, one.sent, one.key, PATIENCE_S)
             if answer is None or answer.code:
                 self.counts["submissions given up"] += 1
-                if answer is not None and not (may_be_gone and answer.code == "unknown_job"):
+                if answer is not None:
                     self._asker.unexpected.append(f"{one.key} was refused: {answer}")
                 break
             named = answer.body["ids"] if "ids" in answer.body else [answer.body["job_id"]]
             one = replace(one, answers=(*one.answers, tuple(named)))
             if not again:
-                # Compare payloads, because a repeated request always gets status 201.
-                existed = bool(one.unique_key) and answer.body["payload"] != one.marks[0]
+                if may_be_gone and answer.body.get("status") == "unknown":
+                    existed = one.existed  # The key has outlived the job, so only the id is known.
+                else:  # Compare payloads, because a repeated request always gets status 201.
+                    existed = bool(one.unique_key) and answer.body["payload"] != one.marks[0]
                 one = replace(one, window=self._came(one.window, answer), existed=existed)
                 self.counts[JOBS] += 0 if existed else len(named)
             self.counts["submissions repeated"] += again
