@@ -184,7 +184,7 @@ async def test_only_keys_from_before_the_upgrade_lead_outside(tmp_path: Path, ca
 
 
 @pytest.mark.parametrize("strict", [False, True])
-async def test_other_workers_do_not_affect_the_queue(tmp_path: Path, strict: bool) -> None:
+async def test_a_job_stays_in_the_tenant_if_it_can_run_there(tmp_path: Path, strict: bool) -> None:
     async with running(tmp_path, strict=strict) as site:
 
         async def queues(_: Context) -> list[str]:
@@ -199,12 +199,17 @@ async def test_other_workers_do_not_affect_the_queue(tmp_path: Path, strict: boo
         prefix, ask = "red." * strict, site.admin.transport.json
         expected = ["red.default", f"{prefix}billing", f"{prefix}default", f"{prefix}default"]
         assert await site.run(queues) == expected
-        for served in ("default", "*"):
+        outside, inside = expected, ["red.default", "red.billing", expected[2], "red.default"]
+        for served in ("default", "red.billing", "*"):
+            expected = inside if served == "*" else outside
             body = {"tasks": ["where", "foreign"], "queues": [served]}
             worker = await ask("POST", "/v1/workers", body)
             assert await site.run(queues) == expected
             await ask("DELETE", f"/v1/workers/{worker['worker_id']}")
+            expected = [*outside[:3], expected[3]]  # A connected worker serves `billing`.
             assert await site.run(queues) == expected
+        await ask("POST", "/v1/workers", {"tasks": ["foreign"], "queues": ["default"]})
+        assert await site.run(queues) == outside
 
 
 async def test_a_container_is_known_by_its_job_and_a_lost_worker_is_refused(tmp_path: Path) -> None:
@@ -218,7 +223,7 @@ async def test_a_container_is_known_by_its_job_and_a_lost_worker_is_refused(tmp_
             return response.json()["queue"]
 
         assert await site.run(lambda ctx: queue_for(ctx.job_id)) == "red.default"
-        assert await queue_for("1") == await queue_for("9" * 99) == "default"
+        assert await queue_for("1") == await queue_for("9" * 99) == "red.default"
         with pytest.raises(Conflict, match="no worker w99"):
             await queue_for("w99")
 
@@ -276,7 +281,7 @@ async def test_a_shared_key_never_returns_another_tenants_work(tmp_path: Path, k
         ids = await asyncio.gather(*(submit(each, "invoice", each) for each in tenants))
         assert len({*ids}) == 3
         assert [await submit(each, "invoice", "changed") for each in tenants] == ids
-        assert len({await submit(each, "rates", "equal") for each in (*tenants, "")}) == 1
+        assert len({await submit(each, "rates", "equal") for each in (*tenants, "")}) == 3
         assert len({await submit(each, "public", each) for each in ("", *tenants)}) == 1
 
 
@@ -298,6 +303,41 @@ async def test_finished_keys_and_mailboxes_in_a_shared_queue(tmp_path: Path, cap
         queues = ["red.default", "blue.default"] * 2
         ids = [await site.run(keyed, queue) for queue in queues]
         assert ids[0] != ids[1] and ids[:2] == ids[2:]
-        assert len({await site.run(send, queue) for queue in queues}) == 1
-        for kind in ("unique keys", "mailboxes"):
-            assert caplog.text.count(f"uses {kind} outside its tenant") == 1
+        accounts = [await site.run(send, queue) for queue in queues]
+        assert accounts[0] != accounts[1] and accounts[:2] == accounts[2:]
+        assert caplog.text.count("Each tenant gets its own") == 1
+
+        async def by_key(_: Context) -> Any:
+            return (await site.app.messages.send(ByKey(site.account, "eve"), 1)).job_id
+
+        async def search(_: Context) -> Any:
+            query = {"name": "account", "unique_key": "eve"}
+            return (await site.app.client.transport.json("GET", "/v1/jobs", params=query))["items"]
+
+        async def workflow(_: Context) -> Any:
+            steps = [{"id": "a", "name": "account", "queue": "billing"}]
+            body = {"name": "f", "key": "eve", "steps": steps}
+            return (await site.app.client.transport.json("POST", "/v1/workflows", body))["id"]
+
+        assert await site.run(by_key, "default") == accounts[0]
+        assert await site.run(search, "green.mail") == []
+        with pytest.raises(JobFailed, match="No live job"):
+            await site.run(by_key, "green.mail")
+
+        # The keys still match once the tasks can run in the tenants' queues.
+        flows = [await site.run(workflow, queue) for queue in queues]
+        worker = {"tasks": ["where", "account"], "queues": ["*"]}
+        await site.admin.transport.json("POST", "/v1/workers", worker)
+        for body, found in ((keyed, ids), (send, accounts), (by_key, accounts), (workflow, flows)):
+            assert [await site.run(body, queue) for queue in queues] == found
+
+
+@pytest.mark.parametrize("policy", ["replace", "after", "reject"])
+async def test_a_conflict_policy_spares_other_tenants(tmp_path: Path, policy: Any) -> None:
+    async with running(tmp_path) as site:
+
+        async def submit(_: Context) -> str:
+            return (await site.app.submit("foreign", key="k", on_conflict=policy)).id
+
+        ids = {await site.run(submit, queue) for queue in QUEUES[2:]}
+        assert [(await site.admin.jobs.get(each)).status for each in ids] == ["pending"] * 3

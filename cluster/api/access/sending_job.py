@@ -50,6 +50,7 @@ class SendingJob:
     is_strict: bool
     sender: str  # see SENDER_HEADER
     warnings: list[str] = field(default_factory=list)
+    placements: dict[object, bool] = field(default_factory=dict)  # a cache for `tenant_placement`
 
     def warn(self, text: str) -> None:
         """Adds a warning that the SDK logs once. The text must not contain a job's data."""

@@ -1,8 +1,8 @@
 """Keeps a key in a queue without a tenant from returning one tenant's work to another tenant.
 
-Such a key is shared, because programs use it to run common work once. The exception is a holder
-that another tenant's job submitted with different arguments. The sender then gets a private form of
-the key, and uses that form for as long as it is held. A tag records the tenant of each holder.
+A tag records which tenant's job submitted each holder. The first tenant stores the key in its usual
+form, so that callers without a tenant still find it. Any other tenant gets a private form, and uses
+that form for as long as it is held. All tenants share a holder that has no tag.
 
 The leader handles the requests for one key in turn, so that each sees the previous one's holder.
 """
@@ -10,22 +10,26 @@ The leader handles the requests for one key in turn, so that each sees the previ
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from msgspec.structs import replace
 
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
-from cluster.api.access.key_namespaces import key_as_given
+from cluster.api.access.key_namespaces import namespace
+from cluster.api.access.sending_job import OUTSIDE, SENDING_JOB, SendingJob
 from cluster.api.errors import ProblemError
 from cluster.api.jobs.lookup_and_listing import find_job_on_any_node
-from cluster.api.jobs.unique_key_scoping import scope_unique_keys, sender_outside_tenant
+from cluster.api.jobs.unique_key_scoping import (
+    FINDS_FINISHED,
+    scope_unique_keys,
+    sender_outside_tenant,
+)
 from cluster.machine import views
 from cluster.machine.commands import JobGroup
-from cluster.machine.jobs.storage.submit_commands import ON_CONFLICT_RETURN
 from cluster.machine.shared_value_types import JobSpec
-from cluster.machine.workflows.commands import StepPlan, SubmitWorkflow
+from cluster.machine.workflows.commands import SubmitWorkflow
 from cluster.machine.workflows.unique_keys import holder
 from cluster.machine.workflows.views import end_of_key
 from quorate.wire.parsing.encoded_attributes import (
@@ -33,76 +37,107 @@ from quorate.wire.parsing.encoded_attributes import (
     given_key,
     is_cache_key,
     private_key,
-    split_traceparent,
+    queue_scoped_key,
     stored_key,
 )
 
 
 @asynccontextmanager
 async def separated_jobs(services: Services, groups: list[JobGroup]) -> AsyncIterator[None]:
-    """Does the work of `scope_unique_keys` for a tenant's job. Submit the groups in the block."""
+    """Does the work of `scope_unique_keys`, also for a tenant's job. Submit in the block."""
+    if (job := SENDING_JOB.get()) is None or job.is_strict:
+        await scope_unique_keys(services, groups)
+        yield
+        return
     shared = (each for each in groups if sender_outside_tenant(services, each.spec.queue))
     async with _in_turn(services, (key for each in shared for key in each.unique_keys or ())):
         await scope_unique_keys(services, groups)
         slicer = TimeSlicer(services.clock)
         for index, group in enumerate(groups):
-            keys, queue = group.unique_keys, group.spec.queue
-            job = sender_outside_tenant(services, queue)
-            if not (job and keys) or is_cache_key(keys[0]):
+            if not (keys := group.unique_keys) or is_cache_key(keys[0]):
                 continue
-            job.warn_shared("unique keys")
-            tenant = job.acting.tenant
-            groups[index] = replace(group, spec=_tagged(group.spec, tenant))
-            for position, key in enumerate(keys if group.on_conflict == ON_CONFLICT_RETURN else ()):
+            if sender_outside_tenant(services, group.spec.queue):
+                groups[index] = replace(group, spec=_tagged(group.spec, job.acting.tenant))
+                choose = _key_outside
+            elif group.on_conflict in FINDS_FINISHED and job.acting.sees(group.spec.queue):
+                choose = _key_inside
+            else:
+                continue
+            for position, key in enumerate(keys):
                 await slicer.step()
-                held = await _find(services, views.key_holder(services.raft.state, key))
-                if (
-                    held is not None
-                    and _is_foreign(held.spec, tenant)
-                    and _plain(services, held.payload) != _plain(services, group.payloads[position])
-                ):
-                    own = private_key(queue, tenant, given_key(queue, key))
-                    keys[position] = stored_key(own, group.spec.name)
+                keys[position] = await choose(services, job, group.spec, key)
         yield
+
+
+async def _key_outside(services: Services, job: SendingJob, spec: JobSpec, key: str) -> str:
+    """Returns the private form of a stored key if another tenant holds the key."""
+    sender = await sender_of_job(services, views.key_holder(services.raft.state, key))
+    if not _needs_private_key(job, sender):
+        return key
+    own = private_key(spec.queue, job.acting.tenant, given_key(spec.queue, key))
+    return stored_key(own, spec.name)
+
+
+async def _key_inside(services: Services, job: SendingJob, spec: JobSpec, key: str) -> str:
+    """Returns the key that the tenant stored before the task could run in its queue, or `key`."""
+    state, tenant = services.raft.state, job.acting.tenant
+    if not views.key_holder(state, key):
+        queue = spec.queue.removeprefix(job.acting.prefix)
+        wide = stored_key(given_key(spec.queue, key), spec.name)
+        for form in (private_key(queue, tenant, wide), wide, queue_scoped_key(queue, wide)):
+            if await sender_of_job(services, views.key_holder(state, form)) == tenant:
+                return form
+    return key
 
 
 @asynccontextmanager
 async def separated_workflow(
-    services: Services, command: SubmitWorkflow
+    services: Services, command: SubmitWorkflow, given: str
 ) -> AsyncIterator[SubmitWorkflow]:
-    """Yields the command with its final key. Propose it in the block."""
-    queues = {plan.spec.queue for plan in command.steps} if command.key else ()
-    senders = [sender_outside_tenant(services, queue) for queue in queues]
-    if not (senders and all(senders) and (job := senders[0])):
+    """Yields the command with the final form of the key `given`. Propose it in the block."""
+    if (job := SENDING_JOB.get()) is None or job.is_strict or not command.key:
         yield command
         return
-    job.warn_shared("workflow keys")
     tenant = job.acting.tenant
+    if not all(sender_outside_tenant(services, plan.spec.queue) for plan in command.steps):
+        # The tenant may have stored the key before the steps could run in its queues.
+        outside = namespace("", job.key.queues) + given
+        for form in (private_key("", tenant, outside), outside):
+            is_own = await _sender_of_workflow(services, form) == tenant
+            if is_own and not holder(services.raft.state, command.key):
+                command = replace(command, key=form)
+        yield command
+        return
     own = private_key("", tenant, command.key)
     steps = tuple(replace(plan, spec=_tagged(plan.spec, tenant)) for plan in command.steps)
-    async with _in_turn(services, [key_as_given(command.key)]):
-        is_own = holder(services.raft.state, own) or await _is_other_work(services, command, tenant)
-        yield replace(command, steps=steps, key=own if is_own else command.key)
+    async with _in_turn(services, [given]):
+        is_private = holder(services.raft.state, own) or _needs_private_key(
+            job, await _sender_of_workflow(services, command.key)
+        )
+        yield replace(command, steps=steps, key=own if is_private else command.key)
 
 
-async def _is_other_work(services: Services, command: SubmitWorkflow, tenant: str) -> bool:
-    """Returns whether another tenant holds the key with different or unknown arguments."""
-
-    def arguments(plans: Sequence[StepPlan]) -> object:
-        return [
-            (plan.spec.name, [_plain(services, text) for text in (*plan.texts, plan.items)])
-            for plan in plans
-            if plan.wait is None
-        ]
-
-    state = services.raft.state
-    if not (workflow_id := holder(state, command.key)):
+def _needs_private_key(job: SendingJob, sender: str | None) -> bool:
+    """Returns whether a holder's sender is another tenant. Warns unless it is the job's own."""
+    if sender == "":
+        job.warn_shared("keys or mailboxes")
+    if not sender or sender == job.acting.tenant:
         return False
+    job.warn(
+        "Jobs of several tenants use one key in a queue without a tenant. Each tenant gets its own "
+        f"job, mailbox or workflow. To share one, use {OUTSIDE}."
+    )
+    return True
+
+
+async def _sender_of_workflow(services: Services, key: str) -> str | None:
+    state = services.raft.state
+    if not (workflow_id := holder(state, key)):
+        return None
     if (flow := state.tables.workflows.by_id.get(workflow_id)) is not None:
-        is_foreign = any(_is_foreign(plan.spec, tenant) for plan in flow.plans)
-        return is_foreign and arguments(flow.plans) != arguments(command.steps)
-    results = [await _find(services, each) for _, each in end_of_key(state, command.key)[1]]
-    return any(_is_foreign(each.spec, tenant) for each in results if each is not None)
+        return sender_of(flow.plans[0].spec)
+    senders = [await sender_of_job(services, each) for _, each in end_of_key(state, key)[1]]
+    return next(filter(None, senders), "")
 
 
 @asynccontextmanager
@@ -115,10 +150,10 @@ async def _in_turn(services: Services, keys: Iterable[str]) -> AsyncIterator[Non
         yield
 
 
-async def _find(services: Services, job_id: int) -> views.JobView | None:
-    """Returns the job, or None if the caller cannot read it or its result."""
+async def sender_of_job(services: Services, job_id: int) -> str | None:
+    """Returns `sender_of` for a job, or None if the caller cannot read the job or its result."""
     try:
-        return await find_job_on_any_node(services, job_id) if job_id else None
+        return sender_of((await find_job_on_any_node(services, job_id)).spec) if job_id else None
     except ProblemError as problem:
         if problem.code != "unknown_job":
             raise
@@ -130,10 +165,13 @@ def _tagged(spec: JobSpec, tenant: str) -> JobSpec:
     return spec if tag in spec.tags else replace(spec, tags=(tag, *spec.tags))
 
 
-def _is_foreign(spec: JobSpec, tenant: str) -> bool:
-    own = SENDER_TAG + tenant
-    return next((tag for tag in spec.tags if tag.startswith(SENDER_TAG)), own) != own
+def sender_of(spec: JobSpec) -> str:
+    """Returns the tenant whose job submitted this keyed work outside that tenant, or ""."""
+    tag = next((tag for tag in spec.tags if tag.startswith(SENDER_TAG)), "")
+    return tag.removeprefix(SENDER_TAG)
 
 
-def _plain(services: Services, payload: bytes) -> bytes:
-    return split_traceparent(services.data_keys.decrypt(payload))[0].rstrip()
+def is_of_other_tenant(spec: JobSpec) -> bool:
+    """Returns whether a lookup by key must hide this job from the sending job."""
+    job = SENDING_JOB.get()
+    return job is not None and sender_of(spec) not in ("", job.acting.tenant)

@@ -28,6 +28,7 @@ from cluster.api.jobs.admission import admit, count_by_queue, quotas_of
 from cluster.api.jobs.description_and_metadata import notes_of
 from cluster.api.jobs.job_dependencies import with_resolved_dependencies
 from cluster.api.jobs.keys_and_worker_requirements import keys_of
+from cluster.api.jobs.keys_in_shared_queues import is_of_other_tenant, separated_jobs
 from cluster.api.jobs.lookup_and_listing import (
     find_job,
     job_id_of,
@@ -38,11 +39,7 @@ from cluster.api.jobs.lookup_and_listing import (
 from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import payload_of, single_job_group
 from cluster.api.jobs.tenant_placement import placed, resolve_address
-from cluster.api.jobs.unique_key_scoping import (
-    queue_of_finished,
-    scope_unique_keys,
-    unique_key_holders,
-)
+from cluster.api.jobs.unique_key_scoping import queue_of_finished, unique_key_holders
 from cluster.api.jobs.write_route_helpers import (
     IDEMPOTENCY_KEY,
     KEY_NUMBER,
@@ -54,7 +51,7 @@ from cluster.api.shared_query_types import PageQuery, WaitQuery
 from cluster.machine import views
 from cluster.machine.base.tenant_row_quotas import table_full_message
 from cluster.machine.command_results import Rejected, Result, Submitted
-from cluster.machine.commands import ON_CONFLICT_REPLACE, SubmitJobs
+from cluster.machine.commands import ON_CONFLICT_REPLACE, JobGroup, SubmitJobs
 from cluster.machine.feature_level_support import LEVEL_12
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import find_prior_result
 from cluster.machine.jobs.links.commands import LinkedGroup
@@ -127,7 +124,9 @@ async def send_by_key(call: ApiRequest[wire.AddressedMessageRequest, SendQuery])
     command = _command(call, named if job is None else queues_named([job]))
     result = _earlier_result(services, command)
     if result is None and job is not None:
-        command, result = await _submit_or_send(services, command, job)
+        async with separated_jobs(services, groups := [_group_of(services, job)]):
+            group = await with_resolved_dependencies(services, groups[0], {})
+            command, result = await _submit_or_send(services, command, job, group)
     elif result is None:
         command = _address_to_live_job(services, command, body)
         result = await services.proposer.propose(command)
@@ -172,6 +171,7 @@ def _address_to_live_job(
         and (view := views.job(services.raft.state, job_id)) is not None
         and view.spec.name == body.task
         and PRINCIPAL.get().sees(view.spec.queue)
+        and not is_of_other_tenant(view.spec)
         and named in ("", view.spec.queue)
     }
     if not job_by_queue:
@@ -190,14 +190,13 @@ def _address_to_live_job(
 
 
 async def _submit_or_send(
-    services: Services, command: SendMessage, job: JobRequest
+    services: Services, command: SendMessage, job: JobRequest, group: LinkedGroup
 ) -> tuple[SendMessage, Result]:
     """Sends the message to the job that holds the unique key, or submits `job` with the message.
 
     The state machine decides which happens. The key is checked here only so that a full queue does
     not reject a message for an existing job.
     """
-    group = await _group_of(services, job)
     keys, notes = keys_of(job), notes_of(job)
     for _ in range(TRIES):
         state = services.raft.state
@@ -233,7 +232,7 @@ async def _submit_or_send(
     )
 
 
-async def _group_of(services: Services, job: JobRequest) -> LinkedGroup:
+def _group_of(services: Services, job: JobRequest) -> JobGroup:
     """Builds the group for the job that submit-or-send may create. Raises ProblemError."""
     try:
         group = single_job_group(job, services.clock.now_ms(), services.settings)
@@ -242,8 +241,7 @@ async def _group_of(services: Services, job: JobRequest) -> LinkedGroup:
     require_queue_access(group.spec.queue)
     if not job.unique_ttl_seconds:  # A finished job keeps its key only with an explicit TTL.
         group = replace(group, on_conflict=ON_CONFLICT_REPLACE)
-    await scope_unique_keys(services, groups := [group])
-    return await with_resolved_dependencies(services, groups[0], {})
+    return group
 
 
 async def _answer(

@@ -1,8 +1,8 @@
 """Chooses the queues of the jobs that a tenant's job submits or addresses from a shared worker.
 
-A job goes to the tenant's queue of its name if the sender's own worker can run it there. Otherwise
-it stays in the queue that earlier releases chose, so that it is not stranded. In strict mode it
-always goes to the tenant's queue. Which other workers are connected never affects the choice.
+A job goes to the tenant's queue of its name if a worker can run it there. Otherwise it stays in the
+queue that earlier releases chose, so that it is not stranded. In strict mode it always goes to the
+tenant's queue. A key that the tenant holds in either queue still matches when the workers change.
 
 Locks and limit keys keep their names, so they still exclude other holders.
 """
@@ -27,12 +27,15 @@ from cluster.api.jobs.declared_task_defaults import (
     with_defaults,
 )
 from cluster.api.jobs.keys_and_worker_requirements import requirements_of
+from cluster.api.jobs.keys_in_shared_queues import sender_of, sender_of_job
 from cluster.api.jobs.many.batch_body import CompactBatch
 from cluster.api.jobs.unique_key_scoping import queue_of_finished, unique_key_holders
 from cluster.machine import views
 from cluster.machine.base.yielding_generators import Yielding
-from cluster.machine.workers.job_requirements import meets_requirements
-from cluster.machine.workers.remembered_pools import is_or_was_served
+from cluster.machine.shared_value_types import WorkerSpec
+from cluster.machine.state import State
+from cluster.machine.workers.job_requirements import Wants, meets_requirements
+from cluster.machine.workers.remembered_pools import PastPools, is_or_was_served
 from quorate.wire.jobs import JobRequest
 from quorate.wire.parsing.encoded_attributes import queue_scoped_key, stored_key
 from quorate.wire.parsing.job_fields import LaterRequest
@@ -77,8 +80,6 @@ def _moved(services: Services, job: SendingJob, request: Any, is_mailbox: bool =
     }
     if task := "command" if request.command is not None else request.name:
         changes["queue"] = _queue_for(services, job, request, task, is_mailbox)
-        if is_mailbox and not changes["queue"].startswith(job.acting.prefix):
-            job.warn_shared("mailboxes")
     names = (*(request.locks or ()), *(request.keys or ()))
     if not job.is_strict and not all(name.startswith(job.acting.prefix) for name in names):
         job.warn_shared("locks or limit keys")
@@ -107,13 +108,15 @@ def _queue_for(
         holder = next(_holders_outside(services, task, key, named, or_finished), 0)
     if not _stays_in_tenant(services, job, named, own, task, request):
         job.warn(
-            f"A job of the tenant {tenant} submits {task!r}, which its own worker cannot run in "
+            f"A job of the tenant {tenant} submits {task!r}, which no known worker can run in "
             f"{own!r}. The job goes to {named!r}, without the tenant's encryption and quotas. For "
             f"the tenant's queue, use Scheduler(strict=True) or write {own!r}. If you mean "
             f"{named!r}, use {OUTSIDE}."
         )
         return named
-    if holder and job.finds_outside(state, holder, f"a job of {task!r}"):
+    row = state.tables.jobs.get(holder)
+    sender = "" if row is None else sender_of(row.spec_row.spec)
+    if holder and _leads_outside(state, job, holder, sender, task):
         return named
     if not is_or_was_served(state, own, task):
         job.warn(
@@ -136,11 +139,13 @@ def _stays_in_tenant(
     """Returns whether the queue `named` means the tenant's queue `own`. Raises ProblemError."""
     if job.is_strict or not job.key.sees(named):
         return True
-    worker = job.worker(services.raft.state) if job.key.sees(own) else None
-    if worker and task in worker.tasks and (own in worker.queues or "*" in worker.queues):
-        wants = requirements_of(request) if hasattr(request, "requires") else None
-        if wants is None or meets_requirements(worker.labels, wants):
-            return True
+    wants = requirements_of(request) if hasattr(request, "requires") else None
+    if (case := (named, own, task, wants)) not in job.placements:
+        job.placements[case] = job.key.sees(own) and _runs_in_tenant(
+            services.raft.state, job, *case
+        )
+    if job.placements[case]:
+        return True
     if job.key.cell != job.acting.cell and request is not None:
         text = (
             f"The queue {named!r} is in another cell than the tenant {job.acting.tenant}. Submit "
@@ -148,6 +153,36 @@ def _stays_in_tenant(
         )
         raise ProblemError("validation", text, pointer="/queue")
     return False
+
+
+def _runs_in_tenant(
+    state: State, job: SendingJob, named: str, own: str, task: str, wants: Wants | None
+) -> bool:
+    """Returns whether a worker can run the task in `own`. If no connected worker can run it in
+    either queue, as during a restart, the last such worker that left decides."""
+
+    def runs(worker: WorkerSpec, queue: str) -> bool:
+        is_served = (queue in worker.queues or "*" in worker.queues) and task in worker.tasks
+        return is_served and (wants is None or meets_requirements(worker.labels, wants))
+
+    def counts(worker: WorkerSpec) -> bool:
+        # A tenant's own worker must not divert the jobs of a common queue, such as `billing`.
+        return runs(worker, named) or (named == DEFAULT_QUEUE and runs(worker, own))
+
+    if (sender := job.worker(state)) and runs(sender, own):
+        return True
+    workers = [row.spec for row in state.tables.workers.values() if counts(row.spec)]
+    past = [row.spec for row in state.tables[PastPools].rows() if counts(row.spec)]
+    return any(runs(worker, own) for worker in workers or past[-1:])
+
+
+def _leads_outside(
+    state: State, job: SendingJob, holder: int, sender: str | None, task: str
+) -> bool:
+    """Returns whether a key means its holder outside the tenant. Raises ProblemError."""
+    if sender and not job.is_strict:
+        return sender == job.acting.tenant
+    return job.finds_outside(state, holder, f"a job of {task!r}")
 
 
 def _holders_outside(
@@ -168,15 +203,16 @@ async def resolve_address(services: Services, task: str, key: str, queue: str) -
     if job is None or job.is_strict or services.data_keys.owner_of(queue) != NO_TENANT:
         return queue
     outside = next(_holders_outside(services, task, key, queue, or_finished=True), 0)
+    sender = await sender_of_job(services, outside)
     token, prefix = PRINCIPAL.set(job.acting), job.acting.prefix
     holders = unique_key_holders(services, key, task, queue and prefix + queue)
     if not outside or any(job.acting.sees(views.queue_of(state, each) or "") for each in holders):
         return queue
     found = queue or views.queue_of(state, outside)
     found = found or await queue_of_finished(services, outside) or DEFAULT_QUEUE
-    if not _stays_in_tenant(services, job, found, prefix + found, task):
-        job.warn_shared("unique keys")
-    elif not job.finds_outside(state, outside, f"a job of {task!r}"):
+    if not (sender or _stays_in_tenant(services, job, found, prefix + found, task)):
+        job.warn_shared("keys or mailboxes")
+    elif not _leads_outside(state, job, outside, sender, task):
         return queue
     PRINCIPAL.reset(token)
     return found

@@ -133,7 +133,7 @@ async def submit_workflow(call: ApiRequest[wire.WorkflowRequest, Query]) -> web.
         admit(services, jobs_by_queue)
         async with (
             reserve_job_quota(services, len(plans), jobs_by_queue),
-            separated_workflow(services, command) as command,
+            separated_workflow(services, command, request.key or "") as command,
         ):
             result = await propose(services, command)
     except ProblemError as problem:
