@@ -13,6 +13,7 @@ import contextlib
 import json
 import os
 import random
+import re
 import socket
 import ssl
 import sys
@@ -658,7 +659,9 @@ def _describes_state(refusal: QuorateError, path: str) -> bool:
 
 def _still_unknown(refusal: QuorateError, earlier: object) -> OutcomeUnknown:
     """Returns the error for a write whose answer was lost, and whose retry was refused."""
-    reason = str(refusal).partition(";")[0]  # The rest says that nothing was applied.
+    # The rest says that nothing was applied, and how to send the request again.
+    reason = re.split(r";|[.,:] (?:so |and )?[Nn]othing (?:was|has been) ", str(refusal))[0]
+    reason = reason.removesuffix(".")
     if refusal.status == 429:
         reason = "a rate limit or quota refused the retry"
     error = OutcomeUnknown(

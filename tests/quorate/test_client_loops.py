@@ -177,10 +177,9 @@ def test_an_outage_during_a_long_poll_gets_the_full_retry_time(
     assert run_virtual(seconds_of(long, answer_seconds=30)) <= 19 + long.effective_retry_seconds
 
 
-def test_a_refusal_is_reported_rather_than_a_later_timeout() -> None:
-    refused = _Failure(
-        Unavailable("no quorum; nothing was applied", status=503), may_have_applied=False
-    )
+@pytest.mark.parametrize("rest", ["; nothing was applied", ". Nothing was changed. Try again."])
+def test_a_refusal_is_reported_rather_than_a_later_timeout(rest: str) -> None:
+    refused = _Failure(Unavailable(f"no quorum{rest}", status=503), may_have_applied=False)
 
     async def ask() -> None:
         with pytest.raises(Unavailable, match="no quorum"):
