@@ -20,14 +20,17 @@ from cluster.api.http.cluster_identity import ExpectedCluster, cell_tag, own_gen
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.machine import cells as tables
 from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.cell_split_table import Split
 from cluster.machine.cells import REPLACED_MAX, CellCluster, CellClusters, RecordCellClusters
 
 
 class KnownClusters(Struct):
-    """The sender's own cluster, and the registrations that it knows."""
+    """The sender's own cluster, and the registrations that it knows. `origin` is the split
+    that created the sender. Only the response of `/v1/cells/clusters` has it."""
 
     sender: CellCluster
     rows: Annotated[list[CellCluster], Meta(max_length=tables.CELL_NUMBER_MAX + 1)] = []
+    origin: Split | None = None
 
 
 class ClusterRegistry:

@@ -38,7 +38,7 @@ from cluster.cells.directory_replication import (
     SyncResponse,
     unregistered_reason,
 )
-from cluster.cells.peer_cell_client import PeerCellClient, own_urls
+from cluster.cells.peer_cell_client import CellResponse, PeerCellClient, own_urls
 from cluster.cells.router import (
     FILTER_ROUTES,
     OMITS_CELLS,
@@ -49,7 +49,12 @@ from cluster.cells.router import (
     is_about_cluster,
 )
 from cluster.cells.split_coordinator import SplitCoordinator
-from cluster.cells.stranded_work import StrandedWork, departed_tenants
+from cluster.cells.stranded_work import (
+    StrandedWork,
+    departed_tenants,
+    last_served_incarnation,
+    split_towards,
+)
 from cluster.machine import cells as tables
 from cluster.machine.cell_split_table import DropMoved, splits
 from cluster.machine.cells import HOME, ConfirmDirectory, CopyDirectory, PlaceTenant, PutCell
@@ -354,14 +359,17 @@ class CellRuntime:
         is_expected = self._services.settings.restore_awaits_cells or splits(state).current
         return bool(is_expected) and len(tables.cells(state).active()) < 2
 
+    async def _send_clusters(self, cell: str) -> CellResponse:
+        return await self.peers.call(
+            cell, self.urls_of(cell), ("POST", "/v1/cells/clusters"),
+            key=self._keyring.node_token() or "", headers=self.headers_for(cell),
+            body=msgspec.msgpack.encode(self.registry.known()),
+        )  # fmt: skip
+
     async def _exchange_clusters(self, cell: str) -> None:
         """Contact a cell that does not poll. It may follow an older or a newer `home`."""
         with contextlib.suppress(ProblemError, msgspec.DecodeError):
-            reply = await self.peers.call(
-                cell, self.urls_of(cell), ("POST", "/v1/cells/clusters"),
-                key=self._keyring.node_token() or "", headers=self.headers_for(cell),
-                body=msgspec.msgpack.encode(self.registry.known()),
-            )  # fmt: skip
+            reply = await self._send_clusters(cell)
             if reply.status == 200:
                 await self.registry.learn(decoders.decode_msgpack(reply.body, type=KnownClusters))
 
@@ -423,13 +431,43 @@ class CellRuntime:
         if isinstance(command, CopyDirectory) and (command.keys or command.revoked):
             self._check_workers()
 
-    async def confirm(self) -> None:
+    async def _leftover_copies(self, *, is_forced: bool) -> list[str]:
+        """Return the tenants of other cells for which this cell has accepted nothing since they
+        left. Raises ProblemError if a cell cannot tell, unless `is_forced`."""
+        state, awaits_cells = self._raft.state, self._services.settings.restore_awaits_cells
+        departed = await TimeSlicer(self._services.clock).run(departed_tenants(state))
+        if not (served := last_served_incarnation(state, awaits_cells=awaits_cells)):
+            return departed
+        by_cell, copies = dict[str, set[str]](), set[str]()
+        for tenant in departed:
+            if cell := split_towards(state, tenant):
+                by_cell.setdefault(cell, set()).add(tenant)
+        for cell, tenants in by_cell.items():
+            try:
+                copies |= await self._moved_since(served, cell, tenants)
+            except ProblemError:
+                if not is_forced:
+                    raise
+        return sorted(copies)
+
+    async def _moved_since(self, incarnation: int, cell: str, tenants: set[str]) -> set[str]:
+        """Return the tenants that the split into `cell` moved in this incarnation or a later one.
+        A cell that was removed, or runs an earlier release, is assumed to have taken all."""
+        if not self.urls_of(cell) or (reply := await self._send_clusters(cell)).status in (
+            404,
+            405,
+        ):
+            return tenants
+        if reply.status != 200:
+            raise ProblemError("conflict", reply.problem[1])
+        split = decoders.decode_msgpack(reply.body, type=KnownClusters).origin
+        return tenants & {*split.tenants} if split and split.incarnation >= incarnation else set()
+
+    async def confirm(self, *, is_forced: bool = False) -> None:
         """Mark a restored cell's directory as current, so that the cell may serve requests and
-        start jobs. First delete its data of tenants that now live in other cells. Raises
-        ProblemError.
+        start jobs. First delete its leftover copies of tenants. Raises ProblemError.
         """
-        departed = await TimeSlicer(self._services.clock).run(departed_tenants(self._raft.state))
-        if departed:
+        if departed := await self._leftover_copies(is_forced=is_forced):
             log.warning(
                 "Deleting this cell's leftover copy of tenants that now live in other cells: %s",
                 ", ".join(departed[:20]),

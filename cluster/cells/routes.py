@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.api_keys import require_access_control
-from cluster.api.access.principals import Keyring, prefix_for_tenant, request_api_key
+from cluster.api.access.principals import Keyring, request_api_key
 from cluster.api.access.role_permissions import ADMIN, NODE, READ, RequiredPermission
 from cluster.api.access.tenant_name_prefixes import reject_reserved_tenant
 from cluster.api.endpoint_framework import ApiRequest, Empty, Query, Routes
@@ -31,10 +31,12 @@ from cluster.cells.directory_replication import SyncRequest
 from cluster.cells.node_integration import MSGPACK, CellRuntime
 from cluster.cells.peer_cell_client import PeerCellClient, own_urls
 from cluster.cells.split_coordinator import crossing_triggers
+from cluster.cells.stranded_work import holds_work_of
+from cluster.cells.tenant_inventory import resources_of
 from cluster.machine import cells as tables
 from cluster.machine import views
 from cluster.machine.access import views as access_views
-from cluster.machine.base.named_resources import NamedTable
+from cluster.machine.cell_split_table import splits
 from cluster.machine.cells import (
     HOME,
     Cell,
@@ -48,9 +50,8 @@ from cluster.machine.cells import (
 )
 from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import LEVEL_12
-from cluster.machine.queue_and_task_controls import QueueSet
+from cluster.machine.queue_and_task_controls import ALL_QUEUES, SetControl
 from cluster.machine.splitting.cross_tenant_references import sources_of_jobs
-from cluster.machine.views import JobFilter
 from quorate.wire import decoders
 from quorate.wire.base import Items
 from quorate.wire.cells import CellRequest, CellView, TenantCellRequest, TenantCellView
@@ -68,13 +69,14 @@ BETWEEN_CELLS: dict[str, Any] = {
 
 class JoinRequest(Struct):
     """`home`'s invitation. Without `home`, the cluster only checks that it could accept. `proof`
-    shows whether both clusters have the same cluster_secret."""
+    shows whether both clusters have the same cluster_secret. A new cell begins with `pauses`."""
 
     cell: Cell
     node_secret: Annotated[bytes, Meta(max_length=64)]
     proof: bytes
     home: Cell | None = None
     clusters: KnownClusters | None = None
+    pauses: tuple[SetControl, ...] = ()
 
 
 class JoinResponse(Struct):
@@ -114,9 +116,12 @@ def _tenants_by_cell(services: Services) -> dict[str, list[str]]:
     return by_cell
 
 
-def _own_view(services: Services) -> CellView:
+async def _own_view(services: Services) -> CellView:
     raft, runtime = services.raft, _runtime(services)
     state, name = raft.state, tables.own_cell(raft.state)
+    stranded, resources = () if runtime is None else runtime.stranded.tenants, list[str]()
+    if stranded:
+        resources = await TimeSlicer(services.clock).run(resources_of(state, {*stranded}))
     jobs = views.jobs_by_status(state)
     status = "ready"
     if runtime is not None and not runtime.is_ready:
@@ -125,7 +130,7 @@ def _own_view(services: Services) -> CellView:
         name, status, own_urls(raft),
         raft.leader_http, len(_tenants_by_cell(services).get(name, ())), jobs["pending"],
         jobs["running"], views.dead_count(state), views.active_worker_count(state),
-        tuple(node_warnings(services)), () if runtime is None else runtime.stranded.tenants,
+        tuple(node_warnings(services)), stranded, tuple(resources),
     )  # fmt: skip
 
 
@@ -134,7 +139,7 @@ async def _view_of(services: Services, cell: Cell) -> CellView:
     runtime = _runtime(services)
     is_own = cell.name == tables.own_cell(services.raft.state)
     if runtime is None or (is_own and services.raft.is_leader):
-        return _own_view(services)
+        return await _own_view(services)
     request, token = ("GET", f"/v1/cells/{cell.name}"), Keyring.of(services).node_token() or ""
     urls = [services.raft.own_url] if is_own else cell.urls
     try:
@@ -166,7 +171,7 @@ async def list_cells(call: ApiRequest[None, ClusterQuery]) -> Items[CellView]:
 async def get_cell(call: ApiRequest[None, Query]) -> CellView:
     services, name = call.services, call.path("name")
     if name == tables.own_cell(services.raft.state):
-        return _own_view(services)
+        return await _own_view(services)
     cell = next((row for row in _active_cells(services) if row.name == name), None)
     # A node asks a cell only about that cell. If it got here, the address is outdated.
     if cell is None or request_api_key(call.request.headers) == Keyring.of(services).node_token():
@@ -216,6 +221,8 @@ async def put_cell(call: ApiRequest[CellRequest, Query]) -> CellView:
         _require_not_replaced(services)
         await registry.register(replace(known.sender, name=name))
         await registry.register(registry.own)
+    pauses = () if join_answer.number else _pauses_of_all_cells(services)
+    invitation = replace(invitation, pauses=pauses)
     await _invite(
         call, replace(invitation, cell=added, home=table.find(HOME), clusters=registry.known())
     )
@@ -232,7 +239,21 @@ async def put_cell(call: ApiRequest[CellRequest, Query]) -> CellView:
             f"restore its backup, and run `quorate cells add {name} URL` again."
         )
         view = replace(view, warnings=(warning, *view.warnings))
+    if pauses:
+        names = ", ".join(f"the {each.kind} {each.name}" for each in pauses[:10])
+        effect = "is paused likewise" if known else "runs an earlier release, and is not paused"
+        warning = f"The home cell has paused {names}. The new cell {effect}."
+        view = replace(view, warnings=(warning, *view.warnings))
     return view
+
+
+def _pauses_of_all_cells(services: Services) -> tuple[SetControl, ...]:
+    """Return this cell's pauses of the kinds that cover every cell."""
+    return tuple(
+        SetControl(row.kind, row.name, paused=True, note=row.note)
+        for row in services.raft.state.tables.controls.rows()
+        if row.paused_ms and not row.owner and (row.kind == "task" or row.name == ALL_QUEUES)
+    )
 
 
 async def _reinstate(services: Services, current: Cell, former: JoinResponse) -> None:
@@ -333,8 +354,8 @@ async def confirm_cell(call: ApiRequest[Empty, Query]) -> CellView:
     runtime = _runtime(call.services)
     _require_not_replaced(call.services)
     if runtime is not None and not runtime.is_confirmed:
-        await runtime.confirm()
-    return _own_view(call.services)
+        await runtime.confirm(is_forced=True)
+    return await _own_view(call.services)
 
 
 def _decode_body(call: ApiRequest[None, Query], kind: Any) -> Any:
@@ -371,6 +392,8 @@ async def join_cells(call: ApiRequest[None, Query]) -> web.Response:
     if reason:
         raise ProblemError("conflict", f"This cluster cannot become that cell. {reason}")
     if (home := request.home) is not None and identity is None:
+        for pause in request.pauses:
+            await propose(services, pause)
         await propose(services, JoinCells(request.cell, home, request.node_secret))
     elif home is not None:
         # A restored `home` may have lower versions, and the cell still has to learn its address.
@@ -395,7 +418,9 @@ async def exchange_clusters(call: ApiRequest[None, Query]) -> web.Response:
     if (runtime := _runtime(call.services)) is None:
         raise ProblemError("conflict", "This cluster is not a cell.")
     await runtime.registry.learn(known)
-    return _msgpack_response(runtime.registry.known())
+    handovers = splits(call.services.raft.state).handed_over()
+    origin = next((row for row in handovers if row.cell == runtime.name), None)
+    return _msgpack_response(replace(runtime.registry.known(), origin=origin))
 
 
 @routes.add(
@@ -440,11 +465,23 @@ async def place_tenant(call: ApiRequest[TenantCellRequest, Query]) -> TenantCell
     reject_reserved_tenant(tenant, "/name")
     current_cell = tables.cell_of(services.raft.state, tenant)
     if current_cell != cell:
-        if current_cell != HOME or await _has_data(services, tenant):
+        state = services.raft.state
+        if (
+            current_cell != HOME
+            or tenant in access_views.tenants(state)
+            or holds_work_of(state, tenant)
+        ):
             raise ProblemError(
                 "conflict",
                 f"The tenant {tenant} already lives in the cell {current_cell}. Only a new tenant "
                 "can be placed, before it gets its first key. To start anew, delete the tenant.",
+            )
+        search = resources_of(state, {tenant})
+        if resources := await TimeSlicer(services.clock).run(search):
+            raise ProblemError(
+                "conflict",
+                f"The tenant {tenant} was not placed, because these would stay in the home cell: "
+                f"{', '.join(resources[:10])}. Remove them or delete the tenant, and try again.",
             )
         await services.raft.between_entries()
         sources = {
@@ -460,26 +497,3 @@ async def place_tenant(call: ApiRequest[TenantCellRequest, Query]) -> TenantCell
             )
         await propose(services, PlaceTenant(tenant, cell))
     return TenantCellView(tenant, cell)
-
-
-async def _has_data(services: Services, tenant: str) -> bool:
-    """Return whether this cell has something under the tenant's prefix that a move would strand."""
-    state, prefix = services.raft.state, prefix_for_tenant(tenant)
-    named_tables = (
-        each for each in state.tables.standalone.values() if isinstance(each, NamedTable)
-    )
-    if (
-        tenant in access_views.tenants(state)
-        or access_views.tenant_pending_count(state, tenant)
-        + access_views.tenant_running_count(state, tenant)
-        or views.schedule_count_under(state, prefix)
-        or any(table.page(prefix, "", 1) for table in named_tables)
-        or any(row.name.startswith(prefix) for row in access_views.secrets(state).rows())
-    ):
-        return True
-    slicer = TimeSlicer(services.clock)
-    for dead in views.scan_dead_letters(state, JobFilter(queues=QueueSet(beginnings=(prefix,)))):
-        if dead:
-            return True
-        await slicer.step()
-    return False

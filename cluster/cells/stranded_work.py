@@ -1,8 +1,9 @@
 """Finds the work that a cell holds for tenants that live in other cells.
 
-In a restored cell that has not served yet, such work is a leftover copy, and is deleted. A cell
-that an operator has confirmed may have accepted new jobs before it learned where the tenant lives.
-Those jobs are *stranded*: they are kept and reported, because no other cell has them.
+A backup from before a split brings back a leftover copy of the moved tenants, which is deleted. But
+a cell that has served after a restore or a failover may have accepted new jobs before it learned
+where the tenant lives. Those jobs are *stranded*: they are kept and reported, also after further
+restores and failovers, because no other cell has them.
 """
 
 from __future__ import annotations
@@ -38,12 +39,37 @@ def departed_tenants(state: State) -> Yielding[list[str]]:
     return sorted(departed)
 
 
+def last_served_incarnation(state: State, *, awaits_cells: bool) -> int:
+    """Return the `first_id_after_restore` with which this state last accepted work. It grows with
+    every restore and failover, and is 0 for the original cluster."""
+    identity = tables.identity(state)
+    if identity is not None and identity.confirmed_incarnation != tables.UNCONFIRMED:
+        return identity.confirmed_incarnation
+    # A backup of `home` that is older than its cells serves until the first cell calls.
+    has_served = not awaits_cells and state.next_job_id > state.first_id_after_restore
+    return state.first_id_after_restore if has_served else 0
+
+
+def split_towards(state: State, tenant: str) -> str:
+    """Return the cell that was split from this one, and is the tenant's cell or an ancestor of it.
+    Return "" if there is none."""
+    name, cells = tables.cell_of(state, tenant), tables.cells(state)
+    for _ in range(len(cells)):  # A reused name can form a cycle.
+        if (row := cells.find(name)) is None:
+            break
+        if row.parent == tables.own_cell(state):
+            return name
+        name = row.parent
+    return ""
+
+
 def holds_work_of(state: State, tenant: str) -> bool:
-    """Return whether this cell has unfinished jobs, dead letters or schedules of a tenant."""
+    """Return whether this cell has unfinished work, dead letters or schedules of a tenant."""
     prefix = f"{tenant}."
     return bool(
         access_views.tenant_pending_count(state, tenant)
         or access_views.tenant_running_count(state, tenant)
+        or tenant in state.tables.workflows.usage.by_owner
         or views.schedule_count_under(state, prefix)
         or any(queue.startswith(prefix) for queue in state.tables.dead.by_queue)
     )

@@ -15,11 +15,12 @@ from contextlib import contextmanager, suppress
 from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple
 
-from .options import UsageError, use_cell, with_client
+from .options import UsageError, client_from, use_cell, with_client
 from .output import complain, wants_json
 
 if TYPE_CHECKING:
     from ..clients.client import Client
+    from .command_helpers import Printer
 
 Run = Callable[[Namespace], int | None]
 
@@ -30,7 +31,7 @@ class Scope(Enum):
     OWN = auto()  # It needs no cluster, or chooses and reports its cell by itself.
     SHARED = auto()  # It concerns the directory, which all cells share.
     NAMED = auto()  # A name or an id in its arguments leads to the only cell that it concerns.
-    ALL = auto()  # It runs in every cell.
+    ALL = auto()  # It runs in every cell at once. It must use `add_client_command`.
     EACH = auto()  # It covers one cell. `--cell all` repeats it in every cell.
     ONE = auto()  # It covers one cell, and its files or node addresses cannot serve a second.
 
@@ -152,7 +153,7 @@ def run_in_scope(command: Run, args: Namespace) -> int:
         return command(args) or 0
     if scope is Scope.ALL:
         names = with_client(args, _look_up).names
-        return _run_in(names, command, args) if len(names) > 1 else command(args) or 0
+        return _run_at_once(names, args) if len(names) > 1 else command(args) or 0
     if name in _NEVER_END:
         _name_omitted_cells(args, scope)
     code = command(args) or 0
@@ -220,13 +221,37 @@ def _run_with_all(command: Run, args: Namespace, scope: Scope) -> int:
         if scope is Scope.SHARED:
             return command(args) or 0
         names = with_client(args, _all_names)
-    return _run_in(names, command, args)
+    return _run_at_once(names, args) if scope is Scope.ALL else _run_in(names, command, args)
 
 
 async def _all_names(client: Client) -> list[str]:
     if cell := client.transport.credentials.cell:
         raise UsageError(f"--cell all needs an API key without `@{cell}` at its end.")
     return [cell.name for cell in await client.cells.list()]
+
+
+def _run_at_once(cells: Sequence[str], args: Namespace) -> int:
+    """Like `_run_in`, but a cell that is down does not delay the requests to the others."""
+    import asyncio
+
+    async def send(cell: str) -> Printer:
+        with in_cell(cell):
+            client = client_from(args)
+        async with client:
+            show: Printer = await args.client_handler(client, args)
+            return show
+
+    async def send_all() -> list[Printer | BaseException]:
+        return await asyncio.gather(*map(send, cells), return_exceptions=True)
+
+    outcomes = iter(asyncio.run(send_all()))
+
+    def report(args: Namespace) -> None:
+        if isinstance(outcome := next(outcomes), BaseException):
+            raise outcome
+        outcome(args)
+
+    return _run_in(cells, report, args)
 
 
 def _run_in(cells: Sequence[str], command: Run, args: Namespace) -> int:

@@ -39,7 +39,9 @@ def add_client_command(
         show = with_client(args, lambda client: work(client, args))
         show(args)
 
-    return add_subcommand(commands, name, run, help)
+    parser = add_subcommand(commands, name, run, help)
+    parser.set_defaults(client_handler=work)  # `cell_scopes` runs it in several cells at once.
+    return parser
 
 
 def table_printer(found: Iterable[Any], columns: Sequence[str]) -> Printer:

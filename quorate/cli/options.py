@@ -262,10 +262,8 @@ class Subcommands:
         return add_subcommand(self._verbs, name, run, help, heeds)
 
 
-def with_client(args: argparse.Namespace, work: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
-    """Creates a client from the global options, runs `work(client)` and returns its result."""
-    import asyncio
-
+def client_from(args: argparse.Namespace) -> Client:
+    """Creates a client from the global options."""
     from ..clients.client import Client
 
     retry_s = getattr(args, "retry_seconds", None)
@@ -284,13 +282,18 @@ def with_client(args: argparse.Namespace, work: Callable[[Client], Coroutine[Any
     if consistency not in (None, *LEVELS):
         raise UsageError(f"QUORATE_CONSISTENCY must be one of {', '.join(LEVELS)}")
 
+    try:
+        return Client(getattr(args, "nodes", None), retry_seconds=retry_s, consistency=consistency)
+    except ValueError as error:
+        raise UsageError(str(error)) from error
+
+
+def with_client(args: argparse.Namespace, work: Callable[[Client], Coroutine[Any, Any, T]]) -> T:
+    """Creates a client from the global options, runs `work(client)` and returns its result."""
+    import asyncio
+
     async def main() -> T:
-        try:
-            nodes = getattr(args, "nodes", None)
-            client = Client(nodes, retry_seconds=retry_s, consistency=consistency)
-        except ValueError as error:
-            raise UsageError(str(error)) from error
-        async with client:
+        async with client_from(args) as client:
             return await work(client)
 
     return asyncio.run(main())

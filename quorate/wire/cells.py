@@ -28,6 +28,7 @@ class CellView(Answer):
     workers: int | None = None
     warnings: tuple[str, ...] = ()
     stranded_tenants: tuple[str, ...] = ()  # They live in another cell, but have work in this one.
+    stranded_resources: tuple[str, ...] = ()  # What they have here besides jobs and messages.
 
 
 class CellRequest(Request):

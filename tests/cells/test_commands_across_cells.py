@@ -16,6 +16,8 @@ from unittest.mock import DEFAULT, AsyncMock
 import pytest
 from cell_rig import ADMIN, Cells, running_cells, until
 
+from cluster.cells import tenant_inventory
+from cluster.machine.splitting.tenant_removal import REMOVAL_STEPS
 from quorate import BatchRefused, Client, QuorateError, Scheduler
 from quorate.cli.cell_scopes import SCOPES, command_name
 from quorate.cli.command_line import COMMANDS, build_parser, run
@@ -238,20 +240,78 @@ async def test_jobs_that_a_restored_home_took_for_another_cell_are_reported_and_
     await cells.must(
         "home", "PUT", "/v1/schedules/s", {"name": "t", "schedule": "0 0 29 2 *"}, blue
     )
+    mailbox = {"job": {"name": "t", "unique_key": "a", "payload": 3}, "payload": "unread"}
+    await cells.must("home", "POST", "/v1/messages", mailbox, blue)
+    steps = [{"id": "w", "wait_for": {"seconds": 9999}}, {"id": "b", "name": "t", "after": ["w"]}]
+    flow = await cells.must("home", "POST", "/v1/workflows", {"name": "f", "steps": steps}, blue)
     await cells.nodes["c2"].start()
+    await until(lambda: home.services.cells.stranded.tenants)
+    home = await cells.restore("home", await cells.backup("home"))
     await until(lambda: "cells stranded" in str(home.services.cells.warnings()))
+    registry = cells.nodes["c2"].services.cells.registry
+    await until(lambda: registry.is_registered(home.services.cells.registry.own))
     file = cells.folder / "stranded.ndjson"
     code, _, complaint = await quorate(f"cells stranded --export {file} --nodes {cells.url('c2')}")
-    assert code == 0 and "blue.s is stranded" in complaint
-    assert sorted(json.loads(line)["payload"] for line in file.read_text().splitlines()) == [
-        0,
-        1,
-        2,
-    ]
-    assert (await quorate("submit t --queue blue.default --cell home"))[0] == 1
-    for line in ("jobs cancel --queue blue.default", "schedules delete blue.s"):
+    assert code == 1 and "schedule blue.s" in complaint and f"workflow {flow['id']}" in complaint
+    jobs = {job["payload"]: job for job in map(json.loads, file.read_text().splitlines())}
+    assert sorted(jobs) == [0, 1, 2, 3] and jobs[3]["messages"][0]["payload"] == "unread"
+    for line in ("schedules delete blue.s", f"workflows cancel {flow['id']}"):
         assert (await quorate(f"{line} --cell home"))[0] == 0
+    assert (await quorate(f"cells stranded --export {file}.2"))[::2] == (0, "")
+    assert (await quorate("submit t --queue blue.default --cell home"))[0] == 1
+    assert (await quorate("jobs cancel --queue blue.default --cell home"))[0] == 0
     await until(lambda: not home.services.cells.stranded.tenants)
     await cells.nodes["c2"].stop()
     code, _, complaint = await quorate("cells stranded")
     assert code == 1 and "c2 is unreachable" in complaint
+
+
+def test_the_inventory_covers_every_table_that_a_split_moves() -> None:
+    covered = {*tenant_inventory.FINDERS, *tenant_inventory.UNLISTED}
+    assert covered == {"schedules"}.union(*REMOVAL_STEPS.values())
+
+
+async def test_a_tenant_is_not_placed_away_from_its_locks_and_settings(cells: Cells) -> None:
+    for number, (method, path, body) in enumerate(
+        (
+            ("POST", "/v1/locks/{}.x", {"owner": "one", "ttl_seconds": 900}),
+            ("POST", "/v1/queues/{}.x/pause", {}),
+            ("PATCH", "/v1/queues/{}.x", {"concurrency": 1}),
+            ("PUT", "/v1/secrets/{}.x", {"value": "a long password"}),
+        )
+    ):
+        tenant = f"t{number}"
+        await cells.must("home", method, path.format(tenant), body)
+        answer = await cells.call("home", "PUT", f"/v1/placements/{tenant}", {"cell": "c2"})
+        assert answer.refusal == (409, "conflict") and f"{tenant}.x" in answer.json["detail"]
+        await cells.must("home", "DELETE", f"/v1/tenants/{tenant}")
+        await cells.tenant(tenant, "c2")
+
+
+async def test_an_emergency_stop_does_not_wait_for_a_silent_cell(
+    cells: Cells, quorate: Quorate, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    proposer = cells.nodes["home"].proposer
+    propose, was_c2_paused = proposer.propose, asyncio.Event()
+
+    async def held(*arguments: Any) -> Any:
+        await was_c2_paused.wait()
+        return await propose(*arguments)
+
+    monkeypatch.setattr(proposer, "propose", held)
+    stop = asyncio.ensure_future(quorate("queues pause * --retry-seconds 120"))
+    try:
+        await until(lambda: cells.nodes["c2"].raft.state.tables.controls.paused_queues)
+    finally:
+        was_c2_paused.set()
+    assert (await stop)[0] == 0
+
+
+async def test_a_new_cell_joins_an_emergency_stop(cells: Cells) -> None:
+    for path in ("queues/*", "queues/a", "tasks/t"):
+        await cells.must("home", "POST", f"/v1/{path}/pause", {})
+    node = await cells.cluster("c3")
+    added = await cells.must("home", "PUT", "/v1/cells/c3", {"nodes": [cells.url("c3")]})
+    controls = node.raft.state.tables.controls
+    assert (controls.paused_queues, controls.paused_tasks) == ({"*"}, {"t"})
+    assert "queue *" in added["warnings"][0]

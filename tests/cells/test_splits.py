@@ -183,3 +183,31 @@ def test_an_interrupted_exchange_of_the_log_is_completed(
     adopt_successor(tmp_path)
     assert [(tmp_path / name).read_text() for name in names] == ["new"] * 3
     assert not (tmp_path / "journal/old").exists() and not (tmp_path / SUCCESSOR_FOLDER).exists()
+
+
+@pytest.mark.parametrize("has_served", [False, True])
+async def test_only_the_copy_that_a_split_left_is_deleted(cells: Cells, has_served: bool) -> None:
+    red = await cells.key(tenant="red")
+    await cells.must("home", "POST", "/v1/jobs", JOB, red)
+    await cells.add("other")
+    home = await cells.restore("home", await cells.backup("home"))
+    await until(lambda: home.leader_duties.is_running)
+    backup = await cells.backup("home")
+    node = await cells.start(joining(cells))
+    await cells.must("home", "PUT", SPLIT, request_for(node.raft.node_id))
+    await until(lambda: splits(home.raft.state).current is None)
+    await node.ready()
+    other = cells.nodes["other"]
+    await until(lambda: tables.cell_of(other.raft.state, "red") == "c2")
+    await node.stop()
+    await other.stop()
+    home = await cells.restore("home", backup)
+    if has_served:
+        await cells.must("home", "POST", "/v1/cells/confirm")
+        await cells.must("home", "POST", "/v1/jobs", JOB, red)
+        home = await cells.restore("home", await cells.backup("home"))
+    await node.start()
+    await until(lambda: tables.cell_of(home.raft.state, "red") == "c2")
+    await other.start()
+    await until(lambda: home.leader_duties.is_running)
+    assert len(home.raft.state.tables.jobs) == 2 * has_served

@@ -78,7 +78,7 @@ def add(verbs: Subparsers) -> None:
     add_subcommand(verbs, "stranded", run_stranded, text).add_argument(
         "--export",
         metavar="FILE",
-        help="write the jobs with their payloads to a new file, one per line",
+        help="write the jobs with their payloads and messages to a new file, one per line",
     )
     add_client_command(verbs, "tenants", run_tenants, "list the tenants with their cells")
     add_client_command(
@@ -193,7 +193,7 @@ async def run_confirm(client: Client, args: Namespace) -> Printer:
 
 
 def run_stranded(args: Namespace) -> int:
-    """Runs `quorate cells stranded`. Returns 1 if the list may be incomplete."""
+    """Runs `quorate cells stranded`. Returns 1 if the list or the export may be incomplete."""
     code = 0
     jobs: list[dict[str, Any]] = []
     for cell in with_client(args, lambda client: client.cells.list()):
@@ -203,6 +203,10 @@ def run_stranded(args: Namespace) -> int:
         if cell.stranded_tenants:
             with in_cell(cell.name):
                 jobs += with_client(args, partial(_stranded_jobs, cell=cell))
+        for resource in cell.stranded_resources:
+            omitted = " and not exported" if args.export else ""
+            complain(f"stranded in the cell {cell.name}{omitted}: {resource}")
+            code = 1 if args.export else code
     if args.export:
         descriptor = os.open(args.export, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(descriptor, "w", encoding="utf-8") as file:
@@ -217,10 +221,8 @@ async def _stranded_jobs(client: Client, cell: CellView) -> list[dict[str, Any]]
         if queue["name"].startswith(prefixes):
             async for listed in client.jobs.iterate(queue=queue["name"]):
                 job = await client.transport.json("GET", f"/v1/jobs/{listed.job_id}")
-                jobs.append({"cell": cell.name, **job})
+                messages = await fetch_all(client, f"/v1/jobs/{listed.job_id}/messages")
+                jobs.append({"cell": cell.name, **job, "messages": messages})
     if client.transport.hides_payloads:
         raise UsageError("This key may not read payloads. Use an admin's key.")
-    for schedule in await fetch_all(client, "/v1/schedules"):
-        if schedule["id"].startswith(prefixes):
-            complain(f"the schedule {schedule['id']} is stranded in the cell {cell.name}")
     return jobs
