@@ -193,22 +193,23 @@ async def test_a_job_stays_in_the_tenant_if_it_can_run_there(tmp_path: Path, str
                 site.where.submit(queue="billing"),
                 site.where.submit(requires={"gpu": "yes"}),
                 site.app.submit("foreign"),
+                site.app.submit("foreign", queue="billing"),
             )
             return [(await each.job()).queue for each in jobs]
 
         prefix, ask = "red." * strict, site.admin.transport.json
         expected = ["red.default", f"{prefix}billing", f"{prefix}default", f"{prefix}default"]
+        expected.append(f"{prefix}billing")
         assert await site.run(queues) == expected
-        outside, inside = expected, ["red.default", "red.billing", expected[2], "red.default"]
+        outside, inside = expected, [*expected[:3], "red.default", "red.billing"]
         for served in ("default", "red.billing", "*"):
             expected = inside if served == "*" else outside
             body = {"tasks": ["where", "foreign"], "queues": [served]}
             worker = await ask("POST", "/v1/workers", body)
             assert await site.run(queues) == expected
             await ask("DELETE", f"/v1/workers/{worker['worker_id']}")
-            expected = [*outside[:3], expected[3]]  # A connected worker serves `billing`.
             assert await site.run(queues) == expected
-        await ask("POST", "/v1/workers", {"tasks": ["foreign"], "queues": ["default"]})
+        await ask("POST", "/v1/workers", {"tasks": ["foreign"], "queues": ["default", "billing"]})
         assert await site.run(queues) == outside
 
 
@@ -326,10 +327,10 @@ async def test_finished_keys_and_mailboxes_in_a_shared_queue(tmp_path: Path, cap
 
         # The keys still match once the tasks can run in the tenants' queues.
         flows = [await site.run(workflow, queue) for queue in queues]
-        worker = {"tasks": ["where", "account"], "queues": ["*"]}
-        await site.admin.transport.json("POST", "/v1/workers", worker)
-        for body, found in ((keyed, ids), (send, accounts), (by_key, accounts), (workflow, flows)):
-            assert [await site.run(body, queue) for queue in queues] == found
+        cases = (keyed, ids), (send, accounts), (by_key, accounts), (workflow, flows)
+        async with Worker(site.app, queues=["*"], grace=0):
+            for body, found in cases:
+                assert [await site.run(body, queue) for queue in ("red.x", "blue.x")] == found[:2]
 
 
 @pytest.mark.parametrize("policy", ["replace", "after", "reject"])

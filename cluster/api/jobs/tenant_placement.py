@@ -173,7 +173,9 @@ def _runs_in_tenant(
         return True
     workers = [row.spec for row in state.tables.workers.values() if counts(row.spec)]
     past = [row.spec for row in state.tables[PastPools].rows() if counts(row.spec)]
-    return any(runs(worker, own) for worker in workers or past[-1:])
+    can_run = [runs(worker, own) for worker in workers or past[-1:]]
+    # A worker that serves `billing` but not `red.billing` shows that the queue is a common one.
+    return any(can_run) and (named == DEFAULT_QUEUE or all(can_run))
 
 
 def _leads_outside(
