@@ -119,13 +119,15 @@ def _tenants_by_cell(services: Services) -> dict[str, list[str]]:
 async def _own_view(services: Services) -> CellView:
     raft, runtime = services.raft, _runtime(services)
     state, name = raft.state, tables.own_cell(raft.state)
+    status = "ready"
+    if runtime is not None and not runtime.is_ready:
+        status = "replaced" if runtime.is_replaced else "unconfirmed"
+    elif runtime is not None:  # A new leader or a newly confirmed cell may not have searched yet.
+        await TimeSlicer(services.clock).run(runtime.stranded.refresh(state))
     stranded, resources = () if runtime is None else runtime.stranded.tenants, list[str]()
     if stranded:
         resources = await TimeSlicer(services.clock).run(resources_of(state, {*stranded}))
     jobs = views.jobs_by_status(state)
-    status = "ready"
-    if runtime is not None and not runtime.is_ready:
-        status = "replaced" if runtime.is_replaced else "unconfirmed"
     return CellView(
         name, status, own_urls(raft),
         raft.leader_http, len(_tenants_by_cell(services).get(name, ())), jobs["pending"],

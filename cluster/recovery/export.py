@@ -26,7 +26,13 @@ from cluster.machine.jobs.storage.submit_commands import (
 from cluster.machine.tables import JobExtra
 from cluster.machine.workflows.commands import SubmitDatedWorkflow
 from cluster.recovery.tail import Creation
-from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD, parse_unique_key, split_traceparent
+from quorate.wire.parsing.encoded_attributes import (
+    NO_PAYLOAD,
+    parse_unique_key,
+    sender_in,
+    split_traceparent,
+    without_private_scope,
+)
 
 Request = dict[str, Any]
 Decrypt = Callable[[bytes], bytes]
@@ -66,7 +72,8 @@ def job_request(
     }  # fmt: skip
     request |= {"unique_key": default_key, **_nonempty(optional)}
     if extra.unique_key:
-        key = parse_unique_key(extra.unique_key, item.origin.queue)
+        queue, tenant = item.origin.queue, sender_in(job.spec_row.spec.tags)
+        key = parse_unique_key(without_private_scope(queue, tenant, extra.unique_key), queue)
         policy = ON_CONFLICT_CACHE if key.is_cache else item.on_conflict
         request["unique_key"] = key.key
         if policy > ON_CONFLICT_REJECT:
@@ -83,8 +90,9 @@ def _nonempty(fields: Request) -> Request:
 def workflow_request(item: StoredWorkflow, default_key: str, decrypt: Decrypt) -> Request | None:
     """Return a workflow's request, or None if no request gives the same steps."""
     flow = item.row
+    key = without_private_scope("", sender_in(flow.plans[0].spec.tags), flow.key)
     command = SubmitDatedWorkflow(
-        flow.name, flow.plans, flow.key or default_key, timeout_ms=flow.timeout_ms,
+        flow.name, flow.plans, key or default_key, timeout_ms=flow.timeout_ms,
         key_ttl_ms=flow.key_ttl_ms, logical=flow.logical,
     )  # fmt: skip
     return rebuild_request(command, decrypt)

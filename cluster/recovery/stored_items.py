@@ -34,6 +34,7 @@ from cluster.machine.splitting.cross_tenant_references import queue_of
 from cluster.machine.tables import Job, JobExtra
 from cluster.machine.workflows.table import RUNNING, Step, Workflow
 from cluster.recovery.tail import Tail
+from quorate.wire.parsing.encoded_attributes import have_different_senders
 
 PART_BYTES = 512 << 10
 REQUESTS_PER_JOB_MAX = 1_000
@@ -66,7 +67,8 @@ def stored_items(tail: Tail, *, with_finished: bool) -> list[Item]:
                 is_ordered = item.is_replaceable or item.on_conflict in IN_ORDER_POLICIES
                 will_run = item.is_rerun or not lifecycle.is_finished(job.state)
                 if is_ordered and (is_last or will_run):
-                    item.follows = predecessors.get(key, [])[-PREDECESSORS_MAX:]
+                    before = predecessors.get(key, [])[-PREDECESSORS_MAX:]
+                    item.follows = [each for each in before if _shares_key(tail, job, each.id)]
                 item.other_keys = [*filter(None, creation.other_keys)][-REQUESTS_PER_JOB_MAX:]
                 if is_last or views.key_holder(state, key) == job.id:
                     item.overwritten = tail.submissions[key][-REQUESTS_PER_JOB_MAX:]
@@ -77,6 +79,12 @@ def stored_items(tail: Tail, *, with_finished: bool) -> list[Item]:
     here = (None, cells.own_cell(state))
     kept = (item for item in items if cells.owner_of(state, item.origin.queue) in here)
     return sorted(kept, key=lambda item: item.origin.id)
+
+
+def _shares_key(tail: Tail, job: Job, earlier_id: int) -> bool:
+    """In a shared queue, a stored key passes from one tenant to another when it is free."""
+    earlier = tail.job(earlier_id) or job
+    return not have_different_senders(job.spec_row.spec.tags, earlier.spec_row.spec.tags)
 
 
 def _last_to_run(tail: Tail) -> dict[str, int]:

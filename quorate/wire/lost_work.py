@@ -73,7 +73,8 @@ def copy_request_key(lost_id: int, created_ms: int) -> str:
 class Copy(Struct):
     """The request that submits lost work under a new id, if it cannot be imported. `refusal` says
     why it must not be sent, and `omission` names the progress that it lacks. `successor` is a later
-    lost job that would replace it, and is submitted instead."""
+    lost job that would replace it, and is submitted instead. `predecessor` is a lost job with its
+    unique key that must run first."""
 
     kind: Literal["job", "workflow"]
     id: str
@@ -83,3 +84,4 @@ class Copy(Struct):
     refusal: str = ""
     omission: str = ""
     successor: str = ""
+    predecessor: str = ""

@@ -315,3 +315,13 @@ async def test_a_new_cell_joins_an_emergency_stop(cells: Cells) -> None:
     controls = node.raft.state.tables.controls
     assert (controls.paused_queues, controls.paused_tasks) == ({"*"}, {"t"})
     assert "queue *" in added["warnings"][0]
+
+
+async def test_an_unconfirmed_cell_cannot_be_searched_for_stranded_jobs(
+    cells: Cells, quorate: Quorate
+) -> None:
+    backup = await cells.backup("home")
+    await cells.nodes["c2"].stop()
+    await cells.restore("home", backup)
+    code, _, complaint = await quorate("cells stranded")
+    assert code == 1 and "home is unconfirmed" in complaint

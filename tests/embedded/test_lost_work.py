@@ -631,3 +631,81 @@ async def test_work_that_no_copy_restores_is_listed_and_left_for_the_import(
     assert (await disaster.site.client.jobs.get(str(new_ids(report)[secret]))).payload == "private"
     assert (await disaster.recover())[0] == 0
     assert (reported((await copy(narrow.key))[1]), len(jobs)) == ({hidden}, 4)
+
+
+async def recover_as(disaster: Disaster, key: str) -> tuple[int, Any, str]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("QUORATE_KEY", key)
+        return await disaster.recover()
+
+
+@pytest.mark.parametrize("role", ["admin", "submitter"])
+async def test_in_a_shared_queue_only_the_same_tenant_supersedes_lost_work(
+    disaster: Disaster, monkeypatch: pytest.MonkeyPatch, role: Any
+) -> None:
+    await disaster.site.require_keys(monkeypatch)
+    client = disaster.site.client
+    for tenant in ("red", "blue", "green"):
+        await client.access.create("app", "admin", tenant=tenant)
+    key = (await client.access.create("runbook", role)).key
+    job = {"name": "t", "queue": "billing"}
+    requests = [
+        ("jobs", job | {"unique_key": "ended", "on_conflict": "replace", "unique_ttl_seconds": 0}),
+        ("jobs", job | {"unique_key": "live", "on_conflict": "replace"}),
+        ("jobs", job | {"unique_key": "plain"}),
+        ("workflows", {"name": "f", "key": "k", "steps": [job | {"id": "a"}]}),
+        ("messages", {"job": job | {"unique_key": "account"}, "payload": 1}),
+    ]
+
+    async def submit(tenant: str) -> list[str]:
+        headers, ids = {"X-Quorate-Job-Tenant": f"{tenant}; compatible"}, []
+        for path, request in requests:
+            body = json.dumps(request).encode()
+            response = await client.transport.request("POST", f"/v1/{path}", body, headers=headers)
+            ids.append(response.json().get("job_id") or response.json()["id"])
+        return ids
+
+    await disaster.cut()
+    red, blue, green = [await submit(tenant) for tenant in ("red", "blue", "green")]
+    await disaster.fail_over()
+    newer = await submit("blue") + await submit("green")
+    await asyncio.gather(*map(client.jobs.cancel, newer[:: len(requests)]))
+    report = (await recover_as(disaster, key))[1]
+    found = new_ids(report)
+    assert [found[each] for each in blue + green] == newer and not reported(report)
+    assert {found[each] for each in red}.isdisjoint([None, *newer])
+    assert new_ids((await recover_as(disaster, key))[1]) == found
+    code, report, _ = await disaster.recover()
+    assert code == 0 and new_ids(report).items() >= found.items()
+    assert not reported((await recover_as(disaster, key))[1], "message")
+    mailboxes = disaster.standby.raft.state.tables.mailboxes.by_job
+    assert [len(mailboxes[int(found[ids[-1]])].unread) for ids in (red, blue, green)] == [1, 2, 2]
+    assert (await submit("red"))[2:] == [found[each] for each in red[2:]]
+
+
+async def test_no_copy_repeats_or_overtakes_a_function_with_completed_steps(
+    disaster: Disaster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await disaster.site.require_keys(monkeypatch)
+    app, prices = Scheduler(disaster.urls, retry_seconds=60), Prices(disaster)
+
+    @app.task(name="price")
+    async def price(ctx: Context, label: str) -> None:
+        await ctx.run("charge", lambda: 1)
+        await ctx.event(label, timeout="1h")
+
+    key = (await disaster.site.client.access.create("runbook", "submitter")).key
+    await disaster.cut()
+    steps = [{"id": "a", "name": "price", "payload": "w1"}]
+    flow = await prices.post("workflows", "", name="f", steps=steps)
+    ids = [await prices.submit(label, "in_order") for label in ("o1", "o2", "o3")]
+    ids.append(await prices.submit("a1"))
+    async with app.client, Worker(app):
+        functions = disaster.primary.raft.state.tables.functions
+        await until(lambda: all(map(functions.waiting_for, ("w1", "o1", "a1"))))
+    ids.append(await prices.submit("a2"))
+    await disaster.fail_over()
+    code, report, _ = await recover_as(disaster, key)
+    assert (code, reported(report), reported(report, "workflow")) == (1, {*ids}, {flow})
+    assert not disaster.standby.raft.state.tables.jobs
+    assert (await disaster.recover())[0] == 0

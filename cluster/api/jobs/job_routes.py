@@ -38,7 +38,7 @@ from cluster.api.jobs.finished_job_peer_lookup import (
 )
 from cluster.api.jobs.job_options import job_changes_of, to_ms
 from cluster.api.jobs.keys_and_worker_requirements import requested_release
-from cluster.api.jobs.keys_in_shared_queues import is_of_other_tenant
+from cluster.api.jobs.keys_in_shared_queues import is_of_other_tenant, private_holders
 from cluster.api.jobs.lookup_and_listing import (
     build_keys_and_dates,
     count_fitting_page,
@@ -218,8 +218,8 @@ async def list_jobs(call: ApiRequest[None, JobsQuery]) -> Page[wire.JobView]:
 async def _jobs_with_unique_key(
     services: Services, job_filter: JobFilter, key: str
 ) -> list[JobView]:
-    found = []
-    for job_id in unique_key_holders(services, key, job_filter.name, job_filter.queue):
+    found, private = [], private_holders(services, job_filter, key)
+    for job_id in private or unique_key_holders(services, key, job_filter.name, job_filter.queue):
         with suppress(ProblemError):  # The key may outlive the job's history entry.
             view = await find_job_on_any_node(services, job_id)
             found += (

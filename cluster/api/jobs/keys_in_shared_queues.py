@@ -2,7 +2,8 @@
 
 A tag records which tenant's job submitted each holder. The first tenant stores the key in its usual
 form, so that callers without a tenant still find it. Any other tenant gets a private form, and uses
-that form for as long as it is held. All tenants share a holder that has no tag.
+that form for as long as it is held. All tenants share a holder that has no tag. A request that
+already has the tag, such as a copy of lost work, uses the keys of the tenant that the tag names.
 
 The leader handles the requests for one key in turn, so that each sees the previous one's holder.
 """
@@ -15,6 +16,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 from msgspec.structs import replace
 
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.key_namespaces import namespace
@@ -38,6 +40,7 @@ from quorate.wire.parsing.encoded_attributes import (
     is_cache_key,
     private_key,
     queue_scoped_key,
+    sender_in,
     stored_key,
 )
 
@@ -46,11 +49,17 @@ from quorate.wire.parsing.encoded_attributes import (
 async def separated_jobs(services: Services, groups: list[JobGroup]) -> AsyncIterator[None]:
     """Does the work of `scope_unique_keys`, also for a tenant's job. Submit in the block."""
     if (job := SENDING_JOB.get()) is None or job.is_strict:
-        await scope_unique_keys(services, groups)
-        yield
+        if not (tagged := tagged_groups(services, groups)):
+            await scope_unique_keys(services, groups)
+            yield
+            return
+        async with in_turn(services, (key for each in tagged for key in each.unique_keys or ())):
+            await scope_unique_keys(services, groups)
+            await _separate_by_tag(services, groups)
+            yield
         return
     shared = (each for each in groups if sender_outside_tenant(services, each.spec.queue))
-    async with _in_turn(services, (key for each in shared for key in each.unique_keys or ())):
+    async with in_turn(services, (key for each in shared for key in each.unique_keys or ())):
         await scope_unique_keys(services, groups)
         slicer = TimeSlicer(services.clock)
         for index, group in enumerate(groups):
@@ -69,13 +78,48 @@ async def separated_jobs(services: Services, groups: list[JobGroup]) -> AsyncIte
         yield
 
 
+def tagged_groups(services: Services, groups: list[JobGroup]) -> list[JobGroup]:
+    """Returns the groups whose keys belong to the tenant that their tag names."""
+    return [
+        g
+        for g in groups
+        if g.spec.tags and g.unique_keys and sender_in_shared_queue(services, g.spec)
+    ]
+
+
+def private_holders(services: Services, search: views.JobFilter, key: str) -> list[int]:
+    """Returns the holder of a tenant's private key, if the search names the tenant's tag."""
+    if not (tenant := sender_in([search.tag])):
+        return []
+    own = private_key(search.queue, tenant, stored_key(key, search.name))
+    return [job_id] if (job_id := views.key_holder(services.raft.state, own)) else []
+
+
+async def _separate_by_tag(services: Services, groups: list[JobGroup]) -> None:
+    state, slicer = services.raft.state, TimeSlicer(services.clock)
+    first_senders: dict[str, str] = {}  # One batch may have the jobs of several tenants.
+    for group in groups:
+        spec, keys = group.spec, group.unique_keys
+        if keys and (tenant := sender_in_shared_queue(services, spec)):
+            for position, key in enumerate(keys):
+                await slicer.step()
+                if not key or is_cache_key(key):
+                    continue
+                own = _private_form(spec, tenant, key)
+                sender = await sender_of_job(services, views.key_holder(state, key))
+                sender = first_senders.setdefault(key, tenant if sender is None else sender)
+                if views.key_holder(state, own) or sender not in ("", tenant):
+                    keys[position] = own
+
+
+def _private_form(spec: JobSpec, tenant: str, key: str) -> str:
+    return stored_key(private_key(spec.queue, tenant, given_key(spec.queue, key)), spec.name)
+
+
 async def _key_outside(services: Services, job: SendingJob, spec: JobSpec, key: str) -> str:
     """Returns the private form of a stored key if another tenant holds the key."""
     sender = await sender_of_job(services, views.key_holder(services.raft.state, key))
-    if not _needs_private_key(job, sender):
-        return key
-    own = private_key(spec.queue, job.acting.tenant, given_key(spec.queue, key))
-    return stored_key(own, spec.name)
+    return _private_form(spec, job.acting.tenant, key) if _needs_private_key(job, sender) else key
 
 
 async def _key_inside(services: Services, job: SendingJob, spec: JobSpec, key: str) -> str:
@@ -96,23 +140,30 @@ async def separated_workflow(
 ) -> AsyncIterator[SubmitWorkflow]:
     """Yields the command with the final form of the key `given`. Propose it in the block."""
     if (job := SENDING_JOB.get()) is None or job.is_strict or not command.key:
-        yield command
+        if not (tenant := command.key and sender_in_shared_queue(services, command.steps[0].spec)):
+            yield command
+            return
+        own = private_key("", tenant, command.key)
+        async with in_turn(services, [given]):
+            is_taken = await sender_of_workflow(services, command.key) not in (None, "", tenant)
+            key = own if is_taken or holder(services.raft.state, own) else command.key
+            yield replace(command, key=key)
         return
     tenant = job.acting.tenant
     if not all(sender_outside_tenant(services, plan.spec.queue) for plan in command.steps):
         # The tenant may have stored the key before the steps could run in its queues.
         outside = namespace("", job.key.queues) + given
         for form in (private_key("", tenant, outside), outside):
-            is_own = await _sender_of_workflow(services, form) == tenant
+            is_own = await sender_of_workflow(services, form) == tenant
             if is_own and not holder(services.raft.state, command.key):
                 command = replace(command, key=form)
         yield command
         return
     own = private_key("", tenant, command.key)
     steps = tuple(replace(plan, spec=_tagged(plan.spec, tenant)) for plan in command.steps)
-    async with _in_turn(services, [given]):
+    async with in_turn(services, [given]):
         is_private = holder(services.raft.state, own) or _needs_private_key(
-            job, await _sender_of_workflow(services, command.key)
+            job, await sender_of_workflow(services, command.key)
         )
         yield replace(command, steps=steps, key=own if is_private else command.key)
 
@@ -130,7 +181,7 @@ def _needs_private_key(job: SendingJob, sender: str | None) -> bool:
     return True
 
 
-async def _sender_of_workflow(services: Services, key: str) -> str | None:
+async def sender_of_workflow(services: Services, key: str) -> str | None:
     state = services.raft.state
     if not (workflow_id := holder(state, key)):
         return None
@@ -141,7 +192,7 @@ async def _sender_of_workflow(services: Services, key: str) -> str | None:
 
 
 @asynccontextmanager
-async def _in_turn(services: Services, keys: Iterable[str]) -> AsyncIterator[None]:
+async def in_turn(services: Services, keys: Iterable[str]) -> AsyncIterator[None]:
     slicer = TimeSlicer(services.clock)
     async with AsyncExitStack() as stack:
         for key in sorted({*keys} - {""}):  # A fixed order prevents deadlocks between batches.
@@ -167,8 +218,13 @@ def _tagged(spec: JobSpec, tenant: str) -> JobSpec:
 
 def sender_of(spec: JobSpec) -> str:
     """Returns the tenant whose job submitted this keyed work outside that tenant, or ""."""
-    tag = next((tag for tag in spec.tags if tag.startswith(SENDER_TAG)), "")
-    return tag.removeprefix(SENDER_TAG)
+    return sender_in(spec.tags)
+
+
+def sender_in_shared_queue(services: Services, spec: JobSpec) -> str:
+    """Returns `sender_of`, or "" if the work is in a tenant's queue."""
+    is_shared = spec.tags and services.data_keys.owner_of(spec.queue) == NO_TENANT
+    return sender_of(spec) if is_shared else ""
 
 
 def is_of_other_tenant(spec: JobSpec) -> bool:

@@ -27,7 +27,7 @@ from cluster.api.http.idempotency import idempotency_key
 from cluster.api.jobs.admission import admit, count_by_queue, quotas_of
 from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes, key_and_note_commands
 from cluster.api.jobs.job_dependencies import submit_linked
-from cluster.api.jobs.keys_in_shared_queues import separated_jobs
+from cluster.api.jobs.keys_in_shared_queues import separated_jobs, tagged_groups
 from cluster.api.jobs.unique_key_scoping import scope_unique_keys
 from cluster.machine.command_results import Rejected, Result, Submitted
 from cluster.machine.commands import (
@@ -267,7 +267,7 @@ async def _create(
         await asyncio.sleep(0)  # Encoding the keys takes as long again, so yield.
     result: Result
     if any(group.unique_keys is not None for group in groups) and not is_scoped:
-        if SENDING_JOB.get() is not None:
+        if SENDING_JOB.get() is not None or tagged_groups(services, groups):
             async with separated_jobs(services, groups):
                 return await _create(services, groups, key, keys, steps, is_scoped=True)
         await scope_unique_keys(services, groups)

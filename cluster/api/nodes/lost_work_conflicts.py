@@ -21,7 +21,11 @@ from cluster.machine.jobs.key_and_date_filter import END_MS, KeysAndDates
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import form_in_use
 from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.state import State
-from quorate.wire.parsing.encoded_attributes import parse_unique_key
+from quorate.wire.parsing.encoded_attributes import (
+    parse_unique_key,
+    sender_in,
+    without_private_scope,
+)
 
 CLOCK_SKEW_MS = 3_600_000  # between the regions
 PAGE_JOBS = 100
@@ -50,13 +54,17 @@ async def _finished_successor(
 ) -> int:
     """A key without a queue's scope covers all queues of its owner: see `unique_key_scoping`."""
     owner_of = services.data_keys.owner_of
-    parts = parse_unique_key(key, spec.queue)
+    usual = without_private_scope(spec.queue, tenant := sender_in(spec.tags), key)
+    senders = (tenant, "") if usual == key else (tenant,)
+    parts = parse_unique_key(usual, spec.queue)
     wanted = KeysAndDates(parts.key, finished=(max(command.cut_ms - CLOCK_SKEW_MS, 0), END_MS))
     job_filter = views.JobFilter(queue=parts.scope, name=spec.name, keys_and_dates=wanted)
     before_id = 0
     while True:
         page, before_id = await list_jobs_page(services, job_filter, before_id, PAGE_JOBS)
         for view in page:
+            if tenant and sender_in(view.spec.tags) not in senders:
+                continue
             shares_key = view.spec.queue == spec.queue or (
                 view.unique_key == key and owner_of(view.spec.queue) == owner_of(spec.queue)
             )

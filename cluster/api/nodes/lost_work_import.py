@@ -23,6 +23,7 @@ from cluster.api.jobs.job_dependencies import resolve_dependency
 from cluster.api.jobs.unique_key_scoping import unique_key_holders
 from cluster.api.jobs.write_route_helpers import propose
 from cluster.api.nodes.lost_work_conflicts import find_successor, remaining_conflict
+from cluster.api.nodes.lost_work_keys import separated_items
 from cluster.machine import cells
 from cluster.machine.audit.trail import NoteAct
 from cluster.machine.base.feature_levels import LEVEL_13
@@ -81,6 +82,15 @@ async def import_lost_work(call: ApiRequest[LostWorkRequest, Query]) -> LostWork
     source, command = _decode(call.body.data)
     _require_same_cluster(services, source)
     _require_wrapping_keys(services, command)
+    async with separated_items(services, command.items) as undecided:
+        result = await _import(services, command, undecided)
+    if result.new_ids and (signer := SIGNER.get()):
+        await propose(services, NoteAct(signer, "import", jobs_audit_target(result.new_ids)))
+    pairs = zip(command.items, result.outcomes, strict=True)
+    return LostWorkAnswer([await _render(services, command, item, each) for item, each in pairs])
+
+
+async def _import(services: Services, command: ImportLost, undecided: set[int]) -> Imported:
     ended: dict[int, Dependency] = {}
     for item in command.items:
         if isinstance(item, StoredWorkflow) and item.row.state == lifecycle.RUNNING:
@@ -91,12 +101,11 @@ async def import_lost_work(call: ApiRequest[LostWorkRequest, Query]) -> LostWork
             if not lifecycle.is_finished(item.letter().job.state):
                 copy_id = _submitted_copy(services, item)
                 item.superseded_by = copy_id or await find_successor(services, command, item)
+                if not item.superseded_by and item.origin.id in undecided:
+                    item.superseded_by = None
             await _add_ended_dependencies(services, item, ended)
     result: Imported = await propose(services, replace(command, ended=tuple(ended.values())))
-    if result.new_ids and (signer := SIGNER.get()):
-        await propose(services, NoteAct(signer, "import", jobs_audit_target(result.new_ids)))
-    pairs = zip(command.items, result.outcomes, strict=True)
-    return LostWorkAnswer([await _render(services, command, item, each) for item, each in pairs])
+    return result
 
 
 async def _render(

@@ -197,8 +197,11 @@ def run_stranded(args: Namespace) -> int:
     code = 0
     jobs: list[dict[str, Any]] = []
     for cell in with_client(args, lambda client: client.cells.list()):
-        if cell.status == "unreachable":
-            complain(f"the cell {cell.name} is unreachable, and was not searched")
+        if cell.status != "ready":
+            complain(
+                f"the cell {cell.name} is {cell.status}, and was not searched: repeat the command "
+                "when `quorate cells list` shows it as ready"
+            )
             code = 1
         if cell.stranded_tenants:
             with in_cell(cell.name):

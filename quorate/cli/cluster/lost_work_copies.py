@@ -15,6 +15,7 @@ from ...clients.client import Client
 from ...errors import AccessDenied, NotFound, QuorateError, Unavailable, ValidationError
 from ...wire.lost_work import Copy
 from ...wire.parsing import secret_references_in_requests as markers
+from ...wire.parsing.encoded_attributes import SENDER_TAG, sender_in
 
 View = dict[str, Any]
 
@@ -39,7 +40,13 @@ async def submit_copies(client: Client, losses: View, lines: Iterable[bytes]) ->
             entry |= {"action": "manual", "reason": str(error)}
         entry[f"new_{copy.kind}_id"] = new_id
     for entry in losses["messages"]:
-        reason = "only an import delivers messages; --export-messages writes them to a file"
+        if await submitter.is_delivered(entry, entries.get(entry["job_id"])):
+            entry["new_message_id"] = entry["message_id"]
+            continue
+        reason = (
+            "only an import delivers messages, and this API key finds no sign of one; unless an "
+            "import has run, run one or use --export-messages"
+        )
         entry |= {"action": "manual", "new_message_id": None, "reason": reason}
 
 
@@ -51,10 +58,12 @@ class _Submitter:
 
     async def recover(self, copy: Copy, entry: View) -> str:
         """Returns the id that stands for the lost work. Raises QuorateError if there is none."""
-        if await self._is_imported(copy, entry):
+        if await self._is_imported(copy.kind, entry):
             return copy.id
         if copy.refusal:
             raise QuorateError(copy.refusal)
+        if copy.predecessor and copy.predecessor not in self.new_ids:
+            raise QuorateError(f"it must run after job {copy.predecessor}, which was not submitted")
         if copy.successor:
             if copy.successor not in self.new_ids:
                 raise QuorateError(f"job {copy.successor} replaces it, and was not submitted")
@@ -80,9 +89,22 @@ class _Submitter:
         self._created.add(new_id := _id_of(view))
         return new_id
 
-    async def _is_imported(self, copy: Copy, entry: View) -> bool:
+    async def is_delivered(self, message: View, recipient: View | None) -> bool:
+        """Returns whether an import is known to have delivered the message."""
+        job_id = self.new_ids.get(message["job_id"], message["job_id"])
+        is_lost = recipient and recipient["action"] not in ("runs_again", "recreated")
         try:
-            view = await self._transport.json("GET", f"/v1/{copy.kind}s/{copy.id}")
+            if recipient and is_lost and await self._is_imported("job", recipient):
+                return True  # A job is imported together with its mailbox.
+            path = f"/v1/jobs/{job_id}/messages/{message['message_id']}"
+            view = await self._transport.json("GET", path)
+        except (NotFound, AccessDenied):
+            return False
+        return bool(view["sent_at"] == message["sent_at"])
+
+    async def _is_imported(self, kind: str, entry: View) -> bool:
+        try:
+            view = await self._transport.json("GET", f"/v1/{kind}s/{entry[f'{kind}_id']}")
         except NotFound:
             return False
         # Another cluster may have used the id for something else.
@@ -90,11 +112,22 @@ class _Submitter:
 
     async def _last_with_key(self, copy: Copy) -> View | None:
         query = {name: _field(copy, name) for name in ("name", "queue", "unique_key")}
+        last, tags = await self._first_match(query), _field(copy, "tags") or ()
+        if not (tenant := sender_in(tags)):
+            return last
+        own = await self._first_match(query | {"tag": SENDER_TAG + tenant})
+        if last is None or sender_in(last["tags"]):
+            return own
+        # A job without a sender is shared, unless the tenant has a live or later job of its own.
+        is_current = own and (not own["finished_at"] or int(own["job_id"]) > int(last["job_id"]))
+        return own if is_current else last
+
+    async def _first_match(self, query: View) -> View | None:
         while True:
             page = await self._transport.json("GET", "/v1/jobs", params=query | {"limit": 1})
             if page["items"] or not page["next_cursor"]:
                 return next(iter(page["items"]), None)
-            query["cursor"] = page["next_cursor"]
+            query = query | {"cursor": page["next_cursor"]}
 
     def _yield_to(self, holder: View, copy: Copy, entry: View) -> str:
         """Accepts the holder of the key in place of the lost work, if it is known to be newer."""

@@ -91,6 +91,16 @@ def split_creator(tags: tuple[str, ...]) -> tuple[tuple[str, ...], str | None]:
     return tags, None
 
 
+def sender_in(tags: Sequence[str]) -> str:
+    """Returns the tenant that a SENDER_TAG names, or ""."""
+    return next((tag for tag in tags if tag.startswith(SENDER_TAG)), "").removeprefix(SENDER_TAG)
+
+
+def have_different_senders(tags: Sequence[str], other_tags: Sequence[str]) -> bool:
+    """Returns whether jobs of two tenants submitted the work, so that it shares no key."""
+    return len({sender_in(tags), sender_in(other_tags)} - {""}) > 1
+
+
 def printable_tag(tag: str) -> str:
     """Returns a tag for a report, which shows a creator as `by=NAME`."""
     return tag.removeprefix(_HIDDEN)
@@ -186,6 +196,11 @@ def private_key(queue: str, tenant: str, key: str) -> str:
     """Returns a tenant's own form of a key in a queue without a tenant. Its scope is no valid queue
     name, and `given_key` removes it."""
     return queue_scoped_key(f"{queue}.{_HIDDEN}{tenant}", key)
+
+
+def without_private_scope(queue: str, tenant: str, key: str) -> str:
+    """Returns a key without the scope that `private_key` gave it."""
+    return key.removeprefix(private_key(queue, tenant, ""))
 
 
 def unique_key_of(queue: str, scoped: str) -> str:
