@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from quorate import ByKey, Client, Context, JobFailed, Scheduler, Worker, outside_tenant
+from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.clients import strict_mode
 from quorate.clients.job_tenant import TenantExecutor
 from quorate.errors import Conflict
@@ -99,7 +100,7 @@ async def running(
 
 
 async def test_locks_queues_and_events_without_a_tenant_still_work(
-    tmp_path: Path, caplog: Log
+    tmp_path: Path, caplog: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(tmp_path) as site:
 
@@ -128,6 +129,7 @@ async def test_locks_queues_and_events_without_a_tenant_still_work(
         assert await site.run(lambda _: result(site.where.submit()), "green.mail") == "default"
         assert await site.deposit("ann", "green.mail") == "default"
 
+        monkeypatch.setattr(Store, "suspend_timeouts", SuspendTimeouts(stay_seconds=0.01))
         listener = await site.admin.submit("listen")
         while not (await listener.job()).attempt or await listener.status() != "pending":
             await site.admin.jobs.get(listener.id, wait=0.1)
