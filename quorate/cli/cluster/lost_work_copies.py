@@ -13,6 +13,7 @@ import msgspec
 
 from ...clients.client import Client
 from ...errors import AccessDenied, NotFound, QuorateError, Unavailable, ValidationError
+from ...wire import decoders
 from ...wire.lost_work import Copy
 from ...wire.parsing import secret_references_in_requests as markers
 from ...wire.parsing.encoded_attributes import SENDER_TAG, sender_in
@@ -29,7 +30,7 @@ async def submit_copies(client: Client, losses: View, lines: Iterable[bytes]) ->
         )
     entries = {each[f"{k}_id"]: each for k in ("job", "workflow") for each in losses[f"{k}s"]}
     submitter = _Submitter(client)
-    copies = map(msgspec.json.Decoder(Copy).decode, lines)
+    copies = map(decoders.decoder(Copy).decode, lines)
     for copy in sorted(copies, key=lambda each: bool(each.successor)):
         entry, new_id = entries[copy.id], None
         try:
