@@ -344,11 +344,12 @@ async def test_signals_in_quick_succession_count_as_one(monkeypatch: pytest.Monk
 async def test_a_second_signal_aborts_at_once(observed: ObservedNode, tmp_path: Path) -> None:
     app_file(
         tmp_path,
-        "@app.task()\ndef stuck() -> None:\n    import time\n    time.sleep(100)\n",
+        "@app.task()\ndef stuck() -> None:\n    import os, time\n"
+        "    os.write(1, b'begun')\n    time.sleep(100)\n",
     )
-    job_id = await observed.add("stuck")
+    await observed.add("stuck")
     process = await start(observed, "worker", "jobs_app:app", PYTHONPATH=f"{ROOT}:{tmp_path}")
-    await observed.until(lambda: observed.status(job_id) == "running")
+    await process.stdout.readuntil(b"begun")  # A job that is only assigned would be handed back.
     (link,) = observed.streams
     process.send_signal(signal.SIGINT)
     await observed.until(lambda: ["drain"] in link.frames)

@@ -71,6 +71,14 @@ class Pair:
         settings = self.cells.settings(f"member-{next(_numbers)}", peers=peers, join=True, **more)
         self.member = await self.cells.start(settings)
         await self.leader.raft.add_member(self.member.raft.node_id, 30_000, is_learner=is_learner)
+        if not is_learner:  # The member gets its vote in a later entry, once it has caught up.
+            members = self.leader.raft.consensus._require_running().member_tracker
+            await until(
+                lambda: (
+                    self.member.raft.node_id in members.voters
+                    and self.leader.raft.applied_index >= members.index
+                )
+            )
         await self.caught_up()
 
     async def caught_up(self) -> None:
