@@ -11,6 +11,7 @@ import contextlib
 import errno
 import ipaddress
 import logging
+import os
 import socket
 from collections.abc import Callable
 
@@ -54,6 +55,7 @@ class RaftListener:
         self._address = address
         self._counters = counters
         self._protected = protected
+        self._owner_pid = os.getpid()
         self._socket: socket.socket | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
         self._resume_timer: asyncio.TimerHandle | None = None
@@ -107,6 +109,10 @@ class RaftListener:
             return
         if self._loop is not None:
             self._loop.remove_reader(self._socket)
+        if os.getpid() == self._owner_pid:
+            # A child that was just forked for a snapshot would otherwise keep the port.
+            with contextlib.suppress(OSError):
+                self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()
         self._socket = None
 

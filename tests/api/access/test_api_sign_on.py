@@ -18,9 +18,11 @@ from typing import Any
 import aiohttp
 import pytest
 from aiohttp import web
-from aiohttp.test_utils import TestServer, unused_port
+from aiohttp.test_utils import TestServer
 from api_fakes import NOW_MS, Api, serving
 from yarl import URL
+
+from quorate.testing import free_port
 
 pytest.importorskip("joserfc", reason="needs pip install --group oidc")
 from joserfc import jwt
@@ -258,7 +260,7 @@ async def test_a_wrong_issuer_changes_nothing(api: Api, closed: dict[str, str]) 
     for issuer, status in [
         ("http://far.example", 422),
         ("not one", 422),
-        (f"http://127.0.0.1:{unused_port()}", 502),
+        (f"http://127.0.0.1:{free_port()}", 502),
         (api.url, 502),
     ]:
         answer = await api("PUT", "/v1/sign-on/new", {"issuer": issuer, **asked}, **closed)
@@ -275,7 +277,7 @@ async def test_a_wrong_issuer_changes_nothing(api: Api, closed: dict[str, str]) 
 async def test_a_browser_signs_on_with_a_real_provider(tmp_path: Path) -> None:
     async with serving(tmp_path, encryption_key="ab" * 32) as api:
         api.node.wall.advance(round(time.time() * 1000) - NOW_MS)  # the provider uses real time
-        port, back = unused_port(), f"{api.url}/v1/access/return"
+        port, back = free_port(), f"{api.url}/v1/access/return"
         process = await create_subprocess_exec(
             "node", PROVIDER / "provider.mjs", str(port), back, stdout=PIPE, stderr=PIPE
         )

@@ -6,13 +6,14 @@ from contextlib import asynccontextmanager
 import msgspec
 import pytest
 from aiohttp import web
-from aiohttp.test_utils import TestServer, unused_port
+from aiohttp.test_utils import TestServer
 from api_fakes import serving, until
 
 from cluster.api.http import forwarding
 from cluster.api.http.forwarding import ForwardingMiddleware
 from cluster.api.route_table import TABLE
 from cluster.consensus.read_only_views import RaftHealth
+from quorate.testing import free_port
 
 T = {"name": "t"}
 
@@ -153,7 +154,7 @@ async def test_requests_do_not_go_round_in_circles(pair, monkeypatch):
 async def test_a_dead_leader_is_no_quorum_until_another_leads(pair, monkeypatch):
     monkeypatch.setattr(forwarding, "LEADER_WAIT_SECONDS", 0.1)
     leader, follower = pair
-    follower.node.follow("c", f"http://127.0.0.1:{unused_port()}")
+    follower.node.follow("c", f"http://127.0.0.1:{free_port()}")
     answer = await follower("POST", "/v1/jobs", T)
     assert (answer.status, answer.code) == (503, "no_quorum")
     request = asyncio.create_task(follower("POST", "/v1/jobs", {**T, "payload": "y" * 5000}))

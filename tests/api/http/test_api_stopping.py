@@ -6,18 +6,18 @@ import asyncio
 from pathlib import Path
 
 from acceptor_rig import RawClient, Served, post
-from aiohttp.test_utils import unused_port
 from api_fakes import ScriptedNode, until
 
 from cluster.api.server import ApiServers
 from cluster.consensus import ProposalOutcome
+from quorate.testing import free_port
 
 
 async def test_submissions_go_to_the_next_leader_when_a_node_stops(
     tmp_path: Path, served: Served
 ) -> None:
     (tmp_path / "stopping").mkdir()
-    port = unused_port()
+    port = free_port()
     node = ScriptedNode(tmp_path / "stopping", http=f"127.0.0.1:{port}")
     serving = ApiServers(node.services)
     await serving.start()

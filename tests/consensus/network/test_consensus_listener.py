@@ -8,6 +8,7 @@ import os
 import resource
 import socket
 import struct
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +32,7 @@ from cluster.consensus.network.listener import RaftListener, is_loopback
 from cluster.consensus.network.mesh import PENDING_MAX, PendingConnections, source_of
 from cluster.consensus.network.message_format import FRAME, encode_frame
 from cluster.consensus.network.peer_connection import MAGIC, PROOF_BYTES, Handshake
+from quorate.testing import free_port
 
 # Pending connections ---------------------------------------------------------------------------
 
@@ -242,3 +244,14 @@ def test_struct_sizes_bound_what_a_stranger_can_make_us_hold() -> None:
         handshake.feed(b"p")
     assert len(handshake._buffer) == PROOF_BYTES - 1
     assert struct.calcsize("<IIII") == FRAME.size
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can shut down a listening socket")
+def test_the_port_is_released_although_a_forked_child_has_the_socket() -> None:
+    listener = RaftListener(f"127.0.0.1:{free_port()}", RaftCounters(), protected=False)
+    listener.bind()
+    with listener._socket.dup():
+        listener.release()
+        listener.bind()
+        assert listener._socket.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
+        listener.release()
