@@ -99,10 +99,27 @@ quick: style  ## ruff, and the tests of the state machine, actors, API and conse
 room: setup  ## the tests of one subject in every layer, in one process each: make room ROOM=queues
 	@$(if $(ROOM),,echo 'which subject? make room ROOM=queues'; exit 2;) $(PYTEST) -n 2 -m "not e2e and not nightly" $(or $(ROOM_TESTS),$(error no test is about $(ROOM): see tests/))
 
-nightly: setup  ## what takes too long for every day: longer searches, two releases rolled up and down
-	@$(BIN)/python -m pytest -m nightly
-	@FULL_SIZE=1 $(BIN)/python -m pytest -n 2 -m "not nightly" $$(grep -rl --include='test_*.py' 'nightly\.size\|test_properties import' tests)
-	@SEEDS=$(or $(SEEDS),200) $(BIN)/python -m pytest -n 2 tests/sim -m "not nightly"
+# The nightly run has the parts of `make test` and three more. `make nightly-sim` runs one part. The
+# parts that only compute come first, because the rig keeps the cores busy during its first hour.
+COMPUTING_PARTS = seeds sim machine conformance sizes
+NIGHTLY_PARTS = rig $(COMPUTING_PARTS) rest $(filter-out $(COMPUTING_PARTS) rest,$(TEST_PARTS))
+NIGHTLY_PYTEST = $(BIN)/python -m pytest --durations=3
+TESTS_rig = tests/chaos/test_production.py
+TESTS_sizes = $(shell grep -rlE --include='test_*.py' 'nightly\.size|machine_scripts import' tests)
+
+nightly: PARTS = 3
+nightly: setup  ## what takes too long for every day: longer searches, upgrades and the production rig
+	@$(MAKE) $(SIDE_BY_SIDE) $(addprefix nightly-,$(NIGHTLY_PARTS))
+
+# pytest exits with 5 if a part has no nightly test.
+nightly-%: setup
+	@echo "make $@"; $(NIGHTLY_PYTEST) -m nightly $(TESTS_$*) $(if $(filter rest,$*),--ignore=$(TESTS_rig)) || test $$? = 5
+
+nightly-sizes: setup
+	@echo "make $@"; FULL_SIZE=1 $(NIGHTLY_PYTEST) -m "not nightly" $(TESTS_sizes)
+
+nightly-seeds: setup
+	@echo "make $@"; SEEDS=$(or $(SEEDS),200) $(NIGHTLY_PYTEST) -m "not nightly" tests/sim/test_seeds.py tests/sim/test_raft_seeds.py
 
 sim: setup  ## seeded simulations of whole clusters: SEEDS=1000 make sim
 	@$(BIN)/python -m chaos.sim --jobs 2 --seeds $(or $(SEEDS),100)

@@ -30,6 +30,7 @@ class Meter:
         self.lines = 0
         self.where = ""
         self.peak_bytes = 0
+        self._held_bytes = 0
         self._lines_max = lines_max
         self._counted: dict[str, bool] = {}  # by file name
         self._total = [0]
@@ -78,12 +79,32 @@ class Meter:
 
     @contextmanager
     def tracing_memory(self) -> Iterator[None]:
+        self.peak_bytes = self._held_bytes = 0
         tracemalloc.start()
         try:
             yield
         finally:
-            self.peak_bytes = tracemalloc.get_traced_memory()[1]
-            tracemalloc.stop()
+            self._stop_tracing_memory()
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Measures nothing in the block. Memory that was in use before it counts as never freed."""
+        tracer, traces_memory = sys.gettrace(), tracemalloc.is_tracing()
+        sys.settrace(None)
+        if traces_memory:
+            self._stop_tracing_memory()
+        try:
+            yield
+        finally:
+            if traces_memory:
+                tracemalloc.start()
+            sys.settrace(tracer)
+
+    def _stop_tracing_memory(self) -> None:
+        current, peak = tracemalloc.get_traced_memory()
+        tracemalloc.stop()
+        self.peak_bytes = max(self.peak_bytes, self._held_bytes + peak)
+        self._held_bytes += current
 
 
 def _stack(frame: FrameType | None, most: int = 6) -> str:
