@@ -18,11 +18,11 @@ import struct
 import sys
 from pathlib import Path
 
+from command_samples import BYTES, SAMPLES
 from machine_failover import lose_and_import
 from machine_moves import KINDS, _alert, _cells, pass_time
 from machine_replicas import Script, dump, live
 from machine_values import NUMBER_MAX, Move
-from test_golden_log import BYTES, SAMPLES
 
 from cluster.machine import commands as c
 from cluster.machine.apply import apply
