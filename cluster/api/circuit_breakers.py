@@ -16,10 +16,10 @@ from cluster.machine.feature_level_support import LEVEL_6
 from cluster.machine.limits.circuit_breakers import SetBreaker
 from cluster.machine.limits.table import LimitSubject
 from quorate.wire.limits import BreakerRequest, LimitView
-from quorate.wire.parsing.job_fields import Label
+from quorate.wire.parsing.job_fields import Label, PrintableLabel
 from quorate.wire.tasks import TaskNameView
 
-routes = Routes("queues", {"name": Label, "key": Label, "value": Label})
+routes = Routes("queues", {"name": Label, "key": PrintableLabel, "value": PrintableLabel})
 
 
 @routes.add(

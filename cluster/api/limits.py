@@ -43,13 +43,13 @@ from cluster.machine.limits.table import (
 )
 from quorate.wire.base import Page
 from quorate.wire.limits import RATE_TEXT, KeyPauseRequest, LimitChange, LimitRequest, LimitView
-from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, Label
+from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX, PrintableLabel
 
 PERIOD_MS_MAX = 30 * UNITS_MS["d"]
 _decode_cursor_position = msgspec.json.Decoder(tuple[str, str]).decode
 _RATE = re.compile(r"\s*(\d{1,10})\s*/\s*(\d{0,7})\s*([smhd])\s*", re.ASCII)
 
-routes = Routes("limits", {"key": Label, "value": Label})
+routes = Routes("limits", {"key": PrintableLabel, "value": PrintableLabel})
 
 
 def _count_and_period(text: str) -> tuple[int, int]:

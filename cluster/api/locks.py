@@ -27,9 +27,9 @@ from cluster.machine.command_results import LockResult, Rejected
 from cluster.machine.locks import AcquireLock, Holder, Lock, ReleaseLock, RenewLock, SizeLock
 from quorate.wire import locks as wire
 from quorate.wire.base import Page
-from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, Label
+from quorate.wire.parsing.job_fields import KEY_CHARACTERS_MAX, PRINTABLE, PrintableLabel
 
-routes = Routes("locks")
+routes = Routes("locks", {"name": Annotated[str, Meta(extra_json_schema={"pattern": PRINTABLE})]})
 
 RELEASE_TIMEOUT_S = 5.0
 
@@ -95,7 +95,7 @@ async def get_lock(call: ApiRequest[None, Query]) -> wire.LockView:
     "/v1/locks/{name}",
     "Acquire a lock or wait for it; for its current owner, renew it",
     need=SUBMIT_QUEUE,
-    path_parameters={"name": Label},
+    path_parameters={"name": PrintableLabel},
     forward_timeout_s=330.0,
     problems=("locked", "lock_circle", "feature_level"),
 )
@@ -168,7 +168,7 @@ def _locked_error(row: Lock | None) -> ProblemError:
     "/v1/locks/{name}",
     "Renew a lock",
     need=SUBMIT_QUEUE,
-    path_parameters={"name": Label},
+    path_parameters={"name": PrintableLabel},
     problems=("lock_lost",),
 )
 async def renew_lock(call: ApiRequest[wire.LockRenewal, Query]) -> wire.LockView:
@@ -185,7 +185,7 @@ async def renew_lock(call: ApiRequest[wire.LockRenewal, Query]) -> wire.LockView
     "/v1/locks/{name}",
     "Set how many owners may hold a lock at the same time",
     need=OPERATE_QUEUE,
-    path_parameters={"name": Label},
+    path_parameters={"name": PrintableLabel},
     problems=("feature_level",),
 )
 async def resize_lock(call: ApiRequest[wire.LockSize, Query]) -> wire.LockView:
@@ -201,7 +201,7 @@ async def resize_lock(call: ApiRequest[wire.LockSize, Query]) -> wire.LockView:
     "/v1/locks/{name}",
     "Release a lock, or stop waiting for it",
     need=SUBMIT_QUEUE,
-    path_parameters={"name": Label},
+    path_parameters={"name": PrintableLabel},
     problems=("lock_lost",),
 )
 async def give_back(call: ApiRequest[None, OwnerQuery]) -> None:

@@ -7,6 +7,7 @@ import re
 import sys
 from collections.abc import Iterator, Mapping
 from contextlib import ExitStack
+from itertools import product
 from typing import Any, NamedTuple
 from urllib.parse import quote
 
@@ -25,6 +26,7 @@ from input_world import (
     USES,
     Things,
 )
+from jsonschema import Draft202012Validator
 
 # One turn of the loop may take about a tenth of a second, which delays no heartbeat noticeably.
 LINES_MAX = 1_000_000
@@ -33,12 +35,14 @@ MEMORY_FACTOR, MEMORY_BYTES = 100, 8 << 20
 LARGE_BYTES = 1_000  # From this size on, and for large numbers, memory is traced.
 URL_CHARACTERS = 2_000  # Also as emoji, a text fits the 8 kB that a request line may have.
 SLOW_TO_TRACE = re.compile(r" deep$|^\d{4,} (equal|different) items$")
+AWKWARD_NAMES = (" a", "a\tb", "a b", "\u65e5", "a" * 128, "a" * 600)
 PAGE = 2  # Lists are read with this limit, so that earlier variants are not read again.
 # These report that something outside of the node is missing, not that the input broke the node.
 EXTERNAL = (b'"issuer_unavailable"', b'"import_unavailable"', b'"encryption_unavailable"')
 
 SERVER_ERROR, HOLDS_LOOP, MULTIPLIES = "server error", "holds the loop", "multiplies in memory"
 ACCEPTS_FORBIDDEN, NO_VALID_REQUEST = "accepts what its schema forbids", "no valid request"
+REFUSES_ALLOWED = "refuses a name that its schema allows"
 
 
 class Finding(NamedTuple):
@@ -166,6 +170,21 @@ class Sweep:
             self.findings.append(Finding(NO_VALID_REQUEST, route.name, "", "", str(error)))
         finally:
             logging.getLogger().removeHandler(self._errors)
+
+    async def try_names(self, route: Route) -> None:
+        """Reports the awkward names in a path that its schema allows but the node calls invalid."""
+        valid = self._valid(route)
+        if await self._choose_key(route, valid):
+            return
+        for parameter, name in product(route.parameters("path"), AWKWARD_NAMES):
+            if not Draft202012Validator(parameter["schema"]).is_valid(name):
+                continue
+            parts = {**valid.parts, parameter["name"]: quote(name, safe="")}
+            reply = await self._node.send(await self._request(route, valid._replace(parts=parts)))
+            self._things[id(self._key)].forget()
+            if reply.status == 422:
+                place = route.name, parameter["name"], f"{name!r:.20}"
+                self.findings.append(Finding(REFUSES_ALLOWED, *place, reply.json["detail"]))
 
     # -- what to send ----------------------------------------------------------------------------
 

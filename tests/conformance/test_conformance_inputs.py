@@ -190,6 +190,19 @@ async def test_no_input_breaks_a_route_in_depth(
     assert not findings, "\n".join(map(str, findings))
 
 
+@pytest.mark.slow
+async def test_the_schema_says_which_names_a_path_refuses(tmp_path: Path, meter: Meter) -> None:
+    """The caller has no tenant, because a tenant's name counts towards the length of some names."""
+    findings: list[Finding] = []
+    for number, route in enumerate(ROUTES):
+        if route.parameters("path") and route.name not in EXEMPT | NEVER_ACCEPTED:
+            async with running_node(tmp_path / str(number)) as node:
+                sweep = Sweep(node, plan_of(QUICK), (await keys_of(node))[1:], meter)
+                await sweep.try_names(route)
+                findings += sweep.findings
+    assert not findings, "\n".join(map(str, findings))
+
+
 def test_every_exemption_names_a_route_and_a_reason() -> None:
     names = {route.name for route in ROUTES}
     for name, reason in (EXEMPT | NEVER_ACCEPTED).items():

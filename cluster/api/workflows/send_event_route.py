@@ -41,7 +41,7 @@ from cluster.machine.published_event_table import Event, MakeRoomForEvent, Publi
 from cluster.machine.workflows.event_delivery import has_room, stored_result
 from quorate.wire import events as wire
 from quorate.wire.parsing.encoded_attributes import EXPLICIT_NULL, NO_PAYLOAD
-from quorate.wire.parsing.job_fields import Label
+from quorate.wire.parsing.job_fields import PrintableLabel
 from quorate.wire.parsing.stored_secret_references import escape_secret_refs
 
 routes = Routes("workflows")
@@ -57,7 +57,7 @@ SHORTER_TTL_ADVICE = (
     "Send an event to the steps that wait for it, and start the jobs of matching rules",
     need=SUBMIT_JOBS,
     answer=wire.SentEvent,
-    path_parameters={"name": Label},
+    path_parameters={"name": PrintableLabel},
     headers=(IDEMPOTENCY_KEY, KEY_TTL),
     problems=("conflict", "feature_level", "queue_full", "idempotency_mismatch"),
 )
