@@ -28,6 +28,8 @@ def fill(
     parts = {name: table.lines(name, peers, rounds) for name in catalogue.TABLES}
     if not any(parts.values()):
         raise ValueError(f"Nothing was measured, so {PAGE} was not changed.")
+    if parts[catalogue.SINGLES]:  # The table MATCHED has the absolute figures of this workload.
+        parts[catalogue.SINGLES] = table.relative_lines(catalogue.SINGLES, peers, rounds)
     if ratios := table.ratios(catalogue.MATCHED, peers, rounds):
         parts[catalogue.MATCHED] += ["", *ratios]
     for name, lines in parts.items():

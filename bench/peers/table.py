@@ -52,6 +52,12 @@ COLUMNS = {
     catalogue.BATCHES: (_JOBS, Column("CPU µs per job, all processes", "cpu_us", ",.1f")),
     catalogue.DURABLE: (Column("steps/s", "rate", has_spread=True), *_cpu("step", "client")),
 }
+REFERENCE = "quorate-1"
+RELATIVE_COLUMNS = (
+    Column("relative rate", "rate", ".2f", has_spread=True),
+    Column("relative CPU time per job", "cpu_us", ".2f"),
+    Column("memory, MiB", "memory_mib"),
+)
 # The ratios of the table MATCHED: a description, the figure, and the two peers that are divided.
 PAIRS = (
     ("leader's CPU time with options, to that without", "leader_us", "quorate-options", "quorate"),
@@ -70,9 +76,11 @@ def values(table: str, name: str, figure: str, rounds: Sequence[Round]) -> list[
     return [each[table, name][figure] for each in rounds if figure in each.get((table, name), ())]
 
 
-def lines(table: str, peers: Sequence[Peer], rounds: Sequence[Round]) -> list[str]:
+def lines(
+    table: str, peers: Sequence[Peer], rounds: Sequence[Round], columns: Sequence[Column] = ()
+) -> list[str]:
     """The table in Markdown, with the best row of each group first. Empty if no peer ran."""
-    columns = COLUMNS[table]
+    columns = columns or COLUMNS[table]
     sign = -1 if columns[0].figure == "rate" else 1
     first = {
         peer.name: found
@@ -94,6 +102,18 @@ def lines(table: str, peers: Sequence[Peer], rounds: Sequence[Round]) -> list[st
         cells += ["yes" if peer.keeps_results else "no" for _ in notes]
         found_lines.append(f"| {' | '.join(cells)} |")
     return found_lines
+
+
+def relative_lines(table: str, peers: Sequence[Peer], rounds: Sequence[Round]) -> list[str]:
+    """Returns the table with rates and CPU times as multiples of one Quorate node's medians."""
+    if not values(table, REFERENCE, "rate", rounds):
+        raise ValueError(f"The table {table} is relative to {REFERENCE}. Measure that system too.")
+    units = {name: median(values(table, REFERENCE, name, rounds)) for name in ("rate", "cpu_us")}
+    scaled = [
+        {key: {name: row[name] / units.get(name, 1) for name in row} for key, row in each.items()}
+        for each in rounds
+    ]
+    return lines(table, peers, scaled, RELATIVE_COLUMNS)
 
 
 def _group(peer: Peer) -> str:

@@ -166,10 +166,16 @@ def test_a_run_replaces_only_the_tables_that_it_measured(
     page.PAGE.write_text(before)
     with pytest.raises(ValueError, match="Nothing was measured"):
         page.fill(SOME, [{}], {}, tmp_path)
+    with pytest.raises(ValueError, match="relative to quorate-1"):
+        page.fill(SOME, [singles(dramatiq=500)], {}, tmp_path)
     assert page.PAGE.read_text() == before
-    page.fill(SOME, [singles(quorate=2_000, dramatiq=500)], {"awa": "no wheel"}, tmp_path)
+    measured = {
+        ("singles", "quorate-1"): CPU | {"rate": 2_000, "cpu_us": 6},
+        ("singles", "dramatiq"): CPU | {"rate": 500, "cpu_us": 9},
+    }
+    page.fill(PEERS, [measured], {"awa": "no wheel"}, tmp_path)
     text = page.PAGE.read_text()
-    assert "| Dramatiq 2.2 on Redis 7 | 500 | 1 | 2 | 3 | 4 | no |" in text
+    assert "| Dramatiq 2.2 on Redis 7 | 0.25 | 1.50 | 4 | no |" in text
     assert "Not measured: awa (no wheel)." in " ".join(text.split())
     assert [name for name in catalogue.TABLES if f"old {name} table" not in text] == ["singles"]
     assert text.partition("## Run the")[2] == before.partition("## Run the")[2]
