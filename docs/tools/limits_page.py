@@ -136,8 +136,8 @@ Concurrency limits and rate limits on keys | | machine.limits.table.LIMITS_MAX
 Calendars | | machine.calendars.CALENDARS_MAX
 Templates | | machine.templates.Templates.rows_max
 Secrets | | machine.access.secrets.Secrets.rows_max
-Webhooks | | machine.incoming_webhooks.Hooks.rows_max
-Event rules | | machine.event_rules.Rules.rows_max
+Webhooks, with names of up to 123 characters | | machine.incoming_webhooks.Hooks.rows_max
+Event rules, with names of up to 123 characters | | machine.event_rules.Rules.rows_max
 Check-ins | | machine.checkins.Checkins.rows_max
 Alerts | | machine.alerts.table.Alerts.rows_max
 Alert channels | | machine.alerts.channels.Channels.rows_max
