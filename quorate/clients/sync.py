@@ -25,7 +25,9 @@ from msgspec import UNSET
 
 from ..errors import ClientClosed, ClosedMeanwhile
 from ..wire.fork_safety import ProcessLock, late_import
+from .connection import gevent_threads
 from .connection.credential_paths import absolute_path
+from .connection.gevent_threads import CrossThreadFuture, GreenletExecutor, gevent_monkey
 from .connection.sync_async_bridge import RUNNER, sleep
 from .connection.tls import TlsPath
 from .durations import Duration
@@ -63,7 +65,7 @@ class LoopThread:
         self._is_stopped = False
         self._pid = os.getpid()
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._ended: concurrent.futures.Future[None] = concurrent.futures.Future()
+        self._ended = CrossThreadFuture[None]()
 
     @property
     def is_alive(self) -> bool:
@@ -82,6 +84,12 @@ class LoopThread:
                 atexit.register(self._at_exit)
             return self._loop
 
+    def submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+        """Starts a coroutine on the loop, and returns a future with which to cancel it."""
+        if gevent_monkey():
+            return gevent_threads.submit(work, self.loop)
+        return asyncio.run_coroutine_threadsafe(work, self.loop)
+
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Runs any coroutine on the loop and waits for it. An interrupt (Ctrl-C) cancels it.
 
@@ -93,7 +101,7 @@ class LoopThread:
                 raise ClientClosed
             context = copy_context()
             context.run(RUNNER.set, None)  # A callback of a blocking call may have come here.
-            future = context.run(asyncio.run_coroutine_threadsafe, work, self.loop)
+            future = context.run(self.submit, work)
         try:
             return _result_of(future)
         except concurrent.futures.CancelledError:
@@ -121,7 +129,7 @@ class LoopThread:
         with self._lock():
             was_alive, self._is_stopped = self.is_alive, True
         if was_alive and self._loop is not None and not self._ended.done():
-            _result_of(asyncio.run_coroutine_threadsafe(self._shut_down(), self._loop))
+            _result_of(self.submit(self._shut_down()))
             self._loop.call_soon_threadsafe(self._loop.stop)
             _result_of(self._ended)
 
@@ -136,28 +144,17 @@ class LoopThread:
         await self._closing()
 
 
-def _gevent_monkey() -> Any:
-    """Returns `gevent.monkey` if it has replaced threads with greenlets, and otherwise None."""
-    monkey = sys.modules.get("gevent.monkey")
-    return monkey if monkey is not None and monkey.is_module_patched("threading") else None
-
-
 def _result_of(future: concurrent.futures.Future[T]) -> T:
-    """Waits for the loop's thread. gevent does not know that thread, and raises LoopExit if all
-    greenlets wait, so its hub gets a timer to wait for."""
-    if _gevent_monkey() is None:
-        return future.result()
-    with sys.modules["gevent"].get_hub().loop.timer(1.0, 1.0) as timer:
-        timer.start(lambda: None)
-        return future.result()
+    """Waits for the loop's thread."""
+    if isinstance(future, CrossThreadFuture) and gevent_monkey():
+        future.wait_in_greenlet()
+    return future.result()
 
 
 def _start_loop(ended: concurrent.futures.Future[None]) -> asyncio.AbstractEventLoop:
     """Starts a loop in a thread of the operating system, even under gevent. In a greenlet, the loop
     would count as running in all other greenlets, and Django would refuse their queries."""
-    monkey = _gevent_monkey()
-    if monkey:
-        from .connection.greenlet_executor import GreenletExecutor
+    monkey = gevent_monkey()
     started = monkey.get_original("_thread", "allocate_lock")() if monkey else threading.Lock()
     loop_or_error: list[asyncio.AbstractEventLoop | Exception] = []
 
@@ -173,6 +170,8 @@ def _start_loop(ended: concurrent.futures.Future[None]) -> asyncio.AbstractEvent
             if monkey:
                 loop.set_default_executor(GreenletExecutor())
             loop.run_forever()
+            if monkey:
+                gevent_threads.wait_for_lookups()
             loop.close()
         finally:
             ended.set_result(None)
@@ -208,6 +207,13 @@ class BlockingRunner(LoopThread):
             self.run(self._client.transport.close_loop_connections())
             # Connections of later handlers end with the process, which aiohttp would report.
             self.loop.set_exception_handler(lambda *_: None)
+            if gevent_monkey():
+                gevent_threads.after_exit_handlers(self._park)
+
+    def _park(self) -> None:
+        if self.is_alive and not self._ended.done():
+            self._ended.set_result(None)
+            gevent_threads.park(self.loop)
 
     def call(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
         """Runs `work` in the calling thread. It must follow the rule of

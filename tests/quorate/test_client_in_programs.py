@@ -169,6 +169,80 @@ with app.lock("greenlets"):
     assert run(program, quorate_node.replace("127.0.0.1", "localhost")) == "6"
 
 
+GEVENT_RUNNER = """
+from gevent import monkey
+monkey.patch_all()
+import asyncio, os, sys, threading, gevent
+from quorate import Scheduler
+
+_, runner = Scheduler().sync_parts()
+"""
+
+
+@needs("gevent")
+def test_the_loop_thread_shares_no_gevent_lock_with_its_callers() -> None:
+    """Such a lock can lose a wakeup between threads, and the caller then waits for ever."""
+    program = """
+import collections, gevent.thread
+users, thread_id = collections.defaultdict(set), monkey.get_original("_thread", "get_ident")
+
+def acquire(lock, *args, original=gevent.thread.LockType.acquire, **kwargs):
+    users[lock].add(thread_id())
+    return original(lock, *args, **kwargs)
+
+async def fail():
+    raise KeyError
+
+def wait():
+    try:
+        runner.run(asyncio.Event().wait())
+    except Exception as error:
+        return type(error).__name__
+
+runner.loop
+gevent.thread.LockType.acquire = acquire
+waiting = gevent.spawn(wait)
+gevent.sleep(0)
+print(runner.run(asyncio.sleep(0, "result")))
+try:
+    runner.run(fail())
+except KeyError:
+    runner.stop()
+print(waiting.get(), sum(len(threads) > 1 for threads in users.values()))
+"""
+    assert run(GEVENT_RUNNER + program).split() == ["result", "ClosedMeanwhile", "0"]
+
+
+@needs("gevent")
+def test_the_loop_thread_is_outside_greenlets_when_the_interpreter_ends() -> None:
+    """A thread that Python kills inside a greenlet corrupts the heap."""
+    late_handler = """
+import atexit
+atexit.register(lambda: print(runner.run(start_spinning()), flush=True))
+"""
+    program = """
+class Witness:
+    is_inside = False
+    def __del__(self, write=os.write):
+        write(1, b"inside" if self.is_inside else b"outside")
+
+def spin():
+    while True:
+        sys.witness.is_inside = True
+        monkey.get_original("time", "sleep")(0.01)
+        sys.witness.is_inside = False
+        gevent.sleep(0)
+
+async def start_spinning():
+    gevent.spawn(spin)
+    return "usable"
+
+sys.witness = Witness()
+runner.loop
+"""
+    assert run(late_handler + GEVENT_RUNNER + program).split() == ["usable", "outside"]
+
+
 @needs("pyuwsgi")
 def test_a_client_from_the_master_works_in_uwsgi_workers(quorate_node: str, tmp_path: Path) -> None:
     (tmp_path / "web.py").write_text(f"""

@@ -110,7 +110,7 @@ class Inbox:
         self._listening.cancel()
 
     def _start(self) -> Future[None]:
-        return asyncio.run_coroutine_threadsafe(self._listen(), self._cluster.runner.loop)
+        return self._cluster.runner.submit(self._listen())
 
     async def _listen(self) -> None:
         bindings, failures = self._bindings, 0

@@ -10,7 +10,6 @@ wraps the callbacks of the task's `Request`.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import os
 import socket
@@ -279,8 +278,8 @@ class JobConsumer:
             has_watchdog=pool in BLOCKING_POOLS,
         )
         self.set_prefetch(channel.qos.prefetch_count)
-        self._reporting = worker and asyncio.run_coroutine_threadsafe(
-            report_unknown_tasks(cluster, self.queues, self._app.tasks), cluster.runner.loop
+        self._reporting = worker and cluster.runner.submit(
+            report_unknown_tasks(cluster, self.queues, self._app.tasks)
         )
 
     def set_prefetch(self, count: int) -> None:
