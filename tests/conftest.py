@@ -53,14 +53,17 @@ def pytest_collection() -> Generator[None, object, object]:
 
 @pytest.fixture(autouse=True, scope="module")
 def collect_garbage_of_module() -> Iterator[None]:
-    """Frees a test module's garbage and freezes the rest, so that later collections stay cheap.
-    A cache in aiohttp would otherwise keep up to a thousand applications alive."""
+    """Frees a test module's garbage and freezes the rest, so that later collections stay cheap."""
     yield
+    gc.collect()
+    gc.freeze()
+
+
+def pytest_runtest_teardown() -> None:
+    """Clears a cache in aiohttp that would keep up to a thousand applications alive."""
     # It is private there and may be gone one day.
     if (cached := getattr(web_app, "_cached_build_middleware", None)) is not None:
         cached.cache_clear()
-    gc.collect()
-    gc.freeze()
 
 
 @pytest.fixture(autouse=True, scope="session")

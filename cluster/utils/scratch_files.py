@@ -23,6 +23,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import accumulate, pairwise, repeat
 from pathlib import Path
+from types import MethodType
 from typing import Any, SupportsBytes
 
 from cluster.utils.fast_zlib import crc32
@@ -186,7 +187,13 @@ class ScratchFiles:
         self, folder: Path | None = None, on_broken: Callable[[str], object] = lambda why: None
     ) -> None:
         self.folder = folder
-        self._on_broken = on_broken
+        # The collector cannot see a cycle through `SpilledBytes`, so a strong reference to a
+        # node's method would keep the stopped node and its files for the life of the process.
+        self._on_broken: Callable[[], Callable[[str], object] | None] = (
+            weakref.WeakMethod(on_broken)
+            if isinstance(on_broken, MethodType)
+            else lambda: on_broken
+        )
         self._file_bytes = 0
         self._owner_pid = os.getpid()
         self._write_lock = threading.Lock()
@@ -249,6 +256,6 @@ class ScratchFiles:
             f"A scratch file in {self.folder or tempfile.gettempdir()} cannot be read ({cause}). "
             "Check that disk and restart the node: it rebuilds the file from snapshot and journal"
         )
-        if os.getpid() == self._owner_pid:
-            self._on_broken(message)
+        if os.getpid() == self._owner_pid and (on_broken := self._on_broken()):
+            on_broken(message)
         return ScratchError(message)

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import gc
 import os
 
 import pytest
 from printed_runs import printed
 
 from chaos.sim.schedules import many
+from chaos.sim.splits.failover import FailoverWorld
+from chaos.sim.splits.world import run_seed as run_split_seed
 from chaos.sim.world import run_seed
+from cluster.consensus.raft_node import Consensus
 from tests import nightly
 
 SEEDS = int(os.environ.get("SEEDS", "2"))
@@ -55,3 +59,14 @@ def test_a_seed_is_one_history() -> None:
     assert first.digest != other.digest
     code = "from chaos.sim.world import run_seed; print(run_seed(7, 0.2).digest)"
     assert printed(code) == first.digest
+
+
+def test_a_finished_simulation_leaves_no_node_in_memory() -> None:
+    def nodes() -> int:
+        gc.collect()
+        return sum(type(each) is Consensus for each in gc.get_objects())
+
+    before = nodes()
+    run_seed(2, 0.2)
+    run_split_seed(1, kind=FailoverWorld)
+    assert nodes() <= before

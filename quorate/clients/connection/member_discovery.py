@@ -130,13 +130,13 @@ class DiscoveryTask:
     ) -> None:
         loop = asyncio.get_running_loop()
         discovery = _DiscoveryLoop(addresses, session_get(session), asyncio.sleep, in_parallel=True)
-        task = self._task = loop.create_task(
-            discovery.run(), name="quorate-members", context=Variables()
-        )
+        self._task = loop.create_task(discovery.run(), name="quorate-members", context=Variables())
+        weak_task = weakref.ref(self._task)  # Its loop may refer to the owner.
 
         def end() -> None:
-            with contextlib.suppress(RuntimeError):  # the loop has ended before
-                loop.call_soon_threadsafe(task.cancel)
+            if (task := weak_task()) is not None:
+                with contextlib.suppress(RuntimeError):  # the loop has ended before
+                    task.get_loop().call_soon_threadsafe(task.cancel)
 
         # Discovery must not keep an unclosed client from being garbage-collected.
         self.end = weakref.finalize(owner, end)
