@@ -35,6 +35,8 @@ MEMORY_FACTOR, MEMORY_BYTES = 100, 8 << 20
 LARGE_BYTES = 1_000  # From this size on, and for large numbers, memory is traced.
 URL_CHARACTERS = 2_000  # Also as emoji, a text fits the 8 kB that a request line may have.
 SLOW_TO_TRACE = re.compile(r" deep$|^\d{4,} (equal|different) items$")
+# These take seconds each. A field gets them once per route, although follow-up jobs repeat it.
+LARGEST = re.compile(r"\d{3} deep$|^\d{5,} (entries|\w+ items)$|^a long list$")
 AWKWARD_NAMES = (" a", "a\tb", "a b", "\u65e5", "a" * 128, "a" * 600)
 PAGE = 2  # Lists are read with this limit, so that earlier variants are not read again.
 # These report that something outside of the node is missing, not that the input broke the node.
@@ -237,8 +239,11 @@ class Sweep:
                 yield "body", variant, valid._replace(body=variant.value)
         for site in self._schemas.sites(route.body, []) if route.body else ():
             is_free = is_free_form(site.schema)
+            is_repeat = _site_key(site) in varied
             if is_mine(_site_key(site)):
                 variants = self._schemas.variants(site)
+                if is_repeat:
+                    variants = (each for each in variants if not LARGEST.search(each.name))
             else:  # Each route stores and shows free-form values in its own way.
                 variants = self._schemas.unreadable() if is_free else iter(())
             for variant in variants:
