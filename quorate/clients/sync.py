@@ -81,8 +81,13 @@ class LoopThread:
                 if not self.is_alive:
                     raise ClientClosed
                 self._loop = _start_loop(self._ended)
-                atexit.register(self._at_exit)
+                parking = gevent_threads.CallOnRelease(self._park) if gevent_monkey() else None
+                atexit.register(self._at_exit, parking)
             return self._loop
+
+    def _has_ended(self) -> bool:
+        """Returns whether the loop can run nothing more. No thread runs during finalization."""
+        return sys.is_finalizing() or self._ended.done()
 
     def submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Starts a coroutine on the loop, and returns a future with which to cancel it."""
@@ -96,7 +101,7 @@ class LoopThread:
         Raises ClientClosed after `stop`, and ClosedMeanwhile when that comes while it waits."""
         warn_inside_loop(work)
         with self._lock():
-            if not self.is_alive or self._ended.done():
+            if not self.is_alive or self._has_ended():
                 work.close()
                 raise ClientClosed
             context = copy_context()
@@ -123,18 +128,23 @@ class LoopThread:
 
     def stop(self) -> None:
         """Ends the calls under way, then the thread; idempotent."""
-        atexit.unregister(self._at_exit)
         if not self.is_alive:
             return
         with self._lock():
             was_alive, self._is_stopped = self.is_alive, True
-        if was_alive and self._loop is not None and not self._ended.done():
+        atexit.unregister(self._at_exit)
+        if was_alive and self._loop is not None and not self._has_ended():
             _result_of(self.submit(self._shut_down()))
             self._loop.call_soon_threadsafe(self._loop.stop)
             _result_of(self._ended)
 
-    def _at_exit(self) -> None:
+    def _at_exit(self, _parking: object) -> None:
         self.stop()
+
+    def _park(self) -> None:
+        if self.is_alive and not self._has_ended():
+            self._ended.set_result(None)
+            gevent_threads.park(self.loop)
 
     async def _shut_down(self) -> None:
         calls = asyncio.all_tasks() - {asyncio.current_task()}
@@ -170,9 +180,9 @@ def _start_loop(ended: concurrent.futures.Future[None]) -> asyncio.AbstractEvent
             if monkey:
                 loop.set_default_executor(GreenletExecutor())
             loop.run_forever()
-            if monkey:
-                gevent_threads.wait_for_lookups()
             loop.close()
+            if monkey:
+                gevent_threads.close_hub()
         finally:
             ended.set_result(None)
 
@@ -201,19 +211,12 @@ class BlockingRunner(LoopThread):
             return super().run(work)
         return self._in_children.setdefault(os.getpid(), BlockingRunner(self._client)).run(work)
 
-    def _at_exit(self) -> None:
+    def _at_exit(self, _parking: object) -> None:
         """Closes the loop's connections, but stays usable for exit handlers that run later."""
         if self.is_alive and not self._ended.done():
             self.run(self._client.transport.close_loop_connections())
             # Connections of later handlers end with the process, which aiohttp would report.
             self.loop.set_exception_handler(lambda *_: None)
-            if gevent_monkey():
-                gevent_threads.after_exit_handlers(self._park)
-
-    def _park(self) -> None:
-        if self.is_alive and not self._ended.done():
-            self._ended.set_result(None)
-            gevent_threads.park(self.loop)
 
     def call(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
         """Runs `work` in the calling thread. It must follow the rule of

@@ -214,7 +214,63 @@ print(waiting.get(), sum(len(threads) > 1 for threads in users.values()))
 
 
 @needs("gevent")
-def test_the_loop_thread_is_outside_greenlets_when_the_interpreter_ends() -> None:
+def test_the_end_of_a_name_lookup_wakes_an_idle_loop() -> None:
+    program = """
+async def look_up():
+    return await asyncio.get_running_loop().getaddrinfo("localhost", 80)
+
+with gevent.Timeout(30):
+    print(all(runner.run(look_up()) for _ in range(5)))
+"""
+    assert run(GEVENT_RUNNER + program) == "True"
+
+
+@needs("gevent")
+def test_a_closed_client_keeps_no_file_descriptors_under_gevent() -> None:
+    program = """
+def descriptors_after_one_client():
+    _, runner = Scheduler().sync_parts()
+    runner.run(asyncio.wait_for(runner.loop.getaddrinfo("localhost", 80), 30))
+    runner.stop()
+    return len(os.listdir("/dev/fd"))
+
+print(len({descriptors_after_one_client() for _ in range(5)}))
+"""
+    assert run(GEVENT_RUNNER + program) == "1"
+
+
+@pytest.mark.parametrize(
+    "start", ["", pytest.param(GEVENT_RUNNER, marks=needs("gevent"))], ids=["threads", "gevent"]
+)
+def test_a_finalizer_that_needs_the_loop_does_not_block_the_exit(
+    quorate_node: str, start: str
+) -> None:
+    program = """
+import asyncio, os
+from quorate import Scheduler
+from quorate.errors import ClientClosed
+
+def suspended(app, write=os.write, work=asyncio.sleep, closed=ClientClosed):
+    _, runner = app.sync_parts()
+    try:
+        with app.lock(f"suspended-{os.getpid()}"):
+            yield
+    finally:
+        try:
+            runner.run(work(0))
+        except closed:
+            runner.stop()
+            write(1, b"closed")
+
+generator = suspended(Scheduler())
+next(generator)
+"""
+    assert run(start + program, quorate_node) == "closed"
+
+
+@needs("gevent")
+@pytest.mark.parametrize("first_use", ["runner.loop", ""], ids=["before exit", "in exit handler"])
+def test_the_loop_thread_is_outside_greenlets_when_the_interpreter_ends(first_use: str) -> None:
     """A thread that Python kills inside a greenlet corrupts the heap."""
     late_handler = """
 import atexit
@@ -238,9 +294,8 @@ async def start_spinning():
     return "usable"
 
 sys.witness = Witness()
-runner.loop
 """
-    assert run(late_handler + GEVENT_RUNNER + program).split() == ["usable", "outside"]
+    assert run(late_handler + GEVENT_RUNNER + program + first_use).split() == ["usable", "outside"]
 
 
 @needs("pyuwsgi")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import _thread
 import asyncio
-import atexit
 import concurrent.futures
 import sys
 import threading
@@ -77,11 +76,20 @@ def submit(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> Cro
     return future
 
 
-def wait_for_lookups() -> None:
-    """Waits briefly for this thread's name lookups, which run in greenlets of other threads."""
+def _wait_for_lookups() -> bool:
+    """Waits briefly for this thread's name lookups, which run in greenlets of other threads.
+    Returns whether they have all ended."""
     gevent = sys.modules["gevent"]
     with gevent.Timeout(1.0, False):
         gevent.get_hub().threadpool.join()
+        return True
+    return False
+
+
+def close_hub() -> None:
+    """Frees the descriptors and lookup threads of this thread's hub, unless a lookup hangs."""
+    if _wait_for_lookups():
+        sys.modules["gevent"].get_hub().destroy()
 
 
 def park(loop: asyncio.AbstractEventLoop) -> None:
@@ -93,7 +101,7 @@ def park(loop: asyncio.AbstractEventLoop) -> None:
     parked, never_released = new_lock(), new_lock()
 
     def block() -> None:
-        wait_for_lookups()
+        _wait_for_lookups()
         parked.release()
         never_released.acquire()
 
@@ -103,14 +111,15 @@ def park(loop: asyncio.AbstractEventLoop) -> None:
     parked.acquire(timeout=PARK_SECONDS)
 
 
-def after_exit_handlers(function: Callable[[], None]) -> None:
-    """Calls `function` when `atexit` has run all handlers and releases their arguments."""
+class CallOnRelease:
+    """Calls a function when it is released. `atexit` releases its handlers' arguments after it has
+    run all handlers, and does so even for a handler that was registered too late to run."""
 
-    class Trigger:
-        def __del__(self) -> None:
-            function()
+    def __init__(self, function: Callable[[], None]) -> None:
+        self._function = function
 
-    atexit.register(lambda _: None, Trigger())
+    def __del__(self) -> None:
+        self._function()
 
 
 class GreenletExecutor(concurrent.futures.ThreadPoolExecutor):
@@ -120,7 +129,7 @@ class GreenletExecutor(concurrent.futures.ThreadPoolExecutor):
     def submit(
         self, function: Callable[..., T], /, *args: Any, **kwargs: Any
     ) -> concurrent.futures.Future[T]:
-        future = concurrent.futures.Future[T]()
+        future, loop = concurrent.futures.Future[T](), asyncio.get_running_loop()
 
         def call() -> None:
             if future.set_running_or_notify_cancel():
@@ -128,6 +137,9 @@ class GreenletExecutor(concurrent.futures.ThreadPoolExecutor):
                     future.set_result(function(*args, **kwargs))
                 except BaseException as error:
                     future.set_exception(error)
+                # Python 3.14 assumes that a loop is awake if its own thread completes a future.
+                with suppress(RuntimeError):  # The loop is closed.
+                    loop.call_soon_threadsafe(lambda: None)
 
         sys.modules["gevent"].spawn(call)
         return future

@@ -296,6 +296,8 @@ class _Lease:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        if sys.is_finalizing():  # A suspended generator is closed at exit, and its lease will expire.
+            return
         self._unregister_owner()
         self._sync_parts()[1].run(self._release())
         if self.is_lost and error is None:
