@@ -7,7 +7,7 @@ from typing import Annotated, ClassVar, Literal, get_args
 from msgspec import Meta
 
 from .base import Answer, Request, Time, choice
-from .parsing.job_fields import Label
+from .parsing.job_fields import PrintableLabel
 
 LONG_SECONDS = 1e9
 QUEUES_MAX = 100
@@ -29,7 +29,7 @@ class InitRequest(Request):
     """Enables access control. For `grace_seconds`, requests without a key may still submit and run
     jobs. The default is an hour if workers are registered, and 0 otherwise."""
 
-    name: Label = "first admin"
+    name: PrintableLabel = "first admin"
     grace_seconds: Seconds | None = None
 
 
@@ -39,9 +39,9 @@ class KeyRequest(Request):
     namespace. A tenant's admin creates keys for that tenant."""
 
     role: Role
-    name: Label
+    name: PrintableLabel
     tenant: TenantName | None = None
-    queues: Annotated[list[Label], Meta(max_length=QUEUES_MAX)] = []
+    queues: Annotated[list[PrintableLabel], Meta(max_length=QUEUES_MAX)] = []
     payloads: bool | None = None
     expires_seconds: Annotated[float, Meta(gt=0, le=LONG_SECONDS)] | None = None
 

@@ -27,7 +27,6 @@ from .parsing.job_fields import (
     CallbackRequest,
     Instant,
     Keys,
-    Label,
     LogicalTimeRequest,
     PrintableLabel,
     Priority,
@@ -108,7 +107,8 @@ class WaitForRequest(Request):
     )
 
     event: Annotated[
-        Label | None, Meta(description="The step returns the payload of POST /v1/events/NAME.")
+        PrintableLabel | None,
+        Meta(description="The step returns the payload of POST /v1/events/NAME."),
     ] = None
     timeout_seconds: Annotated[
         Seconds | None, Meta(description="The step fails if the event has not come by then.")

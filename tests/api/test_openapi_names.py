@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
 import math
 import re
 from typing import Any
 
 import pytest
 from api_fakes import Api
+from jsonschema import Draft202012Validator
 from msgspec import defstruct
 
 from cluster.api.openapi import build_document, schemas_of
@@ -66,6 +68,30 @@ def test_patterns_say_what_the_node_refuses(
     pattern = parameters(document, method, path)[name]["pattern"]
     assert re.search(pattern, good)
     assert not re.search(pattern, bad)
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("/v1/jobs", {"locks": ["NAME"]}),
+        ("/v1/jobs", {"keys": {"NAME": "a"}}),
+        ("/v1/jobs", {"keys": {"a": "NAME"}}),
+        ("/v1/jobs", {"requires": {"NAME": "a"}}),
+        ("/v1/jobs", {"avoids": {"a": "NAME"}}),
+        ("/v1/jobs", {"resources": {"NAME": 1}}),
+        ("/v1/jobs", {"release": "NAME"}),
+        ("/v1/workflows", {"steps": [{"id": "a", "wait_for": {"event": "NAME"}}]}),
+    ],
+)
+async def test_the_schema_says_which_names_a_body_refuses(
+    document: Any, api: Api, path: str, body: Any
+) -> None:
+    schema = document["paths"][path]["post"]["requestBody"]["content"]["application/json"]["schema"]
+    validator = Draft202012Validator({**schema, "components": document["components"]})
+    for name, is_valid in (("a b", True), (" a", False), ("a\\tb", False)):
+        request = {"name": "t", **json.loads(json.dumps(body).replace("NAME", name))}
+        assert ((await api("POST", path, request)).status < 300) == is_valid
+        assert validator.is_valid(request) == is_valid
 
 
 def test_no_request_expands_to_a_huge_union(document: Any) -> None:

@@ -84,7 +84,7 @@ TotalTimeout = Annotated[
     Seconds, Meta(description="The time limit of the whole job, including waiting and retries.")
 ]
 Keys = Annotated[
-    dict[Label, Label],
+    dict[PrintableLabel, PrintableLabel],
     Meta(
         max_length=KEYS_MAX,
         description='Keys that limits and fair sharing apply to, such as {"customer": "c42"}.',
@@ -131,7 +131,7 @@ WantedMetadata = Annotated[Metadata, Meta(min_length=1)]
 MetadataText = Annotated[str, Meta(extra_json_schema={"pattern": "^[^:=]+[:=]"})]
 
 Resources = Annotated[
-    dict[Label, Annotated[float, Meta(ge=0.001, le=AMOUNT_MAX)]],
+    dict[PrintableLabel, Annotated[float, Meta(ge=0.001, le=AMOUNT_MAX)]],
     Meta(
         max_length=WANTS_MAX,
         description='The worker resources that the job occupies, such as {"cpu": 2, "gpu": 1}.',
@@ -145,11 +145,11 @@ Traceparent = Annotated[
     ),
 ]
 WorkerLabels = Annotated[
-    dict[Label, Label],
+    dict[PrintableLabel, PrintableLabel],
     Meta(max_length=WANTS_MAX, description='Labels of workers, as {"zone": "eu"}.'),
 ]
 Release = Annotated[
-    Label,
+    PrintableLabel,
     Meta(
         description=(
             "Only workers of this release get the job, and it fails if there is none for an "
@@ -202,7 +202,7 @@ class LogicalTimeRequest(Struct, forbid_unknown_fields=True, frozen=True, gc=Fal
 
 
 LockNames = Annotated[
-    list[Label],
+    list[PrintableLabel],
     Meta(
         max_length=LOCKS_MAX,
         description=(
