@@ -27,7 +27,8 @@ from ..errors import ClientClosed, ClosedMeanwhile
 from ..wire.fork_safety import ProcessLock, late_import
 from .connection import gevent_threads
 from .connection.credential_paths import absolute_path
-from .connection.gevent_threads import CrossThreadFuture, GreenletExecutor, gevent_monkey
+from .connection.gevent_threads import CrossThreadFuture, gevent_monkey
+from .connection.loop_executor import LoopExecutor
 from .connection.sync_async_bridge import RUNNER, sleep
 from .connection.tls import TlsPath
 from .durations import Duration
@@ -81,8 +82,7 @@ class LoopThread:
                 if not self.is_alive:
                     raise ClientClosed
                 self._loop = _start_loop(self._ended)
-                parking = gevent_threads.CallOnRelease(self._park) if gevent_monkey() else None
-                atexit.register(self._at_exit, parking)
+                atexit.register(self._at_exit, _CallOnRelease(self._after_exit_handlers))
             return self._loop
 
     def _has_ended(self) -> bool:
@@ -138,11 +138,15 @@ class LoopThread:
             self._loop.call_soon_threadsafe(self._loop.stop)
             _result_of(self._ended)
 
-    def _at_exit(self, _parking: object) -> None:
+    def _at_exit(self, _trigger: object) -> None:
         self.stop()
 
-    def _park(self) -> None:
-        if self.is_alive and not self._has_ended():
+    def _after_exit_handlers(self) -> None:
+        if not self.is_alive or self._has_ended():
+            return
+        # The connections of exit handlers end with the process, which aiohttp would report.
+        self.loop.set_exception_handler(lambda *_: None)
+        if gevent_monkey():
             self._ended.set_result(None)
             gevent_threads.park(self.loop)
 
@@ -152,6 +156,17 @@ class LoopThread:
             call.cancel()
         await asyncio.gather(*calls, return_exceptions=True)
         await self._closing()
+
+
+class _CallOnRelease:
+    """Calls a function when it is released. `atexit` releases its handlers' arguments after it has
+    run all handlers, and does so even for a handler that was registered too late to run."""
+
+    def __init__(self, function: Callable[[], None]) -> None:
+        self._function = function
+
+    def __del__(self) -> None:
+        self._function()
 
 
 def _result_of(future: concurrent.futures.Future[T]) -> T:
@@ -177,8 +192,7 @@ def _start_loop(ended: concurrent.futures.Future[None]) -> asyncio.AbstractEvent
         finally:
             started.release()
         try:
-            if monkey:
-                loop.set_default_executor(GreenletExecutor())
+            loop.set_default_executor(LoopExecutor())
             loop.run_forever()
             loop.close()
             if monkey:
@@ -211,12 +225,10 @@ class BlockingRunner(LoopThread):
             return super().run(work)
         return self._in_children.setdefault(os.getpid(), BlockingRunner(self._client)).run(work)
 
-    def _at_exit(self, _parking: object) -> None:
+    def _at_exit(self, _trigger: object) -> None:
         """Closes the loop's connections, but stays usable for exit handlers that run later."""
         if self.is_alive and not self._ended.done():
             self.run(self._client.transport.close_loop_connections())
-            # Connections of later handlers end with the process, which aiohttp would report.
-            self.loop.set_exception_handler(lambda *_: None)
 
     def call(self, work: Coroutine[Any, Any, T], *, may_block_loop: bool = False) -> T:
         """Runs `work` in the calling thread. It must follow the rule of

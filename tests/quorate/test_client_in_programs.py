@@ -127,7 +127,16 @@ def test_a_fork_while_another_thread_is_inside_the_client(quorate_node: str, pro
     run(PAUSED + program, quorate_node)
 
 
-def test_an_exit_handler_can_use_the_client(quorate_node: str) -> None:
+GEVENT_PATCH = "from gevent import monkey; monkey.patch_all()"
+
+
+@pytest.mark.parametrize("earlier_uses", [0, 1])
+@pytest.mark.parametrize(
+    "start", ["", pytest.param(GEVENT_PATCH, marks=needs("gevent"))], ids=["threads", "gevent"]
+)
+def test_an_exit_handler_can_use_the_client(
+    quorate_node: str, start: str, earlier_uses: int
+) -> None:
     program = """
 import atexit
 
@@ -139,9 +148,27 @@ def use():
 
 from quorate import SyncClient
 client = SyncClient()
-use()
 """
-    assert run(program, quorate_node).split() == ["end", "end"]
+    by_name = quorate_node.replace("127.0.0.1", "localhost")
+    output = run(start + program + "use()" * earlier_uses, by_name)
+    assert output.split() == ["end"] * (earlier_uses + 1)
+
+
+def test_a_thread_can_resolve_a_host_name_after_the_main_thread_has_ended() -> None:
+    program = """
+import threading
+from quorate import Scheduler
+
+_, runner = Scheduler().sync_parts()
+
+def use():
+    threading.main_thread().join()
+    print(bool(runner.run(loop.getaddrinfo("localhost", 80))))
+
+loop = runner.loop
+threading.Thread(target=use).start()
+"""
+    assert run(program) == "True"
 
 
 @needs("gevent")
@@ -240,7 +267,7 @@ print(len({descriptors_after_one_client() for _ in range(5)}))
 
 
 @pytest.mark.parametrize(
-    "start", ["", pytest.param(GEVENT_RUNNER, marks=needs("gevent"))], ids=["threads", "gevent"]
+    "start", ["", pytest.param(GEVENT_PATCH, marks=needs("gevent"))], ids=["threads", "gevent"]
 )
 def test_a_finalizer_that_needs_the_loop_does_not_block_the_exit(
     quorate_node: str, start: str

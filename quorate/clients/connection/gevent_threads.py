@@ -7,7 +7,7 @@ import asyncio
 import concurrent.futures
 import sys
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from contextlib import suppress
 from typing import Any, TypeVar
 
@@ -109,37 +109,3 @@ def park(loop: asyncio.AbstractEventLoop) -> None:
     never_released.acquire()
     loop.call_soon_threadsafe(block)
     parked.acquire(timeout=PARK_SECONDS)
-
-
-class CallOnRelease:
-    """Calls a function when it is released. `atexit` releases its handlers' arguments after it has
-    run all handlers, and does so even for a handler that was registered too late to run."""
-
-    def __init__(self, function: Callable[[], None]) -> None:
-        self._function = function
-
-    def __del__(self) -> None:
-        self._function()
-
-
-class GreenletExecutor(concurrent.futures.ThreadPoolExecutor):
-    """The loop's executor under gevent, which runs each call in a new greenlet. A pool would keep
-    greenlets of the loop's thread, and Python 3.14 cannot join those at exit."""
-
-    def submit(
-        self, function: Callable[..., T], /, *args: Any, **kwargs: Any
-    ) -> concurrent.futures.Future[T]:
-        future, loop = concurrent.futures.Future[T](), asyncio.get_running_loop()
-
-        def call() -> None:
-            if future.set_running_or_notify_cancel():
-                try:
-                    future.set_result(function(*args, **kwargs))
-                except BaseException as error:
-                    future.set_exception(error)
-                # Python 3.14 assumes that a loop is awake if its own thread completes a future.
-                with suppress(RuntimeError):  # The loop is closed.
-                    loop.call_soon_threadsafe(lambda: None)
-
-        sys.modules["gevent"].spawn(call)
-        return future

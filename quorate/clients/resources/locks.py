@@ -296,7 +296,9 @@ class _Lease:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        if sys.is_finalizing():  # A suspended generator is closed at exit, and its lease will expire.
+        if (
+            sys.is_finalizing()
+        ):  # A suspended generator is closed at exit, and its lease will expire.
             return
         self._unregister_owner()
         self._sync_parts()[1].run(self._release())
