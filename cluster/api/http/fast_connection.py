@@ -46,6 +46,9 @@ class FastRequestHandler(Protocol):
     def try_wait(self, request: WaitRequest, reply: ReplyCallback) -> bool:
         """Starts waiting for a job. The result and `reply` work as in `try_submit`."""
 
+    def on_connect(self) -> None:
+        """Handles a new fast connection. With TLS, this comes after the handshake."""
+
     def on_disconnect(self, reply: ReplyCallback) -> None:
         """Handles the disconnect of the client that was waiting for `reply`."""
 
@@ -114,6 +117,7 @@ class FastConnection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)  # uvloop's are not subclasses
         self._fast_connections.add(self)
+        self._handler.on_connect()
 
     def connection_lost(self, error: Exception | None) -> None:
         self._transport = None

@@ -144,7 +144,6 @@ class Acceptor:
         self.port = self._listener.sockets[0].getsockname()[1]
 
     def _new_connection(self) -> NewConnection:
-        self.busy.watch()
         connection = (
             FastConnection(self, self._fast_connections)
             if self._services.settings.fast_paths
@@ -203,7 +202,6 @@ class Acceptor:
         return head.length <= self.body_bytes_max
 
     def take_over(self, transport: asyncio.Transport, received: bytes) -> None:
-        self.busy.watch()
         connection = FastConnection(self, self._fast_connections)
         transport.set_protocol(connection)
         connection.connection_made(transport)
@@ -211,6 +209,9 @@ class Acceptor:
 
     def try_wait(self, request: WaitRequest, reply: ReplyCallback) -> bool:
         return self._origins.accepts_host(request.host) and self.waits.try_wait(request, reply)
+
+    def on_connect(self) -> None:
+        self.busy.watch()
 
     def on_disconnect(self, reply: ReplyCallback) -> None:
         self.waits.forget(reply)

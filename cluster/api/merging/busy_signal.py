@@ -41,8 +41,8 @@ class BusySignal:
         self.watch()
 
     def watch(self) -> None:
-        """Schedules a sample if it could change the signal. Call this for each new connection."""
-        may_be_many = len(self._connections) + 1 + self._merged_peak >= START_WAITING
+        """Schedules a sample if it could change the signal. Call this after adding a connection."""
+        may_be_many = len(self._connections) + self._merged_peak >= START_WAITING
         if self._timer is None and (may_be_many or self._samples_left):
             self._timer = asyncio.get_running_loop().call_later(SAMPLE_S, self._on_timer)
 

@@ -14,7 +14,9 @@ import pytest
 from acceptor_rig import RawClient, post
 
 from cluster.api.access.response_decryption import decrypt_payload
+from cluster.api.http import fast_connection_acceptor
 from cluster.api.http.fast_connection import FastConnections
+from cluster.api.http.fast_connection_acceptor import NewConnection
 from cluster.api.merging import busy_signal, follower, leader
 from cluster.node import Node
 from cluster.startup import consensus_settings
@@ -47,7 +49,7 @@ class Pair:
 
     def __init__(self, cells: Cells, monkeypatch: pytest.MonkeyPatch) -> None:
         self.cells = cells
-        self._trusted = ssl.create_default_context(cafile=cells.folder / "http_tls_ca")
+        self.trusted = ssl.create_default_context(cafile=cells.folder / "http_tls_ca")
         self.may_send, self._queued = asyncio.Event(), 0
         self.may_send.set()
         add, next_frame = follower._Link.add, follower._Link._next_frame
@@ -87,7 +89,7 @@ class Pair:
 
     async def ask(self, node: Node, request: bytes) -> Answer:
         host, port = node.settings.http.split(":")
-        client = RawClient(*await asyncio.open_connection(host, int(port), ssl=self._trusted))
+        client = RawClient(*await asyncio.open_connection(host, int(port), ssl=self.trusted))
         try:
             client.send(request)
             return await client.answer()
@@ -342,6 +344,32 @@ async def test_waiting_connections_start_the_signal(
     for given in calls:
         batcher.submit_each(*given)
     assert {each[1][SPREAD_HEADER] for each in await answers} == {pair.member.raft.own_url}
+
+
+async def test_connections_with_overlapping_handshakes_start_the_signal(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    acceptor, accepted = pair.leader.serving._acceptor, list[None]()
+    limits = {"SILENT_MS": 60_000, "START_WAITING": len(acceptor._fast_connections) + 8}
+    for name, value in limits.items():
+        monkeypatch.setattr(busy_signal, name, value)
+    sampled = asyncio.Event()
+    monkeypatch.setattr(acceptor.busy, "sample", sampled.set)
+    monkeypatch.setattr(
+        fast_connection_acceptor,
+        "NewConnection",
+        lambda *given: accepted.append(None) or NewConnection(*given),
+    )
+    host, port = pair.leader.settings.http.split(":")
+    async with AsyncExitStack() as stack:
+        writers = []
+        for _ in range(limits["START_WAITING"]):
+            writers.append((await asyncio.open_connection(host, int(port)))[1])
+            stack.callback(writers[-1].close)
+        await until(lambda: len(accepted) >= len(writers))
+        for writer in writers:
+            await writer.start_tls(pair.trusted, server_hostname=host)
+        await until(sampled.is_set)
 
 
 async def test_a_client_follows_the_signal(any_number_is_many: None, pair: Pair) -> None:
