@@ -103,7 +103,8 @@ room: setup  ## the tests of one subject in every layer, in one process each: ma
 # parts that only compute come first, because the rig keeps the cores busy during its first hour.
 COMPUTING_PARTS = seeds sim machine conformance sizes
 NIGHTLY_PARTS = rig $(COMPUTING_PARTS) rest $(filter-out $(COMPUTING_PARTS) rest,$(TEST_PARTS))
-NIGHTLY_PYTEST = $(BIN)/python -m pytest --durations=3
+# Beside the rig, a test gets a third of a core or less, so the usual time limit is too short.
+NIGHTLY_PYTEST = $(BIN)/python -m pytest --durations=3 --timeout=600
 TESTS_rig = tests/chaos/test_production.py
 TESTS_sizes = $(shell grep -rlE --include='test_*.py' 'nightly\.size|machine_scripts import' tests)
 
