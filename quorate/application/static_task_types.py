@@ -4,6 +4,9 @@ They do not exist at runtime, where every task is a plain `Task`. A submission t
 arguments plus job options. Callers never have to pass the context.
 """
 
+# The overloads of `TaskDecorator` overlap on purpose: the first one that matches applies.
+# mypy: disable-error-code="overload-overlap"
+
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
@@ -29,6 +32,8 @@ if TYPE_CHECKING:
     R = TypeVar("R")
     X = TypeVar("X")
     F_co = TypeVar("F_co", covariant=True)  # the function
+    A_contra = TypeVar("A_contra", contravariant=True)
+    X_co = TypeVar("X_co", covariant=True)
 
     class TypedTask(Task[R], Generic[R, F_co]):
         """A task that is typed with the signature of its function."""
@@ -72,6 +77,50 @@ if TYPE_CHECKING:
         def __call__(  # type: ignore[override]
             self: AwareTask[Any, Callable[P, X]], ctx: Context, /, *args: P.args, **kwargs: P.kwargs
         ) -> X: ...
+
+    class ContextSecond(Protocol[A_contra, P, X_co]):
+        """A function whose second parameter is the context."""
+
+        def __call__(
+            self, first: A_contra, /, ctx: SyncContext, *args: P.args, **kwargs: P.kwargs
+        ) -> X_co: ...
+
+    class OptionalContext(Protocol[P, X_co]):
+        """A function whose second parameter is a context with a default. Its task keeps the whole
+        signature P, because removing the context would lose the first parameter's default."""
+
+        @overload
+        def __call__(self, *args: P.args, **kwargs: P.kwargs) -> X_co: ...
+        @overload
+        def __call__(self, first: Any, /, ctx: SyncContext = ...) -> X_co: ...
+
+    class ContextSecondTask(TypedTask[R, F_co], Generic[R, F_co]):
+        """A task whose second parameter is the context. F_co is its signature without the context,
+        which lets checkers find a misspelt keyword in a submission."""
+
+        @overload
+        def __call__(
+            self: ContextSecondTask[Any, Callable[P, X]], *args: P.args, **kwargs: P.kwargs
+        ) -> X: ...
+        @overload
+        def __call__(
+            self: ContextSecondTask[Any, Callable[Concatenate[A, ...], X]],
+            first: A,
+            ctx: Context,
+            /,
+            *rest: Any,
+            **named: Any,
+        ) -> X: ...
+        @overload
+        def __call__(
+            self: ContextSecondTask[Any, Callable[Concatenate[A, ...], X]],
+            first: A = ...,
+            /,
+            *,
+            ctx: Context,
+            **named: Any,
+        ) -> X: ...
+        def __call__(self, *args: Any, **kwargs: Any) -> Any: ...  # type: ignore[misc]
 
     class BatchTask(TypedTask[R, F_co], Generic[R, F_co]):
         """A batch task, which is submitted with one item and called with a list of items."""
@@ -130,6 +179,20 @@ if TYPE_CHECKING:
         def __call__(
             self, function: Callable[Concatenate[SyncContext, P], R], /
         ) -> AwareTask[R, Callable[P, R]]: ...
+        @overload
+        def __call__(
+            self, function: OptionalContext[P, Coroutine[Any, Any, R]], /
+        ) -> TypedTask[R, Callable[P, Coroutine[Any, Any, R]]]: ...
+        @overload
+        def __call__(self, function: OptionalContext[P, R], /) -> TypedTask[R, Callable[P, R]]: ...
+        @overload
+        def __call__(
+            self, function: ContextSecond[A, P, Coroutine[Any, Any, R]], /
+        ) -> ContextSecondTask[R, Callable[Concatenate[A, P], Coroutine[Any, Any, R]]]: ...
+        @overload
+        def __call__(
+            self, function: ContextSecond[A, P, R], /
+        ) -> ContextSecondTask[R, Callable[Concatenate[A, P], R]]: ...
         @overload
         def __call__(
             self, function: Callable[P, Coroutine[Any, Any, R]], /

@@ -10,9 +10,10 @@ from quorate.clients.job_request_builder import JobRequest, Priority, SubmitOpti
 from quorate.clients.resources.access import AuditEntry
 from quorate.clients.resources.calendars import Day, Days
 from quorate.clients.resources.job_progress_stream import JobEvent
+from quorate.clients.resources.jobs import BulkFilters, JobListFilters
 from quorate.clients.resources.mailbox_messages import Address, Recipient
 from quorate.clients.resources.schedules import ScheduleSpec
-from quorate.clients.resources.workflows import Graph
+from quorate.clients.resources.workflows import Graph, WorkflowFilters
 from quorate.clients.schedule_options import Moment, Overlap, ScheduleChanges, ScheduleOptions, Trigger, WorkflowScheduleOptions
 from quorate.clients.sync import SyncHandle
 from quorate.clients.transport import Consistency
@@ -646,7 +647,7 @@ class SyncJobs:
     def list(self, *, status: str | None=None, queue: str | None=None, name: str | None=None, tag: str | None=None, metadata: Mapping[str, str] | None=None, description: str | None=None, key: str | None=None, keys: Mapping[str, str] | None=None, created_after: datetime | str | None=None, created_before: datetime | str | None=None, finished_after: datetime | str | None=None, finished_before: datetime | str | None=None, limit: int | None=None, cursor: str | None=None, consistency: Consistency | None=None) -> Page[JobView]:
         """Returns one page of matching jobs, newest first."""
         ...
-    def iterate(self, **filters: Any) -> Iterator[JobView]:
+    def iterate(self, **filters: Unpack[JobListFilters]) -> Iterator[JobView]:
         """Yields all jobs that match the filters of `list`, across pages."""
         ...
     def cancel(self, job_id: str, *, clean_up: bool=True) -> JobView:
@@ -679,13 +680,13 @@ class SyncJobs:
     def result(self, job_id: str, *, consistency: Consistency | None=None) -> Any:
         """Returns the parsed response of `GET /v1/jobs/{id}/result`, without waiting for the job."""
         ...
-    def cancel_many(self, ids: Iterable[str] | None=None, *, clean_up: bool=True, **filters: Any) -> Sequence[ItemResult]:
+    def cancel_many(self, ids: Iterable[str] | None=None, *, clean_up: bool=True, **filters: Unpack[BulkFilters]) -> Sequence[ItemResult]:
         """Cancels by ids or by filter (status, queue, name, tag, metadata, description). For `clean_up` see `cancel`."""
         ...
-    def retry_many(self, ids: Iterable[str] | None=None, *, failed_steps: FailedSteps='refuse', **filters: Any) -> Sequence[ItemResult]:
+    def retry_many(self, ids: Iterable[str] | None=None, *, failed_steps: FailedSteps='refuse', **filters: Unpack[BulkFilters]) -> Sequence[ItemResult]:
         """Runs failed jobs again, by ids or by filter. For `failed_steps` see `retry`."""
         ...
-    def status_many(self, ids: Iterable[str] | None=None, *, consistency: Consistency | None=None, **filters: Any) -> Sequence[ItemResult]:
+    def status_many(self, ids: Iterable[str] | None=None, *, consistency: Consistency | None=None, **filters: Unpack[BulkFilters]) -> Sequence[ItemResult]:
         """Returns the status of many jobs with one request."""
         ...
 
@@ -706,7 +707,7 @@ class SyncWorkflows:
     def list(self, *, status: str | None=None, name: str | None=None, search: str | None=None, template: str | None=None, since: datetime | None=None, until: datetime | None=None, schedule: str | None=None, limit: int | None=None, cursor: str | None=None, consistency: Consistency | None=None) -> Page[WorkflowSummary]:
         """Returns one page of workflows, newest first."""
         ...
-    def iterate(self, **filters: Any) -> Iterator[WorkflowSummary]:
+    def iterate(self, **filters: Unpack[WorkflowFilters]) -> Iterator[WorkflowSummary]:
         """Yields all workflows that match the filters of `list`, across pages."""
         ...
     def cancel(self, workflow_id: str) -> WorkflowView:

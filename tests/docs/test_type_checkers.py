@@ -22,10 +22,12 @@ from quorate.outbox import Rely  # wrong
 from quorate.django import TaskBakend  # wrong
 from quorate.sensors import sensr  # wrong
 from readme import app, send_receipt
+from shop import send_receipt as with_context
 
 app.task(max_retrys=5)  # wrong
 send_receipt.submit_sync("7")  # wrong
 send_receipt.submit_sync(7, kee="a")  # wrong
+with_context.submit_sync(7, kee="a")  # wrong
 number: int = send_receipt.submit_sync(7).result()  # wrong
 """
 

@@ -38,6 +38,14 @@ async def both(photo: str, width: int, ctx: Context) -> int: ...  # type: ignore
 @app.task()
 async def late(photo: str, width: int = 3, *, ctx: Context) -> int: ...  # type: ignore[empty-body]
 @app.task()
+async def middle(photo: str, ctx: Context, width: int = 3) -> int: ...  # type: ignore[empty-body]
+@app.task()
+async def keywords(photo: str, *, width: int = 3, ctx: Context) -> None: ...
+@app.task()
+async def default(photo: str = "", ctx: Context | None = None) -> None: ...
+@app.task()
+async def loose(photo: str, data: object) -> None: ...
+@app.task()
 async def first(ctx: Context, photo: str, width: int = 3) -> int: ...  # type: ignore[empty-body]
 @app.task()
 async def refund(order: int, job: EndedJob) -> None: ...
@@ -78,6 +86,9 @@ async def calls() -> None:
     data: bytes = two("a.jpg", width=200)
     number: int = await aware(Order(1))
     await aware(Order(1), Context(1, 1, "aware"))
+    await aware(Order(1), ctx=Context(1, 1, "aware"))
+    await aware(order=Order(1), ctx=Context(1, 1, "aware"))
+    await middle("a.jpg", width=2)
     await both("a.jpg", width=2)
     await both("a.jpg", "2")  # type: ignore[call-overload]
     await aware("1")  # type: ignore[call-overload]
@@ -129,11 +140,32 @@ async def submissions() -> None:
     print(handle, blocking, plain, number, wrong)
 
 
+async def submissions_beside_a_context() -> None:
+    await aware.submit({"number": 1}, key="a")
+    await aware.submit(payload=Order(1))
+    await aware.submit(Order(1), kee="order-1")  # type: ignore[arg-type]
+    await aware.submit(Order(1), key=1.5)  # type: ignore[arg-type]
+    await aware.submit(Order(1), 2)  # type: ignore[arg-type]
+    aware.job(Order(1), kee="order-1")  # type: ignore[arg-type]
+    plain.submit_sync(Order(1), kee="order-1")  # type: ignore[arg-type]
+    await middle.submit("a.jpg", width=2)
+    await middle.submit("a.jpg", 2, key="a")
+    await middle.submit("a.jpg", wide=2)  # type: ignore[arg-type]
+    await keywords.submit("a.jpg", width=2)
+    await default.submit()
+    await default.submit(3)  # type: ignore[arg-type]
+    await default.submit(photo="a")
+    await loose.submit("a.jpg", data=2)
+
+
 def blocking(client: SyncClient) -> None:
     job: JobView = client.jobs.get("1", wait=3)
     handle: SyncHandle[object] = client.submit("one", Order(1), key="order-1")
     names: list[str] = [view.name for view in client.queues.list()]
     failed = [view.job_id for view in client.jobs.iterate(status="failed")]
+    client.jobs.iterate(staus="failed")  # type: ignore[call-arg]
+    client.jobs.cancel_many(qeue="mail")  # type: ignore[call-arg]
+    client.workflows.iterate(nme="nightly")  # type: ignore[call-arg]
     client.jobs.get(1)  # type: ignore[arg-type]
     client.jobs.gett("1")  # type: ignore[attr-defined]
     print(job, handle, names, failed, app.handle_sync("1").status())

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from datetime import datetime
-from typing import Any, Unpack
+from typing import Any, TypedDict, Unpack
 
 import msgspec
 
@@ -26,6 +26,35 @@ from .base import Resource, bulk_timeout_seconds
 from .job_progress_stream import JobEvent, follow
 
 CANCELLED = "cancelled"
+
+
+class _JobFilters(TypedDict, total=False):
+    status: str | None
+    queue: str | None
+    name: str | None
+    tag: str | None
+    metadata: Mapping[str, str] | None
+    description: str | None
+
+
+class JobListFilters(_JobFilters, total=False):
+    """The keywords of `Jobs.list`, except the cursor."""
+
+    key: str | None
+    keys: Mapping[str, str] | None
+    created_after: datetime | str | None
+    created_before: datetime | str | None
+    finished_after: datetime | str | None
+    finished_before: datetime | str | None
+    limit: int | None
+    consistency: Consistency | None
+
+
+class BulkFilters(_JobFilters, total=False):
+    """The keywords that select the jobs of a bulk operation."""
+
+    schedule_id: str | None
+    older_than_seconds: float | None
 
 
 def _selection(ids: Iterable[str] | None, filters: Mapping[str, Any]) -> BulkRequest:
@@ -112,7 +141,7 @@ class Jobs(Resource[JobView]):
         page = {"limit": limit, "cursor": cursor, "consistency": consistency}
         return await self._request(Page[JobView], "GET", "/v1/jobs", params={**filters, **page})
 
-    async def iterate(self, **filters: Any) -> AsyncIterator[JobView]:
+    async def iterate(self, **filters: Unpack[JobListFilters]) -> AsyncIterator[JobView]:
         """Yields all jobs that match the filters of `list`, across pages."""
         async for item in paginate(lambda cursor: self.list(cursor=cursor, **filters)):
             yield item
@@ -230,7 +259,11 @@ class Jobs(Resource[JobView]):
         return await self._transport.json("GET", self._item_path(job_id, "result"), params=params)
 
     async def cancel_many(
-        self, ids: Iterable[str] | None = None, *, clean_up: bool = True, **filters: Any
+        self,
+        ids: Iterable[str] | None = None,
+        *,
+        clean_up: bool = True,
+        **filters: Unpack[BulkFilters],
     ) -> Sequence[ItemResult]:
         """Cancels by ids or by filter (status, queue, name, tag, metadata, description). For
         `clean_up` see `cancel`."""
@@ -241,7 +274,7 @@ class Jobs(Resource[JobView]):
         ids: Iterable[str] | None = None,
         *,
         failed_steps: FailedSteps = "refuse",
-        **filters: Any,
+        **filters: Unpack[BulkFilters],
     ) -> Sequence[ItemResult]:
         """Runs failed jobs again, by ids or by filter. For `failed_steps` see `retry`."""
         return await self._bulk("retry", ids, filters, more=_failed_steps(failed_steps))
@@ -251,7 +284,7 @@ class Jobs(Resource[JobView]):
         ids: Iterable[str] | None = None,
         *,
         consistency: Consistency | None = None,
-        **filters: Any,
+        **filters: Unpack[BulkFilters],
     ) -> Sequence[ItemResult]:
         """Returns the status of many jobs with one request."""
         level = consistency or self._transport.consistency

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
-from typing import Any, Literal
+from typing import Any, Literal, TypedDict, Unpack
 
 from msgspec import UNSET, Raw
 from msgspec.structs import replace
@@ -78,6 +78,20 @@ __all__ = [
 Graph = Literal["original", "current"] | Sequence[Mapping[str, Any]]
 
 WAIT_SECONDS = 20.0  # The length of one long poll.
+
+
+class WorkflowFilters(TypedDict, total=False):
+    """The keywords of `Workflows.list`, except the cursor."""
+
+    status: str | None
+    name: str | None
+    search: str | None
+    template: str | None
+    since: datetime | None
+    until: datetime | None
+    schedule: str | None
+    limit: int | None
+    consistency: Consistency | None
 
 
 class Workflows(Resource[WorkflowView]):
@@ -197,7 +211,7 @@ class Workflows(Resource[WorkflowView]):
             params[bound] = time.astimezone().isoformat() if time else None
         return await self._request(Page[WorkflowSummary], "GET", "/v1/workflows", params=params)
 
-    async def iterate(self, **filters: Any) -> AsyncIterator[WorkflowSummary]:
+    async def iterate(self, **filters: Unpack[WorkflowFilters]) -> AsyncIterator[WorkflowSummary]:
         """Yields all workflows that match the filters of `list`, across pages."""
         async for item in paginate(lambda cursor: self.list(cursor=cursor, **filters)):
             yield item

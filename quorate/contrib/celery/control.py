@@ -127,9 +127,9 @@ async def _revoked_ids(store: Store, names: set[str]) -> set[str]:
     """
     task_ids: set[str] = set()
     prefix = task_tag("")
-    for filters in ({"status": "pending", "name": STATE}, {"status": "cancelled"}):
+    for status, name in (("pending", STATE), ("cancelled", None)):
         count = 0
-        async for job in store.client.jobs.iterate(limit=500, **filters):
+        async for job in store.client.jobs.iterate(status=status, name=name, limit=500):
             if job.name in names:
                 task_ids.add(task_id_of(await _message_in(store, job), job.job_id))
             elif job.name == STATE and (await store.record_in(job)).get("state") == REVOKED:
