@@ -8,6 +8,7 @@ from msgspec import Meta
 
 from .base import Answer, Request, Time
 from .cross_field_rules import FieldRules, nested_rules
+from .parsing.job_fields import INVALID_PREFIX
 from .triggered_jobs import EventName, StartedRequest
 from .workflows import Condition, WhenRequest
 
@@ -17,7 +18,8 @@ class RuleRequest(Request):
 
     RULES = FieldRules(nested_rules("job"))
 
-    event: EventName
+    # `EventName` also serves webhooks, whose senders may use names that no event can have.
+    event: Annotated[EventName, Meta(extra_json_schema={"not": {"pattern": INVALID_PREFIX}})]
     job: StartedRequest
     when: Annotated[
         list[WhenRequest], Meta(max_length=20, description="Conditions that the event must meet.")

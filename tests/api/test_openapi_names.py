@@ -94,6 +94,19 @@ async def test_the_schema_says_which_names_a_body_refuses(
         assert validator.is_valid(request) == is_valid
 
 
+async def test_a_rule_needs_a_name_that_an_event_can_have(document: Any, api: Api) -> None:
+    content = document["paths"]["/v1/rules/{name}"]["put"]["requestBody"]["content"]
+    schema = content["application/json"]["schema"]
+    validator = Draft202012Validator({**schema, "components": document["components"]})
+    longest = "n" * parameters(document, "post", "/v1/events/{name}")["name"]["maxLength"]
+    valid = ["a", "a b", "*", "a *", longest, f"{longest}*"]
+    for event in (*valid, " a", "a ", " *", "a\tb", "a*b", f"{longest}n", f"{longest}n*"):
+        request = {"event": event, "job": {"name": "t"}}
+        status = (await api("PUT", "/v1/rules/r", request)).status
+        assert status == (200 if event in valid else 422), event
+        assert validator.is_valid(request) == (event in valid), event
+
+
 def test_no_request_expands_to_a_huge_union(document: Any) -> None:
     """TypeScript multiplies the alternatives of all rules, and gives up at several thousand."""
     sizes = {
