@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from .application.durable.questions import Answer
     from .application.durable.saved_errors import StepFailed
     from .application.durable.step_result_encoding import StepRefused
+    from .application.durable.step_threads import StepStopped
     from .application.durable.sync_context import SyncContext
     from .application.item_results import Results
     from .application.tasks import Task
@@ -119,6 +120,7 @@ _DEFINING_MODULES = {
     "Answer": "quorate.application.durable.questions",
     "StepFailed": "quorate.application.durable.saved_errors",
     "StepRefused": "quorate.application.durable.step_result_encoding",
+    "StepStopped": "quorate.application.durable.step_threads",
     "Gap": "quorate.clients.resources.job_output_stream",
     "Restart": "quorate.clients.resources.job_output_stream",
     "Stream": "quorate.clients.resources.job_output_stream",
@@ -215,6 +217,7 @@ __all__ = [
     "StaleAttempt",
     "StepFailed",
     "StepRefused",
+    "StepStopped",
     "Stream",
     "SyncClient",
     "SyncContext",
