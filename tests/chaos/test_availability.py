@@ -82,7 +82,7 @@ def test_the_table_shows_quantiles_and_job_counts() -> None:
     assert cells[1:] == ["0.2", "1.5", "0.4", "3"]
     assert "receives nothing" in second
     text = circumstances(TOLD)
-    assert "3 times at 500 jobs per second. The machine's load average was 1.5 to 2.5" in text
+    assert "3 times at 500 jobs per second." in text
     assert "Of 24,690 acknowledged jobs, 0 were lost and 0 were duplicated. 6 ran again" in text
 
 

@@ -31,7 +31,6 @@ def table(told: Sequence[Measured]) -> str:
 
 def circumstances(told: Sequence[Measured]) -> str:
     """Returns the summary below the table. The job counts per fault are in the JSON file."""
-    loads = [load for each in told for load in each.load] or [0.0]
     rates = sorted({f"{each.rate:g}" for each in told})
     times = sorted({len(each.outages) for each in told})
     acknowledged, lost, doubled, again = (
@@ -40,7 +39,7 @@ def circumstances(told: Sequence[Measured]) -> str:
     )
     return (
         f"Each fault was injected {' or '.join(map(str, times))} times at {' and '.join(rates)} "
-        f"jobs per second. The machine's load average was {min(loads):g} to {max(loads):g}.\n"
+        "jobs per second.\n"
         f"Of {acknowledged:,} acknowledged jobs, {lost:,} were lost and {doubled:,} were "
         f"duplicated. {again:,} ran again because their first result did not reach the cluster."
     )
