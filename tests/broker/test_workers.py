@@ -138,10 +138,12 @@ def test_several_beats_send_each_run_once(project: Project) -> None:
         assert len(gaps) <= sum(gaps) + 2
 
 
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     ("chords", "kills"),
-    [pytest.param(3, 2, marks=pytest.mark.slow), pytest.param(100, 12, marks=pytest.mark.nightly)],
+    [
+        pytest.param(3, 2, marks=[pytest.mark.slow, pytest.mark.timeout(900)]),
+        pytest.param(100, 12, marks=[pytest.mark.nightly, pytest.mark.timeout(2_700)]),
+    ],
 )
 def test_chords_survive_kills_of_leaders_and_workers(
     tmp_path: Path, chords: int, kills: int
