@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import tempfile
 from collections.abc import Iterator
 from math import inf
@@ -21,16 +22,21 @@ from chaos.live.testbed import NotPossibleError
 async def faults_of(scenario: Deploys | Year, folder: Path) -> list[str]:
     try:
         find_nginx()
-        return await scenario.run(folder, install(ROOT, folder / "venv"))
+        faults = await scenario.run(folder, install(ROOT, folder / "venv"))
     except NotPossibleError as error:
         pytest.skip(str(error))
+    (folder / "faults").write_text("\n".join(faults))
+    return faults
 
 
 @pytest.fixture
-def folder() -> Iterator[Path]:
-    """A folder on disk, because `tmp_path` may be in memory, where programs may not run."""
-    with tempfile.TemporaryDirectory(prefix="quorate-production-") as path:
-        yield Path(path)
+def folder(request: pytest.FixtureRequest) -> Iterator[Path]:
+    """A folder on disk, because `tmp_path` may be in memory, where programs may not run. After
+    a failure it is kept, with the logs, the ledger and all faults."""
+    path, failed = tempfile.mkdtemp(prefix="quorate-production-"), request.session.testsfailed
+    yield Path(path)
+    if request.session.testsfailed == failed:
+        shutil.rmtree(path)
 
 
 @pytest.mark.e2e

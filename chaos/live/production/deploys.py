@@ -24,6 +24,9 @@ WORKER_FLAGS = ((), ("--protocol", "poll"), (), ("--processes", "4"), ())
 PAUSE_S = (0.2, 1.0)  # between the registration of a worker and the SIGTERM to its predecessor
 BURST_ORDERS, BURST_S = 4, 0.02  # These orders arrive at most this long before each SIGTERM.
 CANCEL_AFTER_S = (0.05, 1.0, 15.0)  # The delay is random, up to one of these.
+# A machine that cannot serve the rate gets fewer orders. Otherwise they would wait for the web
+# server until they time out.
+OPEN_VISITS_MAX = 64
 BUSY_LOOP = "import os\nparent = os.getppid()\nwhile os.getppid() == parent: pass"
 
 
@@ -81,7 +84,8 @@ async def send_orders(rig: Rig, group: asyncio.TaskGroup, per_second: float, see
     rng = Random(f"orders/{seed}")
     while True:
         await asyncio.sleep(rng.expovariate(per_second))
-        group.create_task(_order(rig, Random(rng.random())))
+        if rig.open_visits < OPEN_VISITS_MAX:
+            group.create_task(_order(rig, Random(rng.random())))
 
 
 async def _order(rig: Rig, rng: Random) -> None:

@@ -63,6 +63,7 @@ class Rig(LocalCluster):
         self.programs = programs  # Each process starts from the release that this names.
         self.ledger = Ledger(folder / "ledger")
         self.faults: list[str] = []
+        self.open_visits = 0  # The requests that the shop has not answered yet.
         self.may_cancel = asyncio.Event()  # Customers wait for it before they cancel an order.
         self.may_cancel.set()
         self._key = f"qrt_0_{secrets.token_hex(32)}"
@@ -155,13 +156,17 @@ class Rig(LocalCluster):
     async def visit(self, tenant: str, action: str, **arguments: Any) -> Any:
         """Sends one request to the shop. A request that fails is a fault, and returns None."""
         url = f"http://127.0.0.1:{self._web_port}/{tenant}/{action}"
+        self.open_visits += 1
         try:
             async with self._customers.post(url, json=arguments) as response:
                 response.raise_for_status()
                 return await response.json()
         except (aiohttp.ClientError, TimeoutError) as error:
-            self.faults.append(f"the shop could not {action} (see web.log): {error}")
+            reason = str(error) or "the request timed out"
+            self.faults.append(f"the shop could not {action} (see web.log): {reason}")
             return None
+        finally:
+            self.open_visits -= 1
 
     async def start_worker(self, queue: str = "default", *flags: str, slots: int = 16) -> Child:
         """Starts a worker that serves this queue for all tenants."""
