@@ -7,6 +7,7 @@ from pathlib import Path
 
 # Each constant lists the sequences of side effects that are right for one kind of order.
 RAN = ("begin end",)
+RELEASED = (*RAN, "begin begin end", "begin begin end end", "begin end begin end")
 SHIPPED = ("charge ship",)
 # The cancellation may arrive before the function begins, or just before its first step.
 REFUNDED = ("charge refund", "refund", "")

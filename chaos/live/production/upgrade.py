@@ -13,6 +13,7 @@ from chaos.live.production import ledger
 from chaos.live.production.deploys import QUEUES, send_orders
 from chaos.live.production.installation import install
 from chaos.live.production.rig import PATIENCE_S, Rig
+from quorate import Client
 
 
 @dataclass(frozen=True)
@@ -30,6 +31,8 @@ class Upgrade:
         async with rig.running():
             first_level = await _feature_level(rig)
             workers = await asyncio.gather(*map(rig.start_worker, QUEUES))
+            async with rig.admin() as admin:
+                old_workers = {each.worker_id for each in await admin.workers.list()}
             async with asyncio.TaskGroup() as group:
                 customers = group.create_task(send_orders(rig, group, self.orders_per_second, 1))
                 await asyncio.sleep(self.stage_seconds)
@@ -43,6 +46,10 @@ class Upgrade:
                 rig.may_cancel.set()
                 await asyncio.sleep(self.stage_seconds)
                 customers.cancel()
+            async with rig.admin() as admin:
+                for order in await _released_orders(admin, old_workers):
+                    print(f"a worker of the earlier release gave back {order}, which may repeat")
+                    rig.ledger.expected[order] = ledger.RELEASED
             await rig.check()
             levels = f"feature level {first_level} to {await _feature_level(rig)}"
         refunds = [*rig.ledger.effects().values()].count(ledger.REFUNDED[0])
@@ -60,6 +67,18 @@ class Upgrade:
             await asyncio.sleep(self.stage_seconds)
         async with rig.admin() as admin:
             await admin.upgrade()
+
+
+async def _released_orders(admin: Client, workers: set[str]) -> list[str]:
+    """Returns the plain orders that these workers gave back. A stopping worker of release 0.2.0
+    can give back a job that it has also started."""
+    orders = []
+    async for job in admin.jobs.iterate(limit=500):
+        if job.attempt > 1 and job.name != "checkout":
+            events = await admin.jobs.timeline(job.job_id)
+            if any(each.event == "released" and each.worker_id in workers for each in events):
+                orders.append(job.payload["id"])
+    return orders
 
 
 async def _feature_level(rig: Rig) -> int:
