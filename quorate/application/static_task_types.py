@@ -98,27 +98,22 @@ if TYPE_CHECKING:
         """A task whose second parameter is the context. F_co is its signature without the context,
         which lets checkers find a misspelt keyword in a submission."""
 
+        @overload  # type: ignore[override]
+        def __call__(
+            self: ContextSecondTask[Any, Callable[Concatenate[A, P], X]],
+            first: A,
+            /,
+            ctx: Context,
+            *args: P.args,
+            **kwargs: P.kwargs,
+        ) -> X: ...
         @overload
         def __call__(
             self: ContextSecondTask[Any, Callable[P, X]], *args: P.args, **kwargs: P.kwargs
         ) -> X: ...
         @overload
-        def __call__(
-            self: ContextSecondTask[Any, Callable[Concatenate[A, ...], X]],
-            first: A,
-            ctx: Context,
-            /,
-            *rest: Any,
-            **named: Any,
-        ) -> X: ...
-        @overload
-        def __call__(
-            self: ContextSecondTask[Any, Callable[Concatenate[A, ...], X]],
-            first: A = ...,
-            /,
-            *,
-            ctx: Context,
-            **named: Any,
+        def __call__(  # type: ignore[overload-cannot-match]
+            self: ContextSecondTask[Any, Callable[..., X]], *, ctx: Context, **named: Any
         ) -> X: ...
         def __call__(self, *args: Any, **kwargs: Any) -> Any: ...  # type: ignore[misc]
 

@@ -72,32 +72,36 @@ class JobOptions(TypedDict, total=False):
 class NeedsOptions(JobOptions, total=False):
     """`JobOptions` plus limit keys, locks, worker requirements, metadata and follow-up jobs."""
 
-    keys: Mapping[str, str]
-    costs: Mapping[str, int]
-    locks: Sequence[str]
-    resources: Mapping[str, float]
-    requires: Mapping[str, str]
-    avoids: Mapping[str, str]
-    prefers: Mapping[str, str]
-    release: str  # The workers' release: "same" as the submitter's, "any", or a name.
-    description: str
-    metadata: Mapping[str, str]
-    on_success: Successor
-    on_failure: Successor
+    keys: Mapping[str, str] | None
+    costs: Mapping[str, int] | None
+    locks: Sequence[str] | None
+    resources: Mapping[str, float] | None
+    requires: Mapping[str, str] | None
+    avoids: Mapping[str, str] | None
+    prefers: Mapping[str, str] | None
+    release: str | None  # The workers' release: "same" as the submitter's, "any", or a name.
+    description: str | None
+    metadata: Mapping[str, str] | None
+    on_success: Successor | None
+    on_failure: Successor | None
 
 
 class SubmitOptions(NeedsOptions, total=False):
     """All options of one submission, including timing, uniqueness and dependencies."""
 
-    delay: Duration
-    run_at: datetime | str
-    expires_at: datetime | str
-    key: str
-    key_ttl: Duration
-    on_conflict: Literal["reject", "return", "replace", "after", "in_order", "in_strict_order"]
-    delay_max: Duration  # With "after" (debounce): the longest that resubmissions may defer it.
-    cache: Duration  # How long a successful job with equal arguments is reused. 0: not at all.
-    depends_on: Dependencies
+    delay: Duration | None
+    run_at: datetime | str | None
+    expires_at: datetime | str | None
+    key: str | None
+    key_ttl: Duration | None
+    on_conflict: (
+        Literal["reject", "return", "replace", "after", "in_order", "in_strict_order"] | None
+    )
+    # With "after" (debounce): the longest that resubmissions may defer the job.
+    delay_max: Duration | None
+    # How long a successful job with equal arguments is reused. 0: not at all.
+    cache: Duration | None
+    depends_on: Dependencies | None
     outbox: Any  # A database connection. The job is submitted only if its transaction commits.
 
 

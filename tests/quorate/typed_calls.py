@@ -89,6 +89,8 @@ async def calls() -> None:
     await aware(Order(1), ctx=Context(1, 1, "aware"))
     await aware(order=Order(1), ctx=Context(1, 1, "aware"))
     await middle("a.jpg", width=2)
+    await middle("a.jpg", Context(1, 1, "middle"), width=2)
+    await middle("a.jpg", Context(1, 1, "middle"), wide=2)  # type: ignore[call-overload]
     await both("a.jpg", width=2)
     await both("a.jpg", "2")  # type: ignore[call-overload]
     await aware("1")  # type: ignore[call-overload]
@@ -156,6 +158,12 @@ async def submissions_beside_a_context() -> None:
     await default.submit(3)  # type: ignore[arg-type]
     await default.submit(photo="a")
     await loose.submit("a.jpg", data=2)
+
+
+def options_that_may_be_left_out(key: str | None, delay: float | None) -> None:
+    one.job(Order(1), key=key, delay=delay)
+    aware.job(Order(1), key=key, delay=delay)
+    two.job("a.jpg", width=200, key=key)
 
 
 def blocking(client: SyncClient) -> None:
