@@ -89,8 +89,9 @@ def build_app(services: Services) -> web.Application:
         handler = EndpointHandler(location, services)
         if location.path in ROUTED_PATHS:
             app[FAST_ROUTES].handlers[location.path] = handler
+        pattern = location.path.replace("}", ":[^/]+}")  # aiohttp's default excludes braces.
         for method in location.methods:
-            app.router.add_route(method, location.path, handler.serve)
+            app.router.add_route(method, pattern, handler.serve)
     counts_stream.install_counts_stream(app, services)
     return app
 

@@ -29,7 +29,7 @@ from quorate.wire.checkins import CheckinView, Seconds
 from quorate.wire.clock import ClockCorrectionView, ClockView
 from quorate.wire.cluster import MemberView
 from quorate.wire.durable import Name, SavedStep
-from quorate.wire.event_rules import RuleView
+from quorate.wire.event_rules import RuleEvent, RuleView
 from quorate.wire.events import SentEvent
 from quorate.wire.forecast import ForecastAnswer
 from quorate.wire.hooks import DeduplicateBy, HookView, Secret, Sender
@@ -410,7 +410,7 @@ class SyncEventRules:
     def list(self, *, consistency: Consistency | None=None) -> Sequence[RuleView]:
         """Returns all items, ordered by name."""
         ...
-    def set(self, name: str, event: EventName, job: StartedRequest, when: builtins.list[WhenRequest]=..., past: bool=...) -> RuleView:
+    def set(self, name: str, event: RuleEvent, job: StartedRequest, when: builtins.list[WhenRequest]=..., past: bool=...) -> RuleView:
         """Creates the item with this name, or replaces it entirely."""
         ...
 

@@ -8,9 +8,21 @@ from msgspec import Meta
 
 from .base import Answer, Request, Time
 from .cross_field_rules import FieldRules, nested_rules
-from .parsing.job_fields import INVALID_PREFIX
-from .triggered_jobs import EventName, StartedRequest
+from .parsing.job_fields import INVALID_PREFIX, LABEL_CHARACTERS_MAX
+from .triggered_jobs import EVENT_PATTERN, StartedRequest
 from .workflows import Condition, WhenRequest
+
+# The route checks the length, which leaves out a final star.
+RuleEvent = Annotated[
+    str,
+    EVENT_PATTERN,
+    Meta(
+        extra_json_schema={
+            "maxLength": LABEL_CHARACTERS_MAX + 1,
+            "not": {"pattern": INVALID_PREFIX},
+        }
+    ),
+]
 
 
 class RuleRequest(Request):
@@ -18,8 +30,7 @@ class RuleRequest(Request):
 
     RULES = FieldRules(nested_rules("job"))
 
-    # `EventName` also serves webhooks, whose senders may use names that no event can have.
-    event: Annotated[EventName, Meta(extra_json_schema={"not": {"pattern": INVALID_PREFIX}})]
+    event: RuleEvent
     job: StartedRequest
     when: Annotated[
         list[WhenRequest], Meta(max_length=20, description="Conditions that the event must meet.")

@@ -107,6 +107,23 @@ async def test_a_rule_needs_a_name_that_an_event_can_have(document: Any, api: Ap
         assert validator.is_valid(request) == (event in valid), event
 
 
+async def test_the_refusal_of_a_long_rule_names_the_limit_of_events(api: Api) -> None:
+    answer = await api("PUT", "/v1/rules/r", {"event": "n" * 300, "job": {"name": "t"}})
+    assert "at most 128 characters" in str(answer)
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body"),
+    [("POST", "/v1/events/NAME", {}), ("PUT", "/v1/limits/customer/NAME", {"concurrency": 1})],
+)
+async def test_a_name_in_a_path_may_have_braces(
+    api: Api, method: str, path: str, body: Any
+) -> None:
+    answer = await api(method, path.replace("NAME", "a%7Bb%7D"), body)
+    assert answer.status < 300, answer
+    assert "a{b}" in str(answer)
+
+
 def test_no_request_expands_to_a_huge_union(document: Any) -> None:
     """TypeScript multiplies the alternatives of all rules, and gives up at several thousand."""
     sizes = {
