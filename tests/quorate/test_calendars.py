@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import date, datetime, timedelta
+from importlib import import_module
 
 import pytest
 from cli_runner import typed
@@ -15,6 +16,9 @@ from quorate.testing import local_node
 
 @pytest.fixture
 async def url() -> AsyncIterator[str]:
+    # Without cached bytecode, these imports can take longer than the client waits for the node.
+    for module in ("holidays.countries", "holidays.financial"):
+        import_module(module)
     async with local_node() as where:
         yield where
 
