@@ -10,10 +10,10 @@ INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check --con
 # The tests of one subject, in every layer: its folders, and its files in other folders.
 ROOM_TESTS = $(shell find tests -name 'test_*$(ROOM)*.py' -o -path '*/$(ROOM)/*' -name 'test_*.py')
 
-.PHONY: help setup demo up lab style check test quick room nightly sim chaos bench peers docs dist lock api clean
+.PHONY: help setup demo up lab style check test test-full test-real quick room nightly sim chaos bench peers docs dist lock api clean
 
 help:  ## this list
-	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 10
+	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 11
 
 setup: $(STAMP)  ## create .venv with everything the other targets need
 
@@ -48,39 +48,68 @@ IN_MEMORY = PYTEST_DEBUG_TEMPROOT=$$($(BIN)/python -c "import shutil; print('/de
 # The profile "ci" makes Hypothesis try the same examples in every run, without deadlines.
 PYTEST = $(IN_MEMORY) $(BIN)/python -m pytest --hypothesis-profile=ci
 
-# The suite is divided into parts, so that each process imports only its own tests. The longest parts
-# come first, and `rest` has every test that no other part names. `make test-api` runs one part.
-TEST_PARTS = e2e sdk api rest conformance dashboard features cluster machine consensus sim
-TESTS_e2e = tests/e2e
+# The three selections of tests. `make nightly` has the rest.
+QUICK = not real and not slow and not nightly
+FULL = not real and slow and not nightly
+REAL = real and not nightly
+
+# The suite is divided into parts, so that each process imports only its own tests. `rest` has every
+# test that no other part names. `make test-api`, `make full-api` and `make real-api` run one part.
 TESTS_sdk = tests/quorate $(addprefix --ignore=,$(TESTS_features))
 TESTS_features = $(filter-out %__pycache__,$(patsubst %/.,%,$(wildcard tests/quorate/*/.)))
-TESTS_api = tests/api --ignore=tests/api/dashboard
-TESTS_dashboard = tests/api/dashboard
-TESTS_conformance = tests/conformance tests/contract
-TESTS_cluster = tests/embedded tests/cells tests/backup
-TESTS_consensus = tests/consensus
-TESTS_sim = tests/sim
-TESTS_machine = tests/machine tests/actors
-NAMED = $(filter tests/%,$(foreach part,$(filter-out rest,$(TEST_PARTS)),$(TESTS_$(part))))
+TESTS_api = tests/api tests/conformance tests/contract
+TESTS_cluster = tests/consensus tests/embedded tests/cells tests/backup tests/history
+TESTS_machine = tests/machine tests/actors tests/policy tests/sim
+TESTS_e2e = tests/e2e --ignore=$(SCENARIO)
+NAMED = $(filter tests/%,$(foreach part,sdk api cluster machine e2e,$(TESTS_$(part))))
 TESTS_rest = tests $(addprefix --ignore=,$(NAMED) tests/test_tidy.py)
+SCENARIO = tests/e2e/test_killed_leader.py
 
-# How many parts run side by side. It exceeds the number of cores, because many tests wait for timers.
-PARTS ?= 4
-IN_TWO_PROCESSES = e2e sdk
-SIDE_BY_SIDE = --no-print-directory --keep-going --jobs=$(PARTS) $(if $(filter output-sync,$(.FEATURES)),--output-sync)
+# The longest parts come first.
+QUICK_PARTS = api machine sdk cluster features rest
+FULL_PARTS = machine api cluster sdk features rest
+REAL_PARTS = rest sdk e2e api features cluster machine
 
-MARKS = not nightly$(if $(SLOW),, and not slow)
+# How many parts run side by side. Real tests spend half of their time waiting.
+CORES ?= $(shell getconf _NPROCESSORS_ONLN)
+REAL_JOBS ?= 4
+SIDE_BY_SIDE = --no-print-directory --keep-going $(if $(filter output-sync,$(.FEATURES)),--output-sync)
+ORDER = $(if $(SHUFFLE),--random-order --random-order-seed=$(SHUFFLE))
 
-test: style  ## make check and the tests, in 6 to 12 minutes; SLOW=yes adds the slow ones, as CI does
-	@echo "Running the checks and the tests. This takes $(if $(SLOW),10 to 20,6 to 12) minutes on two cores, depending on their speed."
-	@$(MAKE) $(SIDE_BY_SIDE) $(addprefix test-,$(MORE_PARTS) $(TEST_PARTS)) check
+test: style  ## ruff, the hermetic tests and one scenario on real processes, in 3 minutes; SHUFFLE=7 mixes the order
+	@$(MAKE) $(SIDE_BY_SIDE) --jobs=$(CORES) $(addprefix test-,$(QUICK_PARTS)) scenario
 
 test-%: setup
-	@echo "make $@$(if $(SLOW), SLOW=yes)"; $(PYTEST) -m "$(MARKS)" $(if $(filter $(IN_TWO_PROCESSES),$*),-n 2 --dist loadfile) $(TESTS_$*)
+	@echo "make $@"; $(PYTEST) -m "$(QUICK)" $(ORDER) $(TESTS_$*)
 
-# CI adds these two parts. `.ci/install newest lowest` installs what they need.
-test-newest:
-	@echo "make $@"; $(IN_MEMORY) build/newest/bin/python -m pytest --hypothesis-profile=ci -m "not nightly and not slow" tests/quorate
+scenario: setup
+	@echo "make $@"; $(PYTEST) $(SCENARIO)
+
+test-full: setup  ## the hermetic tests that make test leaves out: the rest of each matrix, and the long searches
+	@$(MAKE) $(SIDE_BY_SIDE) --jobs=$(CORES) $(addprefix full-,$(FULL_PARTS))
+
+full-%: setup
+	@echo "make $@"; $(PYTEST) -m "$(FULL)" $(ORDER) $(TESTS_$*)
+
+# In `make test-real`, each part leaves its failed tests to `tests.lanes.repeats`.
+RESULTS = build/results
+RECORD = $(if $(REPEAT),--repeat-later --results=$(RESULTS)/$@.json)
+
+test-real: setup  ## the tests with real processes, sockets or clocks; one that fails runs twice more, alone
+	@rm -rf $(RESULTS)
+	@$(MAKE) $(SIDE_BY_SIDE) --jobs=$(REAL_JOBS) REPEAT=yes $(FIRST_PARTS) $(addprefix real-,$(REAL_PARTS)) $(LAST_PARTS); \
+		parts=$$?; $(IN_MEMORY) $(BIN)/python -m tests.lanes.repeats $(RESULTS) && exit $$parts
+
+real-%: setup
+	@echo "make $@"; $(PYTEST) -m "$(REAL)" $(RECORD) $(TESTS_$*)
+
+# CI adds the following parts, which have tests of both lanes. `.ci/install newest lowest` installs what they need.
+OTHER_VERSIONS = not nightly and not (real and slow)
+
+newest-%:
+	@echo "make $@"; $(IN_MEMORY) build/python3.14/bin/python -m pytest --hypothesis-profile=ci -m "$(OTHER_VERSIONS)" $(RECORD) $(TESTS_$*)
+
+test-newest: newest-sdk newest-features
 
 # The tests that exercise the dependencies most: codecs, the HTTP server, time zones and metrics.
 TESTS_lowest = tests/api/http/test_api_msgpack_json.py tests/api/http/test_api_validation.py \
@@ -91,36 +120,16 @@ TESTS_lowest = tests/api/http/test_api_msgpack_json.py tests/api/http/test_api_v
 	tests/quorate/test_tls_cli.py tests/api/access/test_api_encryption.py
 test-lowest: setup
 	@test -d build/lowest/site-packages || { echo 'The lowest versions are not installed. Run: .ci/install lowest'; exit 2; }
-	@echo "make $@"; PYTHONPATH="$(CURDIR)/build/lowest/site-packages" $(PYTEST) -m "not nightly and not slow" $(TESTS_lowest)
+	@echo "make $@"; PYTHONPATH="$(CURDIR)/build/lowest/site-packages" $(PYTEST) -m "$(OTHER_VERSIONS)" $(RECORD) $(TESTS_lowest)
 
-quick: style  ## ruff, and the tests of the state machine, actors, API and consensus, in 2 to 4 minutes
-	@$(MAKE) $(SIDE_BY_SIDE) test-api test-machine test-consensus IN_TWO_PROCESSES=api
+quick: style  ## ruff, and the hermetic tests of the state machine, actors, API and consensus
+	@$(MAKE) $(SIDE_BY_SIDE) --jobs=$(CORES) test-api test-machine test-cluster
 
-room: setup  ## the tests of one subject in every layer, in one process each: make room ROOM=queues
-	@$(if $(ROOM),,echo 'which subject? make room ROOM=queues'; exit 2;) $(PYTEST) -n 2 -m "not e2e and not nightly" $(or $(ROOM_TESTS),$(error no test is about $(ROOM): see tests/))
+room: setup  ## the hermetic tests of one subject, in every layer: make room ROOM=queues
+	@$(if $(ROOM),,echo 'which subject? make room ROOM=queues'; exit 2;) $(PYTEST) -n 2 -m "not real and not nightly" $(or $(ROOM_TESTS),$(error no test is about $(ROOM): see tests/))
 
-# The nightly run has the parts of `make test` and three more. `make nightly-sim` runs one part. The
-# parts that only compute come first, because the rig keeps the cores busy during its first hour.
-COMPUTING_PARTS = seeds sim machine conformance sizes
-NIGHTLY_PARTS = rig $(COMPUTING_PARTS) rest $(filter-out $(COMPUTING_PARTS) rest,$(TEST_PARTS))
-# Beside the rig, a test gets a third of a core or less, so the usual time limit is too short.
-NIGHTLY_PYTEST = $(BIN)/python -m pytest --durations=3 --timeout=600
-TESTS_rig = tests/chaos/test_production.py
-TESTS_sizes = $(shell grep -rlE --include='test_*.py' 'nightly\.size|machine_scripts import' tests)
-
-nightly: PARTS = 3
-nightly: setup  ## what takes too long for every day: longer searches, upgrades and the production rig
-	@$(MAKE) $(SIDE_BY_SIDE) $(addprefix nightly-,$(NIGHTLY_PARTS))
-
-# pytest exits with 5 if a part has no nightly test.
-nightly-%: setup
-	@echo "make $@"; $(NIGHTLY_PYTEST) -m nightly $(TESTS_$*) $(if $(filter rest,$*),--ignore=$(TESTS_rig)) || test $$? = 5
-
-nightly-sizes: setup
-	@echo "make $@"; FULL_SIZE=1 $(NIGHTLY_PYTEST) -m "not nightly" $(TESTS_sizes)
-
-nightly-seeds: setup
-	@echo "make $@"; SEEDS=$(or $(SEEDS),200) $(NIGHTLY_PYTEST) -m "not nightly" tests/sim/test_seeds.py tests/sim/test_raft_seeds.py
+nightly: setup  ## longer searches, upgrades and the production rig, in parts: make nightly PARTS="quarters rig-1"
+	@$(BIN)/python -m tests.lanes.nightly_parts $(PARTS)
 
 sim: setup  ## seeded simulations of whole clusters: SEEDS=1000 make sim
 	@$(BIN)/python -m chaos.sim --jobs 2 --seeds $(or $(SEEDS),100)

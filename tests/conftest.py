@@ -9,7 +9,7 @@ import os
 import sys
 import threading
 from collections.abc import AsyncIterator, Generator, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import cache
 from pathlib import Path
 from unittest.mock import patch
@@ -22,16 +22,18 @@ from quorate import pytest_plugin
 from quorate.clients.connection import default_retry_duration
 from quorate.clients.sync import LoopThread
 from tests.allowed_skips import pytest_make_collect_report, pytest_runtest_makereport
-from tests.clock_jumps import pytest_runtest_protocol
 from tests.databases import mariadb, mariadb_server, postgresql, postgresql_server
 from tests.e2e.forked_programs import forked
+from tests.lanes import is_real
 from tests.stopped_clock import StoppedClock, clock_without_pauses
 
 # pytest finds these fixtures and hooks through the names that this module imports.
 __all__ = [
     "forked", "mariadb", "mariadb_server", "postgresql", "postgresql_server",
-    "pytest_make_collect_report", "pytest_runtest_makereport", "pytest_runtest_protocol",
+    "pytest_make_collect_report", "pytest_runtest_makereport",
 ]  # fmt: skip
+
+pytest_plugins = ["tests.lanes.plugin", "tests.lanes.results", "tests.lanes.shards"]
 
 # Compiling all tests takes longer than running those of one subject, so bytecode is written even if
 # PYTHONDONTWRITEBYTECODE is set.
@@ -150,9 +152,10 @@ def without_django(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 @pytest.fixture
-async def no_pauses() -> AsyncIterator[StoppedClock]:
-    """A clock for a test whose short timeout also applies to a party that must not time out."""
-    with clock_without_pauses() as clock:
+async def no_pauses(request: pytest.FixtureRequest) -> AsyncIterator[StoppedClock | None]:
+    """A clock for a real test whose short timeout also applies to a party that must not time out.
+    Virtual time has no pauses anyway."""
+    with clock_without_pauses() if is_real(request.node) else nullcontext() as clock:
         yield clock
 
 

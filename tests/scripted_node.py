@@ -8,12 +8,12 @@ whether an entry commits, waits, is refused or loses its response.
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict, deque
+from collections import deque
 from pathlib import Path
 from typing import Any, cast
 from unittest.mock import patch
 
-from aiohttp import web, web_app
+from aiohttp import web_app
 
 from cluster.api import build_app
 from cluster.clock import ManualClock
@@ -34,6 +34,7 @@ from cluster.machine.commands import Command, decode_batch
 from cluster.raft_state import RaftState
 from cluster.settings import Settings
 from quorate.testing.node_without_raft import SingleNode
+from tests.lanes.cheap_nodes import LazyRouter
 
 NOW_MS = 1_795_000_000_000  # 2026-11-18T11:06:40Z
 
@@ -190,28 +191,6 @@ class ScriptedLog:
 
     def wake(self) -> None:
         """Does nothing, because this log applies each entry at once."""
-
-
-class LazyRouter(web.UrlDispatcher):
-    """Registers the routes of a resource with aiohttp when the first request for it arrives.
-    Registering all routes would take a third of the time of a typical API test."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._pending: dict[str, list[tuple[str, str, Any]]] = defaultdict(list)
-        self._router = web.UrlDispatcher()  # Unlike `self`, it is not frozen when the app starts.
-
-    @staticmethod
-    def _resource_of(path: str) -> str:
-        return path.removeprefix("/v1")[1:].partition("/")[0]
-
-    def add_route(self, method: str, path: str, handler: Any) -> None:
-        self._pending[self._resource_of(path)].append((method, path, handler))
-
-    async def resolve(self, request: web.Request) -> web.UrlMappingMatchInfo:
-        for route in self._pending.pop(self._resource_of(request.rel_url.path_safe), ()):
-            self._router.add_route(*route)
-        return await self._router.resolve(request)
 
 
 class ScriptedNode(SingleNode):

@@ -25,8 +25,11 @@ from functools import partial
 from typing import Any, TypeVar
 from unittest.mock import patch
 
+import pytest
+
 from cluster.clock import elapsed_ms
 from cluster.consensus import pysyncobj_patches
+from quorate.testing.simulation.patch_running_loop import SimulatedLoop
 
 CLOCKS = ("monotonic", "perf_counter", "time")
 STUCK_S = 2.0
@@ -85,6 +88,8 @@ class StoppedClock:
 def stopped_clock() -> Iterator[StoppedClock]:
     """Stops the clocks of event loops, of consensus and of all code that calls `time.monotonic()`
     and the like, in all threads. Reading a stopped clock executes no bytecode."""
+    if isinstance(asyncio._get_running_loop(), SimulatedLoop):
+        pytest.fail("Only the real clock can be stopped: mark this test with `pytest.mark.real`.")
     clock = StoppedClock()
     with ExitStack() as stack:
         for name in clock.readings.keys() - {"clock_gettime"}:  # That one serves CPU clocks.

@@ -26,6 +26,7 @@ def test_listed(): pytest.skip("needs Landlock")
 """
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("switch", "summary"), [("", "4 skipped in"), ("1", "1 failed, 1 skipped, 2 errors in")]
 )

@@ -105,6 +105,7 @@ class Replicas:
         return resident(self.state)
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("level", [LEVEL_12, HIGHEST_LEVEL])
 @pytest.mark.parametrize("as_rows", [True, False])
 async def test_jobs_stay_on_disk_through_failures_replays_and_undo(
@@ -194,6 +195,7 @@ async def test_values_wait_in_memory_while_the_disk_is_full(
     assert not await replicas.settle()
 
 
+@pytest.mark.slow
 async def test_a_snapshot_loads_without_holding_its_payloads(tmp_path: Path) -> None:
     replicas = Replicas(tmp_path)
     replicas.submit(6_000, as_rows=True, size=10_000)

@@ -51,6 +51,7 @@ async def test_a_folder_in_use_is_left_alone(tmp_path: Path) -> None:
     owner.close()
 
 
+@pytest.mark.real
 async def test_startup_is_not_counted_as_a_stall(tmp_path: Path) -> None:
     """Otherwise the slow start would stay in the metric forever, and hide later stalls."""
     http, raft = f"127.0.0.1:{free_port()}", f"127.0.0.1:{free_port()}"

@@ -65,6 +65,7 @@ def test_damage_is_reported_and_never_returned(tmp_path: Path, damage: str) -> N
     assert str(tmp_path) in told[0]
 
 
+@pytest.mark.real
 async def test_a_forked_child_reads_values_that_the_parent_has_dropped(tmp_path: Path) -> None:
     held = ScratchFiles(tmp_path).write([b"x" * 100])
 

@@ -44,6 +44,7 @@ def backlog(jobs: int) -> State:
     return state
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("spills", [False, True])
 def test_the_estimates_are_within_a_fifth_of_the_real_sizes(spills: bool, tmp_path: Path) -> None:
     spiller = Spiller(tmp_path)
@@ -87,6 +88,7 @@ def test_a_cursor_skips_deleted_items() -> None:
     assert [*DictCursor(500).items(rows)] == [item for item in rows.items() if item[0] >= 500]
 
 
+@pytest.mark.real
 def test_readers_write_the_same_snapshot() -> None:
     state = backlog(2_500)
     run(state, c.RegisterWorker(WorkerSpec("host", 2_000, ("*",), ())))
@@ -95,6 +97,7 @@ def test_readers_write_the_same_snapshot() -> None:
     assert [*snapshot.dump(state, partial(encode_in_readers, 1))] == [*snapshot.dump(state)]
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(("allowance", "readers"), [(1, 3), (1 << 40, 1)])
 def test_a_reader_ends_when_it_has_copied_its_allowance(allowance: int, readers: int) -> None:
     records = DictRecords(
@@ -104,6 +107,7 @@ def test_a_reader_ends_when_it_has_copied_its_allowance(allowance: int, readers:
     assert (len(pids), len({*pids})) == (3, readers)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("fault", ["killed", "bad sector"])
 def test_a_reader_that_fails_fails_the_snapshot(fault: str) -> None:
     def records() -> Iterator[bytes]:

@@ -54,6 +54,7 @@ def lint_imports(folder: Path) -> subprocess.CompletedProcess[str]:
     return subprocess.run(argv, cwd=folder, env=env, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.real
 def test_imports_keep_their_contracts() -> None:
     ended = lint_imports(ROOT)
     assert ended.returncode == 0, ended.stdout + ended.stderr
@@ -193,6 +194,7 @@ def test_every_guard_is_switched_off_in_some_test() -> None:
     assert [name for name in names if f'"{name}"' not in tests] == []
 
 
+@pytest.mark.real
 def test_every_test_that_shows_a_promise_exists() -> None:
     page = (ROOT / "docs" / "judge" / "reliability.md").read_text(encoding="utf-8")
     assert page.count("::test_") > 4
@@ -272,6 +274,7 @@ FORBIDDEN_IMPORTS = {
 }
 
 
+@pytest.mark.real
 def test_forbidden_imports_are_found(tmp_path: Path) -> None:
     for package in ("quorate", "cluster", "chaos", "bench"):
         ignore = shutil.ignore_patterns(

@@ -130,9 +130,16 @@ class History:
         self._failing = False
         self._is_behind = False  # The current write had to make room.
         self._counts = dict.fromkeys(("rows_written", "write_errors", "rows_lost"), 0)
+        self._start_threads()
+
+    def _start_threads(self) -> None:
+        """Starts the writer and the maintenance. Simulations replace this and `_join_writer`."""
         self._writer = threading.Thread(target=self._run, name="history-writer", daemon=True)
         self._writer.start()
         self._maintenance.start()
+
+    def _join_writer(self) -> None:
+        self._writer.join()
 
     @classmethod
     def open(cls, path: Path | str, retention_ms: int, clock: Clock | None = None) -> Self:
@@ -482,7 +489,7 @@ class History:
             self._closing = True
             self._changed.notify()
         loop = asyncio.get_running_loop()
-        await loop.run_in_executor(None, self._writer.join)
+        await loop.run_in_executor(None, self._join_writer)
         await loop.run_in_executor(None, self._maintenance.close)
         await self._readers.close()
         await loop.run_in_executor(None, self.exchange.close)

@@ -22,6 +22,9 @@ from cluster.insight.forecast.results_and_slot_search import ForecastResult
 from cluster.machine.state import State
 from cluster.raft_state import RaftState
 
+pytestmark = pytest.mark.real
+
+
 ONE, OTHER = ForecastParameters(1), ForecastParameters(2)
 
 

@@ -11,6 +11,9 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.real
+
+
 HERE = Path(__file__).parent / "clients"
 MODULES = HERE / "node_modules"
 

@@ -66,6 +66,7 @@ async def test_customers_share_a_queue(api: Api) -> None:
     assert (await api("PATCH", "/v1/queues/default", {"fair_by": None})).json["fair_by"] is None
 
 
+@pytest.mark.matrix(4)
 @pytest.mark.parametrize(
     ("method", "path", "body"),
     [

@@ -70,6 +70,7 @@ async def test_a_bounded_queue_refuses_what_is_too_much(api: Api) -> None:
     await api.submit()
 
 
+@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     ("path", "body", "jobs"),
     [
@@ -158,6 +159,7 @@ async def test_queues_are_listed_by_name(api: Api) -> None:
     assert (await api.get("/v1/queues/a%2Fb%3Fc"))["ready"] == 1
 
 
+@pytest.mark.matrix(4)
 @pytest.mark.parametrize(
     ("method", "path", "body"),
     [

@@ -23,6 +23,7 @@ def reference(file_id: str) -> dict[str, Any]:
     return {"$stored": f"s3://bucket/outputs/7-1-{file_id}.json", "bytes": 9}
 
 
+@pytest.mark.real
 async def test_files_that_unfinished_work_refers_to_are_in_use(api: Api) -> None:
     assert (await api("PUT", "/v1/tenants/red/encryption", {})).json["enabled"]
     mark = (await api.get("/v1/store"))["mark"]
@@ -65,6 +66,7 @@ async def test_jobs_are_forgotten_once_neither_state_nor_history_has_them(
     assert await forgotten() == {"forgotten": [], "complete": False}
 
 
+@pytest.mark.real
 async def test_files_of_another_tenant_or_incarnation_are_never_unused(api: Api) -> None:
     tenants = Tenants(api)
     await tenants.open()

@@ -117,6 +117,7 @@ WAYS = (
 )  # fmt: skip
 
 
+@pytest.mark.matrix(3)
 @pytest.mark.parametrize("way", WAYS)
 async def test_declared_options_apply(api: Api, way: str) -> None:
     await declare(api, RICH)
@@ -127,6 +128,7 @@ async def test_declared_options_apply(api: Api, way: str) -> None:
     assert (job["tags"][0], job["reason"], job["total_timeout_seconds"]) == ("mine", "locks", 600)
 
 
+@pytest.mark.matrix(3)
 @pytest.mark.parametrize("way", WAYS)
 async def test_an_explicit_option_wins_even_if_it_is_the_built_in_default(
     api: Api, way: str

@@ -24,6 +24,7 @@ def workflow(*steps: Any) -> dict[str, Any]:
     return {"workflow": {"name": "w", "steps": list(steps)}}
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("verb", ["preview", "submit"])
 @pytest.mark.parametrize(
     "template",
@@ -134,6 +135,7 @@ SECRET = "hunter2"
 LINE = f"curl -u name:{SECRET}"
 
 
+@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     "template",
     [

@@ -68,6 +68,7 @@ async def test_bulk_actions_pause_only_while_there_is_other_work(api: Api) -> No
     await waiting
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("more", "per_s"),
     [

@@ -13,6 +13,8 @@ from cluster.backup.log_archive import ReplayTarget, directly_follows, replay
 from cluster.machine.commands import Batch, encode_batch
 from cluster.machine.state import State
 
+pytestmark = pytest.mark.real
+
 
 @pytest.mark.parametrize(
     "target",

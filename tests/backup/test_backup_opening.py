@@ -74,6 +74,7 @@ ODD = {
 }
 
 
+@pytest.mark.matrix(3)
 @pytest.mark.parametrize("name", ODD)
 def test_a_renamed_compressed_or_repacked_backup_is_read(
     name: str, backup: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -160,6 +161,7 @@ def test_list_warns_only_about_broken_files_named_like_backups(
     assert "broken.tar.gz is not a backup" in told.err and "notes" not in told.err
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("words", "said"),
     [
@@ -184,6 +186,7 @@ def test_people_at_a_terminal_read_text(
     assert said in capfd.readouterr().out
 
 
+@pytest.mark.real
 def test_the_text_of_a_restore_has_the_digest_to_compare(
     backup: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -197,6 +200,7 @@ def test_the_text_of_a_restore_has_the_digest_to_compare(
     assert f"index 30, digest {json.loads(restore('--json'))['digest']}:" in restore("--no-json")
 
 
+@pytest.mark.real
 async def test_a_backup_whose_history_is_empty_arrives_whole(tmp_path: Path) -> None:
     """The first backup that a new user takes has an empty history."""
     async with local_node() as url, Client(url) as client:

@@ -27,6 +27,7 @@ from cluster.machine.state import State
 MARK_BYTES = 28  # a mark after each append records how much was durable
 
 
+@pytest.mark.real
 def test_kept_log_leads_from_a_backup_to_any_later_entry_or_time(tmp_path: Path) -> None:
     keep(tmp_path, NODE_A, 1, 9)
     for number in range(4, 9):
@@ -75,6 +76,7 @@ def test_a_torn_end_of_kept_log_is_not_read(tmp_path: Path) -> None:
     assert replayed_to(replayed(3), 30, ReplayTarget(tmp_path)) == (1, 40)
 
 
+@pytest.mark.slow
 def test_every_damaged_byte_of_kept_log_is_noticed(tmp_path: Path) -> None:
     keep(tmp_path, NODE_A, 4, 6)
     (file,) = archived_log_files(tmp_path)

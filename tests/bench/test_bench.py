@@ -47,6 +47,7 @@ def test_the_page_and_the_benchmarks_use_the_same_names() -> None:
         assert f"| new | `{NAMES[row]}` |" in filled(page, NAMES[row], "new")
 
 
+@pytest.mark.slow
 def test_circuit_breaker_spares_a_failed_service_and_all_jobs_complete() -> None:
     jobs, slots, breaker = OUTAGE
     met = run_virtual(policy.outage(jobs, slots, 600, breaker))
@@ -58,6 +59,7 @@ def end_to_end(rate: str, holds: bool = True) -> Result:
     return Result("P2", "end to end", {"rate": rate, "cpu": "0.4 s"}, ">= 50,000", holds)
 
 
+@pytest.mark.slow
 def test_a_run_fills_in_its_worst_correct_results_and_keeps_the_rest(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
@@ -203,6 +205,7 @@ def test_cpu_time_of_this_process_grows_while_it_works() -> None:
     assert (usage_of(os.getpid()) - before).loop_cpu_s > 0
 
 
+@pytest.mark.real
 @pytest.mark.skipif(
     not Path("/proc/self/schedstat").exists(), reason="/proc has no scheduler statistics"
 )

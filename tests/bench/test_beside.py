@@ -55,6 +55,7 @@ def test_an_accelerated_bulk_action_is_reported_at_its_normal_pace() -> None:
     assert (row.share(lambda each: each.steady), row.taken) == pytest.approx((0.98, 0.01))
 
 
+@pytest.mark.slow
 def test_the_backlog_has_the_requested_number_of_jobs() -> None:
     bodies = [json.loads(body) for body in waiting(100_000, 20_000)]
     assert sum(map(len, bodies)) == 100_000 + KEYED

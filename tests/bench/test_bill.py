@@ -8,7 +8,7 @@ import pytest
 
 from bench.bill import measure
 
-pytestmark = [pytest.mark.e2e, pytest.mark.nightly, pytest.mark.timeout(1_800)]
+pytestmark = [pytest.mark.real, pytest.mark.nightly, pytest.mark.timeout(1_800)]
 
 
 async def test_ten_million_attempts_add_up_by_tenant_and_by_task(tmp_path: Path) -> None:

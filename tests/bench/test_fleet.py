@@ -7,6 +7,7 @@ import pytest
 from bench.rows import p11_workers
 
 
+@pytest.mark.slow
 def test_a_small_fleet_completes_what_it_is_given(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(p11_workers, "TOGETHER", 50)
     monkeypatch.setattr(p11_workers, "LOST", 50)

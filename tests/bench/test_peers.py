@@ -19,7 +19,7 @@ from bench.peers.catalogue import ADAPTERS, HIREDIS, PEERS, chosen
 from bench.peers.outcome import check, latencies_ms
 from bench.peers.processes import Driver, cpu_seconds, family, memory_mib
 
-pytestmark = pytest.mark.nightly
+pytestmark = [pytest.mark.real, pytest.mark.nightly]
 
 SOME = chosen("quorate,celery,dramatiq", "singles,latency")
 CPU = {"server_us": 1.0, "worker_us": 2.0, "client_us": 3.0, "memory_mib": 4.0, "seconds": 30.0}

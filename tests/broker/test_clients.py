@@ -34,7 +34,7 @@ from quorate.contrib.broker.cluster import Address, Cluster, ConnectionFailed
 from .conftest import PATIENCE, Project, until
 from .project import make_app
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.real
 
 
 def test_the_parts_of_a_url() -> None:

@@ -21,7 +21,7 @@ from kombu.exceptions import OperationalError
 
 from .conftest import PATIENCE, Nodes, Project, until
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.real
 OTHER_POOLS = [pytest.param(each, marks=pytest.mark.slow) for each in ("threads", "gevent", "solo")]
 
 

@@ -15,7 +15,7 @@ from celery.exceptions import TaskRevokedError, WorkerLostError
 
 from .conftest import PATIENCE, Project, running_nodes, until
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.real
 
 
 def test_only_tasks_with_acks_late_or_unstarted_ones_run_after_a_kill(project: Project) -> None:

@@ -16,6 +16,9 @@ from steps import Steps
 from cluster.api.access import quota_enforcement
 from tests.stopped_clock import stopped_clock
 
+pytestmark = pytest.mark.real
+
+
 BATCH = msgspec.json.encode([{"name": "t", "payload": {"n": n}} for n in range(1_000)])
 
 

@@ -11,6 +11,9 @@ import pytest
 from chaos.live.processes import LocalCluster
 from quorate.worker import watchdog
 
+pytestmark = pytest.mark.real
+
+
 LAZY = ("croniter", "cryptography", "dateutil", "holidays", "smtplib")
 LAZY_IN_NODES = {
     *(*LAZY, "fsspec", "http.server", "joserfc", "prometheus_client"),

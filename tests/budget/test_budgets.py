@@ -73,6 +73,7 @@ async def measure(folder: Path, frames: FrameCounter) -> dict[str, float]:
     return {**cheapest(counted), "history bytes": stored}
 
 
+@pytest.mark.real
 def test_a_job_costs_no_more_frames_and_bytes_than_its_budget(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -110,6 +111,7 @@ def count_instructions(folder: Path) -> dict[str, tuple[float, object]]:
     return found
 
 
+@pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of Python 3.11")
 @pytest.mark.timeout(600)  # Counting takes most of a minute on a busy machine.
@@ -178,6 +180,7 @@ def _blocks() -> int:
     return sys.getallocatedblocks()
 
 
+@pytest.mark.real
 @in_own_process  # The threads and the garbage of other tests would count.
 def test_a_job_holds_no_more_memory_than_its_budget() -> None:
     replica, jobs = Replica(), BATCHES * ROUND_JOBS

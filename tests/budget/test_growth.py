@@ -22,6 +22,9 @@ from cluster.machine.queue_and_task_controls import SetControl
 from cluster.machine.shared_value_types import JobSpec
 from tests.stopped_clock import stopped_clock
 
+pytestmark = pytest.mark.slow
+
+
 MOST = 1.5
 ROUNDS = 3
 

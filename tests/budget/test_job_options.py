@@ -46,6 +46,7 @@ async def measure(folder: Path) -> dict[str, Steps]:
     return found
 
 
+@pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of Python 3.11")
 @in_own_process

@@ -20,6 +20,9 @@ from quorate.testing import local_node
 from tests.own_process import in_own_process
 from tests.stopped_clock import stopped_clock
 
+pytestmark = pytest.mark.real
+
+
 ROUNDS = 30
 ROUNDS_IN_STEPS = 6
 SUBMITTED = 20

@@ -69,6 +69,7 @@ async def measure(clock: StoppedClock) -> dict[str, tuple[int, Steps]]:
     return found
 
 
+@pytest.mark.real
 @pytest.mark.slow
 @in_own_process
 def test_one_job_per_call_stays_within_its_budget(monkeypatch: pytest.MonkeyPatch) -> None:

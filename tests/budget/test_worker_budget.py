@@ -88,6 +88,7 @@ async def steps_per_job(name: str) -> Steps:
     return min(rounds, key=lambda steps: steps.total)
 
 
+@pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.skipif(sys.version_info[:2] != (3, 11), reason="counts are those of Python 3.11")
 @in_own_process
@@ -109,6 +110,7 @@ async def test_a_job_that_does_not_use_its_context_gets_none(
         await worker.run_group(name)
 
 
+@pytest.mark.real
 async def test_calls_in_sequence_wake_only_the_thread_that_ran_last() -> None:
     threads, all_run = ThreadPool(), threading.Barrier(GROUP)
     await asyncio.gather(*(threads.run(lambda: all_run.wait(60)) for _ in range(GROUP)))

@@ -71,6 +71,7 @@ def forwarded(cells: Cells, by: str, to: str) -> int:
     return int(runtime._router.forwarded[to])
 
 
+@pytest.mark.slow
 async def test_any_node_serves_a_tenant_from_its_own_cell_and_hides_it_from_others(
     cells: Cells,
 ) -> None:
@@ -114,6 +115,7 @@ async def test_any_node_serves_a_tenant_from_its_own_cell_and_hides_it_from_othe
     assert b'quorate_cell_ready{name="c2"} 1' in metrics.raw
 
 
+@pytest.mark.slow
 async def test_a_key_without_a_tenant_follows_names_and_ids_but_never_spans_cells(
     cells: Cells,
 ) -> None:
@@ -151,6 +153,7 @@ async def test_a_key_without_a_tenant_follows_names_and_ids_but_never_spans_cell
     assert (jobs_in(cells, "home"), jobs_in(cells, "c2")) == (1, 3)
 
 
+@pytest.mark.slow
 async def test_webhooks_and_check_ins_reach_their_tenant_without_a_key(cells: Cells) -> None:
     red = await cells.tenant("red", "c2")
     hook = {"sender": "github", "secret": "x" * 8, "job": {"name": "t"}}
@@ -166,6 +169,7 @@ async def test_webhooks_and_check_ins_reach_their_tenant_without_a_key(cells: Ce
     assert (await cells.must("c2", "GET", "/v1/checkins/c", key=red))["state"] == "ok"
 
 
+@pytest.mark.slow
 async def test_keys_are_managed_through_any_cell_and_a_revocation_holds_everywhere(
     cells: Cells,
 ) -> None:
@@ -189,6 +193,7 @@ async def test_keys_are_managed_through_any_cell_and_a_revocation_holds_everywhe
     assert "revoke" in [entry["action"] for entry in trail["items"]]
 
 
+@pytest.mark.slow
 async def test_sign_ons_are_copied_and_removed(cells: Cells) -> None:
     async def names_are(*names: str) -> bool:
         return (await cells.must("c2", "GET", "/v1/access", key=""))["sign_on"] == list(names)
@@ -211,6 +216,7 @@ async def test_a_new_key_is_not_called_invalid_by_a_cell_that_is_behind(
     assert (await cells.call("home", "GET", "/v1/jobs", key=new)).refusal == (503, "not_ready")
 
 
+@pytest.mark.slow
 async def test_a_cell_works_while_another_is_down_and_catches_up(
     cells: Cells, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -238,6 +244,7 @@ async def test_a_cell_works_while_another_is_down_and_catches_up(
     assert (await cells.call("c2", "GET", "/v1/jobs", key=red)).status == 401
 
 
+@pytest.mark.slow
 async def test_only_a_new_tenant_is_placed_and_its_deletion_covers_its_cell(cells: Cells) -> None:
     red = await cells.tenant("red", "c2")
     await cells.key(tenant="blue")
@@ -259,6 +266,7 @@ async def test_only_a_new_tenant_is_placed_and_its_deletion_covers_its_cell(cell
     assert len((await cells.must("home", "GET", "/v1/cells"))["items"]) == 1
 
 
+@pytest.mark.slow
 async def test_a_cluster_that_cannot_be_a_cell_is_refused_and_nothing_changes(
     tmp_path: Path,
 ) -> None:
@@ -281,6 +289,7 @@ async def test_a_cluster_that_cannot_be_a_cell_is_refused_and_nothing_changes(
             assert (node.services.cells, tables.identity(node.raft.state)) == (None, None)
 
 
+@pytest.mark.slow
 async def test_a_restored_cell_waits_for_home_and_then_forgets_revoked_keys(cells: Cells) -> None:
     red, revoked = await cells.tenant("red", "c2"), await cells.key(tenant="red")
     await cells.must("c2", "POST", "/v1/jobs", JOB, red)
@@ -304,6 +313,7 @@ async def test_a_restored_cell_waits_for_home_and_then_forgets_revoked_keys(cell
     await until(lambda: copy.leader_duties.is_running)
 
 
+@pytest.mark.slow
 async def test_a_restored_home_learns_the_cells_and_starts_no_job_of_a_moved_tenant(
     tmp_path: Path,
 ) -> None:
@@ -321,6 +331,7 @@ async def test_a_restored_home_learns_the_cells_and_starts_no_job_of_a_moved_ten
         assert not jobs_in(cells, "home")
 
 
+@pytest.mark.slow
 async def test_a_cell_of_three_nodes_is_followed_through_a_change_of_leader(
     tmp_path: Path,
 ) -> None:
@@ -343,6 +354,7 @@ async def test_a_cell_of_three_nodes_is_followed_through_a_change_of_leader(
         await until(is_served)
 
 
+@pytest.mark.slow
 async def test_workers_and_clients_find_their_cell_and_then_need_no_other(
     plain: Cells, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -387,7 +399,7 @@ async def test_a_shared_worker_is_told_that_it_serves_only_one_cell(
 
 
 @pytest.mark.slow
-@pytest.mark.e2e
+@pytest.mark.real
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     ("cell", "via", "flags"),
@@ -411,6 +423,7 @@ async def test_the_backup_drill_restores_one_cell_and_leaves_the_others_alone(
     assert tables.cells(other).find(cell).urls == (plain.url(cell),)
 
 
+@pytest.mark.slow
 async def test_the_command_line_shows_one_cell_or_all(
     plain: Cells, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -66,10 +66,12 @@ def commands_of(parser: argparse.ArgumentParser, *words: str) -> Iterator[str]:
                     yield from commands_of(child, *words, word)
 
 
+@pytest.mark.slow
 def test_every_command_declares_which_cells_it_covers() -> None:
     assert {*commands_of(build_parser())} == {*SCOPES}, "update quorate/cli/cell_scopes.py"
 
 
+@pytest.mark.slow
 async def test_an_emergency_stop_covers_all_cells_or_fails(cells: Cells, quorate: Quorate) -> None:
     await cells.tenant("red", "c2")
     jobs = [
@@ -89,6 +91,7 @@ async def test_an_emergency_stop_covers_all_cells_or_fails(cells: Cells, quorate
     assert code == 1 and "c2: " in complaint
 
 
+@pytest.mark.real
 async def test_a_command_names_the_cells_that_it_leaves_out(
     cells: Cells, quorate: Quorate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -104,6 +107,7 @@ async def test_a_command_names_the_cells_that_it_leaves_out(
     assert "covers" not in (await quorate("jobs list"))[2]
 
 
+@pytest.mark.slow
 async def test_all_cells_share_the_input_but_never_an_output_file(
     cells: Cells, quorate: Quorate, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -132,6 +136,7 @@ async def test_a_tenant_is_not_placed_away_from_what_starts_its_jobs(cells: Cell
     await cells.tenant("red", "c2")
 
 
+@pytest.mark.slow
 async def test_the_client_divides_its_own_batches(
     cells: Cells, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -166,6 +171,7 @@ async def test_submit_many_is_divided_and_names_the_jobs_that_span_cells(cells: 
         assert refused.value.errors[0].code == "spans_cells"
 
 
+@pytest.mark.real
 async def test_the_outbox_sends_whole_batches_to_each_cell(
     cells: Cells, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -226,6 +232,7 @@ async def test_a_request_covers_all_cells_or_names_the_others(
     assert (await cells.must("home", "GET", "/v1/tasks/t"))["paused"]
 
 
+@pytest.mark.real
 async def test_jobs_that_a_restored_home_took_for_another_cell_are_reported_and_exported(
     cells: Cells, quorate: Quorate
 ) -> None:
@@ -307,6 +314,7 @@ async def test_an_emergency_stop_does_not_wait_for_a_silent_cell(
     assert (await stop)[0] == 0
 
 
+@pytest.mark.slow
 async def test_a_new_cell_joins_an_emergency_stop(cells: Cells) -> None:
     for path in ("queues/*", "queues/a", "tasks/t"):
         await cells.must("home", "POST", f"/v1/{path}/pause", {})
@@ -317,6 +325,7 @@ async def test_a_new_cell_joins_an_emergency_stop(cells: Cells) -> None:
     assert "queue *" in added["warnings"][0]
 
 
+@pytest.mark.real
 async def test_an_unconfirmed_cell_cannot_be_searched_for_stranded_jobs(
     cells: Cells, quorate: Quorate
 ) -> None:

@@ -48,6 +48,7 @@ async def assert_replaced(cells: Cells, node: Node, key: str) -> None:
     assert (await cells.call(url, "POST", "/v1/cells/confirm")).status == 409
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize(("cell", "via"), [("c2", "home"), ("home", "c2")])
 async def test_an_emptied_cell_takes_no_forwarded_request(
     cells: Cells, cell: str, via: str
@@ -63,6 +64,7 @@ async def test_an_emptied_cell_takes_no_forwarded_request(
         await until_served(cells, "home", red)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(("cell", "other"), [("c2", "home"), ("home", "c2")])
 async def test_a_cell_that_was_restored_elsewhere_does_not_serve_when_it_returns(
     cells: Cells, cell: str, other: str, no_pauses: object
@@ -108,6 +110,7 @@ async def test_cells_follow_a_failover_although_the_old_primary_answers(
     assert (old.raft.state.totals.submitted, new.raft.state.totals.submitted) == (0, 2)
 
 
+@pytest.mark.real
 async def test_a_cell_gets_its_data_back_after_an_empty_cluster_took_its_place(
     cells: Cells, no_pauses: object
 ) -> None:

@@ -98,6 +98,7 @@ async def test_a_rule_or_webhook_without_a_tenant_may_not_start_jobs_across_the_
     await cells.must("home", "PUT", SPLIT, asked)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "reason"),
     [
@@ -133,6 +134,7 @@ async def test_a_node_without_the_key_holds_the_split_up_until_it_is_cancelled(
     assert (await cells.must("home", "GET", f"/v1/jobs/{job_id}", key=red))["status"] == "pending"
 
 
+@pytest.mark.slow
 async def test_the_old_cell_keeps_its_log_until_a_failed_founding_is_repeated(
     cells: Cells, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -185,6 +187,7 @@ def test_an_interrupted_exchange_of_the_log_is_completed(
     assert not (tmp_path / "journal/old").exists() and not (tmp_path / SUCCESSOR_FOLDER).exists()
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("has_served", [False, True])
 async def test_only_the_copy_that_a_split_left_is_deleted(cells: Cells, has_served: bool) -> None:
     red = await cells.key(tenant="red")

@@ -111,6 +111,7 @@ def test_a_violation_fails_the_run_and_keeps_its_folder(tmp_path: Path) -> None:
     assert not (tmp_path / "crashes-6").exists()
 
 
+@pytest.mark.real
 def test_a_cluster_that_does_not_start_is_a_fault_and_the_night_goes_on(tmp_path: Path) -> None:
     told = Night(["disks", "stalls"], 1, tmp_path, tmp_path / "log", play=Stage().play).run(1)
     assert [(each.scenario, each.faults) for each in told] == [
@@ -119,6 +120,7 @@ def test_a_cluster_that_does_not_start_is_a_fault_and_the_night_goes_on(tmp_path
     ]
 
 
+@pytest.mark.real
 def test_the_run_ends_if_no_scenario_can_run_on_this_machine(tmp_path: Path) -> None:
     told = Night(["cuts"], 1, tmp_path, tmp_path / "log", play=Stage().play).run(1)
     assert [(each.scenario, each.left_out) for each in told] == [("cuts", "no wires")]

@@ -62,6 +62,7 @@ def test_a_slow_disk_delays_each_sync(
     assert slept == [0.25]
 
 
+@pytest.mark.real
 def test_a_stuck_sync_ends_when_the_fault_is_removed(
     storage: faulty_node.HurtStorage, tmp_path: Path
 ) -> None:

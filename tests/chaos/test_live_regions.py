@@ -12,7 +12,7 @@ from chaos.live.processes import ROOT
 SCENARIOS = ("cut_link", "switchover", "failover", "lease", "twice", "stretched", "drills")
 
 pytestmark = [
-    pytest.mark.e2e,
+    pytest.mark.real,
     pytest.mark.nightly,
     pytest.mark.skipif(sys.platform != "linux", reason="the proxies read /proc"),
 ]

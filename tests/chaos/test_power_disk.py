@@ -107,7 +107,7 @@ def recorded(folder: Path, program: str) -> tuple[OperationLog, Disks]:
     return log, disks
 
 
-@pytest.mark.e2e
+@pytest.mark.real
 def test_the_log_records_all_file_operations(tmp_path: Path) -> None:
     log, disks = recorded(tmp_path, USES_FILES)
     assert disks.differences("m", log.root / "m") == []
@@ -147,14 +147,14 @@ def fates(folder: Path, *, content: bool, name: bool) -> set[bytes | None]:
     return found
 
 
-@pytest.mark.e2e
+@pytest.mark.real
 def test_a_file_is_safe_once_content_and_name_are_synced(tmp_path: Path) -> None:
     assert fates(tmp_path / "both", content=True, name=True) == {b"whole"}
     assert fates(tmp_path / "content", content=True, name=False) == {b"whole", None}
     assert fates(tmp_path / "name", content=False, name=True) == {b"whole", b"", b"\0" * 5}
 
 
-@pytest.mark.e2e
+@pytest.mark.real
 def test_half_a_record_of_a_killed_process_is_left_out(tmp_path: Path) -> None:
     log, _ = recorded(tmp_path, "open('a', 'w').write('x' * 100)")
     whole = log.path.read_bytes()

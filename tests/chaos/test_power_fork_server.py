@@ -14,7 +14,7 @@ from chaos.live.power.fork_server import News, Order
 from chaos.live.processes import ROOT
 
 pytestmark = [
-    pytest.mark.e2e,
+    pytest.mark.real,
     pytest.mark.skipif(sys.platform != "linux", reason="orphans are adopted on Linux only"),
 ]
 

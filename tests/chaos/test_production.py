@@ -18,6 +18,8 @@ from chaos.live.production.rig import find_nginx
 from chaos.live.production.year import Year, growth_faults
 from chaos.live.testbed import NotPossibleError
 
+NIGHTLY = [pytest.mark.nightly, pytest.mark.timeout(1_800)]
+
 
 async def faults_of(scenario: Deploys | Year, folder: Path) -> list[str]:
     try:
@@ -39,25 +41,29 @@ def folder(request: pytest.FixtureRequest) -> Iterator[Path]:
         shutil.rmtree(path)
 
 
-@pytest.mark.e2e
+@pytest.mark.real
 @pytest.mark.parametrize(
-    "seconds",
+    ("seconds", "seed"),
     [
-        pytest.param(60, marks=[pytest.mark.slow, pytest.mark.timeout(600)]),
-        pytest.param(3600, marks=[pytest.mark.nightly, pytest.mark.timeout(4500)]),
+        pytest.param(60, 1, marks=[pytest.mark.slow, pytest.mark.timeout(600)]),
+        *(pytest.param(1200, seed, marks=NIGHTLY) for seed in (1, 2, 3)),
     ],
 )
-async def test_each_side_effect_happens_once_through_deploys(folder: Path, seconds: int) -> None:
-    assert await faults_of(Deploys(inf, seconds), folder) == []
+async def test_each_side_effect_happens_once_through_deploys(
+    folder: Path, seconds: int, seed: int
+) -> None:
+    assert await faults_of(Deploys(inf, seconds, seed=seed), folder) == []
     seen = set(ledger.Ledger(folder / "ledger").effects().values())
     assert seen >= {"begin end", "charge ship", "charge refund"}
 
 
-@pytest.mark.e2e
+@pytest.mark.real
 @pytest.mark.nightly
-@pytest.mark.timeout(4 * 3600)
+@pytest.mark.timeout(1_800)
 async def test_small_nodes_run_for_a_year_without_an_operator(folder: Path) -> None:
-    assert await faults_of(Year(), folder) == []
+    """The volumes are smaller than those of the command, so that the year takes under 30
+    minutes."""
+    assert await faults_of(Year(volume_mb=1024, volumes=5), folder) == []
 
 
 @pytest.mark.parametrize(

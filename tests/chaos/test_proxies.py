@@ -12,6 +12,8 @@ from chaos.live.network.proxies import Wires
 from chaos.live.network.sockets import holds, inode_of
 from chaos.live.processes import free_ports
 
+pytestmark = pytest.mark.real
+
 
 async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     while data := await reader.read(100):

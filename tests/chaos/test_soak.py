@@ -47,6 +47,7 @@ def test_constant_usage_is_flat() -> None:
     assert growths[0].minutes == pytest.approx(40, abs=0.1)
 
 
+@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     ("column", "level", "leak_per_hour"),
     [

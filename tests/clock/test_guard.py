@@ -245,6 +245,7 @@ def test_an_agreement_is_near_more_than_half_of_the_voters(
         assert 2 * sum(abs(clock - shared) <= 10 for clock in clocks) > voters
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 5_000), st.integers(-HOUR_MS, HOUR_MS)), max_size=30))
 def test_without_peers_no_reading_moves_time_by_more_than_the_bound(
     steps: list[tuple[int, int]],

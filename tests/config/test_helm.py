@@ -23,9 +23,13 @@ from cluster.api.access.bootstrap_admin_key import read_first_key
 from cluster.settings import Settings
 
 yaml = pytest.importorskip("yaml", reason="PyYAML is missing: pip install --group schedulers")
-pytestmark = pytest.mark.skipif(
-    shutil.which("helm") is None, reason="helm is not on the PATH (conda-forge: kubernetes-helm)"
-)
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.skipif(
+        shutil.which("helm") is None,
+        reason="helm is not on the PATH (conda-forge: kubernetes-helm)",
+    ),
+]
 
 ROOT = Path(__file__).parents[2]
 CHART = ROOT / "config" / "helm" / "quorate"

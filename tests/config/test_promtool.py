@@ -29,9 +29,12 @@ OPTIONAL = {
     *("quorate_standby_lag_seconds", "quorate_standby_lease_expired"),
 }
 
-pytestmark = pytest.mark.skipif(
-    shutil.which("promtool") is None, reason="promtool is missing (Debian package prometheus)"
-)
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.skipif(
+        shutil.which("promtool") is None, reason="promtool is missing (Debian package prometheus)"
+    ),
+]
 
 
 def alerts() -> list[dict[str, str]]:

@@ -72,6 +72,7 @@ def test_the_systemd_node_can_access_the_paths_in_production_toml() -> None:
     assert not re.findall(r"%[^%]", unit), "older releases of systemd do not know all of these"
 
 
+@pytest.mark.real
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="needs systemd")
 @pytest.mark.parametrize("unit", UNITS, ids=lambda path: path.stem)
 def test_units_are_valid(unit: Path, tmp_path: Path) -> None:

@@ -24,6 +24,9 @@ from cluster.machine.resource_types import RESOURCE_TYPES
 from quorate import Context, Scheduler, Worker
 from tests import nightly
 
+pytestmark = pytest.mark.real
+
+
 QUEUE = "work"
 app = Scheduler()
 heard: list[Any] = []  # what `tell` was given
@@ -409,7 +412,15 @@ async def continuity_faults(
 
 
 @pytest.mark.parametrize(
-    "disturb", [restart, new_member, snapshot_install, restore_backup, split_off, split_off_another]
+    "disturb",
+    [
+        restart,
+        new_member,
+        snapshot_install,
+        pytest.param(restore_backup, marks=pytest.mark.real),  # A backup uses sendfile.
+        split_off,
+        split_off_another,
+    ],
 )
 # The kinds of work use short names, which a key without a tenant cannot use for a tenant.
 @pytest.mark.parametrize(

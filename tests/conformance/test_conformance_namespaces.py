@@ -70,6 +70,7 @@ async def callers_of(site: Site, tenant: str) -> list[Caller]:
     return [*whole, await limited(site, tenant, "mail"), await limited(site, tenant, "mail", "x")]
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("tenant", ["", ENCRYPTED])
 async def test_all_callers_of_a_queue_share_its_keys(site: Site, tenant: str) -> None:
     callers = await callers_of(site, tenant)
@@ -83,6 +84,7 @@ async def test_all_callers_of_a_queue_share_its_keys(site: Site, tenant: str) ->
     invariants.check_invariants(site.node.raft.state)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("way", WAYS)
 async def test_tenants_and_limited_keys_of_other_queues_share_nothing(site: Site, way: str) -> None:
     callers = [await site.tenant("red", way), await site.tenant("blue", way), site.admin]
@@ -221,6 +223,7 @@ async def test_the_heir_of_a_tenant_gets_no_earlier_answer(site: Site) -> None:
     assert answers[0] != answers[1]
 
 
+@pytest.mark.slow
 async def test_keys_from_before_the_level_was_raised_still_match(tmp_path: Path) -> None:
     async with running_site(tmp_path, level=12) as site:
         callers = [await site.tenant("red", way) for way in WAYS if way != "two keys"]

@@ -119,6 +119,7 @@ async def test_a_limited_key_runs_nothing_again_that_has_follow_ups_in_other_que
         assert (await limited.request("POST", path, body)).status == 403, path
 
 
+@pytest.mark.slow
 async def test_a_worker_of_no_tenant_calls_no_other_queue_of_a_tenant(site: Site) -> None:
     """The worker's functions act as the tenant, and name queues without the tenant's prefix."""
     await site.tenant("red")
@@ -129,6 +130,7 @@ async def test_a_worker_of_no_tenant_calls_no_other_queue_of_a_tenant(site: Site
     )
 
 
+@pytest.mark.slow
 async def test_a_planted_route_that_does_not_ask_for_the_queue_is_found(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

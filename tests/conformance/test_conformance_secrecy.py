@@ -111,6 +111,7 @@ async def disk_faults(site: Site, tenant: str, only: str = "") -> dict[str, list
     return dict(sorted(faults.items()))
 
 
+@pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.usefixtures("every_way")
 async def test_no_text_of_an_encrypted_tenant_is_readable_on_disk(site: Site) -> None:
@@ -118,11 +119,13 @@ async def test_no_text_of_an_encrypted_tenant_is_readable_on_disk(site: Site) ->
     assert not faults, "\n".join(f"{place} is in {media}" for place, media in faults.items())
 
 
+@pytest.mark.real
 async def test_the_text_of_a_plain_tenant_is_found_in_every_medium(site: Site) -> None:
     faults = await disk_faults(site, "plaintenant", "POST /v1/jobs")
     assert sorted(faults["POST /v1/jobs /payload"]) == ["backup", "history", "journal", "snapshot"]
 
 
+@pytest.mark.real
 async def test_a_planted_field_that_is_not_encrypted_is_found(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -173,6 +176,7 @@ async def test_a_key_that_may_not_read_payloads_sees_no_text(site: Site, tenant:
     assert not faults, "\n".join(f"{place} is in {paths}" for place, paths in faults.items())
 
 
+@pytest.mark.slow
 async def test_a_planted_answer_that_is_not_redacted_is_found(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,6 +15,9 @@ from cluster.machine import invariants
 from cluster.machine.splitting import tenant_removal
 from cluster.machine.splitting.tenant_removal import KEPT_SECTIONS, TenantRemoval
 
+pytestmark = pytest.mark.real
+
+
 STAYING = "stayingtenant"
 # Besides KEPT, the sections that may name a tenant of the other cell, and why.
 NAMES_OTHERS = {

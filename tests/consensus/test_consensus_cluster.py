@@ -217,6 +217,7 @@ async def test_a_crash_of_everything_keeps_every_acknowledged_entry(tmp_path: Pa
         await cluster.stop()
 
 
+@pytest.mark.slow
 async def test_large_entries_reach_everybody(tmp_path: Path) -> None:
     async with running(tmp_path, 3, entry_bytes_max=4 << 20) as cluster:
         big = [bytes([number]) * (3 << 20) for number in range(4)]
@@ -317,6 +318,7 @@ async def test_a_disk_error_ends_the_node_without_an_answer(tmp_path: Path) -> N
         node.fatal.clear()
 
 
+@pytest.mark.real
 async def test_abort_does_not_wait_for_a_hung_disk(tmp_path: Path) -> None:
     """The event loop keeps running, and the folder stays locked until the write ends."""
     async with running(tmp_path, 1) as cluster:
@@ -365,6 +367,7 @@ async def test_nothing_is_ever_pickled(tmp_path: Path, monkeypatch: pytest.Monke
         assert (await cluster.all_equal())[-1] == b"last"
 
 
+@pytest.mark.real
 async def test_idle_connections_are_limited_and_do_not_lock_members_out(tmp_path: Path) -> None:
     async with running(tmp_path, 2) as cluster:
         await cluster.commit(b"one")
@@ -381,6 +384,7 @@ async def test_idle_connections_are_limited_and_do_not_lock_members_out(tmp_path
             writer.close()
 
 
+@pytest.mark.real
 async def test_garbage_from_a_stranger_ends_only_its_own_connection(tmp_path: Path) -> None:
     async with running(tmp_path, 1) as cluster:
         node = await cluster.leader()
@@ -393,6 +397,7 @@ async def test_garbage_from_a_stranger_ends_only_its_own_connection(tmp_path: Pa
         await cluster.commit(b"one")
 
 
+@pytest.mark.real
 @pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="Linux only")
 async def test_member_connections_have_a_tcp_user_timeout(tmp_path: Path) -> None:
     """Otherwise TCP's backoff would keep a node away for as long again after a partition ends."""

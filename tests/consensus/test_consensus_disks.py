@@ -90,6 +90,7 @@ class MemoryHost(RealHost):
         self.storage = storage
 
 
+@pytest.mark.real
 @guarded_or_not
 async def test_b1_what_was_acknowledged_survives_a_power_loss(guarded: bool) -> None:
     """PySyncObj acknowledges 100 entries without a single sync call (d01)."""
@@ -303,6 +304,7 @@ def test_b8_a_full_disk_is_noticed_before_anything_is_promised(
 # B11 --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("error", [KeyboardInterrupt, SystemExit, MemoryError, ValueError])
 def test_b11_a_forked_child_never_returns_into_the_node(error: type[BaseException]) -> None:
     """In PySyncObj, a KeyboardInterrupt turns the child into a second node on the same sockets."""

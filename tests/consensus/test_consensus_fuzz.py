@@ -118,6 +118,7 @@ def test_arbitrary_bytes_are_a_frame_error_or_nothing(data: bytes, cuts: list[in
         assert error.reason in REASONS
 
 
+@pytest.mark.slow
 @quick
 @given(messages, st.binary(max_size=60), st.lists(st.integers(0, 500), max_size=6))
 def test_every_message_survives_the_wire_at_every_cut(
@@ -127,6 +128,7 @@ def test_every_message_survives_the_wire_at_every_cut(
     assert decode_all(data + data, cuts) == [(message, blob)] * 2
 
 
+@pytest.mark.slow
 @quick
 @given(messages, st.binary(max_size=40), st.data())
 def test_a_damaged_frame_is_never_a_message(message: RaftMessage, blob: bytes, data: Any) -> None:
@@ -151,6 +153,7 @@ anything = st.recursive(
 )
 
 
+@pytest.mark.slow
 @quick
 @given(
     st.one_of(
@@ -200,6 +203,7 @@ def test_an_oversized_length_is_refused_before_memory_is_allocated() -> None:
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 @quick
 @given(st.binary(max_size=200), st.integers(-3, 2**63), numbers)
 @example(b"", -1, 5)
@@ -293,6 +297,7 @@ def check(world: World, committed: list[Any]) -> None:
         assert any(mark in reason for mark in MAY_STOP), reason
 
 
+@pytest.mark.slow
 @settings(
     max_examples=200,
     deadline=None,

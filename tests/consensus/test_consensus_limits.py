@@ -62,6 +62,7 @@ def test_e1_a_burst_shares_one_message_per_follower(make: MakeWorld) -> None:
     assert [m.count for m in appends_in(world.sent_to("b:1")) if m.count] == [1, 299]
 
 
+@pytest.mark.slow
 def test_e1_any_number_of_proposals_may_wait_for_the_next_turn(make: MakeWorld) -> None:
     """PySyncObj raises BlockingIOError after 65,536 proposals, but queues the last one (d10)."""
     world = make(uncommitted_entries_max=100_000)
@@ -128,6 +129,7 @@ def test_e3_a_batch_is_encoded_once_for_all_followers(
     assert blobs[0].size == 1000 + 1 + ENTRY_HEAD.size  # the payload as it is
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("round_trip", [1, 4, 10])
 @pytest.mark.parametrize("guarded", [True, False])
 def test_e3_each_entry_is_sent_once_whatever_the_round_trip(
@@ -226,6 +228,7 @@ async def test_c10_an_observer_that_raises_does_not_spoil_an_election(tmp_path: 
 # D1, F ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.real
 async def test_d1_a_pickle_from_a_stranger_is_not_run(tmp_path: Path) -> None:
     """In PySyncObj's protocol, a single frame allowed remote code execution (d12)."""
     import struct

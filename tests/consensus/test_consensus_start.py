@@ -25,6 +25,7 @@ async def refusal(config: ConsensusConfig) -> str:
     return str(caught.value)
 
 
+@pytest.mark.real
 async def test_a_port_in_use_is_named_and_nothing_is_created(tmp_path: Path) -> None:
     async with running(tmp_path, 1) as cluster:
         config = cluster.nodes[0].config

@@ -74,6 +74,7 @@ def test_no_setting_can_disable_a_guard() -> None:
     assert users == {("cluster", "consensus")}
 
 
+@pytest.mark.slow
 def test_every_guard_is_checked_somewhere() -> None:
     """If no code checked a guard's name, switching the guard off would have no effect."""
     asked = set()
@@ -279,6 +280,7 @@ def test_c3_a_leader_of_an_old_term_is_told_the_higher_term(make: MakeWorld, gua
 # Transfer ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.real
 @guarded_or_not
 async def test_c11_a_transfer_waits_for_the_target_and_holds_the_intake(
     make: MakeWorld, guarded: bool

@@ -203,6 +203,7 @@ def test_pysyncobj_167_the_match_index_never_goes_back(make: MakeNet) -> None:
     assert seen[-1] == 5
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("seed", range(6))
 def test_what_a_leader_counts_is_on_the_followers_disk(make: MakeNet, seed: int) -> None:
     """With random delivery, resets and slow disks, match indexes are correct and never fall."""

@@ -7,7 +7,7 @@ import pytest
 from chaos.live.databases import SERVERS, Database
 from tests.databases import skip_without
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
 
 @pytest.mark.parametrize("kind", SERVERS)

@@ -1,7 +1,6 @@
 """The page that follows one job through the code describes the code as it is.
 
-A real job makes the calls of each call chain, and each link leads to the line of its function.
-After functions have moved, update the links with `python tests/docs/test_code_excerpts.py`.
+A real job makes the calls of each call chain, and each link leads to the file of its function.
 
 An excerpt is a `py` block after a paragraph that starts with a link to a function's file. Each of
 its lines must occur in that function, in the same order. Indentation does not count, and lines that
@@ -18,7 +17,8 @@ from functools import cache
 from itertools import pairwise
 from pathlib import Path
 from types import FrameType
-from typing import NamedTuple
+
+import pytest
 
 from quorate import Scheduler
 from quorate.testing import local_node
@@ -26,24 +26,18 @@ from quorate.worker import Worker
 
 PAGE = Path(__file__).parents[2] / "docs/understand/one-job.md"
 EXCERPT = re.compile(
-    r"^\[`(?P<name>[\w.]+)`\]\((?P<link>\S+\.py)(?:#L\d+)?\)(?:.+\n)+\n```py\n(?P<code>(?s:.*?))^```",
+    r"^\[`(?P<name>[\w.]+)`\]\((?P<link>\S+\.py)\)(?:.+\n)+\n```py\n(?P<code>(?s:.*?))^```",
     re.MULTILINE,
 )
 CHAIN = re.compile(r"^Call chain: (?:.+\n)+", re.MULTILINE)
 OMISSION = "..."
-LINE_LINK = re.compile(r"\[`(?P<name>[\w.]+)`\]\((?P<link>\S+\.py)#L(?P<line>\d+)\)")
+LINK = re.compile(r"\[`(?P<name>[\w.]+)`\]\((?P<link>[^)]+\.py)\)")
 HOP = re.compile(r"(?P<arrow>[→⇢]?)\s*\[?`(?P<name>[\w.]+)`(?:\]\((?P<link>[^#)]+))?")
-DRIFT_LINES = 15  # A link may miss its function by this much, so that most edits need no update.
-
-
-class Function(NamedTuple):
-    line: int
-    stripped_lines: list[str]
 
 
 @cache
-def functions(file: Path) -> dict[str, Function]:
-    """Returns each function and method in the file, by qualified name."""
+def functions(file: Path) -> dict[str, list[str]]:
+    """Returns the stripped lines of each function and method in the file, by qualified name."""
     text = file.read_text(encoding="utf-8")
     lines = [line.strip() for line in text.split("\n")]
     found = {}
@@ -53,9 +47,7 @@ def functions(file: Path) -> dict[str, Function]:
         )
         for each in members:
             if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef):
-                found[prefix + each.name] = Function(
-                    each.lineno, lines[each.lineno - 1 : each.end_lineno]
-                )
+                found[prefix + each.name] = lines[each.lineno - 1 : each.end_lineno]
     return found
 
 
@@ -63,7 +55,7 @@ def stale_excerpts(page: Path) -> list[str]:
     """Returns a message for the first outdated line of each excerpt."""
     stale = []
     for name, link, code in EXCERPT.findall(page.read_text(encoding="utf-8")):
-        remaining = iter(functions(page.parent / link).get(name, Function(0, [])).stripped_lines)
+        remaining = iter(functions(page.parent / link).get(name, []))
         for line in map(str.strip, code.splitlines()):
             if line != OMISSION and line not in remaining:  # `in` consumes lines up to the match.
                 stale.append(f"{name} in {link} does not have this line here: {line}")
@@ -74,23 +66,11 @@ def stale_excerpts(page: Path) -> list[str]:
 def unknown_calls(page: Path) -> list[str]:
     """Returns the names in call chains that no file which the page links to defines."""
     text = page.read_text(encoding="utf-8")
-    links = set(re.findall(r"\]\((\S+\.py)[#)]", text))
+    links = set(re.findall(r"\]\((\S+\.py)\)", text))
     known = {name for link in links for name in functions(page.parent / link)}
     known |= {name.rpartition(".")[2] for name in known}
     named = re.findall(r"`([\w.]+)`", "".join(CHAIN.findall(text)))
     return [name for name in named if name not in known]
-
-
-def with_current_lines(page: Path, drift_lines: int = 0) -> str:
-    """Returns the page with corrected links where they miss by more than `drift_lines`."""
-
-    def corrected(link: re.Match[str]) -> str:
-        line = functions(page.parent / link["link"])[link["name"]].line
-        if abs(line - int(link["line"])) <= drift_lines:
-            return link[0]
-        return f"[`{link['name']}`]({link['link']}#L{line})"
-
-    return LINE_LINK.sub(corrected, page.read_text(encoding="utf-8"))
 
 
 Place = tuple[str, str]  # a file, and the unqualified name of a function in it
@@ -109,6 +89,7 @@ def promised_calls(text: str) -> set[tuple[Place | None, Place]]:
     return calls
 
 
+@pytest.mark.real
 async def test_a_real_job_makes_the_calls_of_every_chain() -> None:
     missing = promised_calls(PAGE.read_text(encoding="utf-8").partition("## Other paths")[0])
     assert len(missing) > 50
@@ -150,11 +131,18 @@ async def test_a_real_job_makes_the_calls_of_every_chain() -> None:
     assert missing == set()
 
 
-def test_links_lead_to_their_functions() -> None:
-    """If this fails, run `python tests/docs/test_code_excerpts.py`."""
-    text = PAGE.read_text(encoding="utf-8")
-    assert len(LINE_LINK.findall(text)) > 30
-    assert with_current_lines(PAGE, DRIFT_LINES) == text
+def test_links_lead_to_the_files_of_their_functions() -> None:
+    links = LINK.findall(PAGE.read_text(encoding="utf-8"))
+    assert len(links) > 30
+    for name, link in links:
+        defined = functions(PAGE.parent / link)
+        assert any(name in (each, each.partition(".")[0]) for each in defined), (name, link)
+
+
+def test_no_page_links_to_a_line_number() -> None:
+    """Such a link would be outdated whenever the code above that line changes."""
+    pages = PAGE.parents[1].rglob("*.md")
+    assert [page.name for page in pages if ".py#L" in page.read_text(encoding="utf-8")] == []
 
 
 def test_every_quoted_line_is_in_its_function() -> None:
@@ -186,7 +174,3 @@ def test_outdated_lines_and_names_are_found(tmp_path: Path) -> None:
     page.write_text(text, encoding="utf-8")
     assert [each.rpartition(" ")[2] for each in stale_excerpts(page)] == ["b()", "d()", "a()"]
     assert unknown_calls(page) == ["B.f", "gone"]
-
-
-if __name__ == "__main__":
-    PAGE.write_text(with_current_lines(PAGE), encoding="utf-8")

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 HERE = Path(__file__).parent
-pytestmark = [pytest.mark.usefixtures("forked"), pytest.mark.e2e, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.usefixtures("forked"), pytest.mark.real, pytest.mark.timeout(300)]
 
 # Each page has one mistake, and the report about it contains this text.
 MISTAKES = {

@@ -18,7 +18,7 @@ import pytest
 from chaos.live.processes import ROOT, Child, LocalCluster
 from quorate import Client
 
-pytestmark = [pytest.mark.nightly, pytest.mark.e2e, pytest.mark.timeout(1_800)]
+pytestmark = [pytest.mark.nightly, pytest.mark.real, pytest.mark.timeout(1_800)]
 
 INSTALLER_ENVIRONMENT = dict(os.environ)  # read before a fixture hides the CA certificates
 # The tests that apply to each release. The first had no daily pipeline, and its page on table loads

@@ -30,6 +30,8 @@ import pytest
 
 from chaos.live.power.fork_server import PR_SET_CHILD_SUBREAPER
 from chaos.live.processes import NODE, ROOT
+from tests.lanes import is_real
+from tests.lanes.guard import unguarded
 
 PROGRAMS = ROOT / "chaos" / "live" / "programs"
 NODES = (str(NODE), str(PROGRAMS / "faulty_node.py"))
@@ -108,13 +110,16 @@ def start_server(config: pytest.Config) -> Forks:
 
 
 @pytest.fixture(scope="module")
-def forked(quick_starts: None, pytestconfig: pytest.Config) -> Iterator[None]:
+def forked(quick_starts: None, request: pytest.FixtureRequest) -> Iterator[None]:
     """Starts Python programs as forks, until the last test of the module has ended."""
-    if sys.platform != "linux":
+    selected = (item for item in request.session.items if item.path == request.path)
+    if sys.platform != "linux" or not any(map(is_real, selected)):
         yield
         return
-    if SERVER not in pytestconfig.stash:
-        pytestconfig.stash[SERVER] = start_server(pytestconfig)
-    fork_exec = pytestconfig.stash[SERVER].fork_exec
+    stash = request.config.stash
+    if SERVER not in stash:
+        with unguarded():  # The module's first test may be hermetic.
+            stash[SERVER] = start_server(request.config)
+    fork_exec = stash[SERVER].fork_exec
     with patch.multiple(subprocess, _fork_exec=fork_exec, _USE_POSIX_SPAWN=False):
         yield

@@ -12,7 +12,7 @@ import pytest
 from chaos.live.processes import ROOT, START_S, LocalCluster, free_ports
 from tests.e2e.cli_commands import addresses, run_node
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(90)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(90)]
 
 
 async def test_a_bad_settings_file_names_the_key(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from quorate import Client, Scheduler, Worker
 from tests.e2e.conftest import make_leader
 from tests.e2e.tcp_proxy import is_outside, outside, pipe
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
 
 
 class Proxy:

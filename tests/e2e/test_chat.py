@@ -8,7 +8,7 @@ import pytest
 
 from chaos.live.chat import play
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.real
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ from chaos.live.processes import ROOT, LocalCluster, NodeChild
 from quorate import Client
 from tests.e2e.conftest import FLAGS, make_leader, quorate
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
 
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 PROGRAM = ROOT / "chaos" / "live" / "programs" / "faulty_node.py"

@@ -15,7 +15,7 @@ from quorate.contrib.engines.base import EngineUnavailable
 from quorate.contrib.engines.containers.docker_api_client import EngineApi
 from tests.e2e.conftest import SHORT_TTL
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
 IMAGE = os.environ.get("QUORATE_TEST_IMAGE", "python:3.13-slim")
 LINES = 60

@@ -30,7 +30,7 @@ from tests.e2e.history_checks import is_complete
 from tests.e2e.tcp_proxy import outside, pipe
 from tests.quorate.left_on_disk import pieces
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
 PLANTED = "planted"  # marks data that must never be on a disk in plain text
 SMALL, LARGE = 60, 20

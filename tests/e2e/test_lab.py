@@ -13,7 +13,7 @@ import pytest
 from chaos.live.processes import Child, LocalCluster
 from tests.e2e.conftest import FLAGS, insist
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
 
 
 class Lab:

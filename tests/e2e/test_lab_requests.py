@@ -16,7 +16,7 @@ from chaos.live.processes import LocalCluster
 from tests.e2e.conftest import FLAGS, output_of
 
 pytestmark = [
-    pytest.mark.e2e,
+    pytest.mark.real,
     pytest.mark.timeout(240),
     pytest.mark.skipif(
         not (shutil.which("curl") and shutil.which("jq")), reason="the lab needs curl and jq"

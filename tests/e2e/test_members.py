@@ -9,7 +9,7 @@ from quorate import Client, QuorateError
 from tests.e2e.conftest import insist, submitting
 from tests.e2e.new_members import newcomer
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
 
 async def standings(client: Client) -> dict[str, str]:

@@ -14,7 +14,7 @@ from chaos.live.processes import LocalCluster
 from quorate import Client
 from tests.e2e.conftest import FLAGS, TASKS, insist, quorate
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
 
 CLIENTS = 4
 

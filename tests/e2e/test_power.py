@@ -9,7 +9,7 @@ import pytest
 from chaos.live.power.build_recorder import NoRecorderError, recorder
 from chaos.live.power.run import Lives, Report, recording
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(240)]
 
 SEED = 5
 

@@ -30,7 +30,7 @@ from quorate.testing import ContextStub
 NAMESPACE = os.environ.get("QUORATE_TEST_NAMESPACE", "")
 IMAGE = os.environ.get("QUORATE_TEST_IMAGE", "python:3.13-slim")
 pytestmark = [
-    pytest.mark.e2e,
+    pytest.mark.real,
     pytest.mark.timeout(240),
     pytest.mark.skipif(not NAMESPACE, reason="QUORATE_TEST_NAMESPACE names no namespace"),
 ]

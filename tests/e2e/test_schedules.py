@@ -13,7 +13,7 @@ from quorate.clients.response_types import JobView
 from tests.e2e.cli_commands import schedules
 from tests.e2e.conftest import insist
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
 TASKS = "tests.e2e.tasks:app"
 SECOND = timedelta(seconds=1)

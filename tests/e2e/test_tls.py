@@ -16,7 +16,7 @@ from tests.e2e.certificates import authority, issue
 from tests.e2e.cli_commands import addresses, run_node
 from tests.e2e.conftest import FLAGS
 
-pytestmark = [pytest.mark.e2e, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
 
 async def test_a_cluster_with_certificates_survives_its_leader_and_a_renewal(

@@ -94,6 +94,7 @@ async def restart_without_commit_index(site: Site, node: Node, **settings: Any) 
     return restarted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("inline_bytes", [1 << 20, 0])
 async def test_a_restarted_standby_uses_the_keys_in_the_unapplied_part_of_its_log(
     site: Site, monkeypatch: pytest.MonkeyPatch, inline_bytes: int
@@ -158,6 +159,7 @@ async def test_a_restarted_standby_of_a_cluster_without_keys_needs_none(site: Si
         assert await status(standby, route) == 200
 
 
+@pytest.mark.slow
 async def test_a_member_that_missed_the_keys_learns_of_them_from_another(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -242,6 +244,7 @@ async def start_empty(site: Site, peer: str, **more: Any) -> Node:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("join", [False, True])
 async def test_a_node_with_an_empty_log_serves_diagnostics_and_stale_reads(
     site: Site, absent_peer: str, join: bool
@@ -262,6 +265,7 @@ async def test_a_joining_node_serves_nothing_once_a_member_reports_keys(site: Si
     assert await status(node, ("GET", "/livez")) == 200
 
 
+@pytest.mark.real
 async def test_a_node_that_kept_only_its_history_serves_no_jobs(
     site: Site, absent_peer: str
 ) -> None:
@@ -276,6 +280,7 @@ async def test_a_node_that_kept_only_its_history_serves_no_jobs(
     assert await status(node, STALE_READ) == 503
 
 
+@pytest.mark.slow
 async def test_the_key_from_the_file_opens_the_diagnostics_of_an_empty_node(
     site: Site, absent_peer: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -293,6 +298,7 @@ async def test_the_key_from_the_file_opens_the_diagnostics_of_an_empty_node(
     assert "consistency=stale" not in str(refused.value)
 
 
+@pytest.mark.slow
 async def test_the_key_from_the_file_is_ignored_once_the_log_has_other_keys(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -49,6 +49,7 @@ async def start(tmp_path: Path) -> AsyncIterator[Start]:
         yield start_node
 
 
+@pytest.mark.real
 async def test_a_new_client_or_worker_refuses_two_clusters(
     start: Start, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -78,6 +78,7 @@ async def test_a_second_host_takes_over_the_node_when_the_first_ends(tmp_path: P
         assert second.node is not None
 
 
+@pytest.mark.slow
 async def test_a_host_learns_why_its_node_ended(tmp_path: Path) -> None:
     app = application()
     async with embedded(app, data=tmp_path / "jobs", worker=False) as running:
@@ -92,6 +93,7 @@ async def test_a_host_learns_why_its_node_ended(tmp_path: Path) -> None:
         assert running.failure == why
 
 
+@pytest.mark.real
 def test_a_sync_host_runs_the_node_on_a_thread(tmp_path: Path) -> None:
     app = application()
     with embedded(app, data=tmp_path):
@@ -116,6 +118,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.real
 def test_a_program_that_closes_nothing_exits_cleanly_while_jobs_run(tmp_path: Path) -> None:
     (tmp_path / "host.py").write_text(LEAVES)
     path = {"PYTHONPATH": ":".join(filter(None, sys.path))}
@@ -131,6 +134,7 @@ def test_a_program_that_closes_nothing_exits_cleanly_while_jobs_run(tmp_path: Pa
     assert (ended.stderr, ended.returncode) == ("", 0)
 
 
+@pytest.mark.real
 async def test_a_host_with_blocking_handlers_can_use_a_thread(tmp_path: Path) -> None:
     app = application()
     async with embedded(app, data=tmp_path, thread=True) as running:

@@ -24,6 +24,7 @@ def settings_in(folder: Path, **others: object) -> Settings:
     return Settings(**{"http": http, "listen": raft, "data": folder, "fsync": False, **others})
 
 
+@pytest.mark.slow
 async def test_a_node_whose_folder_was_deleted_stops_and_says_why(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -115,6 +116,7 @@ async def test_a_node_without_a_quorum_names_the_peers_it_waits_for(tmp_path: Pa
     assert all(peer in told for peer in peers)
 
 
+@pytest.mark.real
 def test_the_error_for_a_taken_port_names_quorate_and_the_fix() -> None:
     import socket
 
@@ -146,6 +148,7 @@ def run_program(folder: Path, source: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("first", ["", "import cluster\n"])
 def test_a_program_may_have_a_module_named_cluster(tmp_path: Path, first: str) -> None:
     (tmp_path / "cluster.py").write_text("node = 'mine'\n")
@@ -158,6 +161,7 @@ def test_a_program_may_have_a_module_named_cluster(tmp_path: Path, first: str) -
     assert (ended.stdout, ended.stderr) == ("mine 127.0.0.1:8000\n", "")
 
 
+@pytest.mark.real
 def test_a_submodule_that_the_server_has_too_causes_a_clear_import_error(tmp_path: Path) -> None:
     (tmp_path / "cluster").mkdir()
     (tmp_path / "cluster" / "__init__.py").touch()
@@ -172,6 +176,7 @@ def test_the_old_import_is_the_same_class() -> None:
     assert cluster.Node is Node and cluster.Settings is Settings
 
 
+@pytest.mark.real
 def test_warnings_reach_stderr_without_any_configuration(tmp_path: Path) -> None:
     ended = run_program(
         tmp_path,

@@ -16,6 +16,7 @@ from cluster.consensus.regions.switchover_decisions import RegionPlacement
 pytestmark = pytest.mark.usefixtures("forked")
 
 
+@pytest.mark.slow
 async def test_the_silence_of_an_idle_primary_counts_from_its_last_heartbeat(site: Site) -> None:
     primary, standby = await site.start("eu"), await site.start("us")
     last_contact_ms = standby.services.region_watch.last_contact_ms

@@ -60,6 +60,7 @@ async def test_a_cluster_without_regions_records_none_and_promotes_a_learner(sit
     assert first.proposer.in_flight_max == ENTRIES_IN_FLIGHT_MAX
 
 
+@pytest.mark.slow
 async def test_the_lag_of_a_standby_is_reported_and_prevents_a_switchover(site: Site) -> None:
     primary = await site.start("eu", standby_lag_warn_seconds=0.1)
     standby = await site.start("us")
@@ -87,6 +88,7 @@ async def test_the_lag_of_a_standby_is_reported_and_prevents_a_switchover(site: 
     await until(lambda: not warnings_of(primary))
 
 
+@pytest.mark.slow
 async def test_a_switchover_needs_the_keys_and_keeps_ids_and_generation(site: Site) -> None:
     files = [site.folder / name for name in ("eu.key", "us.key")]
     files[0].write_text(TENANT_KEY)
@@ -141,6 +143,7 @@ async def test_a_failover_is_refused_while_the_primary_answers(site: Site) -> No
     assert standby.raft.consensus.term < 10**10
 
 
+@pytest.mark.real
 async def test_the_blocking_client_reports_a_refused_failover_or_switchover(site: Site) -> None:
     primary, standby = await site.start("eu"), await site.start("us")
     with SyncClient([primary.settings.http, standby.settings.http]) as client:
@@ -232,6 +235,7 @@ async def test_the_old_primary_of_an_interrupted_switchover_does_not_fail_over(
     assert (await fail_over(site.client, "us"))["failover"]["generation"] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_other_peers", [False, True])
 async def test_an_emptied_node_of_the_old_primary_is_fenced_until_it_joins(
     site: Site, has_other_peers: bool
@@ -320,6 +324,7 @@ async def test_a_voter_that_misses_the_failover_is_named(site: Site) -> None:
     await until(lambda: any(f"cluster add {node_id}" in warnings_of(node) for node in present))
 
 
+@pytest.mark.real
 async def test_a_backup_of_a_later_generation_is_restored_and_takes_new_members(site: Site) -> None:
     primary, standby = await site.start("eu"), await site.start("us")
     await primary.stop()
@@ -338,6 +343,7 @@ async def test_a_backup_of_a_later_generation_is_restored_and_takes_new_members(
     assert joined.raft.state.tables.jobs.get(int(job.id)) is not None
 
 
+@pytest.mark.real
 async def test_lost_handles_times_that_have_passed_and_names_workflows(site: Site) -> None:
     primary, standby = await site.start("eu"), await site.start("us")
     await standby.stop()
@@ -397,6 +403,7 @@ WORKFLOW = {
 }  # fmt: skip
 
 
+@pytest.mark.real
 async def test_lost_submits_a_tenants_encrypted_workflows(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -530,6 +537,7 @@ async def test_a_lease_that_one_side_lacks_does_not_permit_a_failover(
         await fail_over(Mock(), "us")
 
 
+@pytest.mark.real
 async def test_lost_reads_the_folder_of_a_voter_whose_own_founding_failed(site: Site) -> None:
     """The member with the longest log begins the founding and fails. The others then succeed."""
     primary, *others, ahead = [await site.start(region) for region in ("eu", "us", "us", "us")]
@@ -555,6 +563,7 @@ async def test_lost_reads_the_folder_of_a_voter_whose_own_founding_failed(site: 
     assert (code, [each["job_id"] for each in report["jobs"]]) == (0, [job.id])
 
 
+@pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.parametrize("order", [("us", "ap"), ("ap", "us")])
 async def test_of_two_rival_failovers_the_later_survives_and_lost_returns_the_others_jobs(
@@ -611,6 +620,7 @@ RICH = {
 SAME = (*{*RICH} - {"run_at", "requires"}, "scheduled_at", "placement")
 
 
+@pytest.mark.real
 async def test_a_failover_fences_the_primary_and_lost_returns_its_jobs(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:

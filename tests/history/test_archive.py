@@ -201,6 +201,7 @@ async def test_paging_visits_every_row_once(history: History) -> None:
     assert seen == sorted(numbers, reverse=True)
 
 
+@pytest.mark.matrix(6)
 @pytest.mark.parametrize(
     ("filters", "expected"),
     [
@@ -265,6 +266,7 @@ async def test_without_retention_nothing_is_pruned(path: Path) -> None:
     await history.close()
 
 
+@pytest.mark.real
 async def test_a_full_disk_keeps_rows_in_memory_and_is_logged_once(
     path: Path, disk: FullDisk, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -287,6 +289,7 @@ async def test_a_full_disk_keeps_rows_in_memory_and_is_logged_once(
     await history.close()
 
 
+@pytest.mark.real
 async def test_a_buffer_overflow_fails_flushes_until_a_restart_replays_the_log(
     path: Path,
     disk: FullDisk,
@@ -316,6 +319,7 @@ async def test_a_buffer_overflow_fails_flushes_until_a_restart_replays_the_log(
     await history.close()
 
 
+@pytest.mark.real
 async def test_payload_bytes_are_bounded_too_while_the_disk_is_full(
     history: History, disk: FullDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -329,6 +333,7 @@ async def test_payload_bytes_are_bounded_too_while_the_disk_is_full(
     disk.free()
 
 
+@pytest.mark.real
 async def test_close_on_a_full_disk_returns_and_fails_waiters(path: Path, disk: FullDisk) -> None:
     history = History.open(path, 0)
     history.add(1, lot([job(1)]))
@@ -350,6 +355,7 @@ async def test_close_twice_and_flush_after_close(path: Path) -> None:
         await history.flushed(1)
 
 
+@pytest.mark.slow
 async def test_rows_added_during_background_writes_are_not_lost(history: History) -> None:
     """Adds rows while the writer thread swaps its buffers."""
     for index in range(1, 400):

@@ -12,6 +12,9 @@ from cluster.clock import ManualClock
 from cluster.history import FinishedJob, History, ScheduleEventRecord
 from cluster.history.hourly_and_daily_totals import DAY_MS
 
+pytestmark = pytest.mark.slow
+
+
 NOW_MS = 1_700_000_000_000
 QUEUES = ("red.mail", "red.web", "blue.mail", "redder.mail", "mail", "red")
 SCHEDULES = ("red.nightly", "blue.nightly")

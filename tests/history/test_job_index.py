@@ -21,6 +21,8 @@ from cluster.machine.jobs.description_and_metadata import Notes, Search
 from cluster.machine.jobs.key_and_date_filter import KeysAndDates
 from cluster.settings.retention_rules import parse_rule
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[HistoryDatabase]:

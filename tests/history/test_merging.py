@@ -93,6 +93,7 @@ def merge(path: Path, store: HistoryDatabase, span_ms: int = HOUR_MS) -> ChunkMe
     return merger
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("seed", range(3))
 def test_many_small_chunks_become_a_few_with_the_same_rows(
     path: Path, store: HistoryDatabase, seed: int
@@ -215,6 +216,7 @@ def test_a_reader_finds_a_job_whose_chunk_is_merged_meanwhile(
     reader.close()
 
 
+@pytest.mark.slow
 async def test_a_peer_goes_on_fetching_while_chunks_are_merged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -254,6 +256,7 @@ def test_a_damaged_chunk_is_left_for_its_readers_to_find(
         listed(store)
 
 
+@pytest.mark.slow
 def test_a_power_failure_at_any_moment_loses_nothing(
     tmp_path: Path, store: HistoryDatabase
 ) -> None:

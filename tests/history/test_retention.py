@@ -139,6 +139,7 @@ async def test_within_the_budget_nothing_goes_early(site: Site) -> None:
     assert not site.history.warnings()
 
 
+@pytest.mark.slow
 async def test_the_kept_log_goes_first_then_old_successes_then_failures(site: Site) -> None:
     kept_log = site.path.parent / "past" / f"{1:016d}-{1:020d}.seg"
     kept_log.parent.mkdir()
@@ -170,6 +171,7 @@ async def test_the_kept_log_goes_first_then_old_successes_then_failures(site: Si
     assert not site.history.warnings()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bursts", [[2] * 24, [48]], ids=["steady", "backlog"])
 async def test_the_writer_keeps_the_budget_without_maintenance(
     site: Site, bursts: list[int]
@@ -186,6 +188,7 @@ async def test_the_writer_keeps_the_budget_without_maintenance(
     assert sum(each.jobs for each in totals.values()) == site.last_id
 
 
+@pytest.mark.slow
 async def test_failures_stay_while_new_successes_keep_the_history_at_its_budget(site: Site) -> None:
     await site.fill(8)
     failed = await site.ids("failed")
@@ -197,6 +200,7 @@ async def test_failures_stay_while_new_successes_keep_the_history_at_its_budget(
     assert await site.ids("failed") == failed
 
 
+@pytest.mark.slow
 async def test_fetched_jobs_keep_the_budget_without_maintenance(site: Site, tmp_path: Path) -> None:
     await site.fill(30)
     new, codec, start = Site(tmp_path / "new"), TransferCodec("c", None), LogCursor(1)
@@ -210,6 +214,7 @@ async def test_fetched_jobs_keep_the_budget_without_maintenance(site: Site, tmp_
     await new.history.close()
 
 
+@pytest.mark.real
 async def test_jobs_that_do_not_fit_in_memory_are_fetched_later(
     site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -251,6 +256,7 @@ async def test_jobs_that_do_not_fit_in_memory_are_fetched_later(
     assert await site.ids() == [*range(1, site.last_id + 1)]
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("hangs", [False, True])
 async def test_a_slow_writer_holds_new_rows_back_for_a_limited_time(
     site: Site, hangs: bool, monkeypatch: pytest.MonkeyPatch
@@ -319,6 +325,7 @@ async def test_a_dropped_success_does_not_uncover_an_earlier_failure(site: Site)
     assert await site.history.lookup(9_001) is not None
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("cause", ["space", "rule", "age"])
 async def test_results_stay_while_a_workflow_needs_them(site: Site, cause: str) -> None:
     needed = {"workflow:1/each"}
@@ -367,6 +374,7 @@ async def test_a_new_member_learns_what_its_source_dropped(site: Site, tmp_path:
     await new.history.close()
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("file", ["new", "old", "converted"])
 async def test_expired_jobs_return_their_space(site: Site, file: str) -> None:
     await site.fill(8)
@@ -386,6 +394,7 @@ async def test_expired_jobs_return_their_space(site: Site, file: str) -> None:
     assert (site.sql("PRAGMA integrity_check"), site.sql("PRAGMA user_version")) == ("ok", 3)
 
 
+@pytest.mark.real
 async def test_a_running_history_frees_a_full_disk(volume: Path) -> None:
     site = Site(volume)
     await site.fill(22)
@@ -400,6 +409,7 @@ async def test_a_running_history_frees_a_full_disk(volume: Path) -> None:
     await site.history.close()
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("log_mib", [0, 3])
 @pytest.mark.parametrize("thread", ["writer", "maintenance"])
 async def test_a_running_history_frees_a_full_disk_without_ballast(
@@ -425,6 +435,7 @@ async def test_a_running_history_frees_a_full_disk_without_ballast(
     await site.history.close()
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("was_killed", [False, True])
 async def test_the_file_of_an_earlier_release_starts_on_a_full_disk(
     site: Site, volume: Path, was_killed: bool

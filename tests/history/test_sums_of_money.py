@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from pathlib import Path
 
+import pytest
 from history_rig import ended, job
 
 from cluster.api.access.principals import ANYBODY
@@ -43,6 +44,7 @@ def _rows_of_jobs(count: int) -> list[FinishedJob]:
     return made
 
 
+@pytest.mark.slow
 def test_all_sums_agree(tmp_path: Path) -> None:
     store = HistoryDatabase(tmp_path / "history.sqlite")
     rows = _rows_of_jobs(3_000)

@@ -25,6 +25,7 @@ OPTIONS = {
 }
 
 pytestmark = [
+    pytest.mark.real,
     pytest.mark.slow,
     pytest.mark.skipif(not MODULES.exists(), reason="needs `.ci/install javascript`"),
 ]

@@ -57,6 +57,7 @@ def _history(job_ids: list[int], later_ms: int) -> list[Any]:
     return [*told, dump(state)]
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("later_ms", [1, LATER_MS // 2, 2 * LATER_MS])
 @pytest.mark.parametrize("with_running", [False, True])
 def test_bulk_cancel_and_undo_match_the_plain_path(
@@ -152,6 +153,7 @@ class Story:
         self._tell(later_ms=LATER_MS // 2)
 
 
+@pytest.mark.slow
 def test_random_bulk_actions_match_the_plain_path(monkeypatch: pytest.MonkeyPatch) -> None:
     """Releases that store these jobs as rows must agree with this one."""
     stories = [Story(seed) for seed in range(SEEDS)]

@@ -192,6 +192,7 @@ def test_a_large_backlog_is_stored_in_parts(cluster: Cluster) -> None:
     assert cluster.drain(job, "mail") == [*range(100)]
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.usefixtures("small")
 @pytest.mark.parametrize("seed", range(4))
 def test_a_restarted_replica_decides_the_same_and_no_gap_is_silent(seed: int) -> None:

@@ -390,6 +390,7 @@ def test_repairing_the_failed_call_does_not_hide_the_compensation(cluster: Clust
 # -- a function that has begun counts as running ---------------------------------------------------
 
 
+@pytest.mark.matrix(4)
 @pytest.mark.parametrize("is_woken", [False, True])
 @pytest.mark.parametrize("mode", range(6))
 def test_every_on_conflict_mode_treats_a_waiting_function_as_running(

@@ -30,6 +30,7 @@ EARLIER_BYTES = [
 ]
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("name", LOGS)
 def test_a_golden_log_replays_to_the_same_digests(name: str) -> None:
     entries = entries_of(name)
@@ -73,6 +74,7 @@ def test_every_command_has_a_sample() -> None:
     assert {type(command) for command in SAMPLES} == set(get_args(Command))
 
 
+@pytest.mark.matrix(52)
 @pytest.mark.parametrize("command", SAMPLES, ids=lambda command: type(command).__name__)
 def test_a_commands_encoding_is_unchanged(command: Command) -> None:
     encoded = msgspec.msgpack.encode(command)
@@ -87,6 +89,7 @@ def is_kept(told: object, now: object) -> bool:
     return told == now
 
 
+@pytest.mark.matrix(51)
 @pytest.mark.parametrize(("name", "told"), EARLIER_BYTES)
 def test_a_command_of_an_earlier_release_is_still_read(name: str, told: str) -> None:
     written = bytes.fromhex(told)
@@ -103,6 +106,7 @@ def test_the_encoding_of_attempts_and_batches_is_unchanged() -> None:
     assert msgspec.msgpack.decode(batch) == [7, 8, [[16, 1]]]
 
 
+@pytest.mark.matrix(54)
 @pytest.mark.parametrize("name", BYTES)
 def test_fields_of_a_newer_release_are_ignored(name: str) -> None:
     current = msgspec.msgpack.decode(bytes.fromhex(BYTES[name]), type=Command)

@@ -210,6 +210,7 @@ def are_larger(later: tuple[int, int], earlier: tuple[int, int]) -> bool:
     return later[0] > earlier[0] and later[1] > earlier[1]
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("seed", range(3))
 def test_tokens_grow_through_any_sequence_of_restores(seed: int) -> None:
     rng, clock_ms = random.Random(seed), NOW_MS

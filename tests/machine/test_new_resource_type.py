@@ -9,6 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from machine_replicas import book
 
 from cluster.machine import commands as c
@@ -19,6 +20,7 @@ HERE = Path(__file__).parent
 ROOT = HERE.parent.parent
 
 
+@pytest.mark.real
 def test_one_module_and_one_line_make_a_resource_type(tmp_path: Path) -> None:
     copy = tmp_path / "cluster"
     shutil.copytree(ROOT / "cluster", copy, ignore=shutil.ignore_patterns("__pycache__"))

@@ -18,6 +18,7 @@ from cluster.machine.commands import Command
 SCENARIOS = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
+@pytest.mark.matrix(3)
 @pytest.mark.parametrize("path", SCENARIOS, ids=lambda path: path.stem)
 def test_scenario(path: Path, rewrite: bool) -> None:
     play(path, rewrite)

@@ -107,10 +107,12 @@ def busy() -> bytes:
     raise AssertionError(f"no move in machine_moves.py fills {set(SECTIONS) - filled}")
 
 
+@pytest.mark.slow
 def test_the_busy_state_fills_every_section() -> None:
     assert {section for section, _ in records(busy())} == set(SECTIONS)
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=50)
 @given(sizes=st.lists(st.integers(1, 400), min_size=1, max_size=20))
 def test_chunks_may_be_cut_anywhere(sizes: list[int]) -> None:
@@ -125,6 +127,7 @@ def test_chunks_may_be_cut_anywhere(sizes: list[int]) -> None:
     assert dump(restored) == data
 
 
+@pytest.mark.slow
 def test_a_truncated_snapshot_is_refused() -> None:
     data = busy()
     for end in [*range(0, len(data), nightly.size(397, 97)), *range(len(data) - 40, len(data))]:
@@ -132,6 +135,7 @@ def test_a_truncated_snapshot_is_refused() -> None:
             snapshot.load([data[:end]])
 
 
+@pytest.mark.slow
 @settings(deadline=None, max_examples=nightly.size(60, 300))
 @given(at=st.integers(0, 1 << 20), value=st.integers(0, 255))
 def test_a_damaged_byte_is_refused_or_harmless(at: int, value: int) -> None:

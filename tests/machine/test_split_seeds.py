@@ -9,6 +9,7 @@ must hold exactly its work, and must end the same jobs in the same way as time p
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from random import Random
 from typing import Any
 
@@ -263,12 +264,14 @@ def test_every_table_is_divided_or_kept_for_a_reason() -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_few_seeds() -> None:
     assert "split" in [*map(run_seed, range(8))]
 
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("first", range(0, 1_000, 100))
-def test_a_thousand_seeds(first: int) -> None:
+def test_a_thousand_seeds(first: int, record_property: Callable[[str, object], None]) -> None:
+    record_property("seeds", list(range(first, first + 100)))
     outcomes = Counter(map(run_seed, range(first, first + 100)))
     assert outcomes["split"] > 50, outcomes

@@ -75,6 +75,7 @@ VALUES = [f"v{n}" for n in range(COUNT)]
 SETS = [KeySet((JobKey("customer", value, 2),)) for value in VALUES]
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("before", "command"),
     [
@@ -185,6 +186,7 @@ FOLLOWING = StepPlan("then", SPEC, (b"1",), (), (Edge(0, "ended"),))
 WAITING = StepPlan("wait", SPEC, (b"",), wait=Wait(until_ms=61_000))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [StepPlan("job", SPEC, (b"1",)), WAITING])
 def test_advancing_thousands_of_workflows_yields(first: StepPlan) -> None:
     """The first steps are either jobs that time out or waits that end at the same time."""
@@ -197,6 +199,7 @@ def test_advancing_thousands_of_workflows_yields(first: StepPlan) -> None:
     assert len(answer[1].jobs_ready) == COUNT
 
 
+@pytest.mark.slow
 def test_a_workflow_of_many_steps_and_items_yields() -> None:
     state = State()
     items = b"[%b]" % b",".join([b"1"] * 100)
@@ -243,6 +246,7 @@ def test_unblocking_thousands_of_dependents_yields() -> None:
     assert len(answer[1].jobs_ready) == COUNT
 
 
+@pytest.mark.slow
 def test_releasing_thousands_of_locks_yields() -> None:
     state = State()
     worker = c.RegisterWorker(WorkerSpec("host", COUNT, ("*",), ()))

@@ -41,6 +41,7 @@ def look_at_all(
     return advance(state, flow, effects)
 
 
+@pytest.mark.matrix(4)
 @pytest.mark.parametrize("seed", nightly.first(50, range(150)))
 def test_evaluating_only_successors_equals_evaluating_all_steps(
     seed: int, monkeypatch: pytest.MonkeyPatch
@@ -95,6 +96,7 @@ def test_steps_are_evaluated_again_when_the_level_is_raised() -> None:
     ]  # fmt: skip
 
 
+@pytest.mark.matrix(3)
 @pytest.mark.parametrize("seed", nightly.first(20, range(60)))
 def test_a_node_restored_from_a_snapshot_does_not_diverge(seed: int) -> None:
     """The histories include pauses and waits that time out, and events that are consumed."""

@@ -72,6 +72,7 @@ def payloads(level: int, plan: StepPlan, output: bytes, restores_at: int) -> lis
     return [given[job_id] for job_id in sorted(given)]
 
 
+@pytest.mark.matrix(3)
 @pytest.mark.parametrize("seed", nightly.first(12, range(40)))
 def test_each_item_is_given_to_a_job_as_it_stands_in_the_list(
     seed: int, monkeypatch: pytest.MonkeyPatch

@@ -34,6 +34,7 @@ def run(state: State, fails: set[str], rng: random.Random) -> list[tuple[str, st
     return order
 
 
+@pytest.mark.matrix(14)
 @pytest.mark.parametrize("seed", nightly.first(60, range(200)))
 def test_a_workflow_ends_as_its_definition_says(seed: int) -> None:
     rng = random.Random(seed)

@@ -26,6 +26,7 @@ from cluster.machine.workflows.commands import (
 )
 
 
+@pytest.mark.slow
 def test_thousands_of_items_are_created_a_few_blocks_at_a_time() -> None:
     state = raised()
     items = b"[%b]" % b",".join(b"%d" % n for n in range(30_000))

@@ -39,6 +39,7 @@ def exported(folder: Path, until: str, *more: str) -> Path:
     return file
 
 
+@pytest.mark.real
 def test_it_shows_the_trouble_without_what_is_secret(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -56,6 +57,7 @@ def test_it_shows_the_trouble_without_what_is_secret(
     assert ": paused queue mail" in str(failed.value)
 
 
+@pytest.mark.real
 def test_two_times_are_enough(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -90,6 +92,7 @@ def test_all_stays_as_it_is_where_that_is_asked_for(tmp_path: Path) -> None:
     assert SECRET in content(exported(tmp_path, "paused(mail)", "--open"))
 
 
+@pytest.mark.real
 def test_a_trouble_that_is_not_there_passes(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -99,6 +102,7 @@ def test_a_trouble_that_is_not_there_passes(
     check_incident(file)
 
 
+@pytest.mark.real
 def test_what_is_no_incident_is_told(tmp_path: Path) -> None:
     (tmp_path / "x").write_bytes(b"x")
     with pytest.raises(ValueError, match=r"is not a log recording .*, or is damaged"):

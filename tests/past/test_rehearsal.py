@@ -82,6 +82,7 @@ def test_a_reducer_that_raises_is_told(
     assert (code, told["bugs"]) == (1, ["KeyError: 'new'"])
 
 
+@pytest.mark.real
 async def test_a_node_makes_a_snapshot_only_where_its_log_has_none(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -101,6 +102,7 @@ async def test_a_node_makes_a_snapshot_only_where_its_log_has_none(
             assert (code, told["states"], told["first"], len(saved)) == (0, 1, 1, 1)
 
 
+@pytest.mark.real
 async def test_of_a_long_log_only_the_end_is_fetched(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -121,6 +123,7 @@ async def test_of_a_long_log_only_the_end_is_fetched(
     assert all(json.loads(line)["good"] for line in capfd.readouterr().out.splitlines())
 
 
+@pytest.mark.real
 async def test_where_digests_differ_a_state_is_fetched_to_tell_the_fields(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -206,6 +209,7 @@ def test_a_digest_that_nobody_knows_any_more_is_not_compared(
     assert (code, told["entries"], told["compared"]) == (1, 3, 0)
 
 
+@pytest.mark.real
 async def test_the_log_is_followed_while_it_grows(tmp_path: Path) -> None:
     rounds: list[dict[str, object]] = []
 
@@ -231,6 +235,7 @@ def test_a_log_to_follow_and_one_that_was_do_not_go_together(
     assert "give only one" in capsys.readouterr().err
 
 
+@pytest.mark.real
 async def test_following_goes_on_where_the_first_pass_has_ended(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -257,6 +262,7 @@ async def test_following_goes_on_where_the_first_pass_has_ended(
     assert followed["last"] >= meanwhile[-1]
 
 
+@pytest.mark.real
 async def test_entries_that_were_gone_before_they_were_read_are_named(
     monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -279,6 +285,7 @@ async def test_entries_that_were_gone_before_they_were_read_are_named(
     assert f"entries {asked[0] + 1} to {asked[1]} were not followed" in capfd.readouterr().err
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("given", ["", "bin/quorate"])
 def test_another_release_rehearses_what_was_asked(
     tmp_path: Path, capfd: pytest.CaptureFixture[str], given: str
@@ -292,6 +299,7 @@ def test_another_release_rehearses_what_was_asked(
     assert capfd.readouterr().out == "rehearse --nodes=http://127.0.0.1:22999 --for=60.0s --json\n"
 
 
+@pytest.mark.real
 def test_a_checkout_is_a_release_and_another_folder_is_none(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -11,7 +11,7 @@ from chaos.live.processes import ROOT, Child, LocalCluster
 from quorate import Client, JobFailed
 
 pytestmark = [
-    pytest.mark.e2e,
+    pytest.mark.real,
     pytest.mark.skipif(sys.platform != "linux", reason="only Linux can imitate macOS"),
 ]
 TASKS = """

@@ -59,11 +59,13 @@ def python(*arguments: str) -> str:
     return ended.stdout
 
 
+@pytest.mark.real
 def test_every_released_path_gives_the_module_itself() -> None:
     assert len(RELEASED) > 400
     python("-c", IMPORT_ALL, *RELEASED)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     "program",
     [
@@ -82,11 +84,13 @@ def test_no_old_name_hides_a_builtin() -> None:
     assert old_names & vars(builtins).keys() == set()
 
 
+@pytest.mark.real
 def test_a_moved_module_can_be_imported_from_its_old_package() -> None:
     python("-c", "from quorate.attempts import offspring; from quorate.cli import drill")
     python("-c", "import quorate; quorate.Client; quorate.client.Client; quorate.views.JobView")
 
 
+@pytest.mark.real
 def test_a_moved_package_runs_as_a_program() -> None:
     assert "worker" in python("-m", "quorate.celery", "--help")
 
@@ -123,6 +127,7 @@ def test_no_alias_hides_a_file() -> None:
     assert {file for file in files if file.exists()} == REDIRECTS
 
 
+@pytest.mark.real
 def test_a_public_path_gives_the_module_itself_if_another_import_hook_comes_first() -> None:
     python(
         "-c",

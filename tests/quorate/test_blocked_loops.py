@@ -10,6 +10,7 @@ from quorate import Scheduler
 from quorate.clients import sync
 
 
+@pytest.mark.real
 async def test_a_blocking_call_in_a_coroutine_warns_once(
     app: Scheduler, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -129,6 +129,7 @@ def test_a_malformed_response_is_refused(response: bytes) -> None:
         http1.ResponseParser().feed(response)
 
 
+@pytest.mark.real
 def test_calls_share_one_connection_and_start_no_event_loop(server: Server) -> None:
     server.answers = [CHUNKED, FORMS["gzip"]]
     with client_of(server.url) as client:
@@ -137,6 +138,7 @@ def test_calls_share_one_connection_and_start_no_event_loop(server: Server) -> N
     assert (server.connections, len(set(server.keys()))) == (1, 4)
 
 
+@pytest.mark.real
 def test_a_body_may_end_with_the_connection(server: Server) -> None:
     server.answers = [CREATED + b"\r\n" + BODY + CLOSE]
     with client_of(server.url) as client:
@@ -144,6 +146,7 @@ def test_a_body_may_end_with_the_connection(server: Server) -> None:
     assert len(server.heads) == 2
 
 
+@pytest.mark.real
 def test_a_lost_answer_is_asked_for_again_with_the_same_key(server: Server) -> None:
     server.answers = [PLAIN[:-3] + CLOSE]
     with client_of(server.url) as client:
@@ -156,6 +159,7 @@ def test_a_lost_answer_is_asked_for_again_with_the_same_key(server: Server) -> N
     assert len(server.heads) == 3
 
 
+@pytest.mark.real
 def test_a_connection_that_the_server_closed_is_not_used(server: Server) -> None:
     server.answers = [PLAIN + CLOSE, sized(b"{}")]
     with client_of(server.url) as client:
@@ -164,12 +168,14 @@ def test_a_connection_that_the_server_closed_is_not_used(server: Server) -> None
         assert client.upgrade() == {}
 
 
+@pytest.mark.real
 def test_a_refusal_is_read_although_the_body_could_not_be_sent(server: Server) -> None:
     server.answers = [sized(b"too large", b"HTTP/1.1 413 Too Large\r\n") + CLOSE]
     with client_of(server.url) as client, pytest.raises(PayloadTooLarge):
         client.submit("t", "x" * (16 << 20))
 
 
+@pytest.mark.real
 def test_a_proxy_gets_its_password_its_prefix_and_its_redirects(server: Server) -> None:
     server.answers = [sized(b"", b"HTTP/1.1 307 Moved\r\nLocation: /new/v1/jobs/batch\r\n")]
     with client_of(server.url.replace("//", "//me:p%40ss@") + "/old", "qrt_1_ab") as client:
@@ -183,6 +189,7 @@ def test_a_proxy_gets_its_password_its_prefix_and_its_redirects(server: Server) 
         assert b"\nX-Quorate-Key: qrt_1_ab\n" in head
 
 
+@pytest.mark.real
 def test_the_key_does_not_follow_a_redirect_to_another_host(server: Server) -> None:
     elsewhere = server.url.replace("127.0.0.1", "localhost").encode()
     server.answers = [sized(b"", b"HTTP/1.1 302 Found\r\nLocation: %b/in\r\n" % elsewhere)]
@@ -194,6 +201,7 @@ def test_the_key_does_not_follow_a_redirect_to_another_host(server: Server) -> N
     assert len(server.heads) == 1
 
 
+@pytest.mark.real
 def test_an_interrupted_call_leaves_no_answer_to_the_next(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -209,12 +217,14 @@ def test_an_interrupted_call_leaves_no_answer_to_the_next(
     assert server.connections == 2
 
 
+@pytest.mark.real
 def test_header_injection_is_refused(server: Server) -> None:
     with client_of(server.url) as client, pytest.raises(ValueError, match="line break"):
         client.handle("1").send(1, idempotency_key="a\r\nB: c")
     assert server.heads == []
 
 
+@pytest.mark.real
 def test_many_waiting_threads_get_their_own_answers(
     quorate_node: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -239,6 +249,7 @@ def test_resources_use_asyncio_only_on_a_loop() -> None:
             assert "switch_to_loop()" in text or not uses_loop.search(text), file.name
 
 
+@pytest.mark.real
 def test_a_backup_moves_to_the_background_loop(quorate_node: str, tmp_path: Path) -> None:
     with client_of(quorate_node) as client:
         client.backups.save(tmp_path / "backup")
@@ -246,6 +257,7 @@ def test_a_backup_moves_to_the_background_loop(quorate_node: str, tmp_path: Path
     assert (tmp_path / "backup").stat().st_size
 
 
+@pytest.mark.real
 async def test_tls_is_verified(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     certificates = pytest.importorskip("quorate.cli.access.certificates")
     authority = certificates.make_authority(timedelta(days=9))
@@ -328,6 +340,7 @@ application = get_wsgi_application()
 """
 
 
+@pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.skipif(
     not all(map(find_spec, ("gevent", "gunicorn", "django"))), reason="pip install --group hosts"

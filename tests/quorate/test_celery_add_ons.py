@@ -42,6 +42,7 @@ def test_every_task_of_a_canvas_gets_the_headers_of_an_overridden_send_task() ->
     assert seen == ["acme"] * 11
 
 
+@pytest.mark.real
 async def test_a_scheduled_run_knows_when_it_expires(caplog: pytest.LogCaptureFixture) -> None:
     entry = {"task": "report", "schedule": 1, "options": {"expires": 3600}}
     app, seen = Celery("reports", beat_schedule={"report": entry}), SimpleQueue[Any]()
@@ -79,6 +80,7 @@ def test_a_worker_warns_of_differences(
     assert [text in each and "quorate://" in each for each in warnings] == [True] * bool(text)
 
 
+@pytest.mark.real
 def test_a_worker_warns_if_sentry_would_miss_or_add_errors(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
@@ -103,6 +105,7 @@ def test_a_worker_warns_of_an_earlier_application_in_its_module(
     assert "Move the other application" in caplog.text
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     "line",
     [

@@ -337,6 +337,7 @@ def test_what_has_no_counterpart_is_refused_where_it_is_written() -> None:
         app.connection().channel()
 
 
+@pytest.mark.real
 def test_one_import_redirects_celery_to_quorate() -> None:
     """The program runs in its own process, because Celery must not have been imported yet."""
     program = """

@@ -38,7 +38,7 @@ SECONDS = programs.SECONDS
 
 
 @pytest.mark.slow
-@pytest.mark.e2e
+@pytest.mark.real
 @pytest.mark.parametrize("library", first(1, ["quorate.celery", "celery"]))
 def test_programs_have_the_same_outcomes(library: str, quorate_node: str) -> None:
     pytest.importorskip(library)
@@ -122,6 +122,7 @@ def test_a_step_is_sent_once_if_its_predecessor_runs_twice(
     assert [(job.name, job.attempt) for job in jobs] == [("same", 2), ("count", 1)]
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("second_run", ["retry", "retry in a new job", "replace"])
 @pytest.mark.parametrize("is_in_chord", [False, True])
 def test_a_redelivered_task_does_not_repeat_its_next_step(
@@ -300,7 +301,7 @@ def test_an_earlier_worker_cannot_drop_a_chain_silently(app: Celery, jobs: Submi
         msgspec.convert(jobs[1].payload, EarlierMessage)
 
 
-@pytest.mark.e2e
+@pytest.mark.real
 def test_a_shared_worker_keeps_canvases_in_their_tenant_and_applies_its_time_limit(
     app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -345,7 +346,7 @@ def test_a_shared_worker_keeps_canvases_in_their_tenant_and_applies_its_time_lim
         thread.stop()
 
 
-@pytest.mark.e2e
+@pytest.mark.real
 def test_keys_that_are_limited_to_queues_can_revoke(
     app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:

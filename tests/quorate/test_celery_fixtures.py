@@ -51,6 +51,7 @@ def mail_task(app: Celery, sent: list[str]) -> Any:
     return mail
 
 
+@pytest.mark.slow
 def test_eager_runs_celery_tasks(quorate_eager: SubmittedJobs, app: Celery) -> None:
     sent: list[str] = []
     mail = mail_task(app, sent)
@@ -80,6 +81,7 @@ def test_submitted_lists_celery_tasks(quorate_submitted: SubmittedJobs, app: Cel
     assert not sent
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("is_used_before", [False, True])
 def test_the_worker_fixture_runs_both_kinds_of_tasks(
     app: Celery, is_used_before: bool, request: pytest.FixtureRequest
@@ -119,6 +121,7 @@ def test_task_revoked_is_sent_for_every_revocation_and_for_no_failure(app: Celer
     assert seen == [("mail", "waiting", ["a"], False, False), ("mail", "late", ["b"], False, True)]
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("served", "queue"), [(["red.mail", "blue.mail"], "mail"), (["other"], "other"), (None, "mail")]
 )
@@ -238,6 +241,7 @@ def test_modules_are_imported_when_celery_imports_them(
         app.task(name="first")(print)
 
 
+@pytest.mark.slow
 def test_a_group_is_restored_through_its_application(app: Celery) -> None:
     with Celery("other"), eager(app.scheduler):
         saved = app.GroupResult("saved", [app.AsyncResult("first")]).save()

@@ -18,7 +18,7 @@ import pytest
 
 from quorate import SyncClient
 
-pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("forked")]
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("forked")]
 PROJECT = "celery_signals_project"
 SECONDS = 90  # No wait needs this long.
 WORKERS = {

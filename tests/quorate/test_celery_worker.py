@@ -26,7 +26,7 @@ from quorate.contrib.celery.exceptions import (
 )
 from quorate.contrib.celery.result import AsyncResult
 
-pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("forked")]
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("forked")]
 SECONDS = 60  # No wait needs this long.
 
 

@@ -65,6 +65,7 @@ async def until_step(run: Run, step: str, reason: str) -> None:
             await run._workflows.get(run.id, wait=0.02)
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("change", "protocol", "difference", "rows"),
     [

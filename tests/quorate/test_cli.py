@@ -30,6 +30,7 @@ from quorate.utils.stop_signals import listen
 pytestmark = pytest.mark.usefixtures("forked")
 
 
+@pytest.mark.real
 async def test_submit_show_and_list(observed: ObservedNode, start_worker: StartWorker) -> None:
     await start_worker()
     ended = await run(
@@ -45,6 +46,7 @@ async def test_submit_show_and_list(observed: ObservedNode, start_worker: StartW
     assert [row["job_id"] for row in listed.json] == ["4", "3"]
 
 
+@pytest.mark.real
 @pytest.mark.slow
 async def test_exit_codes(observed: ObservedNode, start_worker: StartWorker) -> None:
     await start_worker()
@@ -93,6 +95,7 @@ def test_an_application_is_named_as_python_names_it(
         load_app(written)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("text", "said"),
     [
@@ -127,6 +130,7 @@ def test_an_invalid_argument_is_explained(
     assert capsys.readouterr().err == f"quorate: {said}\n"
 
 
+@pytest.mark.real
 async def test_every_flag_has_a_variable(observed: ObservedNode) -> None:
     ended = await run(
         observed,
@@ -142,6 +146,7 @@ async def test_every_flag_has_a_variable(observed: ObservedNode) -> None:
     ] * 2
 
 
+@pytest.mark.real
 async def test_reads_send_their_consistency_level(observed: ObservedNode) -> None:
     await run(observed, "jobs", "list", "--consistency", "linearizable")
     await run(observed, "--consistency", "stale", "stats")
@@ -160,6 +165,7 @@ async def test_reads_send_their_consistency_level(observed: ObservedNode) -> Non
         assert (ended.code, "linearizable" in ended.err) == (2, True)
 
 
+@pytest.mark.real
 async def test_cluster_views(observed: ObservedNode, start_worker: StartWorker) -> None:
     await start_worker(name="me")
     status, workers, stats, cancelled = await asyncio.gather(
@@ -201,6 +207,7 @@ def catches_up(observed: ObservedNode, *member_ids: str) -> None:
     observed.on_answered = promote
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("at_risk")
 async def test_members_come_and_go(
     observed: ObservedNode, capsys: pytest.CaptureFixture[str]
@@ -291,6 +298,7 @@ def app_file(folder: Path, body: str) -> None:
     )
 
 
+@pytest.mark.real
 async def test_sigterm_finishes_hands_back_and_exits_zero(
     observed: ObservedNode, tmp_path: Path
 ) -> None:
@@ -326,6 +334,7 @@ async def test_sigterm_finishes_hands_back_and_exits_zero(
     assert not stat.exists() or stat.read_text().rpartition(")")[2].split()[0] == "Z"
 
 
+@pytest.mark.real
 async def test_signals_in_quick_succession_count_as_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """`timeout`, dumb-init and uv send several signals at once, which must not abort any job."""
     heard: asyncio.Queue[str] = asyncio.Queue()
@@ -341,6 +350,7 @@ async def test_signals_in_quick_succession_count_as_one(monkeypatch: pytest.Monk
         undo()
 
 
+@pytest.mark.real
 async def test_a_second_signal_aborts_at_once(observed: ObservedNode, tmp_path: Path) -> None:
     app_file(
         tmp_path,
@@ -360,6 +370,7 @@ async def test_a_second_signal_aborts_at_once(observed: ObservedNode, tmp_path: 
     assert b"aborted" in err
 
 
+@pytest.mark.real
 async def test_dev_names_the_port_that_is_taken(observed: ObservedNode) -> None:
     taken = observed.urls[0].rpartition(":")[2]
     ended = await run(None, "dev", "--http-base", taken, "--raft-base", str(free_port()))
@@ -367,6 +378,7 @@ async def test_dev_names_the_port_that_is_taken(observed: ObservedNode) -> None:
     assert f"port {taken} is not free" in ended.err
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("by_variable", [False, True])
 async def test_the_worker_points_the_application_at_its_own_nodes(
     observed: ObservedNode, tmp_path: Path, by_variable: bool
@@ -421,6 +433,7 @@ def test_common_options_are_accepted_everywhere_and_shown_where_they_matter(comm
     assert "--retry-seconds" not in capsys.readouterr().out
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("variable", "argv", "is_json"),
     [

@@ -30,6 +30,7 @@ async def cli(observed: ObservedNode, *argv: str) -> int:
     return await asyncio.to_thread(main, [*argv, "--nodes", ",".join(observed.urls)])
 
 
+@pytest.mark.slow
 async def test_more_jobs_than_fit_into_memory_are_submitted_in_slices(
     observed: ObservedNode, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -83,6 +84,7 @@ async def test_too_many_jobs_to_wait_for_are_refused(
 
 
 # The help of `node` comes from the server program.
+@pytest.mark.matrix(6)
 @pytest.mark.parametrize("command", [each for each in COMMANDS if each != "node"])
 def test_each_command_is_found_in_its_file(
     command: str, capsys: pytest.CaptureFixture[str]
@@ -111,11 +113,13 @@ async def interrupted(module: str, call: str) -> tuple[bytes, bytes, int | None]
     return *await process.communicate(), process.returncode
 
 
+@pytest.mark.real
 async def test_an_interrupt_while_the_command_is_loaded_is_quiet() -> None:
     call = "sys.exit(quorate.cli.main(['stats']))"
     assert await interrupted("quorate.cli.command_line", call) == (b"", b"", 130)
 
 
+@pytest.mark.real
 async def test_an_interrupt_while_the_backup_tool_is_loaded_is_quiet() -> None:
     run = "runpy.run_module('quorate.cli.processes.run_server_module', run_name='__main__')"
     call = f"sys.argv.append('cluster.backup'); {run}"

@@ -15,6 +15,9 @@ import pytest
 from quorate import Client
 from quorate.testing import free_port
 
+pytestmark = pytest.mark.real
+
+
 ROOT = Path(__file__).parents[2]
 
 

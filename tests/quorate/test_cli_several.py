@@ -145,6 +145,7 @@ async def test_unknown_dead_letters_are_reported(cli: Cli, verb: str) -> None:
     assert "quorate: job x: " in err
 
 
+@pytest.mark.slow
 async def test_more_dead_letters_than_one_answer_has_are_listed(url: str, cli: Cli) -> None:
     async with Client(url) as client:
         jobs = [{"name": "t", "queue_timeout_seconds": 0.001}] * 501
@@ -221,6 +222,7 @@ async def test_an_entry_without_an_id_is_named(
     assert capsys.readouterr().err == f"quorate: {file}: schedule 1 (a) has no `name`\n"
 
 
+@pytest.mark.slow
 async def test_changing_one_setting_keeps_the_others(url: str, cli: Cli) -> None:
     async with Client(url) as client:
         await client.upgrade()
@@ -245,6 +247,7 @@ async def test_changing_one_setting_keeps_the_others(url: str, cli: Cli) -> None
     assert (code, "or none" in err) == (2, True)
 
 
+@pytest.mark.slow
 async def test_times_are_taken_as_previews_print_them(cli: Cli) -> None:
     await cli("schedules", "apply", "x", "t", "--cron", "0 9 * * *", "--timezone", "Europe/Berlin")
     start = ("--after", "2024-03-01 00:00 UTC", "--count", "3")
@@ -265,6 +268,7 @@ def test_answered_lists_exactly_the_response_only_fields_of_a_schedule() -> None
     assert answered - asked == READ_ONLY_FIELDS
 
 
+@pytest.mark.slow
 async def test_schedules_that_were_listed_can_be_applied(cli: Cli, tmp_path: Path) -> None:
     """The output of `schedules list` is valid input for `schedules apply --file`."""
     cron = ("--cron", "0 9 * * *", "--window", "22:00-06:00", "--start-at", "2030-01-01T00:00:00Z")
@@ -285,6 +289,7 @@ async def test_schedules_that_were_listed_can_be_applied(cli: Cli, tmp_path: Pat
     assert again[0] == rows[0] | new
 
 
+@pytest.mark.real
 @pytest.mark.skipif(shutil.which("curl") is None, reason="the line for a crontab needs curl")
 async def test_a_checkin_reaches_another_node_while_one_is_down(
     url: str, capsys: pytest.CaptureFixture[str]

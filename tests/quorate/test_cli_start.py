@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 HELP = """
 import contextlib, io, sys
 from quorate.cli.command_line import COMMANDS, run
@@ -16,6 +18,7 @@ print(*sorted({"aiohttp", "asyncio", "email", "quorate.clients.client"} & set(sy
 """
 
 
+@pytest.mark.real
 def test_help_loads_nothing_that_takes_long() -> None:
     told = subprocess.run([sys.executable, "-c", HELP], capture_output=True, text=True, check=True)
     assert told.stdout.split() == []

@@ -56,6 +56,7 @@ def batch_sizes(cluster: ObservedCluster) -> list[int]:
     return [len(request.json) for request in cluster.to("/batch")]
 
 
+@pytest.mark.slow
 @simulation()
 async def test_concurrent_submissions_share_requests(
     cluster: ObservedCluster, app: Scheduler
@@ -154,6 +155,7 @@ async def test_a_cancelled_caller_withdraws_only_its_own_job(
     assert cluster.submitted == 3
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("code", ["no_quorum", "outcome_unknown", "not_leader", "overloaded"])
 @simulation()
 async def test_a_cluster_without_a_leader_is_waited_for(
@@ -164,6 +166,7 @@ async def test_a_cluster_without_a_leader_is_waited_for(
     assert cluster.submitted == 1
 
 
+@pytest.mark.slow
 @simulation(nodes=3)
 async def test_the_client_moves_on_when_a_node_is_down(
     cluster: ObservedCluster, app: Scheduler
@@ -203,6 +206,7 @@ async def test_a_leader_out_of_reach_is_not_asked_again_and_again(
     assert (cluster.asked, cluster.leader.raft.own_url) == ([0, 1, 1, 1], cluster.urls[0])
 
 
+@pytest.mark.slow
 @simulation(nodes=3)
 async def test_a_silent_leader_is_avoided_for_longer_each_time(
     cluster: ObservedCluster, monkeypatch: pytest.MonkeyPatch
@@ -328,6 +332,7 @@ async def test_handles_wait_and_raise_what_happened(
     assert await good.result(timeout=5) == {"execution_time_ms": 1}
 
 
+@pytest.mark.slow
 @simulation()
 async def test_a_crowd_of_waiters_shares_requests(cluster: ObservedCluster, app: Scheduler) -> None:
     handles = await app.submit_many([("simulate", {"execution_time_ms": 1})] * 400)
@@ -401,6 +406,7 @@ async def test_every_read_takes_a_consistency(cluster: ObservedCluster, app: Sch
     ]  # fmt: skip
 
 
+@pytest.mark.real
 async def test_a_client_has_a_default_consistency_level(observed: ObservedNode) -> None:
     def work() -> None:
         with SyncClient(observed.urls, retry_seconds=5, consistency="linearizable") as client:
@@ -437,6 +443,7 @@ async def test_a_closed_client_says_so(cluster: ObservedCluster) -> None:
     assert cluster.submitted == 1
 
 
+@pytest.mark.real
 async def test_a_closed_sync_client_says_so(observed: ObservedNode) -> None:
     def use() -> None:
         with SyncClient(observed.urls) as client:

@@ -98,6 +98,7 @@ def nginx(quorate_node: str, tmp_path: Path) -> Iterator[Nginx]:
         yield Nginx(f"http://127.0.0.1:{plain}", f"https://127.0.0.1:{secure}", tls)
 
 
+@pytest.mark.real
 @BOTH
 async def test_a_redirect_never_turns_a_write_into_a_read(nginx: Nginx, is_blocking: bool) -> None:
     async with Client(f"{nginx.plain}/308", retry_seconds=30, **nginx.tls) as client:
@@ -109,6 +110,7 @@ async def test_a_redirect_never_turns_a_write_into_a_read(nginx: Nginx, is_block
             assert (await call(client, client.locks.get("held"), is_blocking)).owner == "other"
 
 
+@pytest.mark.real
 def test_a_proxy_that_decodes_slashes_is_named(nginx: Nginx) -> None:
     with (
         SyncClient(f"{nginx.plain}/q", retry_seconds=30) as client,
@@ -117,6 +119,7 @@ def test_a_proxy_that_decodes_slashes_is_named(nginx: Nginx) -> None:
         client.locks.acquire("files/a", "me")
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 async def test_an_application_and_its_worker_present_a_certificate(
     nginx: Nginx, protocol: Any, monkeypatch: pytest.MonkeyPatch
@@ -140,6 +143,7 @@ async def test_an_application_and_its_worker_present_a_certificate(
     await app.close()
 
 
+@pytest.mark.real
 def test_certificates_come_from_arguments_flags_and_variables(
     nginx: Nginx, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -163,6 +167,7 @@ def test_certificates_come_from_arguments_flags_and_variables(
     assert main(["jobs", "list", "--nodes", nginx.secure, "--tls-ca=missing"]) == 2
 
 
+@pytest.mark.real
 @BOTH
 async def test_renewed_certificates_need_no_restart(
     nginx: Nginx,
@@ -192,6 +197,7 @@ def test_unusable_certificate_files_are_refused_at_once(tmp_path: Path) -> None:
             Scheduler("https://127.0.0.1:1", **options)
 
 
+@pytest.mark.real
 @needs("truststore")
 def test_the_callers_own_https_works_with_truststore(
     nginx: Nginx, monkeypatch: pytest.MonkeyPatch
@@ -218,6 +224,7 @@ assert SyncClient().stats()
     assert run(program, nginx.secure) == "400 True"
 
 
+@pytest.mark.real
 @pytest.mark.slow
 async def test_long_polls_fit_the_timeout_of_haproxy(quorate_node: str, tmp_path: Path) -> None:
     (port,) = free_ports(1)

@@ -55,6 +55,7 @@ async def answering(*answers: tuple[int, str], **address: Any) -> AsyncIterator[
         yield server
 
 
+@pytest.mark.real
 @BOTH
 @pytest.mark.parametrize(
     "refusal",
@@ -98,6 +99,7 @@ async def test_closing_the_client_leaves_a_write_unknown() -> None:
         await sender.close()
 
 
+@pytest.mark.real
 @BOTH
 @pytest.mark.skipif(sys.platform != "linux", reason="needs a second loopback address")
 @pytest.mark.parametrize("healthy_calls", [0, 2])
@@ -140,6 +142,7 @@ async def test_frozen_nodes_cost_a_web_request_two_seconds(
     assert sum(waits) == 2.0
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("scheme", ["http", "https"])
 @pytest.mark.parametrize("kind", [TimeoutError, ConnectionError, ValueError])
 @pytest.mark.parametrize("wrap", [lambda handler: handler, partial], ids=["plain", "wrapped"])
@@ -192,6 +195,7 @@ async def test_a_lock_is_released_wherever_its_user_is_cancelled(is_contended: b
         await app.close()
 
 
+@pytest.mark.real
 def test_an_interrupt_just_after_the_grant_releases_the_lock(
     quorate_node: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -209,6 +213,7 @@ def test_an_interrupt_just_after_the_grant_releases_the_lock(
     app.sync_parts()[1].stop()
 
 
+@pytest.mark.real
 def test_one_key_for_different_items_is_refused(quorate_node: str) -> None:
     app = Scheduler(quorate_node, retry_seconds=30)
 

@@ -13,6 +13,9 @@ import pytest
 from tests import nightly
 from tests.quorate.client_runs import needs, run
 
+pytestmark = pytest.mark.real
+
+
 FIRST_CALLS = """
 import sys, threading
 from quorate import Scheduler, SyncClient

@@ -37,6 +37,7 @@ async def app(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Scheduler]:
         await scheduler.close()
 
 
+@pytest.mark.real
 async def test_a_child_that_needs_the_lock_of_its_parent(app: Scheduler) -> None:
     @app.task()
     async def child() -> str:
@@ -60,6 +61,7 @@ async def test_a_child_that_needs_the_lock_of_its_parent(app: Scheduler) -> None
             assert told.value.error_type == "Deadlock"
 
 
+@pytest.mark.real
 async def test_deadlocks_on_locks_taken_inside_tasks(app: Scheduler) -> None:
     @app.task(max_retries=0)
     async def child() -> None:
@@ -164,6 +166,7 @@ async def test_a_second_attempt_finds_what_the_first_has_begun(app: Scheduler) -
         assert await (await parent.submit(locks=["db"])).result(60) == "done"
 
 
+@pytest.mark.slow
 async def test_a_job_that_calls_itself_too_often(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -190,6 +193,7 @@ async def test_a_job_that_calls_itself_too_often(
         assert await (await nested.submit(9)).result(60) == 9
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("no_pauses")
 async def test_a_wait_with_a_timeout_does_not_raise_too_many_waiting(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch

@@ -7,6 +7,8 @@ import stat
 import tarfile
 from pathlib import Path
 
+import pytest
+
 from quorate import Client
 from quorate.testing import free_port, local_node
 
@@ -23,6 +25,7 @@ def contents(path: Path) -> dict[str, bytes]:
     return found
 
 
+@pytest.mark.real
 async def test_a_bundle_has_all_of_a_living_node_and_says_which_one_is_dead(tmp_path: Path) -> None:
     dead = f"http://127.0.0.1:{free_port()}"
     target = tmp_path / "bundle.tar.gz"
@@ -59,6 +62,7 @@ async def test_a_bundle_has_all_of_a_living_node_and_says_which_one_is_dead(tmp_
     assert not any(SECRET.encode() in body for body in files.values())
 
 
+@pytest.mark.slow
 async def test_members_are_found_and_only_the_owner_reads_the_file(tmp_path: Path) -> None:
     """The bundle replaces an existing file completely."""
     target = tmp_path / "bundle.tar.gz"

@@ -7,6 +7,8 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 # These parts of an embedded node decode the client's types.
 FOLDERS = ("quorate", "cluster/api", "cluster/cells", "cluster/actors")
@@ -26,6 +28,7 @@ def unguarded_calls(source: str) -> Iterator[ast.Call]:
                 yield call
 
 
+@pytest.mark.slow
 def test_no_typed_decoder_bypasses_the_lock() -> None:
     assert len([*unguarded_calls("msgspec.json.Decoder(A), msgspec.convert(a, list[A])")]) == 2
     assert not [

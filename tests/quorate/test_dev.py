@@ -39,7 +39,7 @@ def children_of(pid: int) -> list[int]:
 
 
 @pytest.mark.slow
-@pytest.mark.e2e
+@pytest.mark.real
 async def test_dev_goes_on_when_one_node_is_killed_and_ends_with_the_last(tmp_path: Path) -> None:
     http, raft = free_range(3), free_range(3)
     process = await asyncio.create_subprocess_exec(
@@ -85,7 +85,7 @@ async def endless() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.e2e
+@pytest.mark.real
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
 async def test_dev_starts_works_and_ends_all_its_children(tmp_path: Path, number: int) -> None:
     (tmp_path / "shop.py").write_text(ENDLESS)
@@ -135,7 +135,7 @@ def crash(ctx: Context) -> int:
 
 
 @pytest.mark.slow
-@pytest.mark.e2e
+@pytest.mark.real
 async def test_dev_goes_on_when_a_task_crashes_its_worker(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(CRASHES)
     http = free_range(1)
@@ -157,7 +157,7 @@ async def test_dev_goes_on_when_a_task_crashes_its_worker(tmp_path: Path) -> Non
         assert await process.wait() == 0
 
 
-@pytest.mark.e2e
+@pytest.mark.real
 async def test_dev_goes_on_when_the_cluster_asks_for_keys(tmp_path: Path) -> None:
     """This is the state after `quorate access init`, when the workers have no key yet."""
     key = f"qrt_{'0' * 12}_{'1' * 64}"
@@ -189,7 +189,7 @@ raise SystemExit(3)
 """
 
 
-@pytest.mark.e2e
+@pytest.mark.real
 async def test_dev_ends_although_a_dead_worker_has_left_a_process_behind(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(LEAVES_ONE)
     process = await asyncio.create_subprocess_exec(
@@ -217,6 +217,7 @@ async def test_a_very_long_line_and_the_lines_after_it_are_forwarded() -> None:
     assert [len(line) async for line in lines_of(stream)] == [100_000, 5, 0, 6]
 
 
+@pytest.mark.real
 def test_ports_are_the_first_free_ones_unless_they_are_given() -> None:
     base = free_range(12)
     with socket.socket() as taken:
@@ -227,6 +228,7 @@ def test_ports_are_the_first_free_ones_unless_they_are_given() -> None:
             dev_cluster.http_ports(base, 2)
 
 
+@pytest.mark.real
 def test_nodes_with_data_keep_their_ports(tmp_path: Path) -> None:
     base = free_range(3)
     assert dev_cluster.raft_ports(None, 3, tmp_path)  # a new folder
@@ -241,7 +243,7 @@ def test_nodes_with_data_keep_their_ports(tmp_path: Path) -> None:
             dev_cluster.raft_ports(None, 3, tmp_path)
 
 
-@pytest.mark.e2e
+@pytest.mark.real
 async def test_dev_runs_a_first_job_and_names_commands_that_work_anywhere(tmp_path: Path) -> None:
     http = free_range(1)
     process = await asyncio.create_subprocess_exec(

@@ -47,6 +47,7 @@ async def run_drill(monkeypatch: pytest.MonkeyPatch, body: Callable[[Began], Any
     await drill._run(cast(Client, None), "backup", Options())
 
 
+@pytest.mark.real
 async def test_a_lost_connection_ends_a_drill_as_ctrl_c_does(
     monkeypatch: pytest.MonkeyPatch, hangup: None
 ) -> None:
@@ -87,6 +88,7 @@ sys.exit(main(["drill", "backup", "--nodes", "http://127.0.0.1:1"]))
 """
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(("verdict", "code"), [(PASS, 0), (FAIL, 1)])
 def test_the_exit_code_is_the_verdict_also_when_nobody_reads(verdict: str, code: int) -> None:
     reader, writer = os.pipe()

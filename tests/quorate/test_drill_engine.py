@@ -91,6 +91,7 @@ async def test_a_drill_that_goes_well_leaves_nothing(client: Client) -> None:
     assert (await play(client, Toy)).verdict == PASS  # another one may follow at once
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("error", "told"),
     [

@@ -83,6 +83,7 @@ async def until(path: Path) -> None:
         await asyncio.sleep(0.01)
 
 
+@pytest.mark.real
 async def test_an_aborted_kill_comes_to_its_end_before_the_start(
     make: Make, tmp_path: Path
 ) -> None:
@@ -100,6 +101,7 @@ async def test_an_aborted_kill_comes_to_its_end_before_the_start(
     assert judged(drill) == [("n1", True)]
 
 
+@pytest.mark.real
 async def test_the_leader_is_started_also_when_its_kill_failed(make: Make, tmp_path: Path) -> None:
     drill = make("echo no such unit; exit 3", "touch started")
     with pytest.raises(DrillError, match="ended with exit code 3: no such unit"):
@@ -108,6 +110,7 @@ async def test_the_leader_is_started_also_when_its_kill_failed(make: Make, tmp_p
     assert (tmp_path / "started").exists()
 
 
+@pytest.mark.real
 async def test_a_kill_command_that_hangs_is_terminated(
     make: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -123,6 +126,7 @@ async def test_a_kill_command_that_hangs_is_terminated(
         os.open(tmp_path / "gate", os.O_WRONLY | os.O_NONBLOCK)
 
 
+@pytest.mark.real
 async def test_a_start_command_that_does_not_return_may_be_the_node(
     make: Make, cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -137,6 +141,7 @@ async def test_a_start_command_that_does_not_return_may_be_the_node(
     await until(tmp_path / "lived")
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("no_pauses")
 async def test_a_leader_that_does_not_come_back_is_reported(
     make: Make, monkeypatch: pytest.MonkeyPatch
@@ -153,6 +158,7 @@ async def test_a_leader_that_does_not_come_back_is_reported(
     assert judged(drill) == [("n2", False)]
 
 
+@pytest.mark.real
 async def test_a_node_that_was_taken_for_running_is_started_once_more(
     make: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -169,6 +175,7 @@ async def test_a_node_that_was_taken_for_running_is_started_once_more(
     assert judged(drill) == [("n1", True)]
 
 
+@pytest.mark.real
 async def test_a_leader_that_is_still_ending_is_not_back(
     make: Make, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -188,6 +195,7 @@ async def test_a_leader_that_is_still_ending_is_not_back(
     assert judged(drill) == [("n1", True)]
 
 
+@pytest.mark.real
 async def test_the_current_leader_is_killed(make: Make, cluster: Cluster, tmp_path: Path) -> None:
     drill = make("echo $1 > killed", "true")
     cluster.leads.write_text("n3")  # it has changed since the drill began
@@ -246,6 +254,7 @@ async def test_a_worker_is_known_before_the_next_one_is_started(
     assert [worker._process for worker in pool.workers] == [first]
 
 
+@pytest.mark.real
 async def test_ctrl_c_and_a_lost_terminal_do_not_reach_a_command(tmp_path: Path) -> None:
     script = f"kill -INT $$; kill -HUP $$; touch {tmp_path / 'done'}"
     await OperatorCommand(parse_command_line(f"sh -c '{script}'"), tmp_path / "log").done()

@@ -80,6 +80,7 @@ async def go_on(client: Client) -> None:
         await client.submit_many([JobRequest(name="theirs") for _ in range(10)])
 
 
+@pytest.mark.real
 async def test_a_backup_of_a_busy_cluster_is_good() -> None:
     async with local_node() as url, Client(url) as client:
         load = asyncio.create_task(go_on(client))
@@ -91,6 +92,7 @@ async def test_a_backup_of_a_busy_cluster_is_good() -> None:
         assert report.verdict == PASS, report.criteria
 
 
+@pytest.mark.real
 async def test_a_backup_from_before_the_drill_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     async with local_node() as url, Client(url) as client:
         assert (await save(client)).verdict == PASS  # An idle cluster passes too.

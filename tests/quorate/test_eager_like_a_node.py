@@ -203,6 +203,7 @@ async def endings(handles: list[Any]) -> list[str]:
     return [(await handle.wait(20)).status for handle in handles]
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("task", ["leave", "leave_thread"])
 async def test_any_exception_of_a_task_fails_only_its_job(on: Backend, task: str) -> None:
     for kind in UNUSUAL:
@@ -221,6 +222,7 @@ async def test_a_job_joins_the_queue_when_its_lock_is_free(on: Backend) -> None:
 # -- keys ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("mode", "job_count", "while_pending", "after_the_end"),
     [
@@ -342,6 +344,7 @@ async def test_a_follow_up_gets_the_ended_job(
     assert on.ran == [value, reported]
 
 
+@pytest.mark.real
 async def test_a_job_can_wait_for_the_jobs_that_it_submits(on: Backend) -> None:
     assert await (await on.app.submit("parent", 4)).result() == 6
     assert await (await on.app.submit("plain_parent", 4)).result() == 5
@@ -448,6 +451,7 @@ async def test_a_lock_keeps_out_other_owners_and_jobs(on: Backend) -> None:
         assert second.fence > first.fence
 
 
+@pytest.mark.real
 async def test_a_function_gets_the_events_since_its_submission_and_keeps_its_steps(
     on: Backend,
 ) -> None:
@@ -522,6 +526,7 @@ def test_a_skipped_delay_does_not_move_the_clock(caplog: pytest.LogCaptureFixtur
     assert ran == [1, 2, 3, 5]
 
 
+@pytest.mark.real
 async def test_advance_ends_waits_refills_limits_and_fires_schedules() -> None:
     app, ran, _ = make_shop()
     with eager(app) as jobs:
@@ -542,6 +547,7 @@ async def test_advance_ends_waits_refills_limits_and_fires_schedules() -> None:
             jobs.advance(-1)
 
 
+@pytest.mark.slow
 async def test_jobs_that_submit_jobs_do_not_run_inside_each_other() -> None:
     app, ran, _ = make_shop()
     with eager(app) as jobs:
@@ -600,6 +606,7 @@ def test_a_plain_function_calls_a_plain_task_in_the_thread_of_the_test() -> None
     assert [job.name for job in jobs] == ["caller", "where"]
 
 
+@pytest.mark.slow
 def test_each_thread_runs_its_own_jobs() -> None:
     app = Scheduler("http://127.0.0.1:1")
 
@@ -648,6 +655,7 @@ def test_submitted_follows_the_same_rules_without_running_anything() -> None:
     assert jobs[0].payload == Secret("mail")
 
 
+@pytest.mark.slow
 def test_a_long_chain_of_jobs_does_not_overflow_the_stack() -> None:
     app = Scheduler("http://127.0.0.1:1")
 

@@ -15,6 +15,7 @@ from quorate.testing import local_node, survives_interruptions
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("name", "prints"),
     [
@@ -38,6 +39,7 @@ async def test_an_example_runs(
         assert text in told
 
 
+@pytest.mark.slow
 async def test_the_daily_pipeline_is_backfilled_and_rerun(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -63,6 +63,7 @@ async def appears(path: Path) -> str:
     return path.read_text().strip()
 
 
+@pytest.mark.real
 async def test_command_gives_exit_code_and_both_streams(tools: Tools) -> None:
     context = ContextStub("7", attempt=2)
     output = await started(tools, "command", {"command": "echo out; echo err >&2"}, context)
@@ -70,6 +71,7 @@ async def test_command_gives_exit_code_and_both_streams(tools: Tools) -> None:
     assert sorted(context.lines) == ["err", "out"]
 
 
+@pytest.mark.real
 async def test_command_list_takes_stdin_cwd_and_a_clean_environment(
     tools: Tools, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -86,6 +88,7 @@ async def test_command_list_takes_stdin_cwd_and_a_clean_environment(
     assert output["stdout"].splitlines() == ["in", str(tmp_path), "given 7/2"]
 
 
+@pytest.mark.real
 async def test_a_command_has_a_home_also_below_a_service_without_one(
     tools: Tools, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -95,12 +98,14 @@ async def test_a_command_has_a_home_also_below_a_service_without_one(
     assert (await started(tools, "command", {"command": command}))["exit_code"] == 0
 
 
+@pytest.mark.real
 async def test_a_command_can_follow_another_job(tools: Tools) -> None:
     ended = {"id": "6", "name": "dump", "status": "completed", "output": None}
     output = await started(tools, "command", {"command": "echo next", "job": ended})
     assert output["stdout"] == "next\n"
 
 
+@pytest.mark.real
 async def test_command_failure_names_exit_code_and_last_line(tools: Tools) -> None:
     with pytest.raises(CommandFailed, match="ended with exit code 3: second"):
         await started(tools, "command", {"command": "echo first >&2; echo second >&2; exit 3"})
@@ -108,6 +113,7 @@ async def test_command_failure_names_exit_code_and_last_line(tools: Tools) -> No
         await started(tools, "command", {"command": "kill -9 $$"})
 
 
+@pytest.mark.real
 async def test_command_output_is_capped(tools: Tools) -> None:
     command = "i=0; while [ $i -lt 3000 ]; do echo line-$i; i=$((i+1)); done"
     output = await started(tools, "command", {"command": command})
@@ -116,6 +122,7 @@ async def test_command_output_is_capped(tools: Tools) -> None:
     assert len(output["stdout"]) < 9000
 
 
+@pytest.mark.real
 async def test_cancelled_command_leaves_no_process_of_its_group(
     tools: Tools, tmp_path: Path
 ) -> None:
@@ -133,6 +140,7 @@ async def test_cancelled_command_leaves_no_process_of_its_group(
     assert tools.process_groups == set()
 
 
+@pytest.mark.real
 async def test_a_command_that_ignores_sigterm_is_killed(
     tools: Tools, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -147,6 +155,7 @@ async def test_a_command_that_ignores_sigterm_is_killed(
     assert not alive(pid)
 
 
+@pytest.mark.real
 async def test_a_second_cancellation_still_ends_the_group(tools: Tools, tmp_path: Path) -> None:
     ready = tmp_path / "ready"
     command = f"trap 'sleep 0.3; exit' TERM; echo $$ > {ready}; while :; do sleep 0.05; done"
@@ -163,6 +172,7 @@ async def test_a_second_cancellation_still_ends_the_group(tools: Tools, tmp_path
     assert not alive(pid)
 
 
+@pytest.mark.real
 async def test_cancelling_while_the_process_is_being_spawned_leaves_nothing(tools: Tools) -> None:
     task = asyncio.ensure_future(started(tools, "command", {"command": "sleep 100"}))
     await asyncio.sleep(0)
@@ -172,6 +182,7 @@ async def test_cancelling_while_the_process_is_being_spawned_leaves_nothing(tool
     assert tools.process_groups == set()
 
 
+@pytest.mark.real
 async def test_background_children_do_not_outlive_a_finished_command(
     tools: Tools, tmp_path: Path
 ) -> None:
@@ -194,6 +205,7 @@ async def test_command_payload_is_checked(tools: Tools, payload: Any, message: s
         await started(tools, "command", payload)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     "payload",
     [
@@ -208,6 +220,7 @@ async def test_a_command_that_cannot_start_is_final(tools: Tools, payload: Any) 
         await started(tools, "command", payload)
 
 
+@pytest.mark.real
 async def test_abort_kills_every_group(tools: Tools, tmp_path: Path) -> None:
     from quorate.executors.command import kill_groups
 

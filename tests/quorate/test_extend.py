@@ -250,6 +250,7 @@ def test_every_bundled_target_exists() -> None:
         assert callable(extension_registry.load(target))
 
 
+@pytest.mark.slow
 def test_bundled_extensions_import_only_public_names() -> None:
     """`.importlinter` admits the modules that define public names, but these define others too. A
     name is public if its module has it in `__all__`, or if it is in `released_names.txt`."""

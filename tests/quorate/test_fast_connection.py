@@ -218,6 +218,7 @@ async def test_the_response_to_a_cancelled_request_does_not_reach_the_next() -> 
         line.close()
 
 
+@pytest.mark.real
 async def test_a_loop_that_has_ended_leaves_nothing_to_the_next(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

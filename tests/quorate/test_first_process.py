@@ -32,6 +32,7 @@ def _may_unshare() -> bool:
     return subprocess.run(["unshare", "--pid", "--fork", "true"], check=False).returncode == 0
 
 
+@pytest.mark.real
 @pytest.mark.skipif(not _may_unshare(), reason="needs root and unshare, for a process 1 of its own")
 def test_process_1_reaps_orphans_and_passes_signals_and_exit_codes_on() -> None:
     ended = subprocess.run(

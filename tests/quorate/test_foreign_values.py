@@ -163,6 +163,7 @@ def by_path(value: list[Path]) -> Any: ...
 def by_host(value: IPv4Address) -> Any: ...
 
 
+@pytest.mark.matrix(4)
 @pytest.mark.parametrize(
     ("function", "value"),
     [

@@ -30,6 +30,7 @@ def examples(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         sys.modules.pop(name, None)
 
 
+@pytest.mark.real
 async def test_django(
     observed: ObservedNode,
     start_worker: StartWorker,
@@ -64,6 +65,7 @@ async def test_django(
     await site.app.close()
 
 
+@pytest.mark.real
 def test_a_worker_sets_up_the_project_of_django_that_is_named(tmp_path: Path) -> None:
     pytest.importorskip("django")
     models = "from django.contrib.contenttypes.models import ContentType\n"
@@ -87,6 +89,7 @@ def test_a_worker_sets_up_the_project_of_django_that_is_named(tmp_path: Path) ->
     assert (run.stdout, run.stderr) == ("shop_tasks:app\n", "")
 
 
+@pytest.mark.slow
 async def test_fastapi(observed: ObservedNode, start_worker: StartWorker) -> None:
     pytest.importorskip("fastapi")
     service = importlib.import_module("fastapi_service")
@@ -98,6 +101,7 @@ async def test_fastapi(observed: ObservedNode, start_worker: StartWorker) -> Non
         assert (await service.look(job_id))["report"] == "report-2026.pdf"
 
 
+@pytest.mark.real
 @pytest.mark.slow
 @in_own_process  # Sentry patches logging, threads and every HTTP client.
 async def test_sentry(

@@ -4,6 +4,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from quorate.testing import free_port
 
 PROGRAM = """
@@ -14,6 +16,7 @@ print(*(free_port() for _ in range(300)))
 """
 
 
+@pytest.mark.real
 def test_processes_that_prefer_the_same_range_share_no_port() -> None:
     ours = {free_port() for _ in range(300)}
     output = subprocess.check_output([sys.executable, "-c", PROGRAM.format(pid=os.getpid())])

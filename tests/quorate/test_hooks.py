@@ -136,6 +136,7 @@ async def test_a_worker_begins_and_ends_with_its_hooks(cluster: ObservedCluster)
         await cluster.start_worker()
 
 
+@pytest.mark.real
 async def test_a_process_has_hooks_of_its_own(
     observed: ObservedNode, module: ModuleType, start_worker: StartWorker, tmp_path: Path
 ) -> None:

@@ -68,7 +68,7 @@ def told(tmp_path_factory: pytest.TempPathFactory) -> dict[str, list[dict[str, A
 
 
 @pytest.mark.slow
-@pytest.mark.e2e
+@pytest.mark.real
 def test_a_trace_goes_from_the_request_into_each_attempt(
     told: dict[str, list[dict[str, Any]]],
 ) -> None:
@@ -88,7 +88,7 @@ def test_a_trace_goes_from_the_request_into_each_attempt(
     assert [job["payload"] for job in told["job"][:2]] == ["works", "recovers"]
 
 
-@pytest.mark.e2e
+@pytest.mark.real
 def test_sentry_hears_once_of_a_job_that_failed_for_good(
     told: dict[str, list[dict[str, Any]]],
 ) -> None:
@@ -175,6 +175,7 @@ async def test_structlog_names_the_job_and_the_job_keeps_the_line() -> None:
     assert stub.lines == ["INFO packed boxes=2"]
 
 
+@pytest.mark.real
 async def test_prometheus_counts_what_a_worker_does() -> None:
     from quorate.integrations import prometheus
 
@@ -236,6 +237,7 @@ class InTrace(watchers.Watcher):
         return self.known
 
 
+@pytest.mark.real
 async def test_a_trace_goes_through_a_workflow(quorate_node: str) -> None:
     other = Scheduler(quorate_node)
 
@@ -259,6 +261,7 @@ async def test_a_trace_goes_through_a_workflow(quorate_node: str) -> None:
     assert "traceparent" not in jobs[-1].options
 
 
+@pytest.mark.real
 async def test_nodes_that_refuse_a_trace_take_the_jobs(quorate_node: str) -> None:
     """An earlier release refuses the field itself. An invalid value causes a refusal here too."""
     watchers.watch(InTrace("00-0"))

@@ -32,6 +32,7 @@ async def poll(cluster: ObservedCluster, worker: str) -> list[Any]:
     return list((await ask(cluster, "POST", f"{worker}/poll", max=99, wait=2))["jobs"])
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 @pytest.mark.parametrize("stall_seconds", [8, 15, 25])
 @simulation()

@@ -9,6 +9,8 @@ import pytest
 
 from quorate.utils.minimal_thread_pool import JobThread, ThreadPool
 
+pytestmark = pytest.mark.real
+
 
 async def test_there_are_as_many_threads_as_functions_at_a_time() -> None:
     threads, seen = ThreadPool(), set[int]()

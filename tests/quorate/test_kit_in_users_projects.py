@@ -45,6 +45,7 @@ assert again is cluster and cluster.node == "mine"
 """
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("entry", first(1, ["eager", "simulated", "local_node"]))
 @pytest.mark.parametrize("own", ["cluster.py", "cluster/__init__.py"])
 def test_a_project_may_use_the_name_cluster(tmp_path: Path, own: str, entry: str) -> None:
@@ -90,6 +91,7 @@ def test_the_node_does_not_use_up_other_mocks(target: str) -> None:
         assert echo.submit_sync(1).result() == 1
 
 
+@pytest.mark.real
 def test_the_parsers_of_earlier_releases_are_attributes_of_their_package() -> None:
     source = "import quorate.parsing as p; p.sizes, p.moments.parse_moment, p.switches, p.traces\n"
     source += "from quorate.parsing import *; durations; assert not hasattr(p, 'other')"

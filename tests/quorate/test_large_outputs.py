@@ -88,6 +88,7 @@ async def url(tmp_path: Path) -> AsyncIterator[str]:
         yield url
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 async def test_a_step_gets_six_mebibytes_of_the_one_before(
     url: str, tmp_path: Path, protocol: Any
@@ -166,6 +167,7 @@ async def count_in_batch(several: list[list[str]]) -> list[int]:
 """
 
 
+@pytest.mark.real
 async def test_every_kind_of_task_and_no_secret_in_a_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -194,6 +196,7 @@ async def test_every_kind_of_task_and_no_secret_in_a_file(
     assert [json.loads(each) for each in files] == [["(hidden)", *["-" * 1_000] * 3_000]] * 3
 
 
+@pytest.mark.slow
 async def test_outputs_that_a_workflow_inspects_stay_in_the_cluster_up_to_a_limit(
     url: str, tmp_path: Path
 ) -> None:
@@ -295,6 +298,7 @@ async def test_a_store_outage_defers_jobs_and_a_missing_file_fails_them(
     await app.close()
 
 
+@pytest.mark.slow
 async def test_many_jobs_wait_out_a_store_outage_that_is_logged_once(
     url: str, flaky: type[Flaky], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -67,6 +67,7 @@ async def sweep(app: Scheduler) -> SweepResult:
             await app.client.locks.release(sweeper._lock_name, sweeper._owner)
 
 
+@pytest.mark.real
 async def test_every_way_to_submit_takes_a_large_payload(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -149,6 +150,7 @@ async def test_without_a_store_a_large_payload_is_refused_with_a_hint(
     await app.close()
 
 
+@pytest.mark.real
 async def test_files_are_deleted_once_nothing_refers_to_them(
     node: Node, app: Scheduler, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -232,6 +234,7 @@ class Bucket(MemoryFileSystem):  # type: ignore[misc]
         super().rm_file(path)
 
 
+@pytest.mark.real
 async def test_files_that_cannot_be_removed_are_removed_by_the_next_sweep(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:

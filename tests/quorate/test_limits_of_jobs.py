@@ -62,6 +62,7 @@ async def command(observed: ObservedNode, text: str) -> dict[str, Any]:
     return await observed.finished(job_id)
 
 
+@pytest.mark.real
 async def test_commands_get_the_limits_and_default_signal_handling(
     observed: ObservedNode, start_worker: StartWorker
 ) -> None:
@@ -71,6 +72,7 @@ async def test_commands_get_the_limits_and_default_signal_handling(
     assert (await command(observed, "while :; do :; done"))["error_type"] == "CommandFailed"
 
 
+@pytest.mark.real
 @pytest.mark.skipif(not _has_sandbox(), reason="needs Landlock")
 async def test_a_sandbox_writes_temporary_files_only(
     observed: ObservedNode,
@@ -89,6 +91,7 @@ async def test_a_sandbox_writes_temporary_files_only(
     assert not (HERE / "file").exists()
 
 
+@pytest.mark.real
 async def test_process_tasks_get_the_limits(
     observed: ObservedNode,
     start_worker: StartWorker,
@@ -111,6 +114,7 @@ async def test_process_tasks_get_the_limits(
     del sys.modules["limited_tasks"]
 
 
+@pytest.mark.real
 @pytest.mark.skipif(not _has_sandbox(), reason="needs Landlock")
 async def test_functions_with_a_process_are_in_the_sandbox_too(
     observed: ObservedNode,
@@ -130,6 +134,7 @@ async def test_functions_with_a_process_are_in_the_sandbox_too(
     del sys.modules["held_tasks"]
 
 
+@pytest.mark.real
 @pytest.mark.skipif(sys.platform != "linux", reason="no other system has such a killer")
 async def test_the_oom_killer_prefers_a_job_to_its_worker(
     observed: ObservedNode, start_worker: StartWorker
@@ -168,6 +173,7 @@ async def test_built_in_tasks_can_be_switched_off(
     assert link.offer["tasks"] == ["http", "simulate"]
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("options", "said"),
     [

@@ -46,6 +46,7 @@ async def test_one_block_at_a_time() -> None:
         await app.close()
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("no_pauses")
 async def test_plain_functions_have_locks_too() -> None:
     async with local_node() as url:
@@ -68,6 +69,7 @@ async def test_plain_functions_have_locks_too() -> None:
         await app.close()
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("first_to_end", [0, 1])
 async def test_a_block_keeps_its_lease_across_contexts(first_to_end: int) -> None:
     async with local_node() as url:
@@ -93,6 +95,7 @@ async def test_a_block_keeps_its_lease_across_contexts(first_to_end: int) -> Non
         await app.close()
 
 
+@pytest.mark.real
 async def test_an_exit_of_an_unknown_block_releases_nothing_until_all_have_ended() -> None:
     async with local_node() as url:
         app = Scheduler(url, retry_seconds=10)

@@ -32,6 +32,7 @@ async def refusal(one: Delivery) -> MailNotSent:
     return refused.value
 
 
+@pytest.mark.real
 async def test_no_text_adds_a_header() -> None:
     async with mail_server() as (server, port):
         await asyncio.to_thread(delivery(port).run)
@@ -61,6 +62,7 @@ REFUSALS = [
 ]
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(("word", "answer", "is_final"), REFUSALS)
 async def test_the_smtp_code_decides_on_a_retry(word: str, answer: str, is_final: bool) -> None:
     async with mail_server({word: [answer]}) as (server, port):
@@ -71,6 +73,7 @@ async def test_the_smtp_code_decides_on_a_retry(word: str, answer: str, is_final
     assert server.mails == []
 
 
+@pytest.mark.real
 async def test_each_receiver_gets_it_once() -> None:
     answers = {f"RCPT TO:<{BOB}>": ["450 Greylisted", "250 ok"]}
     async with mail_server(answers) as (server, port):
@@ -83,6 +86,7 @@ async def test_each_receiver_gets_it_once() -> None:
     assert [each.receivers for each in server.mails] == [[ANN], [BOB]]
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("answer", [CLOSE, SILENCE, "500 what"])
 async def test_errors_after_the_mail_was_accepted_are_ignored(answer: str) -> None:
     async with mail_server({"QUIT": [answer]}) as (server, port):
@@ -90,6 +94,7 @@ async def test_errors_after_the_mail_was_accepted_are_ignored(answer: str) -> No
     assert len(server.mails) == 1
 
 
+@pytest.mark.real
 async def test_give_up_interrupts_a_delivery_to_a_silent_server() -> None:
     async with mail_server({"MAIL": [SILENCE]}) as (server, port):
         one = delivery(port)
@@ -99,6 +104,7 @@ async def test_give_up_interrupts_a_delivery_to_a_silent_server() -> None:
         assert not (await trying).is_final
 
 
+@pytest.mark.real
 async def test_the_next_address_of_a_name_is_tried(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first address refuses the connection, and the server at the second is busy."""
     async with mail_server() as (server, port):
@@ -119,6 +125,7 @@ async def test_the_next_address_of_a_name_is_tried(monkeypatch: pytest.MonkeyPat
     assert len(server.mails) == 1
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("is_safe", [False, True])
 async def test_a_server_on_this_machine_needs_no_signed_certificate(
     own_certificate: ssl.SSLContext, is_safe: bool, monkeypatch: pytest.MonkeyPatch

@@ -16,7 +16,7 @@ from quorate.contrib.mcp.mcp_tools import TOOLS
 from quorate.testing import local_node
 
 mcp = pytest.importorskip("mcp")
-pytestmark = [pytest.mark.e2e, pytest.mark.usefixtures("forked")]
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("forked")]
 
 
 @asynccontextmanager

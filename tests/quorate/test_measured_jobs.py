@@ -79,6 +79,7 @@ async def test_jobs_without_a_slot_do_not_pay(
         assert all(each["cpu_seconds"] for cost in costs for each in cost["used"])
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("price", "protocol"), [(None, "stream"), ("0.12/h", "stream"), ("0.12/h", "poll")]
 )
@@ -111,6 +112,7 @@ async def test_each_kind_of_task_reports_its_usage(
             assert large["memory_bytes"] > small["memory_bytes"] + HELD_BYTES / 2
 
 
+@pytest.mark.real
 async def test_async_jobs_are_charged_only_their_own_cpu_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -178,6 +180,7 @@ async def test_a_measured_function_waits_for_other_jobs_and_is_stopped_in_time(
     assert (view.status, cleaned.is_set()) == ("failed", True)
 
 
+@pytest.mark.real
 @pytest.mark.skipif(sys.platform != "linux", reason="others count memory otherwise")
 async def test_a_command_larger_than_its_worker_reports_its_peak_memory(tmp_path: Path) -> None:
     size = measuring._peak_bytes() + HELD_BYTES

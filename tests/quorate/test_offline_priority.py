@@ -12,6 +12,9 @@ import pytest
 
 from quorate.cli.processes.run_server_module import NICE
 
+pytestmark = pytest.mark.real
+
+
 LOWEST = 19
 
 

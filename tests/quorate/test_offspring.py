@@ -92,6 +92,7 @@ def is_waiting(context: Context, workflow_id: str) -> bool:
     return any(workflow_id in started.own for started in [*context.offspring.values()])
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("is_blocking", [False, True])
 async def test_what_a_job_waits_for_is_cancelled_with_it(app: Scheduler, is_blocking: bool) -> None:
     begun: dict[str, Any] = {}

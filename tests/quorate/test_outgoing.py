@@ -150,6 +150,7 @@ WAYS = [
 ]  # fmt: skip
 
 
+@pytest.mark.real
 async def test_every_spelling_of_localhost_is_refused() -> None:
     async with serving(hello, "127.0.0.1", "::1") as site, door("public") as outgoing:
         for way in WAYS:
@@ -158,6 +159,7 @@ async def test_every_spelling_of_localhost_is_refused() -> None:
         assert not site.met
 
 
+@pytest.mark.real
 async def test_no_redirect_leads_to_this_machine() -> None:
     """The first server is allowed, and redirects to each spelling in `WAYS`."""
 
@@ -229,6 +231,7 @@ async def test_a_proxy_is_asked_for_others_and_not_for_this_machine(
         assert await asked(f"http://far.example:{proxy.port}/own", "any") == "/own None"
 
 
+@pytest.mark.real
 async def test_size_and_time_are_bounded() -> None:
     given_up = asyncio.Event()
 

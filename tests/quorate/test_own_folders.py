@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from quorate.wire.self_cleaning_temp_folders import LockedTempFolder
 
 HOLDS = """
@@ -20,6 +22,7 @@ with LockedTempFolder("own-", within=Path(sys.argv[1])) as folder:
 """
 
 
+@pytest.mark.real
 def test_the_next_folder_removes_what_a_killed_process_has_left(tmp_path: Path) -> None:
     others = tmp_path / "own-20261224"
     others.mkdir()

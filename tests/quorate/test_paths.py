@@ -42,6 +42,7 @@ def test_a_name_keeps_its_characters() -> None:
     assert path_of("jobs", "...") == "/v1/jobs/..."
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("name", ["", ".", ".."])
 async def test_a_name_that_no_path_can_have_is_sent_nowhere(name: str, url: str) -> None:
     async with Client(url) as client:
@@ -49,6 +50,7 @@ async def test_a_name_that_no_path_can_have_is_sent_nowhere(name: str, url: str)
             await client.queues.pause(name)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("command", COMMANDS)
 def test_every_command_refuses_an_empty_name(
     command: str, url: str, capsys: pytest.CaptureFixture[str]

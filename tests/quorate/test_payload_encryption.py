@@ -63,6 +63,7 @@ def tasks(app: Scheduler) -> None:
         return len(str(value))
 
 
+@pytest.mark.real
 async def test_no_job_data_is_on_disk_in_plain_text(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -225,6 +226,7 @@ async def test_a_missing_key_loses_nothing_and_a_new_one_changes_no_data(
         await app.close()
 
 
+@pytest.mark.real
 async def test_late_reports_are_not_stored_in_plain_text(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -43,6 +43,7 @@ async def without_waiting(count: int, ctx: Context) -> None:
         ctx.send([number, LONG * 100])
 
 
+@pytest.mark.real
 async def test_chunks_arrive_while_the_job_runs_and_then_its_result() -> None:
     go_on = asyncio.Event()
     async with local_node() as url:
@@ -146,6 +147,7 @@ async def test_a_retry_sends_a_restart_marker(monkeypatch: pytest.MonkeyPatch) -
         await app.close()
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 async def test_a_job_waits_while_it_is_ahead_of_the_cluster(
@@ -195,6 +197,7 @@ def renames_in_process(words: list[str], ctx: SyncContext) -> None:
     ctx.run("answer", _write, ctx, words)
 
 
+@pytest.mark.real
 async def test_a_step_that_was_renamed_voids_what_it_sent_under_its_old_name() -> None:
     async with local_node() as url:
         app.use_nodes([url])

@@ -104,6 +104,7 @@ def module(
     del sys.modules["pool_tasks"]
 
 
+@pytest.mark.real
 async def test_functions_run_in_warm_processes_and_fail_as_elsewhere(
     observed: ObservedNode, module: ModuleType, start_worker: StartWorker
 ) -> None:
@@ -133,6 +134,7 @@ async def test_functions_run_in_warm_processes_and_fail_as_elsewhere(
     await worker.task  # type: ignore[attr-defined]
 
 
+@pytest.mark.real
 async def test_a_crash_costs_one_job_and_nobody_else(
     observed: ObservedNode, module: ModuleType, start_worker: StartWorker
 ) -> None:
@@ -150,6 +152,7 @@ async def test_a_crash_costs_one_job_and_nobody_else(
     assert worker.running == 0
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("no_pauses")
 async def test_a_function_that_hangs_ends_at_its_timeout_with_its_process(
     observed: ObservedNode,
@@ -170,6 +173,7 @@ async def test_a_function_that_hangs_ends_at_its_timeout_with_its_process(
     assert worker.running == 0
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("no_pauses")
 async def test_a_timeout_while_the_process_starts_does_not_fail_the_job(
     observed: ObservedNode, module: ModuleType, start_worker: StartWorker
@@ -190,6 +194,7 @@ async def test_a_timeout_while_the_process_starts_does_not_fail_the_job(
     assert begun.read_text() == "."  # More processes would only slow the start down.
 
 
+@pytest.mark.real
 def test_a_process_exits_silently_when_its_worker_is_gone() -> None:
     own, other = socket.socketpair()
     own.send(b"what nobody reads")
@@ -208,6 +213,7 @@ def test_a_process_exits_silently_when_its_worker_is_gone() -> None:
     assert (ended.returncode, ended.stderr) == (0, "")
 
 
+@pytest.mark.real
 async def test_a_job_fails_where_no_process_can_start(
     observed: ObservedNode, module: ModuleType, start_worker: StartWorker
 ) -> None:
@@ -219,6 +225,7 @@ async def test_a_job_fails_where_no_process_can_start(
     assert "no process was ready for it" in job["error_message"]
 
 
+@pytest.mark.real
 async def test_a_process_that_starts_slowly_serves_the_next_attempt(module: ModuleType) -> None:
     tools = Tools(slots=1)
     add = ProcessFunction(module.add, tools)
@@ -235,6 +242,7 @@ async def test_a_process_that_starts_slowly_serves_the_next_attempt(module: Modu
     await tools.processes().close()
 
 
+@pytest.mark.real
 async def test_plain_functions_run_in_processes_if_the_worker_has_processes_set(
     observed: ObservedNode, module: ModuleType, start_worker: StartWorker
 ) -> None:
@@ -243,6 +251,7 @@ async def test_plain_functions_run_in_processes_if_the_worker_has_processes_set(
     assert (await observed.finished(await observed.add("plain")))["output"] != os.getpid()
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("options", "pids"),
     [
@@ -264,6 +273,7 @@ async def test_a_process_is_replaced_when_it_is_old_or_large(
     assert [sorted(set(seen), key=seen.index).index(pid) for pid in seen] == pids
 
 
+@pytest.mark.real
 async def test_processes_import_a_package_in_the_order_of_the_worker(
     observed: ObservedNode,
     start_worker: StartWorker,

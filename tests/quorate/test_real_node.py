@@ -49,6 +49,7 @@ async def test_jobs_end_in_every_way(app: Scheduler, protocol: Literal["stream",
         assert (await handle.cancel()).status == "cancelled"
 
 
+@pytest.mark.slow
 async def test_a_batch_and_its_views(app: Scheduler) -> None:
     handles = await app.submit_many([("simulate", {"execution_time_ms": 0})] * 300)
     async with Worker(app, slots=8):

@@ -149,6 +149,7 @@ def _fault(line: str) -> str:
     return "; ".join(_lost(before, _arguments(value))) if before else ""
 
 
+@pytest.mark.matrix(25)
 @pytest.mark.parametrize("module", MODULES)
 def test_released_names_and_arguments_still_exist(module: str) -> None:
     if module in OPTIONAL_PACKAGES:

@@ -68,6 +68,7 @@ def test_the_check_refuses_what_the_schema_refuses(rule: FieldRule) -> None:
     assert 0 < refused < len(judged)
 
 
+@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     ("rules", "schema_count"),
     [

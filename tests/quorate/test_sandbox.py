@@ -195,6 +195,7 @@ async def run(observed: ObservedNode, command: Any, **more: Any) -> dict[str, An
     return await observed.finished(job_id)
 
 
+@pytest.mark.real
 @pytest.mark.slow
 @needs_landlock
 @pytest.mark.parametrize("user", ["root", "unprivileged"])
@@ -227,6 +228,7 @@ def test_each_access_fails_with_every_mechanism(
         assert json.loads(ended.stdout) == allowed(abi), (namespaces, abi)
 
 
+@pytest.mark.real
 @needs_landlock
 async def test_a_worker_isolates_commands_and_functions(
     observed: ObservedNode,
@@ -249,6 +251,7 @@ async def test_a_worker_isolates_commands_and_functions(
         del sys.modules["sandbox_tasks"], sys.modules["sandbox_probe"]
 
 
+@pytest.mark.real
 @needs_landlock
 async def test_the_options_open_and_hide_paths(
     observed: ObservedNode, start_worker: StartWorker, world: World
@@ -265,6 +268,7 @@ async def test_the_options_open_and_hide_paths(
         assert "Permission denied" in (await run(observed, ["cat", str(path)]))["error_message"]
 
 
+@pytest.mark.real
 @needs_landlock
 async def test_the_variables_of_a_command_apply_only_inside_the_sandbox(
     observed: ObservedNode, start_worker: StartWorker, world: World
@@ -277,6 +281,7 @@ async def test_the_variables_of_a_command_apply_only_inside_the_sandbox(
     assert not await asyncio.to_thread(lambda: list(world.root.glob("loader*")))
 
 
+@pytest.mark.real
 @needs_landlock
 def test_of_a_home_folder_on_the_import_path_only_the_code_is_readable(
     world: World, monkeypatch: pytest.MonkeyPatch
@@ -303,6 +308,7 @@ def test_without_namespaces_the_worker_falls_back_to_seccomp_and_warns_of_gaps(
     assert "can still signal other processes (needs Landlock ABI 6)" in caplog.text
 
 
+@pytest.mark.real
 @needs_landlock
 async def test_each_job_joins_a_cgroup_with_its_limits(
     observed: ObservedNode, start_worker: StartWorker, tmp_path: Path
@@ -322,6 +328,7 @@ async def test_each_job_joins_a_cgroup_with_its_limits(
     assert (tmp_path / "cgroup.subtree_control").read_text() == "+memory +pids"
 
 
+@pytest.mark.real
 @pytest.mark.skipif(sys.platform != "linux", reason="the sandbox needs Linux")
 def test_bad_options_are_refused(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sandbox, "landlock_version", lambda: 1)

@@ -89,6 +89,7 @@ async def test_json_is_known_by_its_beginning(
     assert (await observed.schedule("a"))["schedule"] == "@daily"
 
 
+@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     ("name", "content", "told"),
     [
@@ -113,6 +114,7 @@ async def test_a_partly_invalid_file_is_refused_as_a_whole(
     assert bodies(observed) == []
 
 
+@pytest.mark.matrix(3)
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("command", ["submit t", "schedules create t --every 1h"])
 async def test_a_payload_is_read_in_any_unicode_encoding(

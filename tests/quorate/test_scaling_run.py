@@ -181,6 +181,7 @@ async def test_a_command_that_hangs_holds_up_its_own_pool_only(
     await one.poll()
 
 
+@pytest.mark.real
 async def test_pods_that_leave_go_first_also_after_a_failure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -234,6 +234,7 @@ def test_an_invalid_declaration_fails_immediately() -> None:
         app.every("5m", jitter="soon")
 
 
+@pytest.mark.real
 async def test_the_sync_client_manages_schedules_too(observed: ObservedNode) -> None:
     import asyncio
 

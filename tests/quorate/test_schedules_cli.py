@@ -138,6 +138,7 @@ async def test_files_are_applied(
     assert sent(observed)[2]["every_seconds"] == 7
 
 
+@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     ("argv", "text"),
     [
@@ -194,6 +195,7 @@ async def test_the_output_of_next_diff_and_preview(observed: ObservedNode, cli: 
     assert sent(observed)[2] == {"schedule": "30 2 * * *", "timezone": "Europe/Berlin", "count": 10}
 
 
+@pytest.mark.slow
 async def test_runs_beside_the_plan(observed: ObservedNode, cli: Cli) -> None:
     await cli("apply", "x", "t", "--cron", "30 2 * * *")
     assert await cli("trigger", "x", "--payload", "[1]", "--overlap", "allow_all") == (
@@ -219,6 +221,7 @@ async def test_runs_beside_the_plan(observed: ObservedNode, cli: Cli) -> None:
     assert (code, out.splitlines()[0]) == (0, "deleted schedule x")
 
 
+@pytest.mark.slow
 async def test_a_list_shows_triggers_and_how_the_last_runs_went(
     observed: ObservedNode, cli: Cli
 ) -> None:
@@ -271,6 +274,7 @@ async def test_a_workflow_comes_from_a_template_or_a_file(
     assert (code, "--template or --workflow" in out) == (2, True)
 
 
+@pytest.mark.slow
 async def test_waiting_ends_when_an_earlier_date_holds_a_backfill_back(cli: Cli) -> None:
     await cli("create", "t", "--id", "x", "--cron", "@daily", "--depends-on-past")
     await cli("backfill", "x", "2026-03-01", "2026-03-01")

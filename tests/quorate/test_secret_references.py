@@ -211,6 +211,7 @@ async def test_an_answer_is_passed_on_as_text() -> None:
             assert await rig.seen() == "They said: secret://mailkey"
 
 
+@pytest.mark.real
 async def test_only_explicit_references_work_with_text_turned_off(tmp_path: Path) -> None:
     async with rigged(text_references=False) as rig, rig.worker():
         assert await rig.given(STRANGER) == STRANGER
@@ -269,6 +270,7 @@ async def test_a_replay_keeps_the_spelling_of_a_merged_payload() -> None:
         assert await rig.seen() == {"key": "stored later", "list": [STRANGER, 1]}
 
 
+@pytest.mark.real
 async def test_template_parameters_stay_text() -> None:
     async with rigged() as rig, rig.worker():
         templates, place = rig.client.templates, {"$param": "p"}
@@ -340,6 +342,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(VALUES, st.booleans())
 @example({"secret://asecret://b": ""}, False)

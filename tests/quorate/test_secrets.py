@@ -41,6 +41,7 @@ async def scheduler(url: str, **options: Any) -> AsyncIterator[Scheduler]:
         await app.close()
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("count", [20, pytest.param(1_000, marks=pytest.mark.nightly)])
 async def test_secrets_reach_jobs_and_no_disk(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, count: int

@@ -15,7 +15,7 @@ from quorate.executors import BUILT_IN, Tools
 from quorate.executors.command import CommandFailed
 from quorate.testing import ContextStub
 
-pytestmark = pytest.mark.usefixtures("forked")
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("forked")]
 
 APP = """
 import asyncio, atexit, os, signal, sys, threading, time

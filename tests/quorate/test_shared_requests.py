@@ -83,6 +83,7 @@ async def test_a_partly_accepted_submit_many_reports_the_accepted_jobs(
         assert (await client.queues.get("default")).ready == 2
 
 
+@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     "text", [b'{"a":', b"", b"\xff", b'"\\ud800"', b"[" * 950 + b"]" * 950, b"[" * 3_000]
 )

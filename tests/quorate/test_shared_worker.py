@@ -14,6 +14,9 @@ from shared_worker_app import app
 from quorate import Client, JobFailed, Worker
 from quorate.testing import local_node
 
+pytestmark = pytest.mark.real
+
+
 TENANTS = ("red", "blue")
 Clients = dict[str, Client]  # by tenant; "" is the admin of the cluster
 

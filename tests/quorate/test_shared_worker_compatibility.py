@@ -159,6 +159,7 @@ async def test_one_request_may_use_queues_inside_and_outside_the_tenant(tmp_path
         assert await site.run(workflow) == ["red.default", "billing"]
 
 
+@pytest.mark.slow
 async def test_only_keys_from_before_the_upgrade_lead_outside(tmp_path: Path, caplog: Log) -> None:
     address = f"127.0.0.1:{free_port()}"
     node: dict[str, Any] = {"listen": address, "peers": (address,)}
@@ -231,6 +232,7 @@ async def test_a_container_is_known_by_its_job_and_a_lost_worker_is_refused(tmp_
             await queue_for("w99")
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("strict", [False, True])
 async def test_ids_and_threads(tmp_path: Path, caplog: Log, strict: bool) -> None:
     async with running(tmp_path, strict=strict) as site:
@@ -257,6 +259,7 @@ async def test_ids_and_threads(tmp_path: Path, caplog: Log, strict: bool) -> Non
                 assert "outside any job" in caplog.text
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("kind", ["job", "batch", "workflow"])
 async def test_a_shared_key_never_returns_another_tenants_work(tmp_path: Path, kind: str) -> None:
     async with running(tmp_path) as site:
@@ -288,6 +291,7 @@ async def test_a_shared_key_never_returns_another_tenants_work(tmp_path: Path, k
         assert len({await submit(each, "public", each) for each in ("", *tenants)}) == 1
 
 
+@pytest.mark.slow
 async def test_finished_keys_and_mailboxes_in_a_shared_queue(tmp_path: Path, caplog: Log) -> None:
     async with running(tmp_path) as site:
 
@@ -335,6 +339,7 @@ async def test_finished_keys_and_mailboxes_in_a_shared_queue(tmp_path: Path, cap
                 assert [await site.run(body, queue) for queue in ("red.x", "blue.x")] == found[:2]
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("policy", ["replace", "after", "reject"])
 async def test_a_conflict_policy_spares_other_tenants(tmp_path: Path, policy: Any) -> None:
     async with running(tmp_path) as site:

@@ -14,6 +14,9 @@ import pytest
 from quorate import Scheduler, Worker
 from quorate.testing import local_node
 
+pytestmark = pytest.mark.real
+
+
 EXAMPLES = Path(__file__).parents[2] / "examples"
 
 

@@ -104,6 +104,7 @@ async def test_the_client_lists_gets_sets_and_deletes(url: str) -> None:
             await client.gadgets.get("")
 
 
+@pytest.mark.slow
 async def test_one_registration_gives_all_cli_commands(
     url: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -128,6 +129,7 @@ async def test_one_registration_gives_all_cli_commands(
     assert (code, "What it says: 100%." in out, "In cm. May be repeated." in out) == (0, True, True)
 
 
+@pytest.mark.real
 def test_help_imports_no_client_or_wire_modules() -> None:
     code = (
         "import sys; from quorate.cli import main; main(['--help'])\n"

@@ -109,11 +109,13 @@ async def test_every_order_is_paid_once_whoever_dies() -> None:
     assert {night.hour for day, night in nights.items() if day.month == 4} == {0}
 
 
+@pytest.mark.slow
 async def test_the_same_seed_gives_the_same_run() -> None:
     (_, first, _), (_, again, _), (_, other, _) = [await live(seed, 3) for seed in (7, 7, 8)]
     assert first == again != other
 
 
+@pytest.mark.real
 @pytest.mark.slow
 def test_the_same_seed_gives_the_same_run_in_every_process() -> None:
     code = (
@@ -132,6 +134,7 @@ def test_the_same_seed_gives_the_same_run_in_every_process() -> None:
     assert told[0] == told[1]
 
 
+@pytest.mark.real
 async def test_a_year_can_be_simulated_and_the_real_clock_is_restored() -> None:
     clock, now = time.time, time.time()
     async with simulated(Shop().app, nodes=1, workers=1) as world:
@@ -195,6 +198,7 @@ async def test_a_failure_says_how_to_repeat_it() -> None:
             await asyncio.Event().wait()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("minutes", [3, 90])  # few entries are replayed, many come as a snapshot
 async def test_a_new_leader_knows_all_finished_jobs(minutes: int) -> None:
     app = Scheduler()
@@ -216,6 +220,7 @@ async def test_a_new_leader_knows_all_finished_jobs(minutes: int) -> None:
         assert (await app.client.jobs.get(first.id)).status == "completed"
 
 
+@pytest.mark.slow
 async def test_killed_functions_leave_no_errors_behind(caplog: pytest.LogCaptureFixture) -> None:
     """Such errors would hide the real failure of a user's test."""
     app = Scheduler()
@@ -298,6 +303,7 @@ async def test_a_job_that_hangs_times_out() -> None:
         assert timedelta(hours=1) <= world.now - begun < timedelta(hours=1, minutes=1)
 
 
+@pytest.mark.slow
 async def test_a_plain_function_that_keeps_sleeping_times_out() -> None:
     app = Scheduler()
 
@@ -312,6 +318,7 @@ async def test_a_plain_function_that_keeps_sleeping_times_out() -> None:
         assert world.now.hour == 1
 
 
+@pytest.mark.slow
 async def test_exceeding_jobs_max_is_predicted_or_detected() -> None:
     app = Scheduler()
 

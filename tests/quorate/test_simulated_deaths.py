@@ -78,6 +78,7 @@ async def nights(kind: str, seed: int) -> World:
     return world
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     "kind", ["submits", "begins_workflow", "plain", "durable", "plain_durable", "locks"]
 )
@@ -88,11 +89,13 @@ async def test_a_task_may_make_the_first_call(kind: str, caplog: pytest.LogCaptu
     assert errors(caplog) == []
 
 
+@pytest.mark.slow
 async def test_the_same_seed_gives_the_same_run_if_tasks_submit() -> None:
     first, again = [(await nights("plain", 3)).story for _ in range(2)]
     assert first == again
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_warm", [False, True])
 async def test_killing_a_submitting_worker_spares_the_tests_own_submission(
     is_warm: bool, caplog: pytest.LogCaptureFixture

@@ -60,6 +60,7 @@ def reporter() -> Iterator[list[float]]:
         thread.join()
 
 
+@pytest.mark.real
 async def test_threads_from_before_neither_move_time_nor_see_it() -> None:
     with reporter() as slept:
         async with simulated(Scheduler(), nodes=1, workers=1) as world:
@@ -94,6 +95,7 @@ async def test_threads_that_a_library_traces_take_turns_as_well(
     assert await outcome(work) == (True, 0.0)
 
 
+@pytest.mark.real
 async def test_threads_of_a_function_live_in_virtual_time() -> None:
     def work() -> list[object]:
         def wait(number: int) -> int:
@@ -124,6 +126,7 @@ async def test_threads_of_a_function_live_in_virtual_time() -> None:
     assert await outcome(work) == ([[0, 1, 2, 3, 9], [104, 205], True, False], 8.0)
 
 
+@pytest.mark.real
 async def test_async_code_may_use_threads_and_threads_event_loops() -> None:
     async def sleep_apart() -> int:
         begun = datetime.now()
@@ -150,6 +153,7 @@ async def test_formatted_times_follow_the_simulated_clock() -> None:
     assert await outcome(tell) == ([True] * 3, 0.0)
 
 
+@pytest.mark.slow
 async def test_random_values_come_from_the_seed() -> None:
     def draw() -> list[object]:
         return [str(uuid.uuid4()), random.random()]
@@ -216,6 +220,7 @@ class TestUnittest(unittest.IsolatedAsyncioTestCase):
         assert await outcome(plain) == (1, 1.0)
 
 
+@pytest.mark.slow
 async def test_endless_waits_raise_stuck_with_the_cause(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stalls, "WAIT_S", 2.0)
     monkeypatch.setattr(stalls, "YEARS_S", 86_400.0 * 9)

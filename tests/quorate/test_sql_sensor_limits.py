@@ -24,6 +24,7 @@ def in_a_job() -> Iterator[None]:
     CURRENT.reset(token)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("server", "lock", "slow"),
     [

@@ -218,6 +218,7 @@ async def test_a_fan_out_cannot_follow_an_included_workflow_without_a_list(rig: 
         await rig.app.client.workflows.submit("raw", steps)
 
 
+@pytest.mark.matrix(3)
 @pytest.mark.parametrize("is_included", [False, True])
 @pytest.mark.parametrize("form", ["list", "stream", "summary", "each"])
 async def test_a_mark_passes_on_a_partial_result_only_on_request(
@@ -268,6 +269,7 @@ async def test_a_fan_out_can_be_marked_if_no_step_needs_all_its_results(rig: Rig
     assert ((await run.wait()).status, rig.calls) == ("completed", ["next"])
 
 
+@pytest.mark.real
 async def test_a_built_in_task_is_added_by_its_name() -> None:
     async with local_node() as url:
         app = Scheduler(url)
@@ -401,6 +403,7 @@ async def test_a_join_does_not_cover_another_path_that_waits_for_any_end(
 # -- teardowns -----------------------------------------------------------------------------------
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("repair", ["retry", "rerun", "alone", "graph"])
 async def test_the_setup_runs_again_after_its_teardown(rig: Rig, repair: str) -> None:
     create = rig.step("create", after=rig.step("before"))
@@ -470,6 +473,7 @@ def machines(rig: Rig, *, waits: bool = False, **options: Any) -> list[str]:
     return existing
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("repair", ["retry", "rerun", "graph", "mark"])
 async def test_a_failed_teardown_must_complete_before_the_next_setup(rig: Rig, repair: str) -> None:
     existing, rig.broken = machines(rig), {"work", "drop"}

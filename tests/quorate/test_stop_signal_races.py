@@ -12,6 +12,9 @@ from observed_nodes import ObservedNode, StartProcess
 
 from quorate.utils.new_session import start_in_new_session
 
+pytestmark = pytest.mark.real
+
+
 APP = """
 import signal
 from quorate import Scheduler

@@ -17,6 +17,8 @@ from quorate import (
     SyncClient,
 )
 
+pytestmark = pytest.mark.real
+
 
 def _nothing() -> None: ...
 

@@ -55,7 +55,7 @@ class Orders(unittest.TestCase):
 
 
 @pytest.mark.slow
-@pytest.mark.e2e
+@pytest.mark.real
 def test_the_small_services_pass_their_tests(tmp_path: Path) -> None:
     names = ("tasks.md", "testing.md", "functions.md")
     pages = [(FOLDER / name).read_text(encoding="utf-8") for name in names]

@@ -38,6 +38,7 @@ def view(app: Scheduler) -> int:
     return int(app.tasks["double"].submit_sync(4, key="four", delay=60).result())
 
 
+@pytest.mark.real
 def test_what_was_submitted_is_kept(app: Scheduler) -> None:
     with submitted(app, {"double": 8}) as jobs:
         assert view(app) == view(app) == 8
@@ -71,6 +72,7 @@ def test_a_blocking_view_has_its_job_run_in_its_own_thread(app: Scheduler) -> No
         assert app.tasks["where"].submit_sync().result() == threading.current_thread().name
 
 
+@pytest.mark.real
 def test_a_node_for_all_tests(app: Scheduler, quorate_node: str) -> None:
     app.use_nodes(quorate_node)
     handle = app.tasks["where"].submit_sync()

@@ -78,6 +78,7 @@ def test_chains_and_groups_of_blocking_code(app: Scheduler) -> None:
     ]
 
 
+@pytest.mark.real
 def test_deferrals_batches_follow_ups_and_locks(app: Scheduler) -> None:
     told: list[str | None] = []
 

@@ -61,6 +61,7 @@ def test_a_late_interrupt_does_not_hit_the_next_function() -> None:
             assert thread.submit(lambda: "next").result(60) == "next"
 
 
+@pytest.mark.real
 def test_a_process_can_be_profiled_after_its_plain_functions() -> None:
     told = subprocess.run(
         [sys.executable, "-c", PROFILED], capture_output=True, text=True, timeout=60, check=True

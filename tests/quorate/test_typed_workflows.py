@@ -390,6 +390,7 @@ async def test_a_step_gets_what_is_larger_than_the_results_of_jobs() -> None:
         await app.close()
 
 
+@pytest.mark.slow
 async def test_a_step_reads_the_results_of_all_items_by_page() -> None:
     async with local_node() as url:
         app = Scheduler(url, retry_seconds=10)

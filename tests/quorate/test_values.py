@@ -210,6 +210,7 @@ CHANGED = [
 ]
 
 
+@pytest.mark.matrix(3)
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize(("kind", "value"), PRESERVED)
 def test_a_value_arrives_as_it_was_sent(route: str, kind: Any, value: Any) -> None:
@@ -218,6 +219,7 @@ def test_a_value_arrives_as_it_was_sent(route: str, kind: Any, value: Any) -> No
         assert exact(send(route, kind, value, strict=False)) == exact(value)
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("route", ROUTES)
 @pytest.mark.parametrize(("kind", "value", "message"), CHANGED)
 def test_a_change_warns_once_and_is_refused_when_strict(
@@ -290,6 +292,7 @@ def test_a_marker_selects_only_a_member_of_the_annotation(name: object) -> None:
         Codec(Approved | Declined).decode(text)
 
 
+@pytest.mark.real
 async def test_values_cross_a_real_node_and_worker() -> None:
     async with local_node() as url:
         app = Scheduler(url, strict=True)
@@ -477,6 +480,7 @@ def draw_type(draw: Any, depth: int, erases: bool, in_model: bool = False) -> tu
     return reduce(operator.or_, classes), records
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("erases", [False, True])
 @settings(max_examples=150, derandomize=True, deadline=None)
 @given(data=st.data())

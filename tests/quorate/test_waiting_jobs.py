@@ -20,6 +20,7 @@ async def app() -> AsyncIterator[Scheduler]:
         await scheduler.close()
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 async def test_parents_in_all_slots_wait_for_their_children(
     app: Scheduler, protocol: Literal["stream", "poll"]
@@ -65,6 +66,7 @@ async def test_a_workflow_for_each_item(app: Scheduler) -> None:
     assert view.status == "completed", view
 
 
+@pytest.mark.real
 async def test_more_parents_than_the_waiting_limit_still_finish(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:

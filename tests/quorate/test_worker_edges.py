@@ -80,6 +80,7 @@ async def test_an_unstoppable_function_is_reported_as_overdue_and_abandoned_late
     await observed.until(lambda: ["over", []] in link.frames)
 
 
+@pytest.mark.real
 async def test_an_aborted_worker_leaves_no_alarm_and_fails_no_job(
     observed: ObservedNode, app: Scheduler, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -98,6 +99,7 @@ async def test_an_aborted_worker_leaves_no_alarm_and_fails_no_job(
     assert "failed at attempt" not in caplog.text
 
 
+@pytest.mark.real
 async def test_a_watchdog_that_keeps_dying_is_not_restarted_forever(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -133,6 +135,7 @@ async def test_a_function_that_raises_stop_iteration_fails_as_others_do(
     assert worker.running == 0
 
 
+@pytest.mark.real
 async def test_failures_of_built_in_tasks_log_no_frames(
     observed: ObservedNode, app: Scheduler, start_worker: StartWorker
 ) -> None:
@@ -169,6 +172,7 @@ async def test_a_task_that_swallows_its_cancellation_is_reported_and_cancelled_a
     assert (told, worker.running) == (3, 0)
 
 
+@pytest.mark.real
 async def test_a_job_that_is_asked_to_stop_runs_until_its_thread_has_ended(
     observed: ObservedNode,
     app: Scheduler,
@@ -201,6 +205,7 @@ async def test_a_job_that_is_asked_to_stop_runs_until_its_thread_has_ended(
     assert left.is_set()
 
 
+@pytest.mark.real
 async def test_blocking_the_loop_is_named_in_the_log(
     observed: ObservedNode,
     app: Scheduler,
@@ -222,6 +227,7 @@ async def test_blocking_the_loop_is_named_in_the_log(
     assert "rude" in caplog.text
 
 
+@pytest.mark.real
 async def test_only_the_task_that_blocks_the_loop_is_named(
     no_pauses: StoppedClock,
     observed: ObservedNode,
@@ -350,6 +356,7 @@ async def test_an_unknown_task_is_final_and_names_what_is_known() -> None:
     assert "renamed, declare it with @app.task(name='" in message
 
 
+@pytest.mark.real
 async def test_a_thread_sees_its_cancellation_as_a_flag(
     observed: ObservedNode, app: Scheduler, start_worker: StartWorker
 ) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from observed_nodes import ObservedNode, StartProcess, ended
 
-pytestmark = pytest.mark.usefixtures("forked")
+pytestmark = [pytest.mark.real, pytest.mark.usefixtures("forked")]
 
 APP = """
 import multiprocessing, os, re, sys, time

@@ -53,6 +53,7 @@ def test_the_price_holds_in_its_hours(
         )
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("no_pauses")
 async def test_only_off_peak_hours_save(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The worker keeps its id when its price changes, and a running job continues."""

@@ -19,6 +19,7 @@ from quorate import Context, Scheduler, Worker
 pytestmark = pytest.mark.usefixtures("no_pauses")
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "worker.mjs"
+JAVASCRIPT = pytest.param("javascript", marks=pytest.mark.real)
 JAVASCRIPT_TASKS = """
 import { appendFileSync, existsSync } from "node:fs";
 const note = (text) => appendFileSync(`${process.env.FOLDER}/notes`, `${text} `);
@@ -147,7 +148,7 @@ class Subject:
         return job_id
 
 
-@pytest.fixture(params=["stream", "poll", "javascript"])
+@pytest.fixture(params=["stream", "poll", JAVASCRIPT])
 async def worker(
     request: pytest.FixtureRequest, observed: ObservedNode, tmp_path: Path
 ) -> AsyncIterator[Subject]:
@@ -184,6 +185,7 @@ async def test_a_timeout_stops_the_task(worker: Subject, observed: ObservedNode)
     assert (job["error_type"], worker.notes) == ("timeout", ["start", "end"])
 
 
+@pytest.mark.real
 @pytest.mark.slow
 async def test_a_task_that_ignores_its_timeout_delays_its_retry(
     worker: Subject, observed: ObservedNode
@@ -293,7 +295,7 @@ def answer_as_proxy(node: ObservedNode, path: str) -> list[web.Response]:
     return responses
 
 
-@pytest.mark.parametrize("worker", ["poll", "javascript"], indirect=True)
+@pytest.mark.parametrize("worker", ["poll", JAVASCRIPT], indirect=True)
 async def test_a_proxy_settles_nothing(worker: Subject, observed: ObservedNode) -> None:
     await worker.start()
     observed.set_worker_ttl(60.0)
@@ -308,7 +310,7 @@ async def test_a_proxy_settles_nothing(worker: Subject, observed: ObservedNode) 
     assert (worker.notes, len(observed.workers)) == (["start", "end"], 1)
 
 
-@pytest.mark.parametrize("worker", ["poll", "javascript"], indirect=True)
+@pytest.mark.parametrize("worker", ["poll", JAVASCRIPT], indirect=True)
 async def test_an_output_above_a_proxys_size_limit_fails_its_job(
     worker: Subject, observed: ObservedNode
 ) -> None:
@@ -347,7 +349,7 @@ async def test_bad_progress_does_not_fail_a_job(worker: Subject, observed: Obser
     assert (await observed.finished(await observed.add("divides", max_retries=0)))["output"] == 1
 
 
-@pytest.mark.parametrize("worker", ["javascript"], indirect=True)
+@pytest.mark.parametrize("worker", [JAVASCRIPT], indirect=True)
 async def test_a_map_or_set_fails_the_job(worker: Subject, observed: ObservedNode) -> None:
     await worker.start()
     for kind in ("Map", "Set"):

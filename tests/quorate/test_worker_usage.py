@@ -28,6 +28,7 @@ sys.stdin.read()
 """
 
 
+@pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.skipif(
     not any(Path("/proc/self/task").glob("*/children")), reason="/proc does not list children"

@@ -8,12 +8,14 @@ from chaos.sim.world import run_seed
 from quorate.executors.batched import Batched
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", [1, 3])
 def test_no_item_is_lost_or_done_twice(seed: int) -> None:
     report = run_seed(seed, 0.2, batches=True)
     assert not report.failures, report.failures[:3]
 
 
+@pytest.mark.slow
 def test_who_compares_would_notice(monkeypatch: pytest.MonkeyPatch) -> None:
     run = Batched._run
     monkeypatch.setattr(Batched, "_run", lambda self, members: run(self, members[::-1]))

@@ -14,6 +14,7 @@ SEEDS = int(os.environ.get("SEEDS", "4"))
 SECONDS = 8.0
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", range(1, SEEDS + 1))
 def test_raft_keeps_its_promises(seed: int) -> None:
     report = run_seed(seed, SECONDS)
@@ -45,6 +46,7 @@ def test_a_stop_that_leaves_its_journal_unwritten_is_noticed(
     assert any("which was durable" in "".join(report.failures) for report in reports)
 
 
+@pytest.mark.slow
 def test_a_lost_disk_is_detected_and_replaced() -> None:
     """A7: the empty node that starts in its place must not count towards a quorum."""
     shape = Shape(members=3, spares=0, scripts=("lost_disk",))
@@ -53,6 +55,7 @@ def test_a_lost_disk_is_detected_and_replaced() -> None:
     assert any("loses its disk" in line for report in reports for line in report.tail)
 
 
+@pytest.mark.real
 def test_a_seed_is_one_history() -> None:
     """This also holds in another process, whose hash seed orders sets differently."""
     first, other = run_seed(7, 4.0), run_seed(8, 4.0)

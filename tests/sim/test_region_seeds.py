@@ -15,6 +15,7 @@ from cluster.consensus.regions import lease, new_generation_election
 from cluster.machine.commands import RaiseLevel
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     "seed", [3, 27, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(28, 128))]
 )
@@ -24,6 +25,7 @@ def test_regions_keep_their_invariants(seed: int) -> None:
     assert report.acknowledged
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [1, 2, *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(3, 53))]
 )
@@ -75,6 +77,7 @@ MUTANTS = {
 BEGIN = {"the standby does not wait": 2, "the cut is reported too late": 8}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_broken_rule_is_noticed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, attribute, broken, invariant = MUTANTS[name]

@@ -19,6 +19,7 @@ SEEDS = int(os.environ.get("SEEDS", "2"))
 MINUTES = 1.0
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", range(1, SEEDS + 1))
 def test_nothing_is_lost_or_done_twice(seed: int) -> None:
     """A seed's history changes as the simulation grows, so the bugs that seeds have found have
@@ -30,6 +31,7 @@ def test_nothing_is_lost_or_done_twice(seed: int) -> None:
     )
 
 
+@pytest.mark.slow
 def test_each_occurrence_runs_once_or_is_recorded_as_omitted() -> None:
     """Runs 200 schedules for 15 minutes. `--world times` runs more of them for longer."""
     report = run_seed(3, 15.0, stage=lambda rng: many(rng, 200))
@@ -51,6 +53,7 @@ def test_clusters_of_one_and_five_nodes_keep_their_invariants() -> None:
         assert run_seed(1, MINUTES, nodes=nodes).failures == []
 
 
+@pytest.mark.real
 @pytest.mark.slow
 def test_a_seed_is_one_history() -> None:
     """This also holds in another process, whose hash seed orders sets differently."""
@@ -61,6 +64,7 @@ def test_a_seed_is_one_history() -> None:
     assert printed(code) == first.digest
 
 
+@pytest.mark.slow
 def test_a_finished_simulation_leaves_no_node_in_memory() -> None:
     def nodes() -> int:
         gc.collect()

@@ -14,6 +14,7 @@ from cluster.machine import cells
 from cluster.machine.splitting import tenant_removal
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize(
     "seed", [7, 345, *(pytest.param(n, marks=pytest.mark.nightly) for n in range(8, 58))]
 )
@@ -63,6 +64,7 @@ MUTANTS = {
 BEGIN = {"the new cell reuses ids": 20, "the new nodes are removed too early": 14}
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", MUTANTS)
 def test_a_broken_split_is_noticed(name: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -32,6 +32,7 @@ print(heap_kb // 1_024)
 """
 
 
+@pytest.mark.real
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="arenas are glibc's")
 def test_threads_share_one_heap() -> None:
     heap_mb = {how: _heap_mb(how) for how in ("shared", "apart")}

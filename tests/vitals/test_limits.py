@@ -112,6 +112,7 @@ def test_forks_count_where_they_exceed_their_reserve(
     assert vitals.memory.is_exhausted == is_exhausted
 
 
+@pytest.mark.real
 @pytest.mark.skipif(
     not Path("/proc/thread-self/children").exists(), reason="/proc does not list children"
 )
@@ -203,6 +204,7 @@ def test_too_few_files_for_what_is_expected_is_said_with_the_fix(
     assert "1024 files" in line and "connections_expected" in line and "3128" in line
 
 
+@pytest.mark.real
 @in_own_process  # The threads and the garbage of other tests close files at any time.
 def test_open_file_descriptors_are_counted(tmp_path: Path) -> None:
     before = file_descriptors.count()

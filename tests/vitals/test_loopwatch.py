@@ -152,6 +152,7 @@ def test_the_periodic_callback_runs_once_a_second() -> None:
     )
 
 
+@pytest.mark.real
 async def test_the_thread_sees_where_a_real_loop_stands(caplog: pytest.LogCaptureFixture) -> None:
     seen = threading.Event()
 
@@ -184,6 +185,7 @@ def stand_still_until(seen: threading.Event) -> None:
     assert seen.wait(10)
 
 
+@pytest.mark.real
 async def test_a_zero_threshold_disables_the_watch(caplog: pytest.LogCaptureFixture) -> None:
     done = threading.Event()
     watch = LoopWatchdog(lambda late_ms: None, 0, 1.0, lambda why: None, done.set)

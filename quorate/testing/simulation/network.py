@@ -160,6 +160,12 @@ class Listener:
     async def wait_closed(self) -> None:
         """Returns at once, because closing is immediate."""
 
+    async def __aenter__(self) -> Listener:
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        self.close()
+
 
 class Socket:
     """A fake socket, with only the methods that the users of a transport call."""

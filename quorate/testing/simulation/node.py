@@ -49,7 +49,6 @@ class MemoryHistory(History):
 
     def __init__(self, path: Path, retention_ms: int, clock: Clock) -> None:
         super().__init__(path, retention_ms, clock)
-        self._writer.join()
         self._maintenance.close()
         self._newest_index = 0  # The index of the newest entry that was added.
 
@@ -58,8 +57,11 @@ class MemoryHistory(History):
             self._newest_index = index
             super().add(index, finished)
 
-    def _run(self) -> None:
+    def _start_threads(self) -> None:
         """Does nothing, because this history is never written to disk."""
+
+    def _join_writer(self) -> None:
+        """Does nothing, because there is no writer."""
 
     def skip_to(self, index: int, until_ms: int) -> None:
         """Does nothing: a snapshot leaves no gap, because all nodes share this history."""

@@ -27,7 +27,18 @@ RUNNERS = ("_pytest", "pytest", "pluggy", "xdist", "execnet", "hypothesis", "cov
 
 
 def patch_clock_functions(stack: ExitStack, clock: WorldClock, turns: ThreadScheduler) -> None:
-    """Patches the clock functions until `stack` closes."""
+    """Patches the clock functions, and the names that modules have imported from them, until
+    `stack` closes."""
+    patched_by_id = patch_time_module(stack, clock, turns)
+    for module, name, value in [*_imported_clock_functions(patched_by_id)]:
+        patch_attribute(stack, module, name, patched_by_id[id(value)])
+
+
+def patch_time_module(
+    stack: ExitStack, clock: WorldClock, turns: ThreadScheduler
+) -> dict[int, Callable[..., Any]]:
+    """Patches `time` and `datetime` until `stack` closes. Returns the new functions of `time`, by
+    the id of their originals."""
     loop, real = turns.loop, {name: getattr(time, name) for name in OF_NOW}
 
     def now_s() -> float:
@@ -60,19 +71,29 @@ def patch_clock_functions(stack: ExitStack, clock: WorldClock, turns: ThreadSche
     patched_by_id: dict[int, Callable[..., Any]] = {}
     for name, call in virtual.items():
         original = getattr(time, name)
-        patched_by_id[id(original)] = _patched(turns, call, original)
+        patched_by_id[id(original)] = _patched(stack, turns, call, original)
         patch_attribute(stack, time, name, patched_by_id[id(original)])
-    for module, name, value in [*_imported_clock_functions(patched_by_id)]:
-        patch_attribute(stack, module, name, patched_by_id[id(value)])
     _replace_now(stack, turns, now_s)
+    return patched_by_id
 
 
 def _patched(
-    scheduler: ThreadScheduler, virtual: Callable[..., Any], real: Callable[..., Any]
+    stack: ExitStack,
+    scheduler: ThreadScheduler,
+    virtual: Callable[..., Any],
+    real: Callable[..., Any],
 ) -> Callable[..., Any]:
+    """Returns a function that is virtual until `stack` closes, and real afterwards. A module that
+    is first imported during the simulation may keep that function."""
+
     @wraps(real)
     def call(*args: Any) -> Any:
         return virtual(*args) if scheduler.is_simulated_thread() else real(*args)
+
+    @stack.callback
+    def become_real() -> None:
+        nonlocal virtual
+        virtual = real
 
     return call
 

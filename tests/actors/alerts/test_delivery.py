@@ -127,6 +127,7 @@ async def test_deleting_an_alert_resolves_its_pagerduty_incident() -> None:
         assert hook.got.empty()
 
 
+@pytest.mark.real
 async def test_each_receiver_of_a_mail_gets_it_once() -> None:
     answers = {"RCPT TO:<bob@": ["450 Greylisted", "450 Greylisted", "250 ok"]}
     async with mail_server(answers) as (server, port), cluster() as client:
@@ -146,6 +147,7 @@ async def test_each_receiver_of_a_mail_gets_it_once() -> None:
         await client.jobs.cancel(job_id)
 
 
+@pytest.mark.real
 async def test_a_silent_mail_server_keeps_no_other_channel_waiting() -> None:
     hook = Hook()
     async with (

@@ -15,6 +15,7 @@ from quorate.testing import free_port, local_node
 from tests.outside.receivers import PagerDuty, receiving
 
 
+@pytest.mark.real
 async def test_a_restored_copy_does_not_resolve_the_alerts_of_the_live_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

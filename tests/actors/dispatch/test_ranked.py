@@ -89,6 +89,7 @@ def test_turning_aging_and_deadline_order_off_restores_the_usual_order() -> None
     assert node.take() == [1, 2, 3, 4]
 
 
+@pytest.mark.matrix(4)
 @pytest.mark.parametrize("seed", range(20))
 def test_every_job_is_there_once_and_in_its_order(seed: int) -> None:
     rng, node = random.Random(seed), Node()

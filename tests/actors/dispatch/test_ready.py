@@ -281,6 +281,7 @@ steps = st.lists(
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("block_jobs_min", [blocks.BLOCK_JOBS_MIN, 2])
 @settings(
     max_examples=200,
@@ -418,6 +419,7 @@ def test_jobs_ahead_counts_only_jobs_that_still_wait(node: Node) -> None:
     assert node.ready.jobs_ahead(newest) == 14 + 27
 
 
+@pytest.mark.slow
 def test_thousands_of_jobs_of_different_queues_are_enqueued_over_several_rounds() -> None:
     node, count = Node(), 7 * MIXED_AT_ONCE
     groups = [c.JobGroup(JobSpec("mail", f"q{n}"), [b""]) for n in range(count)]

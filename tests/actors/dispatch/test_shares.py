@@ -46,6 +46,7 @@ async def test_a_late_key_does_not_wait_for_the_backlog_of_another() -> None:
     await rig.resign()
 
 
+@pytest.mark.slow
 @virtual
 async def test_running_time_counts_and_weights_are_kept() -> None:
     """a has three times the share of b, and c has jobs that take four times as long."""
@@ -76,6 +77,7 @@ def test_an_idle_key_saves_up_no_share() -> None:
     assert shares.burst_size("b", shares.virtual_time("a"), 1) <= 2
 
 
+@pytest.mark.matrix(10)
 @pytest.mark.parametrize("seed", range(20))
 def test_jobs_that_end_together_are_charged_as_if_they_ended_one_by_one(seed: int) -> None:
     rng, together, apart = random.Random(seed), FairShares(), FairShares()

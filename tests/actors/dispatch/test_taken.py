@@ -129,6 +129,7 @@ def play(seed: int) -> tuple[Any, int]:
     return found[0]
 
 
+@pytest.mark.slow
 def test_dispatch_from_blocks_matches_dispatch_from_rows(monkeypatch: pytest.MonkeyPatch) -> None:
     together, seeds = 0, nightly.size(20, 60)
     for seed in range(seeds):

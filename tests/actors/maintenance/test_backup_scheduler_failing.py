@@ -201,6 +201,7 @@ async def test_an_unavailable_known_folder_does_not_prevent_a_restart(tmp_path: 
         await node.ready()
 
 
+@pytest.mark.real
 async def test_a_folder_that_hangs_at_the_first_start_is_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -103,6 +103,7 @@ async def test_old_local_backups_are_not_mistaken_for_the_newest(tmp_path: Path)
     fsspec.filesystem("memory").store.clear()
 
 
+@pytest.mark.real
 async def test_a_folder_that_hangs_does_not_keep_a_node_from_stopping(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

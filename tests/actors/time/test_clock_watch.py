@@ -341,6 +341,7 @@ async def test_a_node_that_leads_no_more_while_it_waits_opens_no_epoch() -> None
 # Replicated time, releases.
 
 
+@pytest.mark.slow
 @virtual
 async def test_replicated_time_ahead_of_the_clock_is_a_warning_until_the_clock_catches_up(
     caplog: pytest.LogCaptureFixture,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from actor_rig import GRACE_MS, SPEC, TTL_MS, FakeSink, Rig, virtual
 from msgspec.structs import replace
 
@@ -190,6 +191,7 @@ async def test_an_attempt_reported_as_overrunning_is_not_retried_yet() -> None:
     assert ("cancel", [(job_id, 1)]) in sink.events
 
 
+@pytest.mark.slow
 @virtual
 async def test_an_attempt_that_never_ends_is_given_up_after_all() -> None:
     rig = await leading()
@@ -224,6 +226,7 @@ async def test_a_cancelled_job_counts_as_stopping_until_the_grace_period_ends() 
     assert sink.events[-1] == ("cancel", [(job_id, 1)])
 
 
+@pytest.mark.slow
 @virtual
 async def test_an_overrunning_cancelled_job_counts_as_stopping_for_a_bounded_time() -> None:
     rig = await leading()

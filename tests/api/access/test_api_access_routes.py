@@ -107,6 +107,7 @@ async def test_every_route_refuses_the_roles_that_the_table_does_not_allow(
     assert refused > 200
 
 
+@pytest.mark.real
 async def test_allowed_roles_are_accepted_and_a_viewer_changes_nothing(
     closed: tuple[Api, dict[str, str]],
 ) -> None:

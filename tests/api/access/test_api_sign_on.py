@@ -240,6 +240,7 @@ async def test_the_client_secret_is_sent_by_the_method_that_the_issuer_supports(
     await asking.close()
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("said", "scheme"),
     [("https, http", "https"), ("http,https", "http"), ("", "http"), ("x", "http")],
@@ -255,6 +256,7 @@ async def test_the_redirect_uri_has_the_scheme_that_the_browser_used(
     assert ("Secure" in answer.headers["Set-Cookie"]) == (scheme == "https")
 
 
+@pytest.mark.slow
 async def test_a_wrong_issuer_changes_nothing(api: Api, closed: dict[str, str]) -> None:
     asked = {"client_id": "quorate", "grants": GRANTS}
     for issuer, status in [
@@ -270,6 +272,7 @@ async def test_a_wrong_issuer_changes_nothing(api: Api, closed: dict[str, str]) 
     assert (await api("DELETE", "/v1/sign-on/ci", **closed)).status == 404
 
 
+@pytest.mark.real
 @pytest.mark.skipif(
     shutil.which("node") is None or not (PROVIDER / "node_modules").is_dir(),
     reason="needs Node, and npm ci in tests/api/access/provider",

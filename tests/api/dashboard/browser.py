@@ -40,6 +40,7 @@ playwright.expect.set_options(timeout=PATIENCE_MS)
 expect = playwright.expect  # Unlike `assert`, it waits until the page shows the expected state.
 needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="needs chromium: apt install chromium")
 IN_SHARED_BROWSER = (
+    pytest.mark.real,
     needs_chromium,
     pytest.mark.asyncio(loop_scope="session"),  # Playwright's objects belong to one event loop.
     pytest.mark.usefixtures("shared_browser"),

@@ -84,6 +84,7 @@ def test_a_slow_reader_is_told_to_reload():
     assert reader.events.get_nowait() is None and reader.events.empty()
 
 
+@pytest.mark.real
 async def test_a_stalled_reader_gets_reload_as_its_last_event(api, monkeypatch):
     """Uses a real socket, whose buffers must fill up before the node queues any events."""
     looks = itertools.count()
@@ -129,6 +130,7 @@ async def test_series_have_one_value_per_step_and_null_for_unknown_steps(api):
     assert (await api.get("/v1/stats/series/queues"))["queues"]["default"][-1] == 2
 
 
+@pytest.mark.slow
 async def test_a_new_node_fetches_past_series_from_another_node(pair):
     leader, follower = pair
     await leader.submit()

@@ -114,6 +114,7 @@ async def test_a_hook_of_a_tenant_starts_jobs_there(tenants: Tenants, api: Api) 
     assert (await api.get(f"/v1/jobs/{job_id}", **red))["queue"] == "builds"
 
 
+@pytest.mark.matrix(4)
 @pytest.mark.parametrize(
     ("change", "told"),
     [

@@ -55,6 +55,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
     await node.close()
 
 
+@pytest.mark.real
 async def test_open_connections_keep_working_and_new_ones_get_503(served: Served) -> None:
     early = served.client()
     async with early.post("/v1/jobs", json=JOB) as answer:

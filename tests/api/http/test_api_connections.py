@@ -32,6 +32,7 @@ HALVES = {
 }
 
 
+@pytest.mark.matrix(6)
 @pytest.mark.usefixtures("no_pauses")
 @pytest.mark.parametrize("half", HALVES)
 async def test_an_incomplete_request_times_out(
@@ -49,6 +50,7 @@ async def test_an_incomplete_request_times_out(
     assert (await done.answer())[0] == 200
 
 
+@pytest.mark.real
 async def test_no_body_follows_the_answer_to_head(served: Served) -> None:
     """A body would be read as the next response, which behind a proxy may be another client's."""
     client = await served.connect()
@@ -64,6 +66,7 @@ async def test_no_body_follows_the_answer_to_head(served: Served) -> None:
         assert (await client.answer())[2] == {"status": "ok"}, path
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("request_", [GET, post(JOB, "X-Nobody-Knows: this"), GET + b"\r\n"])
 async def test_an_idle_connection_does_not_count_as_stalled(
     served: Served, request_: bytes
@@ -97,6 +100,7 @@ async def test_an_incomplete_pipelined_request_does_not_end_a_long_poll(served: 
     await client.ended()
 
 
+@pytest.mark.real
 async def test_a_slow_client_that_keeps_sending_is_answered(served: Served) -> None:
     request = post(JOB, "X-Nobody-Knows: this")
     slow = await served.connect()
@@ -165,6 +169,7 @@ async def test_a_worker_may_be_silent_between_its_frames(served: Served) -> None
         assert (await worker.receive()).type is not aiohttp.WSMsgType.CLOSED
 
 
+@pytest.mark.matrix(4)
 @pytest.mark.parametrize(
     ("head", "status"),
     [

@@ -32,6 +32,7 @@ def test_every_get_of_replicated_state_takes_a_level():
     assert [row.path for row in reads() if row.method != "GET"] == ["/v1/jobs/status"]
 
 
+@pytest.mark.real
 async def test_every_read_honours_its_level(pair):
     leader, follower = pair
     for row in reads():

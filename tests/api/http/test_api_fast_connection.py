@@ -177,6 +177,7 @@ ELSEWHERE = {
 }
 
 
+@pytest.mark.matrix(5)
 @pytest.mark.parametrize("case", ELSEWHERE)
 async def test_other_requests_are_handed_to_the_ordinary_server(served: Served, case: str) -> None:
     request, status = ELSEWHERE[case]
@@ -241,6 +242,7 @@ async def test_a_former_leader_hands_the_request_to_the_ordinary_server(served: 
     assert (status, problem["code"]) == (503, "no_quorum")
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("no_pauses")
 async def test_idle_and_stalled_connections_are_closed_but_busy_ones_are_not(
     served: Served, monkeypatch: pytest.MonkeyPatch

@@ -335,6 +335,7 @@ async def test_an_earlier_change_of_leader_ends_no_later_request(api, node, monk
         early = asyncio.create_task(api("POST", "/v1/jobs", T))
         await until(lambda: len(forwarding_of(node)._in_flight) == 1)
         node.follow("b", second)
+        await asyncio.sleep(0.001)
         late = asyncio.create_task(api("POST", "/v1/jobs", T))
         waiting = forwarding_of(node)._in_flight
         await until(lambda: second in [asked for asked, _ in waiting.values()])
@@ -351,6 +352,7 @@ def forwarding_of(node):
     return middleware.__self__
 
 
+@pytest.mark.real
 async def test_a_leader_that_does_not_read_the_body_times_out(tmp_path, monkeypatch):
     for row in TABLE:
         monkeypatch.setitem(row.__dict__, "forward_timeout_s", 0.2)

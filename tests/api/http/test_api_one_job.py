@@ -97,6 +97,7 @@ RARE_OPTIONS = [
 ]  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_jobs_with_options_are_those_that_the_ordinary_server_creates(
     served: Served, seed: int
@@ -280,6 +281,7 @@ def key_lives_s(served: Served) -> list[float]:
     return [(each.expires_ms - state.now_ms) / 1000 for each in state.tables.requests.values()]
 
 
+@pytest.mark.matrix(4)
 @pytest.mark.parametrize("more", [(), (ORDINARY,)])
 @pytest.mark.parametrize("jobs", [b'{"name":"t"}', b'{"name":"t"},{"name":"u"}'])
 @pytest.mark.parametrize(("asked", "kept"), [(7, 7), (999_999_999, 86_400)])

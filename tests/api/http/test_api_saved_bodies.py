@@ -16,6 +16,7 @@ def payloads(node):
     return [json.loads(job.payload) for job in node.raft.state.tables.jobs.values()]
 
 
+@pytest.mark.matrix(6)
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
 @pytest.mark.parametrize("text", [LINES, OVER_LINES, PRETTY, LINES.replace("\n", "\r\n")])
 async def test_jobs_are_taken_however_they_were_saved(api, node, encoding, text):

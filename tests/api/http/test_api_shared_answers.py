@@ -47,6 +47,7 @@ async def test_a_request_without_max_age_gets_a_fresh_response() -> None:
     ask = Asked()
     for headers in (OLD, {}, {"Cache-Control": "no-cache"}, {"Cache-Control": "max-age=0"}):
         await ask(**headers)
+        await asyncio.sleep(0.001)
     assert ask.count == 4
 
 

@@ -15,6 +15,9 @@ from api_fakes import until
 from cluster.api.http import connection_timeouts
 from cluster.api.route_table import TABLE
 
+pytestmark = pytest.mark.real
+
+
 READERS = 16
 PAGE_BYTES, ITEM_BYTES = 100_000, 25_000
 LISTS = [

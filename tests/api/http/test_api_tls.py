@@ -49,6 +49,7 @@ def write_with(
     return signed.serial_number
 
 
+@pytest.mark.slow
 async def test_the_api_speaks_https_and_takes_a_new_certificate(
     served: Served, tmp_path: Path
 ) -> None:

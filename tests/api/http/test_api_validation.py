@@ -91,6 +91,7 @@ WRONG = [
 ]
 
 
+@pytest.mark.matrix(6)
 @pytest.mark.parametrize(("body", "pointer", "word"), WRONG)
 async def test_a_wrong_field_is_pointed_at(api, node, body, pointer, word):
     answer = await api("POST", "/v1/jobs", body)
@@ -276,6 +277,7 @@ async def test_a_wrong_choice_in_a_query_is_answered_with_the_right_ones(api):
     assert "completed" in answer.json["detail"]
 
 
+@pytest.mark.matrix(5)
 @pytest.mark.parametrize(
     ("path", "body", "hint"),
     [
@@ -472,6 +474,7 @@ async def test_the_document_has_what_generated_clients_need(api):
         assert not any("default" in field for field in kind["properties"].values())
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("path", ["/v1/jobs/status", "/v1/jobs/cancel", "/v1/dlq/purge"])
 async def test_thousands_of_unknown_ids_let_others_run(api, path):
     turns = 0

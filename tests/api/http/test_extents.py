@@ -15,6 +15,8 @@ from cluster.api.http import sendfile_responses as extents
 from cluster.backup.errors import BackupError
 from cluster.backup.tar_format import FileExtent
 
+pytestmark = pytest.mark.real
+
 
 def _served(
     path: Path, size: int, rest_s: Callable[[int], float] = lambda sent: 0.0

@@ -155,6 +155,7 @@ async def test_commands_in_a_batch_keep_their_own_payload(api, node):
     assert payloads == [b'{"command":"a"}', b'{"command":"b"}', b"1", b'{"command":["c"]}']
 
 
+@pytest.mark.real
 def test_consecutive_jobs_with_equal_options_share_a_group(node):
     def requests(*fields):
         return [JobRequest(name="t", **f) for f in fields]

@@ -85,6 +85,7 @@ async def test_the_before_filter_excludes_later_failures(api, causes):
     assert (await api("POST", "/v1/dlq/purge", body)).json["count"] == 0
 
 
+@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     ("body", "pointer"),
     [

@@ -68,6 +68,7 @@ async def test_readers_resume_from_their_last_event_id(api, node, monkeypatch):
     assert (await read("p1.99999999999"))[-1] == "END"
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("no_pauses")
 async def test_a_stalled_reader_is_cut_off_and_blocks_no_other_reader(api, node, monkeypatch):
     monkeypatch.setattr(job_progress_stream, "LATE_SECONDS", 0.1)

@@ -114,6 +114,7 @@ def beside(found: GroupedBatch, at: int) -> tuple[KeySet | None, bytes]:
     return KeySet(job_keys_of(keys, {})) if isinstance(keys, Mapping) else keys, notes
 
 
+@pytest.mark.slow
 def test_keys_and_notes_of_a_job_are_the_same_alone_and_in_a_batch() -> None:
     for seed in range(400):
         raw = body(random.Random(seed))

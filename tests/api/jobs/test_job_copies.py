@@ -319,6 +319,7 @@ async def test_the_comparison_sees_every_option(tmp_path: Path) -> None:
             assert call.newest_job() != complete, name
 
 
+@pytest.mark.matrix(3)
 @pytest.mark.parametrize("sample", REQUESTS)
 @pytest.mark.parametrize("way", WAYS, ids=lambda way: way.copy.__name__)
 async def test_a_copy_keeps_every_field(tmp_path: Path, way: Way, sample: str) -> None:

@@ -87,6 +87,7 @@ async def told(*argv: str, capsys: pytest.CaptureFixture[str]) -> tuple[str, str
     return found.out, found.err
 
 
+@pytest.mark.real
 async def test_a_complete_history_is_reported_as_complete(
     api: Api, index: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -101,6 +102,7 @@ async def test_a_complete_history_is_reported_as_complete(
     assert not checked.err
 
 
+@pytest.mark.real
 async def test_backup_and_verify_report_gaps_in_the_history(
     api: Api, index: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -119,6 +121,7 @@ async def test_backup_and_verify_report_gaps_in_the_history(
     assert lacks in checked.err
 
 
+@pytest.mark.real
 async def test_an_uploaded_backup_reports_gaps_and_hides_credentials(
     api: Api, index: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -154,6 +157,7 @@ async def test_an_uploaded_backup_reports_gaps_and_hides_credentials(
     assert len(bodies) == 5
 
 
+@pytest.mark.real
 async def test_a_backup_goes_into_an_object_store(
     api: Api, index: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -179,6 +183,7 @@ async def test_an_unknown_url_scheme_is_refused_before_a_backup_is_taken(
     assert "nosuch://bucket/b.tar" in line and "quorate[stores]" in line
 
 
+@pytest.mark.real
 async def test_a_restored_history_lacks_what_the_backup_lacked(
     api: Api, index: int, tmp_path: Path
 ) -> None:
@@ -204,6 +209,7 @@ async def test_a_restored_history_lacks_what_the_backup_lacked(
     assert found["whole"] == []
 
 
+@pytest.mark.real
 async def test_a_backup_with_history_is_refused_when_the_disk_is_nearly_full(
     api: Api, index: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -24,6 +24,7 @@ from quorate.testing import local_node
 from quorate.wire.forecast import ForecastAnswer, RunForecast
 
 
+@pytest.mark.real
 async def test_past_run_times_are_used(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upkeep, "IDLE_SECONDS", 0.05)
     async with local_node(tmp_path) as url, Client(url) as client:
@@ -80,6 +81,7 @@ def test_empty_at_is_given_with_unknown_arrivals_but_not_with_unknown_workers() 
     )
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("query", "told"),
     [
@@ -98,6 +100,7 @@ async def test_what_makes_no_sense_is_refused(api: Api, query: str, told: str) -
     assert "no worker is there" in (await api("GET", "/v1/forecast?workers=3")).json["detail"]
 
 
+@pytest.mark.real
 async def test_tenants_see_only_their_own_queues(tenants: Tenants) -> None:
     for who in ("red", "blue"):
         await tenants(who, "POST", "/v1/jobs", {"name": "send", "queue": "mail"})

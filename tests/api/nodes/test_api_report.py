@@ -32,6 +32,7 @@ def test_savings_get_a_note_when_attempts_were_lost() -> None:
     assert not _notes("task", [JobTotals(1, 1, priced=1, spent=Spent(10, 0, 0, 20))])
 
 
+@pytest.mark.real
 async def test_finished_jobs_are_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(upkeep, "IDLE_SECONDS", 0.05)
     async with local_node(tmp_path) as url, Client(url) as client:
@@ -82,6 +83,7 @@ async def test_finished_jobs_are_reported(tmp_path: Path, monkeypatch: pytest.Mo
         assert "1 further rows are not shown; raise the limit to see them" in cut.notes
 
 
+@pytest.mark.real
 async def test_jobs_that_came_back_have_not_ended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

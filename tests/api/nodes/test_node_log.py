@@ -18,6 +18,7 @@ from quorate.testing import local_node
 from tests.past.past_rig import START_MS, keep, limited
 
 
+@pytest.mark.real
 async def test_the_log_of_a_node_is_fetched_and_bisected(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -32,6 +33,7 @@ async def test_the_log_of_a_node_is_fetched_and_bisected(
     assert told["did"][0]["what"] == "concurrency of queue mail from 50 to 5"
 
 
+@pytest.mark.real
 async def test_archived_log_is_exported_only_with_since(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -49,6 +51,7 @@ async def test_archived_log_is_exported_only_with_since(
     assert told["did"][0]["what"] == "concurrency of queue mail from 50 to 5"
 
 
+@pytest.mark.real
 async def test_backups_are_exported_when_the_log_does_not_reach_back_far_enough(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -185,6 +185,7 @@ async def test_a_second_import_adds_and_edits_survive(api: Api) -> None:
     assert len(replaced.json["imports"]) == 1
 
 
+@pytest.mark.matrix(6)
 @pytest.mark.parametrize(
     ("fields", "pointer", "hint"),
     [

@@ -111,6 +111,7 @@ def case_id(case):
     return f"{case[1]} {case[2]}".strip()
 
 
+@pytest.mark.matrix(5)
 @pytest.mark.parametrize(("body", "pointer", "text"), BAD, ids=map(case_id, BAD))
 async def test_bad_schedules_are_refused_with_field_and_reason(api, body, pointer, text):
     answer = await api("POST", "/v1/schedules", body)

@@ -202,6 +202,7 @@ async def test_the_index_keeps_the_newest_occurrences(api):
     assert [*await statuses(api)] == ["2026-03-31", "2026-03-30"]
 
 
+@pytest.mark.matrix(4)
 @pytest.mark.parametrize(
     ("body", "pointer", "words"),
     [
@@ -229,6 +230,7 @@ def with_step(**fields):
     return {"workflow": {"name": "etl", "steps": [{"id": "a", **fields}]}}
 
 
+@pytest.mark.matrix(4)
 @pytest.mark.parametrize(
     ("fields", "pointer"),
     [

@@ -126,6 +126,7 @@ async def test_pauses_and_outages_leave_missing_dates(api, worker, definition):
     assert await summary(api) == ["completed"] * 6
 
 
+@pytest.mark.matrix(3)
 @both_kinds
 @pytest.mark.parametrize(
     ("before", "hours", "after", "expected"),

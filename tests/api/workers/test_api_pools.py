@@ -81,6 +81,7 @@ async def test_a_release_down_to_a_size_may_be_repeated(api: Api) -> None:
 GPU = {"pool": "gpu"}
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("before", "after"), [(("a",), ("a", "b")), (("a", "b"), ("b",)), (("a",), ("b",))]
 )

@@ -242,6 +242,7 @@ async def test_a_bad_registration_gets_an_error_and_is_closed(api, first):
         assert await link.next() is None
 
 
+@pytest.mark.matrix(5)
 @pytest.mark.parametrize(
     "frame",
     [
@@ -346,6 +347,7 @@ async def test_no_heartbeat_precedes_a_slow_registration(api, node, monkeypatch)
         assert msgspec.msgpack.decode(await link.socket.receive_bytes())[0] == "registered"
 
 
+@pytest.mark.real
 async def test_a_worker_that_reads_nothing_is_cut_off(api, node, monkeypatch):
     monkeypatch.setattr(stream_websocket, "BYTES_MAX", 1 << 20)
     async with linked(api) as link:

@@ -150,6 +150,7 @@ async def test_polling_waits_for_the_first_job(api):
     assert [job["job_id"] for job in await waiting] == [job_id]
 
 
+@pytest.mark.slow
 async def test_a_heartbeat_lists_at_most_20000_running_jobs(api):
     worker_id = await enlist(api)
     held = [{"job_id": "1", "attempt": 1}]

@@ -13,6 +13,7 @@ WAIT = {"seconds": 5}
 EVENT = {"event": "paid", "timeout_seconds": 5}
 
 
+@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     "step",
     [
@@ -28,6 +29,7 @@ async def test_steps_of_the_document_are_taken(api: Api, step: dict[str, Any]) -
     assert await judged(api, step) == (True, 201)
 
 
+@pytest.mark.matrix(3)
 @pytest.mark.parametrize(
     "step",
     [

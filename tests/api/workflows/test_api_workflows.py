@@ -186,6 +186,7 @@ async def test_a_workflow_is_made_once_and_can_be_cancelled(api: Api) -> None:
 A = {"id": "a", "name": "t"}
 
 
+@pytest.mark.matrix(5)
 @pytest.mark.parametrize(
     ("steps", "pointer", "says"),
     [

@@ -19,6 +19,8 @@ from cluster.consensus.log.binary_format import BASE, ENTRY, encode_hard_state, 
 from cluster.consensus.log.disk_writer_thread import DiskThread
 from cluster.consensus.log.segments import JournalBatch
 
+pytestmark = pytest.mark.real
+
 
 def batch_of(index: int, size: int = 20) -> JournalBatch:
     opening = [b"".join(encode_hard_state(1, None)), *encode_record(BASE, index - 1, 1)]

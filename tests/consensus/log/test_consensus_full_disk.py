@@ -90,6 +90,7 @@ def test_what_did_not_fit_is_written_when_there_is_space_and_nothing_is_lost() -
     after.recovered_from(rig)
 
 
+@pytest.mark.real
 async def test_an_idle_disk_thread_tries_again_when_a_write_does_not_fit() -> None:
     """Nothing else wakes the thread, because a node without space is sent no more entries."""
     rig, _ = a_rig(capacity_bytes=1 << 30)
@@ -315,6 +316,7 @@ async def commit_when_possible(cluster: Cluster, entry: bytes) -> None:
         await asyncio.sleep(0.05)
 
 
+@pytest.mark.real
 async def test_one_full_follower_is_not_noticed_by_clients(cluster: Cluster) -> None:
     leader = await cluster.leader()
     behind = cluster.followers(leader)[0]
@@ -327,6 +329,7 @@ async def test_one_full_follower_is_not_noticed_by_clients(cluster: Cluster) -> 
     assert await cluster.all_equal() == [*written, *more]
 
 
+@pytest.mark.real
 async def test_b8_a_full_leader_hands_over(cluster: Cluster) -> None:
     first = await cluster.leader()
     fill(first)
@@ -339,6 +342,7 @@ async def test_b8_a_full_leader_hands_over(cluster: Cluster) -> None:
     assert (await cluster.all_equal()) == [*written, b"after"]
 
 
+@pytest.mark.real
 async def test_a_full_cluster_refuses_clearly_and_recovers(cluster: Cluster) -> None:
     await cluster.commit(b"before")
     for node in cluster.nodes:
@@ -368,6 +372,7 @@ async def test_a_full_cluster_refuses_clearly_and_recovers(cluster: Cluster) -> 
     assert b"no room for this" not in states
 
 
+@pytest.mark.real
 async def test_a_disk_that_fills_for_good_ends_in_no_wrong_answer(cluster: Cluster) -> None:
     """Even the reserved space is gone. No entry may be acknowledged that is not on disk."""
     leader = await cluster.leader()

@@ -60,6 +60,7 @@ def test_one_network_is_one_source() -> None:
     assert source_of("fe80::1%eth0") == "fe80::/64"
 
 
+@pytest.mark.real
 async def test_a_member_gets_in_through_a_flood_from_elsewhere() -> None:
     """127.0.0.2 floods; the member comes from 127.0.0.1 and is the only one that dials."""
     a, b = free_addresses(2)
@@ -81,6 +82,7 @@ async def test_a_member_gets_in_through_a_flood_from_elsewhere() -> None:
             stranger.close()
 
 
+@pytest.mark.real
 async def test_d3_hundreds_of_idle_strangers_are_shed_and_own_dials_still_work() -> None:
     """The flood comes from the members' own address, so only an outgoing connection can succeed."""
     a, b = free_addresses(2)
@@ -102,6 +104,7 @@ async def test_d3_hundreds_of_idle_strangers_are_shed_and_own_dials_still_work()
             stranger.close()
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("no_pauses")
 async def test_whoever_does_not_finish_the_handshake_is_dropped() -> None:
     (a,) = free_addresses(1)
@@ -118,6 +121,7 @@ async def test_whoever_does_not_finish_the_handshake_is_dropped() -> None:
         assert len(mesh._pending) == 0
 
 
+@pytest.mark.real
 async def test_a_flood_without_tls_handshakes_is_bounded_too(tmp_path: Path) -> None:
     from mesh_helpers import Authority
 
@@ -137,6 +141,7 @@ async def test_a_flood_without_tls_handshakes_is_bounded_too(tmp_path: Path) -> 
         await until(lambda: not mesh._accept_tasks)
 
 
+@pytest.mark.real
 async def test_before_its_hello_nobody_may_send_a_large_frame() -> None:
     (a,) = free_addresses(1)
     mesh = make_mesh(a)
@@ -147,6 +152,7 @@ async def test_before_its_hello_nobody_may_send_a_large_frame() -> None:
         assert mesh.counters.dropped["oversize"] == 1
 
 
+@pytest.mark.real
 async def test_a_large_frame_right_behind_the_hello_is_read() -> None:
     from cluster.consensus.network.message_format import Append, Blob
 
@@ -166,6 +172,7 @@ async def test_a_large_frame_right_behind_the_hello_is_read() -> None:
 # Out of descriptors -------------------------------------------------------------------------
 
 
+@pytest.mark.real
 async def test_c12_running_out_of_descriptors_stops_nobody_for_ever(tmp_path: Path) -> None:
     async with running(tmp_path, 2) as cluster:
         await cluster.commit(b"one")
@@ -197,6 +204,7 @@ def errors(node: Any) -> dict[str, int]:
     return found
 
 
+@pytest.mark.real
 def test_a_connection_gone_before_it_was_accepted_is_no_reason_to_stop() -> None:
     listener = RaftListener("127.0.0.1:0", RaftCounters(), protected=False)
     listener.bind()
@@ -230,6 +238,7 @@ def test_a_name_is_judged_by_what_it_resolves_to(monkeypatch: pytest.MonkeyPatch
     assert not is_loopback("fe80::1%lo")
 
 
+@pytest.mark.real
 def test_with_a_secret_any_address_may_be_listened_on() -> None:
     mesh = make_mesh("0.0.0.0:0", cluster_secret="open sesame")
     mesh.bind()
@@ -246,6 +255,7 @@ def test_struct_sizes_bound_what_a_stranger_can_make_us_hold() -> None:
     assert struct.calcsize("<IIII") == FRAME.size
 
 
+@pytest.mark.real
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux can shut down a listening socket")
 def test_the_port_is_released_although_a_forked_child_has_the_socket() -> None:
     listener = RaftListener(f"127.0.0.1:{free_port()}", RaftCounters(), protected=False)

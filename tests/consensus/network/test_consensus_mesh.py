@@ -26,6 +26,8 @@ from cluster.consensus.network.mesh import Mesh, RefusedByPeer
 from cluster.consensus.network.message_format import PROTOCOL_VERSION, VoteReply, encode_frame
 from cluster.consensus.network.peer_connection import FULL_READ_BYTES, GREETING_BYTES, MAGIC
 
+pytestmark = pytest.mark.real
+
 
 async def claim(mesh: Mesh, node_id: str, boot_id: bytes) -> Stream:
     """Connects with the right secret and sends a hello with this node id and boot id."""

@@ -11,6 +11,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[3]
 
 LIFE = """
@@ -64,6 +66,7 @@ print("lived without a pickle")
 """
 
 
+@pytest.mark.real
 def test_a_nodes_whole_life_pickles_nothing() -> None:
     path = os.pathsep.join([str(ROOT), str(ROOT / "tests" / "consensus")])
     done = subprocess.run(

@@ -23,6 +23,9 @@ from cluster.consensus.counters import RaftCounters
 from cluster.consensus.network.mesh import Mesh
 from cluster.consensus.network.resolver import Resolver
 
+pytestmark = pytest.mark.real
+
+
 # Names --------------------------------------------------------------------------------------
 
 

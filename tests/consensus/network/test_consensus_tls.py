@@ -57,6 +57,7 @@ def on_both_loops(work: Callable[[], Any]) -> None:
 # Who gets in --------------------------------------------------------------------------------
 
 
+@pytest.mark.real
 def test_certificates_of_one_authority_need_no_secret(authority: Authority) -> None:
     async def work() -> None:
         a, b = free_addresses(2)
@@ -73,6 +74,7 @@ def test_certificates_of_one_authority_need_no_secret(authority: Authority) -> N
     on_both_loops(work)
 
 
+@pytest.mark.real
 async def test_a_cluster_works_over_tls_with_a_secret_too(tmp_path: Path) -> None:
     authority = Authority(tmp_path / "authority")
     async with running(tmp_path, 3) as plain:
@@ -90,6 +92,7 @@ async def test_a_cluster_works_over_tls_with_a_secret_too(tmp_path: Path) -> Non
         await plain.stop()
 
 
+@pytest.mark.real
 def test_a_peer_that_stops_reading_is_noticed_and_at_last_cut_off(authority: Authority) -> None:
     """TLS adds its own buffers, which the limits on unsent data must take into account."""
 
@@ -119,6 +122,7 @@ def test_a_peer_that_stops_reading_is_noticed_and_at_last_cut_off(authority: Aut
     on_both_loops(work)
 
 
+@pytest.mark.real
 def test_a_process_that_dies_is_noticed_at_once(authority: Authority) -> None:
     async def work() -> None:
         a, b = free_addresses(2)
@@ -154,6 +158,7 @@ BAD = {
 }
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("reason", BAD)
 @pytest.mark.parametrize("bad_side_dials", [True, False], ids=["dials", "is dialed"])
 def test_a_bad_certificate_is_refused_on_both_sides(
@@ -179,6 +184,7 @@ def test_a_bad_certificate_is_refused_on_both_sides(
     on_both_loops(work)
 
 
+@pytest.mark.real
 def test_the_refused_node_is_told_in_its_own_log(
     authority: Authority, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -195,6 +201,7 @@ def test_the_refused_node_is_told_in_its_own_log(
     on_both_loops(work)
 
 
+@pytest.mark.real
 def test_d2_without_a_certificate_nobody_gets_in(authority: Authority) -> None:
     async def work() -> None:
         a, b = free_addresses(2)
@@ -211,6 +218,7 @@ def test_d2_without_a_certificate_nobody_gets_in(authority: Authority) -> None:
     on_both_loops(work)
 
 
+@pytest.mark.real
 def test_old_tls_is_refused(authority: Authority) -> None:
     async def work() -> None:
         a, b = free_addresses(2)
@@ -229,6 +237,7 @@ def test_old_tls_is_refused(authority: Authority) -> None:
     on_both_loops(work)
 
 
+@pytest.mark.real
 def test_tls_on_one_side_only_is_refused_and_named(authority: Authority) -> None:
     async def work() -> None:
         a, b = free_addresses(2)
@@ -368,6 +377,7 @@ def test_a_certificate_about_to_expire_is_warned_about_daily(authority: Authorit
     assert 364 < held.days_left(now) < 365.1
 
 
+@pytest.mark.real
 async def test_links_made_after_a_reload_show_the_new_certificate(
     authority: Authority, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -149,6 +149,7 @@ async def test_a_snapshot_waits_for_the_whole_entry(tmp_path: Path) -> None:
         assert again.machine.entries == [b"first", b"second"]
 
 
+@pytest.mark.real
 async def test_the_core_does_not_run_during_the_fork_for_a_snapshot(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

@@ -37,6 +37,7 @@ def flip(path: Path) -> None:
     path.write_bytes(data)
 
 
+@pytest.mark.real
 async def test_a_hung_snapshot_writer_is_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -243,6 +244,7 @@ class LoadingMachine(ListMachine):
         return adopt
 
 
+@pytest.mark.real
 async def test_a_snapshot_is_loaded_in_a_thread_and_adopted_on_the_loop(tmp_path: Path) -> None:
     async with running(tmp_path, 3, **SMALL) as cluster:
         await cluster.commit(*entries(0, 5))

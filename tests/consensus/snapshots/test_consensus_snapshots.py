@@ -138,6 +138,7 @@ async def test_a_follower_that_the_quorum_needs_catches_up_by_snapshot(tmp_path:
         assert await cluster.all_equal() == [*entries(0, 150), b"last"]
 
 
+@pytest.mark.real
 async def test_b4_a_failing_snapshot_changes_nothing(tmp_path: Path) -> None:
     async with running(tmp_path, 1, **SMALL) as cluster:
         node = await cluster.leader()

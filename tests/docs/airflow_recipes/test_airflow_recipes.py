@@ -26,6 +26,9 @@ from quorate.application.workflow_functions import Flow
 from quorate.clients.resources.workflows import Run
 from quorate.testing import local_node
 
+pytestmark = pytest.mark.real
+
+
 AIRFLOW = "apache-airflow==3.3.2"
 DRIVERS = ("psycopg2-binary", "psycopg[binary]", "asyncpg")
 INSTALLER_ENVIRONMENT = dict(os.environ)  # read before a fixture hides the CA certificates

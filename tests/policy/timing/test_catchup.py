@@ -101,6 +101,7 @@ def test_a_plan_that_is_over_has_no_next_one() -> None:
     assert (decision.launches, decision.next) == ([START_MS], None)
 
 
+@pytest.mark.slow
 def test_a_month_of_minutes_runs_its_bound_and_records_the_rest() -> None:
     now_ms = START_MS + 30 * DAY_MS + 30_000
     decision, steps = decided(plan(catchup="all", catchup_max=100), now_ms)

@@ -144,6 +144,7 @@ def test_a_hashed_field_spreads_schedules_and_is_stable() -> None:
     )
 
 
+@pytest.mark.slow
 def test_a_hashed_day_exists_in_every_month() -> None:
     assert {parse_cron("0 0 H * *", f"{n}").days.days[0] for n in range(500)} == set(range(1, 29))
 

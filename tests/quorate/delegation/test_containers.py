@@ -67,6 +67,7 @@ async def until(happened: Callable[[], Any]) -> None:
             await asyncio.sleep(0.001)
 
 
+@pytest.mark.real
 async def test_a_container_runs_as_its_job_says(docker: DockerServer, tools: Tools) -> None:
     job = await begin(
         tools, command="ls", env={"A": "1"}, memory="64MB", cpu=0.5, gpus=1,
@@ -87,6 +88,7 @@ async def test_a_container_runs_as_its_job_says(docker: DockerServer, tools: Too
     assert asked["Labels"]["quorate.job"] == "1"
 
 
+@pytest.mark.real
 async def test_the_next_attempt_resumes_the_log(docker: DockerServer, tools: Tools) -> None:
     stub = ContextStub()
     job = await begin(tools, stub)
@@ -108,6 +110,7 @@ async def test_the_next_attempt_resumes_the_log(docker: DockerServer, tools: Too
     assert docker.created == 1
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("payload", "told"),
     [
@@ -132,6 +135,7 @@ async def test_a_permanent_error_is_reported_without_a_retry(
     assert not docker.containers
 
 
+@pytest.mark.real
 async def test_an_image_is_fetched_when_it_is_missing(docker: DockerServer, tools: Tools) -> None:
     docker.registry.add("shop:latest")
     stub = ContextStub()
@@ -143,6 +147,7 @@ async def test_an_image_is_fetched_when_it_is_missing(docker: DockerServer, tool
     assert stub.reports == [(None, "Pulling the image shop")]
 
 
+@pytest.mark.real
 async def test_a_stop_ends_the_container_and_a_leaving_worker_does_not(
     docker: DockerServer, tools: Tools
 ) -> None:
@@ -171,6 +176,7 @@ def test_a_worker_runs_containers_only_if_it_is_told_to() -> None:
         Worker(nodes="http://127.0.0.1:1", built_in_queues={"container": ["ops"]})
 
 
+@pytest.mark.real
 async def test_several_jobs_find_out_at_once_that_there_is_no_init(
     docker: DockerServer, tools: Tools
 ) -> None:
@@ -193,6 +199,7 @@ def report(docker: DockerServer, value: Any, at: float) -> None:
     docker.container.write(f"{mark}a-1.{json.dumps({'result': value})}\n", at)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("versions", "pinned", "used"),
     [
@@ -215,6 +222,7 @@ async def test_the_api_version_is_negotiated(
     assert docker.used_versions == {used}
 
 
+@pytest.mark.real
 async def test_a_worker_does_not_start_with_a_version_that_the_engine_rejects(
     docker: DockerServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -227,6 +235,7 @@ async def test_a_worker_does_not_start_with_a_version_that_the_engine_rejects(
         EngineApi()
 
 
+@pytest.mark.real
 async def test_temporary_errors_and_an_upgrade_of_the_engine_do_not_fail_the_job(
     docker: DockerServer, tools: Tools
 ) -> None:
@@ -241,6 +250,7 @@ async def test_temporary_errors_and_an_upgrade_of_the_engine_do_not_fail_the_job
     assert (docker.created, docker.used_versions) == (1, {"1.41", "1.44"})
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("fault", ["status", "error frame", "half a frame"])
 async def test_an_unreadable_log_is_not_an_empty_log(
     docker: DockerServer, tools: Tools, monkeypatch: pytest.MonkeyPatch, fault: str
@@ -257,6 +267,7 @@ async def test_an_unreadable_log_is_not_an_empty_log(
         await job
 
 
+@pytest.mark.real
 async def test_a_result_is_found_after_the_log_was_rotated(
     docker: DockerServer, tools: Tools
 ) -> None:
@@ -274,6 +285,7 @@ async def test_a_result_is_found_after_the_log_was_rotated(
     assert await (await begin(tools, ContextStub(attempt=2, after=stub))) == 7
 
 
+@pytest.mark.real
 async def test_a_container_that_podman_is_stopping_has_not_succeeded(
     docker: DockerServer, tools: Tools
 ) -> None:
@@ -310,6 +322,7 @@ def logins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("logins")
 @pytest.mark.parametrize(
     ("image", "login"),
@@ -331,6 +344,7 @@ def test_logins_are_found_as_docker_finds_them(image: str, login: dict[str, str]
     assert login.items() <= found.items()
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("logins")
 async def test_a_pull_sends_only_its_own_login_and_names_a_broken_helper(
     docker: DockerServer, tools: Tools

@@ -16,7 +16,7 @@ from quorate.contrib.engines.dask.task_payload import DaskPayload
 from quorate.testing import ContextStub
 
 pytest.importorskip("distributed")
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.real
 
 HEAD = "import time, quorate; job = quorate.attach()\n"
 

@@ -66,6 +66,7 @@ async def removed(engine: EngineInMemory) -> None:
         await asyncio.sleep(0)
 
 
+@pytest.mark.real
 async def test_a_program_reports_its_progress_log_and_result_to_its_job() -> None:
     engine, stub = EngineInMemory(), ContextStub("17")
     task = await attempt(engine, stub, {"text": "ä" * 100_000})
@@ -102,6 +103,7 @@ async def test_malformed_messages_from_a_program_are_logged_and_ignored() -> Non
     assert "not understood: Expected `float | null`, got `str`" in lines[1]
 
 
+@pytest.mark.real
 async def test_a_program_that_is_run_by_hand_prints_no_protocol_lines() -> None:
     code = "import attached\njob = attached.attach(payload=7)\njob.progress(1)\njob.result(2)\n"
     assert said_by(code + "print(job.payload, job.is_attached)", {}) == (["7 False"], 0)
@@ -128,6 +130,7 @@ async def test_the_attempt_after_a_lost_worker_continues_the_same_work() -> None
     assert len(engine.started) == 1
 
 
+@pytest.mark.real
 async def test_a_retry_begins_anew_with_the_checkpoint_of_the_program() -> None:
     engine, stub = EngineInMemory(), ContextStub()
     task = await attempt(engine, stub)
@@ -268,6 +271,7 @@ async def test_a_secret_that_a_program_returns_is_not_kept(tmp_path: Path) -> No
         await app.close()
 
 
+@pytest.mark.slow
 async def test_a_large_result_is_stored_before_its_end_is_saved(tmp_path: Path) -> None:
     async with local_node() as url:
         app, engine = Scheduler(url), EngineInMemory()
@@ -287,6 +291,7 @@ async def test_a_large_result_is_stored_before_its_end_is_saved(tmp_path: Path) 
         await app.close()
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("lost", [slice(0, 1), slice(1, 2), slice(0, 3), slice(2, None)])
 async def test_a_result_that_the_log_has_lost_fails_the_job(lost: slice) -> None:
     engine = EngineInMemory()

@@ -60,6 +60,7 @@ async def played(docker: DockerServer, name: str, payload: bytes, stub: ContextS
         await tools.close()
 
 
+@pytest.mark.real
 async def test_a_function_runs_in_its_image(docker: DockerServer) -> None:
     stub = ContextStub("17", name="shrink")
     output = await played(docker, "shrink", b'{"path":"a.jpg","width":7}', stub)
@@ -68,6 +69,7 @@ async def test_a_function_runs_in_its_image(docker: DockerServer) -> None:
     assert docker.created == 1
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("name", "payload", "kind", "told"),
     [

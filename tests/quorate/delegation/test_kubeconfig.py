@@ -137,6 +137,7 @@ async def test_certificates_need_no_key_identifiers_but_the_right_name(
         await who()
 
 
+@pytest.mark.real
 async def test_a_plugin_is_run_again_when_its_credentials_expire_or_are_rejected(
     site: Site,
 ) -> None:
@@ -162,6 +163,7 @@ async def test_a_plugin_is_run_again_when_its_credentials_expire_or_are_rejected
         await api.close()
 
 
+@pytest.mark.real
 async def test_a_plugin_without_credentials_is_named(site: Site) -> None:
     site.configure({"exec": PLUGIN})
     site.plugin_prints()
@@ -184,6 +186,7 @@ async def test_several_files_are_merged_and_win_over_the_service_account(
     assert await who() == "of the first file"
 
 
+@pytest.mark.real
 async def test_requests_go_through_the_proxy(site: Site) -> None:
     async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:

@@ -86,6 +86,7 @@ async def rig(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Rig]:
         await rig.api.close()
 
 
+@pytest.mark.real
 async def test_a_pod_runs_the_job_and_reports_its_result(rig: Rig) -> None:
     stub = ContextStub("17")
     code = HEAD + "print('$(HOME)', job.id); job.progress(0.5); job.result(job.payload['n'] * 2)"
@@ -95,6 +96,7 @@ async def test_a_pod_runs_the_job_and_reports_its_result(rig: Rig) -> None:
     await rig.until(lambda: not rig.server.jobs and not rig.server.pods)
 
 
+@pytest.mark.real
 async def test_later_attempts_follow_the_same_pod(rig: Rig, tmp_path: Path) -> None:
     """Five workers die, while the API compacts its history, fails requests and rotates tokens."""
     stub, told, path = ContextStub(), list[str](), tmp_path / "steps"
@@ -119,6 +121,7 @@ async def test_later_attempts_follow_the_same_pod(rig: Rig, tmp_path: Path) -> N
     assert [*rig.server.created.values()] == [1]
 
 
+@pytest.mark.real
 async def test_a_cancelled_job_ends_its_pod(rig: Rig, tmp_path: Path) -> None:
     stub, path = ContextStub(), tmp_path / "ended"
     code = (
@@ -135,6 +138,7 @@ async def test_a_cancelled_job_ends_its_pod(rig: Rig, tmp_path: Path) -> None:
     assert not rig.server.jobs
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("asked", "said"),
     [
@@ -162,12 +166,14 @@ async def test_the_error_explains_why_a_pod_failed(
         assert str(waits_for).startswith("The pod cannot be scheduled: 0/1 nodes")
 
 
+@pytest.mark.real
 async def test_a_silent_connection_is_reopened(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quorate.contrib.engines.shared_http_client.SILENT_SECONDS", 0.05)
     code = "import time; print('one'); time.sleep(0.3); print('two')"
     assert (await rig.run(ContextStub(), code))["stdout"] == "one\ntwo\n"
 
 
+@pytest.mark.real
 async def test_more_memory_than_allowed_and_evictions_are_failures(rig: Rig) -> None:
     for harm, said in (
         ("out_of_memory", "more memory than 1GB"),
@@ -183,6 +189,7 @@ async def test_more_memory_than_allowed_and_evictions_are_failures(rig: Rig) -> 
         await rig.until(lambda: not rig.server.jobs)
 
 
+@pytest.mark.real
 async def test_a_lost_node_costs_no_retry(rig: Rig) -> None:
     stub = ContextStub()
     code = "import time; print('ready'); time.sleep(60)"
@@ -196,6 +203,7 @@ async def test_a_lost_node_costs_no_retry(rig: Rig) -> None:
     assert [*rig.server.created.values()] == [2]
 
 
+@pytest.mark.real
 async def test_a_job_that_keeps_losing_its_pod_uses_a_retry(
     rig: Rig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -210,6 +218,7 @@ async def test_a_job_that_keeps_losing_its_pod_uses_a_retry(
         stub = ContextStub(attempt=2, after=stub)
 
 
+@pytest.mark.real
 async def test_names_of_all_lists_the_running_job(rig: Rig) -> None:
     stub = ContextStub()
     task = asyncio.create_task(rig.run(stub, "import time; print(1); time.sleep(60)"))
@@ -248,6 +257,7 @@ def test_a_manifest_adds_what_there_is_no_field_for() -> None:
         )
 
 
+@pytest.mark.real
 def test_the_api_is_found_as_kubectl_finds_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -291,6 +301,7 @@ async def waiting(rig: Rig, stub: ContextStub, go: Path, width: int = 1) -> asyn
     return task
 
 
+@pytest.mark.real
 async def test_dollar_signs_arrive_unchanged(rig: Rig) -> None:
     code = HEAD + (
         f"import os, sys; job.result([job.payload, os.environ['A'], sys.argv[1], {DOLLARS!r}])"
@@ -301,6 +312,7 @@ async def test_dollar_signs_arrive_unchanged(rig: Rig) -> None:
     assert output == [DOLLARS] * 4
 
 
+@pytest.mark.real
 async def test_a_log_that_is_unavailable_for_a_while_is_requested_again(rig: Rig) -> None:
     rig.server.log_faults = [(500, "no route to the node")] * 5
     task = asyncio.create_task(rig.run(ContextStub(), HEAD + "job.result(7)"))
@@ -312,6 +324,7 @@ async def test_a_log_that_is_unavailable_for_a_while_is_requested_again(rig: Rig
     assert await task == 7
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     "fault", [(500, "no route"), (403, "forbidden"), (200, "unable to retrieve container logs")]
 )
@@ -324,6 +337,7 @@ async def test_a_log_that_stays_unreadable_fails_the_job(
         await rig.run(ContextStub(), HEAD + "job.result(7)")
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("width", [1, 1000])  # Long lines move the saved position forward.
 async def test_no_line_is_skipped_after_the_log_was_rotated(
     rig: Rig, tmp_path: Path, width: int
@@ -339,6 +353,7 @@ async def test_no_line_is_skipped_after_the_log_was_rotated(
     assert "\n".join(stub.lines).splitlines() == [GAP_NOTICE, "new"]
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("lost", "text"),
     [("pod", "pod was deleted before"), (52, "result is missing"), (53, "has discarded it")],
@@ -361,6 +376,7 @@ async def test_a_result_that_was_lost_while_no_worker_watched_fails_the_job(
         await rig.run(ContextStub(attempt=2, after=stub))
 
 
+@pytest.mark.real
 async def test_a_suspended_job_keeps_its_place_for_longer_than_start_seconds(rig: Rig) -> None:
     rig.server.suspends_new_jobs = True
     stub = ContextStub()
@@ -376,6 +392,7 @@ async def test_a_suspended_job_keeps_its_place_for_longer_than_start_seconds(rig
     assert [*rig.server.created.values()] == [1]
 
 
+@pytest.mark.real
 async def test_a_job_that_is_suspended_while_it_runs_gets_the_result_of_its_next_pod(
     rig: Rig, tmp_path: Path
 ) -> None:
@@ -390,6 +407,7 @@ async def test_a_job_that_is_suspended_while_it_runs_gets_the_result_of_its_next
     assert [*rig.server.created.values()] == [1]
 
 
+@pytest.mark.real
 async def test_a_job_that_exceeds_its_deadline_is_not_started_again(
     rig: Rig, tmp_path: Path
 ) -> None:
@@ -399,6 +417,7 @@ async def test_a_job_that_exceeds_its_deadline_is_not_started_again(
         await task
 
 
+@pytest.mark.real
 async def test_a_running_job_is_adopted_although_it_has_used_up_the_quota(
     rig: Rig, tmp_path: Path
 ) -> None:

@@ -117,7 +117,7 @@ async def test_an_empty_log_is_not_a_success(monkeypatch: pytest.MonkeyPatch) ->
         await RayServerWithoutLog(log_errors=0).run()
 
 
-@pytest.mark.e2e
+@pytest.mark.real
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(shutil.which("ray") is None, reason="ray is large: pip install 'ray[default]'")
 async def test_a_program_at_ray(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -60,6 +60,7 @@ def named(steps: Any) -> list[tuple[Any, str]]:
     return [(step.name, step.status) for step in steps]
 
 
+@pytest.mark.slow
 async def test_steps_are_listed_and_a_job_is_retried_or_cloned_from_a_step(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -75,6 +75,7 @@ def order() -> Order:
 # -- cancellation ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["cancel", "deadline"])
 async def test_a_cancellation_follows_the_calls_that_a_release_adds(order: Order, end: str) -> None:
     async def function(ctx: Context) -> None:
@@ -277,6 +278,7 @@ async def test_a_payment_that_timed_out_at_a_lock_stays_skipped(order: Order) ->
     assert (order.done, order.status) == ([0], "completed")
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("how", ["event", "queue", "future", "timer"])
 async def test_waiting_uses_no_retry(order: Order, how: str) -> None:
     async def function(ctx: Context) -> None:
@@ -399,6 +401,7 @@ async def test_io_may_reorder_the_branches_at_a_semaphore(order: Order) -> None:
     assert sorted(order.done) == [0, 1, 2]
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("seconds", [0, 400])
 @pytest.mark.parametrize("releases", [(2, 1, 2), (1, 2, 2), (2, 3, 2)])
 async def test_a_job_takes_one_side_of_a_patch(order: Order, releases: Any, seconds: int) -> None:
@@ -426,6 +429,7 @@ async def test_a_job_takes_one_side_of_a_patch(order: Order, releases: Any, seco
 # -- undo ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("end", ["cancel", "cancel in step", "crash in step", "fail", "complete"])
 async def test_steps_are_undone_in_reverse(order: Order, end: str) -> None:
     async def undo(result: str) -> None:
@@ -522,6 +526,7 @@ async def test_a_cancelled_job_does_not_pass_a_wait_that_was_removed(order: Orde
     assert (order.done, order.status) == (["charge", "refund"], "cancelled")
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("how", ["returns", "plain", "raises", "new release"])
 async def test_a_replay_that_ends_early_loses_no_undo(order: Order, how: str) -> None:
     is_broken = False
@@ -623,6 +628,7 @@ async def test_a_step_is_undone_although_its_task_group_cancels_it(order: Order)
     assert sorted(order.done) == ["car", "hotel", "undo"]
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("is_woken", [False, True])
 @pytest.mark.parametrize("in_step", [False, True])
 async def test_a_refunded_job_is_replayed_only_for_its_undos(
@@ -653,6 +659,7 @@ async def test_a_refunded_job_is_replayed_only_for_its_undos(
         assert await order.job.status() == "failed" and "no stock" in await order.errors()
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("first", ["step", "publish", "sleep"])
 async def test_a_job_does_not_ship_after_half_of_a_handler(order: Order, first: str) -> None:
     async def function(ctx: Context) -> None:
@@ -674,6 +681,7 @@ async def test_a_job_does_not_ship_after_half_of_a_handler(order: Order, first: 
     assert (order.done, order.status) == (["charge", "refund"], "failed")
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("strict", [False, True])
 @pytest.mark.parametrize("pause", [None, slow_io, asyncio.sleep])
 async def test_a_cancelled_job_starts_no_step_in_place_of_a_saved_step(
@@ -729,6 +737,7 @@ async def test_a_cancellation_reaches_saved_work_behind_a_lock(
     assert (order.done, order.status) == (["1", "0"], "cancelled")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("returns", [False, True])
 async def test_skipping_a_step_with_an_undo_stops_without_strict(
     order: Order, returns: bool

@@ -108,6 +108,7 @@ def booking(done: list[str]) -> Scheduler:  # noqa: PLR0915 -- a list of small t
     return app
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("task", "where"),
     [
@@ -230,6 +231,7 @@ async def test_a_failed_clean_up_is_a_dead_letter_that_a_retry_finishes() -> Non
     assert done == ["mended"]
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("max_retries", [0, 3])
 @pytest.mark.parametrize(
     ("task", "where"),
@@ -282,6 +284,7 @@ async def test_the_total_timeout_does_not_cut_the_clean_up_of_a_cancelled_job_sh
     assert [each.status for each in world.jobs] == ["cancelled"]
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("where", ["step", "sleep"])
 @pytest.mark.parametrize("overlap", ["cancel_other", "terminate_other"])
 async def test_a_run_that_its_schedule_replaces_cleans_up(overlap: Any, where: str) -> None:
@@ -421,6 +424,7 @@ def plain_in_list(ctx: SyncContext, release: Any) -> None:
             each()
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     "body", [in_class, in_variable, in_generator, in_named_handler, plain_in_class, plain_in_list]
 )
@@ -460,6 +464,7 @@ async def test_locks_and_timeouts_are_no_clean_up() -> None:
         assert [step.kind for step in await app.client.jobs.steps(job.id)] == ["step", "sleep"]
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("how", ["gather", "group", "wait_for", "except", "uninterrupted"])
 async def test_a_cancellation_lets_running_clean_up_finish(how: str) -> None:
     app, done = Scheduler(), list[str]()
@@ -507,6 +512,7 @@ async def test_a_cancellation_lets_running_clean_up_finish(how: str) -> None:
     assert done == ["release", "refund"]
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("how", ["raises", "in parallel", "times out", "plain"])
 async def test_a_retry_is_refused_after_compensation_for_an_error_outside_steps(how: str) -> None:
     app, done = Scheduler(), list[str]()

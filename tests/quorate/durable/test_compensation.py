@@ -181,6 +181,7 @@ async def test_a_retry_continues_the_clean_up_after_calls_were_undone() -> None:
     assert done[5:] == ["check"]
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("how", "again"),
     [

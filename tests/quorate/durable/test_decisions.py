@@ -54,6 +54,7 @@ async def redeploy(world: World) -> None:
     await world.run("30s")
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("limit", LIMITS)
 async def test_a_deadline_that_has_passed_stays_passed(limit: Limit) -> None:
     """The replay does not wait for the timer again, although the event has come meanwhile."""
@@ -246,13 +247,19 @@ async def test_time_and_random_values_are_the_same_in_every_attempt() -> None:
         await ctx.sleep("past", until=start - timedelta(days=1))
         await ctx.sleep("future", until=start + timedelta(days=3))
         is_new = await ctx.patched("fee") and await ctx.patched("fee")
-        return [(await ctx.now() - start).days, ids, await ctx.random(), is_new]
+        return [
+            round((await ctx.now() - start) / timedelta(days=1)),
+            ids,
+            await ctx.random(),
+            is_new,
+        ]
 
     @app.task()
     def drawn_plainly(ctx: SyncContext) -> list[Any]:
         start, ids = ctx.now(), [ctx.uuid(), ctx.uuid("order")]
         ctx.sleep("future", until=start + timedelta(days=3))
-        return [(ctx.now() - start).days, ids, ctx.random(), ctx.patched("fee")]
+        days = round((ctx.now() - start) / timedelta(days=1))
+        return [days, ids, ctx.random(), ctx.patched("fee")]
 
     for task in (drawn, drawn_plainly):
         days, ids, chance, is_new = await survives_interruptions(task)
@@ -313,6 +320,7 @@ async def test_the_retry_of_a_step_waits_for_its_thread() -> None:
     assert [job.error_type for job in world.jobs] == ["TimeoutError"]
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("how", ["gather", "gather async", "group", "job timeout"])
 async def test_an_attempt_ends_after_its_steps_and_saves_them(how: str) -> None:
     app, payments = Scheduler(), Payments()
@@ -356,6 +364,7 @@ async def test_a_step_whose_name_is_used_again_waits_for_its_earlier_thread() ->
     assert payments.log == ["begins", "ends"]
 
 
+@pytest.mark.slow
 async def test_a_function_that_often_sleeps_does_not_silence_its_worker() -> None:
     app, began = Scheduler(), list[int]()
 
@@ -431,6 +440,7 @@ async def by_sleep(work: Awaitable[Any], seconds: float) -> None:
         raise TimeoutError
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("paid_after", ["20s", "50s"])
 @pytest.mark.parametrize(
     "limit", [until_flag, until_semaphore, by_as_completed, by_call_later, by_sleep]

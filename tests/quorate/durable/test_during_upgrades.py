@@ -47,6 +47,7 @@ async def until_put_off(job: Handle[str]) -> None:
     assert "feature level 10: run `quorate cluster upgrade`" in (view.error_message or "")
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("level", [LEVEL_4, LEVEL_8])
 async def test_a_function_waits_for_the_level_that_it_needs(
     level: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

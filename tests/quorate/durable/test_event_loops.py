@@ -69,6 +69,7 @@ async def requests_between_steps() -> None:
     assert done == ["ok"] * 6
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("scenario", [common_patterns, requests_between_steps])
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop", "eager"])
 def test_functions_replay_on_every_loop(scenario: Any, loop: str) -> None:

@@ -128,6 +128,7 @@ async def test_requests_state_and_rejections(live: Scheduler) -> None:
         await live.messages.send(ByKey(account, "ann"), Deposit(1))
 
 
+@pytest.mark.slow
 async def test_concurrent_senders_start_one_job_that_begins_again(live: Scheduler) -> None:
     job = account.job(turns=3, key="ann")
     async with Worker(live):
@@ -143,6 +144,7 @@ async def test_concurrent_senders_start_one_job_that_begins_again(live: Schedule
             await live.messages.send(account.job(key="ann", key_ttl="1h"))
 
 
+@pytest.mark.real
 async def test_plain_and_process_tasks_receive_in_order(live: Scheduler) -> None:
     async with Worker(app, nodes=live.client.transport.nodes):
         for task in (in_thread, in_process):
@@ -307,6 +309,7 @@ async def cancel_receive(ctx: Context, name: str, at: str, topic: str = "default
     assert loser.cancelled()
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("name", ["loser", "other"])
 @pytest.mark.parametrize("at", ["receive", "reject"])
 async def test_a_wrong_message_for_a_cancelled_receive_does_not_fail_the_job(
@@ -355,6 +358,7 @@ async def test_a_wrong_message_beside_a_step_does_not_fail_the_job(live: Schedul
         assert await handle.result(30) == 7
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("stays", [True, False])
 @pytest.mark.parametrize("receives", [None, "loser", "other"])
 async def test_a_cancelled_job_reports_the_message_of_a_cancelled_receive(
@@ -384,6 +388,7 @@ async def test_a_cancelled_job_reports_the_message_of_a_cancelled_receive(
     assert await statuses(handle) == ["received" if receives else "undelivered", "undelivered"]
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("fails_after", [None, 0, 1, 2])
 @pytest.mark.parametrize("topics", ["aba", "baa", "aab"])
 async def test_a_cancelled_receive_does_not_change_the_order_of_topics(
@@ -450,6 +455,7 @@ async def test_children_inherit_metadata_and_on_request_keys(live: Scheduler) ->
         assert await (await parent.submit()).result(30) == INHERITED
 
 
+@pytest.mark.slow
 async def test_the_command_line(live: Scheduler, capsys: pytest.CaptureFixture[str]) -> None:
     async def quorate(*words: str, code: int = 0) -> str:
         nodes = ("--nodes", live.client.transport.nodes[0])

@@ -94,6 +94,7 @@ async def app() -> AsyncIterator[Scheduler]:
         await scheduler.close()
 
 
+@pytest.mark.real
 async def test_steps_run_once_in_the_thread_of_their_job(app: Scheduler) -> None:
     """Steps see the job's context variables. Async steps run on the worker's event loop."""
     ran: list[tuple[str, threading.Thread, str]] = []
@@ -128,6 +129,7 @@ async def test_steps_run_once_in_the_thread_of_their_job(app: Scheduler) -> None
     assert [each is thread for _, each, _ in ran[:3]] == [True, True, False]
 
 
+@pytest.mark.real
 async def test_a_stop_reaches_a_thread_that_waits_at_once(app: Scheduler) -> None:
     heard, waits = asyncio.Queue[str](), asyncio.Queue[None]()
     loop = asyncio.get_running_loop()
@@ -150,6 +152,7 @@ async def test_a_stop_reaches_a_thread_that_waits_at_once(app: Scheduler) -> Non
             assert await heard.get() == "ThreadStopped cancelled"
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("no_pauses")
 async def test_steps_end_in_their_thread_when_time_is_up(app: Scheduler) -> None:
     """A step's own timeout interrupts it. After the job's timeout, its result is still saved."""
@@ -216,6 +219,7 @@ def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, app: Scheduler) -> I
     del sys.modules["steps_in_process"]
 
 
+@pytest.mark.real
 async def test_functions_in_a_process_save_steps_through_their_worker(
     app: Scheduler, module: ModuleType
 ) -> None:
@@ -235,6 +239,7 @@ async def test_functions_in_a_process_save_steps_through_their_worker(
         ]  # fmt: skip
 
 
+@pytest.mark.real
 @pytest.mark.slow
 async def test_a_cancellation_stops_a_function_that_makes_no_further_call(
     app: Scheduler, module: ModuleType
@@ -252,6 +257,7 @@ async def test_a_cancellation_stops_a_function_that_makes_no_further_call(
         await asyncio.gather(cancel("spins"), cancel("spins_in_thread"))
 
 
+@pytest.mark.real
 async def test_a_suspended_function_frees_its_thread(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -278,6 +284,7 @@ async def test_a_suspended_function_frees_its_thread(
         assert worker.finished_count == 2
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("waits_itself", [False, True])
 async def test_a_function_is_not_suspended_while_one_of_its_threads_is_busy(
     app: Scheduler, monkeypatch: pytest.MonkeyPatch, waits_itself: bool

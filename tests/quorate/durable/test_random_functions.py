@@ -10,7 +10,7 @@ import asyncio
 import json
 import os
 from collections import defaultdict
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from pathlib import Path
 from random import Random
@@ -92,6 +92,7 @@ async def wrong_results(seed: int, monkeypatch: pytest.MonkeyPatch) -> str:
     return report and f"seed {seed}:\n{report}"
 
 
+@pytest.mark.matrix(1)
 @pytest.mark.parametrize("seed", first(2, [1197, 0, 1]))
 async def test_random_functions_under_faults(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     assert await run_world(seed, monkeypatch) == ""
@@ -99,14 +100,18 @@ async def test_random_functions_under_faults(seed: int, monkeypatch: pytest.Monk
 
 @pytest.mark.nightly
 @pytest.mark.timeout(0)
-async def test_many_random_functions_under_faults(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_many_random_functions_under_faults(
+    monkeypatch: pytest.MonkeyPatch, record_property: Callable[[str, object], None]
+) -> None:
     first = int(os.environ.get("RANDOM_FUNCTIONS_SEED", "100"))
     worlds = -(-int(os.environ.get("RANDOM_FUNCTIONS", "2000")) // JOBS)
+    record_property("seeds", list(range(first, first + worlds)))
     reports = [await run_world(seed, monkeypatch) for seed in range(first, first + worlds)]
     if any(reports):
         pytest.fail("\n".join(filter(None, reports)), pytrace=False)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("count", [6, pytest.param(100, marks=pytest.mark.nightly)])
 async def test_random_functions_in_processes(
     count: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

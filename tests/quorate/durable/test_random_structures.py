@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import math
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from random import Random
 from typing import Any
@@ -111,6 +112,7 @@ def check_world(seed: int, weather: str) -> None:
             pytest.fail(reduced(case, faults, seed, weather), pytrace=False)
 
 
+@pytest.mark.slow
 def test_all_forms_mean_the_same_in_plain_asyncio() -> None:
     for case in map(case_of, range(150)):
         if not case.is_plain:
@@ -118,6 +120,7 @@ def test_all_forms_mean_the_same_in_plain_asyncio() -> None:
             assert run_virtual(expected(case)) == run_virtual(expected(simple)), case
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "weather"), [*enumerate(WEATHERS)])
 def test_random_structures(seed: int, weather: str) -> None:
     check_world(seed, weather)
@@ -126,8 +129,11 @@ def test_random_structures(seed: int, weather: str) -> None:
 @pytest.mark.nightly
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize("weather", WEATHERS)
-def test_many_random_structures(weather: str) -> None:
+def test_many_random_structures(
+    weather: str, record_property: Callable[[str, object], None]
+) -> None:
     first = int(os.environ.get("RANDOM_FUNCTIONS_SEED", "100"))
     worlds = math.ceil(int(os.environ.get("RANDOM_FUNCTIONS", "1000")) / JOBS)
+    record_property("seeds", list(range(first, first + worlds)))
     for seed in range(first, first + worlds):
         check_world(seed, weather)

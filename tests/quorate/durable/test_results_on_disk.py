@@ -63,6 +63,7 @@ def on_disk(besides: set[int]) -> bytes:
     return b"".join(os.pread(each, 1 << 20, 0) for each in scratch_files.DESCRIPTORS - besides)
 
 
+@pytest.mark.real
 async def test_results_are_encrypted_on_disk_and_survive_a_restart_and_a_restore(
     tmp_path: Path,
 ) -> None:
@@ -88,6 +89,7 @@ async def test_results_are_encrypted_on_disk_and_survive_a_restart_and_a_restore
     assert len(paid) == 3
 
 
+@pytest.mark.real
 async def test_jobs_and_dead_letters_are_encrypted_on_disk_and_survive_a_restore(
     tmp_path: Path,
 ) -> None:
@@ -142,6 +144,7 @@ async def test_a_clone_from_a_step_gets_the_results_before_it() -> None:
     assert len(paid) == 4
 
 
+@pytest.mark.real
 async def test_the_results_of_a_deleted_tenant_are_gone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -54,6 +54,7 @@ async def test_a_cancellation_waits_for_a_worker_without_a_time_limit() -> None:
     assert done == ["charge", "refund"]
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize("seconds", [0, 600], ids=["suspended", "in its first step"])
 @pytest.mark.parametrize("how", ["default", "task", "job", "ids", "filter"])
 async def test_only_an_explicit_option_skips_the_clean_up(how: str, seconds: float) -> None:
@@ -96,6 +97,7 @@ async def test_a_deadline_that_ran_no_clean_up_step_can_be_retried() -> None:
         assert await app.handle(job.id).result() == "billed"
 
 
+@pytest.mark.slow
 async def test_losing_workers_during_a_wait_uses_up_no_retries() -> None:
     done: list[str] = []
     app = shop(done, max_retries=0)
@@ -113,6 +115,7 @@ async def test_losing_workers_during_a_wait_uses_up_no_retries() -> None:
     assert done == ["charge", "refund"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_hand", [False, True])
 async def test_a_diverged_function_loses_nothing_and_resumes_after_a_fix(by_hand: bool) -> None:
     app, done, is_broken = Scheduler(), list[str](), False

@@ -36,6 +36,7 @@ def put_to_sleep(commit: str, folder: Path, listen: str) -> list[str]:
     return [*job_ids]
 
 
+@pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("commit", RELEASES)

@@ -128,6 +128,7 @@ def assert_not_saved(read: Callable[[], Any], path: str) -> None:
     assert path in str(told.value)
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("name", ["httpx", "httpx2", "requests"])
 async def test_a_response_keeps_status_headers_and_body(name: str, url: str) -> None:
     library = pytest.importorskip(name)
@@ -152,6 +153,7 @@ async def test_a_response_keeps_status_headers_and_body(name: str, url: str) -> 
         assert_not_saved(lambda: error.response.text, "response.content")  # noqa: B023
 
 
+@pytest.mark.real
 async def test_errors_of_aiohttp_and_urllib(url: str) -> None:
     async def step() -> None:
         async with aiohttp.ClientSession(raise_for_status=True) as session:
@@ -175,6 +177,7 @@ async def test_errors_of_aiohttp_and_urllib(url: str) -> None:
         assert_not_saved(lambda: error.read(), "HTTPError.f")  # noqa: B023, PLW0108
 
 
+@pytest.mark.real
 async def test_errors_of_connections() -> None:
     httpx, requests = pytest.importorskip("httpx"), pytest.importorskip("requests")
     with socket.socket() as unused:  # It is bound and does not listen.
@@ -194,6 +197,7 @@ async def test_errors_of_connections() -> None:
             assert error.port == port and isinstance(error.os_error, ConnectionRefusedError)
 
 
+@pytest.mark.real
 async def test_the_output_of_a_process() -> None:
     code = "import sys; sys.stderr.buffer.write(b'no \\xff'); print('hi'); sys.exit(3)"
     command = [sys.executable, "-S", "-c", code]
@@ -293,6 +297,7 @@ def test_errors_that_earlier_releases_saved_still_load() -> None:
     assert isinstance(error.__cause__, KeyError) and str(error.__cause__) == "<lock>"
 
 
+@pytest.mark.real
 def test_an_error_of_botocore_matches_the_classes_of_old_and_new_clients() -> None:
     session = pytest.importorskip("botocore.session")
 
@@ -315,6 +320,7 @@ def test_an_error_of_botocore_matches_the_classes_of_old_and_new_clients() -> No
         assert (error.response, error.operation_name) == (response, "PutItem")
 
 
+@pytest.mark.real
 def test_an_error_of_stripe_keeps_its_error_object(monkeypatch: pytest.MonkeyPatch) -> None:
     stripe = pytest.importorskip("stripe")
     monkeypatch.setattr(stripe, "api_key", SECRET)

@@ -313,6 +313,7 @@ async def _submit_book() -> str:
     return await (await book.submit("once")).result()
 
 
+@pytest.mark.matrix(4)
 @pytest.mark.parametrize(("function", "returned"), RETURNS)
 async def test_common_asyncio_patterns_pass_the_durability_check(
     function: Function, returned: Any
@@ -358,6 +359,7 @@ async def waits_under_a_timer(ctx: Context) -> None:
         await ctx.event("answer", timeout="2h")
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("function", "told"),
     [
@@ -392,6 +394,7 @@ async def test_eager_functions_wait_for_events_of_their_test() -> None:
     assert paid == [3, "ann", "ben", "ben", "it"]
 
 
+@pytest.mark.real
 def test_eager_functions_run_where_no_loop_does() -> None:
     with eager(app):
         assert refund.submit_sync(2).result() == SENT

@@ -44,6 +44,7 @@ def clock(app: Scheduler) -> Any:
     return run
 
 
+@pytest.mark.matrix(2)
 @pytest.mark.parametrize(
     ("rounds", "expected"),
     [

@@ -37,6 +37,7 @@ print(sorted(name for name in sys.modules if name.startswith("quorate.applicatio
 """
 
 
+@pytest.mark.slow
 async def test_functions_are_suspended_when_their_worker_is_full_or_stops(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -109,6 +110,7 @@ async def test_begin_again_keeps_events_and_forgets_steps() -> None:
     assert len(set(keys)) == 4
 
 
+@pytest.mark.real
 def test_jobs_without_steps_do_not_load_the_engine() -> None:
     run = [sys.executable, "-c", APART]
     told = subprocess.run(run, capture_output=True, text=True, timeout=100, check=True)

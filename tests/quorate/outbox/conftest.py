@@ -125,7 +125,7 @@ def pgbouncer_address(postgresql_server: Any, pgbouncer_server: Any) -> str:
     params=[
         "sqlite",
         *(
-            pytest.param(kind, marks=pytest.mark.e2e)
+            pytest.param(kind, marks=pytest.mark.real)
             for kind in ("postgresql", "pgbouncer", "mariadb")
         ),
     ]

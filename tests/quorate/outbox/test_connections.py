@@ -21,7 +21,7 @@ from quorate.contrib.outbox.database_drivers import database_at
 from quorate.contrib.outbox.row_claims import RowClaimer
 from quorate.outbox import Relay, databases, relay_connection
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.real
 on_servers = pytest.mark.parametrize("address", ["postgresql", "mariadb"], indirect=True)
 
 

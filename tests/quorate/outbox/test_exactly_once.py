@@ -12,6 +12,9 @@ from quorate import PayloadTooLarge, Unavailable
 from quorate.clients.transport import Transport
 from quorate.outbox import Relay, claims, relay, relay_connection
 
+pytestmark = pytest.mark.real
+
+
 JOBS = 3
 
 

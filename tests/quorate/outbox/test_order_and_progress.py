@@ -69,6 +69,7 @@ def numbers_of(claim: Any) -> list[int]:
     return [json.loads(row.job)["payload"] for row in claim.rows] if claim else []
 
 
+@pytest.mark.real
 async def test_a_full_queue_takes_what_fits_and_holds_up_no_other_queue(any_shop: Any) -> None:
     shop = any_shop
     await limit(shop, "mail", 10)
@@ -85,6 +86,7 @@ async def test_a_full_queue_takes_what_fits_and_holds_up_no_other_queue(any_shop
     assert [number for number in await shop.arrived() if number < 100] == [*range(25)]
 
 
+@pytest.mark.real
 async def test_a_backlog_larger_than_any_batch_holds_up_no_other_queue(any_shop: Any) -> None:
     shop = any_shop
     await limit(shop, "mail", 1)
@@ -95,6 +97,7 @@ async def test_a_backlog_larger_than_any_batch_holds_up_no_other_queue(any_shop:
     assert len(submitted := await shop.submitted()) == 2 and submitted[0] == -1
 
 
+@pytest.mark.real
 async def test_a_key_waits_for_its_job_in_a_full_queue(any_shop: Any) -> None:
     shop = any_shop
     await limit(shop, "mail", 1)
@@ -125,6 +128,7 @@ async def test_a_relay_knows_the_keys_in_lanes_that_it_has_not_seen(any_shop: An
         assert numbers_of(other.turn(None, "b.1", 10)) == [2]
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("cure", ["retry", "delete"])
 async def test_a_refused_job_holds_up_its_key_and_no_other(any_shop: Any, cure: str) -> None:
     shop = any_shop
@@ -148,6 +152,7 @@ async def test_a_refused_job_holds_up_its_key_and_no_other(any_shop: Any, cure: 
     assert (await shop.arrived())[4:] == ([2, 3] if cure == "delete" else [1, 2, 3])
 
 
+@pytest.mark.real
 async def test_a_claimed_batch_holds_up_its_keys_until_it_is_taken_over(any_shop: Any) -> None:
     shop = any_shop
     shop.write(range(1), **IN_ORDER)
@@ -164,6 +169,7 @@ async def test_a_claimed_batch_holds_up_its_keys_until_it_is_taken_over(any_shop
     assert await shop.arrived() == [20, 21, *range(12)]
 
 
+@pytest.mark.real
 @pytest.mark.usefixtures("no_pauses")
 async def test_a_relay_that_stops_passes_its_batch_on_at_once(
     served: Any, monkeypatch: pytest.MonkeyPatch
@@ -178,6 +184,7 @@ async def test_a_relay_that_stops_passes_its_batch_on_at_once(
     assert await served.arrived() == [0, 1, 2]
 
 
+@pytest.mark.real
 @pytest.mark.slow
 async def test_keys_keep_their_order_among_relays_that_are_slow_and_lose_answers(
     any_shop: Any, monkeypatch: pytest.MonkeyPatch
@@ -217,7 +224,7 @@ async def test_keys_keep_their_order_among_relays_that_are_slow_and_lose_answers
 
 
 @on_servers
-@pytest.mark.e2e
+@pytest.mark.real
 async def test_a_long_transaction_holds_up_nothing_and_keeps_its_place(any_shop: Any) -> None:
     shop = any_shop
     with closing(shop.connect()) as slow, closing(RowClaimer(database_at(shop.address))) as table:
@@ -235,7 +242,7 @@ async def test_a_long_transaction_holds_up_nothing_and_keeps_its_place(any_shop:
 
 
 @on_servers
-@pytest.mark.e2e
+@pytest.mark.real
 async def test_rows_that_a_frozen_relay_has_locked_hold_up_only_their_keys(any_shop: Any) -> None:
     shop = any_shop
     shop.write(range(3), **IN_ORDER)
@@ -249,6 +256,7 @@ async def test_rows_that_a_frozen_relay_has_locked_hold_up_only_their_keys(any_s
     assert await shop.arrived() == [10, 11, 0, 1, 2]
 
 
+@pytest.mark.real
 @pytest.mark.parametrize(
     ("status", "code", "detail", "state"),
     [
@@ -281,6 +289,7 @@ async def test_whatever_the_cluster_answers_to_one_job_the_others_pass(
     assert await served.submitted() == [*range(8)]
 
 
+@pytest.mark.real
 async def test_a_reason_that_the_database_cannot_store_holds_up_nothing(any_shop: Any) -> None:
     shop = any_shop
     with closing(shop.database.cursor()) as cursor:
@@ -294,6 +303,7 @@ async def test_a_reason_that_the_database_cannot_store_holds_up_nothing(any_shop
     assert [status for status, _ in reasons(shop)] == ["refused"] * 2
 
 
+@pytest.mark.real
 async def test_rows_with_values_of_any_type_hold_up_nothing(served: Any) -> None:
     deep = '{"name":"t","unique_key":' + "[" * 50_000 + "]" * 50_000 + "}"
     for job in ("x'ff00'", "CAST(x'22ff22' AS text)", "7", f"'{deep}'"):
@@ -322,6 +332,7 @@ async def keys_of_a_tenant(shop: Any, *queues: list[str], **quotas: int) -> list
     return [each["key"] for each in made]
 
 
+@pytest.mark.real
 async def test_a_backlog_larger_than_the_quota_of_a_tenant_is_submitted(served: Any) -> None:
     served.write(range(25))
     await keys_of_a_tenant(served, jobs=4)
@@ -332,6 +343,7 @@ async def test_a_backlog_larger_than_the_quota_of_a_tenant_is_submitted(served: 
     assert await served.arrived() == [*range(25)]
 
 
+@pytest.mark.real
 async def test_relays_with_keys_for_different_queues_share_an_outbox(served: Any) -> None:
     for number in range(20):
         served.write(range(number, number + 1), queue=("default", "mail")[number % 2])
@@ -345,7 +357,7 @@ async def test_relays_with_keys_for_different_queues_share_an_outbox(served: Any
 
 
 @on_servers
-@pytest.mark.e2e
+@pytest.mark.real
 async def test_a_batch_that_stays_locked_does_not_stop_its_relay(
     any_shop: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:

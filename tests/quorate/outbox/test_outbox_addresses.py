@@ -18,7 +18,7 @@ def ask(address: str, statement: str = "SELECT 1") -> Any:
         return link.ask(statement)[0][0]
 
 
-@pytest.mark.e2e
+@pytest.mark.real
 def test_addresses_of_postgresql(postgresql: Any) -> None:
     url = postgresql.url.replace("://", "+asyncpg://")
     for query in (
@@ -39,7 +39,7 @@ def test_the_address_decides_the_connect_timeout() -> None:
     assert postgresql_url("h/d?connect_timeout=9") == "postgresql://h/d?connect_timeout=9"
 
 
-@pytest.mark.e2e
+@pytest.mark.real
 def test_addresses_of_mysql(mariadb: Any) -> None:
     for query in (
         "connect_timeout=10&read_timeout=20&charset=utf8mb4",

@@ -18,6 +18,7 @@ from quorate.outbox import Relay
 from quorate.testing import eager, local_node, submitted
 
 
+@pytest.mark.real
 async def test_a_refused_job_stays_with_its_reason_and_holds_up_no_other(
     served: Any, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -37,6 +38,7 @@ async def test_a_refused_job_stays_with_its_reason_and_holds_up_no_other(
     assert await served.submitted() == [*range(5)]
 
 
+@pytest.mark.real
 async def test_a_row_that_is_no_job_holds_up_no_other(served: Any) -> None:
     served.write(range(9))
     for row_id, text in (
@@ -53,6 +55,7 @@ async def test_a_row_that_is_no_job_holds_up_no_other(served: Any) -> None:
     assert [error for (error,) in served.ask("error") if not error] == []
 
 
+@pytest.mark.real
 async def test_an_oversized_payload_is_refused_with_advice(served: Any) -> None:
     served.write(range(2))
     large = json.dumps({"name": "t", "payload": "x" * (256 << 10)})
@@ -65,6 +68,7 @@ async def test_an_oversized_payload_is_refused_with_advice(served: Any) -> None:
     assert await served.submitted() == [1]
 
 
+@pytest.mark.real
 async def test_jobs_wait_for_a_full_queue_with_one_line_in_the_log(
     shop: Any, caplog: pytest.LogCaptureFixture
 ) -> None:

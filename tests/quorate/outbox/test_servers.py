@@ -19,7 +19,7 @@ from quorate.testing import local_node
 if TYPE_CHECKING:
     from chaos.live.databases import Database
 
-pytestmark = pytest.mark.e2e
+pytestmark = pytest.mark.real
 ODD = "é😀' \\ %s ? :x \0"
 
 

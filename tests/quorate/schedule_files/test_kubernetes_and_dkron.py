@@ -248,6 +248,7 @@ def test_a_cronjob_runs_as_a_job_with_its_pod_template() -> None:
     assert template["spec"]["containers"] == [{**container, "name": "main", "env": env[1:]}]
 
 
+@pytest.mark.real
 async def test_an_imported_cronjob_runs_through_the_kubernetes_task() -> None:
     code = "import os, sys; print(sys.argv[1], os.environ['P'])"
     container = {

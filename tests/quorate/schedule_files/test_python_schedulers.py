@@ -104,6 +104,7 @@ def test_a_scheduler_that_has_not_started_and_functions_that_are_tasks() -> None
     assert again == [first, second]
 
 
+@pytest.mark.slow
 def test_random_cron_triggers_fire_when_apscheduler_says() -> None:
     cron = pytest.importorskip("apscheduler.triggers.cron")
     from quorate.contrib.importers.apscheduler import _timing
@@ -140,6 +141,7 @@ def test_random_cron_triggers_fire_when_apscheduler_says() -> None:
         assert runs(_timing(trigger)) == theirs, fields
 
 
+@pytest.mark.slow
 def test_random_crontabs_of_celery_are_due_when_it_says() -> None:
     schedules = pytest.importorskip("celery.schedules")
     rng = Random(5)

@@ -15,6 +15,7 @@ from quorate.tables import LoadRefused, Query, copy
 pytest.importorskip("duckdb")
 
 
+@pytest.mark.real
 def test_a_numeric_without_precision_keeps_its_digits(pg: Postgres, tmp_path: Path) -> None:
     pg.run(
         "CREATE TABLE rates (id int, rate numeric);"
@@ -31,6 +32,7 @@ def test_a_numeric_without_precision_keeps_its_digits(pg: Postgres, tmp_path: Pa
     assert [line[2:] for line in lines] == [*exact, "0.0000000000001", "NaN", "1" + "0" * 30]
 
 
+@pytest.mark.real
 def test_postgresql_types_arrive_in_postgresql(pg: Postgres) -> None:
     pg.run(
         r"""
@@ -56,6 +58,7 @@ def test_postgresql_types_arrive_in_postgresql(pg: Postgres) -> None:
     assert pg.run(types)[0] == ("text[]", "int8range", "appointment_status")
 
 
+@pytest.mark.real
 def test_special_postgresql_types_do_not_round(pg: Postgres) -> None:
     pg.run(
         "CREATE TABLE a (id int, price text, wait interval); INSERT INTO a VALUES "
@@ -66,6 +69,7 @@ def test_special_postgresql_types_do_not_round(pg: Postgres) -> None:
     assert pg.run("SELECT id FROM b") == [(1,), (4,)]
 
 
+@pytest.mark.real
 def test_a_type_that_the_target_lacks_becomes_text(
     pg: Postgres, postgresql: Any, shop: Shop
 ) -> None:
@@ -78,6 +82,7 @@ def test_a_type_that_the_target_lacks_becomes_text(
     assert shop.loaded("s, r") == [("open", "[1,5)")]
 
 
+@pytest.mark.real
 def test_arrays_pass_through_json(pg: Postgres, tmp_path: Path) -> None:
     pg.run(
         r"""
@@ -95,6 +100,7 @@ def test_arrays_pass_through_json(pg: Postgres, tmp_path: Path) -> None:
     assert pg.run("SELECT tags FROM earlier ORDER BY id") == [(["a\\", '"', None, ""],), ([],)]
 
 
+@pytest.mark.slow
 def test_duckdb_types_arrive_in_duckdb_and_parquet(tmp_path: Path) -> None:
     duck(
         tmp_path / "a.db",
@@ -127,6 +133,7 @@ def test_numbers_in_a_duckdb_struct_are_not_rounded(shop: Shop, tmp_path: Path) 
     assert duck(tmp_path / "w.db", "SELECT id, s.note FROM t") == [(2, "a, 'b'"), (4, "a, 'b'")]
 
 
+@pytest.mark.real
 def test_sqlite_does_not_change_values_by_affinity(pg: Postgres, shop: Shop) -> None:
     pg.run(
         "CREATE TABLE a (id int, zip text, v float8);"
@@ -137,6 +144,7 @@ def test_sqlite_does_not_change_values_by_affinity(pg: Postgres, shop: Shop) -> 
     assert shop.loaded("zip, v") == [("EC1", float("inf"))]
 
 
+@pytest.mark.real
 def test_unknown_sqlite_type_names_are_not_guessed(shop: Shop, pg: Postgres) -> None:
     shop.database.executescript(
         "CREATE TABLE a (id INTEGER, s APPOINTMENT_STATUS, n UNSIGNED BIG INT, t DATETIME);"

@@ -13,6 +13,9 @@ from tables_rig import Postgres, Shop
 from quorate.tables import LoadRefused, Query, copy, start_anew
 from tests.databases import skip_without
 
+pytestmark = pytest.mark.real
+
+
 TABLES = "SELECT tablename FROM pg_tables WHERE schemaname = 'public' ORDER BY 1"
 
 
@@ -89,7 +92,6 @@ def test_identity_columns_take_the_ids_of_the_source(
         copy(shop.source, pg.table("u"), **options)
 
 
-@pytest.mark.e2e
 def test_a_load_through_pgbouncer_leaves_no_session_state(
     postgresql_server: Any, postgresql: Any
 ) -> None:

@@ -33,6 +33,7 @@ def ask(database: str, statement: str) -> list[Any]:
         return []
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("options", [{"by": "id"}, {"by": "at", "key": "id"}])
 def test_rejected_rows_are_loaded_once_they_are_corrected(
     options: Any, database: str, shop: Shop, caplog: Any
@@ -66,6 +67,7 @@ def test_rejected_rows_are_loaded_once_they_are_corrected(
     assert ask(database, "SELECT count(*) FROM quorate_rejected") == [0]
 
 
+@pytest.mark.real
 def test_rejections_of_an_earlier_release_are_kept(database: str, shop: Shop, caplog: Any) -> None:
     shop.sell(range(1, 3))
     copy(shop.source, f"{database}#orders", by="id")

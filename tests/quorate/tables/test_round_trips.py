@@ -118,6 +118,7 @@ class Places:
         return found
 
 
+@pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_values_survive_every_pair_of_formats(seed: int, pg: Postgres, tmp_path: Path) -> None:
@@ -161,6 +162,7 @@ NARROW = {
 }
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("target", NARROW)
 def test_a_narrow_column_rejects_what_it_would_change(
@@ -192,6 +194,7 @@ def test_a_narrow_column_rejects_what_it_would_change(
             assert values[number] in (value, as_single(value) if is_single else value), declared
 
 
+@pytest.mark.real
 @pytest.mark.parametrize("seed", SEEDS)
 def test_binary_values_survive_every_format_that_has_them(
     seed: int, pg: Postgres, tmp_path: Path
@@ -206,6 +209,7 @@ def test_binary_values_survive_every_format_that_has_them(
     assert [value for (value,) in pg.run("SELECT v FROM t4 ORDER BY id")] == values
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_text_survives_any_dialect_of_csv(seed: int, tmp_path: Path) -> None:
     rng = Random(seed)

@@ -10,6 +10,9 @@ import pytest
 
 from quorate.testing import local_node
 
+pytestmark = pytest.mark.slow
+
+
 duckdb = pytest.importorskip("duckdb")
 
 

@@ -14,6 +14,9 @@ import pytest
 
 from quorate import SyncClient
 
+pytestmark = pytest.mark.real
+
+
 pytest.importorskip("django", reason="pip install --group hosts")
 if find_spec("django.tasks") is None:
     pytest.importorskip("django_tasks", reason="pip install --group hosts")
@@ -72,7 +75,6 @@ print(database_at("default").shown, len(app.tasks))
 
 
 @pytest.mark.slow
-@pytest.mark.e2e
 @pytest.mark.parametrize("kind", ["postgresql", "mariadb"])
 def test_a_project_on_a_server(
     kind: str, quorate_node: str, tmp_path: Path, request: pytest.FixtureRequest
@@ -82,7 +84,6 @@ def test_a_project_on_a_server(
 
 
 @pytest.mark.slow
-@pytest.mark.e2e
 def test_a_worker_starts_anew_when_the_code_changes(quorate_node: str, tmp_path: Path) -> None:
     shop = shutil.copytree(SHOP, tmp_path / "shop")
     worker = subprocess.Popen(

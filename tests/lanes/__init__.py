@@ -1,0 +1,22 @@
+"""Divides the tests into a hermetic lane and a real lane, and runs them.
+
+A test is hermetic unless it has the marker `real`. A hermetic test uses no other process and no
+real socket, and never waits for the real clock, so the machine's load cannot change its result.
+
+* `plugin` applies the rules of its lane to each test.
+* `guard` fails a hermetic test that breaks those rules.
+* `virtual_time` is the environment of async hermetic tests.
+* `cheap_nodes` shortens the start of the nodes that hermetic tests build.
+* `results` writes the results of a run to a file.
+* `repeats` runs a real test that failed in CI twice more.
+* `shards` divides a long list of tests among several runs.
+* `nightly_parts` lists and runs the parts of `make nightly`.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+
+def is_real(item: pytest.Item) -> bool:
+    return item.get_closest_marker("real") is not None

@@ -1,0 +1,207 @@
+"""The parts of the nightly run, and the command that runs them and prints their results.
+
+    python -m tests.lanes.nightly_parts --list
+    python -m tests.lanes.nightly_parts                 # all parts
+    python -m tests.lanes.nightly_parts quarters rig-2  # these parts
+    python -m tests.lanes.nightly_parts recovery        # recovery-1, recovery-2 and so on
+
+A part that takes longer than 30 minutes is stopped and fails. Give it more shards.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import groupby
+from pathlib import Path
+
+from tests.lanes.results import Results, read_results
+
+ROOT = Path(__file__).parents[2]
+LIMIT_S = 30 * 60
+CLEAN_UP_S = 60
+
+
+@dataclass(frozen=True)
+class Part:
+    name: str
+    arguments: Sequence[str]  # They select tests, together with `markers`.
+    markers: str = "nightly"
+    environment: dict[str, str] = field(default_factory=dict)
+    python: str = ""  # A version that `.ci/install` knows. The default is this interpreter.
+
+
+@dataclass(frozen=True)
+class Outcome:
+    part: Part
+    verdict: str
+    seconds: float
+    results: Results
+
+
+def in_shards(count: int, part: Part) -> list[Part]:
+    """Divides a part's tests among `count` parts."""
+    return [
+        replace(part, name=f"{part.name}-{n}", arguments=[*part.arguments, f"--shard={n}/{count}"])
+        for n in range(1, count + 1)
+    ]
+
+
+def files_with_larger_searches() -> list[str]:
+    """Returns the test files that try more examples if FULL_SIZE is set."""
+    signs = ("nightly.size(", "machine_scripts import")
+    return [
+        str(file.relative_to(ROOT))
+        for file in sorted(ROOT.glob("tests/**/test_*.py"))
+        if any(sign in file.read_text(encoding="utf-8") for sign in signs)
+    ]
+
+
+def all_parts() -> list[Part]:
+    rig = "tests/chaos/test_production.py"
+    inputs = "tests/conformance/test_conformance_inputs.py"
+    recovery = "tests/sim/test_recovery_seeds.py"
+    quarters = "tests/sim/test_quarters.py"
+    scaling = "tests/sim/test_scaling.py"
+    of_marked_tests = [
+        *in_shards(3, Part("rig", [rig, "-k", "not for_a_year"])),
+        Part("year", [rig, "-k", "for_a_year"]),
+        *in_shards(2, Part("live-regions", ["tests/chaos/test_live_regions.py"])),
+        *in_shards(2, Part("live-splits", ["tests/chaos/test_live_splits.py"])),
+        *in_shards(4, Part("recovery", [recovery])),
+        Part("quarters", [quarters]),
+        *in_shards(2, Part("scaling", [scaling])),
+        Part("sim", ["tests/sim", *_ignoring([recovery, quarters, scaling])]),
+        *in_shards(8, Part("inputs", [inputs])),
+        Part("conformance", ["tests/conformance", "tests/contract", *_ignoring([inputs])]),
+        Part("machine", ["tests/machine"]),
+        Part("api", ["tests/api"]),
+        Part("sdk", ["tests/quorate"]),
+        Part("celery", ["tests/broker"]),
+        Part("e2e", ["tests/e2e"]),
+        Part("bench", ["tests/bench"]),
+        *in_shards(2, Part("airflow", ["tests/docs/airflow_recipes"])),
+        *in_shards(2, Part("released-programs", ["tests/docs/test_released_programs.py"])),
+    ]
+    named = {each for part in of_marked_tests for each in part.arguments if each[:6] == "tests/"}
+    seeds = ["tests/sim/test_seeds.py", "tests/sim/test_raft_seeds.py"]
+    return [
+        *of_marked_tests,
+        Part("rest", ["tests", *_ignoring(sorted(named))]),
+        Part("seeds", seeds, "not nightly", {"SEEDS": os.environ.get("SEEDS", "200")}),
+        *in_shards(
+            3, Part("sizes", files_with_larger_searches(), "not nightly", {"FULL_SIZE": "1"})
+        ),
+        # The worker patches asyncio, which differs in every version. CI has 3.11 and 3.14.
+        *(
+            Part(f"python{version}", ["tests/quorate"], "not nightly", python=version)
+            for version in ("3.12", "3.13")
+        ),
+    ]
+
+
+def _ignoring(paths: Iterable[str]) -> list[str]:
+    return [f"--ignore={path}" for path in paths]
+
+
+def chosen(parts: list[Part], names: Sequence[str]) -> list[Part]:
+    """Returns the parts with these names. A name without a number stands for all its shards."""
+
+    def names_of(part: Part) -> set[str]:
+        stem, _, number = part.name.rpartition("-")
+        return {part.name, stem} if number.isdigit() else {part.name}
+
+    if unknown := set(names).difference(*map(names_of, parts)):
+        known = " ".join(part.name for part in parts)
+        raise ValueError(f"there is no part {min(unknown)!r}. The parts are: {known}")
+    return [part for part in parts if not names or not names_of(part).isdisjoint(names)]
+
+
+def run_part(part: Part, folder: Path, limit_s: float = LIMIT_S) -> Outcome:
+    """Runs one part. Its output goes to a file in `folder`."""
+    file, log_file = folder / f"{part.name}.json", folder / f"{part.name}.log"
+    file.unlink(missing_ok=True)
+    python = f"build/python{part.python}/bin/python" if part.python else sys.executable
+    options = ["-m", part.markers, f"--results={file}", f"--timeout={limit_s}", "--durations=3"]
+    began_s = time.monotonic()
+    with log_file.open("w") as log:
+        start = partial(subprocess.Popen, cwd=ROOT, stdout=log, stderr=subprocess.STDOUT)
+        if part.python and start([".ci/install", f"python{part.python}"]).wait():
+            verdict = "NOT INSTALLED"
+        else:
+            command = [python, "-m", "pytest", *options, *part.arguments]
+            verdict = _verdict_of(start(command, env=os.environ | part.environment), limit_s)
+    results = read_results(file) if file.exists() else Results(python, {})
+    if verdict == "passed" and not results.passed:
+        verdict = "SKIPPED"
+    print(f"{part.name}: {verdict}; its output is in {log_file}", flush=True)
+    return Outcome(part, verdict, time.monotonic() - began_s, results)
+
+
+def _verdict_of(pytest: subprocess.Popen[bytes], limit_s: float) -> str:
+    with suppress(subprocess.TimeoutExpired):
+        return "FAILED" if pytest.wait(limit_s) else "passed"
+    pytest.send_signal(signal.SIGINT)  # Its fixtures then stop the processes that they started.
+    with suppress(subprocess.TimeoutExpired):
+        pytest.wait(CLEAN_UP_S)
+    pytest.kill()
+    pytest.wait()
+    return "TOO SLOW"
+
+
+def as_ranges(seeds: Iterable[int]) -> str:
+    """Returns a text such as "1-200, 345"."""
+    runs = groupby(enumerate(sorted(seeds)), lambda pair: pair[1] - pair[0])
+    ranges = [[seed for _, seed in run] for _, run in runs]
+    return ", ".join(f"{run[0]}-{run[-1]}" if run[1:] else str(run[0]) for run in ranges)
+
+
+def table(outcomes: Sequence[Outcome]) -> str:
+    """Returns a row for each part, and below those the tests that failed."""
+    rows = [("part", "result", "minutes", "passed", "failed", "skipped", "seeds")]
+    for each in outcomes:
+        counts = each.results.passed, len(each.results.failures), each.results.skipped
+        minutes, seeds = f"{each.seconds / 60:.1f}", as_ranges(each.results.seeds)
+        rows.append((each.part.name, each.verdict, minutes, *map(str, counts), seeds))
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    lines = ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    for each in outcomes:
+        lines += [f"FAILED in {each.part.name}: {one.test}" for one in each.results.failures]
+    return "\n".join(lines)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description="Runs the parts of the nightly run.")
+    parser.add_argument("names", nargs="*", help="the parts to run (default: all)")
+    parser.add_argument("--list", action="store_true", help="only print the names of the parts")
+    parser.add_argument("--jobs", type=int, default=2, help="how many parts run at a time")
+    options = parser.parse_args()
+    try:
+        parts = chosen(all_parts(), options.names)
+    except ValueError as error:
+        parser.error(str(error))
+    if options.list:
+        print("\n".join(part.name for part in parts))
+        return 0
+    folder = ROOT / "build" / "nightly"
+    folder.mkdir(parents=True, exist_ok=True)
+    pool = ThreadPoolExecutor(options.jobs)
+    try:
+        outcomes = list(pool.map(partial(run_part, folder=folder), parts))
+    finally:
+        pool.shutdown(cancel_futures=True)  # After Ctrl-C, no further part starts.
+    print(f"\n{table(outcomes)}")
+    return int(any(each.verdict != "passed" for each in outcomes))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

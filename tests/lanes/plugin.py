@@ -1,0 +1,79 @@
+"""The pytest hooks that apply the rules of its lane to each test."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Generator, Iterator
+from contextlib import ExitStack
+
+import pytest
+from pytest_asyncio import is_async_test
+
+from tests.lanes import is_real
+from tests.lanes.cheap_nodes import make_nodes_cheap
+from tests.lanes.guard import Guard
+from tests.lanes.virtual_time import virtual_time
+
+GUARD = pytest.StashKey[Guard]()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Marks all but a few evenly spaced cases of each test with the marker `matrix` as slow."""
+    matrices: dict[str, list[pytest.Item]] = defaultdict(list)
+    for item in items:
+        markers = {marker.name for marker in item.iter_markers()}
+        if "matrix" in markers and markers.isdisjoint(("real", "slow", "nightly")):
+            matrices[item.nodeid.partition("[")[0]].append(item)
+    for cases in matrices.values():
+        (count,) = cases[0].get_closest_marker("matrix").args
+        kept = {len(cases) * number // count for number in range(count)}
+        for index, case in enumerate(cases):
+            if index not in kept:
+                case.add_marker(pytest.mark.slow)
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> Generator[None, None, None]:
+    """Starts the guard before any fixture, so that it also sees those of a module or a session."""
+    if not is_real(item):
+        item.stash[GUARD] = Guard()
+        item.stash[GUARD].start()
+    return (yield)
+
+
+@pytest.fixture(autouse=True)
+def _lane(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Surrounds the test and its own fixtures. The guard stops here, because the fixtures that end
+    later may belong to real tests."""
+    guard = request.node.stash.get(GUARD, None)
+    if guard is None:
+        yield
+        return
+    with ExitStack() as stack:
+        stack.callback(guard.stop)
+        make_nodes_cheap(stack)
+        if is_async_test(request.node):
+            stack.enter_context(virtual_time(guard))
+        yield
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(
+    item: pytest.Item,
+) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Fails a test that has caught the guard's exception."""
+    report = yield
+    guard = item.stash.get(GUARD, None)
+    if guard is None:
+        return report
+    if guard.violation:
+        if not report.failed:
+            report.outcome = "failed"
+            report.longrepr = guard.violation
+        report.sections.append(("guard", guard.violation))
+        guard.violation = ""
+    if report.when == "teardown":
+        guard.stop()  # The fixture has not done this if the test was skipped or its setup failed.
+        del item.stash[GUARD]
+    return report
