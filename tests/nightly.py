@@ -1,4 +1,4 @@
-"""Divides the cases of a test between `make test` and `make nightly`."""
+"""Divides the cases of a test between CI and `make nightly`."""
 
 from __future__ import annotations
 

@@ -16,6 +16,7 @@ from cluster.machine.state import State
 pytestmark = pytest.mark.real
 
 
+@pytest.mark.counts_work
 @pytest.mark.parametrize(
     "target",
     [{"index": 50}, {"index": 60}, {"at_ms": 5_000}, {"at_ms": 6_999}],

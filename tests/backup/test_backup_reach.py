@@ -85,6 +85,7 @@ def test_another_clusters_backup_does_not_block_a_restore(
     assert restored(old, "--log", backup_folder.folder, data=tmp_path / "data") == 0
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 def test_a_folder_is_restored_to_the_newest_state_in_it_or_to_a_moment(
     backup_folder: BackupFolder, tmp_path: Path, capsys: pytest.CaptureFixture[str]

@@ -27,6 +27,7 @@ from cluster.machine.state import State
 MARK_BYTES = 28  # a mark after each append records how much was durable
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 def test_kept_log_leads_from_a_backup_to_any_later_entry_or_time(tmp_path: Path) -> None:
     keep(tmp_path, NODE_A, 1, 9)

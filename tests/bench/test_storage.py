@@ -10,7 +10,7 @@ from bench.storage.__main__ import run_load
 from bench.storage.loads import Run
 from chaos.live.processes import LocalCluster
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.counts_work, pytest.mark.real]
 
 
 async def test_a_node_without_room_for_a_copy_of_itself_takes_a_snapshot(tmp_path: Path) -> None:

@@ -87,6 +87,7 @@ def test_a_full_queue_refuses_the_sender(project: Project) -> None:
         project.call("echo")
 
 
+@pytest.mark.counts_work
 @pytest.mark.parametrize("lost", ["/v1/jobs/batch", "/v1/queues/"])
 def test_a_retry_by_kombu_makes_no_second_job(
     project: Project, lost: str, monkeypatch: pytest.MonkeyPatch
@@ -137,6 +138,7 @@ def test_a_sender_is_answered_before_its_own_process_receives_the_message(
     assert events == ["answered", "received"]
 
 
+@pytest.mark.counts_work
 def test_unread_replies_stay_on_the_leader_until_one_is_taken(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -151,6 +153,7 @@ def test_unread_replies_stay_on_the_leader_until_one_is_taken(
     inbox.close()
 
 
+@pytest.mark.counts_work
 def test_plain_kombu_messages_are_durable(project: Project) -> None:
     with Connection(project.url) as connection:
         connection.SimpleQueue("plain").put({"n": 1})
@@ -164,6 +167,7 @@ def test_plain_kombu_messages_are_durable(project: Project) -> None:
     assert (job.status, job.attempt) == ("completed", 2)
 
 
+@pytest.mark.counts_work
 def test_members_of_a_chord_may_run_again_at_any_point(
     project: Project, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -78,6 +78,7 @@ def test_a_failed_task_is_a_dead_letter_that_can_be_replayed(served: Project) ->
     assert served.app.AsyncResult(result.id).get(PATIENCE) == "here"
 
 
+@pytest.mark.counts_work
 def test_retry_requeue_and_ignore(served: Project) -> None:
     retried, requeued, ignored = (served.call("detour", s) for s in ("retry", "requeue", "ignore"))
     assert (retried.get(PATIENCE), len(served.jobs(retried))) == ("retry", 2)

@@ -18,6 +18,7 @@ from .conftest import PATIENCE, Project, running_nodes, until
 pytestmark = pytest.mark.real
 
 
+@pytest.mark.counts_work
 def test_only_tasks_with_acks_late_or_unstarted_ones_run_after_a_kill(project: Project) -> None:
     worker = project.worker()
     early = project.call("hold", "early")
@@ -48,6 +49,7 @@ def test_a_worker_logs_a_waiting_task_that_no_worker_knows(project: Project) -> 
     assert (result.state, project.jobs(result)[0].reason) == ("PENDING", "no_worker")
 
 
+@pytest.mark.counts_work
 def test_tasks_that_a_pool_process_does_not_survive(project: Project) -> None:
     project.worker("prefork")
     limited, crashed = project.call("hold", "slow", time_limit=0.5), project.call("detour", "exit")
@@ -70,6 +72,7 @@ def test_tasks_that_a_pool_process_does_not_survive(project: Project) -> None:
     assert "never" not in project.runs()
 
 
+@pytest.mark.counts_work
 @pytest.mark.parametrize(
     "pool",
     [
@@ -92,6 +95,7 @@ def test_a_paused_worker_does_not_start_the_tasks_that_it_has_lost(
     assert project.runs() == ["once"]
 
 
+@pytest.mark.counts_work
 @pytest.mark.slow
 def test_a_drained_worker_finishes_its_tasks_and_returns_the_rest(project: Project) -> None:
     worker = project.worker("prefork")
@@ -117,6 +121,7 @@ def test_priorities_protocol_1_and_another_backend(project: Project) -> None:
     assert project.runs() == [*"059"]
 
 
+@pytest.mark.counts_work
 @pytest.mark.slow
 def test_several_beats_send_each_run_once(project: Project) -> None:
     schedule = {name: {"task": name, "args": [1], "schedule": 1.0} for name in ("echo", "read")}
@@ -138,6 +143,7 @@ def test_several_beats_send_each_run_once(project: Project) -> None:
         assert len(gaps) <= sum(gaps) + 2
 
 
+@pytest.mark.counts_work
 @pytest.mark.parametrize(
     ("chords", "kills"),
     [

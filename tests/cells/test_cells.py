@@ -398,6 +398,7 @@ async def test_a_shared_worker_is_told_that_it_serves_only_one_cell(
             await until(lambda: warning in caplog.text)
 
 
+@pytest.mark.counts_work
 @pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.timeout(300)

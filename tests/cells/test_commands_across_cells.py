@@ -171,6 +171,7 @@ async def test_submit_many_is_divided_and_names_the_jobs_that_span_cells(cells: 
         assert refused.value.errors[0].code == "spans_cells"
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_the_outbox_sends_whole_batches_to_each_cell(
     cells: Cells, monkeypatch: pytest.MonkeyPatch
@@ -232,6 +233,7 @@ async def test_a_request_covers_all_cells_or_names_the_others(
     assert (await cells.must("home", "GET", "/v1/tasks/t"))["paused"]
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_jobs_that_a_restored_home_took_for_another_cell_are_reported_and_exported(
     cells: Cells, quorate: Quorate

@@ -110,6 +110,7 @@ async def test_cells_follow_a_failover_although_the_old_primary_answers(
     assert (old.raft.state.totals.submitted, new.raft.state.totals.submitted) == (0, 2)
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_cell_gets_its_data_back_after_an_empty_cluster_took_its_place(
     cells: Cells, no_pauses: object

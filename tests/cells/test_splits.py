@@ -187,6 +187,7 @@ def test_an_interrupted_exchange_of_the_log_is_completed(
     assert not (tmp_path / "journal/old").exists() and not (tmp_path / SUCCESSOR_FOLDER).exists()
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.parametrize("has_served", [False, True])
 async def test_only_the_copy_that_a_split_left_is_deleted(cells: Cells, has_served: bool) -> None:

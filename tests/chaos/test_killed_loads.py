@@ -9,7 +9,7 @@ import pytest
 
 from chaos.live.processes import ROOT
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(300)]
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ from chaos.live.processes import ROOT
 SCENARIOS = ("cut_link", "switchover", "failover", "lease", "twice", "stretched", "drills")
 
 pytestmark = [
+    pytest.mark.counts_work,
     pytest.mark.real,
     pytest.mark.nightly,
     pytest.mark.skipif(sys.platform != "linux", reason="the proxies read /proc"),

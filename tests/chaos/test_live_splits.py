@@ -10,7 +10,7 @@ import pytest
 from chaos.live.processes import ROOT
 from chaos.live.splits.__main__ import NAMES
 
-pytestmark = [pytest.mark.real, pytest.mark.nightly]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.nightly]
 
 
 @pytest.mark.timeout(900)

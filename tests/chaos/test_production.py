@@ -41,6 +41,7 @@ def folder(request: pytest.FixtureRequest) -> Iterator[Path]:
         shutil.rmtree(path)
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.parametrize(
     ("seconds", "seed"),
@@ -57,6 +58,7 @@ async def test_each_side_effect_happens_once_through_deploys(
     assert seen >= {"begin end", "charge ship", "charge refund"}
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.nightly
 @pytest.mark.timeout(1_800)

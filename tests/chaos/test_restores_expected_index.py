@@ -55,6 +55,7 @@ def test_conflicting_archived_entries_are_noticed(backup_folder: Path, tmp_path:
     assert "different entries at 50" in conflict
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.parametrize(
     ("target", "index"),

@@ -11,6 +11,7 @@ from chaos.year.__main__ import live
 from chaos.year.sizes import growing
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.nightly
 async def test_nothing_grows_in_a_year_of_a_few_jobs(tmp_path: Path) -> None:

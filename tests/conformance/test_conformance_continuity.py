@@ -411,6 +411,7 @@ async def continuity_faults(
         return faults
 
 
+@pytest.mark.counts_work
 @pytest.mark.parametrize(
     "disturb",
     [

@@ -73,6 +73,7 @@ async def split_faults(site: Site) -> list[str]:
     return faults
 
 
+@pytest.mark.counts_work
 @pytest.mark.slow
 @pytest.mark.usefixtures("every_way")
 async def test_every_resource_is_in_exactly_one_cell_after_a_split(site: Site) -> None:

@@ -367,6 +367,7 @@ async def test_nothing_is_ever_pickled(tmp_path: Path, monkeypatch: pytest.Monke
         assert (await cluster.all_equal())[-1] == b"last"
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_idle_connections_are_limited_and_do_not_lock_members_out(tmp_path: Path) -> None:
     async with running(tmp_path, 2) as cluster:

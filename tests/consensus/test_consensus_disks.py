@@ -90,6 +90,7 @@ class MemoryHost(RealHost):
         self.storage = storage
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @guarded_or_not
 async def test_b1_what_was_acknowledged_survives_a_power_loss(guarded: bool) -> None:

@@ -24,6 +24,7 @@ def spilled(node: TestNode) -> int:
     return sum(isinstance(entry[0], SpilledBytes) for entry in journal[:])
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_slow_follower_and_a_restart_get_the_spilled_entries(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

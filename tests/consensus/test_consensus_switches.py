@@ -280,6 +280,7 @@ def test_c3_a_leader_of_an_old_term_is_told_the_higher_term(make: MakeWorld, gua
 # Transfer ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @guarded_or_not
 async def test_c11_a_transfer_waits_for_the_target_and_holds_the_intake(

@@ -10,6 +10,7 @@ from tests.databases import skip_without
 pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
 
 
+@pytest.mark.counts_work
 @pytest.mark.parametrize("kind", SERVERS)
 def test_a_killed_server_comes_back_with_what_was_committed(kind: str) -> None:
     skip_without(SERVERS[kind])

@@ -76,6 +76,7 @@ def release(
     return folder
 
 
+@pytest.mark.counts_work
 def test_the_python_examples_run(python: Path, release: Path) -> None:
     options = ["-rs", "-k", RELEASES[release.name]]
     print(run(python, "-m", "pytest", *options, *TESTS_OF_EXAMPLES, cwd=release))

@@ -20,7 +20,7 @@ import pytest
 
 from chaos.live.processes import ROOT, free_ports
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(240)]
 
 PART = re.compile(
     r"^(?:<!-- test: (?P<mode>skip|background) -->\n)?```(?P<language>\w+)\n(?P<code>.*?)^```"

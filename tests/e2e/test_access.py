@@ -12,7 +12,7 @@ from chaos.live.processes import LocalCluster
 from quorate import Client
 from quorate.clients.resources.access import Quotas
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(120)]
 
 CLIENTS = 50
 

@@ -9,7 +9,7 @@ from quorate import Client
 from tests.e2e.conftest import SHORT_TTL, TASKS
 from tests.outside.receivers import Hook, receiving
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(180)]
 
 
 @pytest.mark.parametrize("flags", [SHORT_TTL], ids=[""])

@@ -16,7 +16,7 @@ from quorate import Client, JobRequest
 from tests.e2e.cli_commands import offline
 from tests.e2e.conftest import FLAGS, TASKS, insist
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(180)]
 
 LATER = 3_600.0
 

@@ -12,7 +12,7 @@ from quorate import Client
 from tests.e2e.call_tasks import PART
 from tests.e2e.conftest import SHORT_TTL, go_into
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(180)]
 
 TRIPS, CALLS = 4, 3 * PART
 

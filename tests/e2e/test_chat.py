@@ -8,7 +8,7 @@ import pytest
 
 from chaos.live.chat import play
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.counts_work, pytest.mark.real]
 
 
 @pytest.mark.slow

@@ -42,6 +42,7 @@ def flags() -> list[str]:
     return SHORT_TTL
 
 
+@pytest.mark.counts_work
 async def test_a_container_outlives_its_workers_and_the_leader(
     cluster: LocalCluster, client: Client, engine: EngineApi
 ) -> None:

@@ -18,7 +18,7 @@ import pytest
 from chaos.live.processes import LocalCluster
 from tests.e2e.conftest import insist
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.counts_work, pytest.mark.real]
 
 COUNT, SENDERS, KILLS = 300, 8, 2
 SECRET = "what only the sender knows"

@@ -13,7 +13,7 @@ from quorate.testing import local_node
 from tests.e2e.conftest import quorate
 from tests.e2e.drills import passed_drill
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(120)]
 ROOT = Path(__file__).parents[2]
 
 

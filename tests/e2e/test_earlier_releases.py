@@ -17,7 +17,7 @@ from chaos.live.processes import LocalCluster, NodeAddress, free_ports
 from tests.e2e.cli_commands import offline
 from tests.e2e.conftest import FLAGS
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(180)]
 
 RELEASES = Path(__file__).parent / "releases"
 KEEP = [*FLAGS, "--history-retention-days", "0"]  # for ever

@@ -11,7 +11,7 @@ import pytest
 from chaos.live import demo
 from chaos.live.processes import ROOT, Child, LocalCluster, free_ports
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(120)]
 
 
 @pytest.mark.slow

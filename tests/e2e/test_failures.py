@@ -33,6 +33,7 @@ async def running_on(client: Client, handles: list[Handle[object]], worker_name:
     ]
 
 
+@pytest.mark.counts_work
 async def test_jobs_of_a_killed_worker_run_again_elsewhere(
     cluster: LocalCluster, client: Client
 ) -> None:
@@ -64,6 +65,7 @@ async def test_jobs_of_a_killed_worker_run_again_elsewhere(
     assert second.text == "attempt 2"
 
 
+@pytest.mark.counts_work
 @pytest.mark.parametrize("flags", [SHORT_TTL], ids=[""])
 async def test_a_late_answer_of_a_lost_worker_is_refused(
     cluster: LocalCluster, client: Client, tmp_path: Path
@@ -100,6 +102,7 @@ async def test_a_late_answer_of_a_lost_worker_is_refused(
     assert (await handle.job()).output == view.output
 
 
+@pytest.mark.counts_work
 @pytest.mark.slow
 async def test_all_nodes_killed_at_once_in_the_middle_of_20000_submissions(
     cluster: LocalCluster, tmp_path: Path
@@ -137,6 +140,7 @@ async def test_all_nodes_killed_at_once_in_the_middle_of_20000_submissions(
             assert (view.status, view.failures, view.output) == ("completed", 0, "x")
 
 
+@pytest.mark.counts_work
 async def test_a_schedule_fires_each_occurrence_once_through_failovers(
     cluster: LocalCluster, client: Client
 ) -> None:
@@ -168,6 +172,7 @@ async def test_a_schedule_fires_each_occurrence_once_through_failovers(
     assert {b - a for a, b in pairwise(nominal)} == {500}
 
 
+@pytest.mark.counts_work
 async def test_a_killed_node_comes_back_equal(cluster: LocalCluster, client: Client) -> None:
     leader = await cluster.leader()
     follower = next(node for node in cluster.nodes if node is not leader)

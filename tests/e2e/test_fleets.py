@@ -10,7 +10,7 @@ from chaos.live.processes import LocalCluster, NodeChild
 from quorate import Client, SyncClient
 from tests.e2e.new_members import newcomer
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(180)]
 
 QUEUES = ("stream", "poll")  # Each has one worker, which uses the protocol of that name.
 

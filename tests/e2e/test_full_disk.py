@@ -14,7 +14,7 @@ from chaos.live.processes import LocalCluster
 from quorate import Client
 from tests.e2e.conftest import FLAGS
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(180)]
 
 SIZE_MB = 160  # three nodes with two segments of 16 MiB each, and something to fill
 PAYLOAD = "x" * 200_000

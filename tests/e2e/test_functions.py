@@ -13,7 +13,7 @@ from quorate import Client
 from tests.e2e.conftest import SHORT_TTL, go_into
 from tests.e2e.function_tasks import PART
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(180)]
 
 TASKS = "tests.e2e.function_tasks:app"
 JOBS, PARTS = 6, 6

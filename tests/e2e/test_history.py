@@ -12,7 +12,7 @@ from quorate import Client, JobRequest
 from tests.e2e.conftest import FLAGS, TASKS
 from tests.e2e.history_checks import BATCH, JOBS, PAYLOAD, TEXT, digest_of, is_complete
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(180)]
 
 # Each half writes more than the 32 MiB of journal that nodes keep for lagging peers. Once a
 # snapshot covers the first half, a node that joins gets that snapshot instead of the log.

@@ -87,6 +87,7 @@ async def test_exercise_3_a_cron_job_reports_its_next_run(lab: Lab) -> None:
     assert problem["errors"][0]["pointer"] == "/cron_expression"
 
 
+@pytest.mark.counts_work
 async def test_exercise_4_a_failing_job_is_retried_and_then_failed(lab: Lab) -> None:
     job_id = await lab.submit(job_type="flaky", execution_time_ms=5, fail_rate=1, max_retries=1)
     job = await lab.becomes(job_id, "failed")
@@ -101,6 +102,7 @@ async def test_exercise_4_a_failing_job_is_retried_and_then_failed(lab: Lab) -> 
         assert await lab.metric(name) >= 1
 
 
+@pytest.mark.counts_work
 async def test_exercise_5_a_killed_workers_job_moves_to_the_other(lab: Lab) -> None:
     names = {w["worker_id"]: w["name"] for w in await lab.cluster.get("/workers")}
     for worker in lab.workers:  # A paused worker cannot finish the job before it is killed.

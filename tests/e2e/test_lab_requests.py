@@ -105,6 +105,7 @@ async def test_jobs_of_the_first_exercises_run(shell: Shell) -> None:
     assert sum(stats["jobs_by_status"].values()) == 13
 
 
+@pytest.mark.counts_work
 async def test_a_long_job_moves_when_its_worker_is_killed(shell: Shell) -> None:
     job_id = await shell.run(LONG)
     job = await shell.becomes(job_id, "running")

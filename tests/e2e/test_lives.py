@@ -14,7 +14,7 @@ from quorate import Client
 from tests.e2e.cli_commands import offline
 from tests.e2e.conftest import FLAGS, insist
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(180)]
 
 SCHEDULE = "/v1/schedules/nightly"
 

@@ -22,6 +22,7 @@ async def reads_all(node: NodeChild, ids: list[str]) -> bool:
     return all(item.ok for item in items)
 
 
+@pytest.mark.counts_work
 async def test_a_member_is_added_and_the_leader_is_removed_under_load(
     cluster: LocalCluster, client: Client
 ) -> None:
@@ -48,6 +49,7 @@ async def test_a_member_is_added_and_the_leader_is_removed_under_load(
     await leader.stop()
 
 
+@pytest.mark.counts_work
 async def test_a_dead_node_is_replaced(cluster: LocalCluster, client: Client) -> None:
     leader = await cluster.leader()
     dead = next(node for node in cluster.nodes if node is not leader)

@@ -17,7 +17,7 @@ from cluster.consensus.log.file_system_interface import OS_FILES
 from quorate import Client, JobRequest
 from tests.e2e.conftest import FLAGS
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(120)]
 
 JOBS = 200
 

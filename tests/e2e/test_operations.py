@@ -19,6 +19,7 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
 CLIENTS = 4
 
 
+@pytest.mark.counts_work
 @pytest.mark.slow
 async def test_nodes_exit_cleanly_on_sigterm_and_lose_no_job(
     cluster: LocalCluster, client: Client, tmp_path: Path

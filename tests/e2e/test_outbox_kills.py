@@ -12,7 +12,7 @@ from chaos.live.outbox.world import Size, play
 from tests.databases import skip_without
 from tests.nightly import first
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(300)]
 
 SIZE = Size(transactions=200, rate=0, nodes=1, applications=1)
 

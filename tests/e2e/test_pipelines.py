@@ -10,7 +10,7 @@ from chaos.live.processes import LocalCluster
 from quorate import Client
 from tests.e2e.cli_commands import schedules
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(180)]
 
 
 async def test_every_job_of_a_backfill_knows_its_day(cluster: LocalCluster, client: Client) -> None:

@@ -13,7 +13,7 @@ from chaos.live.processes import LocalCluster
 from quorate import Client, JobRequest
 from tests.databases import skip_without
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(300)]
 
 SLOTS, JOBS = 4, 40
 

@@ -22,6 +22,7 @@ def needs_a_compiler() -> None:
         pytest.skip(str(error))
 
 
+@pytest.mark.counts_work
 @pytest.mark.nightly
 async def test_nothing_acknowledged_is_lost_in_a_power_loss(tmp_path: Path) -> None:
     report = Report(SEED)

@@ -16,7 +16,7 @@ from quorate.clients.resources.backups import verify_backup
 from tests.e2e.conftest import FLAGS, TASKS
 from tests.e2e.worst_power_cut import Unlucky
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(180)]
 
 JOBS = 20
 

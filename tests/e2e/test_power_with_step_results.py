@@ -15,7 +15,7 @@ from quorate import Client
 from tests.e2e.conftest import FLAGS, TASKS
 from tests.e2e.worst_power_cut import Unlucky
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(180)]
 
 TURNS = 6  # The results of two functions are more than a node keeps in memory.
 

@@ -15,7 +15,7 @@ from chaos.live.processes import LocalCluster, NodeChild, free_ports
 from quorate import Client
 from tests.e2e.conftest import QUICK_FAILOVER, TASKS, insist, make_leader
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(120)]
 quick_failover = pytest.mark.parametrize("flags", [QUICK_FAILOVER], ids=[""])
 
 # A replaced leader returns the new state, or refuses because it has no leader or is behind.

@@ -12,7 +12,7 @@ from quorate.errors import HistoryAtRisk
 from tests.e2e.conftest import FLAGS, TASKS
 from tests.e2e.history_checks import BATCH, JOBS, PAYLOAD, digest_of, is_complete
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(240)]
 
 # A piece takes seconds, a command that does not wait for it milliseconds.
 SLOWLY = ["--snapshot-journal-mb", "8", "--history-fetch-mb-per-second", "0.002"]

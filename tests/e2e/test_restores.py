@@ -8,7 +8,7 @@ import pytest
 
 from chaos.live.restores.round import run
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(240)]
 
 SEED = 1
 

@@ -10,7 +10,7 @@ import pytest
 from chaos.live.runner import run
 from chaos.live.scenario import ClusterPart, FaultPart, LoadPart, Scenario
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(240)]
 
 SCENARIO = Scenario(
     about="The leader is cut off or dies, a worker stalls past its lease.",

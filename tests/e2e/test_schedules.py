@@ -37,6 +37,7 @@ async def all_runs(client: Client, schedule_id: str) -> list[JobView]:
             return runs
 
 
+@pytest.mark.counts_work
 @pytest.mark.slow
 async def test_the_lifecycle_of_a_schedule_from_preview_to_deletion(
     cluster: LocalCluster, client: Client
@@ -98,6 +99,7 @@ async def test_the_lifecycle_of_a_schedule_from_preview_to_deletion(
     await client.schedules.delete("tick")
 
 
+@pytest.mark.counts_work
 async def test_an_overlapping_run_is_skipped(cluster: LocalCluster, client: Client) -> None:
     await cluster.worker("w", TASKS, slots=16)
     await client.schedules.create("slow", every=0.5, id="crowd", payload=2.2)
@@ -130,6 +132,7 @@ async def test_a_newer_occurrence_stops_the_older_one(
     assert "cancelled_other" in {event.kind for event in await client.schedules.timeline("long")}
 
 
+@pytest.mark.counts_work
 async def test_a_backfill_runs_each_time_once(cluster: LocalCluster, client: Client) -> None:
     await cluster.worker("w", TASKS, slots=16)
     await client.schedules.create("quick", "* * * * *", id="minutely", payload="p", paused=True)

@@ -13,7 +13,7 @@ from chaos.live.processes import ROOT, LocalCluster
 from quorate import Client
 from tests.e2e.conftest import QUICK_FAILOVER, TASKS, submitting
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(180)]
 
 PROGRAM = ROOT / "chaos" / "live" / "programs" / "faulty_node.py"
 

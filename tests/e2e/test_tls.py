@@ -19,6 +19,7 @@ from tests.e2e.conftest import FLAGS
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
 
+@pytest.mark.counts_work
 async def test_a_cluster_with_certificates_survives_its_leader_and_a_renewal(
     tmp_path: Path,
 ) -> None:

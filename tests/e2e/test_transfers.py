@@ -14,7 +14,7 @@ from quorate import Client
 from tests import nightly
 from tests.e2e.conftest import FLAGS, TASKS, insist
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(120)]
 
 TRANSFERS = nightly.size(3, 6)
 CLIENTS = 8

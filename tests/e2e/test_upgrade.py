@@ -12,7 +12,12 @@ from cluster.machine.feature_level_support import BASE_LEVEL, HIGHEST_LEVEL
 from quorate import Client, Conflict
 from tests.e2e.conftest import FLAGS, TASKS, submitting
 
-pytestmark = [pytest.mark.real, pytest.mark.nightly, pytest.mark.timeout(180)]
+pytestmark = [
+    pytest.mark.counts_work,
+    pytest.mark.real,
+    pytest.mark.nightly,
+    pytest.mark.timeout(180),
+]
 
 OLDER = ROOT / "chaos" / "live" / "programs" / "older_node.py"
 PAUSE_S = 0.05

@@ -14,7 +14,7 @@ from quorate.clients.resources.workflows import Run
 from tests.e2e.conftest import FLAGS, SHORT_TTL
 from tests.e2e.flows import order, parcel, thumbnails
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(300)]
 
 APP = "tests.e2e.flows:app"
 PICTURES, ORDERS = 2_000, 100

@@ -17,7 +17,7 @@ import pytest
 
 from chaos.live.processes import ROOT, Child, free_ports
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.timeout(120)]
 
 PATIENCE_SECONDS = 60.0
 GUNICORN = ["gunicorn", "--chdir", str(ROOT / "examples"), "--workers", "2", "--bind"]

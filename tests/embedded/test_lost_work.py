@@ -17,7 +17,7 @@ from quorate import Client, Context, QuorateError, Scheduler, Worker
 from quorate.clients.switchover_and_failover import fail_over
 from quorate.node import Node
 
-pytestmark = [pytest.mark.real, pytest.mark.usefixtures("forked")]
+pytestmark = [pytest.mark.counts_work, pytest.mark.real, pytest.mark.usefixtures("forked")]
 
 SECRET = "s" * 32
 

@@ -324,6 +324,7 @@ async def test_a_voter_that_misses_the_failover_is_named(site: Site) -> None:
     await until(lambda: any(f"cluster add {node_id}" in warnings_of(node) for node in present))
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_backup_of_a_later_generation_is_restored_and_takes_new_members(site: Site) -> None:
     primary, standby = await site.start("eu"), await site.start("us")
@@ -343,6 +344,7 @@ async def test_a_backup_of_a_later_generation_is_restored_and_takes_new_members(
     assert joined.raft.state.tables.jobs.get(int(job.id)) is not None
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_lost_handles_times_that_have_passed_and_names_workflows(site: Site) -> None:
     primary, standby = await site.start("eu"), await site.start("us")
@@ -403,6 +405,7 @@ WORKFLOW = {
 }  # fmt: skip
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_lost_submits_a_tenants_encrypted_workflows(
     site: Site, monkeypatch: pytest.MonkeyPatch
@@ -537,6 +540,7 @@ async def test_a_lease_that_one_side_lacks_does_not_permit_a_failover(
         await fail_over(Mock(), "us")
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_lost_reads_the_folder_of_a_voter_whose_own_founding_failed(site: Site) -> None:
     """The member with the longest log begins the founding and fails. The others then succeed."""
@@ -563,6 +567,7 @@ async def test_lost_reads_the_folder_of_a_voter_whose_own_founding_failed(site: 
     assert (code, [each["job_id"] for each in report["jobs"]]) == (0, [job.id])
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.parametrize("order", [("us", "ap"), ("ap", "us")])
@@ -620,6 +625,7 @@ RICH = {
 SAME = (*{*RICH} - {"run_at", "requires"}, "scheduled_at", "placement")
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_failover_fences_the_primary_and_lost_returns_its_jobs(
     site: Site, monkeypatch: pytest.MonkeyPatch

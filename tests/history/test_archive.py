@@ -266,6 +266,7 @@ async def test_without_retention_nothing_is_pruned(path: Path) -> None:
     await history.close()
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_full_disk_keeps_rows_in_memory_and_is_logged_once(
     path: Path, disk: FullDisk, caplog: pytest.LogCaptureFixture
@@ -289,6 +290,7 @@ async def test_a_full_disk_keeps_rows_in_memory_and_is_logged_once(
     await history.close()
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_buffer_overflow_fails_flushes_until_a_restart_replays_the_log(
     path: Path,

@@ -214,6 +214,7 @@ async def test_fetched_jobs_keep_the_budget_without_maintenance(site: Site, tmp_
     await new.history.close()
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_jobs_that_do_not_fit_in_memory_are_fetched_later(
     site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -256,6 +257,7 @@ async def test_jobs_that_do_not_fit_in_memory_are_fetched_later(
     assert await site.ids() == [*range(1, site.last_id + 1)]
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.parametrize("hangs", [False, True])
 async def test_a_slow_writer_holds_new_rows_back_for_a_limited_time(
@@ -435,6 +437,7 @@ async def test_a_running_history_frees_a_full_disk_without_ballast(
     await site.history.close()
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.parametrize("was_killed", [False, True])
 async def test_the_file_of_an_earlier_release_starts_on_a_full_disk(

@@ -11,6 +11,7 @@ from chaos.live.processes import ROOT, Child, LocalCluster
 from quorate import Client, JobFailed
 
 pytestmark = [
+    pytest.mark.counts_work,
     pytest.mark.real,
     pytest.mark.skipif(sys.platform != "linux", reason="only Linux can imitate macOS"),
 ]

@@ -1,8 +1,8 @@
 """Real nodes whose traffic a test can read and disturb, for the tests of clients and workers.
 
 `ObservedCluster` is the simulated cluster of `quorate.testing`, in virtual time and without
-sockets. Use it unless the test needs real threads, signals or processes, or the code under test
-runs an event loop of its own, as the command line does. `ObservedNode` provides a socket for those.
+sockets. Use it unless the test needs signals or processes, or runs the command line. `ObservedNode`
+serves those, on a real socket if the test is marked as real.
 """
 
 from __future__ import annotations

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 
 import pytest
 
@@ -16,11 +17,12 @@ async def test_a_blocking_call_in_a_coroutine_warns_once(
 ) -> None:
     monkeypatch.setattr(sync, "_warned", set())
     await asyncio.to_thread(app.sync_parts()[1].run, asyncio.sleep(0))  # a thread has no loop
+    line = sys._getframe().f_lineno + 1
     app.sync_parts()[1].run(asyncio.sleep(0))
     app.sync_parts()[1].run(asyncio.sleep(0))
     (record,) = caplog.records
     assert "sleep() blocks the event loop" in record.getMessage()
-    assert "test_blocked_loops.py, line 18" in record.getMessage()
+    assert f"test_blocked_loops.py, line {line}" in record.getMessage()
     assert "await task.submit" in record.getMessage()
 
 

@@ -146,6 +146,7 @@ def test_a_body_may_end_with_the_connection(server: Server) -> None:
     assert len(server.heads) == 2
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 def test_a_lost_answer_is_asked_for_again_with_the_same_key(server: Server) -> None:
     server.answers = [PLAIN[:-3] + CLOSE]
@@ -224,6 +225,7 @@ def test_header_injection_is_refused(server: Server) -> None:
     assert server.heads == []
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 def test_many_waiting_threads_get_their_own_answers(
     quorate_node: str, monkeypatch: pytest.MonkeyPatch
@@ -340,6 +342,7 @@ application = get_wsgi_application()
 """
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.slow
 @pytest.mark.skipif(

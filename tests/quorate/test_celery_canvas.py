@@ -37,6 +37,7 @@ pytestmark = pytest.mark.usefixtures("forked")
 SECONDS = programs.SECONDS
 
 
+@pytest.mark.counts_work
 @pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("library", first(1, ["quorate.celery", "celery"]))

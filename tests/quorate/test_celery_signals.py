@@ -86,6 +86,7 @@ def site(tmp_path: Path, quorate_node: str) -> Iterator[Site]:
                 client.schedules.delete(schedule.schedule_id)
 
 
+@pytest.mark.counts_work
 @pytest.mark.parametrize("way", ["celery-line", "quorate-worker", "manage-py", REAL_CELERY])
 def test_every_worker_sends_the_same_signals(way: str, site: Site) -> None:
     pytest.importorskip({"celery": "celery", "manage-py": "django"}.get(way, "quorate"))

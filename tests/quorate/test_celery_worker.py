@@ -112,6 +112,7 @@ def test_beat_is_a_schedule_of_the_cluster(pool: str) -> None:
     assert (stored.schedule, stored.overlap, stored.queue) == ("30 2 * * *", "allow_all", "celery")
 
 
+@pytest.mark.counts_work
 def test_only_with_acks_late_a_task_survives_its_worker(quorate_node: str, tmp_path: Path) -> None:
     project.app.set_current()
     project.app.scheduler.use_nodes(quorate_node)

@@ -298,6 +298,7 @@ def app_file(folder: Path, body: str) -> None:
     )
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_sigterm_finishes_hands_back_and_exits_zero(
     observed: ObservedNode, tmp_path: Path

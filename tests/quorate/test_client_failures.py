@@ -55,6 +55,7 @@ async def answering(*answers: tuple[int, str], **address: Any) -> AsyncIterator[
         yield server
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @BOTH
 @pytest.mark.parametrize(
@@ -213,6 +214,7 @@ def test_an_interrupt_just_after_the_grant_releases_the_lock(
     app.sync_parts()[1].stop()
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 def test_one_key_for_different_items_is_refused(quorate_node: str) -> None:
     app = Scheduler(quorate_node, retry_seconds=30)

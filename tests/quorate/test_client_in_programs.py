@@ -41,6 +41,7 @@ for number in range(8):
 """
 
 
+@pytest.mark.counts_work
 @pytest.mark.parametrize("_process", range(nightly.size(2, 1000)))
 def test_threads_of_a_cold_process_make_their_first_calls_together(
     quorate_node: str, _process: int

@@ -19,6 +19,7 @@ from quorate.testing.simulation.virtual_time_loop import run_virtual
 THREADS = 8
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_eight_threads_with_a_loop_each_share_a_client(
     observed: ObservedNode, caplog: pytest.LogCaptureFixture

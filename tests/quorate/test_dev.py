@@ -134,6 +134,7 @@ def crash(ctx: Context) -> int:
 """
 
 
+@pytest.mark.counts_work
 @pytest.mark.slow
 @pytest.mark.real
 async def test_dev_goes_on_when_a_task_crashes_its_worker(tmp_path: Path) -> None:

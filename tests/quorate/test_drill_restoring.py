@@ -80,6 +80,7 @@ async def go_on(client: Client) -> None:
         await client.submit_many([JobRequest(name="theirs") for _ in range(10)])
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_backup_of_a_busy_cluster_is_good() -> None:
     async with local_node() as url, Client(url) as client:

@@ -451,6 +451,7 @@ async def test_a_lock_keeps_out_other_owners_and_jobs(on: Backend) -> None:
         assert second.fence > first.fence
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_function_gets_the_events_since_its_submission_and_keeps_its_steps(
     on: Backend,
@@ -526,6 +527,7 @@ def test_a_skipped_delay_does_not_move_the_clock(caplog: pytest.LogCaptureFixtur
     assert ran == [1, 2, 3, 5]
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_advance_ends_waits_refills_limits_and_fires_schedules() -> None:
     app, ran, _ = make_shop()

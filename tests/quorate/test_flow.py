@@ -70,6 +70,7 @@ async def test_a_deferred_job_uses_no_retry_and_resumes_from_its_checkpoint(
     assert events.count("postponed") == 3
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_process_task_defers_and_resumes_too(
     app: Scheduler, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

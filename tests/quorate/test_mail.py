@@ -73,6 +73,7 @@ async def test_the_smtp_code_decides_on_a_retry(word: str, answer: str, is_final
     assert server.mails == []
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_each_receiver_gets_it_once() -> None:
     answers = {f"RCPT TO:<{BOB}>": ["450 Greylisted", "250 ok"]}
@@ -86,6 +87,7 @@ async def test_each_receiver_gets_it_once() -> None:
     assert [each.receivers for each in server.mails] == [[ANN], [BOB]]
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.parametrize("answer", [CLOSE, SILENCE, "500 what"])
 async def test_errors_after_the_mail_was_accepted_are_ignored(answer: str) -> None:
@@ -104,6 +106,7 @@ async def test_give_up_interrupts_a_delivery_to_a_silent_server() -> None:
         assert not (await trying).is_final
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_the_next_address_of_a_name_is_tried(monkeypatch: pytest.MonkeyPatch) -> None:
     """The first address refuses the connection, and the server at the second is busy."""

@@ -43,6 +43,7 @@ async def without_waiting(count: int, ctx: Context) -> None:
         ctx.send([number, LONG * 100])
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_chunks_arrive_while_the_job_runs_and_then_its_result() -> None:
     go_on = asyncio.Event()
@@ -147,6 +148,7 @@ async def test_a_retry_sends_a_restart_marker(monkeypatch: pytest.MonkeyPatch) -
         await app.close()
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.parametrize("protocol", ["stream", "poll"])
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
@@ -197,6 +199,7 @@ def renames_in_process(words: list[str], ctx: SyncContext) -> None:
     ctx.run("answer", _write, ctx, words)
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_step_that_was_renamed_voids_what_it_sent_under_its_old_name() -> None:
     async with local_node() as url:

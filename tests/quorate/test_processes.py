@@ -134,6 +134,7 @@ async def test_functions_run_in_warm_processes_and_fail_as_elsewhere(
     await worker.task  # type: ignore[attr-defined]
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_crash_costs_one_job_and_nobody_else(
     observed: ObservedNode, module: ModuleType, start_worker: StartWorker
@@ -173,6 +174,7 @@ async def test_a_function_that_hangs_ends_at_its_timeout_with_its_process(
     assert worker.running == 0
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.usefixtures("no_pauses")
 async def test_a_timeout_while_the_process_starts_does_not_fail_the_job(

@@ -108,6 +108,7 @@ def start(start_process: StartProcess) -> StartProcess:
     return partial(start_process, APP)
 
 
+@pytest.mark.counts_work
 @pytest.mark.parametrize("kind", ["async", "thread", "process"])
 async def test_the_child_of_a_task_that_forks_ends_where_the_function_does(
     observed: ObservedNode, start: StartProcess, kind: str
@@ -140,6 +141,7 @@ async def test_a_worker_whose_signals_a_task_has_changed_can_be_stopped(
     assert process.returncode == 0
 
 
+@pytest.mark.counts_work
 @pytest.mark.parametrize("options", [(), ("--restart",)])
 async def test_a_worker_whose_terminal_is_closed_hands_its_jobs_back(
     observed: ObservedNode, start: StartProcess, options: tuple[str, ...]
@@ -189,6 +191,7 @@ async def test_commands_report_exit_codes_although_the_application_ignores_sigch
     assert "exit code 3" in (await observed.finished(job_id))["error_message"]
 
 
+@pytest.mark.counts_work
 async def test_a_job_that_stops_the_event_loop_ends_alone(
     observed: ObservedNode, start: StartProcess
 ) -> None:

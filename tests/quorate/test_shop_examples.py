@@ -39,6 +39,7 @@ async def test_photos_are_resized_in_processes(capsys: pytest.CaptureFixture[str
     assert "10 files" in told
 
 
+@pytest.mark.counts_work
 async def test_code_without_an_event_loop_begins_workflows_and_many_jobs() -> None:
     async with local_node() as url:
         app = Scheduler(url)

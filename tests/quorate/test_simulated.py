@@ -134,6 +134,7 @@ def test_the_same_seed_gives_the_same_run_in_every_process() -> None:
     assert told[0] == told[1]
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_year_can_be_simulated_and_the_real_clock_is_restored() -> None:
     clock, now = time.time, time.time()

@@ -12,7 +12,7 @@ from observed_nodes import ObservedNode, StartProcess
 
 from quorate.utils.new_session import start_in_new_session
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.counts_work, pytest.mark.real]
 
 
 APP = """

@@ -63,6 +63,7 @@ print(send.submit_sync("x").id, SyncClient({observed.urls!r}).submit("simulate")
     assert await run.communicate() == (b"1 2\n", None)
 
 
+@pytest.mark.counts_work
 async def test_many_threads_may_use_submit_sync_for_the_first_time_at_once(
     observed: ObservedNode, app: Scheduler
 ) -> None:
@@ -94,6 +95,7 @@ async def test_a_call_under_way_ends_when_another_thread_closes_the_client(
         await asyncio.wait_for(waiting, 30)
 
 
+@pytest.mark.counts_work
 async def test_a_forked_process_submits_by_itself_and_ends(observed: ObservedNode) -> None:
     """Like a worker of gunicorn with --preload, the child inherits the loop but not its thread."""
     script = f"""

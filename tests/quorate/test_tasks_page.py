@@ -11,6 +11,9 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.counts_work
+
+
 ROOT = Path(__file__).parents[2]
 FOLDER = ROOT / "docs" / "use"
 FILE = re.compile(r"^```python\n# (\w+)\.py\n(.*?)^```", re.MULTILINE | re.DOTALL)

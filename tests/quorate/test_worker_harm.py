@@ -96,6 +96,7 @@ async def test_the_watchdog_sends_heartbeats_for_a_blocked_worker(
     assert "blocked" in await ended(process)
 
 
+@pytest.mark.counts_work
 async def test_jobs_that_a_blocked_worker_cannot_start_are_released(
     observed: ObservedNode, start: StartProcess
 ) -> None:
@@ -249,6 +250,7 @@ async def test_commands_end_with_a_worker_that_was_killed(
     pipe.close()
 
 
+@pytest.mark.counts_work
 async def test_a_drained_worker_obeys_a_signal(observed: ObservedNode, start: StartProcess) -> None:
     job_id = await observed.add("simulate", {"execution_time_ms": 600_000})
     process = await start("--grace-seconds", "0.1")
@@ -262,6 +264,7 @@ async def test_a_drained_worker_obeys_a_signal(observed: ObservedNode, start: St
     assert (observed.status(job_id), observed.releases(job_id)) == ("pending", 1)
 
 
+@pytest.mark.counts_work
 async def test_a_job_that_waits_for_a_process_at_the_stop_never_starts(
     observed: ObservedNode, start_process: StartProcess, tmp_path: Path
 ) -> None:
@@ -288,6 +291,7 @@ while is_pool_process and not os.path.exists("{tmp_path}/ready"):
     assert (observed.status(job_id), observed.releases(job_id)) == ("pending", 1)
 
 
+@pytest.mark.counts_work
 async def test_a_job_that_arrives_with_the_signal_is_handed_back_once(
     observed: ObservedNode, start_process: StartProcess
 ) -> None:

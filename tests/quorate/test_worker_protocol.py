@@ -170,6 +170,7 @@ async def test_values_and_errors_arrive(worker: Subject, observed: ObservedNode)
     assert (job["status"], job["failures"], job["error_type"]) == ("failed", 2, "TypeError")
 
 
+@pytest.mark.counts_work
 async def test_a_bad_output_ends_its_job_at_once(worker: Subject, observed: ObservedNode) -> None:
     await worker.start()
     for kind in ("surrogate", "unencodable", "large"):
@@ -185,6 +186,7 @@ async def test_a_timeout_stops_the_task(worker: Subject, observed: ObservedNode)
     assert (job["error_type"], worker.notes) == ("timeout", ["start", "end"])
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.slow
 async def test_a_task_that_ignores_its_timeout_delays_its_retry(
@@ -209,6 +211,7 @@ async def test_progress_arrives_and_a_cancellation_stops_the_task(
     assert (observed.status(job_id), worker.notes) == ("cancelled", ["start", "end"])
 
 
+@pytest.mark.counts_work
 async def test_a_report_is_repeated_until_it_is_answered(
     worker: Subject, observed: ObservedNode
 ) -> None:
@@ -233,6 +236,7 @@ async def test_a_report_is_repeated_until_it_is_answered(
     assert (job["status"], job["attempt"]) == ("completed", 1)
 
 
+@pytest.mark.counts_work
 async def test_a_removed_worker_drops_its_job_and_registers_again(
     worker: Subject, observed: ObservedNode
 ) -> None:
@@ -244,6 +248,7 @@ async def test_a_removed_worker_drops_its_job_and_registers_again(
     assert (await observed.finished(job_id))["worker_id"] == "w2"
 
 
+@pytest.mark.counts_work
 @pytest.mark.parametrize("cause", ["signal", "drain"])
 async def test_a_stopping_worker_finishes_its_job_and_deregisters(
     worker: Subject, observed: ObservedNode, cause: str
@@ -260,6 +265,7 @@ async def test_a_stopping_worker_finishes_its_job_and_deregisters(
     assert worker.notes == ["start", "end"]
 
 
+@pytest.mark.counts_work
 async def test_a_job_is_handed_back_after_the_grace_period(
     worker: Subject, observed: ObservedNode
 ) -> None:
@@ -295,6 +301,7 @@ def answer_as_proxy(node: ObservedNode, path: str) -> list[web.Response]:
     return responses
 
 
+@pytest.mark.counts_work
 @pytest.mark.parametrize("worker", ["poll", JAVASCRIPT], indirect=True)
 async def test_a_proxy_settles_nothing(worker: Subject, observed: ObservedNode) -> None:
     await worker.start()

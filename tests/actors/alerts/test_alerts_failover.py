@@ -17,7 +17,7 @@ from quorate.errors import QuorateError
 from quorate.node import Node, Settings
 from quorate.testing import free_port
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.counts_work, pytest.mark.real]
 
 PATIENT = {"heartbeat_ms": 300, "election_min_ms": 3_000, "election_max_ms": 6_000}
 

@@ -127,6 +127,7 @@ async def test_deleting_an_alert_resolves_its_pagerduty_incident() -> None:
         assert hook.got.empty()
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_each_receiver_of_a_mail_gets_it_once() -> None:
     answers = {"RCPT TO:<bob@": ["450 Greylisted", "450 Greylisted", "250 ok"]}

@@ -160,6 +160,7 @@ def test_pagerduty_gets_the_matching_action(event: str, action: str) -> None:
     assert (body["event_action"], body["dedup_key"]) == (action, "quorate-k")
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_three_nodes_escalate_once_while_the_leader_changes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]

@@ -14,6 +14,8 @@ from quorate import Client
 from quorate.testing import free_port, local_node
 from tests.outside.receivers import PagerDuty, receiving
 
+pytestmark = pytest.mark.counts_work
+
 
 @pytest.mark.real
 async def test_a_restored_copy_does_not_resolve_the_alerts_of_the_live_cluster(

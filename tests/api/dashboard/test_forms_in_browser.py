@@ -17,6 +17,7 @@ pytestmark = [pytest.mark.real, *IN_SHARED_BROWSER]
 LARGE = 2**62 + 1  # JavaScript would round this number.
 
 
+@pytest.mark.counts_work
 async def test_a_job_is_submitted_once_although_the_first_response_is_lost() -> None:
     async with local_node() as url, Client(url) as client, browsing(url) as at:
         await at.open("#jobs")

@@ -44,6 +44,7 @@ async def test_a_log_looks_as_in_a_terminal() -> None:
         await app.close()
 
 
+@pytest.mark.counts_work
 @pytest.mark.usefixtures("forked")
 async def test_a_live_log_continues_after_the_leader_is_killed(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path, flags=FLAGS) as cluster:

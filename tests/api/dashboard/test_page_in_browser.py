@@ -26,6 +26,7 @@ async def get(client: Client, path: str) -> Any:
     return msgspec.json.decode((await client.transport.request("GET", path)).body)
 
 
+@pytest.mark.counts_work
 async def test_the_cause_of_many_failures_is_found_fixed_and_replayed() -> None:
     async with shop_node() as url, open_shop(url) as client, browsing(url) as at:
         async with customers(client):
@@ -215,6 +216,7 @@ async def waiting(at: Browsing, count: int) -> None:
     await at.page.get_by_role("link", name=re.compile(rf"^Waiting {count}\b")).wait_for()
 
 
+@pytest.mark.counts_work
 @pytest.mark.usefixtures("forked")
 async def test_a_page_outlives_the_leader(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:

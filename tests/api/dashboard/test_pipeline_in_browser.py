@@ -39,6 +39,7 @@ async def finish_runs(at: Browsing, client: Client) -> list[str]:
     return ended
 
 
+@pytest.mark.counts_work
 async def test_a_pipeline_is_backfilled_repaired_and_rerun(tmp_path: Path) -> None:
     """The range includes the night in which the clocks go forward, so 02:00 does not exist."""
     ledger, (first, broken, last) = tmp_path / "ledger", days("2025-03-29", 3)
@@ -169,6 +170,7 @@ async def click_without_leader(cluster: LocalCluster, at: Browsing, name: str) -
     await at.closes_dialog()
 
 
+@pytest.mark.counts_work
 @pytest.mark.nightly
 @pytest.mark.timeout(900)
 async def test_a_month_is_backfilled_and_a_week_rerun_while_leaders_die(tmp_path: Path) -> None:

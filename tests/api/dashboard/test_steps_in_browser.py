@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.real, *IN_SHARED_BROWSER]
 PLAN = {"text": "<img src=x onerror=alert(1)>"}
 
 
+@pytest.mark.counts_work
 async def test_steps_appear_as_they_end_and_can_be_rerun() -> None:
     done: list[str] = []
 

@@ -51,6 +51,7 @@ async def test_a_job_that_waits_is_changed_and_runs_at_once() -> None:
         await at.sees('"/photos/1.jpg@80"')
 
 
+@pytest.mark.counts_work
 async def test_all_matching_jobs_are_counted_purged_and_restored() -> None:
     async with (
         local_node() as url,

@@ -83,6 +83,7 @@ async def test_finished_jobs_are_reported(tmp_path: Path, monkeypatch: pytest.Mo
         assert "1 further rows are not shown; raise the limit to see them" in cut.notes
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_jobs_that_came_back_have_not_ended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -128,6 +128,7 @@ async def test_a_disk_that_was_slow_is_waited_for_again_in_a_while(
     written.disk.close()
 
 
+@pytest.mark.counts_work
 async def test_a_write_that_ends_just_at_the_timeout_is_reported_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -149,6 +150,7 @@ async def test_a_write_that_ends_just_at_the_timeout_is_reported_once(
     assert written.durable == [batch]
 
 
+@pytest.mark.counts_work
 async def test_a_sync_that_fails_is_never_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
     written = Written(monkeypatch)
     assert await written.write(batch_of(2))

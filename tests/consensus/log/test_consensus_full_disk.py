@@ -316,6 +316,7 @@ async def commit_when_possible(cluster: Cluster, entry: bytes) -> None:
         await asyncio.sleep(0.05)
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_one_full_follower_is_not_noticed_by_clients(cluster: Cluster) -> None:
     leader = await cluster.leader()
@@ -329,6 +330,7 @@ async def test_one_full_follower_is_not_noticed_by_clients(cluster: Cluster) -> 
     assert await cluster.all_equal() == [*written, *more]
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_b8_a_full_leader_hands_over(cluster: Cluster) -> None:
     first = await cluster.leader()
@@ -342,6 +344,7 @@ async def test_b8_a_full_leader_hands_over(cluster: Cluster) -> None:
     assert (await cluster.all_equal()) == [*written, b"after"]
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_full_cluster_refuses_clearly_and_recovers(cluster: Cluster) -> None:
     await cluster.commit(b"before")
@@ -372,6 +375,7 @@ async def test_a_full_cluster_refuses_clearly_and_recovers(cluster: Cluster) -> 
     assert b"no room for this" not in states
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_disk_that_fills_for_good_ends_in_no_wrong_answer(cluster: Cluster) -> None:
     """Even the reserved space is gone. No entry may be acknowledged that is not on disk."""

@@ -13,6 +13,9 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.counts_work
+
+
 ROOT = Path(__file__).parents[3]
 
 LIFE = """

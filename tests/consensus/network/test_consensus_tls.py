@@ -74,6 +74,7 @@ def test_certificates_of_one_authority_need_no_secret(authority: Authority) -> N
     on_both_loops(work)
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_cluster_works_over_tls_with_a_secret_too(tmp_path: Path) -> None:
     authority = Authority(tmp_path / "authority")

@@ -244,6 +244,7 @@ class LoadingMachine(ListMachine):
         return adopt
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_snapshot_is_loaded_in_a_thread_and_adopted_on_the_loop(tmp_path: Path) -> None:
     async with running(tmp_path, 3, **SMALL) as cluster:

@@ -88,6 +88,7 @@ async def test_a_container_runs_as_its_job_says(docker: DockerServer, tools: Too
     assert asked["Labels"]["quorate.job"] == "1"
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_the_next_attempt_resumes_the_log(docker: DockerServer, tools: Tools) -> None:
     stub = ContextStub()
@@ -147,6 +148,7 @@ async def test_an_image_is_fetched_when_it_is_missing(docker: DockerServer, tool
     assert stub.reports == [(None, "Pulling the image shop")]
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_stop_ends_the_container_and_a_leaving_worker_does_not(
     docker: DockerServer, tools: Tools
@@ -235,6 +237,7 @@ async def test_a_worker_does_not_start_with_a_version_that_the_engine_rejects(
         EngineApi()
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_temporary_errors_and_an_upgrade_of_the_engine_do_not_fail_the_job(
     docker: DockerServer, tools: Tools

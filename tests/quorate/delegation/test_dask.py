@@ -59,6 +59,7 @@ async def shown(stub: ContextStub, count: int) -> list[str]:
     return lines
 
 
+@pytest.mark.counts_work
 async def test_later_attempts_keep_following_the_same_program(cluster: Any, tmp_path: Path) -> None:
     path, stub, told = tmp_path / "go", ContextStub(), list[str]()
     code = HEAD + (
@@ -136,6 +137,7 @@ def waiting_for(path: Path, then: str) -> str:
     return f"{HEAD}import os; print('ready')\n{wait}{then}"
 
 
+@pytest.mark.counts_work
 async def test_a_broken_connection_does_not_fail_the_job(
     cluster: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:

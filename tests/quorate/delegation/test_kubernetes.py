@@ -96,6 +96,7 @@ async def test_a_pod_runs_the_job_and_reports_its_result(rig: Rig) -> None:
     await rig.until(lambda: not rig.server.jobs and not rig.server.pods)
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_later_attempts_follow_the_same_pod(rig: Rig, tmp_path: Path) -> None:
     """Five workers die, while the API compacts its history, fails requests and rotates tokens."""
@@ -189,6 +190,7 @@ async def test_more_memory_than_allowed_and_evictions_are_failures(rig: Rig) -> 
         await rig.until(lambda: not rig.server.jobs)
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_lost_node_costs_no_retry(rig: Rig) -> None:
     stub = ContextStub()
@@ -337,6 +339,7 @@ async def test_a_log_that_stays_unreadable_fails_the_job(
         await rig.run(ContextStub(), HEAD + "job.result(7)")
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.parametrize("width", [1, 1000])  # Long lines move the saved position forward.
 async def test_no_line_is_skipped_after_the_log_was_rotated(
@@ -376,6 +379,7 @@ async def test_a_result_that_was_lost_while_no_worker_watched_fails_the_job(
         await rig.run(ContextStub(attempt=2, after=stub))
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_suspended_job_keeps_its_place_for_longer_than_start_seconds(rig: Rig) -> None:
     rig.server.suspends_new_jobs = True
@@ -392,6 +396,7 @@ async def test_a_suspended_job_keeps_its_place_for_longer_than_start_seconds(rig
     assert [*rig.server.created.values()] == [1]
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_job_that_is_suspended_while_it_runs_gets_the_result_of_its_next_pod(
     rig: Rig, tmp_path: Path
@@ -417,6 +422,7 @@ async def test_a_job_that_exceeds_its_deadline_is_not_started_again(
         await task
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_running_job_is_adopted_although_it_has_used_up_the_quota(
     rig: Rig, tmp_path: Path

@@ -13,7 +13,7 @@ from quorate.testing import free_port, local_node
 from quorate.worker import Worker
 from quorate.worker import step_store as steps
 
-pytestmark = pytest.mark.usefixtures("forked")
+pytestmark = [pytest.mark.counts_work, pytest.mark.usefixtures("forked")]
 
 app = Scheduler()
 

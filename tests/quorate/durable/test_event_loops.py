@@ -69,6 +69,7 @@ async def requests_between_steps() -> None:
     assert done == ["ok"] * 6
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.parametrize("scenario", [common_patterns, requests_between_steps])
 @pytest.mark.parametrize("loop", ["asyncio", "uvloop", "eager"])

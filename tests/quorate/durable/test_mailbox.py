@@ -144,6 +144,7 @@ async def test_concurrent_senders_start_one_job_that_begins_again(live: Schedule
             await live.messages.send(account.job(key="ann", key_ttl="1h"))
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_plain_and_process_tasks_receive_in_order(live: Scheduler) -> None:
     async with Worker(app, nodes=live.client.transport.nodes):

@@ -94,6 +94,7 @@ async def app() -> AsyncIterator[Scheduler]:
         await scheduler.close()
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_steps_run_once_in_the_thread_of_their_job(app: Scheduler) -> None:
     """Steps see the job's context variables. Async steps run on the worker's event loop."""
@@ -152,6 +153,7 @@ async def test_a_stop_reaches_a_thread_that_waits_at_once(app: Scheduler) -> Non
             assert await heard.get() == "ThreadStopped cancelled"
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.usefixtures("no_pauses")
 async def test_steps_end_in_their_thread_when_time_is_up(app: Scheduler) -> None:
@@ -219,6 +221,7 @@ def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, app: Scheduler) -> I
     del sys.modules["steps_in_process"]
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_functions_in_a_process_save_steps_through_their_worker(
     app: Scheduler, module: ModuleType
@@ -239,6 +242,7 @@ async def test_functions_in_a_process_save_steps_through_their_worker(
         ]  # fmt: skip
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.slow
 async def test_a_cancellation_stops_a_function_that_makes_no_further_call(

@@ -111,6 +111,7 @@ async def test_many_random_functions_under_faults(
         pytest.fail("\n".join(filter(None, reports)), pytrace=False)
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.parametrize("count", [6, pytest.param(100, marks=pytest.mark.nightly)])
 async def test_random_functions_in_processes(

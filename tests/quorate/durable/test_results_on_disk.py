@@ -63,6 +63,7 @@ def on_disk(besides: set[int]) -> bytes:
     return b"".join(os.pread(each, 1 << 20, 0) for each in scratch_files.DESCRIPTORS - besides)
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_results_are_encrypted_on_disk_and_survive_a_restart_and_a_restore(
     tmp_path: Path,
@@ -89,6 +90,7 @@ async def test_results_are_encrypted_on_disk_and_survive_a_restart_and_a_restore
     assert len(paid) == 3
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_jobs_and_dead_letters_are_encrypted_on_disk_and_survive_a_restore(
     tmp_path: Path,

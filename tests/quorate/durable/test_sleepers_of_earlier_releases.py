@@ -18,6 +18,9 @@ from sleepers import app
 from quorate import Worker
 from quorate.testing import free_port, local_node, replay_jobs
 
+pytestmark = pytest.mark.counts_work
+
+
 ROOT = Path(__file__).parents[3]
 RELEASES = {"d1abf51f": (), "cca27a22": ("after_timeout",)}  # The first recorded no timeouts.
 

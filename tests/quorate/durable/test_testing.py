@@ -359,6 +359,7 @@ async def waits_under_a_timer(ctx: Context) -> None:
         await ctx.event("answer", timeout="2h")
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.parametrize(
     ("function", "told"),

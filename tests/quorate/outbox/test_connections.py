@@ -84,6 +84,7 @@ def short_limits(any_shop: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(relay_connection, "LOCK_SECONDS", 0.1)
 
 
+@pytest.mark.counts_work
 @on_servers
 @pytest.mark.parametrize("statement", [b"error = NULL WHERE id IN", b"DELETE"])
 @pytest.mark.usefixtures("short_limits")
@@ -101,6 +102,7 @@ async def test_a_connection_that_goes_silent_with_locks_is_replaced(
     assert "did not answer within 1 s" in caplog.text
 
 
+@pytest.mark.counts_work
 @pytest.mark.parametrize("address", ["postgresql"], indirect=True)
 @pytest.mark.usefixtures("short_limits")
 async def test_psycopg2_gives_up_on_a_silent_connection_too(
@@ -179,6 +181,7 @@ def serializable_address(postgresql: Any, pgbouncer_server: Any) -> str:
     return str(replace(postgresql, port=pgbouncer_server.port).url)
 
 
+@pytest.mark.counts_work
 @pytest.mark.parametrize("address", ["serializable"], indirect=True)
 async def test_relays_leave_the_sessions_of_pgbouncer_as_they_found_them(
     any_shop: Any, caplog: pytest.LogCaptureFixture
@@ -248,6 +251,7 @@ connection.close_pool()
 """
 
 
+@pytest.mark.counts_work
 @pytest.mark.parametrize("address", ["postgresql"], indirect=True)
 async def test_a_relay_takes_no_connection_from_the_pool_of_django(any_shop: Any) -> None:
     for package, group in (("django", "hosts"), ("psycopg_pool", "databases")):

@@ -12,7 +12,7 @@ from quorate import PayloadTooLarge, Unavailable
 from quorate.clients.transport import Transport
 from quorate.outbox import Relay, claims, relay, relay_connection
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.counts_work, pytest.mark.real]
 
 
 JOBS = 3

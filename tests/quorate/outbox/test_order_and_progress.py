@@ -19,6 +19,9 @@ from quorate.contrib.outbox.row_claims import Outcome, RowClaimer
 from quorate.errors import error_from_problem
 from quorate.outbox import Relay, claims, relay, relay_connection
 
+pytestmark = pytest.mark.counts_work
+
+
 IN_ORDER = {"key": "page", "on_conflict": "in_strict_order"}
 on_servers = pytest.mark.parametrize("address", ["postgresql", "mariadb"], indirect=True)
 

@@ -18,6 +18,7 @@ from quorate.outbox import Relay
 from quorate.testing import eager, local_node, submitted
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_refused_job_stays_with_its_reason_and_holds_up_no_other(
     served: Any, capsys: pytest.CaptureFixture[str]
@@ -38,6 +39,7 @@ async def test_a_refused_job_stays_with_its_reason_and_holds_up_no_other(
     assert await served.submitted() == [*range(5)]
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_row_that_is_no_job_holds_up_no_other(served: Any) -> None:
     served.write(range(9))
@@ -55,6 +57,7 @@ async def test_a_row_that_is_no_job_holds_up_no_other(served: Any) -> None:
     assert [error for (error,) in served.ask("error") if not error] == []
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_an_oversized_payload_is_refused_with_advice(served: Any) -> None:
     served.write(range(2))
@@ -68,6 +71,7 @@ async def test_an_oversized_payload_is_refused_with_advice(served: Any) -> None:
     assert await served.submitted() == [1]
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_jobs_wait_for_a_full_queue_with_one_line_in_the_log(
     shop: Any, caplog: pytest.LogCaptureFixture

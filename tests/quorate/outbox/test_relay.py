@@ -52,6 +52,7 @@ async def emptied(database: sqlite3.Connection) -> None:
     await until(lambda: database.execute(asked).fetchone() == (0,))
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_job_exists_exactly_if_its_transaction_has_committed(
     app: Scheduler, file: Path
@@ -117,6 +118,7 @@ def test_every_text_survives_any_database(text: str) -> None:
     )  # or it might be refused
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_relay_in_a_thread_and_the_table_by_the_command_line(
     app: Scheduler, tmp_path: Path, capsys: pytest.CaptureFixture[str]
@@ -148,6 +150,7 @@ def test_an_invalid_database_url_is_refused_at_once(capsys: pytest.CaptureFixtur
         assert "sqlite:///shop.db" in capsys.readouterr().err
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.parametrize("end", ["", "relay.stop(); relay.stop()"])
 async def test_a_program_with_a_relay_in_a_thread_exits_cleanly(
@@ -217,6 +220,7 @@ def test_the_list_shows_invalid_rows_and_the_total_if_it_is_truncated(
         assert told in shown.err and bool(told) == bool(shown.err)
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_a_cluster_of_an_earlier_release_gets_jobs_one_by_one(
     app: Scheduler, file: Path, monkeypatch: pytest.MonkeyPatch

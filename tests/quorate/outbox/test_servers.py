@@ -96,6 +96,7 @@ async def through_drivers(send: Any, database: Database) -> set[str]:
     return names
 
 
+@pytest.mark.counts_work
 async def test_jobs_of_all_drivers_arrive_as_they_were_written(
     database: Database, app: Scheduler
 ) -> None:
@@ -113,6 +114,7 @@ async def emptied(database: Database) -> None:
     looks.close()
 
 
+@pytest.mark.counts_work
 async def test_relays_steal_each_others_batches_during_concurrent_writes(
     database: Database, app: Scheduler, monkeypatch: pytest.MonkeyPatch
 ) -> None:

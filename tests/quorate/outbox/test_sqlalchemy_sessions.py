@@ -105,6 +105,7 @@ def test_the_job_is_in_the_transaction_of_the_right_database(two: Two, kind: str
     assert two.counts() == [1, 0]
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 async def test_an_async_session_chooses_the_same(two: Two) -> None:
     pytest.importorskip("aiosqlite")

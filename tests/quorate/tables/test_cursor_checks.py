@@ -23,6 +23,7 @@ def test_random_uuids_are_refused(value: Any, shop: Shop) -> None:
         copy(shop.source, shop.target, by="amount")
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 def test_uuids_in_postgresql(pg: Postgres, caplog: pytest.LogCaptureFixture) -> None:
     pg.run(f"CREATE TABLE a AS SELECT '{RANDOM}'::uuid AS id, '{ORDERED}'::uuid AS v7, now() AS at")
@@ -64,6 +65,7 @@ def test_a_row_in_the_future_does_not_hide_later_changes(
     assert shop.loaded() == [1, 2, 3]
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.parametrize("future", ["2099-01-01", "infinity"])
 def test_the_future_in_postgresql(future: str, pg: Postgres, caplog: Any) -> None:

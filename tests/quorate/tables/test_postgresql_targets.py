@@ -65,6 +65,7 @@ def test_replace_has_a_spare_table_of_its_own(shop: Shop, pg: Postgres) -> None:
     assert pg.run("TABLE orders_loading") == [(7,)]
 
 
+@pytest.mark.counts_work
 def test_long_headings_load_twice(pg: Postgres, tmp_path: Path) -> None:
     pytest.importorskip("duckdb")
     path, heading = tmp_path / "a.csv", "Größe " * 12
@@ -78,6 +79,7 @@ def test_long_headings_load_twice(pg: Postgres, tmp_path: Path) -> None:
         copy(str(path), pg.table("added"), by="id", key="id")
 
 
+@pytest.mark.counts_work
 @pytest.mark.parametrize("options", [{"by": "id"}, {"by": "at", "key": "id"}, {"replace": True}])
 def test_identity_columns_take_the_ids_of_the_source(
     options: Any, shop: Shop, pg: Postgres
@@ -92,6 +94,7 @@ def test_identity_columns_take_the_ids_of_the_source(
         copy(shop.source, pg.table("u"), **options)
 
 
+@pytest.mark.counts_work
 def test_a_load_through_pgbouncer_leaves_no_session_state(
     postgresql_server: Any, postgresql: Any
 ) -> None:

@@ -33,6 +33,7 @@ def ask(database: str, statement: str) -> list[Any]:
         return []
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.parametrize("options", [{"by": "id"}, {"by": "at", "key": "id"}])
 def test_rejected_rows_are_loaded_once_they_are_corrected(

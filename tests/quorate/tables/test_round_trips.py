@@ -162,6 +162,7 @@ NARROW = {
 }
 
 
+@pytest.mark.counts_work
 @pytest.mark.real
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("target", NARROW)

@@ -52,6 +52,7 @@ def run_tests(env: dict[str, str], count: int, what: str = "orders") -> None:
     assert f"Ran {count} test" in run.stderr
 
 
+@pytest.mark.counts_work
 @pytest.mark.slow
 def test_a_project_of_django(quorate_node: str, tmp_path: Path) -> None:
     run_tests(environment(quorate_node, tmp_path), 13)
@@ -74,6 +75,7 @@ print(database_at("default").shown, len(app.tasks))
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "default 0\n"
 
 
+@pytest.mark.counts_work
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["postgresql", "mariadb"])
 def test_a_project_on_a_server(
