@@ -45,6 +45,9 @@ check: style  ## ruff, mypy --strict, import-linter and the other rules of tests
 # The folders of tests lie in memory where there is enough: they wait for the disk a third of their time.
 IN_MEMORY = PYTEST_DEBUG_TEMPROOT=$$($(BIN)/python -c "import shutil; print('/dev/shm' if shutil.disk_usage('/dev/shm').free > 4 << 30 else '')" 2>/dev/null)
 
+# Without bytecode files, each part would compile the product again.
+unexport PYTHONDONTWRITEBYTECODE
+
 # The profile "ci" makes Hypothesis try the same examples in every run, without deadlines.
 PYTEST = $(IN_MEMORY) $(BIN)/python -m pytest --hypothesis-profile=ci
 
@@ -66,7 +69,7 @@ TESTS_rest = tests $(addprefix --ignore=,$(NAMED) tests/test_tidy.py)
 SCENARIO = tests/e2e/test_killed_leader.py
 
 # The longest parts come first.
-QUICK_PARTS = api machine sdk cluster features rest
+QUICK_PARTS = sdk api machine cluster features rest
 FULL_PARTS = machine api cluster sdk features rest
 REAL_PARTS = rest sdk e2e api features cluster machine
 
@@ -79,8 +82,12 @@ ORDER = $(if $(SHUFFLE),--random-order --random-order-seed=$(SHUFFLE))
 test: style  ## ruff, the hermetic tests and one scenario on real processes, in 3 minutes; SHUFFLE=7 mixes the order
 	@$(MAKE) $(SIDE_BY_SIDE) --jobs=$(CORES) $(addprefix test-,$(QUICK_PARTS)) scenario
 
+# The hermetic lane does not import a file whose tests are all real.
+REAL_FILES = $(shell grep -rlE --include='test_*.py' '^pytestmark = .*(mark\.real|IN_SHARED_BROWSER)' tests)
+HERMETIC = $(TESTS_$*) $(addprefix --ignore=,$(REAL_FILES)) $(ORDER)
+
 test-%: setup
-	@echo "make $@"; $(PYTEST) -m "$(QUICK)" $(ORDER) $(TESTS_$*)
+	@echo "make $@"; $(PYTEST) -m "$(QUICK)" $(HERMETIC)
 
 scenario: setup
 	@echo "make $@"; $(PYTEST) $(SCENARIO)
@@ -89,7 +96,7 @@ test-full: setup  ## the hermetic tests that make test leaves out: the rest of e
 	@$(MAKE) $(SIDE_BY_SIDE) --jobs=$(CORES) $(addprefix full-,$(FULL_PARTS))
 
 full-%: setup
-	@echo "make $@"; $(PYTEST) -m "$(FULL)" $(ORDER) $(TESTS_$*)
+	@echo "make $@"; $(PYTEST) -m "$(FULL)" $(HERMETIC)
 
 # In `make test-real`, each part leaves its failed tests to `tests.lanes.repeats`.
 RESULTS = build/results

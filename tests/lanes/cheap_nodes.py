@@ -12,7 +12,7 @@ import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
-from functools import cache, cached_property
+from functools import cache, cached_property, lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +41,7 @@ class LazyRouter(web.UrlDispatcher):
         self._api = web.UrlDispatcher()  # Unlike `self`, it is not frozen when the app starts.
 
     @staticmethod
+    @lru_cache(1024)
     def _group_of(path: str) -> tuple[str, int]:
         """Returns the resource and the number of segments of a path or a pattern."""
         resource = path.removeprefix("/v1")[1:].partition("/")[0]

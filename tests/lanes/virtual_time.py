@@ -21,6 +21,7 @@ from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from importlib import import_module
 from queue import SimpleQueue
 from types import SimpleNamespace
 from typing import Any, cast
@@ -101,8 +102,10 @@ class HermeticLoop(SimulatedLoop):
         super()._run_once()
 
     def run_in_executor(self, executor: Any, function: Any, *arguments: Any) -> Any:
-        """Runs the history's reads without threads, as they do in a simulated node."""
-        if not getattr(executor, "_thread_name_prefix", "").startswith("history-"):
+        """Runs a node's imports and the history's reads inline, as a simulated node does."""
+        is_import = getattr(function, "args", ())[:1] == (import_module,)
+        is_read = getattr(executor, "_thread_name_prefix", "").startswith("history-")
+        if not (is_import or is_read):
             return super().run_in_executor(executor, function, *arguments)
         inline = contextvars.copy_context()
         inline.run(SEES_SKIPPED_TIME.set, False)

@@ -147,6 +147,7 @@ def test_a_damaged_byte_is_refused_or_harmless(at: int, value: int) -> None:
     dump(restored)
 
 
+@pytest.mark.slow
 def test_sections_are_read_in_order_and_once() -> None:
     parts = records(busy())
     whole = b"".join(data for _, data in parts)
