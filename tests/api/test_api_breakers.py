@@ -63,3 +63,20 @@ async def test_what_makes_no_sense_is_refused(
 ) -> None:
     assert (await api(method, path, body)).status == 422
     assert (await api.get("/v1/tasks"))["items"] == []
+
+
+async def test_a_success_resets_the_count_of_failures(api: Api) -> None:
+    await api("PATCH", "/v1/tasks/t", {"breaker": 2})
+    worker, registry = await api.worker(), api.node.registry
+
+    async def is_open_after(*, succeeds: bool) -> bool:
+        job_id = int(await api.submit())
+        await worker.take()
+        if succeeds:
+            await registry.complete(worker.id, [job_id], [1], None, None)
+        else:
+            await registry.fail(worker.id, [AttemptError(job_id, 1, "ConnectionError", "down")])
+        return (await api.get("/v1/tasks/t"))["breaker_opened_at"] is not None
+
+    opened = [await is_open_after(succeeds=each) for each in (False, True, False, False)]
+    assert opened == [False, False, False, True]

@@ -29,6 +29,8 @@ def restored(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(Lane, "add", Lane.add)
     monkeypatch.setattr(WorkerRegistry, "grant", WorkerRegistry.grant)
     monkeypatch.setattr(LeadershipProof, "confirm", LeadershipProof.confirm)
+    keys = mutants.unique_and_idempotency_keys
+    monkeypatch.setattr(keys, "find_prior_result", keys.find_prior_result)
     yield
     REDUCERS.update(honest)
 

@@ -271,6 +271,8 @@ class VirtualTime:
 @contextmanager
 def virtual_time(guard: Guard) -> Iterator[None]:
     """Gives the next `asyncio.Runner`, which is that of pytest-asyncio, a loop in virtual time."""
+    # A direct call of a plain task blocks on this thread, which all tests of the process share.
+    calls_from_sync_functions._background_loop()
     world = VirtualTime(guard)
     unused_loops = [world.loop]
 

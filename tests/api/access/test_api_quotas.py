@@ -217,3 +217,14 @@ async def test_a_tenant_above_its_quota_may_make_changes_that_add_no_jobs(tenant
     assert (await tenants("red", "PATCH", f"/v1/jobs/{waiting}", {"queue": "web"})).status == 200
     assert (await tenants("red", "POST", f"/v1/undo/{replayed.json['undo']}", {})).status == 200
     assert (await tenants.get("red", f"/v1/jobs/{dead}"))["status"] == "failed"
+
+
+async def test_every_tenant_gets_its_bytes_back_each_minute(tenants: Tenants) -> None:
+    job = {"name": "t", "payload": "x" * 40}
+    for who in ("red", "blue"):
+        await tenants("cluster", "PUT", f"/v1/tenants/{who}", {"bytes_per_minute": 99})
+    for _ in range(2):
+        for who in ("red", "blue"):
+            statuses = [(await tenants(who, "POST", "/v1/jobs", job)).status for _ in range(2)]
+            assert statuses == [201, 429]
+        await asyncio.sleep(61)

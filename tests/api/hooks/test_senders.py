@@ -132,3 +132,11 @@ def test_a_slack_url_verification_yields_its_challenge() -> None:
 )  # fmt: skip
 def test_a_body_is_parsed_as_json_form_or_text(body: bytes, kind: str, data: Any) -> None:
     assert parse_webhook_body(body, kind) == data
+
+
+@pytest.mark.parametrize(("offset_s", "text"), [(-3_600, "3600 s ago"), (3_600, "3600 s from now")])
+def test_a_signature_from_another_time_is_refused(offset_s: int, text: str) -> None:
+    now_s = 1_800_000_000
+    headers = {"Stripe-Signature": stripe("{}", now_s + offset_s, "whsec_new")}
+    with pytest.raises(VerificationError, match=text):
+        verify_delivery("stripe", ["whsec_new"], received(headers, "{}", now_s))
