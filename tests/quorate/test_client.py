@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from aiohttp import web
 from observed_nodes import ObservedCluster, ObservedNode, simulation
 
 from quorate import (
@@ -463,3 +464,35 @@ async def test_a_closed_application_may_start_again(cluster: ObservedCluster) ->
         await app.submit("simulate")
         await app.close()
         assert cluster.submitted == count
+
+
+@simulation()
+async def test_a_read_overrides_the_consistency_of_its_client(cluster: ObservedCluster) -> None:
+    async with Client(cluster.urls, consistency="stale") as client:
+        await client.jobs.list()
+        await client.jobs.list(consistency="linearizable")
+    assert [each.consistency for each in cluster.to("/v1/jobs")] == ["stale", "linearizable"]
+
+
+@simulation()
+async def test_a_wait_ends_at_its_timeout_after_several_polls(
+    cluster: ObservedCluster, app: Scheduler
+) -> None:
+    handle, loop = await app.client.submit("nobody_runs_this"), asyncio.get_running_loop()
+    began_s = loop.time()
+    with pytest.raises(ResultTimeout):
+        await handle.result(timeout=45)
+    assert loop.time() - began_s == pytest.approx(45, abs=0.5)  # in virtual time
+
+
+@simulation()
+async def test_a_purge_in_parts_counts_all_its_jobs(
+    cluster: ObservedCluster, app: Scheduler
+) -> None:
+    parts = [{"cancelled": 5, "more": True}, {"cancelled": 2, "more": False}]
+
+    async def purge_part(request: web.Request) -> web.Response:
+        return web.json_response(parts.pop(0))
+
+    cluster.scripted["/v1/queues/mail/purge"] = purge_part
+    assert await app.client.queues.purge("mail") == 7

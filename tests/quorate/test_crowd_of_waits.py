@@ -79,3 +79,21 @@ async def test_a_cancelled_waiter_passes_its_long_poll_on(monkeypatch: pytest.Mo
     cluster.ended["2"].set()
     assert (await second).status == "completed"
     assert not waiter.is_crowded
+
+
+async def test_a_wait_in_a_crowd_learns_soon_that_its_job_is_unknown(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def unknown(ids: Sequence[str]) -> Sequence[ItemResult]:
+        return [ItemResult(id=each, ok=False, code="not_found") for each in ids]
+
+    monkeypatch.setattr(waiting, "LONG_POLLS_MAX", 1)
+    cluster = Cluster()
+    cluster.status_many = unknown
+    waiter = waiting.JobWaiter(cluster)
+    first = asyncio.create_task(waiter.wait("1", 60))
+    await cluster.until_held("1")
+    async with asyncio.timeout(10):
+        with pytest.raises(KeyError):  # This is how the fake cluster answers for an unknown job.
+            await waiter.wait("7", 60)
+    first.cancel()

@@ -89,6 +89,12 @@ async def test_command_list_takes_stdin_cwd_and_a_clean_environment(
 
 
 @pytest.mark.real
+async def test_the_variables_of_a_command_override_those_of_the_worker(tools: Tools) -> None:
+    payload = {"command": "echo $HOME", "env": {"HOME": "/srv/shop"}}
+    assert (await started(tools, "command", payload))["stdout"] == "/srv/shop\n"
+
+
+@pytest.mark.real
 async def test_a_command_has_a_home_also_below_a_service_without_one(
     tools: Tools, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -384,6 +390,14 @@ async def test_http_follows_a_redirect_only_if_method_and_body_are_kept(
     else:
         with pytest.raises(NonRetryable, match=f"with status {code}, .*: send it to /echo"):
             await started(tools, "http", asked)
+
+
+@pytest.mark.parametrize("code", [301, 302, 307])
+async def test_http_does_not_follow_a_redirect_that_is_expected(
+    tools: Tools, site: str, code: int
+) -> None:
+    asked = {"url": f"{site}/moved/{code}", "expect_status": [code]}
+    assert (await started(tools, "http", asked))["status"] == code
 
 
 async def test_http_gives_up_on_redirects_without_end(tools: Tools, site: str) -> None:

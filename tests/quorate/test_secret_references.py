@@ -121,6 +121,13 @@ async def test_deliveries_and_events_stay_text_also_in_clones_and_workflows() ->
                 assert await rig.seen() == {"event": event, "body": STRANGER}
 
 
+async def test_a_secret_with_quotes_and_line_breaks_arrives_unchanged() -> None:
+    value = 'a "quoted" C:\\path\nand a second line'
+    async with rigged() as rig, rig.worker():
+        await rig.client.secrets.set("mailkey", value)
+        assert await rig.given({"key": OWN}) == {"key": value}
+
+
 def seal_without_quoting(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes the node encrypt outputs, events and errors as earlier releases did."""
 

@@ -359,3 +359,19 @@ async def test_bad_input(options: dict[str, object], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         async with simulated(Scheduler(), **options):  # type: ignore[arg-type]
             pass
+
+
+@pytest.mark.real
+async def test_a_clock_that_was_imported_during_a_simulation_is_real_afterwards() -> None:
+    async with simulated(Scheduler(), nodes=1, workers=1, start=datetime(2001, 1, 1, tzinfo=UTC)):
+        from time import time as imported_time
+    assert datetime.fromtimestamp(imported_time(), UTC).year > 2001
+
+
+async def test_a_fake_server_is_a_context_manager() -> None:
+    async with simulated(Scheduler(), nodes=1, workers=1):
+        async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 25):
+            reader, _ = await asyncio.open_connection("127.0.0.1", 25)
+            assert await reader.read() == b""
+        with pytest.raises(ConnectionRefusedError):
+            await asyncio.open_connection("127.0.0.1", 25)
