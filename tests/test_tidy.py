@@ -194,7 +194,6 @@ def test_every_guard_is_switched_off_in_some_test() -> None:
     assert [name for name in names if f'"{name}"' not in tests] == []
 
 
-@pytest.mark.real
 def test_every_test_that_shows_a_promise_exists() -> None:
     page = (ROOT / "docs" / "judge" / "reliability.md").read_text(encoding="utf-8")
     assert page.count("::test_") > 4
