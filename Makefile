@@ -82,9 +82,9 @@ ORDER = $(if $(SHUFFLE),--random-order --random-order-seed=$(SHUFFLE))
 test: style  ## ruff, the hermetic tests and one scenario on real processes, in 3 minutes; SHUFFLE=7 mixes the order
 	@$(MAKE) $(SIDE_BY_SIDE) --jobs=$(CORES) $(addprefix test-,$(QUICK_PARTS)) scenario
 
-# The hermetic lane does not import a file whose tests are all real.
+# The hermetic lane does not import a file whose tests are all real. Its part `rest` includes tests/e2e.
 REAL_FILES = $(shell grep -rlE --include='test_*.py' '^pytestmark = .*(mark\.real|IN_SHARED_BROWSER)' tests)
-HERMETIC = $(TESTS_$*) $(addprefix --ignore=,$(REAL_FILES)) $(ORDER)
+HERMETIC = $(filter-out --ignore=tests/e2e,$(TESTS_$*)) $(addprefix --ignore=,$(REAL_FILES)) $(ORDER)
 
 test-%: setup
 	@echo "make $@"; $(PYTEST) -m "$(QUICK)" $(HERMETIC)
@@ -116,7 +116,7 @@ OTHER_VERSIONS = not nightly and not (real and slow)
 newest-%:
 	@echo "make $@"; $(IN_MEMORY) build/python3.14/bin/python -m pytest --hypothesis-profile=ci -m "$(OTHER_VERSIONS)" $(RECORD) $(TESTS_$*)
 
-test-newest: newest-sdk newest-features
+test-newest: newest-sdk newest-features ;
 
 # The tests that exercise the dependencies most: codecs, the HTTP server, time zones and metrics.
 TESTS_lowest = tests/api/http/test_api_msgpack_json.py tests/api/http/test_api_validation.py \

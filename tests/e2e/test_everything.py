@@ -119,6 +119,7 @@ def check_what_is_left(data: Path, ids: set[str]) -> None:
     assert not [name for name, text in pieces(data) if PLANTED.encode() in text]
 
 
+@pytest.mark.counts_work
 @pytest.mark.slow
 async def test_every_node_has_all_jobs_and_no_plaintext_is_on_disk(tmp_path: Path) -> None:
     places, data = loopback_places(4), tmp_path / "data"

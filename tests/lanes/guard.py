@@ -28,7 +28,8 @@ USES_SOCKET = "uses a real socket"
 WAITS = "waits for the real clock"
 # An audit hook could see most of these calls, but would also slow down every call of `id`.
 FORBIDDEN = (
-    (os, ("execv", "execve", "fork", "forkpty", "posix_spawn", "system"), STARTS_PROCESS),
+    (os, ("execv", "execve", "fork", "forkpty", "system"), STARTS_PROCESS),
+    (os, ("posix_spawn", "posix_spawnp"), STARTS_PROCESS),
     (subprocess.Popen, ("_execute_child",), STARTS_PROCESS),
     (multiprocessing.process.BaseProcess, ("start",), STARTS_PROCESS),
     (socket.socket, ("bind", "connect", "connect_ex", "listen", "sendto"), USES_SOCKET),
@@ -38,6 +39,7 @@ ADVICE = (
     "Otherwise make it an async test, which gets virtual time and an in-memory network."
 )
 REAL_MONOTONIC = time.monotonic
+REAL_SLEEP = time.sleep
 
 
 class Guard:

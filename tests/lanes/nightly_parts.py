@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -58,11 +59,11 @@ def in_shards(count: int, part: Part) -> list[Part]:
 
 def files_with_larger_searches() -> list[str]:
     """Returns the test files that try more examples if FULL_SIZE is set."""
-    signs = ("nightly.size(", "machine_scripts import")
+    sign = re.compile(r"nightly\.size|nightly import .*size|machine_scripts import")
     return [
         str(file.relative_to(ROOT))
         for file in sorted(ROOT.glob("tests/**/test_*.py"))
-        if any(sign in file.read_text(encoding="utf-8") for sign in signs)
+        if sign.search(file.read_text(encoding="utf-8"))
     ]
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import defaultdict
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack
@@ -9,9 +10,10 @@ from contextlib import ExitStack
 import pytest
 from pytest_asyncio import is_async_test
 
+from quorate.testing.simulation.monkeypatching import patch_attribute
 from tests.lanes import is_real
 from tests.lanes.cheap_nodes import make_nodes_cheap
-from tests.lanes.guard import Guard
+from tests.lanes.guard import REAL_SLEEP, Guard
 from tests.lanes.virtual_time import virtual_time
 
 GUARD = pytest.StashKey[Guard]()
@@ -42,6 +44,11 @@ def pytest_runtest_setup(item: pytest.Item) -> Generator[None, None, None]:
     return (yield)
 
 
+def _sleep(seconds: float) -> None:
+    """Calls what `time.sleep` is at this moment: guarded, or virtual."""
+    time.sleep(seconds)
+
+
 @pytest.fixture(autouse=True)
 def _lane(request: pytest.FixtureRequest) -> Iterator[None]:
     """Surrounds the test and its own fixtures. The guard stops here, because the fixtures that end
@@ -53,6 +60,8 @@ def _lane(request: pytest.FixtureRequest) -> Iterator[None]:
     with ExitStack() as stack:
         stack.callback(guard.stop)
         make_nodes_cheap(stack)
+        if getattr(request.module, "sleep", None) is REAL_SLEEP:  # from time import sleep
+            patch_attribute(stack, request.module, "sleep", _sleep)
         if is_async_test(request.node):
             stack.enter_context(virtual_time(guard))
         yield

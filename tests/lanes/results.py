@@ -47,9 +47,19 @@ class Recorder:
         environment = {name: os.environ[name] for name in ENVIRONMENT if name in os.environ}
         self._results = Results(sys.executable, environment)
         self._repeatable: set[str] = set()
+        self._counting_files: set[str] = set()
 
     def pytest_collection_finish(self, session: pytest.Session) -> None:
         self._repeatable = {item.nodeid for item in session.items if is_repeatable(item)}
+        self._counting_files = {
+            item.location[0] for item in session.items if item.get_closest_marker("counts_work")
+        }
+
+    def _may_repeat(self, report: pytest.TestReport) -> bool:
+        """pytest blames a module's last test for the teardown of a fixture that all of its tests
+        share."""
+        may_be_of_another = report.when == "teardown" and report.location[0] in self._counting_files
+        return report.nodeid in self._repeatable and not may_be_of_another
 
     def pytest_runtest_call(self, item: pytest.Item) -> None:
         parameters = item.callspec.params if hasattr(item, "callspec") else {}
@@ -66,7 +76,7 @@ class Recorder:
         if report.failed and all(each.test != report.nodeid for each in results.failures):
             sections = [f"--- {title}\n{text}" for title, text in report.sections]
             text = "\n".join([report.longreprtext, *sections])
-            results.failures.append(Failure(report.nodeid, text, report.nodeid in self._repeatable))
+            results.failures.append(Failure(report.nodeid, text, self._may_repeat(report)))
         if report.when == "teardown":
             self._save()  # The process may be killed before its session ends.
 

@@ -47,6 +47,7 @@ OFFENDERS = {
     "connect": ("async def", "(): socket.socket(socket.AF_UNIX).connect('missing')", USES_SOCKET),
     "reader": ("async def", "(): asyncio.get_running_loop().add_reader(0, print)", USES_SOCKET),
     "sleep": ("def", "(): time.sleep(0.01)", WAITS),
+    "imported_sleep": ("def", "(): sleep(0.01)", WAITS),
     "sleep_in_thread": ("def", "(): in_thread(time.sleep, 0.01)", WAITS),
     "event": ("def", "(): threading.Event().wait(0.01)", WAITS),
     "queue": ("def", "():\n with suppress(queue.Empty): queue.Queue().get(timeout=0.01)", WAITS),
