@@ -48,6 +48,10 @@ from cluster.api.route_table import TABLE
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.checkins import PutCheckin
 
+# The meter counts the work of the real event loop, apart from that of other threads.
+pytestmark = pytest.mark.real
+
+
 DOCUMENT = build_document(TABLE, "1")
 ROUTES = routes_of(DOCUMENT)
 RESOURCES = sorted({route.resource for route in ROUTES})
@@ -166,22 +170,16 @@ def checked_routes(resource: str) -> list[Route]:
     return [route for route in ROUTES if route.resource == resource and route.name not in EXEMPT]
 
 
-def resource_case(resource: str) -> Any:
-    marks = [pytest.mark.real] if resource == "forecast" else []  # The node forks for a forecast.
-    if resource in LARGE:
-        marks.append(pytest.mark.slow)
-    return pytest.param(resource, marks=marks)
-
-
-@pytest.mark.matrix(1)
 @pytest.mark.timeout(600)  # Tracing the routes of jobs can take minutes on a busy machine.
-@pytest.mark.parametrize("resource", [*map(resource_case, RESOURCES)])
+@pytest.mark.parametrize(
+    "resource",
+    [pytest.param(each, marks=[pytest.mark.slow] * (each in LARGE)) for each in RESOURCES],
+)
 async def test_no_input_breaks_a_route(resource: str, tmp_path: Path, meter: Meter) -> None:
     findings = await findings_of(checked_routes(resource), tmp_path, meter)
     assert not findings, "\n".join(map(str, findings))
 
 
-@pytest.mark.real
 @pytest.mark.nightly
 @pytest.mark.timeout(3_600)
 @pytest.mark.usefixtures("item_count_measured_once")
@@ -238,7 +236,6 @@ def copies_for_each_character(note: str) -> None:
 CHECKIN = "PUT /v1/checkins/{name}"
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fault", "kind"),
     [
@@ -264,7 +261,6 @@ async def test_a_fault_in_a_route_is_found(
     assert {(each.kind, each.route, each.site) for each in findings} == {(kind, CHECKIN, "/note")}
 
 
-@pytest.mark.slow
 async def test_a_write_that_breaks_later_reads_is_found(
     tmp_path: Path, meter: Meter, monkeypatch: pytest.MonkeyPatch
 ) -> None:
