@@ -79,7 +79,7 @@ REAL_JOBS ?= 4
 SIDE_BY_SIDE = --no-print-directory --keep-going $(if $(filter output-sync,$(.FEATURES)),--output-sync)
 ORDER = $(if $(SHUFFLE),--random-order --random-order-seed=$(SHUFFLE))
 
-test: style  ## ruff, the hermetic tests and one scenario on real processes, in 3 minutes; SHUFFLE=7 mixes the order
+test: style  ## ruff, the hermetic tests and one scenario on real processes; SHUFFLE=7 mixes the order
 	@$(MAKE) $(SIDE_BY_SIDE) --jobs=$(CORES) $(addprefix test-,$(QUICK_PARTS)) scenario
 
 # The hermetic lane does not import a file whose tests are all real. Its part `rest` includes tests/e2e.
