@@ -260,6 +260,7 @@ def test_a_job_sees_no_state_that_others_attached_to_their_asyncio_task() -> Non
     assert found == [(False, 0, None)] * 18
 
 
+@pytest.mark.real
 @pytest.mark.skipif(sys.version_info < (3, 12), reason="Python has no eager tasks yet")
 def test_the_eager_task_factory_blocks_no_job() -> None:
     ended = []
