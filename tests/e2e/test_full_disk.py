@@ -51,28 +51,29 @@ async def test_a_cluster_reports_a_full_disk_and_recovers_with_space(small_disk:
         fill(filler)
         taken, refusal = [], {}
 
+        async def is_counted() -> bool:
+            metrics = await cluster.get("/metrics")
+            return any(line.startswith("quorate_raft_disk_full 1") for line in metrics.splitlines())
+
         async def refused() -> bool:
+            """A node also refuses for a moment while a snapshot makes room. Then this goes on."""
             job = {"name": "nobody-runs-this", "payload": PAYLOAD}
             status, answer = await cluster.request("POST", "/v1/jobs", json=job)
             if status == 201:
                 taken.append(answer["job_id"])
             refusal.update(answer)
-            return status == 503 and answer["code"] == "disk_full"
+            if status != 503 or answer["code"] != "disk_full":
+                return False
+            return "enlarge the volume" in answer["detail"] or await is_counted()
 
         await cluster.until(refused, "the disks to be full", 60)
         assert all(node.is_running for node in cluster.nodes)
-
-        async def is_counted() -> bool:
-            metrics = await cluster.get("/metrics")
-            return any(line.startswith("quorate_raft_disk_full 1") for line in metrics.splitlines())
-
         if "enlarge the volume" in refusal["detail"]:  # The account has noticed before the journal.
             assert "jobs: " in refusal["detail"]
         else:
             # The leader names the full nodes. Once it has stepped down, a node names only itself.
             assert "disk full: on" in refusal["detail"] or "disk is full" in refusal["detail"]
             assert any(node.raft in refusal["detail"] for node in cluster.nodes)
-            await cluster.until(is_counted, "the node that was asked to be full as well")
         assert not failed(["mount", "-o", "remount,size=4g", str(small_disk)])
 
         async def accepted() -> bool:
