@@ -34,6 +34,7 @@ from ..clients.schedule_options import ScheduleOptions, schedule_fields
 from ..clients.sync import BlockingRunner, LoopThread, SyncHandle, blocking_proxy
 from ..clients.transport import parse_node_urls
 from ..errors import TaskDefinitionError
+from ..wire.compatibility import Mode
 from ..wire.fork_safety import ProcessLock, late_import
 from ..wire.schedules import ScheduleView
 from . import declaration_sync
@@ -135,6 +136,10 @@ class Scheduler:
         for callback in ON_MADE:
             callback(self)
 
+    @property
+    def _mode(self) -> Mode:
+        return Mode(self.strict)
+
     def _new_client(self) -> Client:
         client = Client(
             self.nodes,
@@ -145,7 +150,7 @@ class Scheduler:
             tls_cert=self._tls_cert,
             tls_key=self._tls_key,
         )
-        client._strict = client.transport._strict = self.strict
+        client._mode = client.transport._mode = self._mode
         return client
 
     def use_nodes(self, nodes: str | Sequence[str]) -> None:

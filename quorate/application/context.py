@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal, Protocol, cast
 
 from ..clients import current_job
 from ..clients.current_job import comes_first, waiting_for_others
+from ..wire.compatibility import UNCHANGED, Mode
 from ..wire.parsing.size_limits import PROGRESS_CHARS_MAX
 from ..wire.parsing.trace_ids import traceparent
 from .attempts.attempt_log_buffer import LOG_BYTES_MAX, BoundedLog, JobLogger
@@ -394,7 +395,12 @@ class Context(DurableMethods):
     @property
     def strict(self) -> bool:
         """Whether the task belongs to a `Scheduler(strict=True)`."""
-        return self._task is not None and self._task.app.strict
+        return self._mode.strict
+
+    @property
+    def _mode(self) -> Mode:
+        task = self._task
+        return UNCHANGED if task is None else task.app._mode
 
     @property
     def non_retryable(self) -> tuple[type[BaseException], ...]:

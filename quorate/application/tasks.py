@@ -33,6 +33,7 @@ from ..clients.sync import SyncHandle
 from ..clients.values.comparison import SCALARS
 from ..errors import PayloadInvalid, QuorateError, ValidationError
 from ..utils.lazy_annotations import header_of
+from ..wire.compatibility import CHANGED_VALUES
 from ..wire.parsing.encoded_attributes import NO_PAYLOAD, mark_explicit_null
 from ..wire.parsing.fast_byte_search import any_contains
 from .compensation import Undoable
@@ -196,6 +197,11 @@ class Task(Undoable, Generic[R]):
     def _title(self) -> str:
         return f"task {self.name}"
 
+    @property
+    def _keeps_values(self) -> bool:
+        """Whether a value that would arrive changed is refused."""
+        return CHANGED_VALUES.applies_to(self.app._mode)
+
     def _declare(self, function: Callable[..., Any], options: Mapping[str, Any]) -> Task[Any]:
         task: Task[Any] = self.app.task(**options)(function)
         return task
@@ -245,7 +251,7 @@ class Task(Undoable, Generic[R]):
         if type(payload) not in SCALARS and payload is not UNSET:
             codec = self.signature().arguments
             if not (codec.names_only_json or codec.is_safe(payload)):
-                raw, lost = codec.preserve(payload, raw, self.app.strict)
+                raw, lost = codec.preserve(payload, raw, self._keeps_values)
                 request = job_request(self.name, msgspec.Raw(raw), fixed_options)
         try:
             arguments = check(raw)
@@ -257,7 +263,7 @@ class Task(Undoable, Generic[R]):
             ) from None
         if lost is not None:
             what = f"the argument of {self._title}"
-            self.signature().arguments.report(payload, raw, lost, what, strict=self.app.strict)
+            self.signature().arguments.report(payload, raw, lost, what, strict=self._keeps_values)
         if raw[:1] == b"{":
             request.payload = msgspec.Raw(self.signature().marked(raw))
         if has_computed:
@@ -395,7 +401,7 @@ class Task(Undoable, Generic[R]):
         if not (codec.names_only_json or codec.is_safe(items)):
             what = f"the argument of {self._title}"
             pairs = zip(items, texts, strict=True)
-            texts = [codec.checked(item, text, what, self.app.strict) for item, text in pairs]
+            texts = [codec.checked(item, text, what, self._keeps_values) for item, text in pairs]
         if any_contains(texts, b"{"):
             texts = [signature.marked(text) for text in texts]
         return HomogeneousBatch(job_request(self.name, UNSET, self.options), texts)
@@ -411,10 +417,10 @@ class Task(Undoable, Generic[R]):
         text, codec = payloads.encode_payload(payload), self.signature().arguments
         if codec.is_safe(payload):
             return payload
-        marked, lost = codec.preserve(payload, text, self.app.strict)
+        marked, lost = codec.preserve(payload, text, self._keeps_values)
         if lost is not None and lost.is_readable:
             what = f"the argument of {self._title}"
-            codec.report(payload, marked, lost, what, strict=self.app.strict)
+            codec.report(payload, marked, lost, what, strict=self._keeps_values)
         if marked == text:
             return payload
         return msgspec.json.decode(marked) if isinstance(payload, Mapping) else msgspec.Raw(marked)
@@ -425,7 +431,7 @@ class Task(Undoable, Generic[R]):
         if codec.is_safe(value):
             return text
         what = f"the result of {self._title}"
-        return codec.checked(value, text, what, self.app.strict)
+        return codec.checked(value, text, what, self._keeps_values)
 
     def _encode_result(self, value: Any) -> bytes:
         return self._checked_result(value, payloads.encode_result(value))

@@ -10,6 +10,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from ..errors import TaskDefinitionError
+from ..wire.compatibility import DOUBTFUL_STEPS
 from ..wire.workflows import STEP_ID
 
 if TYPE_CHECKING:
@@ -32,7 +33,7 @@ def check_step(flow: Flow, step: FlowNode) -> None:
                 f"step {step.id} of {flow.name} can never run, because it waits for {source} both "
                 f"to complete and to fail: use after={source}.ended"
             )
-            if flow._app.strict:
+            if DOUBTFUL_STEPS.applies_to(flow._app._mode):
                 raise TaskDefinitionError(message)
             warn_once(message)
 

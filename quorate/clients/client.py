@@ -12,6 +12,7 @@ from msgspec import UNSET
 
 from ..errors import BatchRefused
 from ..wire.cluster import TransferRequest, UpgradeRequest
+from ..wire.compatibility import UNCHANGED
 from ..wire.fork_safety import import_module
 from .child_jobs import register_child_jobs
 from .connection.credentials import Credentials
@@ -148,7 +149,7 @@ class Client:
             follow_members=follow_members,
             credentials=Credentials(key, TlsFiles(tls_ca, tls_cert, tls_key)),
         )
-        self._strict = False  # Whether the client belongs to a `Scheduler(strict=True)`.
+        self._mode = UNCHANGED  # A `Scheduler` sets the mode of its client.
         self.jobs = Jobs(self.transport)
         self.large_outputs = LargeOutputStore(large_outputs)
         self._large_payloads = LargePayloads(self.transport, self.large_outputs)

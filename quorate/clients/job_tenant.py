@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 
 from ..wire.cluster import TENANT_HEADER, WARNINGS_HEADER
 from ..wire.cluster_identity import SENDER_HEADER
+from ..wire.compatibility import CALLS_OUTSIDE_JOBS, TENANT_OF_A_JOB, UNCHANGED, Mode
 from .current_job import CURRENT
 from .strict_mode import warn_once
 
@@ -43,7 +44,7 @@ class ProcessJob:
     or a container. It also applies to threads that lack the job's context variables."""
 
     queue = os.environ.get("QUORATE_QUEUE", "") if "QUORATE_JOB_ID" in os.environ else ""
-    strict = False
+    _mode = UNCHANGED
     worker_id = ""  # A container has none, because another worker may adopt it.
 
 
@@ -68,18 +69,20 @@ def lacks_job() -> bool:
     return bool(SERVED_TENANTS) and not (_is_outside.get() or _job().queue)
 
 
-def tenant_headers(method: str, path: str, *, strict: bool) -> dict[str, str]:
+def tenant_headers(method: str, path: str, mode: Mode) -> dict[str, str]:
     """Returns the header that tells the node for whom a request acts."""
     if origin := job_tenant():
         if method != "PATCH" and _is_by_id(path):
             return {}  # An id needs no namespace, so a handle works wherever it was made.
         tenant, _, sender = origin.partition(" ")
-        mode = "strict" if strict or _job().strict else "compatible"
-        return {TENANT_HEADER: f"{tenant}; {mode}", SENDER_HEADER: sender}
+        is_strict = any(map(TENANT_OF_A_JOB.applies_to, (mode, _job()._mode)))
+        meaning = "strict" if is_strict else "compatible"
+        return {TENANT_HEADER: f"{tenant}; {meaning}", SENDER_HEADER: sender}
     if method == "POST" and _is_submission(path) and lacks_job():
         names = ",".join(SERVED_TENANTS)
         names = "*" if "*" in names or len(names) > NAMES_CHARACTERS_MAX else names
-        return {TENANT_HEADER: f"{names}; {'no-job-strict' if strict else 'no-job'}"}
+        meaning = "no-job-strict" if CALLS_OUTSIDE_JOBS.applies_to(mode) else "no-job"
+        return {TENANT_HEADER: f"{names}; {meaning}"}
     return {}
 
 

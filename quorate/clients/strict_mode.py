@@ -1,4 +1,4 @@
-"""The one switch for risky behaviour: it warns once, and `Scheduler(strict=True)` refuses it."""
+"""Reports risky behaviour: it warns once, unless `wire.compatibility` says that it is refused."""
 
 from __future__ import annotations
 

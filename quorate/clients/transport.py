@@ -38,6 +38,7 @@ from ..errors import (
 )
 from ..wire.cluster import CELL_HEADER, SPREAD_HEADER, WARNINGS_HEADER
 from ..wire.cluster_identity import COMPARE_HEADER
+from ..wire.compatibility import UNCHANGED
 from ..wire.parsing import secret_references_in_requests as markers
 from ..wire.parsing.env_value_cleanup import strip_quotes
 from ..wire.parsing.retry_after import retry_after_seconds
@@ -169,7 +170,7 @@ class Transport:
     """
 
     acts_for_jobs = True  # Whether a request from inside a job acts for that job's tenant.
-    _strict = False  # Whether the transport belongs to a `Scheduler(strict=True)`.
+    _mode = UNCHANGED  # A `Scheduler` sets the mode of its transport.
     _detour: spreading.Detour | None = None
 
     def __init__(
@@ -343,7 +344,7 @@ class Transport:
         if headers:
             request_headers |= headers
         if (CURRENT.get(None) or ProcessJob.queue or SERVED_TENANTS) and self.acts_for_jobs:
-            request_headers |= tenant_headers(method, path, strict=self._strict)
+            request_headers |= tenant_headers(method, path, self._mode)
         query = _query_of(params) if params else {}
         if method == "GET" and self.consistency is not None:
             query.setdefault("consistency", self.consistency)

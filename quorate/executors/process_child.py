@@ -256,7 +256,7 @@ class Process:
         self._mask.add(job.secrets)
         meter = ProcessMeter() if self._measures else None
         token = CURRENT.set(lambda: context)
-        ProcessJob.queue, ProcessJob.strict = job.queue, task.app.strict
+        ProcessJob.queue, ProcessJob._mode = job.queue, task.app._mode
         ProcessJob.worker_id = job.worker_id
         try:
             signature = task.signature()

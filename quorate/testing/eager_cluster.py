@@ -196,7 +196,7 @@ class FakeCluster:
         self._results = results
         self._runs_tasks = runs
         # Large values go to the node itself, so that a test never writes to the real store.
-        self._strict = app.strict
+        self._mode = app._mode
         self._has_store = bool(app.client.large_outputs.address)
         self._lock = threading.RLock()  # Guards the node and the fields below. Jobs run without it.
         self._started_node: MemoryNode | None = None
@@ -219,7 +219,7 @@ class FakeCluster:
 
     def _connect(self) -> Client:
         client = Client("http://in.memory", follow_members=False, large_outputs="")
-        client.has_outbox, client._strict = False, self._strict
+        client.has_outbox, client._mode = False, self._mode
         patches = (
             (client.transport, "_send_once", self._handle_request),
             (client.transport, "close", lambda: _ready(None)),  # it has no connections

@@ -5,6 +5,7 @@ BASE_LEVEL = 2  # the level of a cluster that was never upgraded; every release 
 LEVEL_3, LEVEL_4, LEVEL_5, LEVEL_6, LEVEL_7, LEVEL_8, LEVEL_9, LEVEL_10, LEVEL_11 = range(3, 12)
 LEVEL_12 = 12
 LEVEL_13 = 13
+LEVEL_14 = 14
 LEVEL_DESCRIPTIONS: dict[int, str] = {
     BASE_LEVEL: "jobs, workers, schedules, calendars, dead letters",
     LEVEL_3: "AssignNew: assignments in the entry of the submission",
@@ -76,4 +77,5 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "SubmitEach: the jobs of many requests are created and assigned in one command; "
     "cells record which cluster each cell is; "
     "finished work is kept within byte budgets",
+    LEVEL_14: "named applications and their versions",
 }

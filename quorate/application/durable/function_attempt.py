@@ -20,6 +20,7 @@ from ...clients import payloads, secret_reference
 from ...clients.durations import Duration
 from ...clients.strict_mode import warn_once, warn_or_raise
 from ...errors import BeginAgain, NonRetryable, QuorateError, ReplayDiverged
+from ...wire.compatibility import SKIPPED_STEPS, UNUSABLE_RESULT_TYPES
 from ...wire.durable import CUT_OFF, MoveAnswer, StepView
 from ...wire.parsing.encoded_attributes import mark_explicit_null
 from . import saved_errors
@@ -172,7 +173,7 @@ class Function:
     def must_follow_journal(self) -> bool:
         """Whether skipped work stops the replay. No program that relies on the warning has a step
         with an undo, because those are newer."""
-        return self.context.strict or self.expected.has_unreached_undo
+        return SKIPPED_STEPS.applies_to(self.context._mode) or self.expected.has_unreached_undo
 
     def warn(self, problem: str) -> None:
         """Reports skipped work without `strict`. A released program may skip or add a step on
@@ -497,7 +498,7 @@ class Function:
             enclosing_step.has_nested_steps = True
             return await call()  # A nested step is part of the enclosing step.
         decode = result_decoder(returns)
-        if decode.unusable and self.context.strict:
+        if decode.unusable and UNUSABLE_RESULT_TYPES.applies_to(self.context._mode):
             raise StepRefused(f"step {name!r} was not run, because {decode.unusable}")
         step = self.begin(name, options.kind)
         step.codec = decode

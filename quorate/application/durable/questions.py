@@ -15,6 +15,7 @@ from ...clients.durations import Duration, to_seconds
 from ...clients.strict_mode import warn_or_raise
 from ...errors import NonRetryable, TaskDefinitionError
 from ...wire import decoders
+from ...wire.compatibility import TRUTH_OF_ANSWERS
 from ...wire.question_answer_validation import unsupported_feature
 from ...wire.questions import Asked
 from ..context import CURRENT
@@ -46,7 +47,8 @@ class Answer(msgspec.Struct, Generic[T], frozen=True):
                 "but every answer is true. Use `if await ctx.confirm(...)`, or test "
                 "`answer is None` and `answer.value`."
             )
-            warn_or_raise(context.strict, error, once_per=("truth of an answer", context.name))
+            is_refused = TRUTH_OF_ANSWERS.applies_to(context._mode)
+            warn_or_raise(is_refused, error, once_per=("truth of an answer", context.name))
         return True
 
 

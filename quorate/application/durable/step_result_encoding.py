@@ -12,6 +12,7 @@ from ...clients.values.codec import Codec
 from ...clients.values.comparison import SCALARS
 from ...clients.values.markers import AmbiguousMember
 from ...errors import NonRetryable, PayloadInvalid, QuorateError
+from ...wire.compatibility import CHANGED_VALUES
 from ..context import CURRENT
 from . import step_names as names
 
@@ -34,9 +35,11 @@ _cached_codec = lru_cache(maxsize=1_000)(Codec)  # Building a decoder takes long
 
 
 def current_task() -> tuple[str, bool]:
-    """Returns the name of the running task, and whether its application is strict."""
-    get_context = CURRENT.get(None)
-    return ("", False) if get_context is None else (get_context().name, get_context().strict)
+    """Returns the name of the running task, and whether it refuses values that would change."""
+    if (get_context := CURRENT.get(None)) is None:
+        return "", False
+    context = get_context()
+    return context.name, CHANGED_VALUES.applies_to(context._mode)
 
 
 def encode_step_result(value: Any, key: bytes, codec: Codec | None = None) -> bytes:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from ...errors import BeginAgain, NonRetryable, ReplayDiverged
+from ...wire.compatibility import STEPS_IN_HANDLERS
 from ..attempts.exception_reports import is_retry_later
 from . import saved_errors
 from . import step_names as names
@@ -57,7 +58,8 @@ class Undos:
         """Whether a call in a handler may undo something. Under `strict` every call counts, because
         a retry that skipped it would be stopped."""
         function = self._function
-        return function.context.strict or (call.kind != "value" and function.calls > 1)
+        counts_all = STEPS_IN_HANDLERS.applies_to(function.context._mode)
+        return counts_all or (call.kind != "value" and function.calls > 1)
 
     def note_start(self, call: OpenCall) -> None:
         """Records what a replay must know about this call even if it does not reach it."""
