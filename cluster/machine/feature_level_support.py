@@ -6,14 +6,14 @@ has announced support for it. Two releases can therefore serve one cluster, and 
 possible until the level is raised.
 
 A new command or field declares its level in its `ResourceType`, and a change of behaviour in
-`base.feature_levels`. `tests/machine/test_levels.py` enforces that.
+`base.feature_levels`. Released levels are frozen, which `tests/machine/test_levels.py` enforces.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import cache
-from typing import Any, NamedTuple, Self, get_args, get_type_hints
+from typing import Any, NamedTuple, Self, get_args
 
 from msgspec import NODEFAULT, Struct
 from msgspec.structs import fields
@@ -42,8 +42,8 @@ COMMAND_LEVELS: dict[type, int] = {
     for resource_type in RESOURCE_TYPES
     for each in (*resource_type.commands, *resource_type.audited)
 }
-# The level of each field that was appended to a command, or to a value in one, after level 4.
-# Code that sets such a field must check the level, because older releases ignore the field.
+# The level of each field (`Struct.field`) and literal value (`Struct.field=value`) that was added
+# to a released struct. Older releases ignore such a field, and cannot decode such a value.
 FIELD_LEVELS: dict[str, int] = {
     name: level
     for resource_type in RESOURCE_TYPES
@@ -138,9 +138,11 @@ def unsupported_level_reason(level: int, highest: int) -> str:
 
 class _FieldsToCheck(NamedTuple):
     """The fields of a struct to inspect. `later` has the name, default and level of each appended
-    field. `inner` names the fields whose values may contain appended fields."""
+    field, and `values` the field, value and level of each added literal. `inner` names the fields
+    whose values may contain either."""
 
     later: tuple[tuple[str, Any, int], ...]
+    values: tuple[tuple[str, str, int], ...]
     inner: tuple[str, ...]
 
 
@@ -149,39 +151,51 @@ def level_needed(command: Struct) -> int:
     return max(COMMAND_LEVELS[type(command)], _level_of(command))
 
 
+@cache
+def highest_level_needed(kind: type[Struct]) -> int:
+    """Return a feature level that is enough for every command of this type."""
+    return max([COMMAND_LEVELS[kind], *_later_levels(kind)])
+
+
 def _level_of(value: Any) -> int:
+    if isinstance(value, dict):
+        value = [*value.values()]
     if isinstance(value, list | tuple):
         return max(map(_level_of, value), default=0)
     if not isinstance(value, Struct):
         return 0
-    to_check = _fields_to_check(type(value))
-    field_levels = [
-        level for name, default, level in to_check.later if getattr(value, name) != default
-    ]
-    return max([0, *field_levels, *(_level_of(getattr(value, name)) for name in to_check.inner)])
+    later, values, inner = _fields_to_check(type(value))
+    levels = [level for name, default, level in later if getattr(value, name) != default]
+    levels += [level for name, added, level in values if str(getattr(value, name)) == added]
+    return max([0, *levels, *(_level_of(getattr(value, name)) for name in inner)])
 
 
 @cache
 def _fields_to_check(kind: type[Struct]) -> _FieldsToCheck:
+    prefix, own_fields = f"{kind.__name__}.", fields(kind)
     appended = tuple(
         (field.name, _default(field), level)
-        for field in fields(kind)
-        if (level := FIELD_LEVELS.get(f"{kind.__name__}.{field.name}"))
+        for field in own_fields
+        if (level := FIELD_LEVELS.get(prefix + field.name))
     )
-    hints = get_type_hints(kind)
-    return _FieldsToCheck(
-        appended,
-        tuple(name for name in hints if _has_appended_fields(_structs(hints[name], set()))),
+    values = tuple(
+        (name.removeprefix(prefix), value, level)
+        for declared, level in FIELD_LEVELS.items()
+        for name, _, value in [declared.partition("=")]
+        if value and name.startswith(prefix)
     )
+    inner = tuple(field.name for field in own_fields if _later_levels(field.type))
+    return _FieldsToCheck(appended, values, inner)
 
 
 def _default(field: Any) -> Any:
     return field.default if field.default is not NODEFAULT else field.default_factory()
 
 
-def _has_appended_fields(structs: Iterable[type[Struct]]) -> bool:
-    names = {each.__name__ for each in structs}
-    return any(field.partition(".")[0] in names for field in FIELD_LEVELS)
+def _later_levels(hint: Any) -> list[int]:
+    """Return the level of each added field and literal that a value of this type may contain."""
+    names = {each.__name__ for each in _structs(hint, set())}
+    return [level for field, level in FIELD_LEVELS.items() if field.partition(".")[0] in names]
 
 
 def _structs(hint: Any, found: set[type[Struct]]) -> set[type[Struct]]:
@@ -189,8 +203,8 @@ def _structs(hint: Any, found: set[type[Struct]]) -> set[type[Struct]]:
     if isinstance(hint, type) and issubclass(hint, Struct):
         if hint not in found:
             found.add(hint)
-            for inner in get_type_hints(hint).values():
-                _structs(inner, found)
+            for field in fields(hint):  # Unlike the type hints, these resolve `Put[Row]`.
+                _structs(field.type, found)
         return found
     for inner in get_args(hint):
         _structs(inner, found)

@@ -309,7 +309,7 @@ def pass_time(state: State, m: Move) -> c.Command | None:
         fenced = BeginFencedLife if m.d % 4 else BeginGeneration
         return c.BeginLife(m.b, m.c) if m.d % 2 else fenced(m.b, m.c, m.d, m.b)
     return (
-        c.RaiseLevel(feature_level_support.HIGHEST_LEVEL - m.b % 2) if m.a == NUMBER_MAX else None
+        c.RaiseLevel(feature_level_support.HIGHEST_LEVEL - m.b % 3) if m.a == NUMBER_MAX else None
     )
 
 

@@ -2,75 +2,104 @@
 
 from __future__ import annotations
 
-import json
-import typing
-from pathlib import Path
-from typing import Any, get_args
+import types
+from typing import Any, Literal, get_args
 
 import msgspec
 import pytest
+import released_formats
 from machine_replicas import book, dump
+from released_formats import changes_to_released_levels, current_lines, released_lines
 
 from cluster.machine import commands as c
 from cluster.machine import feature_level_support, snapshot
 from cluster.machine.apply import apply
+from cluster.machine.base.named_resources import Put
 from cluster.machine.command_results import DONE, AssignedIds, Rejected
 from cluster.machine.feature_level_support import (
     BASE_LEVEL,
     COMMAND_LEVELS,
+    FIELD_LEVELS,
     HIGHEST_LEVEL,
-    LEVEL_4,
+    LEVEL_6,
     LevelSupport,
+    highest_level_needed,
+    level_needed,
 )
 from cluster.machine.limits.table import LimitSubject
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 
-# The fields of every struct that the oldest supported release wrote into its log.
-FIRST_FIELDS: dict[str, list[str]] = json.loads(
-    (Path(__file__).parent / "golden" / "fields-4.json").read_text()
-)
+
+def test_released_levels_are_frozen() -> None:
+    if changes := changes_to_released_levels():
+        pytest.fail(changes, pytrace=False)
 
 
-def structs_of(kind: Any, found: dict[str, type[msgspec.Struct]]) -> dict[str, Any]:
-    """Every struct that a value of this type may hold, by name."""
-    if isinstance(kind, type) and issubclass(kind, msgspec.Struct):
-        if kind.__name__ not in found:
-            found[kind.__name__] = kind
-            for inner in typing.get_type_hints(kind).values():
-                structs_of(inner, found)
-    else:
-        for inner in get_args(kind):
-            structs_of(inner, found)
-    return found
-
-
-def test_no_command_is_added_to_a_released_level() -> None:
-    """A new command gets the next level, from its resource type or from that type's `later`."""
+def test_every_declared_level_is_valid() -> None:
     assert set(COMMAND_LEVELS) == set(get_args(c.Command))
-    assert [*sorted(feature_level_support.LEVELS)] == [*range(BASE_LEVEL, HIGHEST_LEVEL + 1)]
-    known = json.loads((Path(__file__).parent / "golden" / "levels-9.json").read_text())
-    assert {
-        kind.__name__: at
-        for kind, at in COMMAND_LEVELS.items()
-        if at <= feature_level_support.LEVEL_9
-    } == known
+    assert sorted(feature_level_support.LEVELS) == [*range(BASE_LEVEL, HIGHEST_LEVEL + 1)]
+    lines = current_lines()
+    assert {*FIELD_LEVELS} <= {line.name for line in lines}, "`later` names an unknown field"
+    released = max(line.level for line in released_lines())
+    assert released + 1 >= HIGHEST_LEVEL, "a release adds at most one level"
+    old_structs = {line.name for line in lines if line.level <= released}
+    for line in lines:
+        owner, _, field = line.name.partition(".")
+        if line.level > released and owner in old_structs and field and "=" not in field:
+            assert " = " in line.definition, f"the new field {line.name} needs a default"
 
 
-def test_every_field_has_a_level() -> None:
-    """A field that was appended to an existing struct must be in FIELD_LEVELS. A field of a new
-    struct has the level of the command that holds it, unless it is listed too."""
-    structs = structs_of(c.Command, {})
-    known = {f"{name}.{field}" for name in structs for field in structs[name].__struct_fields__}
-    first = {f"{name}.{field}" for name, fields in FIRST_FIELDS.items() for field in fields}
-    later = {field for field in known - first if field.partition(".")[0] in FIRST_FIELDS}
-    assert later <= set(feature_level_support.FIELD_LEVELS) <= known - first
+def with_row(monkeypatch: pytest.MonkeyPatch, *fields: Any) -> type[Any]:
+    """Returns a command of level 6 whose row has these fields, and describes no other command."""
+    row = msgspec.defstruct("Colour", fields, array_like=True)
+    command = types.new_class("Paint", (Put[row],), {"tag": 999})  # type: ignore[valid-type]
+    monkeypatch.setattr(released_formats, "COMMAND_LEVELS", {command: LEVEL_6})
+    monkeypatch.setitem(COMMAND_LEVELS, command, LEVEL_6)
+    return command
 
 
-def test_every_command_of_the_first_release_is_known_at_its_level() -> None:
-    assert {
-        command.__name__ for command, level in COMMAND_LEVELS.items() if level <= LEVEL_4
-    } == set(json.loads((Path(__file__).parent / "golden" / "commands-4.json").read_text()))
+NAME = ("name", Literal["red", "blue"])
+
+
+@pytest.fixture
+def released_row(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot, "RECORD_TYPES", {})
+    with_row(monkeypatch, NAME)
+    released = {line for line in current_lines() if line.level < HIGHEST_LEVEL}
+    monkeypatch.setattr(released_formats, "released_lines", lambda: released)
+
+
+@pytest.mark.usefixtures("released_row")
+@pytest.mark.parametrize(
+    ("fields", "declared", "new_row"),
+    [
+        ([NAME, ("shade", int, 0)], "Colour.shade", ["red", 1]),
+        ([("name", Literal["red", "blue", "green"])], "Colour.name=green", ["green"]),
+    ],
+)
+def test_an_addition_to_a_nested_row_needs_the_open_level(
+    monkeypatch: pytest.MonkeyPatch, fields: list[Any], declared: str, new_row: list[Any]
+) -> None:
+    command = with_row(monkeypatch, *fields)
+    assert f"added:   6 {declared.partition('=')[0]}: " in changes_to_released_levels()
+    monkeypatch.setitem(FIELD_LEVELS, declared, HIGHEST_LEVEL - 1)
+    assert f"the level {HIGHEST_LEVEL}, in `later`" in changes_to_released_levels()
+    monkeypatch.setitem(FIELD_LEVELS, declared, HIGHEST_LEVEL)
+    assert changes_to_released_levels() == ""
+    assert highest_level_needed(command) == HIGHEST_LEVEL
+    for row, level in ((["red"], LEVEL_6), (new_row, HIGHEST_LEVEL)):
+        assert level_needed(msgspec.convert([999, row], command)) == level
+
+
+@pytest.mark.usefixtures("released_row")
+@pytest.mark.parametrize("fields", [[("shade", int), NAME], [("name", str)], [(*NAME, "red")], []])
+def test_a_released_field_keeps_its_position_type_and_default(
+    monkeypatch: pytest.MonkeyPatch, fields: list[Any]
+) -> None:
+    with_row(monkeypatch, *fields)
+    monkeypatch.setitem(FIELD_LEVELS, "Colour.shade", HIGHEST_LEVEL)
+    assert "removed: 6 Colour.name: " in changes_to_released_levels()
 
 
 def test_the_level_never_goes_back() -> None:

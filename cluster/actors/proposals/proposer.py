@@ -25,7 +25,7 @@ from cluster.actors.proposals.audit_context import SIGNER, with_audit_identity
 from cluster.consensus import BUSY, DISK_FULL, ProposalOutcome
 from cluster.machine.command_results import Rejected, Result
 from cluster.machine.commands import Command, JobGroup, SubmitJobs
-from cluster.machine.feature_level_support import HIGHEST_LEVEL, level_needed
+from cluster.machine.feature_level_support import HIGHEST_LEVEL, highest_level_needed, level_needed
 from cluster.policy.load_shedding import STAGES, LoadShedder
 from cluster.raft_state import RaftState
 
@@ -217,10 +217,11 @@ class Proposer:
 
     def _require_level(self, commands: Sequence[Command]) -> None:
         """Raise LevelTooLow if a command needs a higher feature level than the cluster has."""
+        level = self._raft.feature_level
         for command in commands:
-            needed = level_needed(command)
-            if needed > self._raft.feature_level:
-                raise LevelTooLow(type(command).__name__, needed, self._raft.feature_level)
+            kind = type(command)
+            if highest_level_needed(kind) > level and (needed := level_needed(command)) > level:
+                raise LevelTooLow(kind.__name__, needed, level)
 
     def _on_enqueued(self) -> None:
         self._schedule_entry()

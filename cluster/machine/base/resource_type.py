@@ -44,7 +44,8 @@ class ResourceType(Struct, frozen=True, kw_only=True):
     Attributes:
         level: The feature level from which its commands may be proposed and its tables are part
             of the digest.
-        later: Tables, commands and fields (as `Command.field`) that were added at later levels.
+        later: Tables, commands, fields (as `Struct.field`) and literal values (as
+            `Struct.field=value`) that were added at later levels.
         counts_as: The kind under which the account of memory and disk lists its tables.
         counted_apart: The tables that are of another kind.
         commands: The commands that are not audited.

@@ -338,6 +338,8 @@ async def test_a_new_option_is_refused_below_its_level(
     """The priority stands in for an option that the newest level has added."""
     monkeypatch.setitem(levels.FIELD_LEVELS, "JobSpec.priority", levels.HIGHEST_LEVEL)
     monkeypatch.setattr(levels, "_fields_to_check", levels._fields_to_check.__wrapped__)
+    uncached = levels.highest_level_needed.__wrapped__
+    monkeypatch.setattr("cluster.actors.proposals.proposer.highest_level_needed", uncached)
     monkeypatch.setattr("cluster.actors.proposals.submission_merging.HAS_LATER_OPTIONS", True)
     api.node.set_level(levels.HIGHEST_LEVEL - 1)
     worker, job = await api.worker(slots=1), {"name": "t", "priority": 1}
