@@ -84,8 +84,9 @@ class JobsQuery(PageQuery, forbid_unknown_fields=True, frozen=True):
         str,
         Meta(
             description=(
-                "Finds the jobs that were submitted with this unique key. With `name`, a matching "
-                "job that currently holds the key is returned alone."
+                "Finds the jobs that were submitted with this unique key. With `name`, it finds "
+                "only the job that currently holds the key. If no job does, the header "
+                "`X-Quorate-Meaning: expired-keys` finds the earlier jobs."
             )
         ),
     ] = ""

@@ -1,4 +1,4 @@
-"""Makes the requests of a running job act for that job's tenant.
+"""Tells the node which tenant's job sends a request.
 
 A shared worker's API key has no tenant, and sees the queue `mail` of the tenant `red` as
 `red.mail`. Each request of a job therefore names the part of its queue before the first dot. The
@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 from ..wire.cluster import TENANT_HEADER, WARNINGS_HEADER
 from ..wire.cluster_identity import SENDER_HEADER
 from ..wire.compatibility import CALLS_OUTSIDE_JOBS, TENANT_OF_A_JOB, UNCHANGED, Mode
+from ..wire.request_meanings import MEANING_HEADER, NAMES_AS_WRITTEN
 from .current_job import CURRENT
 from .strict_mode import warn_once
 
@@ -77,7 +78,9 @@ def tenant_headers(method: str, path: str, mode: Mode) -> dict[str, str]:
         tenant, _, sender = origin.partition(" ")
         is_strict = any(map(TENANT_OF_A_JOB.applies_to, (mode, _job()._mode)))
         meaning = "strict" if is_strict else "compatible"
-        return {TENANT_HEADER: f"{tenant}; {meaning}", SENDER_HEADER: sender}
+        headers = {TENANT_HEADER: f"{tenant}; {meaning}", SENDER_HEADER: sender}
+        # A node of release 0.3.0 would take a new mode for "strict", but ignores a new header.
+        return headers if is_strict else headers | {MEANING_HEADER: NAMES_AS_WRITTEN}
     if method == "POST" and _is_submission(path) and lacks_job():
         names = ",".join(SERVED_TENANTS)
         names = "*" if "*" in names or len(names) > NAMES_CHARACTERS_MAX else names

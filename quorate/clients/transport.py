@@ -42,6 +42,7 @@ from ..wire.compatibility import UNCHANGED
 from ..wire.parsing import secret_references_in_requests as markers
 from ..wire.parsing.env_value_cleanup import strip_quotes
 from ..wire.parsing.retry_after import retry_after_seconds
+from ..wire.request_meanings import MEANING_HEADER
 from . import payloads, secret_reference
 from .connection import spreading, sync_async_bridge
 from .connection.addresses import NodeAddresses, TwoClustersError, is_url
@@ -69,6 +70,7 @@ from .connection.sync_async_bridge import is_blocking
 from .connection.url_paths import path_of
 from .current_job import CURRENT
 from .job_tenant import SERVED_TENANTS, ProcessJob, log_warnings, tenant_headers
+from .key_meanings import key_meanings, may_use_keys
 from .texts.secret_masking import mask_urls
 
 # How fresh a read is: the contacted node's state, the leader's, or all acknowledged writes.
@@ -171,6 +173,7 @@ class Transport:
 
     acts_for_jobs = True  # Whether a request from inside a job acts for that job's tenant.
     _mode = UNCHANGED  # A `Scheduler` sets the mode of its transport.
+    _key_meanings = ""  # If set, it replaces the meanings of unique keys that the mode gives.
     _detour: spreading.Detour | None = None
 
     def __init__(
@@ -345,6 +348,9 @@ class Transport:
             request_headers |= headers
         if (CURRENT.get(None) or ProcessJob.queue or SERVED_TENANTS) and self.acts_for_jobs:
             request_headers |= tenant_headers(method, path, self._mode)
+        meanings = self._key_meanings or key_meanings(self._mode)
+        if meanings and may_use_keys(path, body, params):
+            request_headers.setdefault(MEANING_HEADER, meanings)
         query = _query_of(params) if params else {}
         if method == "GET" and self.consistency is not None:
             query.setdefault("consistency", self.consistency)

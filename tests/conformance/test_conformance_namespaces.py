@@ -16,7 +16,10 @@ from msgspec.structs import replace
 from cluster.machine import invariants
 from cluster.machine.jobs.keys.key_table import BUFFER_WEIGHT
 from cluster.node import Node
+from quorate.clients.key_meanings import ALL_KEY_MEANINGS
+from quorate.wire.request_meanings import MEANING_HEADER
 
+STRICT = {MEANING_HEADER: ALL_KEY_MEANINGS}
 Use = Callable[[Caller, str], Awaitable[str]]  # returns the id of what the key leads to
 
 
@@ -109,12 +112,13 @@ async def test_every_caller_reaches_one_mailbox_and_repeats_no_message(
         for each in callers:
             for named in ({"queue": each.queue}, {}):
                 body = {"task": "t", "unique_key": key, **named}
-                sent = await each.request("POST", "/v1/messages", body)
+                sent = await each.request("POST", "/v1/messages", body, STRICT)
                 if named or each.tenant == tenant:
                     assert id_in(sent) == job_id
                 else:
                     assert "name its queue" in sent.json["detail"]
-            (found,) = (await each.must("GET", f"/v1/jobs?name=t&unique_key={key}"))["items"]
+            listed = await each.request("GET", f"/v1/jobs?name=t&unique_key={key}", None, STRICT)
+            (found,) = listed.json["items"]
             assert (found["job_id"], found["unique_key"]) == (job_id, key)
 
 

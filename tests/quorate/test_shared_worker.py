@@ -1,4 +1,4 @@
-"""On a worker that serves several tenants, whatever a job does acts for that job's tenant."""
+"""On a strict worker that serves several tenants, a job's requests act for the job's tenant."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from shared_worker_app import app
+from shared_worker_site import send_as_release_030
 
 from quorate import Client, JobFailed, Worker
 from quorate.testing import local_node
@@ -21,10 +22,11 @@ TENANTS = ("red", "blue")
 Clients = dict[str, Client]  # by tenant; "" is the admin of the cluster
 
 
-@pytest.fixture(params=["compatible", "strict"])
+@pytest.fixture(params=["release 0.3.0", "strict"])
 async def clients(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> AsyncIterator[Clients]:
+    send_as_release_030(monkeypatch)
     monkeypatch.setattr(app, "strict", request.param == "strict")
     (keys := tmp_path / "keys").write_text(f"{'ab' * 32}\nred={'cd' * 32}\nblue={'ef' * 32}\n")
     async with AsyncExitStack() as stack:

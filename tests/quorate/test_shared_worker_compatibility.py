@@ -1,102 +1,32 @@
-"""Programs of earlier releases keep working on a shared worker, and strict mode is loud."""
+"""Shared workers of release 0.3.0 keep their meaning, and strict mode is loud."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
+from shared_worker_site import QUEUES, result, running, send_as_release_030
 
-from quorate import ByKey, Client, Context, JobFailed, Scheduler, Worker, outside_tenant
+from quorate import ByKey, Context, JobFailed, Worker, outside_tenant
 from quorate.application.durable.step_store_interface import Store, SuspendTimeouts
 from quorate.clients import strict_mode
 from quorate.clients.job_tenant import TenantExecutor
 from quorate.errors import Conflict
-from quorate.testing import free_port, local_node
+from quorate.testing import free_port
 from quorate.wire.cluster import TENANT_HEADER
 from quorate.wire.cluster_identity import SENDER_HEADER
 
-QUEUES = ["default", "billing", "red.default", "blue.default", "green.mail"]
 Log = pytest.LogCaptureFixture
 
 
-class Site:
-    """An application whose jobs run the test's functions. Red and green are encrypted."""
-
-    def __init__(self, admin: Client, app: Scheduler) -> None:
-        self.admin, self.app = admin, app
-
-        @app.task(name="where")
-        async def where(ctx: Context, text: str = "") -> str:
-            return ctx.queue
-
-        @app.task(name="cached", cache="1h")
-        async def cached(ctx: Context) -> str:
-            return ctx.job_id
-
-        @app.task(name="account")
-        async def account(ctx: Context) -> None:
-            for turn in range(10):
-                await ctx.reply(await ctx.receive(("m", turn), timeout=600), ctx.queue)
-
-        @app.task(name="listen")
-        async def listen(ctx: Context) -> Any:
-            return (await ctx.event("paid", timeout=600)).payload
-
-        @app.task(name="probe")
-        async def probe(ctx: Context) -> Any:
-            return await self.body(ctx)
-
-        self.where, self.cached, self.account = where, cached, account
-
-    async def run(
-        self, body: Callable[[Context], Awaitable[Any]], queue: str = "red.default"
-    ) -> Any:
-        self.body = body
-        with outside_tenant():
-            return await result(self.admin.submit("probe", queue=queue, max_retries=0))
-
-    async def deposit(self, key: str, queue: str = "red.default") -> Any:
-        return await self.run(lambda _: self.app.messages.request(self.account.job(key=key)), queue)
-
-    async def workflow(self, key: str, queue: str) -> Any:
-        body = {"name": "f", "key": key, "steps": [{"id": "a", "name": "where"}]}
-        post = self.app.client.transport.json
-        return (await self.run(lambda _: post("POST", "/v1/workflows", body), queue))["id"]
-
-
-async def result(submission: Awaitable[Any]) -> Any:
-    return await (await submission).result(40)
-
-
 @pytest.fixture(autouse=True)
-def no_earlier_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
+def fresh_worker_of_030(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(strict_mode, "_warned", set())
-
-
-@asynccontextmanager
-async def running(
-    folder: Path, *, strict: bool = False, key: str | None = None, **settings: Any
-) -> AsyncIterator[Site]:
-    (keys := folder / "keys").write_text(f"{'ab' * 32}\nred={'cd' * 32}\ngreen={'ef' * 32}\n")
-    async with AsyncExitStack() as stack:
-        enter = stack.enter_async_context
-        url = await enter(local_node(encryption_key_file=keys, data=folder / "data", **settings))
-        is_new, key = not key, key or (await (await enter(Client(url))).access.init()).key
-        admin = await enter(Client(url, key=key))
-        for tenant in ("red", "blue", "green") if is_new else ():
-            await admin.access.create(tenant, role="admin", tenant=tenant)
-            if tenant != "blue":
-                await admin.transport.json("PUT", f"/v1/tenants/{tenant}/encryption", {})
-        site = Site(admin, Scheduler(url, key=key, strict=strict))
-        stack.push_async_callback(site.app.close)
-        await enter(Worker(site.app, queues=QUEUES, grace=0))
-        yield site
+    send_as_release_030(monkeypatch)
 
 
 async def test_locks_queues_and_events_without_a_tenant_still_work(

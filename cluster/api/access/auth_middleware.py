@@ -35,9 +35,11 @@ from cluster.api.access.queue_scope import require_schedule_access
 from cluster.api.access.quota_enforcement import SubmissionQuotas
 from cluster.api.access.role_permissions import RequiredPermission
 from cluster.api.access.sending_job import (
+    MEANINGS,
     SENDING_JOB,
     SendingJob,
     compatible_principal,
+    meanings_of,
     sending_job,
     warnings_without_job,
 )
@@ -318,9 +320,11 @@ def _from_worker(
 ) -> tuple[Principal, Principal, Handler]:
     """Returns the principal of a request, the principal whose rate limit applies, and a handler
     that knows the sending job and reports its warnings. Raises ProblemError."""
-    if TENANT_HEADER not in request.headers:
+    is_from_worker = TENANT_HEADER in request.headers
+    job = sending_job(request, keyring.state, key) if is_from_worker else None
+    MEANINGS.set(meanings_of(request, job))
+    if not is_from_worker:
         return key, key, handler
-    job = sending_job(request, keyring.state, key)
     warnings = job.warnings if job else warnings_without_job(request, keyring.state, key)
     principal = _for_job(request, keyring, key, job)
 
@@ -335,7 +339,7 @@ def _from_worker(
             response.headers[WARNINGS_HEADER] = json.dumps([text[:600] for text in warnings])
         return response
 
-    return principal, job.acting if job else principal, handle
+    return principal, job.acting if job and not job.keeps_names else principal, handle
 
 
 def _for_job(

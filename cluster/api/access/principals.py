@@ -21,13 +21,14 @@ from cluster.machine.access.api_keys import Key
 from cluster.machine.access.role_types import Role
 from cluster.machine.queue_and_task_controls import QueueSet
 from quorate.wire.cluster import TENANT_HEADER
+from quorate.wire.request_meanings import MEANING_HEADER
 
 if TYPE_CHECKING:
     from cluster.clock import Clock
     from cluster.machine.state import State
 
 KEY_HEADER = "X-Quorate-Key"  # For deployments in which a proxy uses Authorization.
-KEY_HEADERS = ("Authorization", KEY_HEADER, TENANT_HEADER)
+KEY_HEADERS = ("Authorization", KEY_HEADER, TENANT_HEADER, MEANING_HEADER)
 KEY_PREFIX, NODE_PREFIX = "qrt_", "qrn_"
 SECRET_BYTES = 32
 CACHED_PRINCIPALS_MAX = 10_000
@@ -109,6 +110,11 @@ def new_secret(key_id: str) -> ApiKeySecret:
 
 def prefix_for_tenant(tenant: str) -> str:
     return f"{tenant}." if tenant else ""
+
+
+def label_of(key: Key) -> str:
+    """Returns the name under which jobs record this key as their creator."""
+    return f"{key.name} ({key.id})"
 
 
 def audit_name_of(key: Key) -> str:
@@ -326,7 +332,7 @@ class Keyring:
         queue_prefixes = tuple(queue[:-1] for queue in row.queues if queue.endswith("*"))
         principal = Principal(
             row.id, row.name, role, ROLES[role], row.sees_payloads, frozenset(row.queues), until_ms,
-            queue_prefixes, row.tenant, prefix_for_tenant(row.tenant), f"{row.name} ({row.id})",
+            queue_prefixes, row.tenant, prefix_for_tenant(row.tenant), label_of(row),
             audit_name_of(row), f"{row.name} of {row.tenant}" if row.is_session else row.id,
         )  # fmt: skip
         state = self._raft.state

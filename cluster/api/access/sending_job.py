@@ -3,14 +3,17 @@
 The header `X-Quorate-Job-Tenant` has a tenant and, from the SDK, a mode:
 
 * `red` and `red; strict`: the request acts as if it had a key of the tenant.
-* `red; compatible`: the request keeps the worker's key, so that names mean what they meant in
-  earlier releases. `tenant_placement` moves the jobs that it creates into the tenant.
+* `red; compatible` with the meaning NAMES_AS_WRITTEN: the request keeps the worker's key and all
+  its names. The tenant only keeps equal keys of two tenants apart.
+* `red; compatible` alone, from a worker of release 0.3.0: the request keeps the worker's key, but
+  `tenant_placement` moves the jobs that it creates into the tenant.
 * `red,blue; no-job` and `*; no-job-strict`: a worker of these tenants submits from outside any job.
 """
 
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -26,13 +29,19 @@ from cluster.machine.state import State
 from cluster.machine.templates import templates
 from quorate.wire.cluster import TENANT_HEADER
 from quorate.wire.cluster_identity import SENDER_HEADER
+from quorate.wire.request_meanings import (
+    EXPIRED_KEYS,
+    KEYS_PER_QUEUE,
+    MEANING_HEADER,
+    NAMES_AS_WRITTEN,
+)
 
 if TYPE_CHECKING:
     from cluster.api.endpoint_framework import Endpoint
 
 WARNINGS_MAX = 4
 OUTSIDE = "`with quorate.outside_tenant():`"
-# These routes act for the tenant in every mode.
+# These routes act for the tenant, unless the request keeps its names.
 TENANT_ROUTES = ("/v1/broker",)
 # Names in these routes are resolved by their handlers, in the tenant's cell.
 PLACING_ROUTES = ("/v1/jobs", "/v1/jobs/batch", "/v1/messages", "/v1/workflows")
@@ -49,6 +58,8 @@ class SendingJob:
     acting: Principal
     is_strict: bool
     sender: str  # see SENDER_HEADER
+    keeps_names: bool  # see NAMES_AS_WRITTEN
+    has_own_keys: bool = False  # An equal request of another tenant would reach other work.
     warnings: list[str] = field(default_factory=list)
     placements: dict[object, bool] = field(default_factory=dict)  # a cache for `tenant_placement`
 
@@ -105,6 +116,19 @@ class SendingJob:
 
 
 SENDING_JOB: ContextVar[SendingJob | None] = ContextVar("sending_job", default=None)
+# The words of `request_meanings` that apply to the current request.
+MEANINGS: ContextVar[Sequence[str]] = ContextVar("meanings", default=())
+
+
+def stated_meanings(request: web.Request) -> Sequence[str]:
+    text = request.headers.get(MEANING_HEADER)
+    return text.replace(" ", "").split(",") if text else ()
+
+
+def meanings_of(request: web.Request, job: SendingJob | None) -> Sequence[str]:
+    """Returns the meanings of a request. A job of release 0.3.0 states none, but implies them."""
+    is_implied = job is not None and not job.keeps_names
+    return (KEYS_PER_QUEUE, EXPIRED_KEYS) if is_implied else stated_meanings(request)
 
 
 def is_from_earlier_release(state: State, job_id: int) -> bool:
@@ -120,7 +144,9 @@ def sending_job(request: web.Request, state: State, key: Principal) -> SendingJo
     acting = for_job_of(state, key, tenant)
     if not (acting.shared_key and acting.rights):
         return None
-    return SendingJob(key, acting, mode == "strict", request.headers.get(SENDER_HEADER, ""))
+    is_strict, sender = mode == "strict", request.headers.get(SENDER_HEADER, "")
+    keeps_names = not is_strict and NAMES_AS_WRITTEN in stated_meanings(request)
+    return SendingJob(key, acting, is_strict, sender, keeps_names)
 
 
 def warnings_without_job(request: web.Request, state: State, key: Principal) -> list[str]:
@@ -143,10 +169,15 @@ def compatible_principal(
 ) -> Principal:
     """Returns the principal of a request in the mode `compatible`."""
     path, acting = endpoint.path, job.acting
-    if path.startswith(TENANT_ROUTES):
-        return acting
     kind = path.removeprefix("/v1/").partition("/")[0]
     name = request.match_info.get("schedule_id") or request.match_info.get("name")
+    is_shared = kind in NAMED_KINDS and not (name or "").startswith(acting.prefix)
+    if job.keeps_names:
+        if is_shared:
+            job.warn_shared(kind)
+        return job.key
+    if path.startswith(TENANT_ROUTES):
+        return acting
     is_definition = name and kind in ("schedules", "templates")
     is_placed = kind == "events" or (
         path in PLACING_ROUTES and (endpoint.method == "POST" or "unique_key" in request.query)
@@ -159,7 +190,7 @@ def compatible_principal(
         return job.key._replace(cell=acting.cell) if is_placed else acting
     if is_definition and acting.may(endpoint.need) and _has(state, kind, f"{acting.prefix}{name}"):
         return acting
-    if kind in NAMED_KINDS and not (name or "").startswith(acting.prefix):
+    if is_shared:
         job.warn_shared(kind)
     return job.key
 

@@ -19,6 +19,7 @@ from cluster.api.access.role_permissions import (
     SUBMIT_JOBS,
     SUBMIT_QUEUE,
 )
+from cluster.api.access.sending_job import MEANINGS
 from cluster.api.access.tenant_name_prefixes import with_tenant
 from cluster.api.endpoint_framework import ApiRequest, ExtraResponse, Query, Routes, respond
 from cluster.api.errors import ProblemError, outcome_unknown, problem_from_rejection, require_level
@@ -38,7 +39,11 @@ from cluster.api.jobs.finished_job_peer_lookup import (
 )
 from cluster.api.jobs.job_options import job_changes_of, to_ms
 from cluster.api.jobs.keys_and_worker_requirements import requested_release
-from cluster.api.jobs.keys_in_shared_queues import is_of_other_tenant, private_holders
+from cluster.api.jobs.keys_in_shared_queues import (
+    is_found_by_key,
+    is_of_other_tenant,
+    private_holders,
+)
 from cluster.api.jobs.lookup_and_listing import (
     build_keys_and_dates,
     count_fitting_page,
@@ -104,6 +109,7 @@ from quorate.wire.durable import ONLY_DEAD_FROM_STEP
 from quorate.wire.jobs import JobChangesRequest, JobRequest, JobRetryRequest, RepeatRequest
 from quorate.wire.parsing.encoded_attributes import WORKFLOW_TAG
 from quorate.wire.parsing.stored_secret_references import has_text_reference, restore_secret_escapes
+from quorate.wire.request_meanings import EXPIRED_KEYS
 from quorate.wire.schedule_logical_time import LogicalTime
 from quorate.wire.schedules import ScheduleView
 
@@ -197,9 +203,9 @@ async def list_jobs(call: ApiRequest[None, JobsQuery]) -> Page[wire.JobView]:
         if (page := await item_results.jobs_in_item_order(services, job_filter, query)) is not None:
             return page
     found, before_id = list[JobView](), 0
-    if query.unique_key and query.name and not query.cursor:
+    if wants_holder := bool(query.unique_key and query.name and not query.cursor):
         found = await _jobs_with_unique_key(services, job_filter, query.unique_key)
-    if not found:
+    if not found and (not wants_holder or EXPIRED_KEYS in MEANINGS.get()):
         found, before_id = await list_jobs_page(
             services, job_filter, decode_cursor(query.cursor), query.limit
         )
@@ -225,7 +231,7 @@ async def _jobs_with_unique_key(
             found += (
                 [view]
                 if restrict_to_visible(job_filter).matches_spec(view.spec)
-                and not is_of_other_tenant(view.spec)
+                and is_found_by_key(services, view, job_filter.queue)
                 and job_filter.matches_notes(view.notes)
                 and job_filter.matches_keys_and_dates(view, view.keys)
                 else []

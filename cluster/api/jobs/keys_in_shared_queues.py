@@ -22,6 +22,7 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.key_namespaces import namespace
 from cluster.api.access.sending_job import OUTSIDE, SENDING_JOB, SendingJob
 from cluster.api.errors import ProblemError
+from cluster.api.jobs.keys_across_queues import is_found_without_queue, match_in_other_queues
 from cluster.api.jobs.lookup_and_listing import find_job_on_any_node
 from cluster.api.jobs.unique_key_scoping import (
     FINDS_FINISHED,
@@ -46,8 +47,17 @@ from quorate.wire.parsing.encoded_attributes import (
 
 
 @asynccontextmanager
-async def separated_jobs(services: Services, groups: list[JobGroup]) -> AsyncIterator[None]:
-    """Does the work of `scope_unique_keys`, also for a tenant's job. Submit in the block."""
+async def separated_jobs(
+    services: Services, groups: list[JobGroup], *, is_mailbox: bool = False
+) -> AsyncIterator[None]:
+    """Gives the groups' keys their final form, also for a tenant's job. Submit in the block."""
+    async with _separated_jobs(services, groups):
+        await match_in_other_queues(services, groups, is_mailbox=is_mailbox)
+        yield
+
+
+@asynccontextmanager
+async def _separated_jobs(services: Services, groups: list[JobGroup]) -> AsyncIterator[None]:
     if (job := SENDING_JOB.get()) is None or job.is_strict:
         if not (tagged := tagged_groups(services, groups)):
             await scope_unique_keys(services, groups)
@@ -231,3 +241,9 @@ def is_of_other_tenant(spec: JobSpec) -> bool:
     """Returns whether a lookup by key must hide this job from the sending job."""
     job = SENDING_JOB.get()
     return job is not None and sender_of(spec) not in ("", job.acting.tenant)
+
+
+def is_found_by_key(services: Services, holder: views.JobView, queue: str) -> bool:
+    """Returns whether a lookup in `queue`, or in any queue if that is "", may return the holder."""
+    is_in_reach = queue == holder.spec.queue if queue else is_found_without_queue(services, holder)
+    return is_in_reach and not is_of_other_tenant(holder.spec)

@@ -12,6 +12,7 @@ from aiohttp import web
 from msgspec import Meta, Raw
 from msgspec.structs import asdict, replace
 
+from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.proposals.quota_reservations import QuotaDemand
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
@@ -27,8 +28,9 @@ from cluster.api.job_rendering import time_field
 from cluster.api.jobs.admission import admit, count_by_queue, quotas_of
 from cluster.api.jobs.description_and_metadata import notes_of
 from cluster.api.jobs.job_dependencies import with_resolved_dependencies
+from cluster.api.jobs.keys_across_queues import keys_span_queues
 from cluster.api.jobs.keys_and_worker_requirements import keys_of
-from cluster.api.jobs.keys_in_shared_queues import is_of_other_tenant, separated_jobs
+from cluster.api.jobs.keys_in_shared_queues import is_found_by_key, separated_jobs
 from cluster.api.jobs.lookup_and_listing import (
     find_job,
     job_id_of,
@@ -124,7 +126,8 @@ async def send_by_key(call: ApiRequest[wire.AddressedMessageRequest, SendQuery])
     command = _command(call, named if job is None else queues_named([job]))
     result = _earlier_result(services, command)
     if result is None and job is not None:
-        async with separated_jobs(services, groups := [_group_of(services, job)]):
+        groups = [_group_of(services, job)]
+        async with separated_jobs(services, groups, is_mailbox=True):
             group = await with_resolved_dependencies(services, groups[0], {})
             command, result = await _submit_or_send(services, command, job, group)
     elif result is None:
@@ -163,7 +166,8 @@ def _address_to_live_job(
 ) -> SendMessage:
     assert body.task is not None and body.unique_key is not None  # validated earlier
     named = with_tenant(body.queue or "")
-    holders = [*unique_key_holders(services, body.unique_key, body.task, named, in_tenants=False)]
+    spans = keys_span_queues()
+    holders = [*unique_key_holders(services, body.unique_key, body.task, named, in_tenants=spans)]
     job_by_queue = {
         view.spec.queue: view.id
         for job_id in reversed(holders)  # An earlier release may have left two in one queue.
@@ -171,9 +175,12 @@ def _address_to_live_job(
         and (view := views.job(services.raft.state, job_id)) is not None
         and view.spec.name == body.task
         and PRINCIPAL.get().sees(view.spec.queue)
-        and not is_of_other_tenant(view.spec)
-        and named in ("", view.spec.queue)
+        and is_found_by_key(services, view, named)
     }
+    if spans:  # A holder without a tenant comes first, as for a submission that names no queue.
+        owner_of = services.data_keys.owner_of
+        outside = {q: job for q, job in job_by_queue.items() if owner_of(q) == NO_TENANT}
+        job_by_queue = outside or job_by_queue
     if not job_by_queue:
         text = (
             f"No live job of task {body.task!r} has this unique key, so the message was not stored."

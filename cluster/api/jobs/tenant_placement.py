@@ -1,10 +1,11 @@
 """Chooses the queues of the jobs that a tenant's job submits or addresses from a shared worker.
 
-A job goes to the tenant's queue of its name if a worker can run it there. Otherwise it stays in the
-queue that earlier releases chose, so that it is not stranded. In strict mode it always goes to the
-tenant's queue. A key that the tenant holds in either queue still matches when the workers change.
+By default, a job goes to the queue as written. In strict mode it goes to the tenant's queue of that
+name. Outside strict mode, locks and limit keys keep their names, so they exclude all other holders.
 
-Locks and limit keys keep their names, so they still exclude other holders.
+For a worker of release 0.3.0 without strict mode, a job goes to the tenant's queue if a worker can
+run it there, and otherwise to the queue as written. A key that the tenant holds in either queue
+still matches when the workers change.
 """
 
 from __future__ import annotations
@@ -49,6 +50,9 @@ def placed(services: Services, request: R, *, is_mailbox: bool = False) -> R:
     request = with_defaults(services, request)
     if (job := SENDING_JOB.get()) is None:
         return request
+    if job.keeps_names:
+        _note_names(services, job, request, is_mailbox)
+        return request
     return cast(R, with_defaults(services, _moved(services, job, request, is_mailbox)))
 
 
@@ -72,6 +76,33 @@ def placed_batch(services: Services, items: Batch) -> Yielding[Batch]:
     return items
 
 
+def _note_names(services: Services, job: SendingJob, request: Any, is_mailbox: bool) -> None:
+    """Warns of a request's names outside the tenant, and notes whether it has a key."""
+    queue = request.queue or DEFAULT_QUEUE
+    if (request.name or request.command) and services.data_keys.owner_of(queue) == NO_TENANT:
+        job.warn(
+            "A tenant's job submits to a queue without a tenant, so the new job lacks the tenant's "
+            "encryption and quotas. For the tenant's queue, use Scheduler(strict=True) or write "
+            f"its full name. If you mean no tenant, use {OUTSIDE}."
+        )
+    _warn_of_locks(job, request)
+    if key := getattr(request, "unique_key", None):
+        job.has_own_keys |= not (is_mailbox and _is_common(services, request.name, key, queue))
+
+
+def _is_common(services: Services, task: str, key: str, queue: str) -> bool:
+    """Returns whether the key leads to a live job that all tenants share."""
+    holder = next(_holders_outside(services, task, key, queue, or_finished=False), 0)
+    row = services.raft.state.tables.jobs.get(holder)
+    return row is not None and not sender_of(row.spec_row.spec)
+
+
+def _warn_of_locks(job: SendingJob, request: Any) -> None:
+    names = (*(request.locks or ()), *(request.keys or ()))
+    if not job.is_strict and not all(name.startswith(job.acting.prefix) for name in names):
+        job.warn_shared("locks or limit keys")
+
+
 def _moved(services: Services, job: SendingJob, request: Any, is_mailbox: bool = False) -> Any:
     changes = {
         name: _moved(services, job, follow_up)
@@ -80,9 +111,7 @@ def _moved(services: Services, job: SendingJob, request: Any, is_mailbox: bool =
     }
     if task := "command" if request.command is not None else request.name:
         changes["queue"] = _queue_for(services, job, request, task, is_mailbox)
-    names = (*(request.locks or ()), *(request.keys or ()))
-    if not job.is_strict and not all(name.startswith(job.acting.prefix) for name in names):
-        job.warn_shared("locks or limit keys")
+    _warn_of_locks(job, request)
     return replace(request, **changes)
 
 
@@ -202,6 +231,9 @@ async def resolve_address(services: Services, task: str, key: str, queue: str) -
     """Returns the queue in which to look for a unique key, or "" for any. Unless the key leads
     outside the sending job's tenant, the rest of the request acts for that tenant."""
     job, state = SENDING_JOB.get(), services.raft.state
+    if job is not None and job.keeps_names:
+        job.has_own_keys = not _is_common(services, task, key, queue)
+        return queue
     if job is None or job.is_strict or services.data_keys.owner_of(queue) != NO_TENANT:
         return queue
     outside = next(_holders_outside(services, task, key, queue, or_finished=True), 0)

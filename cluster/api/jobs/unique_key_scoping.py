@@ -23,7 +23,7 @@ from cluster.actors.payloads.tenant_key_cache import NO_TENANT
 from cluster.actors.services_for_api import Services
 from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
-from cluster.api.access.sending_job import SENDING_JOB, SendingJob
+from cluster.api.access.sending_job import MEANINGS, SENDING_JOB, SendingJob
 from cluster.api.errors import require_level
 from cluster.machine import views
 from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_10, LEVEL_12, LEVEL_13
@@ -42,6 +42,7 @@ from quorate.wire.parsing.encoded_attributes import (
     stored_key,
     unique_key_of,
 )
+from quorate.wire.request_meanings import EXPIRED_KEYS
 
 # The policies for which it matters that a finished job still holds the key.
 FINDS_FINISHED = (ON_CONFLICT_RETURN, ON_CONFLICT_REJECT, ON_CONFLICT_CACHE)
@@ -94,7 +95,7 @@ async def _store_keys(services: Services, group: JobGroup, keys: list[str], suff
     checks_owner = has_tenants and not is_scoped
     wide_keys = [key + suffix for key in keys]
     # Without a tenant, only a live holder is checked, so that a repeat does not read the history.
-    holders = table if has_tenant else table.plain
+    holders = table if has_tenant or SENDING_JOB.get() else table.plain
     has_legacy = table.has_any([*map(earlier.__add__, keys)])
     if not (
         has_legacy
@@ -248,13 +249,14 @@ def unique_key_holders(
         queues = [in_queue, ""] if in_queue else [*filter(principal.sees, tables.queues), ""]
     elif in_queue:
         queues = ["", in_queue]
-    elif views.key_holder(state, wide) in tables.jobs:
+    elif views.key_holder(state, wide) in tables.jobs and not (job and job.keeps_names):
         queues = [""]
-    else:
+    else:  # With EXPIRED_KEYS, a list finds finished holders in the history.
+        held = tables.uniques.plain if EXPIRED_KEYS in MEANINGS.get() else tables.uniques
         queues = [""] + [
             queue
             for queue in (tables.queues if principal.id or services.data_keys.is_on else ())
-            if queue_scoped_key(queue, wide) in tables.uniques.plain
+            if queue_scoped_key(queue, wide) in held
             and (in_tenants or services.data_keys.owner_of(queue) == NO_TENANT)
         ]
     for queue in queues:

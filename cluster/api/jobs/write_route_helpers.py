@@ -27,6 +27,7 @@ from cluster.api.http.idempotency import idempotency_key
 from cluster.api.jobs.admission import admit, count_by_queue, quotas_of
 from cluster.api.jobs.attach_keys_and_metadata import KeysOrNotes, key_and_note_commands
 from cluster.api.jobs.job_dependencies import submit_linked
+from cluster.api.jobs.keys_across_queues import match_in_other_queues
 from cluster.api.jobs.keys_in_shared_queues import separated_jobs, tagged_groups
 from cluster.api.jobs.unique_key_scoping import scope_unique_keys
 from cluster.machine.command_results import Rejected, Result, Submitted
@@ -271,6 +272,7 @@ async def _create(
             async with separated_jobs(services, groups):
                 return await _create(services, groups, key, keys, steps, is_scoped=True)
         await scope_unique_keys(services, groups)
+        await match_in_other_queues(services, groups)
     kinds = set(map(type, groups))
     is_linked = LinkedGroup in kinds or DatedGroup in kinds
     if is_linked or services.raft.feature_level < COMMAND_LEVELS[SubmitMixed]:

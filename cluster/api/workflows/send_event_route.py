@@ -100,6 +100,9 @@ def _resolve_name(services: Services, name: str) -> str:
     job = SENDING_JOB.get()
     if job is None or job.is_strict or services.data_keys.owner_of(name) != NO_TENANT:
         return with_tenant(name)
+    if job.keeps_names:
+        job.warn_shared("events")
+        return name
     is_awaited_outside = _has_receivers(services, name)
     token = PRINCIPAL.set(job.acting)
     if is_awaited_outside and not _has_receivers(services, with_tenant(name)):

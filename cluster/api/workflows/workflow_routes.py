@@ -22,6 +22,7 @@ from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_follow_ups
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_JOBS, SUBMIT_QUEUE
+from cluster.api.access.sending_job import SENDING_JOB
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.endpoint_framework import ApiRequest, Empty, ExtraResponse, Query, Routes, respond
 from cluster.api.errors import ProblemError, problem_from_rejection, require_level
@@ -119,6 +120,8 @@ async def submit_workflow(call: ApiRequest[wire.WorkflowRequest, Query]) -> web.
         plans = tuple(map(_without_implied_flag, plans))
     require_supported_features(services, request, plans)
     queues = (plan.spec.queue for plan in plans if plan.has_job)
+    if request.key and (job := SENDING_JOB.get()):
+        job.has_own_keys = True
     key = request_key(call.request, call.raw, services, queues)
     command = SubmitWorkflow(
         request.name, plans, await stored_workflow_key(services, request.key or "", plans), *key,

@@ -116,8 +116,9 @@ class Jobs(Resource[JobView]):
 
         Args:
             description: Words that the job's description must contain.
-            key: The unique key with which the jobs were submitted. Together with `name`, a job
-                that currently holds the key is returned alone.
+            key: The unique key with which the jobs were submitted. Together with `name`, it
+                finds the job that currently holds the key. If no job does, a strict application
+                gets the jobs whose key has expired.
             keys: Limit keys that the jobs must have, as in `submit`.
             created_after: Like `finished_after`, it includes the time itself.
         """

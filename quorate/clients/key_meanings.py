@@ -1,0 +1,27 @@
+"""States in a request what its unique keys mean."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cache
+from typing import Any
+
+from ..wire.compatibility import Mode
+from ..wire.request_meanings import EXPIRED_KEYS, KEYS_IN_TENANTS, KEYS_PER_QUEUE, LISTS_BY_KEY
+
+_ROWS = {KEYS_PER_QUEUE: KEYS_IN_TENANTS, EXPIRED_KEYS: LISTS_BY_KEY}
+ALL_KEY_MEANINGS = ",".join(_ROWS)
+
+
+@cache
+def key_meanings(mode: Mode) -> str:
+    """Returns the value of MEANING_HEADER for an application, or ""."""
+    return ",".join(word for word, row in _ROWS.items() if row.applies_to(mode))
+
+
+def may_use_keys(path: str, body: bytes | None, params: Mapping[str, Any] | None) -> bool:
+    """Returns whether a request needs the header, which keeps it off the fast path of an older
+    node."""
+    if body is None:
+        return bool(params and params.get("unique_key"))
+    return not path.startswith("/v1/jobs") or b"unique_key" in body

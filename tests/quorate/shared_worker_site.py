@@ -1,0 +1,90 @@
+"""A node with three tenants, and a shared worker whose jobs run a test's functions."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from quorate import Client, Context, Scheduler, Worker, outside_tenant
+from quorate.clients import job_tenant
+from quorate.testing import local_node
+
+QUEUES = ["default", "billing", "red.default", "blue.default", "green.mail"]
+
+
+class Site:
+    """An application whose jobs run the test's functions. Red and green are encrypted."""
+
+    def __init__(self, admin: Client, app: Scheduler) -> None:
+        self.admin, self.app = admin, app
+
+        @app.task(name="where")
+        async def where(ctx: Context, text: str = "") -> str:
+            return ctx.queue
+
+        @app.task(name="cached", cache="1h")
+        async def cached(ctx: Context) -> str:
+            return ctx.job_id
+
+        @app.task(name="account")
+        async def account(ctx: Context) -> None:
+            for turn in range(10):
+                await ctx.reply(await ctx.receive(("m", turn), timeout=600), ctx.queue)
+
+        @app.task(name="listen")
+        async def listen(ctx: Context) -> Any:
+            return (await ctx.event("paid", timeout=600)).payload
+
+        @app.task(name="probe")
+        async def probe(ctx: Context) -> Any:
+            return await self.body(ctx)
+
+        self.where, self.cached, self.account = where, cached, account
+
+    async def run(
+        self, body: Callable[[Context], Awaitable[Any]], queue: str = "red.default"
+    ) -> Any:
+        self.body = body
+        with outside_tenant():
+            return await result(self.admin.submit("probe", queue=queue, max_retries=0))
+
+    async def deposit(self, key: str, queue: str = "red.default") -> Any:
+        return await self.run(lambda _: self.app.messages.request(self.account.job(key=key)), queue)
+
+    async def workflow(self, key: str, queue: str) -> Any:
+        body = {"name": "f", "key": key, "steps": [{"id": "a", "name": "where"}]}
+        post = self.app.client.transport.json
+        return (await self.run(lambda _: post("POST", "/v1/workflows", body), queue))["id"]
+
+
+async def result(submission: Awaitable[Any]) -> Any:
+    return await (await submission).result(40)
+
+
+def send_as_release_030(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Leaves out the only word that a job's requests have gained since that release."""
+    monkeypatch.setattr(job_tenant, "NAMES_AS_WRITTEN", "")
+
+
+@asynccontextmanager
+async def running(
+    folder: Path, *, strict: bool = False, key: str | None = None, **settings: Any
+) -> AsyncIterator[Site]:
+    (keys := folder / "keys").write_text(f"{'ab' * 32}\nred={'cd' * 32}\ngreen={'ef' * 32}\n")
+    async with AsyncExitStack() as stack:
+        enter = stack.enter_async_context
+        url = await enter(local_node(encryption_key_file=keys, data=folder / "data", **settings))
+        is_new, key = not key, key or (await (await enter(Client(url))).access.init()).key
+        admin = await enter(Client(url, key=key))
+        for tenant in ("red", "blue", "green") if is_new else ():
+            await admin.access.create(tenant, role="admin", tenant=tenant)
+            if tenant != "blue":
+                await admin.transport.json("PUT", f"/v1/tenants/{tenant}/encryption", {})
+        site = Site(admin, Scheduler(url, key=key, strict=strict))
+        stack.push_async_callback(site.app.close)
+        await enter(Worker(site.app, queues=QUEUES, grace=0))
+        yield site
