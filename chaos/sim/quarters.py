@@ -88,7 +88,7 @@ class Pipeline:
 
     def release(self) -> Scheduler:
         """Returns the application with the current graph and cron."""
-        app = Scheduler()
+        app = Scheduler(strict=True)
         flow = app.workflow(ID)
 
         @flow.task(max_retries=0, timeout="30h")

@@ -42,6 +42,7 @@ def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Yielding
             workflow.unjudged = True  # older releases restored members without it
     if state.level < LEVEL_8 <= command.level:
         state.lanes_changed = [row.job_id for row in state.tables.lock_queues.rows()]
+    state.stopped_at_level_13 |= state.level == LEVEL_13 < command.level
     old_level, state.level = state.level, max(state.level, command.level)
     if old_level < LEVEL_9 <= state.level:
         for workflow in state.tables.workflows.by_id.values():
@@ -50,10 +51,15 @@ def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Yielding
     if old_level < LEVEL_12 <= state.level:
         retention.migrate_past_events(state)
     if old_level < LEVEL_13 <= state.level:
-        if state.totals.submitted or len(state.tables.workflows):
-            state.first_id_of_level_13 = state.next_job_id
-        for _, workflow in sorted(state.tables.workflows.by_id.items()):
-            protect_topics(state, workflow)
-            record_fallbacks(workflow, state.tables.workflows.graphs[workflow.id])
-        yield from pack_plain_keys(state)
+        yield from _migrate_to_level_13(state)
     return DONE
+
+
+def _migrate_to_level_13(state: State) -> Yielding[None]:
+    if state.totals.submitted or len(state.tables.workflows):
+        state.first_id_of_level_13 = state.next_job_id
+    for _, workflow in sorted(state.tables.workflows.by_id.items()):
+        protect_topics(state, workflow)
+        if state.level == LEVEL_13:  # the only level without the implicit rule for failures
+            record_fallbacks(workflow, state.tables.workflows.graphs[workflow.id])
+    yield from pack_plain_keys(state)

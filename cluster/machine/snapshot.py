@@ -91,10 +91,13 @@ class Header(Struct, array_like=True, gc=False):
     attempts_from: int = 0  # 0: the same as `counts_from`
     tokens_from: int = 0
     next_token: int = 0
-    first_id_of_level_13: int = 0  # written unless it is 0
+    # Written up to the last one that is set:
+    first_id_of_level_13: int = 0
+    stopped_at_level_13: bool = False  # from level 14 on
 
 
 HEADER_FIELDS_BEFORE_ISOLATION = Header.__struct_fields__.index("attempts_from")
+HEADER_FIELDS_OF_LEVEL_12 = Header.__struct_fields__.index("first_id_of_level_13")
 
 
 class RequestEntry(Struct, array_like=True, gc=False):
@@ -234,9 +237,11 @@ def _header(state: State) -> tuple[object, ...]:
         state.missed_occurrences,
         state.level, state.awaits_incarnation, state.versions_from, state.first_id_after_restore,
         state.setbacks, state.forward_jumps, state.max_deleted_version, state.attempts_from,
-        state.tokens_from, state.next_token, state.first_id_of_level_13,
+        state.tokens_from, state.next_token, state.first_id_of_level_13, state.stopped_at_level_13,
     )  # fmt: skip
-    fields = msgspec.structs.astuple(header)[: None if state.first_id_of_level_13 else -1]
+    fields = msgspec.structs.astuple(header)
+    while len(fields) > HEADER_FIELDS_OF_LEVEL_12 and not fields[-1]:
+        fields = fields[:-1]
     return fields if state.level >= LEVEL_12 else fields[:HEADER_FIELDS_BEFORE_ISOLATION]
 
 
@@ -408,6 +413,7 @@ class SnapshotLoader:
         state.attempts_from = header.attempts_from or header.counts_from
         state.tokens_from, state.next_token = header.tokens_from, header.next_token
         state.first_id_of_level_13 = header.first_id_of_level_13
+        state.stopped_at_level_13 = header.stopped_at_level_13
         state.timers.wheel.advance(state.now_ms)  # still empty, and costly to recreate
 
     def _queues(self, names: list[str]) -> None:

@@ -69,6 +69,7 @@ class State:
         self.next_token = 0  # of locks; 0 until a restore: tokens come from `next_job_id`
         self.first_id_after_restore = 0
         self.first_id_of_level_13 = 0  # 0 if no job or workflow is older than that level
+        self.stopped_at_level_13 = False  # set when the cluster leaves that level
         self.max_deleted_version = 0  # the highest version of any deleted resource
         self.library_releases = (
             ""  # the library releases with which schedules' next runs were computed
@@ -113,6 +114,13 @@ class State:
         # Below LEVEL_12, a few results depend on how a job is stored, so all replicas must store
         # jobs in the same way.
         self.uses_fast_paths = self._wants_fast_paths or level < LEVEL_12
+
+    @property
+    def has_strict_defaults(self) -> bool:
+        """Whether a request or a definition that does not state its meaning has that of release
+        0.3.0, instead of that of 0.2.0. The clients of both releases send the same bytes, so these
+        keep the meaning that this cluster gave them before its upgrade."""
+        return self._level == LEVEL_13 or self.stopped_at_level_13
 
     def switch_off_fast_paths(self) -> None:
         """Store and handle every job on its own from now on. Results and digests do not change.

@@ -10,13 +10,21 @@ from typing import TYPE_CHECKING, Any
 from msgspec import UNSET, Struct
 
 from ..errors import TaskDefinitionError
+from ..wire.compatibility import Behaviour
 from .item_results import streamed_type
 from .payload_binding import is_ended_job, union_members
-from .workflow_validation import is_resolvable, warn_once
+from .workflow_validation import is_resolvable, report_problem, warn_once
 
 if TYPE_CHECKING:
     from .tasks import Task
     from .workflow_functions import Flow, TaskStep
+
+DEFAULTS_BESIDE_ITEM = Behaviour(
+    "In a step with `each`, a parameter with a default that is named after an earlier step",
+    "strict",
+    "The parameter keeps its default, and the SDK warns once.",
+    "The parameter gets the result of that step.",
+)
 
 ITEM = {"$item": True}
 LIST_TYPES = (list, tuple, set, frozenset, abc.Sequence, abc.MutableSequence, abc.Collection)
@@ -45,7 +53,15 @@ def inputs_beside_item(
     """Returns the parameters of a step with `each` that receive the results of earlier steps."""
     names, needed = task.signature().names, {*task.signature().needed}
     if needed.issubset(names[:1]):  # The first parameter gets the item, whatever its name is.
-        return [name for name in names[1:] if name in earlier]
+        optional = [name for name in names[1:] if name in earlier]
+        if DEFAULTS_BESIDE_ITEM.applies_to(flow._app._mode):
+            return optional
+        for name in optional:
+            warn_once(
+                f"parameter {name} of {task.name} keeps its default, although it is named after a "
+                f"step of {flow.name}: remove the default to receive the result of that step"
+            )
+        return []
     required = [name for name in names if name in needed]
     item = next((name for name in required if name == each or name not in earlier), names[0])
     named = [name for name in names if name != item and name in earlier]
@@ -102,10 +118,11 @@ def bound_payload(flow: Flow, step: TaskStep) -> Any:
     if references or not (has_one_result or signature.is_ambiguous_alone):
         for name in signature.needed:
             if name not in (references or ("job",)):
-                raise TaskDefinitionError(
-                    f"step {step.id} of {flow.name} gets no value for its parameter {name}: name "
-                    "the parameter after an earlier step, or give it a default"
+                problem = (
+                    f"gets no value for its parameter {name}: name the parameter after an earlier "
+                    "step, or give it a default"
                 )
+                report_problem(flow, step, problem)
     if references:
         return references if signature.is_named else references[names[0]]
     if not has_one_result:
@@ -117,10 +134,11 @@ def bound_payload(flow: Flow, step: TaskStep) -> Any:
 
 def _reference(flow: Flow, step: TaskStep, source: str, hint: Any) -> dict[str, str]:
     if all(edge.step != source for edge in step.fields["after"]) and source not in step.ancestors:
-        raise TaskDefinitionError(
-            f"step {step.id} of {flow.name} has a parameter that is named after step {source}, but "
-            f"does not wait for that step: add {source} to after=, or rename the parameter"
+        problem = (
+            f"has a parameter that is named after step {source}, but does not wait for that step: "
+            f"add {source} to after=, or rename the parameter"
         )
+        report_problem(flow, step, problem)
     if is_ended_job(hint):
         return {"$outcome": source}
     fan_out = flow.steps[source]._fan_out_id()

@@ -17,6 +17,7 @@ import msgspec
 
 from ..clients import payloads, secret_reference
 from ..clients.durations import Duration
+from ..clients.failure_rule import with_rule
 from ..clients.job_request_builder import option_fields
 from ..clients.schedule_options import Moment, ScheduleOptions, Trigger, schedule_fields
 from ..errors import PayloadInvalid, TaskDefinitionError
@@ -95,7 +96,8 @@ class DeclaredTemplate:
 
     def _definition(self, kind: str) -> dict[str, Any]:
         if isinstance(self.made, Flow):
-            return {"name": self.made.name, "steps": self.made.definition(_Placeholders(None))}
+            steps = self.made.definition(_Placeholders(None))
+            return with_rule(self.made._app._mode, {"name": self.made.name, "steps": steps})
         options = {**self.made.options, **self.options}
         if is_computed(options):
             raise ValueError(

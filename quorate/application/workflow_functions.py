@@ -28,6 +28,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from ..clients.durations import Duration, to_seconds
+from ..clients.failure_rule import rule_of
 from ..clients.job_request_builder import job_request
 from ..clients.resources.schedules import OF_WORKFLOW, ScheduleSpec
 from ..clients.resources.workflows import Condition, Run
@@ -35,6 +36,7 @@ from ..clients.response_types import EndedJob
 from ..clients.sync import SyncRun
 from ..errors import PayloadInvalid, TaskDefinitionError
 from ..utils.lazy_annotations import header_of
+from ..wire.compatibility import FAILURE_HANDLERS
 from ..wire.parsing.job_fields import TaskOptions
 from ..wire.schedule_logical_time import PLACEHOLDER, placeholder
 from ..wire.workers import BUILT_IN_TASKS
@@ -511,10 +513,13 @@ class Flow:
             step_id = self._undeclared_handlers.pop()
             joins = (step for step in self.steps.values() if step.fields["join"] != "all")
             if not any(step_id in step.ancestors for step in joins):
+                effect = "so the workflow completes unless the step receives the outcome"
+                if FAILURE_HANDLERS.applies_to(self._app._mode):
+                    effect = "and the workflow still fails"
                 warn_once(
-                    f"step {step_id} of {self.name} runs after a failure, and the workflow still "
-                    "fails. Pass handles_failure=True if the step is a fallback, or "
-                    "handles_failure=False if it only reports the failure"
+                    f"step {step_id} of {self.name} runs after a failure, {effect}. Pass "
+                    "handles_failure=True if the step is a fallback, or handles_failure=False if "
+                    "it only reports the failure"
                 )
 
     def _step_definition(self, step: FlowNode, payload: Any, run_input: Any) -> dict[str, Any]:
@@ -606,6 +611,7 @@ class Flow:
             priority=priority,
             keys=keys,
             timeout=timeout,
+            failure_rule=rule_of(self._app._mode, steps),
         )
         return Run(workflows, view.id, view)
 
@@ -644,7 +650,7 @@ class Flow:
                     )
             return self.definition(payload)
 
-        return replace(spec, steps=steps)
+        return replace(spec, steps=steps, _mode=self._app._mode)
 
     def _check_root_payload(self, payload: Any) -> None:
         for step in self.steps.values():

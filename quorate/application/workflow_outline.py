@@ -14,6 +14,7 @@ from msgspec import UNSET
 
 from ..clients import payloads
 from ..errors import QuorateError
+from ..wire.compatibility import Behaviour
 from ..wire.workflow_graphs import (
     REFERENCE,
     DeployedGraph,
@@ -29,6 +30,13 @@ if TYPE_CHECKING:
     from .app import Scheduler
 
 logger = logging.getLogger("quorate")
+
+CHANGED_GRAPHS = Behaviour(
+    "A step of an older run that newer code has removed, or for which it expects other inputs",
+    "strict",
+    "A removed step waits for a worker that has its task. A changed step gets the run's inputs.",
+    "The step runs only on a worker that fits, and otherwise fails after `deploy_wait_seconds`.",
+)
 
 GRAPHS_BYTES_MAX = 512 << 10
 
@@ -92,6 +100,8 @@ def _paths(flow: Flow) -> Iterator[str]:
 
 def labels_of(app: Scheduler) -> dict[str, str]:
     """Returns the labels with which a worker announces the application's workflows."""
+    if not CHANGED_GRAPHS.applies_to(app._mode):
+        return {}
     graphs, size = {}, 0
     for name, flow in sorted(app._flows.items()):
         try:

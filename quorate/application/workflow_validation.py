@@ -1,4 +1,4 @@
-"""Refuses a step that cannot work at the moment when it is declared."""
+"""Reports a step that cannot work at the moment when it is declared."""
 
 from __future__ import annotations
 
@@ -23,22 +23,23 @@ ID_CHARACTERS_MAX = 64
 
 
 def check_step(flow: Flow, step: FlowNode) -> None:
-    """Raises TaskDefinitionError for the first problem of a step's place in the graph."""
-    for problem in _problems(flow, step):
+    """Reports the problems of a step's place in the graph. Raises TaskDefinitionError."""
+    for problem in _option_problems(step):
         raise TaskDefinitionError(f"step {step.id} of {flow.name} {problem}")
-    ends = {(e.step, e.on) for e in step.fields["after"] if e.at_least is None}
-    for source, on in sorted(ends) if step.fields["join"] == "all" else ():
-        if on == "failure" and (source, "success") in ends:
-            message = (
-                f"step {step.id} of {flow.name} can never run, because it waits for {source} both "
-                f"to complete and to fail: use after={source}.ended"
-            )
-            if DOUBTFUL_STEPS.applies_to(flow._app._mode):
-                raise TaskDefinitionError(message)
-            warn_once(message)
+    for problem in _graph_problems(flow, step):
+        report_problem(flow, step, problem)
 
 
-def _problems(flow: Flow, step: FlowNode) -> Iterator[str]:
+def report_problem(flow: Flow, step: FlowNode, problem: str) -> None:
+    """Raises TaskDefinitionError or warns. A program may work although one of its steps cannot,
+    because it never starts that workflow or never reaches that step."""
+    message = f"step {step.id} of {flow.name} {problem}"
+    if DOUBTFUL_STEPS.applies_to(flow._app._mode):
+        raise TaskDefinitionError(message)
+    warn_once(message)
+
+
+def _graph_problems(flow: Flow, step: FlowNode) -> Iterator[str]:
     fields = step.fields
     after, join, each = fields["after"], fields["join"], fields.get("each")
     if not re.match(STEP_ID, step.id) or len(step.id) > ID_CHARACTERS_MAX:
@@ -62,6 +63,19 @@ def _problems(flow: Flow, step: FlowNode) -> Iterator[str]:
         )
     if any(map(_returns_no_list, sources)):
         yield f"has each={each}, but the return annotation of that step is not a list"
+    ends = {(edge.step, edge.on) for edge in after if edge.at_least is None}
+    for source, on in sorted(ends) if join == "all" else ():
+        if on == "failure" and (source, "success") in ends:
+            yield (
+                f"can never run, because it waits for {source} both to complete and to fail: use "
+                f"after={source}.ended"
+            )
+
+
+def _option_problems(step: FlowNode) -> Iterator[str]:
+    """Yields the problems of `handles_failure` and `teardown_of`, which every mode refuses."""
+    fields = step.fields
+    after, join, each = fields["after"], fields["join"], fields.get("each")
     if fields.get("handles_failure") and all(edge.on == "success" for edge in after):
         yield "has handles_failure=True, but waits for no failure: use after=step.failed"
     if "teardown_of" in fields:

@@ -52,6 +52,7 @@ from quorate.wire.tenants import Quotas, TenantView
 from quorate.wire.triggered_jobs import EventName, StartedRequest
 from quorate.wire.undo import TakeBackAnswer, UndoableView
 from quorate.wire.workers import ReleaseView, WorkerView
+from quorate.wire.workflow_graphs import FailureRule
 from quorate.wire.workflows import RerunAnswer, WhenRequest, WorkflowSummary, WorkflowView
 from typing import Any, Literal, Unpack
 
@@ -141,7 +142,7 @@ class SyncSchedules:
     def trigger(self, schedule_id: str, *, payload: Any=None, queue: str | None=None, priority: Priority | None=None, max_retries: int | None=None, timeout: Duration | None=None, overlap: Overlap | None=None) -> str | None:
         """Runs the schedule once now, optionally with other options. Returns the id of the job or the workflow, or None if the `overlap` policy (default allow_all) buffers or skips it."""
         ...
-    def backfill(self, schedule_id: str, start: date | str, end: date | str, *, overlap: Overlap | None=None, per_minute: int | None=None, note: str | None=None, dry_run: bool=False, max_parallel: int | None=None, order: BackfillOrder | None=None, skip_succeeded: bool=False, current_timing: bool=False) -> Backfill:
+    def backfill(self, schedule_id: str, start: date | str, end: date | str, *, overlap: Overlap | None=None, per_minute: int | None=None, note: str | None=None, dry_run: bool=False, max_parallel: int | None=None, order: BackfillOrder | None=None, skip_succeeded: bool=False, current_timing: bool | None=None) -> Backfill:
         """Runs the schedule's past occurrences from `start` to `end`."""
         ...
     def rerun(self, schedule_id: str, start: date | str, end: date | str, *steps: str, downstream: bool=True, only_failed: bool=False, ignore_missing: bool=False, dry_run: bool=False, max_parallel: int=..., graph: Literal['original', 'current']='original') -> RerunAnswer:
@@ -156,8 +157,8 @@ class SyncSchedules:
     def stop_backfill(self, schedule_id: str, backfill_id: int, *, cancel_runs: bool=False) -> None:
         """Stops a backfill from starting further runs. `cancel_runs` also cancels those that have started."""
         ...
-    def dates(self, schedule_id: str, start: date | str | None=None, end: date | str | None=None, *, status: str | None=None, steps: bool=False, limit: int | None=None, cursor: str | None=None, consistency: Consistency | None=None) -> RunDates:
-        """Returns a page of the intervals, newest first, each with its latest run or as `missing`. Both dates are included. `steps` adds the status of each step of a workflow."""
+    def dates(self, schedule_id: str, start: date | str | None=None, end: date | str | None=None, *, status: str | None=None, steps: bool=False, missing: bool | None=None, limit: int | None=None, cursor: str | None=None, consistency: Consistency | None=None) -> RunDates:
+        """Returns a page of the intervals, newest first, each with its latest run. Both dates are included. `steps` adds the status of each step of a workflow. `missing` adds the intervals without a run, and is the default of a strict application."""
         ...
     def next(self, schedule_id: str, count: int | None=None, *, after: Moment | None=None, omitted: bool=False, consistency: Consistency | None=None) -> Forecast:
         """Returns the next runs, with a reason for each irregular one. `omitted` also includes occurrences that will be skipped."""
@@ -698,7 +699,7 @@ class SyncLargeOutputStore:
 
 class SyncWorkflows:
     """Submits, reads and controls workflows."""
-    def submit(self, name: str, steps: Iterable[Mapping[str, Any]], *, key: str | None=None, key_ttl: Duration | None=None, priority: int | str | None=None, keys: Mapping[str, str] | None=None, timeout: Duration | None=None) -> WorkflowView:
+    def submit(self, name: str, steps: Iterable[Mapping[str, Any]], *, key: str | None=None, key_ttl: Duration | None=None, priority: int | str | None=None, keys: Mapping[str, str] | None=None, timeout: Duration | None=None, failure_rule: FailureRule | None=None) -> WorkflowView:
         """Submits a workflow whose `steps` are in the format of the HTTP API."""
         ...
     def get(self, workflow_id: str, *, wait: float | None=None, consistency: Consistency | None=None) -> WorkflowView:
@@ -725,8 +726,8 @@ class SyncWorkflows:
     def rerun(self, workflow_id: str, *steps: str, downstream: bool=True, only_failed: bool=False, ignore_missing: bool=False, dry_run: bool=False, graph: Graph='original') -> RerunAnswer:
         """Clears steps so that they run again, and returns which steps were cleared. The workflow may be running or finished. Running jobs of the cleared steps are cancelled."""
         ...
-    def mark(self, workflow_id: str, step: str, status: Literal['completed', 'skipped']='completed', *, output: Any=..., allow_partial: bool=False) -> WorkflowView:
-        """Ends a step as completed or skipped without running it, and lets the workflow continue. Pass `output` if a later step reads the completed step's result. Pass `allow_partial` if later steps may continue with only the completed items of a step with `each`."""
+    def mark(self, workflow_id: str, step: str, status: Literal['completed', 'skipped']='completed', *, output: Any=..., allow_partial: bool | None=None) -> WorkflowView:
+        """Ends a step as completed or skipped without running it, and lets the workflow continue. Pass `output` if a later step reads the completed step's result. Pass `allow_partial` if later steps may continue with only the completed items of a step with `each`. By default, a later step may receive their summary, unless the application is strict."""
         ...
 
 class SyncDeadLetters:

@@ -296,14 +296,16 @@ class Transport:
         body: Any = None,
         *,
         params: Mapping[str, Any] | None = None,
+        headers: Mapping[str, str] | None = None,
         replayable: bool = True,
         answer_seconds: float = ATTEMPT_TIMEOUT_SECONDS,
     ) -> Any:
         """Sends `body` as JSON through `request`, and returns the parsed JSON response."""
         raw = None if body is None else payloads.encode_payload(body)
         response = await self.request(
-            method, path, raw, params=params, replayable=replayable, answer_seconds=answer_seconds
-        )
+            method, path, raw, params=params, headers=headers, replayable=replayable,
+            answer_seconds=answer_seconds,
+        )  # fmt: skip
         try:
             return response.json()
         except QuorateError as error:

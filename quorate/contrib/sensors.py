@@ -21,7 +21,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from datetime import date, datetime, timedelta
-from functools import cache
+from functools import cache, partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from ..application.context import current
@@ -402,10 +402,11 @@ class _RunSensor(Sensor[list["RunDate"]]):
     async def _runs(self, client: Client) -> list[RunDate]:
         when = self._when
         end = when + timedelta(milliseconds=1) if isinstance(when, datetime) else when
-        page = await client.schedules.dates(self._id, when, end, limit=1_000)
+        dates = partial(client.schedules.dates, self._id, when, end, missing=True, limit=1_000)
+        page = await dates()
         runs, not_started = [*page.items], page.not_started
         while cursor := page.next_cursor:
-            page = await client.schedules.dates(self._id, when, end, limit=1_000, cursor=cursor)
+            page = await dates(cursor=cursor)
             runs += page.items
         runs = [run for run in runs if run.kind != "triggered"] or runs
         if self._fail_fast and (failed := [run for run in runs if run.status in FAILURE_STATUSES]):

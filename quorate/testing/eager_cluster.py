@@ -219,7 +219,8 @@ class FakeCluster:
 
     def _connect(self) -> Client:
         client = Client("http://in.memory", follow_members=False, large_outputs="")
-        client.has_outbox, client._mode = False, self._mode
+        client.has_outbox = False
+        client._mode = client.transport._mode = self._mode
         patches = (
             (client.transport, "_send_once", self._handle_request),
             (client.transport, "close", lambda: _ready(None)),  # it has no connections

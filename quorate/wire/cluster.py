@@ -16,6 +16,7 @@ CELL_HEADER = "X-Quorate-Cell"  # Names the caller's cell in a response that was
 SPREAD_HEADER = "X-Quorate-Spread"  # While the leader is busy, the nodes to submit through.
 TENANT_HEADER = "X-Quorate-Job-Tenant"  # Names the tenant of the job that sends a request.
 WARNINGS_HEADER = "X-Quorate-Job-Warnings"  # In the response to such a request, a JSON list.
+STRICT_HEADER = "X-Quorate-Strict"  # "true" or "false": which of its two meanings a request has.
 OWN_CELL_HEADER = "X-Quorate-Own-Cell"  # In `GET /v1/access`, names the answering node's cell.
 LEASE_SECONDS_MIN, LEASE_SECONDS_MAX = 2.0, 3600.0
 

@@ -9,8 +9,12 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from hashlib import blake2b
+from typing import Literal
 
 from msgspec import Struct, json
+
+# Which failures a step without `handles_failure` handles: as in release 0.2.0, or as in 0.3.0.
+FailureRule = Literal["implicit", "declared"]
 
 # A worker's label with its `DeployedGraphs` as JSON. A second label, whose name adds a hash
 # to this one, lets a job avoid all workers with the same graphs.

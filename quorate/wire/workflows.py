@@ -35,6 +35,7 @@ from .parsing.job_fields import (
     work,
 )
 from .parsing.size_limits import COUNT_MAX, STEPS_MAX
+from .workflow_graphs import FailureRule
 
 Comparison = Literal["==", "!=", "<", "<=", ">", ">="]
 Status = Literal["running", "paused", "undoing", "completed", "failed", "cancelled"]
@@ -296,6 +297,14 @@ class WorkflowRequest(Request):
     ] = None
     traceparent: Traceparent | None = None
     logical_time: LogicalTimeRequest | None = None
+    failure_rule: Annotated[
+        FailureRule | None,
+        Meta(
+            description="With `implicit`, a step that runs on a failure handles it, unless the "
+            "step receives the outcome. With `declared`, the step needs `handles_failure` or a "
+            "later join."
+        ),
+    ] = None
 
 
 class WorkflowRetryRequest(Request):

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import random
+from typing import Any
 
 import pytest
 from machine_replicas import dump
 from machine_workflows import raised, tell
-from workflow_model import end_of, ends_of, plans, random_steps
+from workflow_model import Step, end_of, ends_of, plans, random_steps
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
@@ -39,7 +40,7 @@ def run(state: State, fails: set[str], rng: random.Random) -> list[tuple[str, st
 def test_a_workflow_ends_as_its_definition_says(seed: int) -> None:
     rng = random.Random(seed)
     steps = random_steps(rng)
-    graph = plans(steps)
+    graph = plans(steps, "declared")
     names = [plan.id for plan in graph]
     fails = {name for name in names if rng.random() < 0.3}
     ends = ends_of(steps, fails)
@@ -72,3 +73,27 @@ def test_a_workflow_ends_as_its_definition_says(seed: int) -> None:
         assert not {step for _, step in again} & first & roots
     assert not [name for name, _ in again if name == "undo"]
     invariants.check_invariants(state)
+
+
+def without_flags(steps: list[Step]) -> list[Step]:
+    for step in steps:
+        step.pop("handles_failure", None)
+        without_flags(step.get("workflow", []))
+    return steps
+
+
+@pytest.mark.matrix(10)
+@pytest.mark.parametrize("seed", nightly.first(60, range(200)))
+def test_level_14_keeps_the_rule_of_the_level_before_it(seed: int) -> None:
+    steps = without_flags(random_steps(rng := random.Random(seed)))
+    fails = {plan.id for plan in plans(steps) if rng.random() < 0.4}
+
+    def outcome(level: int, then: int, rule: Any = None) -> object:
+        state = raised(level)
+        tell(state, SubmitWorkflow("flow", plans(steps, rule)), c.RaiseLevel(then))
+        state = snapshot.load([dump(state)])
+        order = run(state, fails, random.Random(seed))
+        return order, [flow.state for flow in state.tables.workflows.by_id.values()]
+
+    assert outcome(12, 12) == outcome(12, 14) == outcome(14, 14) == outcome(14, 14, "implicit")
+    assert outcome(13, 13) == outcome(13, 14) == outcome(14, 14, "declared")

@@ -15,6 +15,7 @@ from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.workflows.commands import StepPlan
 from cluster.settings import Settings
+from quorate.wire.workflow_graphs import FailureRule
 from quorate.wire.workflows import WorkflowRequest
 
 Step = dict[str, Any]
@@ -49,8 +50,9 @@ def random_steps(rng: random.Random, depth: int = 0) -> list[Step]:
     return steps
 
 
-def plans(steps: list[Step]) -> tuple[StepPlan, ...]:
+def plans(steps: list[Step], rule: FailureRule | None = None) -> tuple[StepPlan, ...]:
     request = json.decode(json.encode({"name": "flow", "steps": steps}), type=WorkflowRequest)
+    request.failure_rule = rule
     return run_to_end(build_step_plans(request, Settings()))
 
 

@@ -17,8 +17,8 @@ from quorate.testing import eager, local_node
 class Rig:
     """A workflow whose steps record their calls, and fail while they are in `broken`."""
 
-    def __init__(self) -> None:
-        self.app = Scheduler("http://127.0.0.1:1", retry_seconds=0)
+    def __init__(self, *, strict: bool = True) -> None:
+        self.app = Scheduler("http://127.0.0.1:1", retry_seconds=0, strict=strict)
         self.flow = self.app.workflow("etl")
         self.calls: list[str] = []
         self.broken: set[object] = set()

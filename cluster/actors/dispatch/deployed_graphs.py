@@ -119,7 +119,8 @@ def _find_mismatch(
     is_replaced = bool(found) and min(found)[0] >= flow.created_ms
     if (scheduled := state.tables.schedule_workflows.find(flow.schedule_id)) is not None:
         is_replaced = (current := version_of(scheduled.steps)) != version
-        if serving and all(each.spec.name != task for each in scheduled.steps):
+        is_compared = state.has_strict_defaults or any(graphs.values())
+        if is_compared and serving and all(each.spec.name != task for each in scheduled.steps):
             found.append((0, current, is_gone))
     if not found:
         return None

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from cluster.actors.actor import Actor
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
+from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.commands import RaiseLevel
 from cluster.machine.feature_level_support import LEVELS, CommonLevels, MemberLevels
 from cluster.raft_state import RaftState
@@ -24,6 +25,10 @@ log = logging.getLogger("quorate.upgrader")
 FAST_CHECK_INTERVAL_S = 0.05
 FAST_CHECK_PERIOD_S = 10.0
 CHECK_INTERVAL_S = 1.0
+SKIP_LEVEL_13 = (
+    "at level 13, a workflow of release 0.2.0 fails although its fallback has run: let all members "
+    "allow level 14, which keeps its meaning"
+)
 
 
 class UpgradeRefused(Exception):
@@ -45,9 +50,13 @@ class LevelSupport(NamedTuple):
     is_new: bool  # no member ever ran a release that knows less than `highest_allowed`
     members: list[MemberLevels]
 
+    def changes_meanings(self, to: int) -> bool:
+        """Return whether stopping at level `to` would change what existing programs mean."""
+        return self.level < to == LEVEL_13 and not self.is_new
+
     def reasons_against(self, to: int) -> list[str]:
         """Return the reasons why the level cannot be raised to `to`."""
-        reasons = []
+        reasons = [SKIP_LEVEL_13] if self.changes_meanings(to) else []
         for member in self.members:
             support = member.support
             if support is None:
@@ -113,13 +122,15 @@ class FeatureLevelUpgrader(Actor):
         now_s = asyncio.get_running_loop().time()
         if survey.highest_allowed != self._pending_level:
             self._pending_level, self._since_s = survey.highest_allowed, now_s
-            if survey.highest_allowed > survey.level and not survey.is_new:
+            if survey.changes_meanings(survey.highest_allowed):
+                log.warning("the feature level stays at %d: %s", survey.level, SKIP_LEVEL_13)
+            elif survey.highest_allowed > survey.level and not survey.is_new:
                 log.info(
                     "all members support feature level %d: the cluster switches to it in "
                     "%.0f s",
                     survey.highest_allowed, self._delay_s,
                 )  # fmt: skip
-        if survey.highest_allowed <= survey.level:
+        if survey.highest_allowed <= survey.level or survey.changes_meanings(self._pending_level):
             return 0
         is_due = survey.is_new or now_s - self._since_s >= self._delay_s
         return survey.highest_allowed if is_due else 0
@@ -136,7 +147,8 @@ class FeatureLevelUpgrader(Actor):
 
     def raises_in_s(self) -> float | None:
         """Return the seconds until the automatic upgrade, or None if this node has none pending."""
-        if self._pending_level <= self._raft.feature_level:
+        pending = self._pending_level
+        if pending <= self._raft.feature_level or self.survey().changes_meanings(pending):
             return None
         waited_s = asyncio.get_running_loop().time() - self._since_s
         return max(self._delay_s - waited_s, 0.0)

@@ -13,6 +13,7 @@ from datetime import date
 from itertools import pairwise
 from typing import Annotated, Literal, NamedTuple
 
+from aiohttp import web
 from msgspec import Meta, field
 from msgspec.structs import replace
 
@@ -27,7 +28,8 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.payload_redaction import may_see_errors
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import READ_QUEUE
-from cluster.api.endpoint_framework import ApiRequest, ReadQuery, Routes
+from cluster.api.endpoint_framework import ApiRequest, ReadQuery, Routes, respond
+from cluster.api.http.stated_meaning import STRICT, is_strict, warning_headers
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.lookup_and_listing import finished_view
 from cluster.api.jobs.name_validation import validation_error
@@ -64,6 +66,9 @@ LISTED_MAX = 1_000  # More missing intervals in a row are listed as one range.
 OCCURRENCES_MAX = 90_000  # one each second on the longest day
 TEXT_CHARACTERS_MAX = 300
 OUTCOME_TEXTS = {lifecycle.FAILED: "its run failed", lifecycle.CANCELLED: "its run was cancelled"}
+MISSING_WARNING = (
+    "the list of a schedule's dates leaves out dates without a run: pass missing=True to list them"
+)
 _DATE = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
 
 
@@ -303,12 +308,15 @@ async def _not_started(services: Services, view: ScheduleView, day: str) -> list
     "/v1/schedules/{schedule_id}/dates",
     "List a schedule's runs by date, newest first",
     need=READ_QUEUE,
+    answer=wire.RunDates,
+    headers=(STRICT,),
     reads_history=True,
     problems=("history_unavailable",),
 )
-async def list_dates(call: ApiRequest[None, DatesQuery]) -> wire.RunDates:
+async def list_dates(call: ApiRequest[None, DatesQuery]) -> web.Response:
     """Each item is an interval of the schedule's ledger, or a triggered run. It has the status of
-    its latest run, or is `missing` with a reason. A short page may still have a `next_cursor`. If
+    its latest run, or is `missing` with a reason. Intervals without a run are listed only for a
+    strict request, or if `status` selects them. A short page may still have a `next_cursor`. If
     `from` and `to` are the same date, the first page also has `not_started`."""
     services, query, schedule_id = call.services, call.query, call.path("schedule_id")
     view = views.schedule(services.raft.state, schedule_id)
@@ -328,19 +336,23 @@ async def list_dates(call: ApiRequest[None, DatesQuery]) -> wire.RunDates:
     elif period.first and period.first == period.last:
         waiting = await _not_started(services, view, period.first)
         answer = replace(answer, not_started=[*map(timestamp_text, waiting)])
-    items, scanned = list[wire.RunDate](), 0
+    items, scanned, warning = list[wire.RunDate](), 0, ""
+    lists_missing = bool(query.status) or is_strict(call)
     reader = LedgerReader(services, schedule_id)
     queued = {each.nominal_ms for each in unstarted_runs(services.raft.state, schedule_id)}
     async with aclosing(reader.newest_first(period, before_ms)) as intervals:
         async for each in intervals:
             is_match, scanned = query.status in ("", _status(each)), scanned + 1
+            if each.state == MISSING and not lists_missing:
+                is_match, warning = False, MISSING_WARNING
             if scanned > SCANNED_MAX or (is_match and len(items) == query.limit):
-                return replace(answer, items=items, next_cursor=str(each.nominal_ms + 1))
+                answer = replace(answer, next_cursor=str(each.nominal_ms + 1))
+                break
             if is_match:
                 waits = each.state == MISSING and each.nominal_ms in queued
                 shown = replace(each, reason=WAITING) if waits else each
                 items.append(_answer(services, reader.ledger, shown, with_steps=query.steps))
-    return replace(answer, items=items)
+    return respond(replace(answer, items=items), 200, warning_headers(warning))
 
 
 def _status(interval: Interval) -> str:

@@ -33,9 +33,14 @@ from cluster.api.jobs.name_validation import validation_error
 from cluster.api.jobs.request_to_job_groups import check_payload
 from cluster.api.templates import validation_and_filling as template_content
 from cluster.api.templates.lookup import find, version_of
+from cluster.api.workflows.failure_rule_below_level_14 import (
+    fallbacks_to_declare,
+    storable_definition,
+    storable_plans,
+)
 from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.api.workflows.workflow_routes import require_supported_features
-from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
 from cluster.machine.jobs.links.commands import Callback
 from cluster.machine.jobs.stable_encoding import encode_stable
 from cluster.machine.schedules.commands import ScheduledWorkflow
@@ -134,6 +139,13 @@ async def _build(
             detail = f"the workflow of template {request.template}{location}: {problem.detail}"
             raise ProblemError(problem.code, detail, pointer=pointer) from None
         raise problem.with_pointer_prefix(pointer) from None
+    level = services.raft.feature_level
+    if is_inline and level < LEVEL_14:
+        fields = msgspec.json.decode(payload, type=dict[str, msgspec.Raw])
+        payload = encode_json(
+            storable_definition(level, fields, fallbacks_to_declare(level, steps))
+        )
+    steps = storable_plans(level, steps)
     queue = next((step for step in steps if step.has_job), steps[0]).spec.queue
     _refuse_job_options(request, workflow.name, queue)
     tags = spec_of(CallbackRequest(name="workflow", tags=request.tags), services.settings).tags
@@ -158,9 +170,9 @@ async def _steps_of(services: Services, workflow: WorkflowRequest) -> tuple[Step
     steps = await slicer.run(
         build_step_plans(workflow, services.settings, partial(with_defaults, services))
     )
-    if services.raft.feature_level < LEVEL_13:  # These levels cannot store False.
-        steps = tuple(replace(step, handles_failure=step.handles_failure or None) for step in steps)
-    require_supported_features(services, workflow, steps)
+    require_supported_features(
+        services, workflow, storable_plans(services.raft.feature_level, steps)
+    )
     for step in steps:
         _check_placeholders(step)
         if step.wait is not None and PLACEHOLDER.search(step.wait.event.encode()):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
 from itertools import pairwise
 from typing import Any
 
@@ -25,6 +27,7 @@ from cluster.api.endpoint_framework import (
     respond,
 )
 from cluster.api.errors import ProblemError, require_level
+from cluster.api.http.stated_meaning import STRICT, is_strict, warning_headers
 from cluster.api.job_rendering import time_field, time_text
 from cluster.api.jobs.admission import admit, reserve_job_quota
 from cluster.api.jobs.job_options import job_changes_of
@@ -47,6 +50,7 @@ from cluster.api.schedules.runs_by_date import (
     period_of,
 )
 from cluster.machine import views
+from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import BackfillStarted, ScheduleFired
 from cluster.machine.commands import JobChanges, StartBackfill, StopBackfill, TriggerSchedule
 from cluster.machine.feature_level_support import LEVEL_12
@@ -56,11 +60,17 @@ from cluster.machine.schedules.commands import (
     StartDatedBackfill,
     TriggerDatedSchedule,
 )
-from cluster.machine.schedules.ledger import MISSING, TRIGGERED, Interval
+from cluster.machine.schedules.ledger import MISSING, TRIGGERED, Interval, by_time
 from cluster.machine.schedules.overlap import CATCHUP_RUNS_MAX
 from cluster.machine.views import BackfillView, ScheduleView
 from quorate.wire import schedules as wire
 from quorate.wire.parsing.stored_secret_references import restore_secret_escapes
+
+SHORTEST_DAY_MS = 23 * 3_600_000
+TIMING_WARNING = (
+    "a backfill has divided its range by the schedule's current timing, although the recorded "
+    "intervals differ: pass current_timing=False to repeat the recorded intervals"
+)
 
 routes = Routes("schedules")
 
@@ -140,19 +150,25 @@ def _changes(request: wire.TriggerNowRequest, services: Services, stored: bytes)
             200, wire.Backfill, "Nothing was started: a dry run, or all runs have succeeded"
         ),
     ),
-    headers=(IF_MATCH,),
+    headers=(IF_MATCH, STRICT),
     problems=("version_mismatch",),
 )
 async def backfill_schedule(call: ApiRequest[wire.BackfillRequest, Query]) -> web.Response:
     """Intervals that the ledger has keep their bounds, and the current plan divides the other time.
-    A range that ends today covers the occurrences so far. A dry run only lists them and returns
-    200."""
+    If the request is not strict and the plan now has more or fewer occurrences, the plan divides
+    the whole range. A range that ends today covers the occurrences so far. A dry run only lists
+    them and returns 200."""
     services, request = call.services, call.body
     schedule_id = call.path("schedule_id")
     checked_version(services, call.request, schedule_id)
     view = find(services, schedule_id)
     max_parallel = _max_parallel(services, view, request)
-    planned = await _intervals(services, view, request)
+    planned, headers = await _intervals(services, view, request), dict[str, str]()
+    if not (is_strict(call) or request.current_timing or view.depends_on_past):
+        by_plan = replace(request, current_timing=True, skip_succeeded=False)
+        current = await _intervals(services, view, by_plan)
+        if await TimeSlicer(services.clock).run(_match_to_recorded(current, planned)):
+            planned, headers = current, warning_headers(TIMING_WARNING)
     chosen = [
         each
         for each in planned
@@ -181,7 +197,7 @@ async def backfill_schedule(call: ApiRequest[wire.BackfillRequest, Query]) -> we
         order=request.order,
     )
     if request.dry_run or (planned and not nominals):
-        return respond(answer, 200)
+        return respond(answer, 200, headers)
     if not nominals:
         problem = "the schedule has no occurrence in this range, so there is nothing to backfill"
         if view.plan.start_ms:
@@ -206,7 +222,38 @@ async def backfill_schedule(call: ApiRequest[wire.BackfillRequest, Query]) -> we
     assert isinstance(result, BackfillStarted)
     answer = replace(answer, backfill_id=result.backfill_id)
     location = f"/v1/schedules/{without_tenant(schedule_id)}/backfills/{result.backfill_id}"
-    return respond(answer, 201, {"Location": location})
+    return respond(answer, 201, {"Location": location, **headers})
+
+
+def _match_to_recorded(current: list[Interval], recorded: list[Interval]) -> Yielding[bool]:
+    """Gives the intervals of the current timing the states of the recorded intervals of their date.
+    If a date has as many intervals as before, each replaces one. Otherwise an interval has
+    succeeded if the recorded intervals of the date that it overlaps have, or cover a whole day.
+
+    Returns whether the number of intervals has changed on any date. If only their times have moved,
+    the new intervals would needlessly supersede the runs of the neighbouring dates."""
+    old, new = defaultdict[str, list[Interval]](list), defaultdict[str, list[Interval]](list)
+    for by_date, intervals in ((old, recorded), (new, current)):
+        for each in intervals:
+            by_date[date_of_run(each)].append(each)
+            yield
+    for day, intervals in new.items():
+        started = [each for each in old[day] if each.run_id]
+        covered_ms = sum(each.nominal_ms - each.start_ms for each in started if each.start_ms)
+        is_day_done = covered_ms >= SHORTEST_DAY_MS and _have_succeeded(started)
+        for position, each in enumerate(intervals):
+            first = bisect_right(old[day], each.start_ms, key=by_time)
+            last = bisect_left(old[day], each.nominal_ms, key=by_time)
+            if len(old[day]) == len(intervals):
+                first = last = position
+            has_succeeded = is_day_done or _have_succeeded(old[day][first : last + 1])
+            each.state = lifecycle.COMPLETED if has_succeeded else MISSING
+            yield
+    return any(len(old[day]) != len(new[day]) for day in {*old, *new})
+
+
+def _have_succeeded(intervals: list[Interval]) -> bool:
+    return {each.state for each in intervals} == {lifecycle.COMPLETED}
 
 
 async def _interval_start(services: Services, view: ScheduleView, nominal_ms: int) -> int:

@@ -20,10 +20,8 @@ from cluster.api.http.request_body_decoding import escape_pointer_segment
 from cluster.api.templates.lookup import find_own, version_of
 from cluster.api.templates.template_routes import PATH_PARAMETERS, TEMPLATE_PATH
 from cluster.api.templates.validation_and_filling import (
-    read_content,
     run_off_loop,
-    stored_template,
-    validate_template,
+    validated_content,
 )
 from cluster.machine.access import views as access_views
 from cluster.machine.templates import Template, templates
@@ -135,8 +133,7 @@ async def diff_template(call: ApiRequest[None, TemplateDiffQuery]) -> wire.Templ
 async def plan_template(call: ApiRequest[wire.TemplateContent, Query]) -> wire.TemplateDiff:
     """The template is validated as it would be when stored."""
     services, name = call.services, call.path("name")
-    content = await run_off_loop(len(call.raw), stored_template, call.body)
-    await validate_template(services, read_content(content))
+    content = await validated_content(services, call.body, len(call.raw))
     digest = await run_off_loop(len(content), content_digest, content)
     row = templates(services.raft.state).find(with_tenant(name)) or Template(with_tenant(name))
     active = row.version(row.active)

@@ -40,13 +40,11 @@ from cluster.api.templates.lookup import (
 from cluster.api.templates.validation_and_filling import (
     decrypted_content,
     filled_request,
-    read_content,
     read_request,
     run_off_loop,
-    stored_template,
     template_tag,
     validate_request,
-    validate_template,
+    validated_content,
 )
 from cluster.api.workflows import workflow_routes as workflows
 from cluster.machine.feature_level_support import LEVEL_10
@@ -212,8 +210,7 @@ async def put_template(call: ApiRequest[wire.TemplateRequest, Query]) -> wire.Te
         check_label(call.path("name"), "/name")
     if request.source is not None and (fault := wire.version_tag_error(request.source)):
         raise validation_error("/source", fault)
-    content = await run_off_loop(len(call.raw), stored_template, request)
-    await validate_template(services, read_content(content))
+    content = await validated_content(services, request, len(call.raw))
     digest = await run_off_loop(len(content), content_digest, content)
     row, expected = table.find(name), request.if_version or 0
     if row is None or not _is_stored(row, digest, request) or expected not in (0, row.active):

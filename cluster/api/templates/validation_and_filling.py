@@ -22,9 +22,16 @@ from cluster.api.jobs.description_and_metadata import keys_and_notes_of
 from cluster.api.jobs.request_to_job_groups import single_job_group
 from cluster.api.schedules.create_and_update import draft_command
 from cluster.api.schedules.request_to_plan import schedule_request
+from cluster.api.workflows.failure_rule_below_level_14 import (
+    fallbacks_to_declare,
+    storable_definition,
+    storable_plans,
+)
 from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.api.workflows.workflow_routes import require_supported_features
+from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.templates import Template, TemplateVersion
+from cluster.machine.workflows.commands import StepPlan
 from cluster.settings import Settings
 from quorate.wire import decoders
 from quorate.wire.parsing import secret_references_in_requests as markers
@@ -86,6 +93,20 @@ def decrypted_content(
     if not data_keys.is_on:
         return _read(version.content)
     return _read(data_keys.decrypt(version.content, data_keys.owner_of(row.name)))
+
+
+async def validated_content(services: Services, request: TemplateContent, size: int) -> bytes:
+    """Returns the stored form of a template whose request has `size` bytes. Raises ProblemError."""
+    text = await run_off_loop(size, stored_template, request)
+    plans = await validate_template(services, content := _read(text))
+    if (level := services.raft.feature_level) >= LEVEL_14 or content.job is not None:
+        return text
+    if content.workflow is not None:
+        fallbacks = fallbacks_to_declare(level, plans)
+        content.workflow = storable_definition(level, content.workflow, fallbacks)
+    elif content.schedule and isinstance(workflow := content.schedule.get("workflow"), dict):
+        content.schedule["workflow"] = storable_definition(level, workflow, ())
+    return await run_off_loop(size, lambda: stored_template(_read(encode_json(content))))
 
 
 def stored_template(request: TemplateContent) -> bytes:
@@ -199,9 +220,9 @@ async def read_request(services: Services, kind: str, filled_fields: Any) -> Any
     return await _DECODERS[kind].read(encode_json(filled_fields), None, services.clock)
 
 
-async def validate_template(services: Services, content: TemplateContent) -> None:
-    """Validates a template by filling it with sample values. Raises ProblemError if the resulting
-    request would be refused."""
+async def validate_template(services: Services, content: TemplateContent) -> tuple[StepPlan, ...]:
+    """Validates a template by filling it with sample values, and returns the steps of a workflow.
+    Raises ProblemError if the resulting request would be refused."""
     kind = kind_of(content)
     _require_short_samples(content, services.settings)
     samples = {name: each.sample() for name, each in content.parameters.items()}
@@ -211,7 +232,7 @@ async def validate_template(services: Services, content: TemplateContent) -> Non
             size, filled_request, content, samples, "template:any", services.settings
         )
         request = await read_request(services, kind, filled_fields)
-        await validate_request(services, kind, request)
+        return await validate_request(services, kind, request)
     except Unfit as error:
         detail = (
             f"{error} (tried with {_abbreviated(samples[error.name])}): give an example that fits"
@@ -238,16 +259,19 @@ def _require_short_samples(content: TemplateContent, settings: Settings) -> None
         )
 
 
-async def validate_request(services: Services, kind: str, request: Any) -> None:
-    """Runs all checks of a submission on the request, without submitting it."""
+async def validate_request(services: Services, kind: str, request: Any) -> tuple[StepPlan, ...]:
+    """Runs all checks of a submission on the request, without submitting it. Returns the steps of
+    a workflow."""
     if kind == "workflow":
         plans = await TimeSlicer(services.clock).run(build_step_plans(request, services.settings))
-        require_supported_features(services, request, plans)
-        return
+        require_supported_features(
+            services, request, storable_plans(services.raft.feature_level, plans)
+        )
+        return plans
     if kind == "schedule" or request.schedule is not None:
         schedule = request if kind == "schedule" else schedule_request(request)
         await draft_command(services, schedule, "template")
-        return
+        return ()
     if len(request.tags or ()) > TAGS_MAX:
         raise ProblemError(
             "validation",
@@ -256,6 +280,7 @@ async def validate_request(services: Services, kind: str, request: Any) -> None:
         )
     single_job_group(request, services.clock.now_ms(), services.settings)
     keys_and_notes_of(request)
+    return ()
 
 
 def _locate_error(

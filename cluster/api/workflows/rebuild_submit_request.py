@@ -54,6 +54,7 @@ def rebuild_request(command: SubmitWorkflow, decrypt: Decrypt) -> Fields | None:
         key=command.key,
         key_ttl_seconds=command.key and seconds_or_none(command.key_ttl_ms),
         timeout_seconds=seconds_or_none(command.timeout_ms),
+        failure_rule=plans[0].failure_rule,
     )
     if (logical := getattr(command, "logical", None)) is not None:
         request["logical_time"] = _nonempty(

@@ -7,6 +7,7 @@ from difflib import get_close_matches
 from functools import partial
 from typing import Any
 
+from aiohttp import web
 from msgspec import UNSET, json
 from msgspec.structs import replace
 
@@ -15,8 +16,9 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_follow_ups
 from cluster.api.access.role_permissions import SUBMIT_QUEUE
-from cluster.api.endpoint_framework import ApiRequest, Query, Routes
+from cluster.api.endpoint_framework import ApiRequest, Query, Routes, respond
 from cluster.api.errors import ProblemError, require_level
+from cluster.api.http.stated_meaning import STRICT, is_strict, warning_headers
 from cluster.api.job_rendering import time_field
 from cluster.api.jobs.admission import reserve_job_quota
 from cluster.api.jobs.declared_task_defaults import with_defaults
@@ -66,6 +68,10 @@ RUNS_MAX, STEPS_IN_RUNS_MAX = 1_000, 20_000  # One log entry clears them all.
 WARNINGS_MAX = 20
 LISTED_MAX = 10  # step ids or dates in one message
 UNCHANGED = "Nothing was changed."
+PARTIAL_WARNING = (
+    "a step with each= was marked as completed before all of its items had completed, so a later "
+    "step gets a partial result: pass allow_partial=True if that is intended"
+)
 
 
 @routes.add(
@@ -115,9 +121,11 @@ async def rerun_dates(call: ApiRequest[RerunDatesRequest, Query]) -> wire.RerunA
     "Mark a step as completed or skipped without running it",
     need=SUBMIT_QUEUE,
     needs_idempotency=True,
+    answer=wire.WorkflowView,
+    headers=(STRICT,),
     problems=("conflict", "feature_level", "payload_too_large"),
 )
-async def mark_step(call: ApiRequest[wire.MarkRequest, Query]) -> wire.WorkflowView:
+async def mark_step(call: ApiRequest[wire.MarkRequest, Query]) -> web.Response:
     """Steps that were skipped because of this step are evaluated again, and the workflow continues.
     Later steps that have already run keep their results."""
     services, request, state = call.services, call.body, call.services.raft.state
@@ -129,15 +137,16 @@ async def mark_step(call: ApiRequest[wire.MarkRequest, Query]) -> wire.WorkflowV
     )
     if output:
         _check_output(workflow, index, command)
-    graph = state.tables.workflows.graphs[workflow.id]
+    graph, warning = state.tables.workflows.graphs[workflow.id], ""
     if marked := rerun_and_mark_steps.steps_to_mark(workflow, graph, command):
         _require_changeable(services, workflow, marked)
         if not command.skips:
             _require_outputs(workflow, graph, marked, has_output=bool(output))
             if not request.allow_partial:
-                _require_all_items(workflow, marked)
+                warning = _require_all_items(workflow, marked, strict=is_strict(call))
         await _propose(services, command)
-    return await render_workflow(services, find_workflow(services, str(workflow.id)))
+    answer = await render_workflow(services, find_workflow(services, str(workflow.id)))
+    return respond(answer, 200, warning_headers(warning))
 
 
 def _find(services: Services, text: str) -> Workflow:
@@ -466,9 +475,10 @@ def _check_output(workflow: Workflow, index: int, command: MarkStep) -> None:
             )
 
 
-def _require_all_items(workflow: Workflow, marked: set[int]) -> None:
-    """Raises ProblemError if a later step would take some of a marked fan-out's results for all."""
-    steps = workflow.steps
+def _require_all_items(workflow: Workflow, marked: set[int], *, strict: bool) -> str:
+    """Raises ProblemError if a later step would take some of a marked fan-out's results for all.
+    Without `strict`, a step may receive the fan-out's summary, and a warning is returned."""
+    steps, warning = workflow.steps, ""
     # Maps each step with a partial result to its fan-out. A nested workflow passes the result on.
     origins = {index: index for index in marked if steps[index].completed < steps[index].total}
     for later, reader in enumerate(workflow.plans):
@@ -486,6 +496,9 @@ def _require_all_items(workflow: Workflow, marked: set[int]) -> None:
             or (edge.at_least and edge.step not in reader.item_sources())
         } - {reader.each}
         for index in sorted({origins[source] for source in sources} - tolerated):
+            if not (strict or index in (reader.each, *reader.item_sources())):
+                warning = PARTIAL_WARNING
+                continue
             raise ProblemError(
                 "conflict",
                 f"Only {steps[index].completed:,} of the {steps[index].total:,} items of step "
@@ -493,6 +506,7 @@ def _require_all_items(workflow: Workflow, marked: set[int]) -> None:
                 f"partial result. {UNCHANGED} Let the items finish or retry the workflow. To "
                 "continue without them, set allow_partial (--allow-partial).",
             )
+    return warning
 
 
 def _require_outputs(

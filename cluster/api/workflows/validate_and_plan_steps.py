@@ -75,6 +75,8 @@ def build_step_plans(
     plans = tuple(
         replace(plan, is_whole=True) if plan.id in sub_workflows else plan for plan in plans
     )
+    if request.failure_rule is not None:
+        plans = tuple(replace(plan, failure_rule=request.failure_rule) for plan in plans)
     traceparent = request.traceparent
     return plans if traceparent is None else tuple(_traced(plan, traceparent) for plan in plans)
 

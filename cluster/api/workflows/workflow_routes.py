@@ -49,6 +49,7 @@ from cluster.api.jobs.write_route_helpers import (
     request_key,
 )
 from cluster.api.shared_query_types import PageQuery, WaitQuery
+from cluster.api.workflows.failure_rule_below_level_14 import storable_plans
 from cluster.api.workflows.validate_and_plan_steps import build_step_plans
 from cluster.machine import views as job_views
 from cluster.machine.base.feature_levels import LEVEL_13
@@ -62,7 +63,6 @@ from cluster.machine.workflows.commands import (
     StepPlan,
     SubmitDatedWorkflow,
     SubmitWorkflow,
-    outcome_ref,
 )
 from cluster.machine.workflows.dag_index import items_needed
 from cluster.machine.workflows.views import EdgeView, StepView, WorkflowView
@@ -116,8 +116,7 @@ async def submit_workflow(call: ApiRequest[wire.WorkflowRequest, Query]) -> web.
     quote_event_data(services, request)
     fill = partial(placed, services)
     plans = await TimeSlicer(services.clock).run(build_step_plans(request, services.settings, fill))
-    if services.raft.feature_level < LEVEL_13:
-        plans = tuple(map(_without_implied_flag, plans))
+    plans = storable_plans(services.raft.feature_level, plans)
     require_supported_features(services, request, plans)
     queues = (plan.spec.queue for plan in plans if plan.has_job)
     if request.key and (job := SENDING_JOB.get()):
@@ -153,15 +152,6 @@ async def submit_workflow(call: ApiRequest[wire.WorkflowRequest, Query]) -> web.
         )
     answer = await render_workflow(services, _require_visible(view, str(result.first)))
     return respond(answer, 201 if result.count else 200, headers)
-
-
-def _without_implied_flag(plan: StepPlan) -> StepPlan:
-    """Removes `handles_failure` where the levels below 13 imply it, so that a program can declare
-    its fallbacks before the cluster is upgraded."""
-    edges = [edge for edge in plan.after if edge.on != "success" and not plan.is_whole]
-    is_implied = all(e.on == "failure" and outcome_ref(e.step) not in plan.inputs for e in edges)
-    is_needed = plan.handles_failure and not is_implied
-    return plan if is_needed else msgspec.structs.replace(plan, handles_failure=None)
 
 
 def _key_ttl_ms(services: Services, request: wire.WorkflowRequest) -> int:

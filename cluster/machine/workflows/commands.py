@@ -12,6 +12,7 @@ from cluster.machine.shared_value_types import JobSpec
 from cluster.machine.workflows.output_conditions import Condition
 from quorate.wire.parsing.size_limits import STEPS_MAX
 from quorate.wire.schedule_logical_time import LogicalTime
+from quorate.wire.workflow_graphs import FailureRule
 
 MAP_ITEM_REF = -1  # in `StepPlan.inputs`: the current item of a map step
 
@@ -100,6 +101,8 @@ class StepPlan(Struct, array_like=True, frozen=True, gc=False):
     # Whether it makes up for the steps whose failure or end it waits for. None: only at a join.
     handles_failure: bool | None = None
     teardown_of: tuple[Count, ...] | None = None  # the setup steps of a teardown, perhaps none
+    # From level 14 on, the same in all steps of a workflow: see `which_failures_are_handled`.
+    failure_rule: FailureRule | None = None
 
     @property
     def has_job(self) -> bool:

@@ -18,7 +18,10 @@ from cluster.machine.workflows.teardowns import scopes_to_repeat
 
 
 def new_plans(state: State, flow: Workflow, command: RerunWithGraph) -> tuple[StepPlan, ...]:
-    """Return the command's steps, or else those of the run's schedule, or else ()."""
+    """Return the command's steps, or else those of the run's schedule, or else (). The command's
+    steps get the run's rule for failures."""
+    if command.plans and (rule := flow.plans[0].failure_rule):
+        return tuple(replace(plan, failure_rule=rule) for plan in command.plans)
     scheduled = state.tables.schedule_workflows.find(flow.schedule_id)
     return command.plans or (scheduled.steps if scheduled is not None else ())
 

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
-from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_7, LEVEL_12, LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_6, LEVEL_7, LEVEL_12, LEVEL_13, LEVEL_14
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.base.tenant_row_quotas import table_full_message
 from cluster.machine.command_results import Rejected
@@ -76,6 +76,7 @@ RESOURCE_TYPE = ResourceType(
             *(ItemResults, RerunWithGraph, EvictWorkflows, NameAwaitedEvent),
             *("StepPlan.handles_failure", "StepPlan.teardown_of"),
         ),
+        LEVEL_14: ("StepPlan.failure_rule", "Header.stopped_at_level_13"),
     },
     counts_as="workflows",
     tables=(WorkflowTable, ItemResults),

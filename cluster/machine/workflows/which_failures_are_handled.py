@@ -1,19 +1,23 @@
 """Decides which step failures a workflow has handled, and which waits it no longer needs.
 
 A failure is handled in two cases. The work rejoins: every path that needed the failed step leads to
-a join that was satisfied without it. Or a step with `handles_failure` has run in its place. Nothing
-handles the timeout of the workflow.
+a join that was satisfied without it. Or a *fallback* has run in its place. Nothing handles the
+timeout of the workflow. A workflow follows one of two rules, which differ in the steps that do not
+set `handles_failure`.
 
-A step that waits for any end needs the failed step too, unless it is a teardown. A join is not
-satisfied by the failure itself, nor by a *notification*: a step with `handles_failure=False` that
-the failure started, or a step that ran only because of a notification.
+Under the *implicit* rule of release 0.2.0, such a step is a fallback if it runs on a failure and
+does not receive the outcome. Whatever starts such a step satisfies its join.
 
-Below level 13, every step that runs on a failure handles it, unless it receives the outcome.
+Under the *declared* rule of release 0.3.0, such a step is no fallback. If it waits for any end, it
+needs the failed step too, unless it is a teardown. The failure itself does not satisfy its join.
+
+Under both rules, a join is not satisfied by a *notification*: a step with `handles_failure=False`
+that the failure started, or a step that ran only because of a notification.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Sequence
 
 from msgspec.structs import replace
 
@@ -21,13 +25,25 @@ from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.feature_level_support import LEVEL_9, LEVEL_12
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
-from cluster.machine.workflows.commands import outcome_ref
-from cluster.machine.workflows.dag_index import NO_STEP, Graph
+from cluster.machine.workflows.commands import StepPlan, outcome_ref
+from cluster.machine.workflows.dag_index import NO_STEP, Graph, graph_of
 from cluster.machine.workflows.step_readiness import is_fulfilled
 from cluster.machine.workflows.table import RUNNING, WAITING, Workflow
 
 FAILED_STATES = (lifecycle.FAILED, lifecycle.CANCELLED)
 NOT_NEEDED = "no step needs it any more"
+
+
+def has_implicit_rule(state: State, plans: Sequence[StepPlan]) -> bool:
+    """Return whether a workflow follows the implicit rule. Only level 14 can store a rule. Without
+    one, `handles_failure` or a teardown shows that the workflow was written for release 0.3.0."""
+    if state.level < LEVEL_13:
+        return True
+    if plans[0].failure_rule is not None:
+        return plans[0].failure_rule == "implicit"
+    return not state.has_strict_defaults and all(
+        plan.handles_failure is None and plan.teardown_of is None for plan in plans
+    )
 
 
 def failures(state: State, flow: Workflow) -> list[int]:
@@ -46,16 +62,18 @@ def unhandled_failures(state: State, flow: Workflow, sub_workflow: int = NO_STEP
     ]
     if not any(steps[step_index].state in FAILED_STATES for step_index in direct_steps):
         return []
-    bypassed = _bypassed_steps(flow, graph, direct_steps) if state.level >= LEVEL_13 else ()
+    is_implicit, bypassed = has_implicit_rule(state, flow.plans), set[int]()
+    if not is_implicit or any(plan.handles_failure is False for plan in flow.plans):
+        bypassed = _bypassed_steps(flow, graph, direct_steps, is_implicit=is_implicit)
     essential_steps = set[int]()  # steps that the workflow could not do without
     for step_index in reversed(direct_steps):
         did_not_complete = steps[step_index].state in (lifecycle.SKIPPED, *FAILED_STATES)
         if did_not_complete and not _continues_without(
-            state.level,
             flow,
             graph,
             step_index,
             essential_steps,
+            is_implicit=is_implicit,
             is_bypassed=step_index in bypassed,
         ):
             essential_steps.add(step_index)
@@ -66,7 +84,9 @@ def unhandled_failures(state: State, flow: Workflow, sub_workflow: int = NO_STEP
     ]
 
 
-def _bypassed_steps(flow: Workflow, graph: Graph, direct_steps: list[int]) -> set[int]:
+def _bypassed_steps(
+    flow: Workflow, graph: Graph, direct_steps: list[int], *, is_implicit: bool
+) -> set[int]:
     """Return the steps needed by a dependent that ran although too little work had completed."""
     bypassed, notifications = set[int](), set[int]()
     for step_index in sorted({each for step in direct_steps for each in graph.followers[step]}):
@@ -75,6 +95,7 @@ def _bypassed_steps(flow: Workflow, graph: Graph, direct_steps: list[int]) -> se
         if sibling == NO_STEP or not step.started_ms or step.marked:
             continue
         handles, required = flow.plans[sibling].handles_failure, plan.join or len(plan.after)
+        handles = True if handles is None and is_implicit else handles
         fulfilled = [edge for edge in plan.after if is_fulfilled(edge, flow.steps[edge.step])]
         quorums = {edge.step for edge in fulfilled if edge.at_least}
         by_work = by_failure = 0
@@ -93,12 +114,12 @@ def _bypassed_steps(flow: Workflow, graph: Graph, direct_steps: list[int]) -> se
 
 
 def _continues_without(
-    level: int,
     flow: Workflow,
     graph: Graph,
     step_index: int,
     essential_steps: Container[int],
     *,
+    is_implicit: bool,
     is_bypassed: bool,
 ) -> bool:
     has_success_edge, is_essential = False, is_bypassed
@@ -113,7 +134,7 @@ def _continues_without(
         edge_conditions = {
             edge.on for edge in flow.plans[dependent_index].after if edge.step == step_index
         }
-        if level >= LEVEL_13:
+        if not is_implicit or flow.plans[sibling].handles_failure is not None:
             handles = flow.plans[sibling].handles_failure and edge_conditions != {"success"}
         else:
             reads_outcome = (
@@ -130,8 +151,22 @@ def _continues_without(
     return has_success_edge and not is_essential
 
 
+def implied_fallbacks(plans: Sequence[StepPlan]) -> set[str]:
+    """Return the ids of the steps without `handles_failure` for which the implicit rule means the
+    same as `handles_failure=True`."""
+    graph, verdicts = graph_of(plans), dict[int, bool]()
+    for step_index, plan in enumerate(plans):
+        for edge in plan.after:
+            sibling = _at_same_level(graph, step_index, edge.step)
+            if edge.on != "success" and sibling != NO_STEP:
+                reads = sibling == step_index and outcome_ref(edge.step) in plan.inputs
+                is_fallback = edge.on == "failure" and not reads
+                verdicts[sibling] = verdicts.get(sibling, True) and is_fallback
+    return {plans[n].id for n in verdicts if verdicts[n] and plans[n].handles_failure is None}
+
+
 def record_fallbacks(flow: Workflow, graph: Graph) -> None:
-    """Set `handles_failure` in a workflow from before level 13, whose author could not. A step
+    """Set `handles_failure` in the stored workflows of a cluster that stops at level 13. A step
     stays a fallback if the old rule made it one, and no other step needs what it replaces."""
     plans = [*flow.plans]
     needed = {edge.step for plan in plans for edge in plan.after if edge.on == "success"}

@@ -9,9 +9,12 @@ A simple resource declares only its path, its response type and its request type
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from typing import Generic, ParamSpec, Protocol, TypeVar
+from typing import Any, Generic, ParamSpec, Protocol, TypeVar
 
-from .. import payloads
+from ...errors import ValidationError
+from ...wire.cluster import STRICT_HEADER
+from ...wire.compatibility import Behaviour
+from .. import failure_rule, payloads
 from ..connection.url_paths import path_of
 from ..pagination import iter_items
 from ..response_types import Page, read
@@ -62,6 +65,21 @@ class Resource(Generic[V]):
             params=params, headers=headers, replayable=replayable, answer_seconds=answer_seconds,
         )  # fmt: skip
         return read(response.body, view, method)
+
+    def _meaning(self, behaviour: Behaviour, is_new: bool | None) -> dict[str, str]:
+        """Returns the header that selects the old or the new behaviour. None follows the mode."""
+        is_new = behaviour.applies_to(self._transport._mode) if is_new is None else is_new
+        return {STRICT_HEADER: "true" if is_new else "false"}
+
+    async def _define(self, view: type[T], method: str, path: str, body: Any, **options: Any) -> T:
+        """Like `_request`, for a schedule or template, which may have a `workflow`."""
+        body = failure_rule.with_strict_rule(self._transport._mode, body)
+        try:
+            return await self._request(view, method, path, body, **options)
+        except ValidationError as error:
+            if not (failure_rule.is_rule_unknown(error) and "workflow" in body):
+                raise
+        return await self._request(view, method, path, failure_rule.without_rule(body), **options)
 
     async def _get(self, name: str, consistency: Consistency | None) -> V:
         return await self._request(

@@ -13,6 +13,7 @@ from typing import Any, Literal, Unpack
 import msgspec
 
 from ...wire.base import Page
+from ...wire.compatibility import MISSING_DATES, UNCHANGED, Behaviour, Mode
 from ...wire.jobs import JobView
 from ...wire.schedules import (
     PARALLEL_DEFAULT,
@@ -34,6 +35,7 @@ from ...wire.schedules import (
 )
 from ...wire.workflows import RerunAnswer
 from ..durations import Duration, to_date_or_time, to_rfc3339
+from ..failure_rule import with_rule
 from ..job_request_builder import Priority, option_fields
 from ..pagination import iter_items
 from ..schedule_options import (
@@ -49,6 +51,13 @@ from ..schedule_options import (
 from ..transport import Consistency
 from .base import Resource
 
+BACKFILL_TIMING = Behaviour(
+    "A backfill by date after a schedule was changed to run more or less often",
+    "strict",
+    "The current timing divides the range, and the SDK warns once.",
+    "The backfill repeats the recorded intervals, except with `current_timing=True`.",
+)
+
 PAGE_SCHEDULES = 200
 # The job options that apply to a whole workflow, with their names in its definition.
 OF_WORKFLOW = {"timeout_seconds": "timeout_seconds", "priority": "priority", "keys": "keys"}
@@ -63,6 +72,7 @@ class ScheduleSpec(msgspec.Struct, frozen=True, kw_only=True):
     payload: Any = msgspec.UNSET
     options: Mapping[str, Any] = {}
     steps: Callable[[], list[dict[str, Any]]] | None = None
+    _mode: Mode = UNCHANGED  # of the application that declares the workflow
 
     def body(self) -> dict[str, Any]:
         """Returns the body of the request that stores this schedule."""
@@ -70,7 +80,8 @@ class ScheduleSpec(msgspec.Struct, frozen=True, kw_only=True):
         if self.steps is None:
             return with_payload({"name": self.name, **fields}, self.payload)
         workflow = {new: fields.pop(old) for old, new in OF_WORKFLOW.items() if old in fields}
-        return {**fields, "workflow": {"name": self.name, "steps": self.steps(), **workflow}}
+        workflow = {"name": self.name, "steps": self.steps(), **workflow}
+        return {**fields, "workflow": with_rule(self._mode, workflow)}
 
 
 def with_payload(fields: dict[str, Any], payload: Any) -> dict[str, Any]:
@@ -111,7 +122,7 @@ class Schedules(Resource[ScheduleView]):
         trigger = _single_trigger(schedule, every, every_seconds, at, any_of)
         body = schedule_fields({"name": name, "id": id, **trigger, **options})
         body = with_payload(body, payload)
-        return await self._request(ScheduleView, "POST", "/v1/schedules", body)
+        return await self._define(ScheduleView, "POST", "/v1/schedules", body)
 
     async def put(
         self,
@@ -218,7 +229,7 @@ class Schedules(Resource[ScheduleView]):
         max_parallel: int | None = None,
         order: BackfillOrder | None = None,
         skip_succeeded: bool = False,
-        current_timing: bool = False,
+        current_timing: bool | None = None,
     ) -> Backfill:
         """Runs the schedule's past occurrences from `start` to `end`.
 
@@ -233,8 +244,9 @@ class Schedules(Resource[ScheduleView]):
             order: "oldest_first" (default) or "newest_first".
             skip_succeeded: Leaves out the occurrences whose latest run has completed. If that
                 leaves none, the result's `backfill_id` is None.
-            current_timing: Divides the range by the schedule's current timing, instead of
-                repeating the intervals that the ledger has.
+            current_timing: Divides the range by the schedule's current timing. False repeats the
+                intervals that the ledger has, and is the default of a strict application. Other
+                clients use the current timing if it has more or fewer occurrences on a date.
         """
         body: dict[str, Any] = {"from": to_date_or_time(start), "to": to_date_or_time(end)}
         optional_fields = {
@@ -246,7 +258,10 @@ class Schedules(Resource[ScheduleView]):
         if dry_run:
             body["dry_run"] = True
         path = self._item_path(schedule_id, "backfill")
-        return await self._request(Backfill, "POST", path, body, replayable=dry_run)
+        headers = self._meaning(BACKFILL_TIMING, None if current_timing is None else True)
+        return await self._request(
+            Backfill, "POST", path, body, replayable=dry_run, headers=headers
+        )
 
     async def rerun(
         self,
@@ -309,12 +324,14 @@ class Schedules(Resource[ScheduleView]):
         *,
         status: str | None = None,
         steps: bool = False,
+        missing: bool | None = None,
         limit: int | None = None,
         cursor: str | None = None,
         consistency: Consistency | None = None,
     ) -> RunDates:
-        """Returns a page of the intervals, newest first, each with its latest run or as `missing`.
-        Both dates are included. `steps` adds the status of each step of a workflow."""
+        """Returns a page of the intervals, newest first, each with its latest run. Both dates are
+        included. `steps` adds the status of each step of a workflow. `missing` adds the intervals
+        without a run, and is the default of a strict application."""
         params = {
             "from": None if start is None else to_date_or_time(start),
             "to": None if end is None else to_date_or_time(end),
@@ -324,9 +341,8 @@ class Schedules(Resource[ScheduleView]):
             "cursor": cursor,
             "consistency": consistency,
         }
-        return await self._request(
-            RunDates, "GET", self._item_path(schedule_id, "dates"), params=params
-        )
+        path, headers = self._item_path(schedule_id, "dates"), self._meaning(MISSING_DATES, missing)
+        return await self._request(RunDates, "GET", path, params=params, headers=headers)
 
     async def next(
         self,
@@ -430,7 +446,7 @@ class Schedules(Resource[ScheduleView]):
     ) -> ScheduleChange:
         # A conditional change is not resent, because it would conflict with its own first attempt.
         headers = None if if_version is None else {"If-Match": f'"{if_version}"'}
-        return await self._request(
+        return await self._define(
             ScheduleChange, method, self._item_path(schedule_id), body,
             headers=headers, replayable=if_version is None,
         )  # fmt: skip

@@ -73,6 +73,9 @@ class Templates(CrudResource[TemplateView]):
         }  # fmt: skip
         return await self._put(name, {k: v for k, v in fields.items() if v is not None})
 
+    async def _put(self, name: str, body: object) -> TemplateView:
+        return await self._define(TemplateView, "PUT", self._item_path(name), body)
+
     async def version(self, name: str, version: int | str) -> TemplateView:
         """Returns one version of a template, by number or tag."""
         return await self._request(

@@ -19,6 +19,8 @@ from ...errors import (
     WorkflowFailed,
 )
 from ...wire.base import Page
+from ...wire.compatibility import Behaviour
+from ...wire.workflow_graphs import FailureRule
 from ...wire.workflows import (
     OVER,
     ClearedRun,
@@ -48,6 +50,7 @@ from ..current_job import (
     waiting_for_others,
 )
 from ..durations import Duration, to_seconds
+from ..failure_rule import is_rule_unknown, rule_of
 from ..job_request_builder import MOST_URGENT, JobRequest
 from ..large_outputs import LargeOutputStore
 from ..large_payloads import LargePayloads
@@ -76,6 +79,13 @@ __all__ = [
 ]
 
 Graph = Literal["original", "current"] | Sequence[Mapping[str, Any]]
+
+PARTIAL_MARKS = Behaviour(
+    "Marking an incomplete fan-out as completed, if a later step receives its summary",
+    "strict",
+    "The step is marked, and the SDK warns once.",
+    "The mark is refused, except with `allow_partial=True`.",
+)
 
 WAIT_SECONDS = 20.0  # The length of one long poll.
 
@@ -114,6 +124,7 @@ class Workflows(Resource[WorkflowView]):
         priority: int | str | None = None,
         keys: Mapping[str, str] | None = None,
         timeout: Duration | None = None,
+        failure_rule: FailureRule | None = None,
     ) -> WorkflowView:
         """Submits a workflow whose `steps` are in the format of the HTTP API.
 
@@ -123,9 +134,13 @@ class Workflows(Resource[WorkflowView]):
             priority: The default priority of its jobs.
             keys: The default limit keys of its jobs.
             timeout: The time after which an unfinished workflow fails.
+            failure_rule: With "implicit", a step that runs on a failure handles it, unless the step
+                receives the outcome. With "declared", the step needs `handles_failure` or a later
+                join. The default is "declared" only for a strict application.
         """
         graph: Any = await self._large_payloads.steps(list(steps))
         body = WorkflowRequest(name, graph, key, keys=None if keys is None else dict(keys))
+        body.failure_rule = failure_rule or rule_of(self._transport._mode, graph)
         if priority is not None or comes_first():
             body.priority = MOST_URGENT if priority is None else priority  # type: ignore[assignment]
         body.logical_time = inherited_time()  # type: ignore[assignment]
@@ -143,17 +158,19 @@ class Workflows(Resource[WorkflowView]):
         return view
 
     async def _post(self, body: WorkflowRequest) -> Response:
+        """Sends the request, and sends it again without a field that an older node rejects."""
         try:
             return await self._transport.request(
                 "POST", "/v1/workflows", escape_placeholders(payloads.encode_payload(body))
             )
         except ValidationError as error:
-            if not is_traceparent_error(error):
+            if body.traceparent is not None and is_traceparent_error(error):
+                body.traceparent = None
+            elif body.failure_rule is not None and is_rule_unknown(error):
+                body.failure_rule = None
+            else:
                 raise
-        body.traceparent = None  # Older nodes reject this field.
-        return await self._transport.request(
-            "POST", "/v1/workflows", escape_placeholders(payloads.encode_payload(body))
-        )
+        return await self._post(body)
 
     async def _retry_or_resubmit(self, view: WorkflowView, body: WorkflowRequest) -> WorkflowView:
         """Retries a failed child workflow, or submits it anew if the cluster has forgotten it."""
@@ -274,15 +291,18 @@ class Workflows(Resource[WorkflowView]):
         status: Literal["completed", "skipped"] = "completed",
         *,
         output: Any = UNSET,
-        allow_partial: bool = False,
+        allow_partial: bool | None = None,
     ) -> WorkflowView:
         """Ends a step as completed or skipped without running it, and lets the workflow continue.
         Pass `output` if a later step reads the completed step's result. Pass `allow_partial` if
-        later steps may continue with only the completed items of a step with `each`."""
+        later steps may continue with only the completed items of a step with `each`. By
+        default, a later step may receive their summary, unless the application is strict."""
         raw_output = UNSET if output is UNSET else Raw(payloads.encode_payload(output))
-        return await self._act(
-            workflow_id, "mark", MarkRequest(step, status, raw_output, allow_partial)
-        )
+        return await self._request(
+            WorkflowView, "POST", self._item_path(workflow_id, "mark"),
+            MarkRequest(step, status, raw_output, bool(allow_partial)), replayable=False,
+            headers=self._meaning(PARTIAL_MARKS, None if allow_partial is None else True),
+        )  # fmt: skip
 
     async def _act(
         self, workflow_id: str, verb: str, body: object, *, replayable: bool = False
@@ -358,7 +378,7 @@ class Run:
         status: Literal["completed", "skipped"] = "completed",
         *,
         output: Any = UNSET,
-        allow_partial: bool = False,
+        allow_partial: bool | None = None,
     ) -> WorkflowView:
         """Ends a step as completed or skipped without running it; see `Workflows.mark`."""
         return await self._workflows.mark(

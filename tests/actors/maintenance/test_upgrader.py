@@ -139,6 +139,19 @@ async def test_any_member_can_hold_the_level() -> None:
 
 
 @virtual
+async def test_an_older_cluster_does_not_stop_at_level_13(caplog: pytest.LogCaptureFixture) -> None:
+    rig, upgrader = await leader(peer("b", LevelSupport(13)))
+    await asyncio.sleep(2 * DELAY_S)
+    assert (rig.raft.feature_level, upgrader.raises_in_s()) == (BASE_LEVEL, None)
+    assert "although its fallback has run" in caplog.text
+    with pytest.raises(UpgradeRefused, match="allow level 14"):
+        await upgrader.raise_now(13)
+    rig.log.others = [peer("b", NEWER)]
+    await asyncio.sleep(2 * DELAY_S)
+    assert rig.raft.feature_level == HIGHEST_LEVEL
+
+
+@virtual
 async def test_a_manual_upgrade_skips_the_delay_and_names_every_obstacle() -> None:
     rig, upgrader = await leader(
         peer("b", OLDER), peer("c", NEWER, connected=False), peer("e", NEWER)

@@ -13,6 +13,7 @@ from cluster.machine.commands import RaiseLevel
 from cluster.machine.invariants import check_invariants
 from cluster.machine.schedules import ledger
 from cluster.machine.schedules.views import last_successes
+from quorate.wire.cluster import STRICT_HEADER, WARNINGS_HEADER
 
 HOUR_MS = 3_600_000
 both_kinds = pytest.mark.parametrize("definition", [ONE_STEP, JOB], ids=["workflow", "job"])
@@ -20,6 +21,7 @@ both_kinds = pytest.mark.parametrize("definition", [ONE_STEP, JOB], ids=["workfl
 
 @pytest.fixture
 async def worker(api):
+    api.client.session.headers[STRICT_HEADER] = "true"
     yield await api.worker()
     check_invariants(api.node.raft.state)
     check_invariants(copy_of(api.node.raft.state))
@@ -185,6 +187,33 @@ async def test_the_current_timing_supersedes_the_intervals_that_it_overlaps(api,
     await api("PATCH", X, {"schedule": "0 5 * * *"})
     await backfill(api, worker, current_timing=True)
     assert await summary(api) == ["superseded", "completed", "superseded", "completed", "completed"]
+
+
+async def test_without_strict_a_backfill_follows_the_current_timing(api, worker):
+    del api.client.session.headers[STRICT_HEADER]
+    await store(api, ONE_STEP)
+    await backfill(api, worker, {"from": DAYS[0], "to": DAYS[1]})
+    await api("PATCH", X, {"schedule": "0 5,17 * * *"})
+    answer = await api("POST", f"{X}/backfill", MARCH | {"dry_run": True})
+    assert answer.json["dates"] == sorted(DAYS * 2)
+    assert answer.json["occurrences"][0].startswith("2026-03-28T04:00")
+    assert "current_timing" in answer.headers[WARNINGS_HEADER]
+    answer = await api("POST", f"{X}/backfill", MARCH | {"dry_run": True, "skip_succeeded": True})
+    assert answer.json["dates"] == sorted(DAYS[2:] * 2)
+
+
+async def test_without_strict_the_list_has_only_the_dates_with_a_run(api, worker):
+    del api.client.session.headers[STRICT_HEADER]
+    await store(api, ONE_STEP)
+    for date in (DAYS[0], DAYS[2]):
+        await backfill(api, worker, {"from": date, "to": date})
+    answer = await api("GET", f"{X}/dates")
+    assert [item["date"] for item in answer.json["items"]] == [DAYS[2], DAYS[0]]
+    assert "missing=True" in answer.headers[WARNINGS_HEADER]
+    assert DAYS[1] in [item["date"] for item in await items(api, "&status=missing&to=2026-03-29")]
+    api.node.set_level(13)
+    await api.node.proposer.propose(RaiseLevel(14))
+    assert DAYS[1] in [item["date"] for item in await items(api)]
 
 
 async def test_a_backfill_of_an_interval_schedule_counts_backwards(api, worker):

@@ -112,7 +112,7 @@ class Recipe:
     def last(
         self, name: str = "last", note: str = "runs", outcome: str = "", **options: Any
     ) -> Any:
-        return self.step(name, lambda: (self.notes.append(note), act(outcome)), **options)
+        return self.step(name, lambda: [self.notes.append(note), act(outcome)], **options)
 
     def xcom(self) -> None:
         self.upstream(0)
@@ -320,7 +320,7 @@ def described(result: list[Any]) -> str:
 @pytest.mark.slow
 async def test_the_page_lists_exactly_the_differences_from_airflow(folder: Path) -> None:
     async with local_node() as url, asyncio.timeout(120):
-        app = Scheduler(url)
+        app = Scheduler(url, strict=True)
         recipes = [
             DatedRecipe(app, number) if name in DATED else Recipe(app, number, folder)
             for number, (name, _) in enumerate(CASES)
