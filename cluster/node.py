@@ -162,7 +162,7 @@ class Node:
         config = self._consensus_config(support)
         self.raft = self.make_raft(config, clock, settings.advertise_http, support=support)
         self.raft.spiller.set_budget(self.budgets.cold_memory_bytes)
-        self.raft.on_level(self._level_file.record_level)
+        self.raft.on_level(self._on_level)
         self.ready_queues = ReadyQueues()
         self.metrics = Metrics(lambda: self.raft.state, self._gauges, clock.now_ms())
         self.vitals = Vitals(
@@ -251,6 +251,12 @@ class Node:
         )  # fmt: skip
         self.serving = ApiServers(self.services)
         self._watch_directory()
+
+    def _on_level(self, level: int) -> None:
+        if reason := self._level_file.missed_cap_reason(level, self.settings.feature_level_max):
+            (self._on_fatal or self._fail)(reason)
+        else:
+            self._level_file.record_level(level)
 
     def _open_history(self) -> None:
         def is_needed(tag: str) -> bool:

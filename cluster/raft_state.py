@@ -35,7 +35,7 @@ from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.base.incremental_entry_decoding import LARGE_BYTES, decode_in_steps
 from cluster.machine.base.yielding_generators import Yielding, run_to_end
 from cluster.machine.command_results import DONE, Rejected
-from cluster.machine.commands import decode_batch, encode_entry
+from cluster.machine.commands import RaiseLevel, decode_batch, encode_entry
 from cluster.machine.effects import (
     Effects,
     EffectsListener,
@@ -47,8 +47,10 @@ from cluster.machine.feature_level_support import (
     BASE_LEVEL,
     LEVEL_12,
     OWN_SUPPORT,
+    CommonLevels,
     LevelSupport,
     MemberLevels,
+    founders_level,
     unsupported_level_reason,
 )
 from cluster.machine.ids_after_restore import failover_command, initial_commands
@@ -443,11 +445,13 @@ class RaftState:
     def _open_epoch(self, term: int) -> None:
         """Propose the first batch of a new term, which is usually empty. Once it is applied, this
         replica has all acknowledged writes. A restored cluster first waits for its incarnation id,
-        because its job ids depend on it."""
+        because its job ids depend on it. A new cluster gets its feature level in this batch."""
         is_founding = generation_of(term) > generation_of(self.state.epoch)
-        needs_state = self.state.awaits_incarnation or is_founding
-        awaits_incarnation = needs_state and not self.consensus.is_leader_ready
-        if awaits_incarnation or not all(gate() for gate in self._epoch_gates):
+        # An old cluster also looks new until its leader has replayed the log.
+        needs_state = self.state.awaits_incarnation or is_founding or self.is_new
+        awaits_state = needs_state and not self.consensus.is_leader_ready
+        level = self._level_to_open()
+        if awaits_state or not level or not all(gate() for gate in self._epoch_gates):
             asyncio.get_running_loop().call_later(EPOCH_RETRY_S, self._reopen_epoch, term)
             return
         if is_founding and self._ids_skipped_in_term != term:
@@ -470,10 +474,24 @@ class RaftState:
                 asyncio.get_running_loop().call_later(EPOCH_RETRY_S, self._reopen_epoch, term)
 
         incarnation = self.consensus.members().incarnation
-        commands = initial_commands(self.state, incarnation, self.levels(), self._clock.now_ms())
+        commands = initial_commands(self.state, incarnation, self._clock.now_ms())
+        if level > self.feature_level:
+            commands.append(RaiseLevel(level))
         if is_founding:  # Only one batch opens a generation, so the failover is audited once.
             commands += self._audit_of_failover()
         self.propose_raw([msgspec.Raw(_encode(command)) for command in commands], on_outcome)
+
+    @property
+    def is_new(self) -> bool:
+        """True on a founder of the cluster until it has applied the cluster's first batch."""
+        return bool(self.support.born) and self.feature_level == BASE_LEVEL and not self.state.epoch
+
+    def _level_to_open(self) -> int:
+        """Return the feature level for the first batch of a term, or 0 if it is not known yet."""
+        if self.is_new:
+            return founders_level(self.levels(), self.voters())
+        common = CommonLevels.of(self.levels())
+        return max(self.feature_level, common.willing if common.is_new else 0)
 
     def _audit_of_failover(self) -> list[NoteAct]:
         layout = self.consensus.members().layout or NO_LAYOUT
@@ -586,7 +604,9 @@ class RaftState:
     async def joined(self) -> None:
         """Wait until a leader is known, has opened its epoch, and this replica has caught up."""
         while not (  # noqa: ASYNC110  (at start-up only, and no single event tells it)
-            self.caught_up and (self.is_leader or self.leader_id != self.node_id)
+            self.caught_up
+            and not self.is_new
+            and (self.is_leader or self.leader_id != self.node_id)
         ):
             await asyncio.sleep(JOIN_POLL_S)
 

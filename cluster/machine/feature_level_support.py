@@ -3,7 +3,8 @@
 The level is part of the state. A release's new commands and fields are not proposed or written to a
 snapshot until the cluster reaches that release's level. The level is raised only when every member
 has announced support for it. Two releases can therefore serve one cluster, and a rollback is
-possible until the level is raised.
+possible until the level is raised. A new cluster has nothing to roll back, so it starts at the
+level of the first majority.
 
 A new command or field declares its level in its `ResourceType`, and a change of behaviour in
 `base.feature_levels`. Released levels are frozen, which `tests/machine/test_levels.py` enforces.
@@ -117,6 +118,13 @@ class CommonLevels(NamedTuple):
         if announced and len(announced) == len(supports):
             willing = min(support.highest_allowed for support in announced)
         return cls(willing, all(support.born >= willing for support in announced))
+
+
+def founders_level(members: Sequence[MemberLevels], voters: Sequence[str]) -> int:
+    """Return the level at which a new cluster starts: the highest that all connected members allow.
+    Returns 0 until a majority of the voters has announced its levels."""
+    allowed = {name: support.highest_allowed for name, support in members if support is not None}
+    return min(allowed.values()) if 2 * len(allowed.keys() & voters) > len(voters) else 0
 
 
 def unsupported_level_reason(level: int, highest: int) -> str:

@@ -18,19 +18,12 @@ restore's.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-
 from cluster.machine.base.named_resources import NamedTable
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.command_results import DONE, Result
-from cluster.machine.commands import BeginLife, Command, RaiseLevel
+from cluster.machine.commands import BeginLife, Command
 from cluster.machine.effects import Effects
-from cluster.machine.feature_level_support import (
-    COMMAND_LEVELS,
-    LEVEL_12,
-    CommonLevels,
-    MemberLevels,
-)
+from cluster.machine.feature_level_support import COMMAND_LEVELS, LEVEL_12
 from cluster.machine.state import State
 from cluster.machine.upgrade_restore_clock_commands import (
     IDS_SKIPPED_MAX,
@@ -60,15 +53,10 @@ def mark_restored(state: State) -> None:
     state.awaits_incarnation = True
 
 
-def initial_commands(
-    state: State, incarnation: str, members: Sequence[MemberLevels], clock_ms: int
-) -> list[Command]:
+def initial_commands(state: State, incarnation: str, clock_ms: int) -> list[Command]:
     """Return the commands that a new leader proposes first. `incarnation` is the incarnation's name
     in hex. `clock_ms` is the leader's own clock, because replicated time may have run ahead and
-    would then be the same in every restore of a backup.
-
-    A new cluster also starts at the highest feature level that all its members support.
-    """
+    would then be the same in every restore of a backup."""
     commands: list[Command] = []
     if state.awaits_incarnation:
         skip_factor = int(incarnation, 16) % SKIP_FACTOR_MAX + 1
@@ -80,9 +68,6 @@ def initial_commands(
             commands.append(BeginFencedLife(ids_skipped, counts_skipped, attempts, tokens))
         else:
             commands.append(BeginLife(ids_skipped, counts_skipped))
-    common = CommonLevels.of(members)
-    if common.is_new and common.willing > state.level:
-        commands.append(RaiseLevel(common.willing))
     return commands
 
 

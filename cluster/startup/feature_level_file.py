@@ -77,6 +77,17 @@ class FeatureLevelFile:
     def support(self, held: int) -> LevelSupport:
         return LevelSupport(self._highest, held=held, born=self._contents.born)
 
+    def missed_cap_reason(self, level: int, held: int) -> str:
+        """Return why a founder must stop if the cluster has started above its cap without it, or
+        "". An established member may have a cap below the level, which only prevents a raise."""
+        if self._contents.level or not self._contents.born or not 0 < held < level <= self._highest:
+            return ""
+        return (
+            f"the cluster has started at feature level {level} without this node, but this node's "
+            f"feature_level_max is {held}. Remove that setting and start the node again, because "
+            "a cluster never goes back to a lower level"
+        )
+
     def record_level(self, level: int) -> None:
         if level > self._contents.level:
             self._contents.level = level

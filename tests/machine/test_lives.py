@@ -75,7 +75,7 @@ def restored(life: str, clock_ms: int = 0, of: bytes | None = None, level_max: i
     state = snapshot.load([of or backup()])
     prepare_restored_state(state, level_max=level_max)
     state = snapshot.load([dump(state)])  # as a restore writes it to disk
-    assert tell(state, *initial_commands(state, life, (), clock_ms)) == [DONE]
+    assert tell(state, *initial_commands(state, life, clock_ms)) == [DONE]
     return snapshot.load([dump(state)])
 
 
@@ -161,7 +161,7 @@ def test_functions_work_with_the_largest_numbers_of_an_incarnation() -> None:
 
 def test_an_incarnation_begins_only_once() -> None:
     state = restored("01")
-    assert initial_commands(state, "02", (), NOW_MS) == []
+    assert initial_commands(state, "02", NOW_MS) == []
     before = state.next_job_id, state.versions_from
     assert tell(state, c.BeginLife(1, 1)) == [DONE]  # from a leader that did not know yet
     assert tell(state, BeginFencedLife(1, 1, 1, 1)) == [DONE]
@@ -179,7 +179,7 @@ def test_a_restored_cluster_respects_the_maximum_feature_level(level_max: int, l
 
 def test_a_cluster_that_was_never_restored_counts_from_one() -> None:
     state = State()
-    assert initial_commands(state, "01", (), NOW_MS) == []
+    assert initial_commands(state, "01", NOW_MS) == []
     tell(state, c.SubmitJobs([c.JobGroup(SPEC, [b"1"])]), put(b"first"))
     assert assigned(state, 1) == {1: 1}
     assert state.tables.schedules["s"].version == 1

@@ -1,8 +1,8 @@
 """A leader duty that raises the cluster's feature level once all members support a higher one.
 
-A member reports its supported levels when it connects, so they are known before it takes part. The
-level is never raised while a member is unreachable, because a node stops at a level that it does
-not support.
+A member reports its supported levels when it connects, so they are known before it takes part. This
+duty never raises the level while a member is unreachable, because a node stops at a level that it
+does not support. A new cluster gets its first level from `RaftState`.
 """
 
 from __future__ import annotations
@@ -16,14 +16,11 @@ from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
 from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.commands import RaiseLevel
-from cluster.machine.feature_level_support import LEVELS, CommonLevels, MemberLevels
+from cluster.machine.feature_level_support import BASE_LEVEL, LEVELS, CommonLevels, MemberLevels
 from cluster.raft_state import RaftState
 
 log = logging.getLogger("quorate.upgrader")
 
-# Check often at first, so that a new cluster reaches its level quickly.
-FAST_CHECK_INTERVAL_S = 0.05
-FAST_CHECK_PERIOD_S = 10.0
 CHECK_INTERVAL_S = 1.0
 SKIP_LEVEL_13 = (
     "at level 13, a workflow of release 0.2.0 fails although its fallback has run: let all members "
@@ -84,14 +81,12 @@ class FeatureLevelUpgrader(Actor):
         self._raft = raft
         self._proposer = proposer
         self._delay_s = delay_s
-        self._began_s = 0.0
         self._pending_level = 0  # The level whose delay has been running since `_since_s`.
         self._since_s = 0.0
 
     # -- lifecycle -------------------------------------------------------------------------------
 
     async def on_start(self) -> None:
-        self._began_s = asyncio.get_running_loop().time()
         self._pending_level = 0
         self.tell("check")
 
@@ -107,11 +102,7 @@ class FeatureLevelUpgrader(Actor):
                 await self._raise_level(target)
             except (NotLeader, OutcomeUnknown, Overloaded) as error:
                 log.debug("feature level %d was not raised: %s", target, error)
-        loop = asyncio.get_running_loop()
-        is_fast_period = loop.time() - self._began_s < FAST_CHECK_PERIOD_S
-        self._call_in(
-            FAST_CHECK_INTERVAL_S if is_fast_period else CHECK_INTERVAL_S, self.tell, "check"
-        )
+        self._call_in(CHECK_INTERVAL_S, self.tell, "check")
 
     def _due_level(self) -> int:
         """Return the level to raise the cluster to automatically now, or 0."""
@@ -144,6 +135,17 @@ class FeatureLevelUpgrader(Actor):
     def survey(self) -> LevelSupport:
         members = self._raft.levels()
         return LevelSupport(self._raft.feature_level, *CommonLevels.of(members), members)
+
+    def warnings(self) -> list[str]:
+        """Return a warning if the cluster has never been raised. Releases up to 0.3.0 served at the
+        base level until all founders were connected."""
+        if self._raft.feature_level > BASE_LEVEL or not self._raft.state.epoch:
+            return []
+        return [
+            f"the cluster is still at feature level {BASE_LEVEL}, where most features are missing "
+            f"and tasks share their unique keys, because {reason}"
+            for reason in self.survey().reasons_against(BASE_LEVEL + 1)
+        ]
 
     def raises_in_s(self) -> float | None:
         """Return the seconds until the automatic upgrade, or None if this node has none pending."""

@@ -31,6 +31,7 @@ def node_warnings(services: Services) -> list[str]:
         *secret_warnings(services),
         *services.clocks.divergence_check.warnings(),
         *services.clocks.warnings(),
+        *services.upgrades.warnings(),
         *services.vitals.warnings(services.storage.memory_holders()),
         *services.storage.warnings(),
         *services.proposer.overload.warnings(),
@@ -118,6 +119,8 @@ def _epoch_open(services: Services) -> str:
     """Returns why this node is elected but does not lead yet, or an empty string. A node that was
     elected leads only once its first entry is committed and applied."""
     raft = services.raft
+    if raft.is_new and raft.leader_id not in (None, raft.node_id):
+        return "this node waits for the first log entry of the cluster"
     if raft.leader_id != raft.node_id or raft.is_leader:
         return ""
     if services.region_watch is not None and raft.lacks_lease:

@@ -12,14 +12,12 @@ from cluster.actors.dispatch import dispatcher, immediate_dispatch
 from cluster.actors.errors import LevelTooLow
 from cluster.actors.maintenance.feature_level_upgrader import (
     CHECK_INTERVAL_S,
-    FAST_CHECK_INTERVAL_S,
-    FAST_CHECK_PERIOD_S,
     FeatureLevelUpgrader,
     UpgradeRefused,
 )
 from cluster.actors.proposals.audit_context import SIGNER
 from cluster.actors.workers import completion_merging
-from cluster.consensus import PeerStatus
+from cluster.consensus import PeerStatus, Role
 from cluster.machine import commands as c
 from cluster.machine import snapshot
 from cluster.machine.feature_level_support import (
@@ -105,26 +103,28 @@ async def test_a_downgraded_member_restarts_the_delay() -> None:
 
 
 @virtual
-async def test_a_new_cluster_is_raised_without_the_delay() -> None:
-    """There is no release to roll back to, so it only waits for all members to connect."""
+async def test_a_cluster_that_never_ran_an_earlier_release_is_raised_without_the_delay() -> None:
     born = LevelSupport(HIGHEST_LEVEL, born=HIGHEST_LEVEL)
-    rig, _ = await leader(peer("b", born, connected=False), support=born)
-    await asyncio.sleep(FAST_CHECK_PERIOD_S / 2)
-    assert rig.raft.feature_level == BASE_LEVEL
+    rig, _ = await leader(peer("b", born._replace(held=LEVEL_9)), support=born)
+    assert rig.raft.feature_level == LEVEL_9
     rig.log.others = [peer("b", born)]
-    await asyncio.sleep(FAST_CHECK_INTERVAL_S + 3 * LATENCY_S)
+    await asyncio.sleep(CHECK_INTERVAL_S + 3 * LATENCY_S)
     assert rig.raft.feature_level == HIGHEST_LEVEL
 
 
 @virtual
-async def test_a_new_cluster_is_at_its_level_before_leadership_is_announced() -> None:
+async def test_a_new_cluster_has_no_leader_until_a_majority_has_announced_its_levels() -> None:
     born = LevelSupport(HIGHEST_LEVEL, born=HIGHEST_LEVEL)
-    rig = Rig(level=BASE_LEVEL)
-    rig.raft.support, rig.log.others = born, [peer("b", born)]
+    rig, absent = Rig(level=BASE_LEVEL), [peer(name, born, connected=False) for name in "bc"]
+    rig.raft.support, rig.log.others = born, absent
     levels = list[int]()
     rig.raft.on_leadership(lambda leads: levels.append(rig.raft.feature_level))
-    await rig.lead([])
-    assert levels == [HIGHEST_LEVEL]
+    rig.log.become(Role.LEADER)
+    await asyncio.sleep(1)
+    assert levels == []
+    rig.log.others[0] = peer("b", born._replace(held=LEVEL_9))
+    await asyncio.sleep(1)
+    assert levels == [LEVEL_9]
 
 
 @virtual

@@ -1,0 +1,144 @@
+"""Tests the feature level at which a new cluster starts, when not all of its founders are there."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+from region_site import until
+
+from cluster.api.nodes.health import failing_checks
+from cluster.machine.feature_level_support import BASE_LEVEL, HIGHEST_LEVEL
+from quorate import Client
+from quorate.node import Node, NodeStartError, Settings
+from quorate.testing import free_port
+
+EARLIER = HIGHEST_LEVEL - 1
+
+
+class EarlierNode(Node):
+    highest_level = EARLIER
+
+
+class Founders:
+    """Three nodes that name each other as peers. The test starts each by its number."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self.addresses = [f"127.0.0.1:{free_port()}" for _ in range(3)]
+        self._http = [f"127.0.0.1:{free_port()}" for _ in range(3)]
+        self.client = Client(self._http[:2], retry_seconds=60)
+        self.nodes: dict[int, Node] = {}
+
+    async def start(self, number: int, release: type[Node] = Node, **more: Any) -> Node:
+        if number in self.nodes:
+            await self.nodes[number].stop()
+        own = self.addresses[number]
+        settings = Settings(
+            http=self._http[number], listen=own, data=self._folder / str(number), fsync=False,
+            peers=tuple(each for each in self.addresses if each != own), drain_seconds=0.1, **more,
+        )  # fmt: skip
+        self.nodes[number] = release(settings)
+        with suppress(NodeStartError):  # The node's `failure` has the reason.
+            await self.nodes[number].start()
+        return self.nodes[number]
+
+    async def refusal(self, number: int, **limit: Any) -> str:
+        node = await self.start(number, **limit)
+        await until(lambda: node.failure)
+        return await node.ended() or ""
+
+    async def level(self) -> int:
+        await self.client.submit("probe")
+        return int((await self.client.cluster())["feature_level"]["level"])
+
+
+@pytest.fixture
+async def founders(tmp_path: Path) -> AsyncIterator[Founders]:
+    made = Founders(tmp_path)
+    yield made
+    await made.client.close()
+    await asyncio.gather(*(node.stop() for node in made.nodes.values()))
+
+
+async def test_a_majority_serves_at_its_level_from_the_first_request(founders: Founders) -> None:
+    early = asyncio.gather(
+        *(founders.client.submit(name, key="order-7") for name in ("charge", "ship"))
+    )
+    nodes = [await founders.start(0), await founders.start(1)]
+    for node in nodes:
+        await until(lambda: any(not failing_checks(each.services) for each in nodes))
+        assert failing_checks(node.services) or node.raft.feature_level == HIGHEST_LEVEL
+    assert len({job.id for job in await early}) == 2
+    assert await founders.level() == HIGHEST_LEVEL
+
+
+async def test_a_follower_is_not_ready_before_the_cluster_has_its_level(founders: Founders) -> None:
+    nodes = [await founders.start(0), await founders.start(1)]
+    for node in nodes:
+        node.raft.hold_epoch(lambda: False)
+    await until(lambda: all(node.raft.caught_up for node in nodes))
+    assert all("epoch_open" in failing_checks(node.services) for node in nodes)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", [{"release": EarlierNode}, {"feature_level_max": EARLIER}])
+async def test_a_present_founder_limits_the_level_even_while_it_is_away_later(
+    founders: Founders, limit: dict[str, Any]
+) -> None:
+    await founders.start(0)
+    limiting = await founders.start(2, **limit)
+    assert await founders.level() == EARLIER
+    await limiting.stop()
+    await founders.start(1)
+    await founders.start(0)  # Its state is empty until it has replayed its log as the leader.
+    assert await founders.level() == EARLIER
+
+
+@pytest.mark.parametrize(
+    ("limit", "reason"),
+    [
+        ({"release": EarlierNode}, f"Use a release that knows level {HIGHEST_LEVEL}"),
+        ({"feature_level_max": EARLIER}, f"feature_level_max is {EARLIER}. Remove that setting"),
+    ],
+)
+async def test_a_late_founder_with_a_lower_level_stops_until_it_is_corrected(
+    founders: Founders, limit: dict[str, Any], reason: str
+) -> None:
+    await founders.start(0)
+    await founders.start(1)
+    job = await founders.client.submit("charge")
+    assert reason in await founders.refusal(2, **limit)
+    if "release" not in limit:  # The earlier release refuses to start, as in `test_level_file`.
+        assert reason in await founders.refusal(2, **limit)
+    late = await founders.start(2)
+    await until(lambda: int(job.id) in late.raft.state.tables.jobs)
+
+
+async def test_a_cap_below_the_level_does_not_stop_an_established_member(
+    founders: Founders,
+) -> None:
+    await founders.start(0)
+    await (await founders.start(1)).ready()
+    await founders.start(1, feature_level_max=EARLIER)
+    assert await founders.level() == HIGHEST_LEVEL
+
+
+@pytest.mark.slow
+async def test_a_cluster_that_has_served_at_the_base_level_waits_for_all_and_warns(
+    founders: Founders,
+) -> None:
+    for number in (0, 1):
+        await founders.start(number, feature_level_max=BASE_LEVEL)
+    assert await founders.level() == BASE_LEVEL
+    for number in (0, 1):
+        await founders.start(number)
+    assert await founders.level() == BASE_LEVEL
+    warnings = " ".join((await founders.client.cluster())["warnings"])
+    assert f"{founders.addresses[2]} is not connected: start it, or remove it" in warnings
+    late = await founders.start(2)
+    await until(lambda: late.raft.feature_level == HIGHEST_LEVEL)
