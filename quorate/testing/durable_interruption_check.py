@@ -143,9 +143,7 @@ class InterruptionCheck:
         )
         recorder = stub.recorder
         recorder.store, recorder.stays_seconds_max = store, STAY_SECONDS
-        recorder.script = ReplayScript(
-            self._reference_script, self._finished_steps, len(store.ended)
-        )
+        recorder.script = ReplayScript(self._reference_script, self._finished_steps, store.ended)
         return stub
 
     async def _interrupt(self, snapshot: StepStoreSnapshot) -> None:

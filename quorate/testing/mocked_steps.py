@@ -130,15 +130,19 @@ class Diverged(BaseException):
 class ReplayScript(StepScript):
     """A script in which steps return the results of the uninterrupted run, in the same order."""
 
-    def __init__(self, whole: StepScript, ended: Iterable[StepView], saved: int) -> None:
+    def __init__(
+        self, whole: StepScript, ended: Iterable[StepView], saved: Iterable[StepView]
+    ) -> None:
         super().__init__({}, {})
+        # Steps are compared by name, because a resumed sleep adds a record and shifts the numbers.
+        done = {names.read(item.name) for item in saved if item.status != "retrying"}
         self._answers = whole._answers
         self._reference_script = whole
         self._recorded_steps = {
             names.read(item.name): item
             for item in ended
-            if item.kind == "step" and item.status != "retrying" and item.number > saved
-            if interruption_of(item) is None
+            if item.kind == "step" and item.status != "retrying"
+            if names.read(item.name) not in done and interruption_of(item) is None
         }
         self._running: set[int] = set()  # The numbers of the steps that await their turn.
 

@@ -31,6 +31,7 @@ from quorate.testing import (
     survives_interruptions,
 )
 from quorate.testing.eager_cluster import SubmittedJob
+from quorate.testing.memory_step_store import MemoryStepStore
 
 pytest_plugins = ["quorate.pytest_plugin"]
 
@@ -311,6 +312,27 @@ async def test_what_functions_send_and_submit() -> None:
 
 async def _submit_book() -> str:
     return await (await book.submit("once")).result()
+
+
+async def test_the_durability_check_allows_for_the_records_of_resumed_sleeps(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A function that resumes just before its sleep ends saves that end as another record."""
+    jump = MemoryStepStore.jump
+
+    def enter_early(store: MemoryStepStore) -> None:
+        due_at, store.away_until = store.away_until or 0.0, None
+        jump(store, due_at - store.time() - 1e-4)
+
+    monkeypatch.setattr(MemoryStepStore, "enter", enter_early)
+
+    @app.task()
+    async def naps(ctx: Context) -> None:
+        for number in range(3):
+            await ctx.sleep(("nap", number), "1d")
+            await ctx.run(number, int)
+
+    await survives_interruptions(naps)
 
 
 @pytest.mark.matrix(4)
