@@ -6,8 +6,9 @@ import pytest
 from function_cluster import Cluster
 
 from cluster.machine import commands as c
-from cluster.machine.base.feature_levels import LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_13, LEVEL_14
 from cluster.machine.durable.step_journal import (
+    CLEAN_UP,
     COMPLETED,
     Await,
     Declare,
@@ -20,15 +21,41 @@ from cluster.machine.jobs.ending.failed_attempts import LOSSES_MAX
 from cluster.machine.shared_value_types import WorkerSpec
 
 STEP = Record(b'"charge"', COMPLETED, b"1")
+PROMISE = Record(b'"(has clean-up)"', CLEAN_UP)
 
 
-def asleep_since_before_the_upgrade() -> Cluster:
+def asleep_since_before_the_upgrade(level: int = LEVEL_13, *, promises: bool = False) -> Cluster:
     cluster = Cluster()
+    if promises:
+        cluster.say(Save, PROMISE)
     cluster.say(Save, STEP)
     cluster.say(Await, Wait(1, b'"paid"', 10**9, ("paid",)))
     cluster.say(Leave, 0, 10**9)
-    cluster.tell(c.RaiseLevel(LEVEL_13))
+    cluster.tell(c.RaiseLevel(level))
     return cluster
+
+
+@pytest.mark.parametrize(
+    ("first_level", "promises", "is_resumed"),
+    [(LEVEL_14, False, False), (LEVEL_14, True, True), (LEVEL_13, False, True)],
+)
+def test_level_14_keeps_the_cancellation_of_an_older_workers_function(
+    first_level: int, promises: bool, is_resumed: bool
+) -> None:
+    cluster = asleep_since_before_the_upgrade(first_level, promises=promises)
+    cluster.tell(c.RaiseLevel(LEVEL_14), c.CancelJobs([1]))
+    assert (1 in cluster.state.tables.jobs) == is_resumed
+
+
+def test_an_older_worker_may_find_clean_up_after_a_newer_one_found_none() -> None:
+    cluster = Cluster()
+    cluster.tell(c.RaiseLevel(LEVEL_14))
+    cluster.say(Declare, False, "new")
+    cluster.say(Save, STEP)
+    cluster.tell(c.ReleaseJobs(1, [1], [1]), c.AssignJobs(1, [1]))
+    cluster.say(Save, PROMISE)
+    cluster.tell(c.CancelJobs([1]))
+    assert 1 in cluster.state.tables.jobs
 
 
 @pytest.mark.parametrize("is_new_worker", [True, False])

@@ -1,4 +1,4 @@
-"""Cancels a durable function that has begun, or a child job that has an undo.
+"""Cancels a durable function that may have clean-up, or a child job that has an undo.
 
 The job of such a function does not end when it is cancelled. Instead the cancellation becomes a
 record, which wakes the function like the end of a wait. The job ends when the function reports that
@@ -38,7 +38,7 @@ def has_clean_up(state: State, job_id: int) -> bool:
     if (row := table.find(job_id)) is None:
         return False
     job = state.tables.jobs.get(job_id)
-    return row.has_clean_up() if job is None else table.cleans_up(job, state.level)
+    return row.has_clean_up() if job is None else table.cleans_up(job, state)
 
 
 def is_cleaning_up(state: State, job_id: int) -> bool:

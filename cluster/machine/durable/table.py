@@ -15,12 +15,13 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14
 from cluster.machine.base.snapshot_record_splitting import DictRecords, chunks_by_weight
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from cluster.machine.durable.declarations import Declarations
 from cluster.machine.durable.questions import Questions
 from cluster.machine.durable.step_journal import (
+    CLEAN_UP,
     COMPLETED,
     LARGE_VALUE_BYTES,
     ROW_BYTES,
@@ -34,6 +35,7 @@ from cluster.machine.jobs import lifecycle
 
 if TYPE_CHECKING:
     from cluster.machine.jobs.storage.rows import Job
+    from cluster.machine.state import State
     from cluster.machine.time.correct_one_timestamp import ClockCorrection
 
 # Below feature level 12, BYTES_MAX limits all records. From then on it limits the part that is in
@@ -134,12 +136,20 @@ class Functions:
         row = self.by_job.get(job_id)
         return row is not None and row.attempt == attempt
 
-    def cleans_up(self, job: Job, level: int) -> bool:
+    def cleans_up(self, job: Job, state: State) -> bool:
         """Return whether this job's function is resumed for a cancellation or deadline."""
         row, declaration = self.by_job.get(job.id), self.declarations.by_job.get(job.id)
-        if row is None or (declaration is not None and not declaration.cleans_up):
+        if row is None:
             return False
-        if level < LEVEL_13:
+        if declaration is not None and not declaration.cleans_up:
+            # A later attempt on a worker of release 0.2.0 may have found clean-up.
+            return state.level >= LEVEL_14 and any(
+                each.kind == CLEAN_UP and each.attempt > declaration.attempt for each in row.records
+            )
+        # Workers of release 0.2.0 save a record if they find clean-up. Only a cluster that has run
+        # at level 13 resumes their functions without that record.
+        needs_no_record = state.level == LEVEL_13 or state.stopped_at_level_13
+        if declaration is None and not needs_no_record:
             return row.has_clean_up()
         has_moved = job.state == lifecycle.RUNNING and row.attempt == job.attempt
         if has_moved and self.may_ignore_cancellation(row, job.attempt):

@@ -1,5 +1,6 @@
 """Functions that went to sleep on the real nodes and workers of earlier releases finish after an
-upgrade, and clean up when they are cancelled."""
+upgrade, and clean up when they are cancelled. They pass through level 13, which also resumes the
+functions whose clean-up an earlier worker has missed."""
 
 from __future__ import annotations
 
@@ -15,7 +16,7 @@ import pytest
 import sleepers
 from sleepers import app
 
-from quorate import Worker
+from quorate import Client, Worker
 from quorate.testing import free_port, local_node, replay_jobs
 
 pytestmark = pytest.mark.counts_work
@@ -47,6 +48,11 @@ async def test_sleepers_finish_or_clean_up(commit: str, tmp_path: Path) -> None:
     listen = f"127.0.0.1:{free_port()}"
     job_ids = await asyncio.to_thread(put_to_sleep, commit, tmp_path, listen)
     sleepers.effects.clear()
+    async with (
+        local_node(tmp_path / "data", listen=listen, feature_level_max=13) as url,
+        Client(url) as client,
+    ):
+        await client.upgrade(13)
     async with local_node(tmp_path / "data", listen=listen) as url:
         app.use_nodes(url)
         await app.client.transport.json("POST", "/v1/cluster/upgrade", {})

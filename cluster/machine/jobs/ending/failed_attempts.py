@@ -165,7 +165,7 @@ def clean_up_after_deadline(state: State, job: Job) -> bool:
         row is None
         or extra is None
         or not extra.deadline_ms
-        or not table.cleans_up(job, state.level)
+        or not table.cleans_up(job, state)
     ):
         return False
     if row.cancellation() is None:
