@@ -20,9 +20,11 @@ from msgspec import UNSET
 
 from ..clients import payloads
 from ..clients.job_request_builder import SubmitOptions
-from ..clients.values.codec import Codec
+from ..clients.values.codec import Codec, StrictOnly
+from ..clients.values.markers import needs_markers
 from ..errors import TaskDefinitionError
 from ..utils.lazy_annotations import ANNOTATION_ATTRIBUTES, header_of
+from ..wire.compatibility import Mode
 from ..wire.parsing.encoded_attributes import (
     NAMED_ARGUMENTS,
     SINGLE_ARGUMENT,
@@ -219,7 +221,7 @@ def parameters_of(function: Callable[..., Any], name: str) -> list[inspect.Param
     return parameters
 
 
-def read_signature(function: Callable[..., Any], name: str) -> Signature:
+def read_signature(function: Callable[..., Any], name: str, mode: Mode) -> Signature:
     hints = _hints_of(function, name)
     parameters = parameters_of(function, name)
     context = next((p.name for p in parameters if is_context(p.name, hints)), None)
@@ -249,6 +251,9 @@ def read_signature(function: Callable[..., Any], name: str) -> Signature:
     )
     returns = hints.get("return", Any)
     returns = returns if payloads.is_decodable(returns) else Any
+    if needs_markers(returns):
+        returns = StrictOnly(returns).resolved(mode)
+    result = Codec(returns, is_public=True)
     kinds = {p.name: hints.get(p.name, Any) for p in payload_parameters}
     typed_dict: Any = typing.TypedDict
     payload = typed_dict("Payload", kinds, total=False) if is_named else (*kinds.values(), Any)[0]
@@ -258,7 +263,7 @@ def read_signature(function: Callable[..., Any], name: str) -> Signature:
         binding.read,
         binding.check,
         early_binding.check,
-        returns,
+        result.kind,
         names=tuple(p.name for p in payload_parameters),
         positional=positional,
         is_named=is_named,
@@ -271,7 +276,7 @@ def read_signature(function: Callable[..., Any], name: str) -> Signature:
         read_one=None if streams else binding.read_one,
         streams=streams,
         arguments=Codec(payload),
-        result=Codec(returns, is_public=True),
+        result=result,
     )
 
 
@@ -282,9 +287,9 @@ def _hints_of(function: Callable[..., Any], name: str) -> dict[str, Any]:
         raise TaskDefinitionError(f"task {name}: cannot resolve its annotations: {error}") from None
 
 
-def read_batch_signature(function: Callable[..., Any], name: str) -> Signature:
+def read_batch_signature(function: Callable[..., Any], name: str, mode: Mode) -> Signature:
     """Returns the signature with which a batch task is submitted: one item of its list."""
-    signature = read_signature(function, name)
+    signature = read_signature(function, name, mode)
     if signature.context is not None or len(signature.names) != 1:
         raise TaskDefinitionError(f"the batch task {name} has the wrong parameters: {BATCH_RULE}")
     hints = typing.get_type_hints(function)
@@ -297,10 +302,11 @@ def read_batch_signature(function: Callable[..., Any], name: str) -> Signature:
     hints[parameter.name] = (*typing.get_args(items), Any)[0]
     binding = build_binding([parameter], hints, f"task {name}")
     returns = (*typing.get_args(signature.returns), Any)[0] if signature.returns else None
+    result = signature.result if signature.returns is Any else Codec(returns, is_public=True)
     return Signature(
         None, binding.read, binding.check, binding.check, returns, signature.names, positional=1,
         is_ambiguous_alone=binding.takes_object, read_all=binding.read_all,
-        arguments=Codec(hints[parameter.name]), result=Codec(returns, is_public=True),
+        arguments=Codec(hints[parameter.name]), result=result,
     )  # fmt: skip
 
 

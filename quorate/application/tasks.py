@@ -177,7 +177,7 @@ class Task(Undoable, Generic[R]):
         resolved."""
         if self._signature is None:
             read = read_signature if self.batch is None else read_batch_signature
-            signature = read(self.function, self.name)
+            signature = read(self.function, self.name, self.app._mode)
             if signature.streams:
                 bind = with_streams(signature.bind, signature.streams, self.app)
                 signature = msgspec.structs.replace(signature, bind=bind)

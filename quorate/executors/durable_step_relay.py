@@ -39,6 +39,7 @@ class PipeStepStore(Store):
     worker."""
 
     suspend_timeouts = IN_THREAD
+    takes_promises = True
 
     def __init__(self, context: Context, send: Callable[[wire.StoreRequest], None]) -> None:
         self._context = context
@@ -53,8 +54,8 @@ class PipeStepStore(Store):
             self._ownership_confirmed_at = asked_at
         return asyncio.get_running_loop().time() - self._ownership_confirmed_at <= HELD_SECONDS
 
-    async def begin(self, release: str) -> None:
-        await self.send_move(DurableRequest("begin", release.encode()))
+    async def begin(self, release: str, has_clean_up: bool = True) -> None:
+        await self.send_move(DurableRequest("begin", release.encode(), known=int(has_clean_up)))
 
     async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
         return await self._await_response(StepsAnswer, self._send_request(after=after, news=news))
@@ -158,7 +159,7 @@ class ProcessStepRelay:
 
     async def _pass_on(self, store: Store, move: DurableRequest) -> MoveAnswer:
         if move.kind == "begin":
-            await store.begin(move.name.decode())
+            await store.begin(move.name.decode(), bool(move.known))
             return MoveAnswer()
         await wait_for_acks(self._context)
         if move == OWNERSHIP_CHECK:

@@ -22,6 +22,7 @@ from ..clients.durations import Duration, to_seconds
 from ..clients.response_types import read
 from ..errors import AccessDenied, BeginAgain, NotFound, QuorateError, ReplayDiverged, Unavailable
 from ..wire import decoders
+from ..wire.compatibility import REMOVED_PATCHES
 from ..wire.durable import MoveAnswer, StepsAnswer, name_text
 from ..wire.jobs import JobView
 from ..wire.schedule_logical_time import LogicalTime
@@ -104,7 +105,10 @@ class JournalCopy(MemoryStepStore):
     def _on_idle(self) -> None:
         # A worker would notice an unknown patch only when the wait has ended.
         problem = self._stub.function().expected.unknown_patch(b'"its next step"')
-        self.decide("stops" if problem else "resumes", problem)
+        if problem:
+            stops = REMOVED_PATCHES.applies_to(self._stub._mode)
+            self.decide("stops" if stops else "changes", problem)
+        self.decide("resumes")
 
     async def _on_new_work(self, key: bytes, kind: str) -> None:
         if unreached := self._unreached():

@@ -65,6 +65,8 @@ BYTES_MAX = 4 << 20  # in one request, unless a single result has more
 class WorkerStepStore(Store):
     """The `Store` of one attempt on a worker."""
 
+    takes_promises = True
+
     def __init__(self, link: StepLink, key: AttemptKey) -> None:
         self.key = key
         self.waiting: deque[tuple[DurableRequest, asyncio.Future[MoveAnswer]]] = deque()
@@ -72,7 +74,8 @@ class WorkerStepStore(Store):
         self.is_busy = False  # A move is in flight.
         self.cleans_up = True  # the task's option `clean_up`
         self._start: FunctionStart | None = None  # The next read declares it.
-        self._needs_clean_up_record = False
+        self._declared: FunctionStart | None = None  # None below feature level 13.
+        self._needs_clean_up_record = self._has_clean_up_record = False
         self._link = link
         self._loop = asyncio.get_running_loop()
         self._held_at = link.outbox.hold.since()
@@ -84,14 +87,17 @@ class WorkerStepStore(Store):
         self._held_at = asked_at
         return lease.is_certainly_held(asked_at) or asked_at >= lease.since()
 
-    async def begin(self, release: str) -> None:
+    async def begin(self, release: str, has_clean_up: bool = True) -> None:
         release = release or self._link.release
-        self._start = FunctionStart(release[-RELEASE_CHARACTERS_MAX:], self.cleans_up)
+        # An earlier attempt may have found clean-up that this one has yet to reach.
+        cleans_up = self.cleans_up and (has_clean_up or self.key[1] > 1)
+        self._start = FunctionStart(release[-RELEASE_CHARACTERS_MAX:], cleans_up)
+        self._needs_clean_up_record = self.cleans_up and has_clean_up
 
     async def read(self, after: int, *, news: bool = False) -> StepsAnswer:
         page = None if after or news else await self._open()
         page = page or await self._read_page(after, news=news)
-        if self._needs_clean_up_record and await self._save_clean_up_record(page):
+        if self._declared is None and await self._save_clean_up_record(page):
             return await self._read_page(after, news=news)
         return page
 
@@ -100,27 +106,40 @@ class WorkerStepStore(Store):
         start, self._start = self._start, None
         journal, is_declared = await self._link.outbox.begin(self.key, start)
         if start is None or is_declared:
+            self._declared = start or self._declared
             return journal
         if self._loop.time() >= self._link.declares_from:
-            value = msgspec.Raw(msgspec.json.encode(start))
-            code = await self._announce(DurableRequest("begin", value=value))
+            code = await self._announce(_declaration(start))
             if not code:
+                self._declared = start
                 return None  # A cancellation may have arrived since the journal was read.
             if code in ("feature_level", "validation"):
                 self._link.declares_from = self._loop.time() + UPGRADE_SECONDS
-        self._needs_clean_up_record = start.clean_up
         return journal
 
     async def _save_clean_up_record(self, page: StepsAnswer) -> bool:
         """Saves the record that takes the place of a declaration below feature level 13, unless it
         exists. Returns whether it was saved."""
         if any(item.kind == "clean_up" for item in page.items):
-            self._needs_clean_up_record = False
+            self._needs_clean_up_record, self._has_clean_up_record = False, True
         # With a record, a new function would no longer have to wait for room.
         if not self._needs_clean_up_record or page.next_cursor or page.room_pause_seconds:
             return False
         self._needs_clean_up_record = False
-        return not await self._announce(DurableRequest("clean_up", CLEAN_UP_NAME))
+        return not await self._announce(DurableRequest("clean_up", CLEAN_UP_NAME, known=1))
+
+    def _promise_of(self, move: DurableRequest) -> DurableRequest | None:
+        """Returns the move that makes or withdraws the promise of clean-up, or None if there is
+        nothing to change. A record cannot be withdrawn."""
+        cleans_up = self.cleans_up and bool(move.known)
+        if self._declared is None:
+            return replace(move, known=0) if cleans_up and not self._has_clean_up_record else None
+        if self._declared.clean_up == cleans_up:
+            return None
+        start = FunctionStart(self._declared.release, cleans_up)
+        if not cleans_up:  # A promise is not noted, so that it can be sent again after a refusal.
+            self._declared = start
+        return _declaration(start)
 
     async def _announce(self, move: DurableRequest) -> str:
         """Sends a move that promises clean-up, and returns the code of its refusal or "". Raises
@@ -151,6 +170,11 @@ class WorkerStepStore(Store):
 
     def send_move(self, move: DurableRequest) -> asyncio.Future[MoveAnswer]:
         answer: asyncio.Future[MoveAnswer] = asyncio.Future(loop=self._loop)  # skips a loop hook
+        if move.kind == "clean_up":
+            if (promise := self._promise_of(move)) is None:
+                answer.set_result(MoveAnswer())
+                return answer
+            move = promise
         self.waiting.append((move, answer))
         if not self.is_busy:
             self._link.wake(self)
@@ -162,6 +186,10 @@ class WorkerStepStore(Store):
         self.number += 1
         move, answer = self.waiting.popleft()
         return PendingMove(self, move, answer, self.number)
+
+
+def _declaration(start: FunctionStart) -> DurableRequest:
+    return DurableRequest("begin", value=msgspec.Raw(msgspec.json.encode(start)))
 
 
 class StepLink:

@@ -21,6 +21,7 @@ from quorate.application.durable.step_result_encoding import decode_step_result
 from quorate.clients import payloads, strict_mode
 from quorate.clients.values.codec import Codec
 from quorate.clients.values.comparison import is_plain
+from quorate.clients.values.markers import needs_markers
 from quorate.clients.values.messages import check_received, checked_message
 from quorate.contrib.celery import serialization
 from quorate.errors import JobFailed, MessageRejected, NonRetryable, PayloadInvalid
@@ -215,7 +216,8 @@ CHANGED = [
 @pytest.mark.parametrize(("kind", "value"), PRESERVED)
 def test_a_value_arrives_as_it_was_sent(route: str, kind: Any, value: Any) -> None:
     assert exact(send(route, kind, value, strict=True)) == exact(value)
-    if route != "result":
+    is_plain_json = route == "step" and needs_markers(kind)  # as in release 0.2.0
+    if route != "result" and not is_plain_json:
         assert exact(send(route, kind, value, strict=False)) == exact(value)
 
 

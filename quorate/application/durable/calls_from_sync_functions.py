@@ -15,6 +15,7 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from functools import partial, wraps
 from queue import Empty, SimpleQueue
+from types import FrameType
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ...errors import NonRetryable
@@ -117,6 +118,7 @@ class ThreadWait:
         self._is_stopped = False
         self._is_abandoned = False  # The thread has stopped waiting.
         self.handled: BaseException | None = None  # The exception that the thread is handling.
+        self.frame: FrameType | None = None  # Where the thread has made the call.
 
     # -- in the thread ---------------------------------------------------------------------------
 
@@ -127,7 +129,7 @@ class ThreadWait:
         from .interruptible_thread_call import ThreadStopped
 
         try:
-            self.handled = sys.exception()
+            self.handled, self.frame = sys.exception(), sys._getframe(1)
             self._loop.call_soon_threadsafe(self._begin, context=copy_context())
             while (work_item := self._next_work_item()) is not None:
                 work_item()
@@ -139,7 +141,7 @@ class ThreadWait:
                 raise ThreadStopped from None
             raise
         finally:
-            self.handled = None
+            self.handled = self.frame = None
         if self._outcome is None:
             raise ThreadStopped
         value, raised = self._outcome

@@ -92,7 +92,8 @@ async def call(function: Function, name: Name, asked: PreparedCall) -> Any:
     """Submits the job once across all attempts, and returns its result."""
     if function.store.is_alone:
         run = function.store.run_call or _run_in_process
-        return await function.run(name, lambda: run(asked), asked.returns, Options(0))
+        returns = asked.returns if asked.task is None else asked.task.signature().result.annotation
+        return await function.run(name, lambda: run(asked), returns, Options(0))
     key = names.key_of(name)
     record = await function.wait(name, DurableRequest("call"), partial(_encode_call, asked))
     assert record is not None, "a call has no timeout"

@@ -16,7 +16,8 @@ from weakref import WeakKeyDictionary
 
 from ...clients.durations import Duration, to_seconds
 from ...clients.payloads import is_decodable
-from ...clients.values.codec import Unusable
+from ...clients.values.codec import StrictOnly, Unusable
+from ...clients.values.markers import needs_markers
 from ...errors import NonRetryable
 from ...utils.lazy_annotations import return_type_of
 from . import step_names as names
@@ -81,6 +82,8 @@ class DurableMethods:
             Exception: A saved copy of the step's own exception, once its retries are used up.
         """
         call, returns = _prepare_step(function, args, kwargs)
+        if type(returns) is StrictOnly:
+            returns = returns.resolved(self.function().context._mode)
         return await self.function().run(name, call, returns)
 
     def with_options(
@@ -405,8 +408,10 @@ class StepCaller:
     ) -> R: ...
     async def run(self, name: Name, function: Any, /, *args: Any, **kwargs: Any) -> Any:
         """Runs a step like `Context.run`, with the options given to `with_options`."""
-        step = _prepare_step(function, args, kwargs)
-        return await self._calls.function().run(name, *step, self._options)
+        call, returns = _prepare_step(function, args, kwargs)
+        if type(returns) is StrictOnly:
+            returns = returns.resolved(self._calls.function().context._mode)
+        return await self._calls.function().run(name, call, returns, self._options)
 
 
 @contextmanager
@@ -463,7 +468,7 @@ async def _call_plain(function: Callable[..., Any], /, *args: Any, **kwargs: Any
 
 def _step_signature(function: Callable[..., Any]) -> tuple[bool, Any]:
     """Returns whether the function is async, and its return annotation. The annotation is Any if it
-    is missing, and `Unusable` if it cannot be resolved or decoded from JSON."""
+    is missing, and `Unusable` or `StrictOnly` if it cannot always be used."""
     is_function = type(function) is FunctionType
     if is_function and (cached := _SIGNATURES.get(function)) is not None:
         return cached
@@ -509,10 +514,19 @@ def _return_annotation(function: Callable[..., Any]) -> Any:
         return Any
     try:
         if is_decodable(returns):
-            return returns
+            return _as_released(function, returns)
     except NameError as error:
         return Unusable(f"a field of {returns!r} cannot be resolved ({error}): import its type")
     return Unusable(
         f"its return type {returns!r} cannot be decoded from JSON: return a dataclass, or a "
         "union of dataclasses"
     )
+
+
+def _as_released(function: Callable[..., Any], returns: Any) -> Any:
+    """Returns the decodable type, or `StrictOnly` if release 0.2.0 returned plain JSON instead."""
+    try:
+        typing.get_type_hints(function)
+    except (NameError, TypeError, AttributeError, SyntaxError) as error:
+        return StrictOnly(returns, f"the type of a parameter cannot be resolved ({error})")
+    return StrictOnly(returns) if returns is not None and needs_markers(returns) else returns

@@ -226,10 +226,7 @@ class ExpectedWork:
             if entry is not last or patch.number > self._journal.last_began:
                 return (
                     f"The replay would start {names.format_key(key)!r}, but the job has taken the "
-                    f"path {name_text(patch.name)!r}, for which this release has not asked. The "
-                    "job was stopped before that had an effect. If this step is new, move it "
-                    "after the ctx.patched() call. After a rollback, deploy a release that calls "
-                    "ctx.patched() with that name before this step."
+                    f"path {name_text(patch.name)!r}, for which this release has not asked."
                 )
         return ""
 

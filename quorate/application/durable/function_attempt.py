@@ -28,6 +28,7 @@ from . import step_names as names
 from .asyncio_hooks import observed
 from .calls_from_sync_functions import current_thread_wait
 from .cancelled_waits import CancelledWaits
+from .clean_up_promise import CleanUpPromise
 from .context_methods import SHIELDED
 from .expected_work import ExpectedWork
 from .job_cancellation import JobCancellation
@@ -88,7 +89,7 @@ class Function:
         self.unacknowledged: set[bytes] = set()  # Cancelled calls whose last move was sent.
         self._in_flight: dict[bytes, asyncio.Future[None]] = {}  # Moves of concurrent calls.
         self._tasks: set[asyncio.Task[None]] = set()  # The loop holds only weak references.
-        self._has_read_journal = False
+        self.has_read_journal = False
         self._began_at = time.monotonic()
         self._name_counters: dict[bytes, names.Counter] = {}
         self._patches: dict[bytes, bool] = {}
@@ -97,6 +98,7 @@ class Function:
         self.decisions = Decisions(self)
         self.sequencer = Sequencer(self)
         self.cancellation = JobCancellation(self)
+        self.promise = CleanUpPromise(self)
         self.cancelled_waits = CancelledWaits(self)
         self.steps = StepRunner(self)
         self.sleeps = SleepsAndWaits(self)
@@ -203,9 +205,11 @@ class Function:
         self.waits.holds = journal.holds
         if journal.room_pause_seconds and not (journal.seen or journal.opened):
             await self.steps.wait_for_capacity(call)  # The rest is for functions that have begun.
-        if self._has_read_journal:
+        if self.has_read_journal:
             return
-        self._has_read_journal = True
+        self.has_read_journal = True
+        if self.context.attempt > 1 and not journal.promised:
+            journal.promised = None  # The store has promised clean-up all the same.
         if journal.seen or journal.opened:
             self.expected.load()
             self.scope.has_saved_timers = bool(journal.timers)
@@ -274,18 +278,24 @@ class Function:
                 f"two steps are named {names.format_key(key)!r}: results are saved by name, so "
                 'make each name unique by including its item, as in ("mail", address)'
             )
+        thread = None
         if branch is None:
-            handled = getattr(current_thread_wait(), "handled", handled)
+            thread = current_thread_wait()
+            handled = getattr(thread, "handled", handled)
         elif handled is None:
             handled = branch.handled
         task: Any = (branch and branch.task) or asyncio.current_task()
-        call = OpenCall(key, kind, task, branch, None if handled is scope.ambient else handled)
+        call = OpenCall(
+            key, kind, task, branch, None if handled is scope.ambient else handled, thread
+        )
         if handled is not None:
             self.undos.note_error(handled)
         if self.context.shields:
             call.is_shielded = SHIELDED.get()
         if self.context.is_cleaning_up:
             self.cancellation.on_call(call)
+        elif not self.journal.has_clean_up:
+            self.promise.note_call(call)
         if not self.calls:
             scope.sequencer = self.sequencer
         if branch is not None:
@@ -301,7 +311,7 @@ class Function:
             if isinstance(call.handled, GeneratorExit):
                 self._warn_of_unclosed_generator(call.key)
             await self.refuse()
-        if not self._has_read_journal:
+        if not self.has_read_journal:
             await self.read_journal(call)
         if self.journal.cancellation or self.expected.entries:
             self.sequencer.wake()
@@ -342,6 +352,10 @@ class Function:
             context.unawaited.check_dropped()
         if self.expected.entries or self.journal.undoing or not self.is_alone:
             await self.sequencer.admission(call)
+        if self.promise.is_outdated:
+            await self.promise.update()
+            if self.sleeps.overtaken():
+                await self.sequencer.admission(call)
         if context.is_cleaning_up:
             await self.cancellation.await_stopped_work(call)
         if call.has_undo or call.handled is not None:
@@ -565,7 +579,7 @@ class Function:
             )
         full_name = (PATCHED, *(name if isinstance(name, tuple) else (name,)))
         key, journal = names.key_of(full_name), self.journal
-        if not self._has_read_journal:
+        if not self.has_read_journal:
             await self.read_journal()
         if key in journal.not_patched:
             return False

@@ -6,8 +6,11 @@ import asyncio
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
+from ...clients.strict_mode import warn_once
 from ...errors import ReplayDiverged
+from ...wire.compatibility import CANCELLED_FINALLY
 from .calls_from_sync_functions import STOP_SECONDS
+from .clean_up_blocks import chain, is_cleaning_up, stack
 from .recorded_cancels_and_timeouts import JOB_CANCELLED
 from .replay_order import ORDER_SECONDS, REACH_SECONDS, THREAD_SECONDS
 from .task_scope import START
@@ -15,6 +18,7 @@ from .task_scope import START
 if TYPE_CHECKING:
     from .function_attempt import Function
     from .open_call import OpenCall
+    from .task_scope import Branch
 
 POLL_SECONDS = 0.1
 POLL_SECONDS_MAX = 5.0
@@ -70,11 +74,42 @@ class JobCancellation:
                 return ()
         if recorded is not None:
             return None
-        deferring = {call for call in calls if call.defers_cancellation}
+        deferring = {call for call in calls if self._defers(call)}
         if deferring or self._context.shields:
             return deferring
+        if self._is_between_clean_up_calls() and has_time((self, function.calls), REACH_SECONDS):
+            return ()
+        # A plain function gets its grace again after each call that the cancellation has awaited.
+        reason = self, "grace", function.main_task or function.calls
         seconds = self._grace_seconds()
-        return () if seconds and has_time((self, "grace"), seconds) else None
+        return () if seconds and has_time(reason, seconds) else None
+
+    def _defers(self, call: OpenCall) -> bool:
+        """Returns whether the cancellation has to wait for this call."""
+        if call.defers_cancellation or CANCELLED_FINALLY.applies_to(self._context._mode):
+            return call.defers_cancellation
+        if call.thread is not None:
+            is_clean_up = any(is_cleaning_up(frame) for frame, _ in stack(call.thread.frame))
+        elif call.branch is None:
+            is_clean_up = any(is_cleaning_up(frame) for _, frame in chain(call.task.get_coro()))
+        else:
+            awaiting = (each for each in call.branch.lineage() if each.call in (None, call))
+            is_clean_up = any(map(_is_cleaning_up, awaiting))
+        if is_clean_up and not self._context.cancelled:
+            warn_once(
+                f"Task {self._context.name} was cancelled during a clean-up block, which runs to "
+                "its end first. Scheduler(strict=True) would interrupt the block, so put its calls "
+                "under `with ctx.uninterrupted():`.",
+                once_per=("cancelled during clean-up", self._context.name),
+            )
+        return is_clean_up
+
+    def _is_between_clean_up_calls(self) -> bool:
+        """Returns whether a clean-up block does I/O or sleeps outside steps."""
+        if CANCELLED_FINALLY.applies_to(self._context._mode):
+            return False
+        branches = self._function.scope.branches
+        return any(each.is_durable and each.is_busy and _is_cleaning_up(each) for each in branches)
 
     def _added_calls(self) -> set[OpenCall]:
         """Returns the calls that may lead to saved work. If only a wait is missing, no new step
@@ -82,7 +117,7 @@ class JobCancellation:
         function = self._function
         calls = [call for call in function.open if not call.is_cut_off_again]
         if not function.expected.has_effects_ahead:
-            return {call for call in calls if call.kind == "value" or call.defers_cancellation}
+            return {call for call in calls if call.kind == "value" or self._defers(call)}
         for call in calls:
             if not call.is_brief and function.sequencer.is_new(call):
                 call.is_hurried = True
@@ -94,7 +129,7 @@ class JobCancellation:
 
     def _skipped_by(self, call: OpenCall) -> str:
         """Returns an error message if the call would start in place of saved work."""
-        if call.kind in ("sleep", "value") or call.defers_cancellation:
+        if call.kind in ("sleep", "value") or self._defers(call):
             return ""
         sequencer = self._function.sequencer
         is_checked = sequencer.checks_release and sequencer.is_new(call)
@@ -170,7 +205,7 @@ class JobCancellation:
             self._cancelled_task = None
             call.task.uncancel()  # Timeouts and task groups in the clean-up work as usual.
         is_owed, self._is_owed = self._is_owed, False
-        if is_owed and not call.defers_cancellation:
+        if is_owed and not self._defers(call):
             raise asyncio.CancelledError
 
     async def await_stopped_work(self, call: OpenCall) -> None:
@@ -198,10 +233,16 @@ class JobCancellation:
                 if branch.task is not None
                 if branch.is_durable or branch.task.cancelling()
             }
-            tasks |= {call.task: call.defers_cancellation for call in function.open}
+            tasks |= {call.task: self._defers(call) for call in function.open}
             if not tasks:
                 return
             for task, is_clean_up in tasks.items():
                 if not (is_clean_up or task.cancelling()):
                     task.cancel()
             await asyncio.wait(tasks)
+
+
+def _is_cleaning_up(branch: Branch) -> bool:
+    """The exit of a task group only waits for ordinary work, even inside another manager."""
+    in_exits = branch.call is not None or not (branch.is_busy or branch.primitive)
+    return any(is_cleaning_up(frame, in_exits=in_exits) for _, frame in chain(branch.work))

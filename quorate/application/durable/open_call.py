@@ -10,6 +10,7 @@ from msgspec import Struct
 if TYPE_CHECKING:
     from ...clients.values.codec import Codec
     from ...wire.durable import StepView
+    from .calls_from_sync_functions import ThreadWait
     from .task_scope import Branch
 
 WAITS = ("sleep", "wait")  # The other kinds are "step", and "value" for a step that is harmless.
@@ -23,6 +24,7 @@ class OpenCall(Struct, eq=False):
     task: asyncio.Task[Any]
     branch: Branch | None  # None for a call from a thread, or from a task that is not tracked.
     handled: BaseException | None  # The exception in whose handler the call was made.
+    thread: ThreadWait | None = None  # The thread that waits for it.
     state: Literal["held", "running", "waiting", "ready"] = "held"
     is_brief: bool = True  # It ends soon by itself, unlike a long sleep or a wait for an event.
     is_shielded: bool = False  # See `Context.uninterrupted`.

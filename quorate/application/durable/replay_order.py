@@ -16,7 +16,9 @@ from contextvars import Context as Variables
 from heapq import heappop, heappush
 from typing import TYPE_CHECKING, NamedTuple
 
+from ...clients.strict_mode import warn_or_raise
 from ...errors import NonRetryable, ReplayDiverged
+from ...wire.compatibility import REMOVED_PATCHES
 from .asyncio_hooks import LoopHooks, hooks_of
 from .task_scope import TIMERS_MAX, Branch, Timer
 
@@ -310,7 +312,7 @@ class Sequencer:
     def _problem_of(self, call: OpenCall) -> str | None:
         """Returns why the call must not start, "" if it may, or None if that is not known yet."""
         expected, scope = self._expected, self._scope
-        in_any_release = expected.skipped_handler() or expected.unknown_patch(call.key)
+        in_any_release = expected.skipped_handler() or self._unknown_patch(call)
         problem = in_any_release or (expected.skipped_work(call.key) if self.checks_release else "")
         if not problem or self._function.undos.interrupted_failure():
             return ""
@@ -337,6 +339,25 @@ class Sequencer:
             self.checks_release = False
             return ""
         return problem
+
+    def _unknown_patch(self, call: OpenCall) -> str:
+        """Returns the error for a patch that the code has not asked for. Without `strict` it only
+        warns, because the manual of release 0.2.0 said to remove the call."""
+        context = self._function.context
+        if not (problem := self._expected.unknown_patch(call.key)):
+            return ""
+        if REMOVED_PATCHES.applies_to(context._mode):
+            return (
+                f"{problem} The job was stopped before that had an effect. If this step is new, "
+                "move it after the ctx.patched() call. After a rollback, deploy a release that "
+                "calls ctx.patched() with that name before this step."
+            )
+        error = ReplayDiverged(
+            f"job {context.job_id} ({context.name}): {problem} The job continues. Keep the "
+            "ctx.patched() call, before any new step, until the jobs that got True have ended."
+        )
+        warn_or_raise(False, error, once_per=("unknown patch", context.name))
+        return ""
 
     def may_be_queued_behind(self, calls: Iterable[OpenCall]) -> bool:
         """Whether I/O may have put another branch behind these held calls, as at a lock. A busy

@@ -81,6 +81,8 @@ class StepJournal:
         self.created_at = ""
         self.restarts = 0
         self.holds = False
+        self.has_clean_up = True  # The function may have clean-up; see `CleanUpPromise`.
+        self.promised: bool | None = None  # What the cluster knows of that, if this is certain.
         self.has_stopping_calls = False  # At the last `poll`, a cancelled call was still running.
         self.room_pause_seconds = 0.0  # not 0: the cluster may be unable to save another step
 
@@ -101,7 +103,9 @@ class StepJournal:
         self._read_task.result()
 
     async def _read(self) -> None:
-        await self._store.begin("")
+        has_clean_up = self.has_clean_up
+        await self._store.begin("", has_clean_up)
+        self.promised = has_clean_up
         after: int | None = 0
         while after is not None:
             asked_at = self._store.time()

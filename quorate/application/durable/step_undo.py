@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
+from ...clients.strict_mode import warn_once
 from ...errors import BeginAgain, NonRetryable, ReplayDiverged
 from ...wire.compatibility import STEPS_IN_HANDLERS
 from ..attempts.exception_reports import is_retry_later
@@ -47,6 +48,7 @@ class Undos:
     async def declare(self, step: OpenCall, options: Options, decode: Decoder) -> None:
         journal = self._function.journal
         self.declared[step.key], step.has_undo = (options, decode), True
+        self._function.promise.note_found()
         await journal.ready()
         if (record := journal.saved.get(step.key)) and record.status == "completed":
             self.note_result(step.key, record.number, bytes(record.result))
@@ -61,6 +63,12 @@ class Undos:
         counts_all = STEPS_IN_HANDLERS.applies_to(function.context._mode)
         return counts_all or (call.kind != "value" and function.calls > 1)
 
+    @property
+    def _refuses_retries(self) -> bool:
+        """Whether a step in a handler keeps the job from going on without the error. No program
+        that relies on the retry has a step with an undo, because those are newer."""
+        return STEPS_IN_HANDLERS.applies_to(self._function.context._mode) or bool(self.declared)
+
     def note_start(self, call: OpenCall) -> None:
         """Records what a replay must know about this call even if it does not reach it."""
         function, error = self._function, call.handled
@@ -68,7 +76,7 @@ class Undos:
             function.decisions.add(HAS_UNDO, call.key)
         if not isinstance(error, Exception) or call.kind in ("sleep", "value") or not call.is_brief:
             return
-        if not self.may_compensate(call):
+        if not (self._refuses_retries and self.may_compensate(call)):
             return
         is_timeout = isinstance(error.__context__, asyncio.CancelledError)
         if not (is_timeout or isinstance(error, BeginAgain) or function.has_raised(error)):
@@ -97,19 +105,33 @@ class Undos:
 
     async def refuse_retry(self, error: BaseException) -> None:
         """Makes an error final if steps have run in its handler. They may have undone earlier
-        steps, which a retry would skip."""
+        steps, which a retry would skip. Without `strict`, only a retry by hand is refused."""
         function, context = self._function, self._function.context
         key = self._clean_up_step(error)
         if key is None or function.has_raised(error) or isinstance(error, BeginAgain):
             return
         if not self._is_final(error):
             function.go_live()
-            context.log(
-                f"The job is not retried, because the step {names.format_key(key)!r} has run in "
-                f"the handler of this {type(error).__name__}, and may have undone earlier steps. "
-                "To have the failing code retried, move it into a step."
+            cause = (
+                f"the step {names.format_key(key)!r} has run in the handler of this "
+                f"{type(error).__name__}, and may have undone earlier steps"
             )
-        function.final_errors.append(error)
+            if self._refuses_retries:
+                context.log(
+                    f"The job is not retried, because {cause}. To have the failing code retried, "
+                    "move it into a step."
+                )
+            else:
+                warning = (
+                    f"The job is retried, although {cause}. The retry skips all those steps. To "
+                    "prevent that, raise NonRetryable, move the failing code into a step, or use "
+                    "Scheduler(strict=True)."
+                )
+                context.log(warning)
+                message = f"job {context.job_id} ({context.name}): {warning}"
+                warn_once(message, once_per=("step in a handler", context.name))
+        if self._refuses_retries:
+            function.final_errors.append(error)
         if not function.journal.has_outside_error:
             # The cluster refuses a manual retry if a completed record follows a failed one.
             await self._save_error(ERROR_OUTSIDE_STEPS, error)

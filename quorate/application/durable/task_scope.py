@@ -203,6 +203,8 @@ class Branch(Struct, eq=False, dict=True):
             self._end(is_cancelled=isinstance(end, asyncio.CancelledError))
             raise
         else:
+            if self.call is None and scope.on_pause is not None:
+                scope.on_pause(self.work)
             return self.awaited
         finally:
             scope.current, error = outer, None
@@ -289,6 +291,7 @@ class TaskScope(Struct, eq=False, dict=True, weakref=True):
     current: Branch | None = None  # The branch whose code is running.
     firing: Branch | None = None  # The code is reacting to a timer of this branch.
     sequencer: Sequencer | None = None  # Set from the first durable call until the end.
+    on_pause: Callable[[Any], None] | None = None  # Gets a coroutine that waits outside a call.
     ambient: BaseException | None = None  # What the function's caller was handling.
     started: int = 0
     has_saved_timers: bool = False
@@ -320,7 +323,7 @@ class TaskScope(Struct, eq=False, dict=True, weakref=True):
         for task in self.tasks if self.sequencer else ():
             # A consumer of the function's queue is now garbage, which is no reason for a warning.
             task._log_destroy_pending = False  # type: ignore[attr-defined]
-        self.is_closed, self.sequencer, self.root = True, None, None
+        self.is_closed, self.sequencer, self.root, self.on_pause = True, None, None, None
         self.branches.clear()
         self.tasks.clear()
 

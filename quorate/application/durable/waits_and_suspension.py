@@ -17,7 +17,10 @@ import time
 from contextvars import Context as Variables
 from typing import TYPE_CHECKING
 
+from ...clients.strict_mode import warn_once
 from ...errors import QuorateError
+from ...wire.compatibility import OWN_WAITS
+from .clean_up_blocks import chain
 from .recorded_cancels_and_timeouts import TIMERS
 from .step_store_interface import JOB_LOST_CODES, DurableRequest, Store
 
@@ -25,6 +28,7 @@ if TYPE_CHECKING:
     from ..context import Context
     from .function_attempt import Function
     from .open_call import OpenCall
+    from .task_scope import Branch
 
 SUSPEND_SECONDS_MAX = 10 * 365 * 86_400.0
 PAUSES_MAX = 10  # the longest interval between idle checks, as a multiple of `stay_seconds`
@@ -169,12 +173,22 @@ class OpenWaits:
 
     def _may_get_signal(self) -> bool:
         """A callback or thread may feed an event or queue of the function. So a function that waits
-        for one is not suspended early just because others need its resources."""
+        for one is not suspended early just because others need its resources. Without `strict`, it
+        stays like a function that does I/O."""
+        context, branches = self._context, self._function.scope.branches
+        fed = [b for b in branches if isinstance(b.primitive, asyncio.Event | asyncio.Queue)]
         stay_seconds = min(self._store.suspend_timeouts.stay_seconds, self._half_timeout)
-        if self._store.time() - self._waiting_since >= stay_seconds:
+        if not fed or self._store.time() - self._waiting_since < stay_seconds:
+            return bool(fed)
+        if OWN_WAITS.applies_to(context._mode) or all(map(_is_in_as_completed, fed)):
             return False
-        primitives = (branch.primitive for branch in self._function.scope.branches)
-        return any(isinstance(each, asyncio.Event | asyncio.Queue) for each in primitives)
+        warn_once(
+            f"Task {context.name} stays on its worker during a long wait, because it also awaits "
+            "an asyncio.Event or Queue. Scheduler(strict=True) would suspend it, so if a thread or "
+            "callback feeds that object, wait for it inside a step.",
+            once_per=("own wait", context.name),
+        )
+        return True
 
     def _seconds_until_recheck(self) -> float:
         """Returns how long a function stays away that has to leave before it is known to be idle.
@@ -203,6 +217,8 @@ class OpenWaits:
             try:
                 self._save_long_timers()
                 await function.decisions.save()
+                if function.calls and function.promise.is_outdated:
+                    await function.promise.update(may_overlap=False)
                 seconds = self._away_seconds()
                 # The cluster would not know about waits that have ended meanwhile.
                 if seconds is not None and not self._ended_while_suspending:
@@ -224,3 +240,8 @@ class OpenWaits:
             self._schedule_idle_check(
                 0 if code == "news" else self._store.suspend_timeouts.stay_seconds
             )
+
+
+def _is_in_as_completed(branch: Branch) -> bool:
+    """Only the function's tasks feed the queue of `asyncio.as_completed`."""
+    return any(frame.f_code.co_name == "_wait_for_one" for _, frame in chain(branch.work))

@@ -8,6 +8,7 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from ...errors import PayloadInvalid
+from ...wire.compatibility import UNION_RESULTS, Mode
 from .. import payloads
 from ..strict_mode import warn_once, warn_or_raise
 from . import markers
@@ -23,6 +24,17 @@ class Unusable(NamedTuple):
     reason: str
 
 
+class StrictOnly(NamedTuple):
+    """Stands for a result type that release 0.2.0 did not decode. Programs may rely on the plain
+    JSON that they got, so only a strict application uses `kind`."""
+
+    kind: Any
+    reason: str = "it needs a union of dataclasses"
+
+    def resolved(self, mode: Mode) -> Any:
+        return self.kind if UNION_RESULTS.applies_to(mode) else self
+
+
 class Codec:
     """Sends the values of one annotation. Callers skip it for values that pass `is_safe`.
 
@@ -33,8 +45,10 @@ class Codec:
     """
 
     def __init__(self, kind: Any, *, is_public: bool = False) -> None:
+        self.annotation = kind
         self.unusable = kind.reason if isinstance(kind, Unusable) else ""
-        self.kind = Any if self.unusable else kind
+        self._ignored = kind.reason if isinstance(kind, StrictOnly) else ""
+        self.kind = Any if self.unusable or self._ignored else kind
         self._is_public = is_public
 
     @cached_property
@@ -110,8 +124,10 @@ class Codec:
         worse = self.difference(value, text, _IGNORING_UNSET)
         problem, fix, path, _ = worse or lost
         fix = f"That is because {self.unusable}" if self.unusable else fix
+        if self._ignored:
+            fix = f"Its return annotation is ignored, because {self._ignored}. Change that"
         message = f"{what}{f' at `${path}`' if path else ''} {problem}. {fix}"
-        if worse or strict:
+        if strict or (worse and not self._ignored):
             warn_or_raise(strict, PayloadInvalid(message), once_per=(place or what, fix))
         else:
             warn_once(f"{message}, or use Scheduler(strict=True)", once_per=(place or what, fix))

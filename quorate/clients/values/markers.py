@@ -61,6 +61,11 @@ def _cached_decoder(kind: Any) -> Decoder | None:
     return None
 
 
+def needs_markers(kind: Any) -> bool:
+    """Returns whether neither library can decode the type, as for a union of dataclasses."""
+    return _cached_decoder(kind) is None
+
+
 def decoder(kind: Any) -> Decoder:
     """Returns a decoder that understands markers. Raises TypeError for an unsupported type."""
     try:

@@ -48,9 +48,10 @@ class Attempts:
         *,
         slots: int = 1,
         max_retries: int = 3,
+        strict: bool = False,
         **options: Any,
     ) -> None:
-        app = Scheduler()
+        app = Scheduler(strict=strict)
 
         @app.task(name="task", **options)
         async def task(ctx: Context) -> Any:

@@ -551,7 +551,7 @@ async def test_a_retry_is_refused_after_compensation_for_an_error_outside_steps(
 
 
 async def test_an_automatic_retry_after_clean_up_is_refused() -> None:
-    app = Scheduler()
+    app = Scheduler(strict=True)
 
     @app.task(max_retries=1)
     async def order(ctx: Context) -> None:

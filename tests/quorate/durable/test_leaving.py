@@ -141,7 +141,7 @@ async def test_the_task_of_a_pool_neither_prevents_a_suspension_nor_ends_with_it
         await (ctx.run("open", open_pool) if in_step else open_pool())
         await ctx.sleep("nap", "1d")
 
-    job = leaving(function)
+    job = leaving(function, strict=not in_step)
     assert await job.attempt() is None
     assert not begun[0].done()
     queues[0].put_nowait(None)

@@ -61,6 +61,17 @@ def sleeps(ctx: Context) -> None:
     ctx.sleep("long", "1h")
 
 @app.task(kind="process")
+def guards(ctx: Context) -> None:
+    ctx.run("charge", note, "charge")
+    guarded_sleep(ctx)
+
+def guarded_sleep(ctx: Context) -> None:
+    try:
+        ctx.sleep("long", "1h")
+    finally:
+        ctx.run("refund", note, "refund")
+
+@app.task(kind="process")
 def spins(ctx: Context) -> None:
     ctx.with_options(undo=note).run("charge", note, "a")
     ctx.publish("charged", True)
@@ -348,3 +359,17 @@ async def test_polling_workers_hear_of_ended_waits() -> None:
             await app.client.events.send("paid", "today")
             assert await handle.result(60) == "today 1"
         await app.close()
+
+
+@pytest.mark.real
+async def test_a_function_in_a_process_is_resumed_only_if_it_has_clean_up(
+    app: Scheduler, module: ModuleType
+) -> None:
+    async with Worker(module.app, slots=2):
+        jobs = [await app.submit(name) for name in ("sleeps", "guards")]
+        for job in jobs:
+            while "long" not in [step.name for step in await app.client.jobs.steps(job.id)]:
+                await app.client.jobs.get(job.id, wait=0.05)
+        assert [(await job.cancel()).status == "cancelled" for job in jobs] == [True, False]
+        assert (await jobs[1].wait(60)).status == "cancelled"
+    assert "refund" in [step.name for step in await app.client.jobs.steps(jobs[1].id)]

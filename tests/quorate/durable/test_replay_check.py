@@ -30,7 +30,7 @@ def charge_cents() -> int:
 
 
 def release(change: str = "") -> Scheduler:
-    app = Scheduler()
+    app = Scheduler(strict=change == "strict rollback")
 
     @app.task()
     async def ledger() -> None:
@@ -50,7 +50,7 @@ def release(change: str = "") -> Scheduler:
             await ctx.run("pay" if "new name" in change else "charge", function)
             if change != "step removed":
                 await ctx.call("ledger", ledger)
-            if change != "rollback" and await ctx.patched("check"):
+            if "rollback" not in change and await ctx.patched("check"):
                 await ctx.run("check", charge)
             if change == "raises":
                 raise KeyError("currency")
@@ -85,7 +85,8 @@ VERDICTS = {
     "wait removed": ("changes", "ends before it reaches"),
     "raises": ("stops", "KeyError"),
     "other type": ("stops", "charge"),
-    "rollback": ("stops", "patched / check"),
+    "rollback": ("changes", "patched / check"),
+    "strict rollback": ("stops", "patched / check"),
     "task renamed": ("unknown", "no task"),
 }
 

@@ -1,0 +1,216 @@
+"""Finds `finally` blocks and other clean-up in compiled code, as release 0.2.0 promised.
+
+A strict application does not use this module: it is resumed for every cancellation, and marks its
+blocks with `ctx.uninterrupted()`. Only the exception table and the instructions of a code object
+are read, so the answer depends neither on source files nor on where they are installed.
+
+Whatever is not certain counts as clean-up. A wrong "yes" costs one replay when the job is
+cancelled, whereas a wrong "no" skips a compensation.
+"""
+
+from __future__ import annotations
+
+import builtins
+import dis
+import gc
+import inspect
+from collections.abc import Iterator, Mapping, Sequence
+from types import AsyncGeneratorType, CodeType, CoroutineType, FrameType, GeneratorType, MethodType
+from typing import Any, NamedTuple
+
+CODES_MAX = 10_000
+CANCELLATIONS = frozenset({"BaseException", "CancelledError", "ThreadStopped"})
+EXITS = ("__aexit__", "__exit__")
+MANAGER_METHODS = ("__aenter__", "__enter__", *EXITS)
+IS_ASYNC = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
+# These packages have no durable clean-up, except for Quorate's extensions.
+RUNTIME = ("quorate", "asyncio")
+# The function's own frames end where these modules have called it.
+CALLERS = (
+    f"{__package__}.task_scope",
+    f"{__package__}.interruptible_thread_call",
+    "quorate.executors",
+    "quorate.worker",
+    "asyncio.events",
+)
+CHAINS = {
+    CoroutineType: ("cr_frame", "cr_await"),
+    GeneratorType: ("gi_frame", "gi_yieldfrom"),
+    AsyncGeneratorType: ("ag_frame", "ag_await"),
+}
+
+Block = Sequence[dis.Instruction]
+
+
+class Blocks(NamedTuple):
+    """What one code object does when it is cancelled."""
+
+    has_clean_up: bool = False  # It may make a durable call then, wherever it is.
+    lines: frozenset[int] = frozenset()  # Its `finally` blocks, and handlers that end with `raise`.
+    managers: Mapping[int, int] = {}  # How many `async with` blocks enclose each offset.
+
+
+NONE, CALLER = Blocks(), Blocks()
+# By id, because hashing a code object visits its constants. The values keep the ids from recurring.
+_cache: dict[int, tuple[CodeType, Blocks]] = {}
+
+
+def blocks_of(frame: FrameType) -> Blocks:
+    code = frame.f_code
+    if (cached := _cache.get(id(code))) is None:
+        if len(_cache) >= CODES_MAX:
+            _cache.clear()
+        cached = _cache[id(code)] = code, _analyse(code, frame.f_globals)
+    return cached[1]
+
+
+# -- frames ----------------------------------------------------------------------------------------
+
+
+def stack(frame: FrameType | None) -> Iterator[tuple[FrameType, Blocks]]:
+    """Yields the frames of a running function that have blocks, from `frame` outwards."""
+    while frame is not None:
+        cached = _cache.get(id(frame.f_code))
+        blocks = blocks_of(frame) if cached is None else cached[1]
+        if blocks is CALLER:
+            return
+        if blocks is not NONE:
+            yield frame, blocks
+        frame = frame.f_back
+
+
+def chain(work: Any) -> Iterator[tuple[Any, FrameType]]:
+    """Yields a suspended coroutine and those that it awaits, up to a step, with their frames."""
+    while work is not None:
+        if (names := CHAINS.get(type(work))) is None:  # a wrapper, as around an async generator
+            work = next((each for each in gc.get_referents(work) if type(each) in CHAINS), None)
+            continue
+        frame = getattr(work, names[0])
+        if frame is None or frame.f_globals.get("__name__") == f"{__package__}.step_runner":
+            return
+        yield work, frame
+        work = getattr(work, names[1])
+
+
+def may_clean_up(work: Any) -> bool:
+    """Returns whether a suspended coroutine may make a durable call if it is cancelled now."""
+    for coroutine, frame in chain(work):
+        blocks = blocks_of(frame)
+        if blocks.has_clean_up or frame.f_lineno in blocks.lines:
+            return True
+        managers = blocks.managers.get(frame.f_lasti)
+        if managers and managers > sum(map(_is_exit_of_runtime, gc.get_referents(coroutine))):
+            return True
+    return False
+
+
+def is_cleaning_up(frame: FrameType, *, in_exits: bool = True) -> bool:
+    """Returns whether the frame is in a `finally` block, in a handler that ends with `raise`, or
+    (with `in_exits`) in the exit of a context manager."""
+    blocks = blocks_of(frame)
+    is_exit = in_exits and blocks.has_clean_up and frame.f_code.co_name in EXITS
+    return is_exit or frame.f_lineno in blocks.lines
+
+
+def _is_exit_of_runtime(held: Any) -> bool:
+    """A coroutine holds the exit method of each `async with` block that it is in."""
+    function = held.__func__ if type(held) is MethodType else held
+    is_exit = inspect.isfunction(function) and function.__name__ == "__aexit__"
+    return is_exit and _is_runtime(function.__module__)
+
+
+def _is_runtime(module: str) -> bool:
+    return module.partition(".")[0] in RUNTIME and not module.startswith("quorate.contrib.")
+
+
+# -- code objects ----------------------------------------------------------------------------------
+
+
+def _analyse(code: CodeType, variables: Mapping[str, Any]) -> Blocks:
+    module = str(variables.get("__name__"))
+    if module.startswith(CALLERS):
+        return CALLER
+    if _is_runtime(module):
+        return NONE
+    # `contextlib` enters a manager by running a generator, which is examined by itself.
+    has_clean_up = code.co_name in (EXITS if module == "contextlib" else MANAGER_METHODS)
+    is_async, lines, managers = bool(code.co_flags & IS_ASYNC), set[int](), dict[int, int]()
+    for guarded, handler in _handlers(code):
+        if handler[1].opname != "WITH_EXCEPT_START":
+            for header, body in _clauses(handler):
+                is_finally = not header and body[0].opname != "POP_TOP"
+                calls = any(each.opname.startswith("SEND" if is_async else "CALL") for each in body)
+                has_clean_up |= calls if is_finally else _may_catch_cancellation(header, variables)
+                if calls and (is_finally or _ends_with_raise(body)):
+                    lines.update(filter(None, map(_line, body)))
+        elif handler[2].opname == "GET_AWAITABLE":
+            for each in guarded:
+                managers[each] = managers.get(each, 0) + 1
+        else:  # In async code, such a manager can only swallow the cancellation.
+            has_clean_up |= not (is_async and CANCELLATIONS.isdisjoint(code.co_names))
+    found = Blocks(has_clean_up, frozenset(lines), managers)
+    return NONE if found == NONE else found
+
+
+def _handlers(code: CodeType) -> Iterator[tuple[list[int], Block]]:
+    """Yields each handler's guarded offsets, and its instructions from PUSH_EXC_INFO on."""
+    if not code.co_exceptiontable:
+        return
+    bytecode: Any = dis.Bytecode(code)
+    instructions = {each.offset: each for each in bytecode}
+    targets = {
+        offset: entry.target
+        for entry in bytecode.exception_entries
+        for offset in range(entry.start, entry.end, 2)
+    }
+    within: dict[int, list[int]] = {}  # The offsets from which an exception can reach a target.
+    for offset in targets:
+        target, seen = offset, set[int]()
+        while target in targets and (target := targets[target]) not in seen:
+            seen.add(target)
+            within.setdefault(target, []).append(offset)
+    for target, guarded in within.items():
+        if instructions[target].opname == "PUSH_EXC_INFO":
+            # One entry covers a whole handler, to restore the exception that was handled before.
+            offsets = instructions.keys() & {*within[targets[target]]} - {*guarded}
+            own = [instructions[each] for each in offsets]
+            yield guarded, sorted(own, key=lambda each: (each.offset < target, each.offset))
+
+
+def _clauses(handler: Block) -> Iterator[tuple[Block, Block]]:
+    """Yields the exception types and the body of each `except` clause. A bare `except` and a
+    `finally` have no types."""
+    rest = handler[1:]
+    while rest and rest[0].opname != "RERAISE":
+        names = [each.opname for each in rest]
+        end = names.index("CHECK_EXC_MATCH") if "CHECK_EXC_MATCH" in names else 0
+        if not end or "PUSH_EXC_INFO" in names[:end]:  # That test belongs to a nested handler.
+            yield (), rest
+            return
+        jump = next(each for each in rest[end:] if "JUMP" in each.opname)
+        later = [each.offset for each in rest].index(jump.argval)
+        yield rest[:end], rest[end:later]
+        rest = rest[later:]
+
+
+def _may_catch_cancellation(header: Block, variables: Mapping[str, Any]) -> bool:
+    caught: list[Any] = []
+    for each in header:
+        if each.opname == "LOAD_GLOBAL":
+            caught.append(variables.get(each.argval, getattr(builtins, each.argval, None)))
+        elif each.opname == "LOAD_ATTR" and caught:
+            caught[-1] = inspect.getattr_static(caught[-1], each.argval, None)
+        elif each.opname not in ("BUILD_TUPLE", "EXTENDED_ARG"):
+            return True
+    kinds = [kind for each in caught for kind in (each if type(each) is tuple else (each,))]
+    return not kinds or not all(isinstance(k, type) and issubclass(k, Exception) for k in kinds)
+
+
+def _ends_with_raise(body: Block) -> bool:
+    last = max(filter(None, map(_line, body)), default=0)
+    raises = (each.positions for each in body if each.opname == "RAISE_VARARGS")
+    return any(each is not None and (each.end_lineno or 0) >= last for each in raises)
+
+
+def _line(instruction: dis.Instruction) -> int | None:
+    return instruction.positions and instruction.positions.lineno
