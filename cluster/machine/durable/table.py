@@ -15,7 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from cluster.machine.base.cold_values import ColdBytes, WarmRows
-from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_13, LEVEL_14
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
 from cluster.machine.base.snapshot_record_splitting import DictRecords, chunks_by_weight
 from cluster.machine.base.tenant_row_quotas import TenantUsage, prefix_owner
 from cluster.machine.durable.declarations import Declarations
@@ -148,8 +148,7 @@ class Functions:
             )
         # Workers of release 0.2.0 save a record if they find clean-up. Only a cluster that has run
         # at level 13 resumes their functions without that record.
-        needs_no_record = state.level == LEVEL_13 or state.stopped_at_level_13
-        if declaration is None and not needs_no_record:
+        if declaration is None and not state.has_strict_defaults:
             return row.has_clean_up()
         has_moved = job.state == lifecycle.RUNNING and row.attempt == job.attempt
         if has_moved and self.may_ignore_cancellation(row, job.attempt):
