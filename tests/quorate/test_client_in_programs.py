@@ -364,7 +364,7 @@ from concurrent.futures import ThreadPoolExecutor
 from quorate import Scheduler
 from quorate.errors import Conflict
 
-app = Scheduler()
+app = Scheduler(strict=True)
 lock = app.lock("shared-object", wait=0)
 
 def is_free():

@@ -18,12 +18,14 @@ from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
 from ...errors import ClientClosed, Conflict, LockLost, OutcomeUnknown, QuorateError
+from ...wire.compatibility import SHARED_LOCK_OBJECTS
 from ...wire.locks import LockHolder, LockRenewal, LockRequest, LockSize, LockView
 from ..connection.sync_async_bridge import now
 from ..current_job import CURRENT
 from ..durations import Duration, to_seconds
 from ..payloads import encode_payload
 from ..response_types import read
+from ..strict_mode import warn_once
 from ..wait_reports_for_deadlocks import LOCK_OWNERS, detecting_deadlock
 from .base import Pageable, Readable
 
@@ -100,7 +102,8 @@ class Lock:
     If the lock is lost, an `async with` block is cancelled and LockLost is raised. A plain `with`
     block is not interrupted, and LockLost is raised at its end.
 
-    Processes, threads and asyncio tasks that share this object exclude each other. A forked child
+    Processes, threads and asyncio tasks that share this object exclude each other. Unless the
+    application is strict, a task that a block starts shares that block's lock. A forked child
     neither holds nor releases its parent's lock. The object after `as` belongs to one block, so its
     `fence` and `is_lost` are right in any thread or task.
     """
@@ -115,6 +118,7 @@ class Lock:
     ) -> None:
         self.name = name
         self._new_lease: Callable[[], _Lease] = lambda: _Lease(locks, name, ttl, wait, sync_parts)
+        self._may_share = not SHARED_LOCK_OBJECTS.applies_to(locks._transport._mode)
         self._latest = self._new_lease()
         self._own: _Lease | None = None  # Set in the copy that a block gets with `as`.
         # The copies share both lists.
@@ -133,11 +137,12 @@ class Lock:
         return self._current().is_lost
 
     def __enter__(self) -> Self:
-        lease = self._already_held() or self._new_lease().__enter__()
+        lease = self._already_held() or self._shared(None) or self._new_lease().__enter__()
         return self._begin_block(lease, _calling_generator())
 
     async def __aenter__(self) -> Self:
-        lease = self._already_held() or await self._new_lease().__aenter__()
+        held = self._already_held() or self._shared(asyncio.current_task())
+        lease = held or await self._new_lease().__aenter__()
         return self._begin_block(lease, _calling_generator())
 
     def __exit__(
@@ -173,7 +178,7 @@ class Lock:
         """Returns the caller's lease, or the latest lease if no block is open."""
         if self._own is not None:
             return self._own
-        leases = {each.lease for each in self._candidates()}
+        leases = {each.lease.origin for each in self._candidates()}
         if len(leases) > 1:
             raise QuorateError(
                 f"several blocks share the object of lock {self.name}, and this thread or task "
@@ -185,6 +190,22 @@ class Lock:
         """Returns the lease of the caller's enclosing block, if there is one."""
         entered = [each.lease for each in self._open[:] if each.lease in _entered.get()]
         return next((lease for lease in entered if lease.holder == _caller()), None)
+
+    def _shared(self, task: asyncio.Task[object] | None) -> _Lease | None:
+        """Returns a share in the lease of an open block whose context the caller has inherited."""
+        if not self._may_share:
+            return None
+        leases = [each.lease for each in self._open[:] if each.lease.pid == os.getpid()]
+        parent = next((lease for lease in _entered.get() if lease in leases), None)
+        if parent is None or (share := parent.share(task)) is None:
+            return None
+        warn_once(
+            f"a task entered the object of lock {self.name} inside a block that holds it, so the "
+            "task shares that block's lock and excludes no other such task. Remove the inner "
+            "`with`, because the task waits for the block to end with Scheduler(strict=True)",
+            once_per=SHARED_LOCK_OBJECTS,
+        )
+        return share
 
     def _begin_block(self, lease: _Lease, generator: FrameType | None) -> Self:
         lease.holder, self._latest = _caller(), lease
@@ -252,7 +273,10 @@ def _caller() -> object:
 
 
 class _Lease:
-    """One acquisition of a lock, under an owner name that no other acquisition has."""
+    """One acquisition of a lock, under an owner name that no other acquisition has.
+
+    `share` makes a copy for another thread or task. The last of them to end releases the lock.
+    """
 
     def __init__(
         self,
@@ -266,7 +290,10 @@ class _Lease:
         self.pid = os.getpid()
         self.holder: object = None  # The `_caller` whose block is running.
         self.fence = 0
-        self.is_lost = False
+        self._is_lost = False
+        self._origin: _Lease | None = None  # Set in a share.
+        self._users: set[_Lease] = set()  # Of the origin and its shares, those that have not ended.
+        self._holder_task: asyncio.Task[object] | None = None  # Cancelled if the lock is lost.
         self._locks = locks
         self._sync_parts = sync_parts
         self._ttl_seconds = to_seconds(ttl)
@@ -276,6 +303,25 @@ class _Lease:
         self._is_withdrawn = False
         self._entering_task: asyncio.Task[object] | None = None
         self._renew_task: asyncio.Task[None] | None = None
+
+    @property
+    def origin(self) -> _Lease:
+        return self._origin or self
+
+    @property
+    def is_lost(self) -> bool:
+        return self.origin._is_lost
+
+    def share(self, holder_task: asyncio.Task[object] | None) -> _Lease | None:
+        """Returns a share in this lease, or None if the lease is lost or its block has ended."""
+        share = copy.copy(self)
+        share._origin, share._holder_task = self.origin, holder_task
+        self._users.add(share)  # before the check, because another thread may be ending the block
+        if self.holder and not self.is_lost:
+            return share
+        share._holder_task = None
+        share.release_soon()
+        return None
 
     def __enter__(self) -> Self:
         client, thread = self._sync_parts()
@@ -330,8 +376,9 @@ class _Lease:
                 if not isinstance(error, OutcomeUnknown):
                     await asyncio.wait([release], timeout=CLEANUP_SECONDS)
             raise
-        self.fence, self.is_lost = view.fence, False
-        self._renew_task = asyncio.create_task(self._renew_loop(holder_task))
+        self.fence, self._holder_task = view.fence, holder_task
+        self._users.add(self)
+        self._renew_task = asyncio.create_task(self._renew_loop())
 
     async def _withdraw(self, attempt: asyncio.Task[LockView], owner: str) -> None:
         """Releases the lock, or leaves its queue, for a caller that has given up. A release may
@@ -377,7 +424,7 @@ class _Lease:
                 if conflict.code != "locked" or is_over:
                     raise
 
-    async def _renew_loop(self, holder_task: asyncio.Task[object] | None) -> None:
+    async def _renew_loop(self) -> None:
         loop = asyncio.get_running_loop()
         lease_expires_at = loop.time() + self._ttl_seconds
         while True:
@@ -389,11 +436,15 @@ class _Lease:
             except (QuorateError, TimeoutError) as error:
                 if not isinstance(error, Conflict) and loop.time() < lease_expires_at:
                     continue
-                self.is_lost = True
-                if holder_task is not None:
-                    holder_task.cancel()
+                self._is_lost = True
+                for user in [*self._users]:
+                    _on_loop_of(user._holder_task, user._interrupt)
                 return
             lease_expires_at = sent_at + self._ttl_seconds
+
+    def _interrupt(self) -> None:
+        if self._holder_task is not None and self in self._users:
+            self._holder_task.cancel()
 
     async def __aexit__(
         self,
@@ -431,8 +482,11 @@ class _Lease:
             )
 
     async def _release(self) -> None:
+        self._users.discard(self)
+        if self._users:
+            return
         if self._renew_task is not None:
-            self._renew_task.cancel()
+            _on_loop_of(self._renew_task, self._renew_task.cancel)
         if self.is_lost:
             return
         release = _in_background(self._release_as(self._owner))
@@ -445,6 +499,17 @@ class _Lease:
     async def _release_as(self, owner: str) -> None:
         with suppress(QuorateError):  # On failure, the lease expires by itself.
             await self._locks.release(self.name, owner)
+
+
+def _on_loop_of(task: asyncio.Task[Any] | None, callback: Callable[[], object]) -> None:
+    """Calls `callback` in the thread that runs `task`, if there is a task."""
+    if task is None:
+        return
+    if task.get_loop() is asyncio.get_running_loop():
+        callback()
+    else:
+        with suppress(RuntimeError):  # That loop has ended.
+            task.get_loop().call_soon_threadsafe(callback)
 
 
 def _new_owner() -> str:
