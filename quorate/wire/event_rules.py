@@ -8,21 +8,12 @@ from msgspec import Meta
 
 from .base import Answer, Request, Time
 from .cross_field_rules import FieldRules, nested_rules
-from .parsing.job_fields import INVALID_PREFIX, LABEL_CHARACTERS_MAX
-from .triggered_jobs import EVENT_PATTERN, StartedRequest
+from .parsing.job_fields import INVALID_PREFIX
+from .triggered_jobs import EventName, StartedRequest
 from .workflows import Condition, WhenRequest
 
-# The route checks the length, which leaves out a final star.
-RuleEvent = Annotated[
-    str,
-    EVENT_PATTERN,
-    Meta(
-        extra_json_schema={
-            "maxLength": LABEL_CHARACTERS_MAX + 1,
-            "not": {"pattern": INVALID_PREFIX},
-        }
-    ),
-]
+# Nodes accept a name that is too long for any event, as release 0.2.0 did. The SDK reports it.
+RuleEvent = Annotated[EventName, Meta(extra_json_schema={"not": {"pattern": INVALID_PREFIX}})]
 
 
 class RuleRequest(Request):

@@ -20,12 +20,13 @@ from .jobs import Delay, DelayMax, OnConflict
 from .parsing.job_fields import CallbackRequest, LaterRequest
 from .workflows import Pointer
 
-EVENT_PATTERN = Meta(
-    min_length=1,
-    pattern=r"^[^*]*\*?$",
-    description="An event name, or a prefix followed by *, such as payment:*",
-)
-EventName = Annotated[str, EVENT_PATTERN, Meta(max_length=200)]  # as a webhook's sender calls it
+EventName = Annotated[
+    str,
+    Meta(
+        min_length=1, max_length=200, pattern=r"^[^*]*\*?$",
+        description="An event name, or a prefix followed by *, such as payment:*",
+    ),
+]  # fmt: skip
 KEYLESS: Schema = {
     "properties": {"on_conflict": {"const": "in_order"}, "delay_max_seconds": NULL},
 }

@@ -95,22 +95,17 @@ async def test_the_schema_says_which_names_a_body_refuses(
         assert validator.is_valid(request) == is_valid
 
 
-async def test_a_rule_needs_a_name_that_an_event_can_have(document: Any, api: Api) -> None:
+async def test_the_schema_says_which_event_names_a_rule_may_have(document: Any, api: Api) -> None:
     content = document["paths"]["/v1/rules/{name}"]["put"]["requestBody"]["content"]
     schema = content["application/json"]["schema"]
     validator = Draft202012Validator({**schema, "components": document["components"]})
-    longest = "n" * parameters(document, "post", "/v1/events/{name}")["name"]["maxLength"]
-    valid = ["a", "a b", "*", "a *", longest, f"{longest}*"]
-    for event in (*valid, " a", "a ", " *", "a\tb", "a*b", f"{longest}n", f"{longest}n*"):
+    longest = "n" * 200
+    valid = ["a", "a b", "*", "a *", longest]
+    for event in (*valid, " a", "a ", " *", "a\tb", "a*b", f"{longest}n", f"{longest}*"):
         request = {"event": event, "job": {"name": "t"}}
         status = (await api("PUT", "/v1/rules/r", request)).status
         assert status == (200 if event in valid else 422), event
         assert validator.is_valid(request) == (event in valid), event
-
-
-async def test_the_refusal_of_a_long_rule_names_the_limit_of_events(api: Api) -> None:
-    answer = await api("PUT", "/v1/rules/r", {"event": "n" * 300, "job": {"name": "t"}})
-    assert "at most 128 characters" in str(answer)
 
 
 @pytest.mark.parametrize(

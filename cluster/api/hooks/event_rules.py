@@ -41,7 +41,7 @@ from cluster.api.jobs.declared_task_defaults import (
     with_defaults_within,
 )
 from cluster.api.jobs.description_and_metadata import keys_and_notes_of
-from cluster.api.jobs.name_validation import check_label, validation_error
+from cluster.api.jobs.name_validation import check_label
 from cluster.api.jobs.request_to_job_groups import single_job_group
 from cluster.api.jobs.write_route_helpers import IdempotencyKey, propose, submitted_ids
 from cluster.api.pagination import NamesQuery, page_of_rows, row_named_in_url
@@ -136,7 +136,7 @@ async def put_rule(call: ApiRequest[RuleRequest, Query]) -> RuleView:
         services, definition, options, "with a key for some queues, `key` needs"
     )
     when = tuple(Condition(each.pointer, each.op, each.value) for each in request.when)
-    row = Rule(name, with_tenant(_checked_event(request.event)), job, when, principal.tenant)
+    row = Rule(name, with_tenant(check_label(request.event, "/event")), job, when, principal.tenant)
     if old is None or not _is_stored(services, old, row):
         if old is not None and (old.event, decrypted(services, old).when) == (row.event, row.when):
             row = replace(row, since_ms=old.began_ms)
@@ -188,16 +188,6 @@ async def delete_rule(call: ApiRequest[None, Query]) -> None:
 
 
 # -- events --------------------------------------------------------------------------------------
-
-
-def _checked_event(event: str) -> str:
-    """Returns a rule's event name or prefix. Raises ProblemError if no event can match it."""
-    if len(event.removesuffix("*")) > LABEL_CHARACTERS_MAX:
-        raise validation_error(
-            "/event",
-            f"no event has such a long name: use at most {LABEL_CHARACTERS_MAX} characters",
-        )
-    return check_label(event, "/event")
 
 
 def rules_for(services: Services, event: str) -> list[Rule]:
