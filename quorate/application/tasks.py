@@ -29,11 +29,12 @@ from ..clients.job_request_builder import (
     job_request,
 )
 from ..clients.large_outputs import MARK as OUTPUT_MARK
+from ..clients.strict_mode import warn_or_raise
 from ..clients.sync import SyncHandle
 from ..clients.values.comparison import SCALARS
 from ..errors import PayloadInvalid, QuorateError, ValidationError
 from ..utils.lazy_annotations import header_of
-from ..wire.compatibility import CHANGED_VALUES
+from ..wire.compatibility import CHANGED_VALUES, ONE_KEY_FOR_MANY
 from ..wire.parsing.encoded_attributes import NO_PAYLOAD, mark_explicit_null
 from ..wire.parsing.fast_byte_search import any_contains
 from .compensation import Undoable
@@ -381,11 +382,14 @@ class Task(Undoable, Generic[R]):
             and task.options.get("on_conflict") in (None, "return")
             and any(request.payload != requests[0].payload for request in requests)
         ):
-            raise ValidationError(
-                f"submit_many got the one key {key!r} for different items, so only the first would "
-                "run. Nothing was submitted. Give each job its own key: "
+            strict = ONE_KEY_FOR_MANY.applies_to(self.app._mode)
+            effect = "would run. Nothing was submitted" if strict else "runs"
+            error = ValidationError(
+                f"submit_many got the one key {key!r} for different items, so only the first "
+                f"{effect}. Give each job its own key: "
                 "app.submit_many([task.job(item, key=...) for item in items])"
             )
+            warn_or_raise(strict, error, once_per=(ONE_KEY_FOR_MANY, self.name))
         return requests, task._take_outbox({})
 
     def _homogeneous_batch(self, items: Sequence[Any]) -> Sequence[JobRequest]:

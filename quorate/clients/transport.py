@@ -38,7 +38,7 @@ from ..errors import (
 )
 from ..wire.cluster import CELL_HEADER, SPREAD_HEADER, WARNINGS_HEADER
 from ..wire.cluster_identity import COMPARE_HEADER
-from ..wire.compatibility import UNCHANGED
+from ..wire.compatibility import SLOW_ANSWERS, UNCHANGED
 from ..wire.parsing import secret_references_in_requests as markers
 from ..wire.parsing.env_value_cleanup import strip_quotes
 from ..wire.parsing.retry_after import retry_after_seconds
@@ -328,8 +328,8 @@ class Transport:
     ) -> Response:
         """Sends a request, retrying across nodes, and returns the first successful response.
 
-        If `retry_seconds` was set, the first try gets at least ten seconds. The default retry time
-        also limits the first try.
+        A node that has received the first try gets at least ten seconds to answer, however short
+        the retry time is. `SLOW_ANSWERS` shortens that to the default retry time.
 
         Args:
             replayable: Whether the request is idempotent, by nature or by its key. If False, a lost
@@ -595,6 +595,7 @@ class _Retries:
     _refusal: QuorateError | None = None  # More informative than a later timeout.
     tries = 0
     _poll_used_seconds = 0.0
+    _overtime_seconds = 0.0  # How long after the deadline a node may answer a try that it has.
 
     def __init__(
         self,
@@ -611,7 +612,10 @@ class _Retries:
             # A machine that is off never refuses a connection, so leave time to try every node.
             connect_seconds = min(connect_seconds, seconds / (len(self._nodes) + 1))
             first_seconds = seconds - waited_seconds
-            if replayable and method != "GET" and len(self._nodes) > 1:
+            if seconds < ATTEMPT_TIMEOUT_SECONDS and not SLOW_ANSWERS.applies_to(transport._mode):
+                self._overtime_seconds = ATTEMPT_TIMEOUT_SECONDS - seconds
+                first_seconds += self._overtime_seconds
+            elif replayable and method != "GET" and len(self._nodes) > 1:
                 first_seconds -= connect_seconds  # If this node is frozen, another can answer.
             first_seconds = max(first_seconds, connect_seconds)
         else:
@@ -640,7 +644,8 @@ class _Retries:
         if failure.error.status:
             self._refusal = failure.error
         has_tried_all = len(errors) >= node_count or self.tries >= 2 * node_count
-        may_give_up = has_tried_all or failure.is_timeout or not self._is_default
+        skips_others = failure.is_timeout and not self._overtime_seconds
+        may_give_up = has_tried_all or skips_others or not self._is_default
         # A non-idempotent request must not start so late that a timeout leaves its outcome unknown.
         reserve_seconds = 0.0 if self._replayable else min(2.0, self.seconds / 5)
         if remaining_seconds <= reserve_seconds and may_give_up:
@@ -648,7 +653,7 @@ class _Retries:
                 raise _still_unknown(self._refusal, self.unknown_outcome)
             raise self.unknown_outcome or self._refusal or Unavailable("; ".join(errors.values()))
         if self._is_default:
-            remaining_seconds = max(remaining_seconds, timeout.connect)
+            remaining_seconds = max(remaining_seconds + self._overtime_seconds, timeout.connect)
         total_seconds = min(self._answer_seconds, remaining_seconds + self.poll_seconds)
         self.timeout = Timeout(total_seconds, timeout.connect)
         return backoff

@@ -1,7 +1,8 @@
 """The default time for which a call retries while the cluster is unavailable.
 
 A script or a job should wait for the cluster to return. A web request should fail quickly, because
-its user will not wait and it occupies a server thread.
+its user will not wait and it occupies a server thread. The wait for a slow answer has its own
+limit: see `Transport.request`.
 """
 
 from __future__ import annotations
