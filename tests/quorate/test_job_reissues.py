@@ -57,16 +57,17 @@ async def test_a_timeout_counts_from_the_delivery(
 
 @simulation()
 async def test_a_dropped_attempt_uses_a_retry(cluster: ObservedCluster) -> None:
-    worker, runs = await register(cluster), 0
+    worker, runs = await register(cluster, speaks=[]), 0
     handle = await cluster.app.submit("work", max_retries=3)
     while cluster.status(handle.id) != "failed":
         runs += len(await poll(cluster, worker))
     assert (runs, cluster.job(handle.id)["error_type"]) == (4, "dropped")
 
 
+@pytest.mark.parametrize("speaks", [["all_reports"], None], ids=str)
 @simulation()
-async def test_a_lost_poll_response_uses_no_retry(cluster: ObservedCluster) -> None:
-    worker = await register(cluster, speaks=["all_reports"])
+async def test_a_lost_poll_response_uses_no_retry(cluster: ObservedCluster, speaks: Any) -> None:
+    worker = await register(cluster, speaks=speaks)
     handle = await cluster.app.submit("work", max_retries=0, timeout=1)
     assert await poll(cluster, worker)
     while not (jobs := await poll(cluster, worker)):
@@ -79,17 +80,60 @@ async def test_a_lost_poll_response_uses_no_retry(cluster: ObservedCluster) -> N
 async def test_releases_are_bounded_except_in_deployments(
     cluster: ObservedCluster, is_deployed: bool
 ) -> None:
-    worker = await register(cluster)
+    worker = await register(cluster, speaks=[])
     handle = await cluster.app.submit("work", max_retries=0)
     for _ in range(RELEASES_MAX + 1):
         (job,) = await poll(cluster, worker)
         await ask(cluster, "PUT", f"/v1/jobs/{handle.id}/release", attempt=job["attempt"])
         if is_deployed:
             await ask(cluster, "DELETE", worker)
-            worker = await register(cluster)
+            worker = await register(cluster, speaks=[])
     job = cluster.job(handle.id)
     expected = ("pending", None) if is_deployed else ("failed", "released_too_often")
     assert (job["status"], job["error_type"]) == expected
+
+
+@simulation()
+async def test_an_undeclared_worker_may_release_a_job_without_limit(
+    cluster: ObservedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    worker = await register(cluster)
+    handle = await cluster.app.submit("work", max_retries=0)
+    for _ in range(RELEASES_MAX + 2):
+        (job,) = await poll(cluster, worker)
+        await ask(cluster, "PUT", f"/v1/jobs/{handle.id}/release", attempt=job["attempt"])
+    assert cluster.status(handle.id) == "pending"
+    assert caplog.text.count("keeps releasing") == 1
+
+
+@pytest.mark.slow
+@simulation()
+async def test_a_job_that_an_undeclared_worker_keeps_dropping_fails(
+    cluster: ObservedCluster,
+) -> None:
+    worker = await register(cluster)
+    handle = await cluster.app.submit("work", max_retries=0)
+    runs = sum([len(await poll(cluster, worker)) for _ in range(8 * RELEASES_MAX)])
+    assert (runs, cluster.job(handle.id)["error_type"]) == (RELEASES_MAX + 1, "released_too_often")
+
+
+@simulation(encryption_key="ab" * 32)
+async def test_an_undeclared_worker_gets_secrets_unless_a_declared_worker_can_resolve_them(
+    cluster: ObservedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    await cluster.app.client.secrets.set("stripe", "sk_12345678")
+    worker = await register(cluster)
+    await register(cluster, speaks=["secrets"], tasks=["other"])
+    for _ in range(2):
+        handle = await cluster.app.submit("work", [Secret("stripe")])
+        assert len(await poll(cluster, worker)) == 1
+        answer = await ask(cluster, "POST", f"/v1/jobs/{handle.id}/secrets", attempt=1)
+        assert answer["values"] == {"stripe": "sk_12345678"}
+    assert caplog.text.count("gets jobs with secrets") == 1
+    assert (await ask(cluster, "GET", worker))["labels"] == {}
+    declared = await register(cluster, speaks=["secrets"])
+    await cluster.app.submit("work", [Secret("stripe")])
+    assert (len(await poll(cluster, worker)), len(await poll(cluster, declared))) == (0, 1)
 
 
 @pytest.mark.parametrize(

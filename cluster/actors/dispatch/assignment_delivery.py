@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
+from functools import cache, partial
 from itertools import chain
 from typing import Any
 
 from cluster.actors.dispatch.assignment_wire_format import AssignedColumns, AssignedJobs
 from cluster.actors.dispatch.deployed_graphs import mismatched_jobs
 from cluster.actors.dispatch.unresolvable_payloads import (
+    has_worker_for_secrets,
     labels_to_avoid,
     may_have_references,
     withholding_commands,
@@ -29,11 +31,13 @@ from cluster.machine.jobs.ending.failed_attempts import is_stopping
 from cluster.machine.jobs.storage.rows import NO_TIMING
 from cluster.machine.jobs.storage.waiting_job_ranges import id_ranges, ids_of, rows_of
 from cluster.machine.tables import Job
+from cluster.machine.workers.capability_labels import LACKS_SECRETS
 from cluster.raft_state import RaftState
 
 KEY_WAIT_MS = 10_000  # The delay for jobs whose payloads this node cannot decrypt.
 RETRY_S = 0.01  # The pause after a rejected proposal, which prevents a busy loop.
 RUNNING = lifecycle.RUNNING
+SECRETS_WARNING = "gets jobs with secrets: list `secrets` there only if the worker resolves them"
 
 
 def _may_have_references(jobs: AssignedJobs) -> bool:
@@ -147,9 +151,15 @@ class AssignmentSender:
         if not _may_have_references(assigned):
             return jobs
         resolvable, commands = list[Job](), list[Command]()
+        is_undeclared = self._registry.is_undeclared(session.worker_id)
+        has_other = cache(partial(has_worker_for_secrets, self._raft.state))
         for job, row in zip(jobs, assigned.rows(), strict=True):
-            labels = labels_to_avoid(job.spec_row.spec, row.payload, self._registry.granted_secrets)
-            if any(label in session.unresolved for label in labels):
+            spec = job.spec_row.spec
+            labels = labels_to_avoid(spec, row.payload, self._registry.granted_secrets)
+            if is_undeclared and labels == [LACKS_SECRETS] and not has_other(spec.queue, spec.name):
+                self._registry.warn_once(session.worker_id, SECRETS_WARNING)
+                resolvable.append(job)
+            elif any(label in session.unresolved for label in labels):
                 commands += withholding_commands(self._raft.state, job, labels)
             else:
                 resolvable.append(job)

@@ -45,7 +45,7 @@ from cluster.machine.jobs.checkpoints import SaveCheckpoints
 from cluster.machine.shared_value_types import JobSpec, WorkerSpec
 from cluster.machine.state import State
 from cluster.machine.tables import Job
-from cluster.machine.workers.capability_labels import EXPLANATIONS
+from cluster.machine.workers.capability_labels import EXPLANATIONS, UNDECLARED
 from cluster.projections.lazy_prometheus_client import gauge
 from cluster.raft_state import RaftState
 
@@ -120,6 +120,7 @@ class WorkerRegistry:
         self._wake: Callable[[], None] = lambda: None
         self._schedule_liveness_check: Callable[[Session], None] = lambda session: None
         self._to_redirect: list[WorkerSink] = []
+        self._warned: set[str] = set()
         raft.on_leadership(self._on_leadership)
         raft.on_leader(lambda leader: self._redirect_workers() if leader is not None else None)
         raft.on_effects(
@@ -440,6 +441,27 @@ class WorkerRegistry:
         return await self._propose_for_refused_ids(
             SaveCheckpoints(worker_id, job_ids, attempts, states)
         )
+
+    async def hand_back(self, worker_id: int, job_ids: list[int], attempts: list[int]) -> list[int]:
+        """Like `release`, at the worker's own request. Release 0.2.0 set no limit on that."""
+        errors = excess_releases(self._raft.state, job_ids, attempts)
+        job = self._raft.state.tables.jobs.get(errors[0].job_id) if errors else None
+        if job is None or not self.is_undeclared(job.worker_id):  # A report may omit its worker.
+            return await self.release(worker_id, job_ids, attempts)
+        advice = "keeps releasing one job: defer a job with `fail` and `postpones` instead"
+        self.warn_once(job.worker_id, advice)
+        return await self._propose_for_refused_ids(ReleaseJobs(worker_id, job_ids, attempts))
+
+    def is_undeclared(self, worker_id: int) -> bool:
+        """Return whether the worker has registered without stating its capabilities."""
+        row = self._raft.state.tables.workers.get(worker_id)
+        return row is not None and UNDECLARED in row.spec.labels
+
+    def warn_once(self, worker_id: int, text: str) -> None:
+        """Log a fixed text about an undeclared worker, for the first worker that it concerns."""
+        if text not in self._warned:
+            self._warned.add(text)
+            log.warning("worker w%d has registered without `speaks`, and %s", worker_id, text)
 
     async def release(self, worker_id: int, job_ids: list[int], attempts: list[int]) -> list[int]:
         """Requeue unfinished jobs without using up a retry. Return the rejected ids. An attempt

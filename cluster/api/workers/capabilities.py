@@ -1,7 +1,7 @@
 """Turns the capabilities in a worker's registration into labels (see `capability_labels`).
 
-Python workers of earlier releases have all capabilities and declare none of them, so their
-registrations are recognised here.
+Workers that were written for release 0.2.0 state no capabilities. The Python workers among them
+have all capabilities, and are recognised here. The others are labelled `UNDECLARED`.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from cluster.machine.workers.capability_labels import PREFIX, VALUE
+from cluster.machine.workers.capability_labels import PREFIX, UNDECLARED, VALUE
 from quorate.wire.frames import ALL_REPORTS, SECRETS, STORED, WHOLE_LOGS
 from quorate.wire.parsing.trace_ids import TRACES
 from quorate.wire.workers import BUILT_IN_TASKS
@@ -18,18 +18,24 @@ if TYPE_CHECKING:
     from quorate.wire.frames.from_worker import Offer
     from quorate.wire.workers import WorkerRequest
 
+CAPABILITIES = frozenset((SECRETS, STORED, ALL_REPORTS))
+# The protocol of release 0.2.0 already required ALL_REPORTS.
+UNDECLARED_LABELS = dict.fromkeys((PREFIX + SECRETS, PREFIX + STORED, UNDECLARED), VALUE)
+
 
 def stream_worker_labels(offer: Offer) -> dict[str, str]:
     if WHOLE_LOGS in offer.speaks and TRACES in offer.speaks:
         return offer.labels
+    if CAPABILITIES.isdisjoint(offer.speaks):
+        return offer.labels | UNDECLARED_LABELS
     return offer.labels | _lacking((SECRETS, STORED), offer.speaks)
 
 
-def polling_worker_labels(request: WorkerRequest, user_agent: str) -> dict[str, str]:
-    is_python = " aiohttp/" in user_agent and not BUILT_IN_TASKS.isdisjoint(request.tasks)
-    if request.speaks is None and is_python:
-        return request.labels
-    return request.labels | _lacking((SECRETS, STORED, ALL_REPORTS), request.speaks or ())
+def polling_worker_labels(request: WorkerRequest) -> dict[str, str]:
+    if request.speaks is not None:
+        return request.labels | _lacking((SECRETS, STORED, ALL_REPORTS), request.speaks)
+    is_python = not BUILT_IN_TASKS.isdisjoint(request.tasks)
+    return request.labels if is_python else request.labels | UNDECLARED_LABELS
 
 
 def _lacking(capabilities: Collection[str], declared: Collection[str]) -> dict[str, str]:

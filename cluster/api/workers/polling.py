@@ -87,7 +87,7 @@ async def register_worker(call: ApiRequest[WorkerRequest, Query]) -> web.Respons
         request.slots,
         served_queues(request.queues),
         tuple(request.tasks),
-        polling_worker_labels(request, call.request.headers.get("User-Agent", "")),
+        polling_worker_labels(request),
         round(ttl_s * 1000),
         call.request.remote or "",
         "poll",
@@ -400,7 +400,7 @@ async def add_pieces(call: ApiRequest[PiecesRequest, Query]) -> PiecesAnswer:
 async def release(call: ApiRequest[ReleaseRequest, Query]) -> None:
     worker_id, job_id, attempt = identify_report(call)
     propose_final_measurement(call.services, worker_id, job_id, attempt, call.body)
-    refused = await call.services.registry.release(worker_id, [job_id], [attempt])
+    refused = await call.services.registry.hand_back(worker_id, [job_id], [attempt])
     require_current_attempt(call.services, job_id, refused)
 
 

@@ -12,6 +12,8 @@ from quorate.wire.workflow_graphs import GRAPHS_LABEL
 PREFIX, VALUE = "quorate.lacks.", "true"
 LACKS_SECRETS, LACKS_STORED = PREFIX + SECRETS, PREFIX + STORED
 LACKS_ALL_REPORTS = PREFIX + ALL_REPORTS
+# The worker has not stated its capabilities, so it may follow the protocol of release 0.2.0.
+UNDECLARED = PREFIX + "speaks"
 GRAPHS_PREFIX = f"{GRAPHS_LABEL}."
 
 # Why a job that avoids the label waits.
