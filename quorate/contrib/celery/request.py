@@ -131,7 +131,10 @@ class Request:
         headers = self.__dict__.get("headers") or {}
         if name in OPTIONAL_ATTRIBUTES or (name in headers and not name.startswith("__")):
             return headers.get(name)
-        raise AttributeError(f"the task's request has no attribute or header {name!r}")
+        raise AttributeError(
+            f"the task's request has no attribute or header {name!r}: read an optional header "
+            f"with request.get({name!r})"
+        )
 
     @property
     def task_id(self) -> str | None:
