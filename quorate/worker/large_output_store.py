@@ -1,7 +1,7 @@
 """Writes large outputs to the external store, and reads them into payloads that refer to them.
 
 All store access runs outside the event loop. While the store is unavailable, `StoreCircuitBreaker`
-makes jobs wait. A job that has already run waits for a limited time, and then uses a retry.
+makes jobs wait. A job that has already run waits for a limited time, and then runs again or fails.
 """
 
 from __future__ import annotations
@@ -11,15 +11,17 @@ import logging
 import time
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from ..application.context import CURRENT
 from ..clients.large_outputs import MARK, STORED_BYTES_MAX, LargeOutputStore
 from ..clients.payloads import PayloadWithSecrets
 from ..clients.response_types import read
+from ..clients.strict_mode import warn_once
 from ..clients.texts.secret_masking import SecretMask
 from ..errors import NotFound, PayloadInvalid, RetryLater, Unavailable
 from ..utils.minimal_thread_pool import run_in_thread
+from ..wire.compatibility import Behaviour
 from ..wire.parsing.encoded_attributes import TRACEPARENT_MARK as ORIGIN_MARK
 from ..wire.parsing.stored_secret_references import MARK as SECRET_MARK
 from ..wire.workers import OutputLimitAnswer
@@ -41,6 +43,12 @@ NO_ANSWER = "the store of large outputs gives no answer"
 POLL_SECONDS = 1.0
 HOLD_SECONDS = 60.0  # how long a finished job keeps its output and slot
 AGAIN_SECONDS = 10.0  # the delay of a deferred job
+UNSTORED_OUTPUTS = Behaviour(
+    "A finished job whose large output cannot be stored for a minute",
+    "strict",
+    "The job runs again without using a retry, unless `max_retries=0`. The worker warns once.",
+    "The attempt fails with `OutputNotStored`, which uses a retry.",
+)
 
 
 class OutputNotStored(Unavailable):
@@ -49,6 +57,19 @@ class OutputNotStored(Unavailable):
 
     def __init__(self, reason: str) -> None:
         super().__init__(f"the task has finished, but its output could not be stored: {reason}")
+
+
+def _not_stored(reason: str) -> Exception:
+    """Returns the exception that ends the current attempt, whose output could not be stored."""
+    context: Any = get_context() if (get_context := CURRENT.get(None)) else None
+    if context is None or not context.max_retries or UNSTORED_OUTPUTS.applies_to(context._mode):
+        return OutputNotStored(reason)
+    warn_once(
+        f"a job of {context.name} has finished, but runs again until its output can be stored. "
+        "With Scheduler(strict=True), each such run uses a retry",
+        once_per=(UNSTORED_OUTPUTS, context.name),
+    )
+    return RetryLater(AGAIN_SECONDS, reason)
 
 
 class OutputStore:
@@ -115,7 +136,7 @@ class OutputStore:
                 return OutputLimitAnswer(LIMIT_BYTES)
             except Unavailable as error:
                 if now() >= deadline:
-                    raise OutputNotStored(error.message) from None
+                    raise _not_stored(error.message) from None
             await asyncio.sleep(POLL_SECONDS)
 
 
@@ -170,7 +191,7 @@ class StoreCircuitBreaker:
 
     async def write(self, work: Callable[[], T]) -> T:
         """Runs `work`, a write to the store. The job's work is already done, so during an outage it
-        waits as long as it can, and only then raises OutputNotStored."""
+        waits as long as it can, and only then raises OutputNotStored or RetryLater."""
         last_error = NO_ANSWER
         if not self.is_on:
             try:
@@ -184,7 +205,7 @@ class StoreCircuitBreaker:
                     with suppress(Unavailable):
                         return await self._call_store(work)
         except TimeoutError:
-            raise OutputNotStored(last_error) from None
+            raise _not_stored(last_error) from None
         return await self.write(work)
 
     async def _call_store(self, work: Callable[[], T]) -> T:

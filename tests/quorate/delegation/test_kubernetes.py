@@ -206,12 +206,14 @@ async def test_a_lost_node_costs_no_retry(rig: Rig) -> None:
 
 
 @pytest.mark.real
-async def test_a_job_that_keeps_losing_its_pod_uses_a_retry(
-    rig: Rig, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("strict", [False, True])
+async def test_a_job_that_keeps_losing_its_pod_uses_a_retry_if_strict(
+    rig: Rig, monkeypatch: pytest.MonkeyPatch, strict: bool
 ) -> None:
+    monkeypatch.setattr(ContextStub, "strict", strict, raising=False)
     monkeypatch.setattr(base, "DEFERRALS_MAX", 1)
     stub = ContextStub()
-    for error in (RetryLater, base.WorkFailed):
+    for error in (RetryLater, base.WorkFailed if strict else RetryLater):
         task = asyncio.create_task(rig.run(stub, "import time; print(1); time.sleep(60)"))
         await rig.until(lambda stub=stub: stub.lines)
         await rig.server.lose_node(rig.job)
