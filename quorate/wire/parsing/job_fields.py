@@ -28,8 +28,8 @@ _INVISIBLE = (
     r"\x00-\x1f\x7f-\xa0\xad\u2000-\u200b\u200e\u200f\u2028-\u202f\u205f-\u206f\u3000\ufeff"
 )
 PRINTABLE = rf"^[^ {_INVISIBLE}]([^{_INVISIBLE}]*[^ {_INVISIBLE}])?$"
-# Matches text that is not a printable label, where a final star does not count towards the length.
-INVALID_PREFIX = rf"^ | $|[{_INVISIBLE}]|^[^*]{{{LABEL_CHARACTERS_MAX + 1}}}"
+# Matches text that is not printable, or that begins or ends with a space.
+INVALID_PREFIX = rf"^ | $|[{_INVISIBLE}]"
 
 Label = Annotated[str, Meta(min_length=1, max_length=LABEL_CHARACTERS_MAX)]
 # A name for use in URLs. It must need no escaping, because % ends a line in a crontab.
