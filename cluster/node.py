@@ -53,6 +53,7 @@ from cluster.actors.workers.failure_detector import FailureDetector
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.long_polls import PollingWorkers
 from cluster.actors.workers.registry import WorkerRegistry, send_wakeups_to_workers
+from cluster.api.applications.keeper import ApplicationKeeper
 from cluster.api.http.tls import peer_ssl_context
 from cluster.api.nodes.peer_clock_client import PeerClockClient
 from cluster.api.nodes.peer_history_client import PeerHistoryClient
@@ -325,7 +326,8 @@ class Node:
                 *(() if settings.dead_letters_max is None else (self.pruner, self.step_pruner)),
                 MissingReleaseMonitor(raft, proposer, clock, ready, settings.release_wait_seconds),
                 DatedEventNamer(raft, proposer),
-                MissingStepMonitor(raft, proposer, clock, settings),
+                MissingStepMonitor(raft, proposer, clock, settings, registry.code_fit),
+                ApplicationKeeper(raft, lambda: self.services),
                 ItemResultEvictor(raft, proposer, clock, self.vitals.budgets),
                 self.upgrades,
                 *build_alert_actors(

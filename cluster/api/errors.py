@@ -82,6 +82,7 @@ KINDS: dict[str, ErrorCodeInfo] = {
     "unknown_channel": ErrorCodeInfo(404, "No such channel"),
     "unknown_rule": ErrorCodeInfo(404, "No such rule"),
     "unknown_hook": ErrorCodeInfo(404, "No such hook"),
+    "unknown_application": ErrorCodeInfo(404, "No such application or version"),
     "unknown_template": ErrorCodeInfo(404, "No such template"),
     "unknown_checkin": ErrorCodeInfo(404, "No such check-in"),
     "method_not_allowed": ErrorCodeInfo(405, "The resource does not support this HTTP method"),

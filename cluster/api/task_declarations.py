@@ -1,7 +1,7 @@
 """Stores the options that workers declare for their tasks, and shows them.
 
 `cluster.api.jobs.declared_task_defaults` explains what a declaration means and applies it. For each
-queue, the worker that declared last wins.
+queue, the worker that declared last wins, unless a named application owns the task's options there.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ from cluster.api.jobs.request_to_job_groups import callback_of
 from cluster.api.schedules.task_defaults_sync import sync_schedules_now
 from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import LEVEL_12
+from cluster.machine.state import State
 from cluster.machine.task_declarations import (
     DEFINITION_BYTES_MAX,
     Declaration,
@@ -52,7 +53,7 @@ routes = Routes("workers")
 
 TASKS_AT_ONCE = 50
 NO_OPTIONS = TaskOptions()
-_encode = msgspec.json.Encoder(order="deterministic").encode
+encode = msgspec.json.Encoder(order="deterministic").encode
 
 
 class DeclarationLock(asyncio.Lock):
@@ -73,11 +74,11 @@ async def declare_tasks(call: ApiRequest[wire.DeclareRequest, Query]) -> wire.De
     changes nothing."""
     services, request = call.services, call.body
     require_level(services.raft.feature_level, LEVEL_12, "declared options of tasks need")
-    queues = _by_tenant(services, request.queues)
+    queues = queues_by_tenant(services, request.queues)
     slicer, refused = TimeSlicer(services.clock), list[wire.NotDeclared]()
     tasks: dict[str, TaskOptions] = {}
     for task, options in request.tasks.items():
-        tasks[task] = _validated_options(services, request, task, options, refused)
+        tasks[task] = validated_options(services, request, task, options, refused)
         await slicer.step()
     changed: dict[str, None] = {}
     for tenant, names in _task_chunks([*queues], [*tasks]):
@@ -85,9 +86,11 @@ async def declare_tasks(call: ApiRequest[wire.DeclareRequest, Query]) -> wire.De
             commands: dict[str, PutDeclaration] = {}
             for task in names:
                 await slicer.step()
-                new = _variant(services, request, tenant, queues[tenant], tasks[task])
+                new = variant_of(services, request, tenant, queues[tenant], tasks[task])
                 old = declared_variants(services, tenant, task)
-                merged = _merge_variants(old, new, replaces=request.replace)
+                merged = _merge_beside_applications(
+                    services, tenant, task, old, new, request.replace
+                )
                 if merged is None:
                     continue
                 if (
@@ -121,7 +124,7 @@ def _task_chunks(
             yield tenant, tasks[start : start + TASKS_AT_ONCE]
 
 
-def _by_tenant(services: Services, queues: Sequence[str]) -> dict[str, tuple[str, ...]]:
+def queues_by_tenant(services: Services, queues: Sequence[str]) -> dict[str, tuple[str, ...]]:
     """Returns the worker's queues by tenant, as a worker without a tenant may serve several. Raises
     ProblemError for a queue that the key may not use."""
     for position, queue in enumerate(queues):
@@ -140,7 +143,7 @@ def _is_confined() -> bool:
     return bool(principal.queues) and not principal.has_tenant
 
 
-def _validated_options(
+def validated_options(
     services: Services,
     request: wire.DeclareRequest,
     task: str,
@@ -159,7 +162,7 @@ def _validated_options(
             if not PRINCIPAL.get().sees(with_tenant(options.queue)):
                 options = replace(options, queue=None)  # The other options still apply.
         if options.on_success or options.on_failure:
-            _require_readable(_encode(options))
+            _require_readable(encode(options))
         for name in FOLLOW_UPS if _is_confined() else ():
             follow_up = getattr(options, name)
             if follow_up is not None:
@@ -221,7 +224,7 @@ def _with_explicit_queues(
     return replace(job, queue=queue, **inner)
 
 
-def _variant(
+def variant_of(
     services: Services,
     request: wire.DeclareRequest,
     tenant: str,
@@ -258,7 +261,43 @@ def _without_prefix(job: Any, prefix: str) -> Any:
 
 
 def _variant_identity(variant: DeclaredVariant) -> tuple[bytes, bool, bool]:
-    return _encode(variant.options), variant.routes, variant.confined
+    return encode(variant.options), variant.routes, variant.confined
+
+
+def home_queues(state: State, task: str, but: str = "") -> Iterator[str]:
+    """Yields the queues that named applications, except `but`, declare for a task of this name."""
+    for row in state.tables.applications.rows():
+        current = state.tables.versions.find(row.current)
+        if row.name != but and current is not None and task in current.outline.tasks:
+            yield current.outline.tasks[task].queue
+
+
+def _is_owned(state: State, variant: DeclaredVariant) -> bool:
+    return state.tables.applications.find(variant.application) is not None
+
+
+def queues_of_applications(state: State, variants: Sequence[DeclaredVariant]) -> set[str]:
+    return {queue for each in variants if _is_owned(state, each) for queue in each.queues}
+
+
+def _merge_beside_applications(
+    services: Services,
+    tenant: str,
+    task: str,
+    old: DeclaredVariants,
+    new: DeclaredVariant,
+    replaces: bool,
+) -> DeclaredVariants | None:
+    """Merges like `_merge_variants`, but leaves the queues of named applications to them."""
+    state, prefix = services.raft.state, prefix_for_tenant(tenant)
+    owned = tuple(each for each in old if _is_owned(state, each))
+    taken = queues_of_applications(state, owned)
+    taken.update(queue.removeprefix(prefix) for queue in home_queues(state, task))
+    if not (queues := tuple(queue for queue in new.queues if queue not in taken)):
+        return None
+    unowned = tuple(each for each in old if not _is_owned(state, each))
+    merged = _merge_variants(unowned, replace(new, queues=queues), replaces=replaces)
+    return merged and (*owned, *merged)
 
 
 def _merge_variants(
@@ -298,7 +337,7 @@ def _encode_within_limit(
     """Returns the definition to store. If it is too large, the queues that were declared longest
     ago are dropped, as far as the key may use them: some programs name a queue after each
     machine."""
-    text, principal, prefix = _encode(variants), PRINCIPAL.get(), prefix_for_tenant(tenant)
+    text, principal, prefix = encode(variants), PRINCIPAL.get(), prefix_for_tenant(tenant)
     trimmed, current = list(variants), {DEFAULT_QUEUE, *worker_queues}
     for position, variant in enumerate(variants):
         excess = len(text) - DEFINITION_BYTES_MAX
@@ -312,7 +351,7 @@ def _encode_within_limit(
             else:
                 queues.append(queue)
         trimmed[position] = replace(variant, queues=tuple(queues))
-        text = _encode([each for each in trimmed if each.queues])
+        text = encode([each for each in trimmed if each.queues])
     return text
 
 
@@ -321,7 +360,7 @@ def declared_views(services: Services, tenant: str, task: str) -> list[wire.Decl
     return [
         wire.DeclaredOptions(
             queues=sorted(variant.queues),
-            options=msgspec.json.decode(_encode(variant.options)),
+            options=msgspec.json.decode(encode(variant.options)),
             release=variant.release or None,
             declared_at=time_field(variant.declared_ms),
         )

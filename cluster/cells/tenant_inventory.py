@@ -71,6 +71,7 @@ FINDERS: dict[str, tuple[str, Callable[[Tables], Rows]]] = {
     "secrets": ("secret", lambda t: _by_name(t[Secrets].by_name)),
     "secret_bindings": ("secret binding", lambda t: _by_name(t[SecretBindings].by_name)),
     "declarations": ("task declaration", lambda t: _by_name(t[Declarations].by_name)),
+    "applications": ("application", lambda t: _by_name(t.applications.by_name)),
     "templates": ("template", lambda t: _by_name(t[Templates].by_name)),
     "broker_records": ("Celery record", lambda t: _by_name(t[BrokerRecords].by_name)),
     "controls": (
@@ -87,7 +88,9 @@ UNLISTED = (
     "uniques", "callers", "item_results", "job_keys", "job_notes", "spending", "turns", "questions",
     "function_declarations", "schedule_links", "schedule_omissions", "schedule_workflows",
     "schedule_runs", "schedule_ledgers", "incidents", "incident_responses", "alert_escalations",
+    "outdated_runs", "application_versions", "chosen_graphs",
     # These describe workers or past activity.
+    "worker_versions",
     "workers", "past_pools", "past_events", "handled_events", "starts", "asked_topics",
     "workflow_topics", "dropped_topics", "relays", "undo_log",
 )  # fmt: skip

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.command_results import DONE, Result
@@ -18,6 +19,7 @@ from cluster.machine.feature_level_support import (
     LEVEL_13,
 )
 from cluster.machine.jobs.keys.unique_and_idempotency_keys import pack_plain_keys
+from cluster.machine.schedules.following_runs import note_changed_schedule
 from cluster.machine.state import State
 from cluster.machine.workflows.handled_events import protect_topics
 from cluster.machine.workflows.unique_keys import migrate_workflow_keys
@@ -52,6 +54,8 @@ def raise_level(state: State, command: RaiseLevel, effects: Effects) -> Yielding
         retention.migrate_past_events(state)
     if old_level < LEVEL_13 <= state.level:
         yield from _migrate_to_level_13(state)
+    if old_level < LEVEL_14 <= state.level:
+        _migrate_to_level_14(state)
     return DONE
 
 
@@ -63,3 +67,9 @@ def _migrate_to_level_13(state: State) -> Yielding[None]:
         if state.level == LEVEL_13:  # the only level without the implicit rule for failures
             record_fallbacks(workflow, state.tables.workflows.graphs[workflow.id])
     yield from pack_plain_keys(state)
+
+
+def _migrate_to_level_14(state: State) -> None:
+    for schedule_id in sorted(state.tables.runs):  # A run may be stuck in a renamed queue.
+        if (row := state.tables.schedules.get(schedule_id)) is not None:
+            note_changed_schedule(state, row, row)

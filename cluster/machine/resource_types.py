@@ -13,6 +13,7 @@ MODULES = (
     "access.trusted_sso_issuers",
     "access.tenants",
     "alerts.table",
+    "applications.resource_type",
     "audit.resource_type",
     "limits.circuit_breakers",
     "broker_records",

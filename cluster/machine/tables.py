@@ -24,6 +24,7 @@ from cluster.machine.access.tenants import Tenants
 from cluster.machine.access.trusted_sso_issuers import SignOns
 from cluster.machine.alerts.channels import Channels
 from cluster.machine.alerts.table import Alerts, Incidents
+from cluster.machine.applications.tables import Applications, Versions
 from cluster.machine.audit.deleted_definitions import AuditDefinitions
 from cluster.machine.audit.trail import Audit, AuditShares
 from cluster.machine.base.dict_with_sorted_index import PaginatedDict
@@ -62,6 +63,7 @@ from cluster.machine.resource_types import RESOURCE_TYPES
 from cluster.machine.schedules.ledger import Ledgers
 from cluster.machine.schedules.runs_by_occurrence import RunIndex
 from cluster.machine.schedules.side_tables import (
+    OutdatedRuns,
     ScheduleLinkTable,
     ScheduleWorkflowTable,
 )
@@ -329,7 +331,8 @@ class Tables:
         self.workflows.results.warm = self.warm
         self.audit, self.schedule_links = self[Audit], self[ScheduleLinkTable]
         self.schedule_workflows, self.run_index = self[ScheduleWorkflowTable], self[RunIndex]
-        self.ledgers = self[Ledgers]
+        self.ledgers, self.outdated_runs = self[Ledgers], self[OutdatedRuns]
+        self.applications, self.versions = self[Applications], self[Versions]
         # A table enters the digest only from its own level on, so that a release with more tables
         # computes the same digests as older ones until the level is raised.
         self.by_level = [*zip(_FIRST_LEVELS, tables, strict=True)][SEPARATELY_COUNTED:]
@@ -368,6 +371,7 @@ class Tables:
         runs = self.runs.get(schedule_id)
         if runs is not None:
             runs.pop(job_id, None)
+            self.outdated_runs.by_id.pop(job_id, None)
             if not runs:
                 del self.runs[schedule_id]
 

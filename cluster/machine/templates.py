@@ -291,6 +291,7 @@ def delete_template(state: State, command: DeleteTemplate, effects: Effects) -> 
     if command.expected_version not in (0, row.active):
         return Rejected.STALE_VERSION
     table.drop(command.name)
+    state.tables.applications.release("template", command.name)
     return DONE
 
 

@@ -32,12 +32,13 @@ REPORTED = frozenset({
     "DeleteDeclaration", "PutRecord", "DeleteRecords",
     "StoreTemplate", "ActivateTemplate", "TagTemplate", "ShareTemplate", "DeleteTemplate",
     "PutCell", "PlaceTenant", "JoinCells", "BeginSplit", "CancelSplit", "SplitOff",
-    "SetTimeBack",
+    "SetTimeBack", "PinVersion", "DeleteApplication",
 })  # fmt: skip
 
 # The cluster or a worker has recorded its progress. The new primary repeats that work by itself.
 ROUTINE = frozenset({
     "EvictWorkflows", "NameAwaitedEvent",
+    "StoreVersion", "SwitchVersion", "CountAttempts", "ChooseGraphs", "UpdateRuns",
     "AssignJobs", "AssignNew", "AssignSubmitted", "AssignRun", "AssignMany", "AssignNext",
     "CompleteJobs", "CompleteMany", "FailJobs", "FailByOutage", "ReleaseJobs", "PostponeJobs",
     "MeasureJobs", "CorrectCost", "ExpireOfRelease", "HoldJobs", "SaveCheckpoints", "TellQuestion",

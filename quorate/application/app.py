@@ -7,6 +7,7 @@ I/O.
 from __future__ import annotations
 
 import inspect
+import re
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast, overload
@@ -34,6 +35,7 @@ from ..clients.schedule_options import ScheduleOptions, schedule_fields
 from ..clients.sync import BlockingRunner, LoopThread, SyncHandle, blocking_proxy
 from ..clients.transport import parse_node_urls
 from ..errors import TaskDefinitionError
+from ..wire.applications import APPLICATION_NAME, APPLICATION_NAME_RULE
 from ..wire.compatibility import Mode
 from ..wire.fork_safety import ProcessLock, late_import
 from ..wire.schedules import ScheduleView
@@ -93,7 +95,9 @@ class Scheduler:
         tls_key: The certificate's private key, unless `tls_cert` contains it. Defaults to
             QUORATE_TLS_KEY.
         strict: Raises an error where Quorate would otherwise warn once, for example when a value
-            would not arrive as it was sent. Recommended for new applications.
+            would not arrive as it was sent. Defaults to True if the application has a name.
+        name: The name under which the cluster knows the application and its versions. A named
+            application owns its schedules, rules, templates, workflows and task defaults.
     """
 
     def __init__(
@@ -106,9 +110,13 @@ class Scheduler:
         tls_ca: TlsPath = None,
         tls_cert: TlsPath = None,
         tls_key: TlsPath = None,
-        strict: bool = False,
+        strict: bool | None = None,
+        name: str | None = None,
     ) -> None:
-        self.strict = strict
+        if name is not None and not (isinstance(name, str) and re.match(APPLICATION_NAME, name)):
+            raise ValueError(f"{name!r} is not a valid name: write {APPLICATION_NAME_RULE}")
+        self._is_named = name is not None
+        self.strict = self._is_named if strict is None else strict
         self.nodes = parse_node_urls(nodes)
         self.key = key
         self._tls_ca, self._tls_cert, self._tls_key = map(
@@ -127,7 +135,9 @@ class Scheduler:
         # Queues that its workers serve in addition to the queues of its tasks.
         self.queues: set[str] = set()
         self.worker_defaults = WorkerDefaults()
-        self.name = ""  # `module:name`, if the `quorate` command loaded the application.
+        self.name = name or ""  # Without a name, the `quorate` command sets it to `module:name`.
+        self._loaded_as = ""  # `module:name`, if the `quorate` command loaded the application.
+        self._found_as = ""  # `module:name`, if another program's worker has found it there.
         # The module that created the application.
         self.module: str = sys._getframe(1).f_globals.get("__name__", "")
         self._sync: tuple[Client, LoopThread] | None = None
@@ -138,7 +148,18 @@ class Scheduler:
 
     @property
     def _mode(self) -> Mode:
-        return Mode(self.strict)
+        return Mode(self.strict, self._is_named)
+
+    @property
+    def _import_path(self) -> str:
+        return self._loaded_as if self._is_named else self.name
+
+    def _named_queues(self) -> list[str]:
+        """Returns the queues that the application's code names, and `default`."""
+        named = {
+            str(task.options["queue"]) for task in self.tasks.values() if "queue" in task.options
+        }
+        return sorted(named | self.queues | {"default"})
 
     def _new_client(self) -> Client:
         client = Client(
@@ -449,7 +470,10 @@ class Scheduler:
 
     async def sync_schedules(self, client: Client | None = None) -> list[ScheduleView]:
         """Stores the declared schedules, templates and event rules in the cluster, and returns the
-        schedules. The call is idempotent."""
+        schedules. The call is idempotent.
+
+        For a named application, it announces this version. The version becomes current only if no
+        other version has workers, and the result is empty if it is not current."""
         return await declaration_sync.sync(self, client or self.client)
 
     async def submit(

@@ -7,6 +7,7 @@ returns a `FrameworkScheduler`, which adds hooks that the worker and the test ki
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 from .app import Scheduler
@@ -31,6 +32,11 @@ class FrameworkScheduler(Scheduler):
         `tasks` and `worker_defaults`. Return True to have pool processes forked from the state
         that this hook leaves. Otherwise each pool process imports the application itself."""
         return False
+
+    def include_workflows_of(self, members: Iterable[Scheduler]) -> None:
+        """Makes the workflows of these applications part of this one's manifest, if it has one."""
+        for member in members if self._is_named else ():
+            self._flows.update(member._flows)
 
     @staticmethod
     def connection_options(app: Scheduler) -> dict[str, Any]:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from msgspec import UNSET, Struct
 
 from ..errors import TaskDefinitionError
-from ..wire.compatibility import Behaviour
+from ..wire.compatibility import DEFAULTS_BESIDE_ITEM
 from .item_results import streamed_type
 from .payload_binding import is_ended_job, union_members
 from .workflow_validation import is_resolvable, report_problem, warn_once
@@ -19,12 +19,6 @@ if TYPE_CHECKING:
     from .tasks import Task
     from .workflow_functions import Flow, TaskStep
 
-DEFAULTS_BESIDE_ITEM = Behaviour(
-    "In a step with `each`, a parameter with a default that is named after an earlier step",
-    "strict",
-    "The parameter keeps its default, and the SDK warns once.",
-    "The parameter gets the result of that step.",
-)
 
 ITEM = {"$item": True}
 LIST_TYPES = (list, tuple, set, frozenset, abc.Sequence, abc.MutableSequence, abc.Collection)

@@ -239,6 +239,9 @@ class RunInput(msgspec.Struct):
         return task.signature().split((self.value,), {}, task.name)[0]
 
 
+ANY_INPUT = RunInput(None)  # stands for the input of every run, in a manifest
+
+
 class Flow:
     """A workflow: a DAG of tasks. The tasks belong to the application, so its workers run them."""
 
@@ -539,7 +542,8 @@ class Flow:
         if not isinstance(step, TaskStep):
             wait_for = dict(step.fields["wait_for"])
             if callable(wait_for.get("event")):
-                wait_for["event"] = wait_for["event"](run_input)
+                is_known = run_input is not ANY_INPUT
+                wait_for["event"] = wait_for["event"](run_input) if is_known else "computed"
             return {**step.fields, "id": step.id, "wait_for": wait_for}
         options = require_fixed(step.task.options, step.task.name)
         request = job_request(step.task.name, UNSET, options).to_step()

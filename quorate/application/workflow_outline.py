@@ -14,7 +14,7 @@ from msgspec import UNSET
 
 from ..clients import payloads
 from ..errors import QuorateError
-from ..wire.compatibility import Behaviour
+from ..wire.compatibility import CHANGED_GRAPHS
 from ..wire.workflow_graphs import (
     REFERENCE,
     DeployedGraph,
@@ -31,12 +31,6 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger("quorate")
 
-CHANGED_GRAPHS = Behaviour(
-    "A step of an older run that newer code has removed, or for which it expects other inputs",
-    "strict",
-    "A removed step waits for a worker that has its task. A changed step gets the run's inputs.",
-    "The step runs only on a worker that fits, and otherwise fails after `deploy_wait_seconds`.",
-)
 
 GRAPHS_BYTES_MAX = 512 << 10
 

@@ -58,6 +58,7 @@ _DECLARED = {
         why .
         access quotas encrypt delete
         alerts acknowledge
+        apps plan show pin unpin delete
         checkins show set command delete
         dlq show
         events send on off
@@ -84,6 +85,7 @@ _DECLARED = {
         undo .
         access close tenants
         alerts list incidents set delete
+        apps list
         audit list deleted verify
         calendars list show create add remove import delete
         channels list set test delete

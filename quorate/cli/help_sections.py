@@ -6,7 +6,7 @@ import argparse
 from collections.abc import Iterable
 
 SECTIONS = {
-    "everyday commands": "dev worker submit jobs why dlq schedules queues workers stats",
+    "everyday commands": "dev worker apps submit jobs why dlq schedules queues workers stats",
     "workflows and events": "workflows events hooks messages questions templates",
     "control jobs": "tasks limits locks calendars undo",
     "monitor": "alerts channels checkins report forecast",

@@ -52,3 +52,22 @@ def progress(rest: Callable[[], str]) -> Iterator[Callable[[int], None]]:
             complain(rest())
         raise
     erase_line()
+
+
+@contextmanager
+def counting(what: str) -> Iterator[Callable[[int], None]]:
+    """Yields a callback that shows a count of `what`. The line is erased when the block ends."""
+    width = 0
+
+    def report(count: int) -> None:
+        nonlocal width
+        if sys.stderr.isatty():
+            line = f"{count:,} {what}"
+            print(f"\r{line}", end="", file=sys.stderr, flush=True)
+            width = len(line)
+
+    try:
+        yield report
+    finally:
+        if width:
+            print(f"\r{' ' * width}\r", end="", file=sys.stderr, flush=True)

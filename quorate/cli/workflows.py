@@ -103,7 +103,8 @@ def add_rerun_options(parser: ArgumentParser) -> None:
         ("--failed", "start only from steps that failed or were cancelled"),
         ("--no-downstream", "do not rerun later steps that have already run"),
         ("--ignore-missing", "go ahead although runs, steps or item results are no longer kept"),
-        ("--current-graph", "use the schedule's current graph; new and changed steps run too"),
+        ("--current-graph", "use the deployed graph; new and changed steps run too"),
+        ("--original-graph", "use the run's own graph, also for a named application"),
         ("--dry-run", "only show what would be cleared"),
     ):
         parser.add_argument(flag, action="store_true", help=text)
@@ -113,12 +114,15 @@ def rerun_options(args: Namespace) -> dict[str, Any]:
     """Returns the keyword arguments of `rerun` that the options stand for."""
     if not (args.steps or args.all or args.failed):
         raise UsageError("Say which steps to rerun: --from STEP, --failed or --all.")
+    if args.current_graph and args.original_graph:
+        raise UsageError("Give only one of --current-graph and --original-graph.")
+    graph = "current" if args.current_graph else "original" if args.original_graph else None
     return {
         "downstream": not args.no_downstream,
         "only_failed": args.failed,
         "ignore_missing": args.ignore_missing,
         "dry_run": args.dry_run,
-        "graph": "current" if args.current_graph else "original",
+        "graph": graph,
     }
 
 

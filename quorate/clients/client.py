@@ -34,6 +34,7 @@ from .wait_for_many import BlockingJobWaiter, JobWaiter
 if TYPE_CHECKING:
     from .resources.access import Access
     from .resources.alerts import Alerts, Channels
+    from .resources.apps import Apps
     from .resources.backups import Backups
     from .resources.calendars import Calendars
     from .resources.cells import Cells
@@ -126,6 +127,7 @@ class Client:
     debug: DebugBundles
     clock: ClusterClock
     overload: Overload
+    apps: Apps
 
     has_outbox = True  # False for the in-memory client, which stores submissions at once.
 

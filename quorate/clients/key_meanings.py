@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Any
 
-from ..wire.compatibility import Mode
-from ..wire.request_meanings import EXPIRED_KEYS, KEYS_IN_TENANTS, KEYS_PER_QUEUE, LISTS_BY_KEY
+from ..wire.compatibility import KEYS_IN_TENANTS, LISTS_BY_KEY, Mode
+from ..wire.request_meanings import EXPIRED_KEYS, KEYS_PER_QUEUE
 
 _ROWS = {KEYS_PER_QUEUE: KEYS_IN_TENANTS, EXPIRED_KEYS: LISTS_BY_KEY}
 ALL_KEY_MEANINGS = ",".join(_ROWS)

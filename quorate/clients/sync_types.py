@@ -20,6 +20,7 @@ from quorate.clients.transport import Consistency
 from quorate.errors import HistoryAtRisk
 from quorate.wire.alerts import AlertView, IncidentView
 from quorate.wire.api_keys import AccessView, KeyView, NewKey, Role
+from quorate.wire.applications import AppView
 from quorate.wire.base import Page
 from quorate.wire.bulk_operations import ItemResult
 from quorate.wire.calendars import CalendarSummary, CalendarView
@@ -145,7 +146,7 @@ class SyncSchedules:
     def backfill(self, schedule_id: str, start: date | str, end: date | str, *, overlap: Overlap | None=None, per_minute: int | None=None, note: str | None=None, dry_run: bool=False, max_parallel: int | None=None, order: BackfillOrder | None=None, skip_succeeded: bool=False, current_timing: bool | None=None) -> Backfill:
         """Runs the schedule's past occurrences from `start` to `end`."""
         ...
-    def rerun(self, schedule_id: str, start: date | str, end: date | str, *steps: str, downstream: bool=True, only_failed: bool=False, ignore_missing: bool=False, dry_run: bool=False, max_parallel: int=..., graph: Literal['original', 'current']='original') -> RerunAnswer:
+    def rerun(self, schedule_id: str, start: date | str, end: date | str, *steps: str, downstream: bool=True, only_failed: bool=False, ignore_missing: bool=False, dry_run: bool=False, max_parallel: int=..., graph: Literal['original', 'current'] | None=None) -> RerunAnswer:
         """Clears steps in the workflows of a range of dates, so that they run again. The range is as for `backfill`, and the other arguments are as for `Workflows.rerun`."""
         ...
     def backfills(self, schedule_id: str, *, consistency: Consistency | None=None) -> Sequence[BackfillProgress]:
@@ -640,6 +641,24 @@ class SyncOverload:
         """Fixes the stage until the leader changes. None returns to automatic control."""
         ...
 
+class SyncApps:
+    """Inspects named applications, and pins their versions. `delete` forgets an application that has no workers, and leaves its schedules, rules and templates without an owner."""
+    def delete(self, name: str) -> None:
+        """Deletes the item with this name."""
+        ...
+    def get(self, name: str, *, consistency: Consistency | None=None) -> AppView:
+        """Returns the item with this name."""
+        ...
+    def list(self, *, consistency: Consistency | None=None) -> Sequence[AppView]:
+        """Returns all items, ordered by name."""
+        ...
+    def pin(self, name: str, version: str | None=None) -> AppView:
+        """Keeps a version current, whichever workers come and go. `version` is its id or its release, and defaults to the current version."""
+        ...
+    def unpin(self, name: str) -> AppView:
+        """Lets the current version follow the live workers again."""
+        ...
+
 class SyncJobs:
     """Reads, cancels, retries and changes jobs."""
     def get(self, job_id: str, *, wait: float | None=None, consistency: Consistency | None=None) -> JobView:
@@ -723,7 +742,7 @@ class SyncWorkflows:
     def retry(self, workflow_id: str, *, failed_only: bool=True) -> WorkflowView:
         """Reruns the steps that did not complete and their dependents, or all steps if `failed_only` is False."""
         ...
-    def rerun(self, workflow_id: str, *steps: str, downstream: bool=True, only_failed: bool=False, ignore_missing: bool=False, dry_run: bool=False, graph: Graph='original') -> RerunAnswer:
+    def rerun(self, workflow_id: str, *steps: str, downstream: bool=True, only_failed: bool=False, ignore_missing: bool=False, dry_run: bool=False, graph: Graph | None=None) -> RerunAnswer:
         """Clears steps so that they run again, and returns which steps were cleared. The workflow may be running or finished. Running jobs of the cleared steps are cancelled."""
         ...
     def mark(self, workflow_id: str, step: str, status: Literal['completed', 'skipped']='completed', *, output: Any=..., allow_partial: bool | None=None) -> WorkflowView:
@@ -795,6 +814,7 @@ class SyncCalls:
     debug: SyncDebugBundles
     clock: SyncClusterClock
     overload: SyncOverload
+    apps: SyncApps
     jobs: SyncJobs
     large_outputs: SyncLargeOutputStore
     workflows: SyncWorkflows

@@ -67,7 +67,7 @@ class ProcessFunction(Executor):
                 f"{self._module}: define it there, not in a function that is called later"
             )
         tools.processes().modules.add(self._module)
-        app_module = task.app.name.partition(":")[0] or task.app.module
+        app_module = task.app._import_path.partition(":")[0] or task.app.module
         if app_module in sys.modules and app_module != "__main__":
             tools.processes().first_modules.add(app_module)
 

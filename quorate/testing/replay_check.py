@@ -7,7 +7,7 @@ or reaches work that has no saved result. So no step runs, and nothing is writte
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import msgspec
@@ -169,33 +169,42 @@ async def replay_jobs(
     Returns:
         One entry for each job that has saved steps or waits.
     """
+    client = client or app.client
+    jobs = [job async for job in _started_jobs(client, queue, name)]
+    return await replay_these(app, client, jobs, timeout)
+
+
+async def replay_these(
+    app: Scheduler, client: Client, jobs: Sequence[JobView], timeout: Duration
+) -> list[Replay]:
+    """Replays these jobs as `replay_jobs` does."""
     from . import submitted
 
-    client, seconds = client or app.client, to_seconds(timeout)
-    replays = list[Replay | None]()
+    replays, seconds = list[Replay | None](), to_seconds(timeout)
+    if not jobs:
+        return []
     with submitted(app):
-        async for jobs in _started_jobs(client, queue, name):
-            replays += await asyncio.gather(*(_check(app, client, job, seconds) for job in jobs))
+        for start in range(0, len(jobs), JOBS_AT_ONCE):
+            group = jobs[start : start + JOBS_AT_ONCE]
+            replays += await asyncio.gather(*(_check(app, client, job, seconds) for job in group))
     return sorted(filter(None, replays), key=lambda each: int(each.job_id))
 
 
 async def _started_jobs(
     client: Client, queue: str | None, name: str | None
-) -> AsyncIterator[list[JobView]]:
-    """Yields the unfinished jobs that have had an attempt, in groups. Running jobs are listed
+) -> AsyncIterator[JobView]:
+    """Yields the unfinished jobs that have had an attempt. Running jobs are listed
     twice, because a job may wake or suspend between two listings."""
-    seen, group = set[str](), list[JobView]()
+    seen = set[str]()
     for status in ("running", "pending", "running"):
         async for job in client.jobs.iterate(
             status=status, queue=queue, name=name, limit=PAGE_JOBS
         ):
             if job.attempt and job.job_id not in seen:
                 seen.add(job.job_id)
-                group.append(job)
-            if len(group) == JOBS_AT_ONCE:
-                yield group
-                group = []
-    yield group
+                yield msgspec.structs.replace(
+                    job, payload=None
+                )  # It is read again, as it is stored.
 
 
 async def _check(app: Scheduler, client: Client, job: JobView, seconds: float) -> Replay | None:

@@ -29,6 +29,7 @@ WATCHED = {
     "checkins": "check-ins that are late, have failed or run for too long",
     "deadline": "the time of day by which a schedule's runs must have succeeded, in seconds after "
     "midnight in its time zone",
+    "stranded": "jobs of a named application that none of its live versions can run",
 }
 Watch = Literal[
     "failures",
@@ -44,6 +45,7 @@ Watch = Literal[
     "failure_spike",
     "workers_lost",
     "deadline",
+    "stranded",
 ]
 
 

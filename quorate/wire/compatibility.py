@@ -50,9 +50,10 @@ CHANGED_VALUES = Behaviour(
     "The SDK adds every marker that helps, and otherwise raises `PayloadInvalid`.",
 )
 UNION_RESULTS = Behaviour(
-    "The result of a step or task whose annotation is a union of dataclasses",
+    "A result whose annotation needs a union of dataclasses, or that of a step with a parameter "
+    "type under `TYPE_CHECKING`",
     "strict",
-    "The caller gets plain JSON.",
+    "The caller gets plain JSON, and the worker warns once.",
     "The caller gets the annotated type.",
 )
 
@@ -79,13 +80,19 @@ TRUTH_OF_ANSWERS = Behaviour(
 CANCELLED_FINALLY = Behaviour(
     "A cancellation during a `finally` block that was entered without an exception",
     "strict",
-    "The block runs to its end.",
+    "The block runs to its end, and the worker warns once.",
     "The cancellation interrupts the block, except under `ctx.uninterrupted()`.",
+)
+CANCELLATION_WITHOUT_CLEAN_UP = Behaviour(
+    "The cancellation or `total_timeout` of a function without clean-up",
+    "strict",
+    "The job ends at once, and frees its unique key.",
+    "The job ends when a worker has resumed the function.",
 )
 STEPS_IN_HANDLERS = Behaviour(
     "A step in the `except` or `finally` block of the error that fails a function",
     "strict",
-    "The job is retried.",
+    "The job is retried, unless a step has an undo. The worker warns once.",
     "The job is not retried automatically, because the step may have undone earlier work.",
 )
 REMOVED_PATCHES = Behaviour(
@@ -97,7 +104,7 @@ REMOVED_PATCHES = Behaviour(
 OWN_WAITS = Behaviour(
     "A function that awaits its own `asyncio.Event` or `Queue` beside a durable wait",
     "strict",
-    "The function stays on its worker.",
+    "The function stays on its worker, which warns once.",
     "The function is suspended.",
 )
 
@@ -110,10 +117,34 @@ FAILURE_HANDLERS = Behaviour(
     "The step handles the failure only with `handles_failure=True`, or if a join follows it.",
 )
 DOUBTFUL_STEPS = Behaviour(
-    "A step whose declaration cannot work in every run",
+    "A step whose declaration cannot work",
     "strict",
     "The SDK warns once.",
     "The declaration raises `TaskDefinitionError`.",
+)
+DEFAULTS_BESIDE_ITEM = Behaviour(
+    "In a step with `each`, a parameter with a default that is named after an earlier step",
+    "strict",
+    "The parameter keeps its default, and the SDK warns once.",
+    "The parameter gets the result of that step.",
+)
+CHANGED_GRAPHS = Behaviour(
+    "A step of an older run that newer code has removed, or for which it expects other inputs",
+    "strict",
+    "A removed step waits for a worker that has its task. A changed step gets the run's inputs.",
+    "The step runs only on a worker that fits, and otherwise fails after `deploy_wait_seconds`.",
+)
+PARTIAL_MARKS = Behaviour(
+    "Marking an incomplete fan-out as completed, if a later step receives its summary",
+    "strict",
+    "The step is marked, and the SDK warns once.",
+    "The mark is refused, except with `allow_partial=True`.",
+)
+BACKFILL_TIMING = Behaviour(
+    "A backfill by date after a schedule was changed to run more or less often",
+    "strict",
+    "The current timing divides the range, and the SDK warns once.",
+    "The backfill repeats the recorded intervals, except with `current_timing=True`.",
 )
 MISSING_DATES = Behaviour(
     "The list of a pipeline's dates",
@@ -127,7 +158,7 @@ MISSING_DATES = Behaviour(
 SLOW_ANSWERS = Behaviour(
     "A slow answer from a live node, in a web server",
     "strict",
-    "The call waits for the answer.",
+    "The call waits for up to 10 seconds.",
     "The call raises `OutcomeUnknown` after 2 seconds.",
 )
 ONE_KEY_FOR_MANY = Behaviour(
@@ -139,8 +170,21 @@ ONE_KEY_FOR_MANY = Behaviour(
 SHARED_LOCK_OBJECTS = Behaviour(
     "Threads or asyncio tasks that enter one `app.lock(...)` object",
     "strict",
-    "A task that a holder starts shares the holder's lock, and the SDK warns once.",
+    "A task that a holder starts shares the holder's lock, and the SDK warns once. Others exclude "
+    "each other.",
     "They exclude each other.",
+)
+LOST_ENGINES = Behaviour(
+    "A delegated job that loses its pod or its engine more than 20 times",
+    "strict",
+    "The job starts again without using a retry, and the worker warns once.",
+    "Each further loss uses a retry.",
+)
+UNSTORED_OUTPUTS = Behaviour(
+    "A finished job whose large output cannot be stored for a minute",
+    "strict",
+    "The job runs again without using a retry, unless `max_retries=0`. The worker warns once.",
+    "The attempt fails with `OutputNotStored`, which uses a retry.",
 )
 UNMATCHABLE_RULES = Behaviour(
     "A rule whose event name has more than 128 characters",
@@ -154,14 +198,38 @@ UNMATCHABLE_RULES = Behaviour(
 TENANT_OF_A_JOB = Behaviour(
     "The submissions, keys, events and locks of a tenant's job on a shared worker",
     "strict",
-    "They keep their names, and the worker warns once.",
+    "They keep their names, and the worker warns once. Two tenants that use one key get separate "
+    "jobs.",
     "They belong to the job's tenant.",
+)
+KEYS_IN_TENANTS = Behaviour(
+    "A unique key that an API key without a tenant or `--queues` uses in a tenant's queue",
+    "strict",
+    "The key covers all queues of that tenant, and `ByKey` needs no queue.",
+    "The key covers one queue, and `send(ByKey(...))` must name that queue.",
+)
+LISTS_BY_KEY = Behaviour(
+    "`jobs.list(name=..., key=...)` when no job holds the key",
+    "strict",
+    "The list is empty.",
+    "The list has the jobs whose key has expired.",
 )
 CALLS_OUTSIDE_JOBS = Behaviour(
     "A submission that a shared worker makes outside any job",
     "strict",
     "It has no tenant, and the worker warns once.",
     "It is refused, except under `outside_tenant()`.",
+)
+
+# -- deploys ---------------------------------------------------------------------------------------
+
+VERSIONED_CODE = Behaviour(
+    "Declared schedules, rules, templates, workflows and task defaults",
+    "named",
+    "The worker that started last stores them one by one, and removes nothing. A rerun uses the "
+    "run's own graph.",
+    "The application owns them, and they follow its current version all at once. A run continues "
+    "only on code with the same remaining graph, and a rerun uses the current graph.",
 )
 
 BEHAVIOURS = tuple(row for row in [*globals().values()] if isinstance(row, Behaviour))

@@ -371,13 +371,15 @@ class ResultAnswer(Answer):
 
 
 class TimelineEvent(Answer):
-    """One thing that happened to a job."""
+    """One thing that happened to a job. `app_version` is set if the worker ran a named
+    application."""
 
     at: Time | None = None
     event: str = ""
     attempt: int | None = None
     worker_id: str | None = None
     detail: str | None = None
+    app_version: str | None = None
 
 
 class Timeline(Answer):

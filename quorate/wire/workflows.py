@@ -339,12 +339,14 @@ class RerunRequest(Request):
     dry_run: Annotated[bool, Meta(description="Only report what would be cleared.")] = False
     graph: Annotated[
         Literal["original", "current"]
-        | Annotated[list[StepRequest], Meta(min_length=1, max_length=STEPS_MAX)],
+        | Annotated[list[StepRequest], Meta(min_length=1, max_length=STEPS_MAX)]
+        | None,
         Meta(
-            description="The run's own graph, the current one of its schedule, or a list of steps. "
-            "With another graph, its new, changed and unfinished steps run too."
+            description="The run's own graph, the current one of its schedule or application, or a "
+            "list of steps. With another graph, its new, changed and unfinished steps run too. "
+            "Default: `current` for a named application whose graph has changed, else `original`."
         ),
-    ] = "original"
+    ] = None
 
 
 class MarkRequest(Request):

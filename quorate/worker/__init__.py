@@ -22,12 +22,14 @@ import logging
 import os
 import socket
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal, Self
 
 from msgspec.structs import astuple
 
+from ..application import declaration_sync
 from ..application.attempts.log_and_print_capture import capture_logs, capture_prints
 from ..application.task_kind_validation import Kind
 from ..clients.client import Client
@@ -45,7 +47,9 @@ from ..executors.cpu_and_memory_metering import UsageMeter
 from ..executors.engine_settings import ContainerRules, Engines
 from ..executors.process_pool import RecycleLimits
 from ..utils.stop_signals import listen
+from ..wire.applications import VERSION_LABEL
 from ..wire.cluster import OWN_CELL_HEADER
+from ..wire.compatibility import VERSIONED_CODE
 from ..wire.outgoing.allowed_ip_rules import AddressRules
 from ..wire.parsing.app_release_label import RELEASE_LABEL
 from ..wire.parsing.worker_price_label import PRICE_LABEL
@@ -75,8 +79,10 @@ from .websocket_link import WebSocketLink
 
 if TYPE_CHECKING:
     from ..application.app import Scheduler
+    from ..application.tasks import Task
     from ..executors.fork_server import ForkServer
     from .task_declarations import TaskDeclarer
+    from .version_announcement import VersionAnnouncer
 
 logger = logging.getLogger("quorate.worker")
 
@@ -169,6 +175,7 @@ class Worker:
     make_runner: type[Runner] = Runner
     make_executors = staticmethod(executors_for)
     _reports_usage = True
+    _announcer: VersionAnnouncer | None = None  # Companions share that of their worker.
 
     def __init__(
         self,
@@ -358,7 +365,7 @@ class Worker:
         runner.resolve_references, runner.store_large_output = outputs.fill, outputs.keep
         runner.costs = costs = CostReporter(self.nodes, self._credentials)
         runner.steps = steps = StepLink(self.nodes, self._credentials, outbox.steps, outputs.keep)
-        labels = self.labels | worker_labels.workflow_labels(self.app)
+        labels = dict(self.labels)
         steps.release = self.labels.get(RELEASE_LABEL) or steps.release
         self._watch_for_hangs(runner, watchdog)
         self._parts = LinkParts(
@@ -389,7 +396,7 @@ class Worker:
             remove_orphaned_work(executors.values(), self.nodes, self._credentials),
         )
         pending_tasks: list[asyncio.Future[Any]] = [loop.create_task(each) for each in background]
-        link_task = loop.create_task(link.run())
+        link_task = loop.create_task(self._run_link(link, labels))
         shutdown_task = loop.create_task(self._shut_down_on_stop(link, runner, outbox, tools))
         abort_task = loop.create_task(self._abort.wait())
         pending_tasks += [link_task, shutdown_task, abort_task, outputs.sweeping()]
@@ -444,6 +451,7 @@ class Worker:
             capture_prints()
         tasks = {task.name: task for task in added_tasks() if task.name not in self.without}
         if self.app is not None:
+            self._prepare_declarations(self.app)
             await self.app.hooks.start_worker()
             self.app.hooks.start_process()
             tasks |= self.app.tasks
@@ -451,11 +459,41 @@ class Worker:
             for module in DURABLE_MODULES:  # A slow import inside a job would block all others.
                 importlib.import_module(f"quorate.application.durable.{module}")
         if tasks or self.app is not None:
-            from .task_declarations import TaskDeclarer  # a worker without tasks does not load it
+            self._declarer = self._declarer_of(tasks)
 
-            self._declarer = TaskDeclarer(
-                tasks, self.queues, self.labels.get(RELEASE_LABEL), self._client
+    def _declarer_of(self, tasks: Mapping[str, Task[Any]]) -> TaskDeclarer:
+        from .task_declarations import TaskDeclarer  # a worker without tasks does not load it
+
+        return TaskDeclarer(tasks, self.queues, self.labels.get(RELEASE_LABEL), self._client)
+
+    def _prepare_declarations(self, app: Scheduler) -> None:
+        """Builds a named application's manifest. That happens before the start hooks, so that it is
+        the manifest that `quorate apps plan` builds."""
+        app._found_as = declaration_sync.find_import_path(app)
+        if VERSIONED_CODE.applies_to(app._mode):
+            from .version_announcement import VersionAnnouncer
+
+            announcer = VersionAnnouncer(
+                app, self.queues, self.labels.get(RELEASE_LABEL), self._client
             )
+            for worker in (self, *self.beside):
+                worker._announcer = announcer
+
+    async def _run_link(self, link: Link, labels: dict[str, str]) -> None:
+        """Connects to the cluster, with labels that describe the application's code."""
+        announcer, app = self._announcer, self.app
+        if announcer is not None and app is not None:
+            await announcer.announce_first()
+            if announcer.labels:  # The manifest has the options of the application's own tasks.
+                added = (task for task in added_tasks() if self.runs_built_in(task.name))
+                self._declarer = self._declarer_of({task.name: task for task in added})
+            announcer.is_done.set()
+        if announcer is not None:
+            await announcer.is_done.wait()
+            labels |= announcer.labels
+        if VERSION_LABEL not in labels:
+            labels |= worker_labels.workflow_labels(app) | worker_labels.schedule_labels(app)
+        await link.run()
 
     async def __aenter__(self) -> Self:
         self._task = asyncio.get_running_loop().create_task(self.run())
@@ -482,6 +520,8 @@ class Worker:
         """Handles the worker's registration with the cluster. It sets the event `registered`,
         unless the default options of the tasks must be sent to the cluster first."""
         declarer = self._declarer
+        if self._announcer is not None and self.app is not None:
+            self._announcer.registered(self.worker_id)
         if declarer is not None:
             declarer.registered(self.worker_id)
         if declarer is None or declarer.tried.is_set() or not declarer.has_options:
@@ -489,6 +529,8 @@ class Worker:
 
     async def _declare(self) -> None:
         """Declares task options and then schedules, which take their defaults from the options."""
+        if self._announcer is not None:
+            await self._announcer.is_done.wait()
         if self._declarer is None:
             return
         declaring = asyncio.create_task(self._declarer.run())
@@ -497,6 +539,8 @@ class Worker:
             if self.worker_id is not None:
                 self.registered.set()
             await self._sync_schedules()
+            if self._announcer is not None and self._announcer.labels and self.app is not None:
+                await self._announcer.repeat()
             await declaring
         finally:
             declaring.cancel()
@@ -504,11 +548,21 @@ class Worker:
 
     async def _sync_schedules(self) -> None:
         app = self.app
-        if app is None or not (app.schedules or app.reactions or app.templates):
+        if app is None:
+            return
+        is_announced = self._announcer is not None and bool(self._announcer.labels)
+        if is_announced or not (app.schedules or app.reactions or app.templates):
+            if declaration_sync.tagged_path(app):
+                with suppress(QuorateError):
+                    async with self._client() as client:
+                        await declaration_sync.warn_of_undeclared_schedules(app, client)
             return
         try:
             async with self._client() as client:
-                await app.sync_schedules(client)
+                if self._announcer is None:
+                    await app.sync_schedules(client)
+                else:
+                    await declaration_sync.sync_one_by_one(app, client)
         except QuorateError as error:
             logger.error(
                 "some declared schedules, rules or templates could not be stored: %s", error

@@ -21,7 +21,7 @@ from ..clients.strict_mode import warn_once
 from ..clients.texts.secret_masking import SecretMask
 from ..errors import NotFound, PayloadInvalid, RetryLater, Unavailable
 from ..utils.minimal_thread_pool import run_in_thread
-from ..wire.compatibility import Behaviour
+from ..wire.compatibility import UNSTORED_OUTPUTS
 from ..wire.parsing.encoded_attributes import TRACEPARENT_MARK as ORIGIN_MARK
 from ..wire.parsing.stored_secret_references import MARK as SECRET_MARK
 from ..wire.workers import OutputLimitAnswer
@@ -43,12 +43,6 @@ NO_ANSWER = "the store of large outputs gives no answer"
 POLL_SECONDS = 1.0
 HOLD_SECONDS = 60.0  # how long a finished job keeps its output and slot
 AGAIN_SECONDS = 10.0  # the delay of a deferred job
-UNSTORED_OUTPUTS = Behaviour(
-    "A finished job whose large output cannot be stored for a minute",
-    "strict",
-    "The job runs again without using a retry, unless `max_retries=0`. The worker warns once.",
-    "The attempt fails with `OutputNotStored`, which uses a retry.",
-)
 
 
 class OutputNotStored(Unavailable):

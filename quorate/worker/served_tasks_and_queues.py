@@ -106,12 +106,7 @@ def require_valid_built_in_queues(
 
 def default_queues(app: Scheduler | None) -> list[str]:
     """Returns the default queues of a worker for this application."""
-    if app is None:
-        return ["default"]
-    task_queues = {
-        str(task.options["queue"]) for task in app.tasks.values() if "queue" in task.options
-    }
-    return sorted(task_queues | app.queues | {"default"})
+    return ["default"] if app is None else app._named_queues()
 
 
 @asynccontextmanager

@@ -10,12 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from ..application.computed_limit_keys import COMPUTED
-from ..clients import payloads
-from ..clients.job_request_builder import option_fields
+from ..application.announcing import NOT_UPGRADED
+from ..application.task_defaults import declarable_options
 from ..errors import QuorateError, Unavailable
-from ..wire import decoders
-from ..wire.parsing.app_release_label import RELEASE_LABEL
 from ..wire.parsing.job_fields import TaskOptions
 
 if TYPE_CHECKING:
@@ -27,32 +24,7 @@ logger = logging.getLogger("quorate.worker")
 TASKS_AT_ONCE = 100
 UNAVAILABLE_PAUSE_SECONDS = 1.0
 UPGRADE_PAUSE_SECONDS = 30.0
-# The cluster cannot store declarations until its nodes and its feature level are upgraded.
-NOT_UPGRADED = frozenset({"feature_level", "method_not_allowed"})
 NO_OPTIONS = TaskOptions()
-
-
-def declarable_options(task: Task[Any]) -> TaskOptions:
-    """Returns the options of a task that the nodes can apply. That excludes `release`, and the keys
-    and costs that are functions."""
-    options = {name: value for name, value in task.options.items() if name != "release"}
-    for name in COMPUTED:
-        fixed = {key: each for key, each in options.get(name, {}).items() if not callable(each)}
-        options[name] = fixed or None
-    if options.get("queue") == "default":
-        del options["queue"]
-    fields = decoders.decode(payloads.encode_payload(option_fields(options)), type=TaskOptions)
-    _drop_releases(fields)
-    return fields
-
-
-def _drop_releases(job: Any) -> None:
-    """Removes the release requirement from follow-up jobs. A declaration outlives the release that
-    made it, and so do its follow-up jobs."""
-    for follow_up in filter(None, (job.on_success, job.on_failure)):
-        requires = {k: v for k, v in (follow_up.requires or {}).items() if k != RELEASE_LABEL}
-        follow_up.requires = requires or None
-        _drop_releases(follow_up)
 
 
 class TaskDeclarer:

@@ -3,13 +3,16 @@
 
 from __future__ import annotations
 
+import json
 import math
 import re
 from collections.abc import Mapping
 from datetime import datetime, time
 from typing import TYPE_CHECKING
 
+from ..application.declaration_sync import tagged_path
 from ..clients.app_release import own_release, require_release
+from ..wire.applications import SCHEDULES_LABEL
 from ..wire.parsing.app_release_label import ANY, RELEASE_LABEL, SAME
 from ..wire.parsing.worker_price_label import (
     PREEMPTIBLE_LABEL,
@@ -62,6 +65,14 @@ def workflow_labels(app: Scheduler | None) -> dict[str, str]:
     from ..application.workflow_outline import labels_of
 
     return labels_of(app)
+
+
+def schedule_labels(app: Scheduler | None) -> dict[str, str]:
+    """Returns the label that keeps `quorate schedules prune` from deleting what this worker's
+    unnamed application declares."""
+    if app is None or not (path := tagged_path(app)):
+        return {}
+    return {SCHEDULES_LABEL: json.dumps([path, *(spec.id for spec in app.schedules)])}
 
 
 def price_labels(

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from cluster.machine.alerts.table import Alert, AlertTransition, Incident
+from cluster.machine.base.feature_levels import LEVEL_14
 from cluster.machine.feature_level_support import LEVEL_12, LEVEL_13
 from cluster.projections.outcome_counts_for_alerts import TENANT_TASK
 
@@ -64,6 +65,7 @@ WATCHES: dict[str, AlertMetric] = {
     "silence": AlertMetric(("schedule", "task", "queue"), 1, each=False, is_subject_optional=False,
     ),
     "deadline": AlertMetric(("schedule",), 1, 86_400, is_subject_optional=False, level=LEVEL_13),
+    "stranded": AlertMetric(("queue",), 1, level=LEVEL_14),
 }  # fmt: skip
 
 

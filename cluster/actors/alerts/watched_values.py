@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from cluster.actors.alerts.conditions_and_transitions import MetricReading
 from cluster.actors.alerts.schedule_health import failed_intervals, missed_deadline
+from cluster.actors.applications.stranded_work import Stranded, stranded_jobs
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.payloads.encryption_envelopes import MARK
 from cluster.machine import views
@@ -30,6 +31,7 @@ RATE_JOBS_MIN = 10  # With fewer finished jobs, the failure rate is reported as 
 SUCCESS_INTERVAL_FRACTION, SUCCESS_INTERVAL_MIN_MS = 0.02, 10_000
 RUN_FAILED = "its last run failed"
 NAMED_MAX = 20
+STRANDED_NAMED_MAX = 3
 REPORT_GRACE_MS = 30_000  # After a failover, check-in clients retry within this time.
 UNITS = ((86_400, "d"), (3_600, "h"), (60, "min"))
 
@@ -62,6 +64,8 @@ class AlertMeasurements:
             return list(self._state.tables.schedules)
         if alert.scope == "checkin":
             return list(checkins(self._state).by_name)
+        if alert.watch == "stranded":
+            return [*dict.fromkeys(each.queue for each in self._stranded_jobs)]
         if alert.watch in ("waiting", "oldest"):
             return list(self._queues)
         return [
@@ -248,6 +252,19 @@ class AlertMeasurements:
             return 0
         rows = self._state.tables.workers.values()
         return sum(row.spec.slots for row in rows if row.spec.tasks == (NOTIFY,))
+
+    @cached_property
+    def _stranded_jobs(self) -> list[Stranded]:
+        state = self._state
+        names = state.tables.applications.by_name
+        return [*{each: None for name in names for each in stranded_jobs(state, self._ready, name)}]
+
+    def _stranded(self, alert: Alert, subject: str) -> MetricReading:
+        found = [each for each in self._stranded_jobs if subject in ("", each.queue)]
+        if not found:
+            return MetricReading(0, "a live version can run every job")
+        text = "; ".join(each.text for each in found[:STRANDED_NAMED_MAX])
+        return MetricReading(sum(each.jobs for each in found), text)
 
     def _undos(self, alert: Alert, subject: str) -> MetricReading:
         """Count the workflows with a failed undo whose dead letter was not yet retried or

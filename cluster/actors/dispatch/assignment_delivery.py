@@ -31,7 +31,7 @@ from cluster.machine.jobs.ending.failed_attempts import is_stopping
 from cluster.machine.jobs.storage.rows import NO_TIMING
 from cluster.machine.jobs.storage.waiting_job_ranges import id_ranges, ids_of, rows_of
 from cluster.machine.tables import Job
-from cluster.machine.workers.capability_labels import LACKS_SECRETS
+from cluster.machine.workers.capability_labels import LACKS_SECRETS, version_label
 from cluster.raft_state import RaftState
 
 KEY_WAIT_MS = 10_000  # The delay for jobs whose payloads this node cannot decrypt.
@@ -106,6 +106,8 @@ class AssignmentSender:
             return False
         if session.graphs_label and any(self._mismatched(session, ids) for ids in ranges):
             return False
+        if session.version and self._may_not_fit(session, ranges):
+            return False
         self.sent_total += count
         session.sink.send_jobs(AssignedColumns(started))
         return True
@@ -129,11 +131,44 @@ class AssignmentSender:
         if session.unresolved:
             sendable = self._resolvable(data_keys, session, sendable)
         if session.graphs_label and (ids := self._mismatched(session, [j.id for j in sendable])):
-            state, labels = self._raft.state, [session.graphs_label]
-            commands = [withholding_commands(state, j, labels) for j in sendable if j.id in ids]
-            self._spawn(self._withhold(session, [*chain.from_iterable(commands)]))
-            sendable = [job for job in sendable if job.id not in ids]
+            sendable = self._without(session, sendable, ids, session.graphs_label)
+        if session.version and (ids := self._unfit(session, sendable, have_extras)):
+            sendable = self._without(session, sendable, ids, version_label(session.version))
         return sendable, have_extras
+
+    def _without(
+        self, session: Session, jobs: Sequence[Job], ids: set[int], label: str
+    ) -> Sequence[Job]:
+        """Requeue the jobs with these ids for workers without this label, and return the others."""
+        commands = [withholding_commands(self._raft.state, j, [label]) for j in jobs if j.id in ids]
+        self._spawn(self._withhold(session, [*chain.from_iterable(commands)]))
+        return [job for job in jobs if job.id not in ids]
+
+    def _unfit(self, session: Session, jobs: Sequence[Job], have_extras: bool) -> set[int]:
+        """Return the jobs that the worker's version of its application must not run."""
+        tables, fit = self._raft.state.tables, self._registry.code_fit
+        checks_all = have_extras or fit.has_shared_tasks
+        if not checks_all and not (tables.workflows.usage.total and jobs):
+            return set()
+        if (version := tables.versions.find(session.version)) is None:
+            return set()
+        if checks_all:
+            return {job.id for job in jobs if fit.job_problem(version, job)}
+        ids = [job.id for job in jobs]
+        return {*fit.unfit_steps(version, ids)} if tables.watched.has_any(ids) else set()
+
+    def _may_not_fit(self, session: Session, ranges: Sequence[range]) -> bool:
+        """Return whether jobs that started together need the check in `_unfit`."""
+        tables, fit = self._raft.state.tables, self._registry.code_fit
+        if (version := tables.versions.find(session.version)) is None:
+            return False
+        if fit.has_shared_tasks:  # The jobs of one range have the same options.
+            firsts = filter(None, (tables.jobs.get(ids[0]) for ids in ranges))
+            if any(fit.job_problem(version, job) for job in firsts):
+                return True
+        return any(
+            any(fit.unfit_steps(version, ids)) for ids in ranges if tables.watched.has_any(ids)
+        )
 
     def _mismatched(self, session: Session, job_ids: Sequence[int]) -> set[int]:
         """Return the jobs of workflow steps for which the worker's code expects other inputs."""

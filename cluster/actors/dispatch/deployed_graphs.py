@@ -2,6 +2,9 @@
 
 A step's job never goes to a worker whose function expects other inputs. During a rolling deploy, it
 waits for a worker that fits. If none is left or comes, `MissingStepMonitor` fails the job.
+
+The workers of unnamed applications describe their graphs in a label, which this module reads. For
+named applications, `cluster.actors.applications` compares runs with manifests.
 """
 
 from __future__ import annotations
@@ -16,6 +19,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from cluster.actors.actor import Actor
+from cluster.actors.applications.code_fit import CodeFit
+from cluster.actors.applications.stuck_steps import Mismatch, stuck_step
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
 from cluster.actors.time_slicing import TimeSlicer
@@ -92,14 +97,9 @@ class _Pool(NamedTuple):
         return plan.spec.queue in self.queues or "*" in self.queues
 
 
-class _Mismatch(NamedTuple):
-    message: str
-    is_replaced: bool  # The deployed code is newer than the run. Otherwise its code may yet come.
-
-
 def _find_mismatch(
     state: State, pools: Mapping[_Pool, int], flow: Workflow, plan: StepPlan
-) -> _Mismatch | None:
+) -> Mismatch | None:
     """Return why the deployed code cannot run a step. Return None if it can, or if nothing is known
     about that code, as when all workers are down. `pools` has the times of first registration."""
     task = plan.spec.name
@@ -129,7 +129,7 @@ def _find_mismatch(
     if scheduled is not None:
         advice = f"Run `quorate workflows rerun {flow.id} --failed --current-graph`"
     message = f"the run has graph version {version}, but version {deployed} is deployed"
-    return _Mismatch(f"{message}: {difference}. {advice}", is_replaced)
+    return Mismatch(f"{message}: {difference}. {advice}", is_replaced)
 
 
 def _ready_jobs(state: State, step: Step) -> Iterator[int]:
@@ -146,9 +146,10 @@ class MissingStepMonitor(Actor):
     name = "missing_steps"
 
     def __init__(
-        self, raft: RaftState, proposer: Proposer, clock: Clock, settings: Settings
+        self, raft: RaftState, proposer: Proposer, clock: Clock, settings: Settings, fit: CodeFit
     ) -> None:
         super().__init__()
+        self._fit = fit
         self._raft, self._proposer, self._clock, self._settings = raft, proposer, clock, settings
         self._since_ms: dict[tuple[int, str], int] = {}  # by workflow and step
 
@@ -182,13 +183,13 @@ class MissingStepMonitor(Actor):
         pools, slicer = self._pools(), TimeSlicer(self._clock)
         for flow in [each for each in state.tables.workflows.by_id.values() if not each.ended_ms]:
             plans = flow.plans
-            for plan, step in zip(plans, flow.steps, strict=True):
+            for index, (plan, step) in enumerate(zip(plans, flow.steps, strict=True)):
                 if step.state != RUNNING:
                     continue
                 await slicer.step()
                 if flow.plans is not plans or not any(_ready_jobs(state, step)):
                     continue
-                if (mismatch := _find_mismatch(state, pools, flow, plan)) is None:
+                if (mismatch := self._mismatch(pools, flow, index)) is None:
                     continue
                 key = flow.id, plan.id
                 since_ms = self._since_ms[key] = earlier.get(key, now_ms)
@@ -197,16 +198,22 @@ class MissingStepMonitor(Actor):
                     wait_s = max(wait_s, settings.release_wait_seconds)
                 if now_ms - since_ms >= wait_s * 1000:
                     with suppress(NotLeader, OutcomeUnknown, Overloaded):
-                        await self._fail(flow, plan, step)
+                        await self._fail(flow, index, step)
                     pools = self._pools()
 
-    async def _fail(self, flow: Workflow, plan: StepPlan, step: Step) -> None:
+    def _mismatch(self, pools: Mapping[_Pool, int], flow: Workflow, index: int) -> Mismatch | None:
+        state = self._raft.state
+        if self._fit.owners_of(flow):
+            return stuck_step(state, self._fit, flow, index)
+        return _find_mismatch(state, pools, flow, flow.plans[index])
+
+    async def _fail(self, flow: Workflow, index: int, step: Step) -> None:
         """Fail a step's ready jobs. A map step then creates the jobs of its next items, so this
         continues until other steps are due for a check."""
         state, plans = self._raft.state, flow.plans
         until_ms = self._clock.monotonic_ms() + self._settings.deploy_wait_seconds * 1000
         while step.state == RUNNING and self._clock.monotonic_ms() < until_ms:
-            mismatch = flow.plans is plans and _find_mismatch(state, self._pools(), flow, plan)
+            mismatch = flow.plans is plans and self._mismatch(self._pools(), flow, index)
             if not mismatch:
                 return
             if job_ids := [*_ready_jobs(state, step)]:

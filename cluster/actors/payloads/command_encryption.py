@@ -24,6 +24,7 @@ from cluster.actors.payloads.encryption_envelopes import (
 from cluster.actors.payloads.tenant_key_cache import DataKeys, TenantsMixed, tenant_of
 from cluster.machine import commands as c
 from cluster.machine import views
+from cluster.machine.applications.resource_type import SwitchVersion
 from cluster.machine.base.feature_levels import LEVEL_12
 from cluster.machine.durable.questions import AnswerQuestion, Question
 from cluster.machine.durable.step_journal import (
@@ -259,6 +260,10 @@ class PayloadSealer:
             steps = tuple(map(self._step, workflow.steps))
             command = replace(command, workflow=replace(workflow, steps=steps))
         return self._linked_schedule(command)
+
+    def _switch(self, command: SwitchVersion) -> SwitchVersion:
+        changes: Any = tuple(map(self.command, command.changes))
+        return replace(command, changes=changes)
 
     def _trigger(self, command: c.TriggerSchedule) -> c.TriggerSchedule:
         row = self._tables.schedules.get(command.schedule_id)
@@ -536,5 +541,6 @@ _SEAL_METHODS: dict[type, Callable[[PayloadSealer, Any], Any]] = {
     SubmitDatedWorkflow: PayloadSealer._workflow,
     RerunWithGraph: PayloadSealer._new_graph,
     MarkStep: PayloadSealer._mark_step,
+    SwitchVersion: PayloadSealer._switch,
     **dict.fromkeys(SEALED_FIELDS, PayloadSealer._seal_declared_fields),
 }

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from itertools import accumulate, chain
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
@@ -64,6 +65,14 @@ class CompletionReport(NamedTuple):
             self.callback.on_failed(Overloaded(f"the job's result was not recorded: {result!r}"))
 
 
+@dataclass(slots=True)
+class AttemptTally:
+    """The attempts that one worker has reported, and that are not yet added to its version."""
+
+    completed: int = 0
+    failed: int = 0
+
+
 class CompletionBatcher:
     """Collects workers' success reports and passes them to the proposer."""
 
@@ -74,6 +83,7 @@ class CompletionBatcher:
         self.waiting_bytes = 0
         # By worker id, the failed attempts since its last success.
         self.failures: dict[int, int] = {}
+        self.tallies: dict[int, AttemptTally] = {}  # by the id of a named application's worker
         # Returns commands to append after these completions, in the same log entry.
         # `ImmediateDispatch` sets it to its `assign_successors`.
         self.successor_assignments: Callable[[Sequence[CompletionReport]], list[Proposal]] = (
@@ -100,6 +110,8 @@ class CompletionBatcher:
             self._proposer.propose_lazily(merged)  # It calls `merged.build` in a later turn.
             self._open_merged = merged
         merged.add(report)
+        if report.worker_id in self.tallies:
+            self.tallies[report.worker_id].completed += len(report.job_ids)
 
     def start_new_command(self) -> None:
         """Start a new command, so that later reports follow everything proposed so far."""

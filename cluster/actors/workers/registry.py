@@ -17,12 +17,18 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, TypeVar
 
+from cluster.actors.applications.code_fit import CodeFit
+from cluster.actors.applications.live_versions import Deployments
 from cluster.actors.dispatch.available_worker_index import DispatchPools
 from cluster.actors.dispatch.deployed_graphs import graphs_label
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.leader_check_for_reads import LeadershipProof
 from cluster.actors.proposals.proposer import CommitsStalled, FutureCallback, Proposer
-from cluster.actors.workers.completion_merging import CompletionBatcher, CompletionReport
+from cluster.actors.workers.completion_merging import (
+    AttemptTally,
+    CompletionBatcher,
+    CompletionReport,
+)
 from cluster.actors.workers.connection_types import AttemptError, WorkerSink
 from cluster.actors.workers.live_progress_and_logs import LiveJobOutput
 from cluster.actors.workers.release_limit import excess_releases
@@ -48,6 +54,7 @@ from cluster.machine.tables import Job
 from cluster.machine.workers.capability_labels import EXPLANATIONS, UNDECLARED
 from cluster.projections.lazy_prometheus_client import gauge
 from cluster.raft_state import RaftState
+from quorate.wire.applications import VERSION_LABEL
 
 if TYPE_CHECKING:
     from prometheus_client.core import Metric
@@ -107,6 +114,8 @@ class WorkerRegistry:
         self.sessions: dict[int, Session] = {}
         self.capacity = DispatchPools(lambda: raft.state)
         self.completions = CompletionBatcher(raft, proposer)
+        self.code_fit = CodeFit(lambda: raft.state, proposer.sealer.data_keys)
+        self.deployments = Deployments()
         # Returns the names of the secrets that a job's worker would get. The API sets it.
         self.granted_secrets: Callable[[JobSpec, bytes], Collection[str]] = lambda *job: ()
         self._raft = raft
@@ -351,6 +360,10 @@ class WorkerRegistry:
         if (row := self._raft.state.tables.workers.get(session.worker_id)) is not None:
             session.unresolved = tuple(label for label in EXPLANATIONS if label in row.spec.labels)
             session.graphs_label = graphs_label(row.spec.labels)
+            session.version = row.spec.labels.get(VERSION_LABEL, "")
+            if session.version:
+                self.deployments.note_registered(session.version)
+                self.completions.tallies.setdefault(session.worker_id, AttemptTally())
         session.sink = sink
         session.connected_ms = self._clock.monotonic_ms()
         self.update_eligibility(session)
@@ -430,6 +443,9 @@ class WorkerRegistry:
             session.has_culprit |= session.blocked_seconds > 0
         for command in self._failure_policy.commands(worker_id, errors):
             refused += await self._propose_for_refused_ids(command)
+        if (tally := self.completions.tallies.get(worker_id)) is not None:
+            stale = {*refused}
+            tally.failed += sum(not (each.postpones or each.job_id in stale) for each in errors)
         return refused
 
     async def checkpoint(

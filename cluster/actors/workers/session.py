@@ -40,6 +40,7 @@ class Session:
         "sink",
         "unresolved",
         "usage",
+        "version",
         "worker_id",
     )
 
@@ -60,6 +61,7 @@ class Session:
         self.connected_ms = 0
         self.unresolved: tuple[str, ...] = ()  # Its labels for references that it cannot resolve.
         self.graphs_label = ""  # Set if its code has workflows. See `deployed_graphs`.
+        self.version = ""  # Set if it runs a named application. See `code_fit`.
         self.key_id: str | None = None  # The API key that it has presented; None: not yet known.
         # Attempts that still run after their timeout.
         self.overrunning: frozenset[tuple[int, int]] = frozenset()

@@ -83,6 +83,14 @@ async def reserve_schedule_quota(services: Services) -> AsyncIterator[None]:
         yield
 
 
+def require_schedule_quota(services: Services, count: int) -> None:
+    """Raises ProblemError if the caller's tenant has no room for this many new schedules."""
+    tenant = PRINCIPAL.get().tenant
+    maximum = views.tenant(services.raft.state, tenant).schedules_max if tenant else 0
+    if count and maximum and (used := count_schedules(services, tenant)) + count > maximum:
+        raise _quota_error("schedules", maximum, f"the tenant has {used}, and needs {count} more")
+
+
 def require_below_count_limit(
     resource_name: str, name: str, names: Iterable[str], count_max: int = SHARED_MAX
 ) -> None:

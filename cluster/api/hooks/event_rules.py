@@ -18,6 +18,7 @@ from cluster.api.access.quota_enforcement import TRIGGER_RESOURCES_MAX, require_
 from cluster.api.access.response_decryption import decrypt_payload
 from cluster.api.access.role_permissions import DEFINE_QUEUE, OPERATE_TENANT, READ_TENANT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
+from cluster.api.applications.ownership import require_deletable, require_replaceable
 from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError
 from cluster.api.hooks.triggered_jobs import (
@@ -117,6 +118,17 @@ async def put_rule(call: ApiRequest[RuleRequest, Query]) -> RuleView:
     """Each matching event that is sent afterwards starts the rule's job. A queue-scoped key can
     only store and replace rules whose jobs, including follow-up jobs, are all in its queues."""
     request, name, services = call.body, with_tenant(call.path("name")), call.services
+    table = event_rule_table(services.raft.state)
+    if (row := changed_rule(services, name, request)) is not None:
+        require_replaceable(services, "rule", name)
+        await propose(services, PutRule(row))
+    if request.past:
+        await _start_for_retained_events(services, name)
+    return _answer(services, row_named_in_url(call, table))
+
+
+def changed_rule(services: Services, name: str, request: RuleRequest) -> Rule | None:
+    """Returns the row that stores a rule, or None if it is stored already. Raises ProblemError."""
     table, principal = event_rule_table(services.raft.state), PRINCIPAL.get()
     old = table.find(name)
     if queues := key_scope_queues(services):
@@ -124,7 +136,7 @@ async def put_rule(call: ApiRequest[RuleRequest, Query]) -> RuleView:
     # `validated_definition` checks the queues of follow-up jobs.
     require_queue_access(with_tenant(request.job.queue or "default"))
     if not principal.may(OPERATE_TENANT):
-        _require_own_rule(services, name, old)
+        require_own_rule(services, name, old)
     require_below_count_limit("rules", name, table.by_name, TRIGGER_RESOURCES_MAX)
     definition = validated_definition(services, request.job, f"{RULE_TAG}{without_tenant(name)}")
     # The jobs of a tenant's rule always have their unique keys per queue.
@@ -137,13 +149,12 @@ async def put_rule(call: ApiRequest[RuleRequest, Query]) -> RuleView:
     )
     when = tuple(Condition(each.pointer, each.op, each.value) for each in request.when)
     row = Rule(name, with_tenant(check_label(request.event, "/event")), job, when, principal.tenant)
-    if old is None or not _is_stored(services, old, row):
-        if old is not None and (old.event, decrypted(services, old).when) == (row.event, row.when):
-            row = replace(row, since_ms=old.began_ms)
-        await propose(services, PutRule(row))
-    if request.past:
-        await _start_for_retained_events(services, name)
-    return _answer(services, row_named_in_url(call, table))
+    if old is None:
+        return row
+    if _is_stored(services, old, row):
+        return None
+    is_same_match = (old.event, decrypted(services, old).when) == (row.event, row.when)
+    return replace(row, since_ms=old.began_ms) if is_same_match else row
 
 
 def _is_stored(services: Services, old: Rule, new: Rule) -> bool:
@@ -156,7 +167,7 @@ def _is_stored(services: Services, old: Rule, new: Rule) -> bool:
     return readable != old or services.proposer.sealer.command(PutRule(new)) == PutRule(new)
 
 
-def _require_own_rule(services: Services, name: str, old: Rule | None) -> None:
+def require_own_rule(services: Services, name: str, old: Rule | None) -> None:
     """Checks that a worker's key, or a key restricted to queues, may store this rule. Raises
     ProblemError if the rule belongs to another tenant, or starts jobs in queues that the key may
     not use."""
@@ -184,7 +195,9 @@ def _require_own_rule(services: Services, name: str, old: Rule | None) -> None:
 
 @routes.add("DELETE", summary="Delete a rule", need=OPERATE_TENANT, **ITEM_ROUTE)
 async def delete_rule(call: ApiRequest[None, Query]) -> None:
-    await propose(call.services, DeleteRule(with_tenant(call.path("name"))))
+    name = with_tenant(call.path("name"))
+    require_deletable(call.services, "rule", name)
+    await propose(call.services, DeleteRule(name))
 
 
 # -- events --------------------------------------------------------------------------------------

@@ -13,7 +13,9 @@ contradicts the request, or that needs a queue which the submitter may not use, 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import lru_cache
 from operator import attrgetter
 from types import NoneType
@@ -58,6 +60,7 @@ _shared_fields = attrgetter(
     *(name for name in JobRequest.__struct_fields__ if name not in _PER_JOB)
 )
 _name_of = attrgetter("name")
+_IS_OFF = ContextVar("without_defaults", default=False)
 
 
 class DeclaredVariant(Struct, frozen=True, eq=False, omit_defaults=True):
@@ -74,6 +77,7 @@ class DeclaredVariant(Struct, frozen=True, eq=False, omit_defaults=True):
     confined: bool = False
     release: str = ""
     declared_ms: int = 0
+    application: str = ""  # the named application that owns these options
 
 
 DeclaredVariants = tuple[DeclaredVariant, ...]  # oldest first; no queue is in two of them
@@ -82,6 +86,16 @@ _parse = lru_cache(maxsize=2_048)(decoders.decoder(DeclaredVariants).decode)
 
 def has_declarations(services: Services) -> bool:
     return bool(declarations(services.raft.state).by_name)
+
+
+@contextmanager
+def without_defaults() -> Iterator[None]:
+    """Makes `with_defaults` leave the requests of this block as they are."""
+    token = _IS_OFF.set(True)
+    try:
+        yield
+    finally:
+        _IS_OFF.reset(token)
 
 
 def find_declaration(services: Services, tenant: str, task: str) -> Declaration | None:
@@ -213,7 +227,7 @@ def _explicit_options(kinds: tuple[type, ...]) -> frozenset[str]:
 def with_defaults(services: Services, request: R, only: Collection[str] | None = None) -> R:
     """Returns the request with its missing options filled in from the declarations, also in its
     follow-up jobs. If `only` is given, only those options are filled in. Raises KeyMissing."""
-    if not has_declarations(services):
+    if not has_declarations(services) or _IS_OFF.get():
         return request
     changes = _changes(services, request, ())
     if only is not None:

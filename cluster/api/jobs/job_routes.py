@@ -21,6 +21,7 @@ from cluster.api.access.role_permissions import (
 )
 from cluster.api.access.sending_job import MEANINGS
 from cluster.api.access.tenant_name_prefixes import with_tenant
+from cluster.api.applications.job_versions import version_of_attempt
 from cluster.api.endpoint_framework import ApiRequest, ExtraResponse, Query, Routes, respond
 from cluster.api.errors import ProblemError, outcome_unknown, problem_from_rejection, require_level
 from cluster.api.http.client_disconnect import while_connected
@@ -56,6 +57,7 @@ from cluster.api.jobs.lookup_and_listing import (
     job_response,
     list_jobs_page,
     parse_job_id,
+    parse_worker_id,
     require_visible,
 )
 from cluster.api.jobs.request_to_job_groups import check_payload, payload_of, single_job_group
@@ -297,7 +299,12 @@ async def get_timeline(call: ApiRequest[None, Query]) -> wire.Timeline:
     view = await find_job(call.services, parse_job_id(call.path("job_id")))
     events = timeline(view)
     add_waited_event(events, await find_step_journal(call.services, view))
-    return wire.Timeline(events)
+    return wire.Timeline([_with_version(call.services, each) for each in events])
+
+
+def _with_version(services: Services, event: wire.TimelineEvent) -> wire.TimelineEvent:
+    version = event.worker_id and version_of_attempt(services, parse_worker_id(event.worker_id))
+    return replace(event, app_version=version) if version else event
 
 
 @routes.add(

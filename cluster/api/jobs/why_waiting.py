@@ -15,6 +15,7 @@ from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.response_decryption import decrypted_text
 from cluster.api.access.role_permissions import READ_QUEUE
 from cluster.api.access.tenant_name_prefixes import task_name_for_caller, without_tenant
+from cluster.api.applications.job_versions import version_of_attempt, why_no_version
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes
 from cluster.api.job_rendering import format_worker_id, time_field, time_text
 from cluster.api.jobs.lookup_and_listing import find_job, parse_job_id
@@ -292,6 +293,8 @@ def _no_worker(services: Services, view: JobView) -> Obstacle:
 
 def _requirement_obstacle(services: Services, view: JobView) -> Obstacle | None:
     """Describes the job's requirement that no worker meets. Returns None if there is none."""
+    if text := why_no_version(services, view):
+        return Obstacle("no_worker", text, "operator")
     release, text = release_of(view.wants), view.unmet
     if release and not text:
         workers = table.first_workers(services.raft.state, WORKERS_SCANNED_MAX)
@@ -377,6 +380,8 @@ def _explain_start(services: Services, view: JobView) -> str:
     name = f" ({worker.spec.name})" if worker is not None else ""
     queue_name = without_tenant(view.spec.queue)
     where = f"{format_worker_id(view.worker_id)}{name}, which takes queue {queue_name}"
+    if version := version_of_attempt(services, view.worker_id):
+        where += f" and runs {version}"
     if view.wants is not None:
         where += _requirements_text(view.wants)
     waited_s = max(view.started_ms - view.run_at_ms, 0) / 1000

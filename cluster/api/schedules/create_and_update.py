@@ -28,6 +28,7 @@ from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_queue_access
 from cluster.api.access.quota_enforcement import reserve_schedule_quota
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
+from cluster.api.applications.ownership import declaring_application, require_replaceable
 from cluster.api.endpoint_framework import Header
 from cluster.api.errors import ProblemError, problem_from_rejection, require_level
 from cluster.api.http.request_body_decoding import BodyDecoder, decode_any_numbers, encode_json
@@ -90,6 +91,7 @@ from quorate.wire.parsing.encoded_attributes import NO_PAYLOAD
 from quorate.wire.parsing.schedule_fields import KEEP_RUNS_DEFAULT
 from quorate.wire.parsing.stored_secret_references import restore_secret_escapes
 from quorate.wire.schedule_logical_time import PLACEHOLDER
+from quorate.wire.templates import DECLARED
 
 IF_MATCH = Header(
     "If-Match",
@@ -359,7 +361,8 @@ async def update(
     build: Callable[[ScheduleView | None], RequestedSchedule],
     condition: VersionPrecondition,
 ) -> UpdateResult:
-    """Stores the definition that `build` derives from the current schedule. Raises ProblemError."""
+    """Stores the definition that `build` derives from the current schedule. Only a partial update
+    may change a schedule that an application owns. Raises ProblemError."""
     for _ in range(TRIES_MAX):
         before = find_or_none(services, schedule_id)
         condition.check(before)
@@ -368,6 +371,12 @@ async def update(
             requested.request,
             await put_schedule_command(services, requested, schedule_id, before),
         )
+        if before is not None and not requested.is_partial:
+            # A worker from before its application had a name sends the same schedule with a tag.
+            is_declared = declaring_application(services, "schedule", schedule_id)
+            if is_declared and is_unchanged(before, _without_origin(command)):
+                return UpdateResult("unchanged", before, before)
+            require_replaceable(services, "schedule", schedule_id)
         if before is not None and is_unchanged(before, command):
             if not await _note_omissions(services, before, command):
                 continue
@@ -386,6 +395,11 @@ async def update(
         if result not in CONCURRENT_CHANGE_REJECTIONS:
             raise problem_from_rejection(result)
     raise ProblemError("conflict", "other requests keep changing this schedule; try again")
+
+
+def _without_origin(command: PutSchedule) -> PutSchedule:
+    tags = tuple(tag for tag in command.spec.tags if not tag.startswith(DECLARED))
+    return replace(command, spec=replace(command.spec, tags=tags))
 
 
 async def _note_omissions(services: Services, view: ScheduleView, command: PutSchedule) -> bool:
@@ -475,6 +489,15 @@ async def resume(services: Services, view: ScheduleView, version: int = 0) -> li
     recorded but not run. Raises ProblemError."""
     if not view.paused:
         return []
+    command = await resume_command(services, view, version)
+    await propose(services, command)
+    return command.missed
+
+
+async def resume_command(
+    services: Services, view: ScheduleView, version: int = 0
+) -> ResumeSchedule:
+    """Builds the command that resumes a paused schedule from now. Raises ProblemError."""
     planner, now_ms = services.planner, services.clock.now_ms()
     try:
         decision = await planner.resume(view.plan, view.id, view.accounted_ms, now_ms)
@@ -486,15 +509,13 @@ async def resume(services: Services, view: ScheduleView, version: int = 0) -> li
         ) from None
     first = decision.next
     next_fire_ms, next_nominal_ms = (first.fire_ms, first.nominal_ms) if first else (0, 0)
-    missed = decision.missed
-    command = ResumeSchedule(view.id, next_fire_ms, next_nominal_ms, missed, version)
+    command = ResumeSchedule(view.id, next_fire_ms, next_nominal_ms, decision.missed, version)
     state = services.raft.state
     if state.level >= LEVEL_13 and (row := state.tables.schedules.get(view.id)) is not None:
         until_ms = min(now_ms, next_nominal_ms - 1) if next_nominal_ms else now_ms
         paused = await TimeSlicer(services.clock).run(IntervalPlanner(state, row).paused(until_ms))
         command = replace(command, gaps=gaps_of(paused))
-    await propose(services, command)
-    return missed
+    return command
 
 
 def is_unchanged(view: ScheduleView, command: PutSchedule) -> bool:

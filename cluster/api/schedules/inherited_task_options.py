@@ -351,8 +351,8 @@ def _input_hash(services: Services, schedule_id: str, only: Collection[str] | No
     """
     tables = services.raft.state.tables
     row, omissions = tables.schedules.get(schedule_id), omitted_options(services, schedule_id)
-    if row is None or omissions is None:
-        return None
+    if row is None or omissions is None or ("schedule", schedule_id) in tables.applications.owners:
+        return None  # A manifest has all the options of its schedules.
     links = tables.schedule_links.find(schedule_id)
     tasks = [*_tasks(row.spec.name, links.on_success, links.on_failure)]
     workflow, versions = tables.schedule_workflows.find(schedule_id), list[object]()

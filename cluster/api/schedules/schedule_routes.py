@@ -18,6 +18,7 @@ from cluster.api.access.key_namespaces import earlier_request_key, key_as_given
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.role_permissions import READ_QUEUE, SUBMIT_QUEUE
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
+from cluster.api.applications.ownership import declaring_application, require_deletable
 from cluster.api.endpoint_framework import (
     ApiRequest,
     Empty,
@@ -59,6 +60,7 @@ from cluster.api.schedules.create_and_update import (
     resume,
     update,
 )
+from cluster.api.schedules.pruning import WorkerClaims, is_declared_in
 from cluster.api.schedules.query_parameters import SchedulesQuery
 from cluster.api.schedules.render import (
     full_definition,
@@ -194,11 +196,27 @@ async def list_schedules(call: ApiRequest[None, SchedulesQuery]) -> Page[wire.Sc
             )
         search = views.next_schedules(call.services.raft.state, limit, visible_queues)
         soonest = await TimeSlicer(call.services.clock).run(search)
-        return Page(await items_fitting_page(call.services, _answers(call, soonest)), None)
+        return Page(
+            await items_fitting_page(call.services, _answers(call, _declared(call, soonest))), None
+        )
     found = views.schedules(call.services.raft.state, call.query.cursor, limit + 1, visible_queues)
-    items = await items_fitting_page(call.services, _answers(call, found[:limit]))
-    more = len(items) < len(found)
-    return Page(items, found[len(items) - 1].id if more else None)
+    chosen = _declared(call, found[:limit])
+    items = await items_fitting_page(call.services, _answers(call, chosen))
+    if len(items) < len(chosen):
+        return Page(items, chosen[len(items) - 1].id)
+    return Page(items, found[limit - 1].id if len(found) > limit else None)
+
+
+def _declared(
+    call: ApiRequest[None, SchedulesQuery], found: list[ScheduleView]
+) -> list[ScheduleView]:
+    """Applies the filters `declared_in` and `unclaimed`."""
+    if path := call.query.declared_in:
+        found = [each for each in found if is_declared_in(call.services, each, path)]
+        if call.query.unclaimed and found:
+            claims = WorkerClaims(call.services, path)
+            found = [each for each in found if each not in claims]
+    return found
 
 
 def _answers(
@@ -247,7 +265,7 @@ async def put_schedule(call: ApiRequest[wire.ScheduleRequest, Query]) -> web.Res
     requested = requested_schedule(call.services, require_matching_id(call.body, schedule_id))
     condition = precondition_of(call.request)
     return _change_response(
-        await update(call.services, schedule_id, lambda _: requested, condition)
+        call.services, await update(call.services, schedule_id, lambda _: requested, condition)
     )
 
 
@@ -276,13 +294,19 @@ async def change_schedule(call: ApiRequest[None, Query]) -> web.Response:
         return patched_request(call.services, view, fields)
 
     return _change_response(
+        call.services,
         await update(call.services, schedule_id, build, precondition_of(call.request)),
         is_patch=True,
     )
 
 
-def _revert_warning(stored: UpdateResult, *, is_patch: bool) -> str | None:
+def _revert_warning(services: Services, stored: UpdateResult, *, is_patch: bool) -> str | None:
     """Returns a warning if code declares the schedule, and the change did not come from there."""
+    if owner := declaring_application(services, "schedule", stored.view.id):
+        return (
+            f"This schedule is declared in the code of {without_tenant(owner)}. The next deploy "
+            "will revert this change, so make it in the code too."
+        )
     tags = stored.before.spec.tags if stored.before else ()
     tag = next((each for each in tags if each.startswith(DECLARED)), None)
     if tag is None or (tag in stored.view.spec.tags and not is_patch):
@@ -293,13 +317,15 @@ def _revert_warning(stored: UpdateResult, *, is_patch: bool) -> str | None:
     )
 
 
-def _change_response(stored: UpdateResult, *, is_patch: bool = False) -> web.Response:
+def _change_response(
+    services: Services, stored: UpdateResult, *, is_patch: bool = False
+) -> web.Response:
     headers = etag(stored.view)
     if stored.outcome == "created":
         headers["Location"] = f"/v1/schedules/{without_tenant(stored.view.id)}"
     answer: wire.ScheduleChange = render_changed(stored.outcome, stored.view, stored.before)
     if answer.changes:
-        answer = replace(answer, warning=_revert_warning(stored, is_patch=is_patch))
+        answer = replace(answer, warning=_revert_warning(services, stored, is_patch=is_patch))
     return respond(answer, 201 if stored.outcome == "created" else 200, headers)
 
 
@@ -318,7 +344,9 @@ async def delete_schedule(call: ApiRequest[None, Query]) -> web.Response:
     version = checked_version(call.services, call.request, schedule_id)
     view = views.schedule(call.services.raft.state, schedule_id)
     level = call.services.raft.feature_level
+    require_deletable(call.services, "schedule", schedule_id)
     undo = await open_undo(call.services, "delete schedule", view is not None)
+    require_deletable(call.services, "schedule", schedule_id)  # It may have been adopted since.
     with audit_old_definition(lambda: full_definition(view) if view is not None else b"", level):
         await propose(call.services, DeleteSchedule(schedule_id, version, undo.id))
     return web.Response(status=204, headers=undo.headers)

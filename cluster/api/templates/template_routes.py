@@ -18,6 +18,11 @@ from cluster.api.access.role_permissions import (
     SUBMIT_JOBS,
 )
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
+from cluster.api.applications.ownership import (
+    declaring_application,
+    require_deletable,
+    require_replaceable,
+)
 from cluster.api.endpoint_framework import ApiRequest, ExtraResponse, Query, ReadQuery, Routes
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.http.request_body_decoding import escape_pointer_segment
@@ -174,7 +179,7 @@ def _is_stored(row: Template, digest: str, request: wire.TemplateRequest) -> boo
     return number != 0 and (request.draft or number == row.active)
 
 
-def _require_tenant_quota(table: Templates, size: int) -> None:
+def require_tenant_quota(table: Templates, size: int) -> None:
     """Raises ProblemError if the tenant would exceed its share of the memory for templates."""
     principal = PRINCIPAL.get()
     if not principal.tenant:
@@ -213,8 +218,14 @@ async def put_template(call: ApiRequest[wire.TemplateRequest, Query]) -> wire.Te
     content = await validated_content(services, request, len(call.raw))
     digest = await run_off_loop(len(content), content_digest, content)
     row, expected = table.find(name), request.if_version or 0
+    if row is not None and declaring_application(services, "template", name):
+        # A worker from before its application had a name sends the same template.
+        active = row.version(row.active)
+        if active is not None and active.digest == digest:
+            return render_template_view(services, row, active)
     if row is None or not _is_stored(row, digest, request) or expected not in (0, row.active):
-        _require_tenant_quota(table, len(content))
+        require_tenant_quota(table, len(content))
+        require_replaceable(services, "template", name)
         await propose_template_change(
             services,
             StoreTemplate(
@@ -266,6 +277,7 @@ async def untag_template(call: ApiRequest[None, Query]) -> None:
 )
 async def delete_template(call: ApiRequest[None, DeleteQuery]) -> None:
     row = find_own(call.services, call.path("name"))
+    require_deletable(call.services, "template", row.name)
     await propose_template_change(call.services, DeleteTemplate(row.name, call.query.if_version))
 
 

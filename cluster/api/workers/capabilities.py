@@ -9,7 +9,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
-from cluster.machine.workers.capability_labels import PREFIX, UNDECLARED, VALUE
+from cluster.api.access.tenant_name_prefixes import with_tenant
+from cluster.machine.workers.capability_labels import PREFIX, UNDECLARED, VALUE, version_label
+from quorate.wire.applications import VERSION_LABEL
 from quorate.wire.frames import ALL_REPORTS, SECRETS, STORED, WHOLE_LOGS
 from quorate.wire.parsing.trace_ids import TRACES
 from quorate.wire.workers import BUILT_IN_TASKS
@@ -24,18 +26,30 @@ UNDECLARED_LABELS = dict.fromkeys((PREFIX + SECRETS, PREFIX + STORED, UNDECLARED
 
 
 def stream_worker_labels(offer: Offer) -> dict[str, str]:
+    labels = _with_version(offer.labels)
     if WHOLE_LOGS in offer.speaks and TRACES in offer.speaks:
-        return offer.labels
+        return labels
     if CAPABILITIES.isdisjoint(offer.speaks):
-        return offer.labels | UNDECLARED_LABELS
-    return offer.labels | _lacking((SECRETS, STORED), offer.speaks)
+        return labels | UNDECLARED_LABELS
+    return labels | _lacking((SECRETS, STORED), offer.speaks)
 
 
 def polling_worker_labels(request: WorkerRequest) -> dict[str, str]:
+    labels = _with_version(request.labels)
     if request.speaks is not None:
-        return request.labels | _lacking((SECRETS, STORED, ALL_REPORTS), request.speaks)
+        return labels | _lacking((SECRETS, STORED, ALL_REPORTS), request.speaks)
     is_python = not BUILT_IN_TASKS.isdisjoint(request.tasks)
-    return request.labels if is_python else request.labels | UNDECLARED_LABELS
+    return labels if is_python else labels | UNDECLARED_LABELS
+
+
+def _with_version(labels: dict[str, str]) -> dict[str, str]:
+    """Puts the worker's version of its application into the namespace of its API key, and adds the
+    label by which jobs avoid that version. A name with a dot would be that of a tenant."""
+    if not (version := labels.get(VERSION_LABEL)):
+        return labels
+    if "." in version:
+        return {name: value for name, value in labels.items() if name != VERSION_LABEL}
+    return labels | {VERSION_LABEL: with_tenant(version), version_label(version): VALUE}
 
 
 def _lacking(capabilities: Collection[str], declared: Collection[str]) -> dict[str, str]:

@@ -28,6 +28,7 @@ from cluster.machine.workers import table
 from cluster.machine.workers.capability_labels import own_labels
 from cluster.machine.workers.job_requirements import release_of
 from quorate.wire import workers as wire
+from quorate.wire.applications import VERSION_LABEL
 from quorate.wire.parsing.app_release_label import RELEASE_LABEL
 from quorate.wire.workers import ReleasesAnswer, ReleaseView
 
@@ -73,7 +74,7 @@ def render_worker(services: Services, view: WorkerView) -> wire.WorkerView:
         running_jobs=[*map(str, view.running[:RUNNING_SHOWN_MAX])],
         queues=[*map(without_tenant, spec.queues)],
         tasks=spec.tasks,  # type: ignore[arg-type]  # a tuple is written like a list
-        labels=own_labels(spec.labels),
+        labels=_shown_labels(spec.labels),
         last_seen_at=time_field(seen_ms or 0),
         registered_at=time_field(view.registered_ms),
         address=spec.address or None,
@@ -189,3 +190,10 @@ async def list_releases(call: ApiRequest[None, Query]) -> ReleasesAnswer:
         for name, counts in (without_workers | by_release).items()
     ]
     return ReleasesAnswer(items[:RELEASES_MAX])
+
+
+def _shown_labels(labels: dict[str, str]) -> dict[str, str]:
+    shown = own_labels(labels)
+    if VERSION_LABEL in shown:
+        shown[VERSION_LABEL] = without_tenant(shown[VERSION_LABEL])
+    return shown

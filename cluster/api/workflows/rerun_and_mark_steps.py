@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from difflib import get_close_matches
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 from aiohttp import web
 from msgspec import UNSET, json
@@ -16,6 +16,7 @@ from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.principals import PRINCIPAL
 from cluster.api.access.queue_scope import require_follow_ups
 from cluster.api.access.role_permissions import SUBMIT_QUEUE
+from cluster.api.applications.current_graph import declared_plans, is_same_graph
 from cluster.api.endpoint_framework import ApiRequest, Query, Routes, respond
 from cluster.api.errors import ProblemError, require_level
 from cluster.api.http.stated_meaning import STRICT, is_strict, warning_headers
@@ -38,6 +39,8 @@ from cluster.api.workflows.workflow_routes import (
     render_workflow,
     require_supported_features,
 )
+from cluster.machine.applications.resource_type import ChooseGraphs
+from cluster.machine.applications.tables import ChosenGraphs
 from cluster.machine.base.feature_levels import LEVEL_13
 from cluster.machine.command_results import Rejected
 from cluster.machine.feature_level_support import LEVEL_12
@@ -72,6 +75,9 @@ PARTIAL_WARNING = (
     "a step with each= was marked as completed before all of its items had completed, so a later "
     "step gets a partial result: pass allow_partial=True if that is intended"
 )
+KEEPS_GRAPH = (None, "original")
+
+R = TypeVar("R", bound=wire.RerunRequest)
 
 
 @routes.add(
@@ -86,9 +92,11 @@ async def rerun_workflow(call: ApiRequest[wire.RerunRequest, Query]) -> wire.Rer
     """The other steps keep their results, and the run keeps its logical date. Running jobs of the
     cleared steps are cancelled, and the new jobs start when these have stopped."""
     workflow = _find(call.services, call.path("workflow_id"))
-    for number, step_id in enumerate(call.body.steps if call.body.graph == "original" else ()):
+    warnings = list[str]()
+    request = await _with_graph_chosen(call.services, [workflow], call.body, warnings)
+    for number, step_id in enumerate(request.steps if request.graph in KEEPS_GRAPH else ()):
         _require_step(workflow, step_id, f"/steps/{number}")
-    return await _rerun(call.services, [workflow], call.body, [])
+    return await _rerun(call.services, [workflow], request, warnings)
 
 
 @routes.add(
@@ -110,7 +118,8 @@ async def rerun_dates(call: ApiRequest[RerunDatesRequest, Query]) -> wire.RerunA
     bound_ms(timezone, request.to, "/to")
     period = period_of(timezone, request.from_, request.to)
     workflows, warnings = await _runs_in(services, schedule, period, request)
-    if request.steps and request.graph == "original":
+    request = await _with_graph_chosen(services, workflows, request, warnings)
+    if request.steps and request.graph in KEEPS_GRAPH:
         warnings += await _check_steps(services, workflows, request)
     return await _rerun(services, workflows, request, warnings)
 
@@ -285,10 +294,54 @@ def _warn_or_raise(request: wire.RerunRequest, problem: str, advice: str) -> str
     return problem
 
 
-async def _rerun_command(services: Services, request: wire.RerunRequest) -> RerunSteps:
+async def _with_graph_chosen(
+    services: Services, workflows: Sequence[Workflow], request: R, warnings: list[str]
+) -> R:
+    """Decides for a request that names no graph. If the deployed graph differs, the runs of a named
+    application get it, and other runs keep theirs with a warning."""
+    state, slicer = services.raft.state, TimeSlicer(services.clock)
+    for workflow in workflows if request.graph is None else ():
+        await slicer.step()
+        scheduled = state.tables.schedule_workflows.find(workflow.schedule_id)
+        plans = await declared_plans(services, workflow) if scheduled is None else scheduled.steps
+        if not plans or is_same_graph(services, workflow.plans, plans):
+            continue
+        if not services.registry.code_fit.owners_of(workflow):
+            warnings.append(
+                "The schedule's graph or payloads have changed, and this rerun uses the earlier "
+                "ones. Pass --current-graph to use the deployed ones."
+            )
+            break
+        if not request.downstream:
+            raise validation_error(
+                "/downstream",
+                "The deployed graph differs from the run's, and a rerun with another graph always "
+                "reruns the steps downstream. Allow that, or choose the original graph.",
+            )
+        return replace(request, graph="current")
+    return request
+
+
+def _graph_choice(
+    services: Services, workflows: Sequence[Workflow], request: wire.RerunRequest
+) -> ChooseGraphs | None:
+    """Returns the command that lets a named application's workers run a graph that the caller has
+    chosen although their code differs, or that ends this."""
+    is_chosen, chosen = (
+        request.graph not in (None, "current"),
+        services.raft.state.tables[ChosenGraphs],
+    )
+    owned = (each.id for each in workflows if services.registry.code_fit.owners_of(each))
+    ids = tuple(each for each in owned if (each in chosen.by_id) != is_chosen)
+    return ChooseGraphs(ids, is_chosen) if ids else None
+
+
+async def _rerun_command(
+    services: Services, workflows: Sequence[Workflow], request: wire.RerunRequest
+) -> RerunSteps:
     """Returns the command for a request, still without its workflows."""
     options = tuple(request.steps), request.downstream, request.only_failed
-    if request.graph == "original":
+    if request.graph is None or request.graph == "original":
         return RerunSteps((), *options)
     require_level(services.raft.feature_level, LEVEL_13, "a rerun with another graph needs")
     if not request.downstream:
@@ -296,7 +349,8 @@ async def _rerun_command(services: Services, request: wire.RerunRequest) -> Reru
             "/downstream", "A rerun with another graph always reruns the steps downstream."
         )
     if isinstance(request.graph, str):
-        return RerunWithGraph((), *options)
+        plans = await declared_plans(services, workflows[0]) if len(workflows) == 1 else ()
+        return RerunWithGraph((), *options, plans=plans)
     definition, fill = (
         wire.WorkflowRequest("rerun", request.graph),
         partial(with_defaults, services),
@@ -353,7 +407,7 @@ async def _rerun(
     warnings: list[str],
 ) -> wire.RerunAnswer:
     """Checks every workflow, and then clears the steps of all of them with one command."""
-    command = await _rerun_command(services, request)
+    command = await _rerun_command(services, workflows, request)
     if isinstance(request, RerunDatesRequest):
         command = replace(command, max_parallel=request.max_parallel)
     runs, slicer = list[wire.ClearedRun](), TimeSlicer(services.clock)
@@ -387,6 +441,10 @@ async def _rerun(
     elif runs:
         added = sorted((max(len(run.steps) - len(run.cancels), 0) for run in runs), reverse=True)
         async with reserve_job_quota(services, sum(added[: command.max_parallel or None])):
+            cleared_runs = [each for each in workflows if each.id in command.workflow_ids]
+            if (choice := _graph_choice(services, cleared_runs, request)) is not None:
+                require_follow_ups(services.raft.state, command)
+                await services.proposer.propose(choice)
             await _propose(services, command)
     if (more := len(warnings) - WARNINGS_MAX) > 0:
         warnings[WARNINGS_MAX:] = [f"{more} more warnings are not shown."]

@@ -105,6 +105,12 @@ class NoteOmissions(Struct, array_like=True, frozen=True, gc=False, tag=252):
     omissions: Omissions
 
 
+class UpdateRuns(Struct, array_like=True, frozen=True, gc=False, tag=356):
+    """Let these outdated runs follow their schedules, as far as they can. See `following_runs`."""
+
+    run_ids: tuple[int, ...]
+
+
 class PauseSchedule(Struct, array_like=True, frozen=True, gc=False, tag=10):
     schedule_id: str
     note: str = ""

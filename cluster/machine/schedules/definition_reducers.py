@@ -5,7 +5,7 @@ The leader computes the fire times. `fire_and_replan.py` applies the launches.
 
 from __future__ import annotations
 
-from cluster.machine.base.feature_levels import LEVEL_12
+from cluster.machine.base.feature_levels import LEVEL_12, LEVEL_14
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.yielding_generators import run_to_end
 from cluster.machine.command_results import (
@@ -33,6 +33,7 @@ from cluster.machine.schedules.commands import (
     PutPipelineSchedule,
     TriggerDatedSchedule,
 )
+from cluster.machine.schedules.following_runs import note_changed_schedule
 from cluster.machine.schedules.launching import (
     EXHAUSTED,
     MAX_EXECUTIONS,
@@ -70,7 +71,7 @@ INHERITED_FIELDS = (
 def put_schedule(state: State, command: PutSchedule, effects: Effects) -> Result:
     schedules, schedule_id = state.tables.schedules, command.schedule_id
     old: ScheduleRow | None = schedules.get(schedule_id) if schedule_id else None
-    refusal = _put_refusal(state, command, old)
+    refusal = put_refusal(state, command, old)
     if refusal is not None:
         return refusal
     if not schedule_id:
@@ -91,6 +92,8 @@ def put_schedule(state: State, command: PutSchedule, effects: Effects) -> Result
     state.tables.schedule_workflows.store(schedule_id, pipeline.workflow if pipeline else None)
     state.tables.run_index.resize(schedule_id, pipeline.keep_runs if pipeline else 0)
     _link_calendars(state, row)
+    if state.level >= LEVEL_14:
+        note_changed_schedule(state, row, old)
     if old is not None:
         record_event(state, row, effects, "changed", reason=command.reason)
     if command.paused and not row.paused:
@@ -121,7 +124,7 @@ def _configure_ledger(
         run_to_end(start_queued_reruns(state, row.id, effects))
 
 
-def _put_refusal(state: State, command: PutSchedule, old: ScheduleRow | None) -> Rejected | None:
+def put_refusal(state: State, command: PutSchedule, old: ScheduleRow | None) -> Rejected | None:
     if command.expected_version and (old is None or old.version != command.expected_version):
         return Rejected.STALE_VERSION
     expected = command.expected_omissions if isinstance(command, PutOpenSchedule) else None
@@ -332,6 +335,7 @@ def delete_schedule(state: State, command: DeleteSchedule, effects: Effects) -> 
     if command.undo_id:
         record_deleted_schedule(state, command.undo_id, row)
     del state.tables.schedules[row.id]
+    state.tables.applications.release("schedule", row.id)
     state.tables.schedule_links.put(links.ScheduleLinks(row.id))
     state.tables[ScheduleOmissionTable].store(row.id, None)
     state.tables.schedule_workflows.store(row.id, None)

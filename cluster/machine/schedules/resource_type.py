@@ -14,6 +14,7 @@ from cluster.machine.base.feature_levels import (
     LEVEL_10,
     LEVEL_12,
     LEVEL_13,
+    LEVEL_14,
 )
 from cluster.machine.base.resource_type import ResourceType
 from cluster.machine.command_results import Rejected
@@ -36,10 +37,12 @@ from cluster.machine.schedules.commands import (
     StopBackfill,
     TriggerDatedSchedule,
     TriggerSchedule,
+    UpdateRuns,
 )
 from cluster.machine.schedules.ledger import Ledgers
 from cluster.machine.schedules.runs_by_occurrence import RunIndex
 from cluster.machine.schedules.side_tables import (
+    OutdatedRuns,
     ScheduleLinkTable,
     ScheduleOmissionTable,
     ScheduleWorkflowTable,
@@ -88,10 +91,21 @@ RESOURCE_TYPE = ResourceType(
             *(Ledgers, "PutPipelineSchedule.depends_on_past"),
             *("FireDatedSchedule.gaps", "ResumeSchedule.gaps"),
         ),
+        LEVEL_14: (OutdatedRuns, UpdateRuns),
     },
     counts_as="schedules",
-    tables=(ScheduleLinkTable, ScheduleOmissionTable, ScheduleWorkflowTable, RunIndex, Ledgers),
-    commands=(FireSchedule, FireDatedSchedule, ReplanSchedule, SetReleases, NoteOmissions),
+    tables=(
+        *(ScheduleLinkTable, ScheduleOmissionTable, ScheduleWorkflowTable),
+        *(RunIndex, Ledgers, OutdatedRuns),
+    ),
+    commands=(
+        FireSchedule,
+        FireDatedSchedule,
+        ReplanSchedule,
+        SetReleases,
+        NoteOmissions,
+        UpdateRuns,
+    ),
     audited={
         PutSchedule: "store",
         PutLinkedSchedule: "store",
@@ -111,6 +125,7 @@ RESOURCE_TYPE = ResourceType(
         "schedules.start_and_stop_backfills",
         "schedules.definition_reducers",
         "schedules.fire_and_replan",
+        "schedules.following_runs",
     ),
     audit_view=_audit_view,
     of_tenants=("schedule",),

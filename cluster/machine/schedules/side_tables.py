@@ -152,3 +152,32 @@ class ScheduleOmissionTable(KeyedTable[str, ScheduleOmissions]):
             self._rows.pop(schedule_id, None)
         else:
             self.put(ScheduleOmissions(schedule_id, omissions))
+
+
+# -- outdated runs ---------------------------------------------------------------------------------
+
+
+class OutdatedRun(Struct, array_like=True, frozen=True, gc=False):
+    """An active run with an earlier definition of its schedule. `is_custom` says that its job
+    differed from that definition too, for example because it was triggered with changes."""
+
+    run_id: int
+    schedule_id: str
+    is_custom: bool = False
+
+
+class OutdatedRuns(KeyedTable[int, OutdatedRun]):
+    """The outdated runs by id, from feature level 14 on. See `following_runs`."""
+
+    section = "outdated_runs"
+    row = OutdatedRun
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.by_id = self._rows
+
+    def put(self, row: OutdatedRun) -> None:
+        self._rows[row.run_id] = row
+
+    def discard(self, run_id: int) -> None:
+        self._rows.pop(run_id, None)

@@ -16,6 +16,8 @@ from msgspec.structs import replace
 
 from cluster.machine.access.secrets import SecretBindings, Secrets
 from cluster.machine.alerts.table import escalations, incident_responses
+from cluster.machine.applications.resource_type import forget_application
+from cluster.machine.applications.tables import ChosenGraphs
 from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.broker_records import BrokerRecords
@@ -186,6 +188,15 @@ class TenantRemoval:
             delete_schedule(self._state, DeleteSchedule(schedule_id), new_effects())
             yield
 
+    def applications(self) -> Iterator[None]:
+        tables = self._tables
+        for name in [name for name in tables.applications.by_name if self._is_removed(name)]:
+            forget_application(self._state, name)
+            yield
+        chosen = tables[ChosenGraphs].by_id
+        for workflow_id in chosen.keys() - tables.workflows.by_id.keys():
+            del chosen[workflow_id]
+
     def named_rows(self) -> Iterator[None]:
         tables = self._tables
         work_tables = (tables.locks, tables.events, tables.alerts, tables.channels)
@@ -287,6 +298,10 @@ REMOVAL_STEPS: dict[Callable[[TenantRemoval], Iterator[None]], tuple[str, ...]] 
         "schedule_workflows",
         "schedule_runs",
         "schedule_ledgers",
+        "outdated_runs",
+    ),
+    TenantRemoval.applications: (
+        *("applications", "application_versions", "worker_versions", "chosen_graphs"),
     ),
     TenantRemoval.named_rows: (
         *("locks", "events", "alerts", "channels", "checkins", "hooks", "rules", "past_events"),

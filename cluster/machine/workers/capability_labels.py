@@ -6,6 +6,7 @@ capability avoids the label of the workers that lack it.
 
 from __future__ import annotations
 
+from quorate.wire.applications import SCHEDULES_LABEL, VERSION_LABEL
 from quorate.wire.frames import ALL_REPORTS, SECRETS, STORED
 from quorate.wire.workflow_graphs import GRAPHS_LABEL
 
@@ -15,6 +16,8 @@ LACKS_ALL_REPORTS = PREFIX + ALL_REPORTS
 # The worker has not stated its capabilities, so it may follow the protocol of release 0.2.0.
 UNDECLARED = PREFIX + "speaks"
 GRAPHS_PREFIX = f"{GRAPHS_LABEL}."
+VERSION_PREFIX = f"{VERSION_LABEL}."
+HIDDEN = (PREFIX, GRAPHS_LABEL, VERSION_PREFIX, SCHEDULES_LABEL)
 
 # Why a job that avoids the label waits.
 EXPLANATIONS = {
@@ -26,8 +29,15 @@ EXPLANATIONS = {
 }
 
 
+def version_label(version_name: str) -> str:
+    """Return the label by which a job avoids the workers of this version of an application."""
+    return VERSION_PREFIX + version_name.rpartition("@")[2]
+
+
 def explanation(label: str) -> str:
     """Return why a job that avoids this label waits, or "" for a label of the user."""
+    if label.startswith(VERSION_PREFIX):
+        return f"its workers have version {label.removeprefix(VERSION_PREFIX)}, which cannot run it"
     if label.startswith(GRAPHS_PREFIX):
         return (
             "its workers have another version of its workflow, in which this step has other "
@@ -38,6 +48,4 @@ def explanation(label: str) -> str:
 
 def own_labels(labels: dict[str, str]) -> dict[str, str]:
     """Return the labels that the user has given to the worker."""
-    return {
-        name: value for name, value in labels.items() if not name.startswith((PREFIX, GRAPHS_LABEL))
-    }
+    return {name: value for name, value in labels.items() if not name.startswith(HIDDEN)}

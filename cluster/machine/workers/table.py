@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec import Struct
 
+from cluster.machine.applications.tables import WorkerVersion, WorkerVersions
 from cluster.machine.base.feature_levels import BASE_LEVEL, LEVEL_7, LEVEL_10
 from cluster.machine.base.reducer_registry import reduces
 from cluster.machine.base.resource_type import ResourceType
@@ -21,6 +22,7 @@ from cluster.machine.queue_and_task_controls import QueueSet
 from cluster.machine.shared_value_types import WorkerSpec
 from cluster.machine.workers.attempt_cost import WorkerPrice, price_of
 from cluster.machine.workers.remembered_pools import PastPools
+from quorate.wire.applications import VERSION_LABEL
 
 if TYPE_CHECKING:
     from cluster.machine.effects import Effects
@@ -250,8 +252,14 @@ def register_worker(state: State, command: RegisterWorker, effects: Effects) -> 
     worker_id = state.next_worker_id
     state.next_worker_id += 1
     state.tables.workers.add(WorkerRow(worker_id, command.spec, state.now_ms))
+    _record_version(state, worker_id, command.spec)
     effects.workers_changed.append(worker_id)
     return Registered(worker_id)
+
+
+def _record_version(state: State, worker_id: int, spec: WorkerSpec) -> None:
+    if (version := state.tables.versions.find(spec.labels.get(VERSION_LABEL, ""))) is not None:
+        state.tables[WorkerVersions].put(WorkerVersion(worker_id, version.name, version.release))
 
 
 @reduces(UpdateWorker)

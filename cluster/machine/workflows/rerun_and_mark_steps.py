@@ -178,7 +178,7 @@ def refusal_reason(state: State, flow: Workflow, step_indexes: Collection[int]) 
     if holder(state, flow.key) not in (0, flow.id):
         return f"Its key now belongs to workflow {holder(state, flow.key)}. Use that workflow."
     for step_index in step_indexes if state.tables.functions.by_job else ():
-        for job_id in _job_ids(flow.steps[step_index]):
+        for job_id in job_ids_of(flow.steps[step_index]):
             if job_id in state.tables.jobs and has_clean_up(state, job_id):
                 return (
                     f"Job {job_id} of step {flow.plans[step_index].id} is a durable function that "
@@ -188,7 +188,7 @@ def refusal_reason(state: State, flow: Workflow, step_indexes: Collection[int]) 
     return ""
 
 
-def _job_ids(step: Step) -> Iterator[int]:
+def job_ids_of(step: Step) -> Iterator[int]:
     """Yield the ids of a step's current jobs. Some of the jobs may have ended."""
     ids = [step.job_id, *step.bad]
     for first, (count, _) in step.runs.items():
@@ -312,7 +312,7 @@ def _stop_step(
         delete_dead_letter(state, job_id)
     for first in step.runs:
         tables.watched.drop_run(first)
-    for count, job_id in enumerate(_job_ids(step), 1):
+    for count, job_id in enumerate(job_ids_of(step), 1):
         if count % CANCELS_PER_YIELD == 0:
             yield
         if (job := state.mutable_job(job_id)) is not None:

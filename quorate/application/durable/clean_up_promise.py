@@ -14,7 +14,7 @@ from contextlib import suppress
 from contextvars import Context as Variables
 from typing import TYPE_CHECKING, Any
 
-from ...wire.compatibility import Behaviour
+from ...wire.compatibility import CANCELLATION_WITHOUT_CLEAN_UP
 from ...wire.durable import CLEAN_UP_NAME
 from .clean_up_blocks import is_cleaning_up, may_clean_up, stack
 from .step_result_encoding import StepRefused
@@ -23,13 +23,6 @@ from .step_store_interface import DurableRequest
 if TYPE_CHECKING:
     from .function_attempt import Function
     from .open_call import OpenCall
-
-CANCELLATION_WITHOUT_CLEAN_UP = Behaviour(
-    "The cancellation or `total_timeout` of a function without clean-up",
-    "strict",
-    "The job ends at once, and frees its unique key.",
-    "The job ends when a worker has resumed the function.",
-)
 
 
 class CleanUpPromise:

@@ -590,7 +590,9 @@ def load_app(spec: str) -> Scheduler:
         candidates = [each for each, value in vars(module).items() if has_scheduler(value)]
         hint = f": write {module.__name__}:{candidates[0]}" if candidates else ""
         raise UsageError(f"{module.__name__} has no Scheduler named {name!r}{hint}")
-    app.name = f"{module.__name__}:{name}"
+    app._loaded_as = f"{module.__name__}:{name}"
+    if not app._is_named:
+        app.name = app._loaded_as
     return app
 
 

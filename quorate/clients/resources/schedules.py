@@ -13,7 +13,7 @@ from typing import Any, Literal, Unpack
 import msgspec
 
 from ...wire.base import Page
-from ...wire.compatibility import MISSING_DATES, UNCHANGED, Behaviour, Mode
+from ...wire.compatibility import BACKFILL_TIMING, MISSING_DATES, UNCHANGED, Mode
 from ...wire.jobs import JobView
 from ...wire.schedules import (
     PARALLEL_DEFAULT,
@@ -50,13 +50,6 @@ from ..schedule_options import (
 )
 from ..transport import Consistency
 from .base import Resource
-
-BACKFILL_TIMING = Behaviour(
-    "A backfill by date after a schedule was changed to run more or less often",
-    "strict",
-    "The current timing divides the range, and the SDK warns once.",
-    "The backfill repeats the recorded intervals, except with `current_timing=True`.",
-)
 
 PAGE_SCHEDULES = 200
 # The job options that apply to a whole workflow, with their names in its definition.
@@ -274,7 +267,7 @@ class Schedules(Resource[ScheduleView]):
         ignore_missing: bool = False,
         dry_run: bool = False,
         max_parallel: int = PARALLEL_DEFAULT,
-        graph: Literal["original", "current"] = "original",
+        graph: Literal["original", "current"] | None = None,
     ) -> RerunAnswer:
         """Clears steps in the workflows of a range of dates, so that they run again. The range is
         as for `backfill`, and the other arguments are as for `Workflows.rerun`.

@@ -19,7 +19,7 @@ from ...errors import (
     WorkflowFailed,
 )
 from ...wire.base import Page
-from ...wire.compatibility import Behaviour
+from ...wire.compatibility import PARTIAL_MARKS
 from ...wire.workflow_graphs import FailureRule
 from ...wire.workflows import (
     OVER,
@@ -80,12 +80,6 @@ __all__ = [
 
 Graph = Literal["original", "current"] | Sequence[Mapping[str, Any]]
 
-PARTIAL_MARKS = Behaviour(
-    "Marking an incomplete fan-out as completed, if a later step receives its summary",
-    "strict",
-    "The step is marked, and the SDK warns once.",
-    "The mark is refused, except with `allow_partial=True`.",
-)
 
 WAIT_SECONDS = 20.0  # The length of one long poll.
 
@@ -260,7 +254,7 @@ class Workflows(Resource[WorkflowView]):
         only_failed: bool = False,
         ignore_missing: bool = False,
         dry_run: bool = False,
-        graph: Graph = "original",
+        graph: Graph | None = None,
     ) -> RerunAnswer:
         """Clears steps so that they run again, and returns which steps were cleared. The workflow
         may be running or finished. Running jobs of the cleared steps are cancelled.
@@ -272,14 +266,17 @@ class Workflows(Resource[WorkflowView]):
             ignore_missing: Goes ahead although the history no longer has the results of items that
                 a cleared step may read.
             dry_run: Only reports what would be cleared.
-            graph: Gives the run the "current" graph of its schedule, or the steps of
-                `flow.definition(...)`. New, changed and unfinished steps then run too.
+            graph: Gives the run the "current" graph of its schedule or application, or the steps
+                of `flow.definition(...)`. New, changed and unfinished steps then run too. The
+                default is "current" for a named application, and otherwise "original".
 
         Raises:
             ValidationError: The workflow has no such step.
             Conflict: The steps cannot run again. The message says why.
         """
-        new: Any = graph if isinstance(graph, str) else await self._large_payloads.steps(graph)
+        new: Any = graph
+        if graph is not None and not isinstance(graph, str):
+            new = await self._large_payloads.steps(graph)
         body = RerunRequest([*steps], downstream, only_failed, ignore_missing, dry_run, new)
         path = self._item_path(workflow_id, "rerun")
         return await self._request(RerunAnswer, "POST", path, body, replayable=dry_run)
@@ -359,7 +356,7 @@ class Run:
         only_failed: bool = False,
         ignore_missing: bool = False,
         dry_run: bool = False,
-        graph: Graph = "original",
+        graph: Graph | None = None,
     ) -> RerunAnswer:
         """Clears steps and everything downstream so that they run again; see `Workflows.rerun`."""
         return await self._workflows.rerun(

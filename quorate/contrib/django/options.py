@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack
@@ -13,6 +14,7 @@ from ...application.app import Scheduler
 from ...clients.job_request_builder import SubmitOptions
 from ...errors import TaskDefinitionError
 from ...extend import check_task
+from ...wire.applications import APPLICATION_NAME, APPLICATION_NAME_RULE
 
 if TYPE_CHECKING:
     from ...extend import TaskOptions
@@ -36,6 +38,7 @@ class Options(Struct, frozen=True):
     * `enqueue_on_commit`: a job enqueued inside a transaction is submitted after the commit.
     * `outbox`: the alias of the database whose outbox receives the jobs.
     * `result_ttl`: how long after its end a job can be found by an id assigned in a transaction.
+    * `application`: the project's name, as in `Scheduler(name=...)`.
     * `job`: the default options of all jobs.
     """
 
@@ -47,6 +50,7 @@ class Options(Struct, frozen=True):
     outbox: str | None = None
     result_ttl: Any = "1d"
     job: Mapping[str, Any] = {}
+    application: str | None = None
 
 
 def read_options(given: Mapping[str, Any]) -> Options:
@@ -62,6 +66,8 @@ def read_options(given: Mapping[str, Any]) -> Options:
         )
     _require_known(job_defaults, {*Options.__struct_fields__} - {"job"})
     check_task("any", job_defaults)
+    if not re.match(APPLICATION_NAME, str(backend_options.get("application", "any"))):
+        raise ValueError(f"the option application must have {APPLICATION_NAME_RULE}")
     return Options(**backend_options, job={"max_retries": 0, **job_defaults})
 
 

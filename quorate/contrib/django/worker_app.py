@@ -71,7 +71,9 @@ class Project(FrameworkScheduler):
         connection_source = (
             backend.scheduler if backend is not None else (*self.members, Scheduler())[0]
         )
-        super().__init__(**self.connection_options(connection_source))
+        name = backend.settings.application if backend is not None else None
+        super().__init__(**self.connection_options(connection_source), name=name)
+        self.include_workflows_of(self.members)
         self.hooks = _Hooks(self, self.members)
         # Jobs may go to every queue that the settings name, whatever the task says.
         self.queues = {queue for each in _backends().values() for queue in each.queues}

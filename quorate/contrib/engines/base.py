@@ -32,7 +32,7 @@ import msgspec
 from ...application.context import Context
 from ...errors import NonRetryable, RetryLater
 from ...extend import StepRecords
-from ...wire.compatibility import Behaviour, Mode
+from ...wire.compatibility import LOST_ENGINES, Mode
 from .external_run_tracking import ExternalRun, Outcome, StartRecord
 from .program_output_parser import INPUT_BYTES_MAX, ProgramOutput, encode_as_env_vars, place_of
 
@@ -41,12 +41,6 @@ logger = logging.getLogger("quorate.worker")
 GRACE_SECONDS = 10.0
 GRACE_SECONDS_MAX = 20.0  # After 30 s, a worker considers a stopped job to be hanging.
 DEFERRALS_MAX = 20  # After the work has started.
-LOST_ENGINES = Behaviour(
-    "A delegated job that loses its pod or its engine more than 20 times",
-    "strict",
-    "The job starts again without using a retry, and the worker warns once.",
-    "Each further loss uses a retry.",
-)
 UNAVAILABLE_SECONDS = 60.0  # How long an unavailable engine or an unreadable log is retried.
 UNAVAILABLE_DEFER_SECONDS = 30.0  # How long the job is then deferred.
 PAUSE_SECONDS = 1.0  # Between two retries.

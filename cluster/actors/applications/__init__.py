@@ -1,0 +1,1 @@
+"""Compares stored work with the versions of named applications, and tracks their workers."""

@@ -1,0 +1,196 @@
+"""Decides whether a version of an application may run a job that the cluster has started.
+
+* A scheduled job goes to a version that calls its task as the current version does.
+* A workflow's step goes to a version in which the rest of the run's graph is unchanged.
+* The job of a schedule, rule or workflow stays with its application, even if another one has a task
+  of the same name in the same queue.
+
+The dispatcher does not know these rules. The sender takes an assignment back if it breaks one, and
+the job then avoids that version. So other jobs cost nothing. `why`, the monitor of stuck steps and
+the plan of a deploy ask the same questions.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple
+
+from cluster.actors.applications.graph_differences import Differences, Graph, compare
+from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, DataKeys
+from cluster.machine.applications.tables import ChosenGraphs, Version
+from cluster.machine.base.tenant_row_quotas import prefix_owner
+from cluster.machine.schedules.following_runs import has_progress
+from cluster.machine.state import State
+from cluster.machine.tables import Job
+from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.workflows.table import WORKFLOWS, Workflow
+from quorate.wire.applications import VERSION_LABEL
+from quorate.wire.parsing.encoded_attributes import RULE_TAG
+
+COMPARISONS_CACHED = 4_096
+OUTDATED = "it is about to get its schedule's new definition"
+
+
+class _Index(NamedTuple):
+    """What is derived from all applications. `basis` tells when it is out of date."""
+
+    basis: object
+    declarers: dict[tuple[str, str], list[str]]  # applications by tenant and workflow
+    has_shared_tasks: bool
+
+
+class CodeFit:
+    """Answers with the reason why a version must not run a job, or with "" if it may."""
+
+    def __init__(self, state: Callable[[], State], data_keys: DataKeys) -> None:
+        self._state, self._data_keys = state, data_keys
+        self._comparisons: dict[tuple[int, str], tuple[tuple[StepPlan, ...], Differences]] = {}
+        self._cached_index = _Index(None, {}, False)
+
+    def _index(self) -> _Index:
+        tables = self._state().tables
+        basis = tables.applications, tables.applications.writes
+        if basis != self._cached_index.basis:
+            declarers, homes = dict[tuple[str, str], list[str]](), Counter[tuple[str, str]]()
+            for row in tables.applications.rows():
+                outlines = [each.outline for each in tables.versions.of(row.name)]
+                for name in dict.fromkeys(name for each in outlines for name in each.graphs):
+                    declarers.setdefault((prefix_owner(row.name), name), []).append(row.name)
+                homes.update({(prefix_owner(row.name), t) for each in outlines for t in each.tasks})
+            self._cached_index = _Index(basis, declarers, max(homes.values(), default=0) > 1)
+        return self._cached_index
+
+    @property
+    def has_shared_tasks(self) -> bool:
+        """Whether two applications of one tenant have a task of the same name."""
+        return len(self._state().tables.applications.by_name) > 1 and self._index().has_shared_tasks
+
+    def version_of_worker(self, worker_id: int) -> Version | None:
+        tables = self._state().tables
+        worker = tables.workers.get(worker_id)
+        return worker and tables.versions.find(worker.spec.labels.get(VERSION_LABEL, ""))
+
+    def current_version(self, application: str) -> Version | None:
+        tables = self._state().tables
+        row = tables.applications.find(application)
+        return row and tables.versions.find(row.current)
+
+    # -- any job ---------------------------------------------------------------------------------
+
+    def job_problem(self, version: Version, job: Job) -> str:
+        if job.extra is not None and job.extra.schedule_id:
+            return self._scheduled_job_problem(version, job, job.extra.schedule_id)
+        for flow, index in self.steps_of(job.id):
+            return self.step_problem(version, flow, index)
+        prefix = f"{tenant}." if (tenant := prefix_owner(version.name)) else ""
+        for tag in job.spec_row.spec.tags:
+            if tag.startswith(RULE_TAG):
+                rule = "rule", prefix + tag.removeprefix(RULE_TAG)
+                owner, _ = self._state().tables.applications.owners.get(rule, ("", None))
+                return self._foreign_problem(version, owner, *job.spec_row.lane)
+        return ""
+
+    def unfit_steps(self, version: Version, job_ids: Iterable[int]) -> Iterator[int]:
+        """Yield those of the jobs that are steps which this version must not run."""
+        problems = dict[tuple[int, int], str]()
+        for job_id in job_ids:
+            for flow, index in self.steps_of(job_id):
+                if (flow.id, index) not in problems:
+                    problems[flow.id, index] = self.step_problem(version, flow, index)
+                if problems[flow.id, index]:
+                    yield job_id
+
+    def steps_of(self, job_id: int) -> Iterator[tuple[Workflow, int]]:
+        """Yield the run and the index of the step to which a job belongs, if there is one."""
+        tables = self._state().tables
+        for watcher in tables.watched.of(job_id):
+            if watcher.kind == WORKFLOWS and watcher.place >= 0:
+                yield tables.workflows.by_id[watcher.id], watcher.place
+
+    def _foreign_problem(self, version: Version, owner: str, queue: str, task: str) -> str:
+        """Another application's workers get an owner's job only if the owner never runs such jobs
+        itself, as when a separate pool runs all commands."""
+        current = None if owner == version.application else self.current_version(owner)
+        if current is None:
+            return ""
+        tables = self._state().tables
+        workers = (
+            tables.workers[worker_id].spec
+            for each in tables.versions.of(owner)
+            for worker_id in tables.workers.labels.values(VERSION_LABEL).get(each.name, ())
+        )
+        is_own = task in current.outline.tasks or any(
+            task in spec.tasks and (queue in spec.queues or "*" in spec.queues) for spec in workers
+        )
+        return f"it belongs to the application {_shown(owner)}" if is_own else ""
+
+    # -- scheduled jobs --------------------------------------------------------------------------
+
+    def _scheduled_job_problem(self, version: Version, job: Job, schedule_id: str) -> str:
+        state = self._state()
+        owner, owned = state.tables.applications.owners.get(("schedule", schedule_id), ("", None))
+        if owned is None or owner != version.application:
+            return self._foreign_problem(version, owner, *job.spec_row.lane)
+        if has_progress(state, job.id):
+            return ""
+        if job.id in state.tables.outdated_runs.by_id:
+            return OUTDATED
+        current = self.current_version(owner)
+        wanted = current and current.outline.schedules.get(owned.name)
+        if not wanted or version.outline.schedules.get(owned.name) == wanted:
+            return ""
+        return f"the current version has changed the task or the payload of schedule {owned.name}"
+
+    # -- workflows -------------------------------------------------------------------------------
+
+    def owners_of(self, flow: Workflow) -> list[str]:
+        """Return the application of a run's schedule, or else those that declare its workflow."""
+        owners = self._state().tables.applications.owners
+        if flow.schedule_id:
+            found = owners.get(("schedule", flow.schedule_id))
+            return [] if found is None else [found[0]]
+        declarers = self._index().declarers
+        return declarers.get((flow.owner, flow.name)) or declarers.get(("", flow.name), [])
+
+    def step_problem(self, version: Version, flow: Workflow, index: int) -> str:
+        owners, plan = self.owners_of(flow), flow.plans[index]
+        if version.application not in owners:
+            lane = plan.spec.queue, plan.spec.name
+            problems = (self._foreign_problem(version, owner, *lane) for owner in owners)
+            return next(filter(None, problems), "")
+        if plan.teardown_of is None:
+            return self.run_problem(version, flow)
+        graph = version.outline.graphs.get(flow.name)  # A teardown is owed, whatever else changes.
+        if graph is None or flow.id in self._state().tables[ChosenGraphs].by_id:
+            return ""
+        return self.differences(version, flow, graph).changed.get(index, "")
+
+    def run_problem(self, version: Version, flow: Workflow) -> str:
+        """Compare the rest of a run with the graph in a version of its own application."""
+        if flow.id in self._state().tables[ChosenGraphs].by_id:
+            return ""
+        if (graph := version.outline.graphs.get(flow.name)) is None:
+            # Another program may define a workflow and submit it. A schedule's is in the code.
+            return f"the code has no workflow {flow.name}" if flow.schedule_id else ""
+        return self.differences(version, flow, graph).in_rest_of(flow, graph)
+
+    def differences(self, version: Version, flow: Workflow, graph: Graph) -> Differences:
+        key = flow.id, version.name
+        plans, found = self._comparisons.get(key, ((), None))
+        if found is None or plans is not flow.plans:
+            try:
+                found = compare(flow.plans, graph, self._decrypt)
+            except DataKeyMissing:
+                return Differences({}, [])  # Its jobs cannot be sent either.
+            if len(self._comparisons) >= COMPARISONS_CACHED:
+                del self._comparisons[next(iter(self._comparisons))]
+            self._comparisons[key] = flow.plans, found
+        return found
+
+    def _decrypt(self, text: bytes) -> bytes:
+        return self._data_keys.decrypt(text) if self._data_keys.is_on else text
+
+
+def _shown(application: str) -> str:
+    return application.rpartition(".")[2]

@@ -1,0 +1,136 @@
+"""Finds the jobs of an application that its code can no longer run."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from cluster.actors.applications.live_versions import has_workers
+from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
+from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
+from cluster.machine.applications.tables import Outline, application_of
+from cluster.machine.base.tenant_row_quotas import prefix_owner
+from cluster.machine.jobs import lifecycle
+from cluster.machine.state import State
+from cluster.machine.workers.capability_labels import VERSION_PREFIX
+from cluster.machine.workers.job_requirements import RequirementChecker
+from quorate.wire.applications import VERSION_LABEL
+from quorate.wire.workers import BUILT_IN_TASKS
+
+ANY_QUEUE = "*"
+
+Lane = tuple[str, str]  # a queue and a task
+
+
+class Footprint:
+    """The tasks and queues that any stored version of an application has."""
+
+    def __init__(self, state: State, application: str, *others: Outline) -> None:
+        self._state, self._application = state, application
+        versions = state.tables.versions.of(application)
+        outlines = [*others, *(each.outline for each in versions)]
+        self.tasks = {task for each in outlines for task in each.tasks}
+        self.queues = {queue for each in outlines for queue in each.queues}
+        self.queues.update(queue for each in versions for queue in each.served)
+
+    def has(self, queue: str, task: str) -> bool:
+        is_known = task in self.tasks or task in BUILT_IN_TASKS
+        return is_known and (queue in self.queues or ANY_QUEUE in self.queues)
+
+    def problem(self, outline: Outline, served: Iterable[str], queue: str, task: str) -> str:
+        """Return why a version, whose workers serve `served`, cannot run the application's jobs of
+        a task in a queue. Return "" if it can, or if another program does."""
+        queues, name = {*outline.queues, *served}, queue.removeprefix(self._prefix)
+        if task not in outline.tasks and task not in BUILT_IN_TASKS:
+            problem = f"the code has no task {task}"
+        elif queue not in queues and ANY_QUEUE not in queues:
+            problem = f"the code no longer uses the queue {name}"
+        else:
+            return ""
+        return problem if self.has(queue, task) and not self._is_run_by_others(queue, task) else ""
+
+    @property
+    def _prefix(self) -> str:
+        return f"{tenant}." if (tenant := prefix_owner(self._application)) else ""
+
+    def _is_run_by_others(self, queue: str, task: str) -> bool:
+        tables = self._state.tables
+        for row in tables.applications.rows():
+            current = tables.versions.find(row.current)
+            if current is None or row.name == self._application:
+                continue
+            if task in current.outline.tasks and queue in (
+                *current.outline.queues,
+                *current.served,
+            ):
+                return True
+        return any(
+            task in spec.tasks and (queue in spec.queues or ANY_QUEUE in spec.queues)
+            for spec in (row.spec for row in tables.workers.values() if not row.draining)
+            if application_of(spec.labels.get(VERSION_LABEL, "")) != self._application
+        )
+
+
+class Stranded(NamedTuple):
+    queue: str
+    task: str
+    jobs: int
+    problem: str
+
+    @property
+    def text(self) -> str:
+        count = "1 job" if self.jobs == 1 else f"{self.jobs:,} jobs"
+        return f"no live version can run {count} of task {self.task}: {self.problem}"
+
+
+def jobs_by_lane(state: State) -> Counter[Lane]:
+    counts = Counter[Lane]()
+    for row in state.tables.specs.values():
+        counts[row.lane] += row.jobs
+    return counts
+
+
+def stranded_jobs(state: State, ready: ReadyQueues, application: str) -> Iterator[Stranded]:
+    """Yield the application's work that no live version can run. While the application has no
+    workers at all, nothing is known about its next version, and nothing is stranded."""
+    tables = state.tables
+    row = tables.applications.find(application)
+    current = row and tables.versions.find(row.current)
+    if current is None or not has_workers(state, application):
+        return
+    footprint, outline = Footprint(state, application), current.outline
+    old_queues = map(tables.queues.get, footprint.queues - {*outline.queues, *current.served})
+    has_old_tasks = not tables.task_names.keys().isdisjoint(footprint.tasks - outline.tasks.keys())
+    if has_old_tasks or any(queue is not None and queue.specs for queue in old_queues):
+        for lane, jobs in jobs_by_lane(state).items():
+            if not jobs or not footprint.has(*lane) or tables.workers.totals.offers(*lane):
+                continue
+            if problem := footprint.problem(outline, current.served, *lane):
+                yield Stranded(*lane, jobs, problem)
+    own_labels = {VERSION_PREFIX + each.id for each in tables.versions.of(application)}
+    for withheld in withheld_lanes(ready):
+        if own_labels.isdisjoint(label for label, _ in withheld.wants.avoids):
+            continue
+        is_unmet = RequirementChecker(state, *withheld.key).find(withheld.wants)[0]
+        if is_unmet and (jobs := sum(1 for _ in ready_job_ids(withheld))):
+            problem = "their schedule or workflow differs from the code of the live workers"
+            yield Stranded(*withheld.key, jobs, problem)
+
+
+def withheld_lanes(ready: ReadyQueues) -> list[KeyedLane]:
+    """Return the lanes of the jobs that avoid some version."""
+    return [
+        lane
+        for lane in (ready.all_placed() if ready.has_placed else ())
+        if not lane.is_empty
+        if any(label.startswith(VERSION_PREFIX) for label, _ in lane.wants.avoids)
+    ]
+
+
+def ready_job_ids(lane: KeyedLane) -> Iterator[int]:
+    for line in lane.lines():
+        for _, entries in line.levels:
+            for entry in entries:
+                if entry.state == lifecycle.READY:
+                    yield from entry.ids()

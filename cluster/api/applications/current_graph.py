@@ -1,0 +1,83 @@
+"""Finds the graph that the deployed code has for a workflow's run, for a rerun."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from cluster.actors.applications.graph_differences import step_code
+from cluster.actors.services_for_api import Services
+from cluster.api.applications.manifest import plans_of, stored_manifest
+from cluster.api.errors import ProblemError
+from cluster.machine.shared_value_types import JobSpec
+from cluster.machine.workflows.commands import StepPlan
+from cluster.machine.workflows.table import Workflow
+
+
+async def declared_plans(services: Services, flow: Workflow) -> tuple[StepPlan, ...]:
+    """Returns the unencrypted steps that a named application declares for a submitted run, with
+    that run's input. Returns () if none does. Raises ProblemError."""
+    fit = services.registry.code_fit
+    versions = filter(None, map(fit.current_version, fit.owners_of(flow)))
+    declaring = [each for each in versions if flow.name in each.outline.graphs]
+    own = [each for each in declaring if flow.plans[0].spec.queue in each.outline.queues]
+    if flow.schedule_id or len(candidates := own or declaring) != 1:
+        return ()
+    workflow = stored_manifest(services, candidates[0]).workflows[flow.name]
+    plans = await plans_of(services, candidates[0], workflow)
+    return tuple(_with_input(services, flow, plan, plan.id in workflow.fixed) for plan in plans)
+
+
+def _with_input(services: Services, flow: Workflow, plan: StepPlan, is_fixed: bool) -> StepPlan:
+    """Gives a declared step what the submission had given to the run's step of the same name."""
+    old = next((each for each in flow.plans if each.id == plan.id), None)
+    if old is not None:
+        is_default = plan.spec.priority == JobSpec("").priority
+        spec = replace(plan.spec, priority=old.spec.priority) if is_default else plan.spec
+        plan = replace(plan, spec=spec, needs=plan.needs or old.needs)
+    if is_fixed or plan.is_whole:
+        return plan
+    if plan.wait is not None:
+        if old is None or old.wait is None:
+            raise _no_input(flow, plan)
+        return replace(plan, wait=old.wait)
+    if not _takes_input(plan):
+        return plan
+    roots = [each for each in flow.plans if _takes_input(each)]
+    source = old if old in roots else roots[0] if len({each.texts for each in roots}) == 1 else None
+    if source is None:
+        raise _no_input(flow, plan)
+    return replace(plan, texts=(_plain(services, source.texts[0]),))
+
+
+def _takes_input(plan: StepPlan) -> bool:
+    return plan.has_job and not plan.after and not plan.is_group
+
+
+def _no_input(flow: Workflow, plan: StepPlan) -> ProblemError:
+    return ProblemError(
+        "conflict",
+        f"Step {plan.id} of the current graph needs an input that workflow {flow.id} does not "
+        "have. Nothing was changed. Pass the steps as `graph`, in Python as "
+        "graph=flow.definition(...), or submit the workflow again.",
+    )
+
+
+def _plain(services: Services, text: bytes) -> bytes:
+    return services.data_keys.decrypt(text) if services.data_keys.is_on else text
+
+
+def is_same_graph(services: Services, old: Sequence[StepPlan], new: Sequence[StepPlan]) -> bool:
+    """Returns whether two graphs run the same steps with the same payloads in the same queues."""
+
+    def comparable(plans: Sequence[StepPlan]) -> dict[str, object]:
+        return {
+            plan.id: (
+                step_code(plans, plan, lambda text: _plain(services, text), is_fixed=plan.has_job),
+                plan.has_job and plan.spec.queue,
+            )
+            for plan in plans
+        }
+
+    return old is new or comparable(old) == comparable(new)

@@ -1,0 +1,154 @@
+"""Stores announced versions, and makes the right one current. Callers hold `Deployments.lock`."""
+
+from __future__ import annotations
+
+import logging
+
+from msgspec.structs import replace
+
+from cluster.actors.applications.live_versions import has_workers
+from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, TenantsMixed
+from cluster.actors.services_for_api import Services
+from cluster.api.access.tenant_name_prefixes import without_tenant
+from cluster.api.applications.manifest import (
+    outline_of,
+    read_declared,
+    stored_manifest,
+    version_without_outline,
+)
+from cluster.api.applications.switch import Switch
+from cluster.api.errors import ProblemError, problem_from_rejection
+from cluster.api.jobs.write_route_helpers import propose
+from cluster.api.schedules.create_and_update import CONCURRENT_CHANGE_REJECTIONS
+from cluster.machine.applications.reducers import widened
+from cluster.machine.applications.resource_type import StoreVersion, SwitchVersion
+from cluster.machine.applications.tables import Application, Outline, Version
+from cluster.machine.base.tenant_row_quotas import prefix_owner
+from cluster.machine.command_results import Rejected, Result
+from cluster.machine.state import State
+from quorate.wire import applications as wire
+
+log = logging.getLogger("quorate.applications")
+
+TRIES_MAX = 8
+
+
+async def announce(services: Services, name: str, request: wire.AnnounceRequest) -> wire.Announced:
+    """Stores a version, and makes it current if it should be. Raises ProblemError if a new version
+    could not be deployed, and then stores nothing."""
+    version, warnings = version_without_outline(name, request), list[str]()
+    tables, deployments = services.raft.state.tables, services.registry.deployments
+    known = tables.versions.find(version.name)
+    if known is None:
+        version, warnings = await _validated(services, version, request.manifest)
+        await propose(services, StoreVersion(version))
+    elif widened(known, version) != known:
+        await propose(services, StoreVersion(replace(version, manifest=b"")))
+    state = services.raft.state
+    if request.starts_worker or (known is None and not has_workers(state, version.application)):
+        deployments.note_starting(version.name, services.clock.monotonic_ms())
+    await reconcile(services, version.application)
+    row = services.raft.state.tables.applications.find(version.application)
+    row = row or Application(version.application)
+    is_current = row.current == version.name
+    if not is_current and (problem := deployments.problems.get(row.name)):
+        warnings.append(problem)
+    declared = (each for each in row.owned if each.kind == "schedule" and not each.stopped_ms)
+    schedules = [without_tenant(each.stored_as) for each in declared] if is_current else []
+    return wire.Announced(version.id, without_tenant(version.name), is_current, schedules, warnings)
+
+
+async def _validated(
+    services: Services, version: Version, manifest: wire.ManifestRequest
+) -> tuple[Version, list[str]]:
+    """Returns a new version with its outline, and warnings, after a trial of the switch to it."""
+    state, declared = services.raft.state, await read_declared(services, manifest)
+    outline, warnings = await outline_of(services, version, manifest, declared)
+    version = replace(version, outline=outline)
+    row = state.tables.applications.find(version.application) or Application(version.application)
+    switch = Switch(services, row, version)
+    try:
+        await switch.build(declared)
+    except ProblemError as problem:
+        if problem.code != "forbidden":  # Workers with keys for the other queues may follow.
+            raise
+    return version, [*warnings, *switch.warnings, *shared_task_warnings(state, row.name, outline)]
+
+
+def shared_task_warnings(state: State, application: str, outline: Outline) -> list[str]:
+    """Warns of the tasks that another application has under the same name in the same queue."""
+    tables, warnings = state.tables, list[str]()
+    for other in tables.applications.rows():
+        current = tables.versions.find(other.current)
+        is_neighbour = prefix_owner(other.name) == prefix_owner(application)
+        if current is None or other.name == application or not is_neighbour:
+            continue
+        theirs = current.outline.tasks
+        names = [
+            n for n, task in outline.tasks.items() if n in theirs and theirs[n].queue == task.queue
+        ]
+        if listed := ", ".join(names)[:200]:
+            warnings.append(
+                f"the application {without_tenant(other.name)} also has {listed} in the same "
+                "queue. Scheduled jobs and those of rules stay with their application, but "
+                "either one may run a submitted job: give these tasks a queue of their own"
+            )
+    return warnings
+
+
+def version_to_switch_to(services: Services, row: Application) -> Version | None:
+    """Returns the version that should be current and is not, or whose workers serve new queues."""
+    state, registry = services.raft.state, services.registry
+    wanted = registry.deployments.wanted_version(
+        state, row, services.clock.monotonic_ms(), registry.is_connected
+    )
+    if wanted is None or (wanted.name, wanted.served) == (row.current, row.served):
+        return None
+    return wanted
+
+
+async def reconcile(services: Services, name: str) -> None:
+    """Switches an application to the version that should be current. If that version cannot be
+    stored, the current one stays, and the problem is recorded and logged."""
+    row = services.raft.state.tables.applications.find(name)
+    problems = services.registry.deployments.problems
+    if row is None or (version := version_to_switch_to(services, row)) is None:
+        problems.pop(name, None)
+        return
+    try:
+        await _switch(services, version)
+    except (ProblemError, DataKeyMissing, TenantsMixed) as error:
+        detail = error.detail if isinstance(error, ProblemError) else str(error)
+        problem = f"version {version.id} cannot become current, and nothing was changed: {detail}"
+        if problems.get(name) != problem:
+            log.error("application %s: %s", name, problem)
+        problems[name] = problem
+        return
+    problems.pop(name, None)
+    if version.name != row.current:
+        log.info("version %s of application %s is now current", version.id, name)
+
+
+async def _switch(services: Services, version: Version) -> None:
+    manifest = stored_manifest(services, version)
+    for _ in range(TRIES_MAX):
+        if (row := services.raft.state.tables.applications.find(version.application)) is None:
+            return
+        switch = Switch(services, row, version)
+        await switch.build(await read_declared(services, manifest))
+        result = await _propose_with_claims(services, command := switch.command)
+        if not isinstance(result, Rejected):
+            return
+        if result not in CONCURRENT_CHANGE_REJECTIONS:
+            raise problem_from_rejection(result, about=command)
+    raise ProblemError("conflict", "other requests keep changing the application's definitions")
+
+
+async def _propose_with_claims(services: Services, command: SwitchVersion) -> Result:
+    """An earlier request makes the switch fail, and a later one sees the claims."""
+    claims = services.registry.deployments.claims
+    claims.update({(each.kind, each.stored_as): command.name for each in command.owned})
+    try:
+        return await services.proposer.propose(command)
+    finally:
+        claims.clear()

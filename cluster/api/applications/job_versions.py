@@ -1,0 +1,46 @@
+"""Says which version ran an attempt, and why no version runs a job."""
+
+from __future__ import annotations
+
+from cluster.actors.applications.live_versions import active_workers
+from cluster.actors.applications.stranded_work import Footprint
+from cluster.actors.applications.stuck_steps import rerun_advice
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import PRINCIPAL
+from cluster.api.access.tenant_name_prefixes import without_tenant
+from cluster.machine.applications.tables import WorkerVersions
+from cluster.machine.views import JobView
+from cluster.machine.workers.capability_labels import version_label
+
+
+def version_of_attempt(services: Services, worker_id: int) -> str | None:
+    """Returns the version that a worker ran, as in `shop@3f2a9c41d07e (release 4f2c)`."""
+    row = services.raft.state.tables[WorkerVersions].find(worker_id)
+    if row is None or not row.version.startswith(PRINCIPAL.get().prefix):
+        return None
+    return without_tenant(row.version) + (f" (release {row.release})" if row.release else "")
+
+
+def why_no_version(services: Services, view: JobView) -> str:
+    """Explains that a named application's code cannot run a ready job, or returns ""."""
+    state, fit = services.raft.state, services.registry.code_fit
+    job, prefix = state.tables.jobs.get(view.id), PRINCIPAL.get().prefix
+    if job is None:
+        return ""
+    avoided = {label for label, _ in view.wants.avoids} if view.wants is not None else set()
+    for row in state.tables.applications.page(prefix, "", len(state.tables.applications)):
+        name = without_tenant(row.name)
+        for version in state.tables.versions.of(row.name):
+            problem = ""
+            if version_label(version.name) in avoided and any(active_workers(state, version)):
+                problem = fit.job_problem(version, job)
+            elif version.name == row.current and not avoided:
+                footprint = Footprint(state, row.name)
+                problem = footprint.problem(version.outline, version.served, *job.spec_row.lane)
+            if problem:
+                advice = "".join(f", or {rerun_advice(flow)}" for flow, _ in fit.steps_of(job.id))
+                return (
+                    f"version {version.id} of {name} cannot run it: {problem}. It runs when a "
+                    f"worker of a version that can is started{advice}"
+                )
+    return ""

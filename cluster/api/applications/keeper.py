@@ -1,0 +1,168 @@
+"""A leader duty that keeps applications in step with their workers, and stored work with them.
+
+It sleeps while the cluster has neither a named application nor an outdated run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from itertools import islice
+from typing import Any
+
+from msgspec.structs import replace
+
+from cluster.actors.actor import Actor
+from cluster.actors.applications.stranded_work import ready_job_ids, stranded_jobs, withheld_lanes
+from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.machine.alerts.table import Alert, SetAlert
+from cluster.machine.applications.resource_type import CountAttempts
+from cluster.machine.applications.tables import WorkerVersions
+from cluster.machine.base.schedule_timing_types import COUNT_MAX
+from cluster.machine.base.tenant_row_quotas import prefix_owner
+from cluster.machine.commands import Command
+from cluster.machine.effects import Effects
+from cluster.machine.jobs.commands import ChangeJob
+from cluster.machine.jobs.keys.limit_key_table import KeySet
+from cluster.machine.schedules.commands import UpdateRuns
+from cluster.machine.schedules.following_runs import next_move
+from cluster.machine.workers.capability_labels import VALUE, VERSION_PREFIX
+from cluster.machine.workers.job_requirements import Wants
+from cluster.raft_state import RaftState
+
+POLL_S = 0.5
+SLOW_ROUND_MS = 10_000  # for counts, stranded work, and switches that have failed
+JOBS_AT_ONCE = 1_000
+CHANGES = frozenset(("changed", "paused"))  # the events of a schedule that outdate its runs
+ALERT_NAME = "stranded-work"
+ALERT_AFTER_MS = 30_000
+ALERT_NOTE = "`quorate apps show NAME` lists the work, and `quorate why ID` explains a job."
+
+
+class ApplicationKeeper(Actor):
+    name = "applications"
+
+    def __init__(self, raft: RaftState, services: Callable[[], Services]) -> None:
+        super().__init__()
+        self._raft, self._services = raft, services
+        self._slow_round_ms = 0
+        raft.on_effects(self._on_workers, "workers_changed", "workers_left")
+        raft.on_effects(self._on_schedules, "schedule_events")
+        raft.on_level(lambda _: self._wake())
+
+    @property
+    def _has_work(self) -> bool:
+        tables = self._raft.state.tables
+        return bool(tables.applications.by_name or tables.outdated_runs.by_id)
+
+    def _wake(self) -> None:
+        if self._active and self._has_work:
+            self.tell(None)
+
+    def _on_workers(self, effects: Effects, index: int) -> None:
+        self._wake()
+
+    def _on_schedules(self, effects: Effects, index: int) -> None:
+        kinds = (event.kind for _, event in effects.schedule_events)
+        if self._raft.state.tables.outdated_runs.by_id and not CHANGES.isdisjoint(kinds):
+            self._wake()
+
+    async def on_start(self) -> None:
+        self._slow_round_ms = 0
+        self._wake()
+
+    async def receive(self, message: Any) -> None:
+        self._cancel_timer()
+        services = self._services()
+        is_slow_round = (now_ms := services.clock.monotonic_ms()) >= self._slow_round_ms
+        with suppress(NotLeader, OutcomeUnknown, Overloaded):
+            await _reconcile_all(services, retries=is_slow_round)
+            commands = [*await _run_updates(services), *_releases(services)]
+            if is_slow_round:
+                self._slow_round_ms = now_ms + SLOW_ROUND_MS
+                commands += [*_attempt_counts(services), *_missing_alerts(services)]
+            if commands:
+                await services.proposer.propose_all(commands)
+        if self._has_work:
+            self._call_in(POLL_S, self.tell, None)
+
+
+async def _reconcile_all(services: Services, *, retries: bool) -> None:
+    deployments, slicer = services.registry.deployments, TimeSlicer(services.clock)
+    for name in [*services.raft.state.tables.applications.by_name]:
+        from cluster.api.applications.deploying import reconcile  # Most of the API is in there.
+
+        if retries or name not in deployments.problems:
+            async with deployments.lock:
+                await reconcile(services, name)
+        await slicer.step()
+
+
+async def _run_updates(services: Services) -> list[Command]:
+    state, slicer, run_ids = services.raft.state, TimeSlicer(services.clock), list[int]()
+    for run in [*state.tables.outdated_runs.rows()]:
+        if len(run_ids) < JOBS_AT_ONCE and next_move(state, run) != "wait":
+            run_ids.append(run.run_id)
+        await slicer.step()
+    return [UpdateRuns(tuple(run_ids))] if run_ids else []
+
+
+def _releases(services: Services) -> Iterator[Command]:
+    """Lets jobs stop avoiding a version that can now run them, or that has no workers left."""
+    tables, fit = services.raft.state.tables, services.registry.code_fit
+    for lane in withheld_lanes(services.ready):
+        versions = {
+            label: fit.version_of_worker(
+                min(tables.workers.labels.values(label).get(VALUE) or (0,))
+            )
+            for label, _ in lane.wants.avoids
+            if label.startswith(VERSION_PREFIX)
+        }
+        for job_id in islice(ready_job_ids(lane), JOBS_AT_ONCE):
+            job, wants = tables.jobs.get(job_id), tables.job_keys.wants(job_id)
+            if job is None or wants != lane.wants or job_id in tables.outdated_runs.by_id:
+                continue
+            stale = {k for k, each in versions.items() if not (each and fit.job_problem(each, job))}
+            if stale:
+                wants = replace(
+                    lane.wants, avoids=tuple(p for p in lane.wants.avoids if p[0] not in stale)
+                )
+                keys = KeySet(tables.job_keys.of(job_id), None if wants == Wants() else wants)
+                is_empty = not keys.keys and keys.wants is None
+                yield ChangeJob(job_id, keys=None if is_empty else keys, drops_keys=is_empty)
+
+
+def _attempt_counts(services: Services) -> Iterator[Command]:
+    """Moves the workers' tallies to their versions. A change of leader loses one round of them."""
+    tables, tallies = services.raft.state.tables, services.registry.completions.tallies
+    sums: dict[str, tuple[int, int]] = {}
+    for worker_id, tally in [*tallies.items()]:
+        if (tally.completed or tally.failed) and (row := tables[WorkerVersions].find(worker_id)):
+            completed, failed = sums.get(row.version, (0, 0))
+            sums[row.version] = completed + tally.completed, failed + tally.failed
+        tally.completed = tally.failed = 0
+        if worker_id not in tables.workers:
+            del tallies[worker_id]
+    for name, (completed, failed) in sums.items():
+        yield CountAttempts(name, min(completed, COUNT_MAX), min(failed, COUNT_MAX))
+
+
+def _missing_alerts(services: Services) -> Iterator[Command]:
+    """Creates an alert for a tenant's first stranded work, so that the work opens an incident."""
+    state = services.raft.state
+    watched = {
+        prefix_owner(row.name) for row in state.tables.alerts.rows() if row.watch == "stranded"
+    }
+    for name in state.tables.applications.by_name:
+        tenant = prefix_owner(name)
+        if tenant not in watched and any(stranded_jobs(state, services.ready, name)):
+            watched.add(tenant)
+            prefix = f"{tenant}." if tenant else ""
+            if state.tables.alerts.find(prefix + ALERT_NAME) is None:
+                row = Alert(
+                    prefix + ALERT_NAME, "stranded", 1, "queue", f"{prefix}*",
+                    for_ms=ALERT_AFTER_MS, note=ALERT_NOTE,
+                )  # fmt: skip
+                yield SetAlert(row.name, row)

@@ -1,0 +1,185 @@
+"""Reads the manifest of a version, and derives the version's id and outline from it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from hashlib import blake2b
+from typing import NamedTuple, TypeVar
+
+import msgspec
+from msgspec import UNSET, Raw
+
+from cluster.actors.applications.graph_differences import digest_of, step_code
+from cluster.actors.payloads.encryption_envelopes import escape_plaintext
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.principals import PRINCIPAL, prefix_for_tenant
+from cluster.api.access.queue_scope import served_queues
+from cluster.api.access.tenant_name_prefixes import with_tenant
+from cluster.api.errors import ProblemError
+from cluster.api.http.request_body_decoding import BodyDecoder, escape_pointer_segment
+from cluster.api.jobs.declared_task_defaults import DEFAULT_QUEUE, without_defaults
+from cluster.api.jobs.name_validation import check_label
+from cluster.api.schedules.inherited_task_options import acting_as_author
+from cluster.api.workflows.validate_and_plan_steps import build_step_plans
+from cluster.machine.applications.tables import Outline, Parameter, StepCode, TaskCode, Version
+from cluster.machine.base.tenant_row_quotas import prefix_owner
+from cluster.machine.schedules.commands import Omissions
+from cluster.machine.workflows.commands import StepPlan
+from quorate.wire import applications as wire
+from quorate.wire import decoders
+from quorate.wire.event_rules import RuleRequest
+from quorate.wire.parsing.job_fields import TaskOptions
+from quorate.wire.schedules import ScheduleRequest
+from quorate.wire.templates import TemplateContent
+from quorate.wire.workflows import WorkflowRequest
+
+T = TypeVar("T")
+
+ID_BYTES = 6
+
+_encode = msgspec.json.Encoder(order="deterministic").encode
+_OPTIONS = BodyDecoder(TaskOptions, False)
+_SCHEDULE = BodyDecoder(ScheduleRequest, False)
+_RULE = BodyDecoder(RuleRequest, False)
+_TEMPLATE = BodyDecoder(TemplateContent, False)
+_WORKFLOW = BodyDecoder(WorkflowRequest, False)
+
+
+class Declared(NamedTuple):
+    """The requests in a manifest, by the names that the code uses."""
+
+    tasks: dict[str, TaskOptions]
+    schedules: dict[str, ScheduleRequest]
+    rules: dict[str, RuleRequest]
+    templates: dict[str, TemplateContent]
+
+
+@contextmanager
+def problems_of(kind: str, name: str) -> Iterator[None]:
+    """Makes a ProblemError in the block name the declaration that it concerns."""
+    try:
+        yield
+    except ProblemError as problem:
+        pointer = f"/manifest/{kind}s/{escape_pointer_segment(name)}"
+        field = f", at {problem.pointer}" if problem.pointer else ""
+        detail = f"the {kind} {name:.130}{field}: {problem.detail}"
+        raise ProblemError(problem.code, detail, pointer=pointer) from None
+
+
+@contextmanager
+def acting_for(version: Version) -> Iterator[None]:
+    """Makes the block act with the rights of the keys that have announced a version. A manifest has
+    all its options, so the block takes none from the declared defaults."""
+    author = Omissions(tenant=prefix_owner(version.name), queues=version.allowed)
+    with acting_as_author(author, version.created_by), without_defaults():
+        yield
+
+
+async def _decoded(
+    services: Services, kind: str, decoder: BodyDecoder[T], texts: Mapping[str, Raw]
+) -> dict[str, T]:
+    found, slicer = dict[str, T](), TimeSlicer(services.clock)
+    for name, text in texts.items():
+        with problems_of(kind, name):
+            found[check_label(name, "")] = await decoder.read(bytes(text), None, services.clock)
+        await slicer.step()
+    return found
+
+
+async def read_declared(services: Services, manifest: wire.ManifestRequest) -> Declared:
+    """Decodes a manifest's requests. Raises ProblemError."""
+    options = {name: task.options for name, task in manifest.tasks.items()}
+    return Declared(
+        await _decoded(services, "task", _OPTIONS, options),
+        await _decoded(services, "schedule", _SCHEDULE, manifest.schedules),
+        await _decoded(services, "rule", _RULE, manifest.rules),
+        await _decoded(services, "template", _TEMPLATE, manifest.templates),
+    )
+
+
+def stored_manifest(services: Services, version: Version) -> wire.ManifestRequest:
+    """Returns a version's manifest. Raises KeyMissing, or ProblemError if its key was deleted."""
+    keys, text = services.data_keys, version.manifest
+    if keys.is_on:
+        text = keys.decrypt(text, keys.owner_of(version.name))
+    if not text.startswith(b"{"):
+        detail = f"version {version.id} was encrypted with a key that has been deleted"
+        raise ProblemError("conflict", detail)
+    return decoders.decode(text, type=wire.ManifestRequest)
+
+
+def version_without_outline(application: str, request: wire.VersionRequest) -> Version:
+    """Returns the row of a version as the caller has sent it. Raises ProblemError."""
+    text, principal = escape_plaintext(_encode(request.manifest)), PRINCIPAL.get()
+    if len(text) > wire.MANIFEST_BYTES_MAX:
+        raise ProblemError(
+            "payload_too_large",
+            f"The application's manifest has {len(text):,} bytes, and {wire.MANIFEST_BYTES_MAX:,} "
+            "are allowed. Declare smaller payloads, or split the application.",
+        )
+    for pointer, queues in (
+        ("/queues", request.queues),
+        ("/manifest/queues", request.manifest.queues),
+    ):
+        for position, queue in enumerate(queues):
+            check_label(queue, f"{pointer}/{position}")
+    if (release := request.manifest.release) is not None:
+        check_label(release, "/manifest/release")
+    digest = blake2b(f"{application} ".encode() + text, digest_size=ID_BYTES).hexdigest()
+    return Version(
+        f"{with_tenant(application)}@{digest}", release or "", text, Outline(),
+        served_queues(request.queues), tuple(sorted(principal.queues)), principal.label,
+    )  # fmt: skip
+
+
+async def outline_of(
+    services: Services, version: Version, manifest: wire.ManifestRequest, declared: Declared
+) -> tuple[Outline, list[str]]:
+    """Returns a manifest's outline, and warnings about the workflows that it leaves out."""
+    tasks = {
+        name: TaskCode(
+            with_tenant(declared.tasks[name].queue or DEFAULT_QUEUE),
+            tuple(Parameter(each.name, each.type, each.optional) for each in task.parameters),
+            digest_of(task.options),
+        )
+        for name, task in manifest.tasks.items()
+    }
+    schedules = {name: _call_digest(each, tasks) for name, each in declared.schedules.items()}
+    graphs, warnings = dict[str, dict[str, StepCode]](), list[str]()
+    for name, workflow in manifest.workflows.items():
+        try:
+            plans = await plans_of(services, version, workflow)
+        except ProblemError as problem:
+            warnings.append(
+                f"runs of workflow {name} are not compared with the code: {problem.detail}"
+            )
+            continue
+        fixed, slicer, graphs[name] = {*workflow.fixed}, TimeSlicer(services.clock), {}
+        for plan in plans:
+            graphs[name][plan.id] = step_code(plans, plan, bytes, is_fixed=plan.id in fixed)
+            await slicer.step()
+    return Outline(tuple(map(with_tenant, manifest.queues)), tasks, schedules, graphs), warnings
+
+
+def _call_digest(request: ScheduleRequest, tasks: Mapping[str, TaskCode]) -> str:
+    """Returns a digest of how a schedule calls its task, or "" if it starts a workflow."""
+    if request.name is UNSET or request.name not in tasks:
+        return ""
+    payload = None if request.payload is UNSET else request.payload
+    return digest_of((request.name, payload, tasks[request.name].parameters))
+
+
+async def plans_of(
+    services: Services, version: Version, workflow: wire.DeclaredWorkflowRequest
+) -> tuple[StepPlan, ...]:
+    """Builds a declared workflow's steps in the application's tenant. Building starts nothing, so
+    it needs no right to their queues. Raises ProblemError."""
+    tenant = prefix_owner(version.name)
+    everything = Omissions(
+        tenant=tenant, queues=(f"{prefix_for_tenant(tenant)}*",) if tenant else ()
+    )
+    with acting_as_author(everything, PRINCIPAL.get().label):
+        request = await _WORKFLOW.read(bytes(workflow.definition), None, services.clock)
+        return await TimeSlicer(services.clock).run(build_step_plans(request, services.settings))

@@ -1,0 +1,312 @@
+"""Works out what deploying a version would change, and which stored work would suffer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from msgspec.structs import replace
+
+from cluster.actors.applications.code_fit import CodeFit
+from cluster.actors.applications.graph_differences import describe_change
+from cluster.actors.applications.live_versions import has_workers
+from cluster.actors.applications.stranded_work import Footprint, jobs_by_lane
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.principals import PRINCIPAL
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
+from cluster.api.applications.deploying import shared_task_warnings
+from cluster.api.applications.manifest import outline_of, read_declared, version_without_outline
+from cluster.api.applications.switch import Switch
+from cluster.api.hooks.triggered_jobs import decrypted, job_for_response
+from cluster.api.job_rendering import time_field
+from cluster.machine.applications.tables import Application, Outline, Parameter, StepCode, Version
+from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.event_rules import event_rule_table
+from cluster.machine.jobs.links.commands import Callback
+from cluster.machine.schedules.following_runs import has_progress, is_unstarted
+from cluster.machine.workflows.table import Workflow
+from cluster.policy.timing import Occurrence
+from quorate.wire import applications as wire
+from quorate.wire.applications import AffectedWorkView, PlannedChangeView
+
+NEXT_RUNS = 3
+IDS_MAX = 10_000  # of the jobs with follow-ups, for each problem
+
+
+async def plan_deploy(
+    services: Services, name: str, request: wire.VersionRequest
+) -> wire.DeployPlanView:
+    """Raises ProblemError if a worker of this version would be refused."""
+    state, version = services.raft.state, version_without_outline(name, request)
+    declared = await read_declared(services, request.manifest)
+    outline, notes = await outline_of(services, version, request.manifest, declared)
+    row = state.tables.applications.find(version.application) or Application(version.application)
+    current = state.tables.versions.find(row.current)
+    if current is not None and not request.queues:  # The workers' flags are not in the code.
+        beyond_code = (each for each in current.served if each not in current.outline.queues)
+        version = replace(version, served=tuple(beyond_code))
+    version = replace(version, outline=outline)
+    switch = Switch(services, row, version)
+    await switch.build(declared)
+    changes = [*_code_changes(Outline() if current is None else current.outline, outline)]
+    changes += [await _with_next_runs(services, switch, each) for each in switch.described]
+    survey = _Survey(services, row, version, {*declared.schedules})
+    await TimeSlicer(services.clock).run(survey.run())
+    notes += [*switch.warnings, *shared_task_warnings(state, row.name, outline)]
+    notes += _when_it_takes_effect(services, row, version, current)
+    return wire.DeployPlanView(
+        name, version.id, version.release or None, current and current.id, changes,
+        survey.affected, notes, survey.lanes, survey.following,
+    )  # fmt: skip
+
+
+def _when_it_takes_effect(
+    services: Services, row: Application, version: Version, current: Version | None
+) -> list[str]:
+    if current is None:
+        return [
+            "this is the application's first version, so only the jobs of its tasks are checked"
+        ]
+    if row.pinned not in ("", version.name):
+        return [f"version {current.id} is pinned, so the changes apply when you remove the pin"]
+    known = services.raft.state.tables.versions.find(version.name)
+    if known is not None and known.rank < current.rank:
+        return [f"this is a rollback, so it applies when the last worker of {current.id} has left"]
+    return []
+
+
+async def _with_next_runs(
+    services: Services, switch: Switch, change: PlannedChangeView
+) -> PlannedChangeView:
+    if change.kind != "schedule" or change.name not in switch.timings:
+        return change
+    stored_as, timing = switch.timings[change.name]
+    found, _ = await services.planner.preview(timing, stored_as, services.clock.now_ms(), NEXT_RUNS)
+    times = (time_field(each.fire_ms) for each in found if isinstance(each, Occurrence))
+    return replace(change, next_runs=[*filter(None, times)])
+
+
+# -- tasks, queues and workflows -------------------------------------------------------------------
+
+
+def _code_changes(old: Outline, new: Outline) -> Iterator[PlannedChangeView]:
+    kinds = (
+        ("queue", map(without_tenant, old.queues), map(without_tenant, new.queues)),
+        ("task", old.tasks, new.tasks),
+        ("workflow", old.graphs, new.graphs),
+    )
+    for kind, old_names, new_names in kinds:
+        before, after = {*old_names}, {*new_names}
+        yield from (PlannedChangeView(kind, name, "add") for name in sorted(after - before))
+        yield from (PlannedChangeView(kind, name, "remove") for name in sorted(before - after))
+        for name in sorted(before & after) if kind != "queue" else ():
+            if kind == "task":
+                details = [*_task_changes(old, new, name)]
+            else:
+                details = [*_step_changes(old.graphs[name], new.graphs[name])]
+            if details:
+                yield PlannedChangeView(kind, name, "change", "; ".join(details[:5]))
+
+
+def _task_changes(old: Outline, new: Outline, name: str) -> Iterator[str]:
+    before, after = old.tasks[name], new.tasks[name]
+    if before.parameters != after.parameters:
+        names = [", ".join(each.name for each in task.parameters) for task in (before, after)]
+        yield "parameter types" if names[0] == names[1] else f"({names[0]}) -> ({names[1]})"
+    if before.queue != after.queue:
+        yield f"queue: {without_tenant(before.queue)} -> {without_tenant(after.queue)}"
+    elif before.options != after.options:
+        yield "options"
+
+
+def _step_changes(old: Mapping[str, StepCode], new: Mapping[str, StepCode]) -> Iterator[str]:
+    yield from (f"step {each} is new" for each in new if each not in old)
+    yield from (f"step {each} is gone" for each in old if each not in new)
+    for step_id, code in new.items():
+        if old.get(step_id, code) != code:
+            yield describe_change(step_id, old[step_id], code, "now", "afterwards")
+
+
+def _accepts(new: Sequence[Parameter], old: Sequence[Parameter]) -> bool:
+    """Returns whether the new parameters take all arguments that the old ones took."""
+    by_name = {each.name: each for each in old}
+    return by_name.keys() <= {each.name for each in new} and all(
+        each.is_optional
+        if (earlier := by_name.get(each.name)) is None
+        else earlier.type == each.type and each.is_optional >= earlier.is_optional
+        for each in new
+    )
+
+
+# -- stored work -----------------------------------------------------------------------------------
+
+
+class _Survey:
+    """Looks at the application's stored work, with the rules that would apply after the deploy."""
+
+    def __init__(
+        self, services: Services, row: Application, version: Version, schedules: set[str]
+    ) -> None:
+        self._services, self._state = services, services.raft.state
+        self._row, self._version = row, version
+        self._footprint = Footprint(self._state, row.name, version.outline)
+        self._fit = CodeFit(lambda: self._state, services.data_keys)
+        self._problems: dict[tuple[str, str], str] = {}  # by queue and task
+        stored_as = {each.name: each.stored_as for each in row.owned if each.kind == "schedule"}
+        self._kept_schedules = {stored_as.get(name) or with_tenant(name) for name in schedules}
+        self._narrowed = {
+            name
+            for earlier in self._state.tables.versions.of(row.name)
+            if earlier.name == row.current
+            or earlier.completed
+            or has_workers(self._state, row.name)
+            for name, task in earlier.outline.tasks.items()
+            if name in version.outline.tasks
+            if not _accepts(version.outline.tasks[name].parameters, task.parameters)
+        }
+        self._found: dict[tuple[str, str, str], list[str]] = {}  # ids by kind, name and problem
+        self.lanes: list[wire.PlannedLaneView] = []
+        self.following: list[str] = []
+
+    @property
+    def affected(self) -> list[AffectedWorkView]:
+        return [AffectedWorkView(*key, ids) for key, ids in self._found.items()]
+
+    def run(self) -> Yielding[None]:
+        for part in (self._lanes, self._runs, self._follow_ups, self._schedules, self._rules):
+            yield from part()
+
+    def _note(self, kind: str, name: str, problem: str, item_id: object) -> None:
+        if problem:
+            self._found.setdefault((kind, name, problem), []).append(str(item_id))
+
+    def _problem(self, queue: str, task: str) -> str:
+        if (queue, task) not in self._problems:
+            version, problem = self._version, ""
+            if PRINCIPAL.get().sees(queue):
+                problem = self._footprint.problem(version.outline, version.served, queue, task)
+            self._problems[queue, task] = problem
+        return self._problems[queue, task]
+
+    def _callback_problem(self, *callbacks: Callback | None) -> str:
+        for each in filter(None, callbacks):
+            problem = self._problem(each.spec.queue, each.spec.name)
+            if problem := problem or self._callback_problem(each.on_success, each.on_failure):
+                return problem
+        return ""
+
+    def _lanes(self) -> Yielding[None]:
+        for (queue, task), jobs in sorted(jobs_by_lane(self._state).items()):
+            problem = self._problem(queue, task)
+            is_checked = task in self._version.outline.tasks and self._is_own_lane(queue, task)
+            if jobs and (problem or is_checked):
+                may_not_fit = task in self._narrowed
+                lane = wire.PlannedLaneView(
+                    without_tenant(queue), task, problem or None, may_not_fit
+                )
+                self.lanes.append(lane)
+            yield
+
+    def _is_own_lane(self, queue: str, task: str) -> bool:
+        """Every application serves `default`, but a job there is for the one that declares it."""
+        if not PRINCIPAL.get().sees(queue) or not self._footprint.has(queue, task):
+            return False
+        if self._version.outline.tasks[task].queue == queue:
+            return True
+        others = (
+            row for row in self._state.tables.applications.rows() if row.name != self._row.name
+        )
+        outlines = (each.outline for row in others if (each := self._fit.current_version(row.name)))
+        return all(task not in each.tasks or each.tasks[task].queue != queue for each in outlines)
+
+    def _runs(self) -> Yielding[None]:
+        tables = self._state.tables
+        for flow in [each for each in tables.workflows.by_id.values() if not each.ended_ms]:
+            if flow.id in tables.workflows.by_id and PRINCIPAL.get().sees(flow.plans[0].spec.queue):
+                self._note("run", flow.name, self._run_problem(flow), flow.id)
+            yield
+
+    def _run_problem(self, flow: Workflow) -> str:
+        state, version, owners = self._state, self._version, self._fit.owners_of(flow)
+        is_kept = flow.schedule_id in self._kept_schedules
+        # Without a worker, the run cannot start before the deploy, and then follows its schedule.
+        is_waiting = self._row.name in owners and not has_workers(state, self._row.name)
+        if is_kept and is_waiting and is_unstarted(state, flow.id):
+            self.following += [str(step.job_id) for step in flow.steps if step.job_id]
+            return ""
+        is_own = self._row.name in owners or is_kept
+        is_own |= not flow.schedule_id and flow.name in version.outline.graphs and (
+            self._footprint.has(flow.plans[0].spec.queue, flow.plans[0].spec.name) or not owners
+        )  # fmt: skip
+        if is_own and (problem := self._fit.run_problem(version, flow)):
+            return problem
+        for plan, step in zip(flow.plans, flow.steps, strict=True):
+            if problem := self._callback_problem(plan.undo):
+                return f"step {plan.id} could not be undone: {problem}"
+            if step.is_over or not plan.has_job:
+                continue
+            problem = self._problem(plan.spec.queue, plan.spec.name)
+            if problem := problem or self._callback_problem(plan.on_success, plan.on_failure):
+                return f"step {plan.id} could not run: {problem}"
+            if is_own and not step.job_id and plan.spec.name in self._narrowed:
+                return f"the inputs of step {plan.id} may not fit its new parameters"
+        return ""
+
+    def _follow_ups(self) -> Yielding[None]:
+        tables = self._state.tables
+        for row in [*tables.callbacks.rows()]:
+            if problem := self._callback_problem(row.on_success, row.on_failure):
+                for job_id in range(row.first, row.first + min(row.count, IDS_MAX)):
+                    job = tables.jobs.get(job_id)
+                    if job and not (job.extra and job.extra.schedule_id in self._kept_schedules):
+                        text = f"their follow-up job could not run: {problem}"
+                        self._note("jobs", job.spec_row.spec.name, text, job_id)
+            yield
+
+    def _schedules(self) -> Yielding[None]:
+        """Finds the runs that will follow their schedule, and the schedules that other programs
+        have created for the application's tasks."""
+        state, tables = self._state, self._state.tables
+        for row in [*tables.schedules.values()]:
+            owner, _ = tables.applications.owners.get(("schedule", row.id), ("", None))
+            runs = [each for each in tables.runs.get(row.id, ()) if each in tables.jobs]
+            if row.id in self._kept_schedules and owner in ("", self._row.name):
+                follow = (each for each in runs if not has_progress(state, each))
+                self.following += [
+                    str(each) for each in follow if not self._is_custom(row.id, each)
+                ]
+            elif owner == self._row.name:
+                for run_id in (each for each in runs if is_unstarted(state, each)):
+                    problem = (
+                        f"they would be cancelled with their schedule {without_tenant(row.id)}"
+                    )
+                    self._note("jobs", row.spec.name, problem, run_id)
+            elif not row.paused and not row.ended:
+                scheduled = tables.schedule_workflows.find(row.id)
+                specs = (
+                    [row.spec]
+                    if scheduled is None
+                    else [p.spec for p in scheduled.steps if p.has_job]
+                )
+                problem = next(
+                    filter(None, (self._problem(each.queue, each.name) for each in specs)), ""
+                )
+                self._note("schedule", without_tenant(row.id), problem, without_tenant(row.id))
+            yield
+
+    def _is_custom(self, schedule_id: str, job_id: int) -> bool:
+        tables = self._state.tables
+        if (outdated := tables.outdated_runs.by_id.get(job_id)) is not None:
+            return outdated.is_custom
+        return bool(bytes(tables.jobs[job_id].payload) != tables.schedules[schedule_id].payload)
+
+    def _rules(self) -> Yielding[None]:
+        owners = self._state.tables.applications.owners
+        for row in [*event_rule_table(self._state).rows()]:
+            if row.tenant == PRINCIPAL.get().tenant and ("rule", row.name) not in owners:
+                job, _ = job_for_response(decrypted(self._services, row))
+                problem = self._problem(
+                    with_tenant(job.get("queue", "default")), job.get("name", "")
+                )
+                self._note("rule", without_tenant(row.name), problem, without_tenant(row.name))
+            yield

@@ -1,0 +1,198 @@
+"""/v1/apps: named applications, their versions, and the plan of a deploy."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from typing import Any
+
+from cluster.actors.applications.live_versions import active_workers
+from cluster.actors.applications.stranded_work import Footprint, jobs_by_lane, stranded_jobs
+from cluster.actors.services_for_api import Services
+from cluster.api.access.principals import PRINCIPAL
+from cluster.api.access.role_permissions import OPERATE_TENANT, READ_TENANT, WORK
+from cluster.api.access.tenant_name_prefixes import without_tenant
+from cluster.api.applications import deploying
+from cluster.api.applications.plan import plan_deploy
+from cluster.api.endpoint_framework import ApiRequest, Query, ReadQuery, Routes
+from cluster.api.errors import ProblemError, require_level
+from cluster.api.job_rendering import time_field
+from cluster.api.jobs.name_validation import validation_error
+from cluster.api.jobs.write_route_helpers import propose
+from cluster.api.pagination import NamesQuery, page_of_rows, row_named_in_url
+from cluster.machine.applications.reducers import workers_of
+from cluster.machine.applications.resource_type import DeleteApplication, PinVersion
+from cluster.machine.applications.tables import Application, Version, WorkerVersions
+from cluster.machine.base.feature_levels import LEVEL_14
+from quorate.wire import applications as wire
+from quorate.wire.base import Page
+from quorate.wire.parsing.job_fields import Label
+
+routes = Routes("apps", {"name": Label})
+APP_PATH = "/v1/apps/{name}"
+OWN_NAME = {"name": wire.ApplicationName}
+REFUSALS = ("feature_level", "conflict", "payload_too_large", "quota_exceeded")
+RUNS_COMPARED_MAX = 2_000
+
+
+@routes.add("GET", "/v1/apps", "List the named applications", need=READ_TENANT)
+async def list_apps(call: ApiRequest[None, NamesQuery]) -> Page[wire.AppView]:
+    services = call.services
+    lanes = (
+        jobs_by_lane(services.raft.state) if services.raft.state.tables.applications else Counter()
+    )
+    return await page_of_rows(
+        call, services.raft.state.tables.applications, lambda row: _view(services, row, lanes)
+    )
+
+
+@routes.add("GET", APP_PATH, "Show an application with its versions", need=READ_TENANT)
+async def get_app(call: ApiRequest[None, ReadQuery]) -> wire.AppView:
+    return _view_in_url(call)
+
+
+@routes.add(
+    "POST", f"{APP_PATH}/versions", "Announce a version of an application", need=WORK,
+    path_parameters=OWN_NAME, problems=REFUSALS,
+)  # fmt: skip
+async def announce_version(call: ApiRequest[wire.AnnounceRequest, Query]) -> wire.Announced:
+    """A worker sends this before it registers, and then registers with the label `quorate.version`.
+    The newest version with a worker is current. Repeating the request changes nothing."""
+    name = _own_name(call)
+    async with call.services.registry.deployments.lock:
+        return await deploying.announce(call.services, name, call.body)
+
+
+@routes.add(
+    "POST", f"{APP_PATH}/plan", "Show what deploying a version would do", need=READ_TENANT,
+    path_parameters=OWN_NAME, problems=REFUSALS,
+)  # fmt: skip
+async def plan_version(call: ApiRequest[wire.VersionRequest, Query]) -> wire.DeployPlanView:
+    """Nothing is changed. `quorate apps plan` also checks the arguments of the jobs in `lanes`, and
+    replays durable functions."""
+    return await plan_deploy(call.services, _own_name(call), call.body)
+
+
+@routes.add("PUT", f"{APP_PATH}/pin", "Keep one version current", need=OPERATE_TENANT)
+async def pin_version(call: ApiRequest[wire.PinRequest, Query]) -> wire.AppView:
+    """Workers of other versions still run the submitted jobs that they can."""
+    services, row = call.services, _row(call)
+    wanted = call.body.version or row.current.rpartition("@")[2]
+    versions = services.raft.state.tables.versions.of(row.name)
+    found = next((each for each in versions if wanted in (each.id, each.release or None)), None)
+    if found is None:
+        raise ProblemError(
+            "unknown_application",
+            f"the application has no version or release {wanted!r}: `quorate apps show "
+            f"{call.path('name')}` lists its versions",
+            pointer="/version",
+        )
+    return await _pin(call, PinVersion(row.name, found.name))
+
+
+@routes.add(
+    "DELETE", f"{APP_PATH}/pin", "Let the current version follow the workers again",
+    need=OPERATE_TENANT, answer=wire.AppView, status=200,
+)  # fmt: skip
+async def unpin_version(call: ApiRequest[None, Query]) -> wire.AppView:
+    return await _pin(call, PinVersion(_row(call).name))
+
+
+@routes.add(
+    "DELETE", APP_PATH, "Forget an application; its definitions stay, without an owner",
+    need=OPERATE_TENANT, problems=("conflict",),
+)  # fmt: skip
+async def delete_app(call: ApiRequest[None, Query]) -> None:
+    name, deployments = _row(call).name, call.services.registry.deployments
+    async with deployments.lock:
+        await propose(call.services, DeleteApplication(name))
+        deployments.problems.pop(name, None)
+
+
+async def _pin(call: ApiRequest[Any, Query], command: PinVersion) -> wire.AppView:
+    async with call.services.registry.deployments.lock:
+        await propose(call.services, command)
+        await deploying.reconcile(call.services, command.name)
+    return _view_in_url(call)
+
+
+def _own_name(call: ApiRequest[Any, Query]) -> str:
+    """Returns the name in the URL, which must lie in the caller's own namespace."""
+    name = call.path("name").removeprefix(PRINCIPAL.get().prefix)
+    if not re.match(wire.APPLICATION_NAME, name):
+        raise validation_error("/name", f"an application's name has {wire.APPLICATION_NAME_RULE}")
+    require_level(call.services.raft.feature_level, LEVEL_14, "named applications need")
+    return name
+
+
+def _row(call: ApiRequest[Any, Any]) -> Application:
+    return row_named_in_url(call, call.services.raft.state.tables.applications)
+
+
+def _view_in_url(call: ApiRequest[Any, Any]) -> wire.AppView:
+    return _view(call.services, _row(call), jobs_by_lane(call.services.raft.state))
+
+
+def _view(services: Services, row: Application, lanes: Counter[tuple[str, str]]) -> wire.AppView:
+    state = services.raft.state
+    versions = [_version_view(services, row, each) for each in state.tables.versions.of(row.name)]
+    footprint = Footprint(state, row.name)
+    own_lanes = (lane for lane in lanes if lane[1] in footprint.tasks and footprint.has(*lane))
+    return wire.AppView(
+        name=without_tenant(row.name),
+        current=row.current.rpartition("@")[2] or None,
+        pinned=row.pinned.rpartition("@")[2] or None,
+        workers=sum(each.workers for each in versions),
+        unfinished_jobs=sum(lanes[lane] for lane in own_lanes),
+        problem=services.registry.deployments.problems.get(row.name),
+        stranded=[each.text for each in stranded_jobs(state, services.ready, row.name)],
+        versions=versions,
+        deploys=[
+            wire.DeployView(each.version_id, each.release or None, time_field(each.at_ms))
+            for each in reversed(row.deploys)
+        ],
+        declarations=[
+            wire.OwnedView(
+                each.kind, each.name, without_tenant(each.stored_as), time_field(each.stopped_ms)
+            )
+            for each in row.owned
+        ],
+    )
+
+
+def _version_view(services: Services, row: Application, version: Version) -> wire.AppVersionView:
+    state = services.raft.state
+    workers, worker_ids = state.tables.workers, workers_of(state, version.name)
+    completed, failed = version.completed, version.failed
+    for worker_id, tally in services.registry.completions.tallies.items():
+        if (ran := state.tables[WorkerVersions].find(worker_id)) and ran.version == version.name:
+            completed, failed = completed + tally.completed, failed + tally.failed
+    is_live = any(active_workers(state, version))
+    return wire.AppVersionView(
+        id=version.id,
+        release=version.release or None,
+        state="current" if version.name == row.current else "live" if is_live else "inactive",
+        workers=len(worker_ids),
+        running_jobs=sum(len(workers[each].running) for each in worker_ids),
+        bound_runs=_bound_runs(services, row, version),
+        completed=completed,
+        failed=failed,
+        failure_rate=failed / (completed + failed) if completed + failed else None,
+        first_seen_at=time_field(version.created_ms),
+    )
+
+
+def _bound_runs(services: Services, row: Application, version: Version) -> int:
+    """Counts the runs in progress that this version can continue, and the current one cannot."""
+    fit, workflows = services.registry.code_fit, services.raft.state.tables.workflows
+    current, graphs = fit.current_version(row.name), version.outline.graphs
+    if current is None or current is version or not workflows.usage.total:
+        return 0
+    changed = {name for name, graph in graphs.items() if current.outline.graphs.get(name) != graph}
+    runs = [each for each in workflows.by_id.values() if not each.ended_ms and each.name in changed]
+    return sum(
+        row.name in fit.owners_of(run)
+        and bool(fit.run_problem(current, run))
+        and not fit.run_problem(version, run)
+        for run in runs[:RUNS_COMPARED_MAX]
+    )

@@ -1,0 +1,302 @@
+"""Works out how the stored definitions must change for a version to become current.
+
+A definition is stored under the name that the code gives it. If that name is taken, it is stored as
+`application:name`. A stored definition without an owner is adopted instead, with its history, if it
+starts one of the application's tasks or workflows in one of its queues.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from typing import Any
+
+from msgspec import json
+from msgspec.structs import astuple, replace
+
+from cluster.actors.payloads.command_encryption import queues_in
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.api.access.principals import PRINCIPAL
+from cluster.api.access.queue_scope import require_queue_access
+from cluster.api.access.quota_enforcement import (
+    TRIGGER_RESOURCES_MAX,
+    require_below_count_limit,
+    require_schedule_quota,
+)
+from cluster.api.access.role_permissions import DEFINE_TENANT
+from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
+from cluster.api.applications.manifest import Declared, acting_for, problems_of
+from cluster.api.applications.task_defaults import default_changes
+from cluster.api.errors import ProblemError
+from cluster.api.hooks.event_rules import changed_rule, require_own_rule
+from cluster.api.hooks.triggered_jobs import decode_triggered_job, decrypted, job_for_response
+from cluster.api.jobs.declared_task_defaults import DEFAULT_QUEUE
+from cluster.api.schedules import create_and_update as schedules
+from cluster.api.schedules.inherited_task_options import nothing_omitted, with_omissions
+from cluster.api.schedules.render import field_changes, schedule_definition
+from cluster.api.templates import validation_and_filling as template_content
+from cluster.api.templates.lookup import require_name_not_shared
+from cluster.api.templates.template_routes import require_tenant_quota
+from cluster.machine.applications.reducers import stamp_of
+from cluster.machine.applications.resource_type import Change, ReadRow, SwitchVersion
+from cluster.machine.applications.tables import Application, Owned, OwnedKind, Version
+from cluster.machine.base.schedule_timing_types import TimingPlan
+from cluster.machine.event_rules import DeleteRule, PutRule, event_rule_table
+from cluster.machine.schedules.commands import PauseSchedule, PutSchedule, ResumeSchedule
+from cluster.machine.templates import StoreTemplate, templates
+from cluster.machine.views import ScheduleView
+from quorate.wire.applications import PlannedChangeView
+from quorate.wire.event_rules import RuleRequest
+from quorate.wire.parsing.encoded_attributes import RULE_TAG
+from quorate.wire.parsing.job_fields import LABEL_CHARACTERS_MAX
+from quorate.wire.parsing.schedule_fields import SCHEDULE_ID, SCHEDULE_ID_RULE
+from quorate.wire.schedules import ScheduleRequest
+from quorate.wire.template_digest import content_digest
+from quorate.wire.templates import DECLARED, TemplateContent, kind_of
+
+STOPPED_NOTE = "it is no longer in the code of its application"
+REASON = "deploy"
+# The values of these fields are shown in a plan. Other fields may hold payloads.
+SHOWN_FIELDS = frozenset({
+    "name", "queue", "schedule", "every_seconds", "timezone", "overlap", "priority", "max_retries",
+    "timeout_seconds",
+})  # fmt: skip
+
+
+class Switch:
+    """The comparison of one version with what is stored. `described` has the changes for people,
+    and `timings` the stored id and the timing of each changed schedule."""
+
+    def __init__(self, services: Services, row: Application, version: Version) -> None:
+        self._services, self._row, self._version = services, row, version
+        self._earlier = {(each.kind, each.name): each for each in row.owned}
+        self._owned: dict[tuple[str, str], Owned] = {}  # by kind and stored name
+        self._read: list[ReadRow] = []
+        self._changes: list[Change] = []
+        self.described: list[PlannedChangeView] = []
+        self.timings: dict[str, tuple[str, TimingPlan]] = {}
+        self.warnings: list[str] = []
+
+    @property
+    def command(self) -> SwitchVersion:
+        row, version = self._row, self._version
+        return SwitchVersion(
+            row.name, row.version, version.name, version.served, tuple(self._owned.values()),
+            tuple(self._read), tuple(self._changes),
+        )  # fmt: skip
+
+    async def build(self, declared: Declared) -> None:
+        """Compares every declaration. Raises ProblemError, which names the declaration."""
+        services, slicer = self._services, TimeSlicer(self._services.clock)
+        kinds: tuple[tuple[OwnedKind, dict[str, Any], Callable[[str, Any], Any]], ...] = (
+            ("schedule", declared.schedules, self._schedule),
+            ("rule", declared.rules, self._rule),
+            ("template", declared.templates, self._template),
+        )
+        with acting_for(self._version):
+            for kind, requests, compare in kinds:
+                for name, request in requests.items():
+                    with problems_of(kind, name):
+                        await compare(name, request)
+                    await slicer.step()
+            for owned in self._row.owned:
+                if (owned.kind, owned.stored_as) not in self._owned:
+                    with problems_of(owned.kind, owned.name):
+                        self._stop(owned)
+            for read, change in await default_changes(
+                services, self._row, self._version, declared.tasks
+            ):
+                self._read.append(read)
+                self._changes.append(change)
+            self._require_quotas()
+
+    # -- names -----------------------------------------------------------------------------------
+
+    def _take(self, kind: OwnedKind, name: str, is_own: Callable[[str], bool]) -> tuple[str, str]:
+        """Chooses the stored name of a declaration. Returns it, and the action if it is changed."""
+        state, earlier = self._services.raft.state, self._earlier.get((kind, name))
+        if earlier is not None:
+            stored_as, action = earlier.stored_as, "restore" if earlier.stopped_ms else "change"
+        else:
+            stored_as = self._free_name(kind, name, is_own)
+            action = "adopt"
+        stamp = stamp_of(state, kind, stored_as)
+        self._read.append(ReadRow(kind, stored_as, stamp))
+        self._owned[kind, stored_as] = Owned(kind, name, stored_as)
+        return stored_as, action if stamp else "add"
+
+    def _free_name(self, kind: OwnedKind, name: str, is_own: Callable[[str], bool]) -> str:
+        state = self._services.raft.state
+        qualified = f"{without_tenant(self._row.name)}:{name}"
+        for candidate in (name, qualified):
+            key = kind, with_tenant(candidate)
+            if key in state.tables.applications.owners or key in self._owned:
+                continue
+            if len(candidate) > LABEL_CHARACTERS_MAX - len(RULE_TAG) * (kind == "rule"):
+                continue
+            if not stamp_of(state, *key) or is_own(key[1]):
+                if candidate != name:
+                    self.warnings.append(
+                        f"another program has a {kind} named {name}, so this one is stored as "
+                        f"{qualified}"
+                    )
+                return key[1]
+        raise ProblemError("conflict", "its name is taken or too long: give it another id")
+
+    def _runs(self, name: object, queue: object) -> bool:
+        outline = self._version.outline
+        return (name in outline.tasks or name in outline.graphs) and queue in outline.queues
+
+    def _describe(self, kind: OwnedKind, name: str, action: str, detail: str = "") -> None:
+        self.described.append(PlannedChangeView(kind, name, action, detail))
+
+    # -- schedules -------------------------------------------------------------------------------
+
+    async def _schedule(self, name: str, request: ScheduleRequest) -> None:
+        services, rows = self._services, self._services.raft.state.tables.schedules
+        if not re.match(SCHEDULE_ID, name):
+            raise ProblemError("validation", f"its id is not valid: write {SCHEDULE_ID_RULE}")
+        stored_as, action = self._take(
+            "schedule", name, lambda each: self._runs(rows[each].spec.name, rows[each].spec.queue)
+        )
+        before = schedules.find_or_none(services, stored_as)
+        draft = await schedules.draft_command(services, request, stored_as, before)
+        put = replace(with_omissions(draft, nothing_omitted(request)), reason=REASON)
+        is_changed = before is None or not schedules.is_unchanged(before, put)
+        if not is_changed and action == "change":
+            return
+        if before is not None:
+            require_queue_access(before.spec.queue)
+        if is_changed or action == "adopt":
+            self._changes.append(put)
+        earlier = self._earlier.get(("schedule", name))
+        resumes = earlier is not None and earlier.was_running and not request.paused
+        if resumes and before is not None and before.paused and before.note == STOPPED_NOTE:
+            self._changes.append(await self._resumption(before, put))
+        assert put.plan is not None
+        self.timings[name] = stored_as, put.plan
+        self._describe(
+            "schedule", name, action, "" if before is None else _changed_fields(before, put)
+        )
+
+    async def _resumption(self, before: ScheduleView, put: PutSchedule) -> ResumeSchedule:
+        if before.plan == put.plan:
+            return await schedules.resume_command(self._services, before)
+        return ResumeSchedule(before.id, put.next_fire_ms, put.next_nominal_ms)
+
+    # -- rules -----------------------------------------------------------------------------------
+
+    async def _rule(self, name: str, request: RuleRequest) -> None:
+        services, table = self._services, event_rule_table(self._services.raft.state)
+
+        def is_own(stored_as: str) -> bool:
+            row = table.find(stored_as)
+            assert row is not None
+            job, _ = job_for_response(decrypted(services, row))
+            queue = with_tenant(job.get("queue", DEFAULT_QUEUE))
+            return row.tenant == PRINCIPAL.get().tenant and self._runs(job.get("name"), queue)
+
+        stored_as, action = self._take("rule", name, is_own)
+        require_own_rule(services, stored_as, table.find(stored_as))
+        if (row := changed_rule(services, stored_as, request)) is not None:
+            self._changes.append(PutRule(row))
+        if row is not None or action != "change":
+            self._describe("rule", name, action, f"{request.event} starts {request.job.name}")
+
+    # -- templates -------------------------------------------------------------------------------
+
+    async def _template(self, name: str, request: TemplateContent) -> None:
+        services, table = self._services, templates(self._services.raft.state)
+        stored_as, action = self._take("template", name, self._is_own_template)
+        content = template_content.stored_template(request)
+        digest = await template_content.run_off_loop(len(content), content_digest, content)
+        source, old = DECLARED + without_tenant(self._row.name), table.find(stored_as)
+        last_declared = old and old.version(old.tags.get(source, 0))
+        is_changed = last_declared is None or last_declared.digest != digest
+        if is_changed:
+            if not PRINCIPAL.get().may(DEFINE_TENANT):
+                raise ProblemError("forbidden", "a key for some queues cannot store templates")
+            require_name_not_shared(services, without_tenant(stored_as))
+            await template_content.validate_template(
+                services, template_content.read_content(content)
+            )
+            author = self._version.created_by
+            self._changes.append(StoreTemplate(stored_as, digest, content, author, source=source))
+        if is_changed or action != "change":
+            self._describe("template", name, action)
+
+    def _is_own_template(self, stored_as: str) -> bool:
+        row = templates(self._services.raft.state).find(stored_as)
+        assert row is not None
+        for tag, number in row.tags.items():
+            if tag.startswith(DECLARED) and (version := row.version(number)) is not None:
+                content = template_content.decrypted_content(self._services, row, version)
+                work = getattr(content, kind_of(content))
+                first = next(iter(work.get("steps") or ()), work)
+                queue = first.get("queue", DEFAULT_QUEUE) if isinstance(first, dict) else None
+                if self._runs(str(work.get("name")), with_tenant(str(queue))):
+                    return True
+        return False
+
+    # -- what has left the code ------------------------------------------------------------------
+
+    def _stop(self, owned: Owned) -> None:
+        """Pauses a schedule, so that it keeps its history, and deletes a rule. A template stays."""
+        state, kind, stored_as = self._services.raft.state, owned.kind, owned.stored_as
+        if not (stamp := stamp_of(state, kind, stored_as)):
+            return
+        if owned.stopped_ms:
+            self._owned[kind, stored_as] = owned
+            return
+        self._read.append(ReadRow(kind, stored_as, stamp))
+        self._describe(kind, owned.name, "remove" if kind == "template" else "stop")
+        if kind == "rule":
+            rule = event_rule_table(state).find(stored_as)
+            assert rule is not None
+            for queue in queues_in(
+                decode_triggered_job(decrypted(self._services, rule)).definition
+            ):
+                require_queue_access(with_tenant(queue))
+            self._changes.append(DeleteRule(stored_as))
+            return
+        was_running = False
+        if kind == "schedule":
+            schedule = state.tables.schedules[stored_as]
+            require_queue_access(schedule.spec.queue)
+            if was_running := not schedule.paused:
+                self._changes.append(PauseSchedule(stored_as, STOPPED_NOTE))
+        now_ms = max(self._services.clock.now_ms(), 1)
+        self._owned[kind, stored_as] = replace(owned, stopped_ms=now_ms, was_running=was_running)
+
+    # -- quotas ----------------------------------------------------------------------------------
+
+    def _require_quotas(self) -> None:
+        state = self._services.raft.state
+        require_schedule_quota(self._services, len([*self._new("schedule")]))
+        tables: tuple[tuple[OwnedKind, Any], ...] = (
+            ("rule", event_rule_table(state)),
+            ("template", templates(state)),
+        )
+        for kind, table in tables:
+            if new := [*self._new(kind)]:
+                names = [*table.by_name, *new[1:]]
+                require_below_count_limit(f"{kind}s", new[0], names, TRIGGER_RESOURCES_MAX)
+        if size := sum(
+            len(each.content) for each in self._changes if isinstance(each, StoreTemplate)
+        ):
+            require_tenant_quota(templates(state), size)
+
+    def _new(self, kind: OwnedKind) -> Iterator[str]:
+        return (each.name for each in self._read if each.kind == kind and not each.stamp)
+
+
+def _changed_fields(before: ScheduleView, put: PutSchedule) -> str:
+    texts = []
+    for change in field_changes(schedule_definition(before), schedule_definition(put)):
+        name, old, new = astuple(change)
+        if name == "tags" and [tag for tag in old if not tag.startswith(DECLARED)] == new:
+            continue
+        values = f": {json.encode(old).decode()} -> {json.encode(new).decode()}"
+        texts.append(name + values * (name in SHOWN_FIELDS))
+    return ", ".join(texts)

@@ -1,0 +1,121 @@
+"""Builds the commands that store a version's task defaults, beside those of other applications.
+
+Every worker serves `default`, so two applications with a task of one name meet there. A queue
+belongs to the application that declares it as the task's own queue, or else to the first one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from msgspec.structs import replace
+
+from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import TimeSlicer
+from cluster.api import task_declarations as unnamed
+from cluster.api.access.principals import PRINCIPAL, prefix_for_tenant
+from cluster.api.applications.manifest import problems_of
+from cluster.api.errors import ProblemError
+from cluster.api.jobs.declared_task_defaults import (
+    DEFAULT_QUEUE,
+    DeclaredVariant,
+    DeclaredVariants,
+    declared_variants,
+)
+from cluster.machine.applications.reducers import stamp_of
+from cluster.machine.applications.resource_type import Change, ReadRow
+from cluster.machine.applications.tables import Application, Version
+from cluster.machine.base.tenant_row_quotas import prefix_owner
+from cluster.machine.task_declarations import (
+    DEFINITION_BYTES_MAX,
+    Declaration,
+    DeleteDeclaration,
+    PutDeclaration,
+    row_name,
+)
+from quorate.wire.parsing.job_fields import TaskOptions
+from quorate.wire.tasks import DeclareRequest, NotDeclared
+
+
+async def default_changes(
+    services: Services, row: Application, version: Version, tasks: Mapping[str, TaskOptions]
+) -> list[tuple[ReadRow, Change]]:
+    """Returns the changes from the current version's defaults to this one's. Call it inside
+    `acting_for`. Raises ProblemError."""
+    state, principal, slicer = services.raft.state, PRINCIPAL.get(), TimeSlicer(services.clock)
+    stored_names = dict.fromkeys(filter(principal.sees, (*version.served, *version.outline.queues)))
+    queues = [name.removeprefix(principal.prefix) for name in stored_names] or [DEFAULT_QUEUE]
+    request = DeclareRequest({**tasks}, queues, version.release or None)
+    by_tenant = unnamed.queues_by_tenant(services, queues) if stored_names else {}
+    new = dict[tuple[str, str], DeclaredVariant | None].fromkeys(_declared_now(services, row))
+    for task, given in tasks.items() if by_tenant else ():
+        with problems_of("task", task):
+            refused = list[NotDeclared]()
+            options = unnamed.validated_options(services, request, task, given, refused)
+            if refused:
+                raise ProblemError(refused[0].code, refused[0].detail)
+        for tenant, names in by_tenant.items():
+            variant = unnamed.variant_of(services, request, tenant, names, options)
+            new[tenant, task] = replace(variant, application=row.name)
+        await slicer.step()
+    changes = list[tuple[ReadRow, Change]]()
+    for (tenant, task), own in new.items():
+        name, old = row_name(tenant, task), declared_variants(services, tenant, task)
+        merged = _merged(services, row.name, tenant, task, old, own)
+        if _comparable(merged) != _comparable(old):
+            with problems_of("task", task):
+                change = _command(name, merged)
+            changes.append((ReadRow("task", name, stamp_of(state, "task", name)), change))
+        await slicer.step()
+    return changes
+
+
+def _declared_now(services: Services, row: Application) -> Iterator[tuple[str, str]]:
+    """Yields the tenants and tasks for which the application may have stored defaults."""
+    if (current := services.raft.state.tables.versions.find(row.current)) is not None:
+        queues = (*row.served, *current.outline.queues)
+        for tenant in sorted({prefix_owner(row.name), *map(prefix_owner, queues)}):
+            yield from ((tenant, task) for task in current.outline.tasks)
+
+
+def _merged(
+    services: Services,
+    application: str,
+    tenant: str,
+    task: str,
+    old: DeclaredVariants,
+    own: DeclaredVariant | None,
+) -> DeclaredVariants:
+    others = [each for each in old if each.application != application]
+    if own is None:
+        return tuple(others)
+    home = own.options.queue or DEFAULT_QUEUE
+    state, prefix = services.raft.state, prefix_for_tenant(tenant)
+    homes = {each.removeprefix(prefix) for each in unnamed.home_queues(state, task, application)}
+    held = unnamed.queues_of_applications(state, others)
+    is_kept_home = home not in homes or home not in held
+    queues = {*own.queues} - homes - held | ({home} & {*own.queues} if is_kept_home else set())
+    others = [
+        replace(each, queues=left)
+        for each in others
+        if (left := tuple(queue for queue in each.queues if queue not in queues))
+    ]
+    if not queues or (own.options == unnamed.NO_OPTIONS and not others):
+        return tuple(others)
+    return (*others, replace(own, queues=tuple(sorted(queues))))
+
+
+def _comparable(variants: DeclaredVariants) -> set[bytes]:
+    return {unnamed.encode(replace(each, release="", declared_ms=0)) for each in variants}
+
+
+def _command(name: str, variants: DeclaredVariants) -> Change:
+    if not variants:
+        return DeleteDeclaration(name)
+    if len(definition := unnamed.encode(variants)) > DEFINITION_BYTES_MAX:
+        raise ProblemError(
+            "payload_too_large",
+            f"its options and the names of its queues exceed {DEFINITION_BYTES_MAX:,} bytes: "
+            "declare smaller options",
+        )
+    return PutDeclaration(Declaration(name, definition))

@@ -1,0 +1,9 @@
+"""Named applications and their versions.
+
+A *version* is one manifest: everything that the code declares. An application has one *current*
+version, whose schedules, rules, templates and task defaults are stored in their usual tables. The
+application's row records that it owns them.
+
+The leader chooses the current version from the live workers, and works out what must change
+(`cluster.api.applications`). One command, `SwitchVersion`, applies all of that or nothing.
+"""

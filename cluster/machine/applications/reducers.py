@@ -1,0 +1,244 @@
+"""Applies the commands that store versions, and switch an application from one to another."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from cluster.machine import templates as template_limits
+from cluster.machine.applications.resource_type import (
+    Change,
+    ChooseGraphs,
+    CountAttempts,
+    DeleteApplication,
+    PinVersion,
+    ReadKind,
+    StoreVersion,
+    SwitchVersion,
+    forget_application,
+)
+from cluster.machine.applications.tables import (
+    BYTES_MAX,
+    BYTES_SHARE,
+    DEPLOYS_MAX,
+    IDLE_VERSIONS_MAX,
+    Application,
+    ChosenGraph,
+    ChosenGraphs,
+    Deploy,
+    Version,
+)
+from cluster.machine.base.named_resources import NamedTable
+from cluster.machine.base.reducer_registry import REDUCERS, reduces
+from cluster.machine.base.tenant_row_quotas import prefix_owner
+from cluster.machine.base.yielding_generators import Yielding
+from cluster.machine.command_results import DONE, Rejected, Result
+from cluster.machine.effects import Effects
+from cluster.machine.event_rules import PutRule, Rules
+from cluster.machine.schedules.commands import PutSchedule
+from cluster.machine.schedules.definition_reducers import put_refusal
+from cluster.machine.schedules.following_runs import note_stopped_schedule
+from cluster.machine.state import State
+from cluster.machine.task_declarations import Declarations, PutDeclaration
+from cluster.machine.templates import StoreTemplate, Templates
+from quorate.wire.applications import VERSION_LABEL
+
+CHANGES_PER_YIELD = 16
+QUEUES_MAX = 2_000  # in `served` and `allowed`; some programs name a queue after each machine
+
+
+def workers_of(state: State, version_name: str) -> Collection[int]:
+    """Return the ids of a version's registered workers, including those that are draining."""
+    return state.tables.workers.labels.values(VERSION_LABEL).get(version_name, ())
+
+
+def widened(old: Version, new: Version) -> Version:
+    """Return a stored version with the queues of another worker that has announced it."""
+    allowed = _merged(old.allowed, new.allowed) if old.allowed and new.allowed else ()
+    return replace(old, served=_merged(old.served, new.served), allowed=allowed)
+
+
+def _merged(old: Sequence[str], new: Sequence[str]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys((*old, *new)))[-QUEUES_MAX:]
+
+
+@reduces(StoreVersion)
+def store_version(state: State, command: StoreVersion, effects: Effects) -> Result:
+    applications, versions, new = state.tables.applications, state.tables.versions, command.row
+    if (old := versions.find(new.name)) is not None:
+        versions.put(widened(old, new))
+        return DONE
+    if not new.application or not new.manifest:
+        return Rejected.UNKNOWN
+    has_room = applications.has_room(state, new.application) and versions.has_room(state, new.name)
+    if not has_room or not versions.bytes.has_room(
+        state, prefix_owner(new.name), new.size, limit=BYTES_MAX, share=BYTES_SHARE
+    ):
+        return Rejected.FULL
+    row = applications.find(new.application) or Application(new.application)
+    _drop_idle_versions(state, row)
+    versions.put(replace(new, rank=row.last_rank + 1, created_ms=state.now_ms))
+    applications.put(replace(row, last_rank=row.last_rank + 1, version=row.version + 1))
+    return DONE
+
+
+def _drop_idle_versions(state: State, row: Application) -> None:
+    idle = [
+        each.name
+        for each in state.tables.versions.of(row.name)
+        if each.name not in (row.current, row.pinned) and not workers_of(state, each.name)
+    ]
+    for name in idle[IDLE_VERSIONS_MAX:]:
+        state.tables.versions.drop(name)
+
+
+@reduces(PinVersion)
+def pin_version(state: State, command: PinVersion, effects: Effects) -> Result:
+    row = state.tables.applications.find(command.name)
+    if row is None or (command.to and _version_of(state, row, command.to) is None):
+        return Rejected.UNKNOWN
+    state.tables.applications.put(replace(row, pinned=command.to, version=row.version + 1))
+    return DONE
+
+
+def _version_of(state: State, row: Application, name: str) -> Version | None:
+    version = state.tables.versions.find(name)
+    return version if version is not None and version.application == row.name else None
+
+
+@reduces(DeleteApplication)
+def delete_application(state: State, command: DeleteApplication, effects: Effects) -> Result:
+    if state.tables.applications.find(command.name) is None:
+        return Rejected.UNKNOWN
+    if any(workers_of(state, each.name) for each in state.tables.versions.of(command.name)):
+        return Rejected.IN_USE
+    forget_application(state, command.name)
+    return DONE
+
+
+@reduces(CountAttempts)
+def count_attempts(state: State, command: CountAttempts, effects: Effects) -> Result:
+    if (row := state.tables.versions.find(command.name)) is not None:
+        completed, failed = row.completed + command.completed, row.failed + command.failed
+        state.tables.versions.put(replace(row, completed=completed, failed=failed))
+    return DONE
+
+
+@reduces(ChooseGraphs)
+def choose_graphs(state: State, command: ChooseGraphs, effects: Effects) -> Result:
+    """Record the choice, and forget the choices for runs that are no longer kept."""
+    table, workflows = state.tables[ChosenGraphs], state.tables.workflows.by_id
+    table.load(map(ChosenGraph, command.workflow_ids))
+    withdrawn = set[int]() if command.is_chosen else {*command.workflow_ids}
+    for workflow_id in [*table.by_id]:
+        if workflow_id in withdrawn or workflow_id not in workflows:
+            del table.by_id[workflow_id]
+    return DONE
+
+
+# -- switching -------------------------------------------------------------------------------------
+
+
+def stamp_of(state: State, kind: ReadKind, name: str) -> int:
+    """Return a number that changes when this row does, or 0 if the row does not exist."""
+    tables = state.tables
+    if kind == "template":
+        template = tables[Templates].find(name)
+        return 0 if template is None else 1 + template.changed_ms + template.active
+    if kind == "schedule":
+        schedule = tables.schedules.get(name)
+        return 0 if schedule is None else 2 * int(schedule.version) + bool(schedule.paused)
+    row = tables[Rules].find(name) if kind == "rule" else tables[Declarations].find(name)
+    return 0 if row is None else row.version
+
+
+@reduces(SwitchVersion)
+def switch_version(state: State, command: SwitchVersion, effects: Effects) -> Yielding[Result]:
+    """Check everything that could refuse a change first, so that no change is refused later."""
+    row = state.tables.applications.find(command.name)
+    version = row and _version_of(state, row, command.to)
+    if row is None or version is None:
+        return Rejected.UNKNOWN
+    changes = [_with_next_occurrence(state, each) for each in command.changes]
+    if refusal := _refusal(state, row, command, changes):
+        return refusal
+    deploys = row.deploys
+    if version.name != row.current:
+        deploys = (*deploys, Deploy(version.id, version.release, state.now_ms))[-DEPLOYS_MAX:]
+    state.tables.applications.put(
+        replace(
+            row, current=version.name, served=command.served, owned=command.owned, deploys=deploys,
+            version=row.version + 1,
+        )
+    )  # fmt: skip
+    for count, change in enumerate(changes, 1):
+        REDUCERS[type(change)](state, change, effects)
+        if count % CHANGES_PER_YIELD == 0:
+            yield
+    declared = {
+        each.stored_as for each in row.owned if each.kind == "schedule" and not each.stopped_ms
+    }
+    for each in command.owned:
+        if each.kind == "schedule" and each.stopped_ms and each.stored_as in declared:
+            note_stopped_schedule(state, each.stored_as)
+    return DONE
+
+
+def _with_next_occurrence(state: State, change: Change) -> Change:
+    """Let a schedule whose timing is unchanged continue where it is now. It may have fired since
+    the leader read it, and with many schedules one always has."""
+    if isinstance(change, PutSchedule):
+        old = state.tables.schedules.get(change.schedule_id)
+        if old is not None and old.plan == change.plan and old.next_nominal_ms:
+            fire_ms, nominal_ms = old.next_fire_ms, old.next_nominal_ms
+            return replace(change, next_fire_ms=fire_ms, next_nominal_ms=nominal_ms)
+    return change
+
+
+def _refusal(
+    state: State, row: Application, command: SwitchVersion, changes: Sequence[Change]
+) -> Rejected | None:
+    tables = state.tables
+    if command.expected_version != row.version:
+        return Rejected.STALE_VERSION
+    if any(stamp_of(state, each.kind, each.name) != each.stamp for each in command.read):
+        return Rejected.STALE_VERSION
+    claimed = {(each.kind, each.stored_as) for each in command.owned}
+    owners = {tables.applications.owners.get(each, (row.name,))[0] for each in claimed}
+    if len(claimed) < len(command.owned) or owners - {row.name}:
+        return Rejected.CONFLICT
+    for put in (each for each in changes if isinstance(each, PutSchedule)):
+        if refusal := put_refusal(state, put, tables.schedules.get(put.schedule_id)):
+            return refusal
+    return None if _has_room(state, changes) else Rejected.FULL
+
+
+def _has_room(state: State, changes: Sequence[Change]) -> bool:
+    tables = state.tables
+    stored = [each for each in changes if isinstance(each, StoreTemplate)]
+    size = sum(len(each.content) + 2 * template_limits.ROW_BYTES for each in stored)
+    limit, share = template_limits.BYTES_MAX, template_limits.BYTES_SHARE
+    for each in stored:
+        old = tables[Templates].find(each.name)
+        if old and each.source not in old.tags and len(old.tags) >= template_limits.TAGS_MAX:
+            return False
+        owner = prefix_owner(each.name)
+        if not tables[Templates].bytes.has_room(state, owner, size, limit=limit, share=share):
+            return False
+    rules = [each.name for each in changes if isinstance(each, PutRule)]
+    tasks = [each.name for each in changes if isinstance(each, PutDeclaration)]
+    return (
+        _has_rows_for(state, tables[Templates], [each.name for each in stored])
+        and _has_rows_for(state, tables[Rules], rules)
+        and _has_rows_for(state, tables[Declarations], tasks)
+    )
+
+
+def _has_rows_for(state: State, table: NamedTable[Any], names: Sequence[str]) -> bool:
+    new = [name for name in names if table.find(name) is None]
+    return all(
+        table.usage.has_room(state, owner, len(new), limit=table.rows_max, share=table.rows_share)
+        for owner in {*map(prefix_owner, new)}
+    )

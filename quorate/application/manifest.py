@@ -1,0 +1,134 @@
+"""Builds the manifest of a named application: everything that its code declares.
+
+The cluster identifies a version by the hash of its manifest, so equal code must give equal bytes in
+every process. Nothing here depends on a function's source text or on where its file lies.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import enum
+import inspect
+import typing
+from collections.abc import Iterator, Mapping
+from hashlib import blake2b
+from typing import TYPE_CHECKING, Any
+
+import msgspec
+from msgspec import UNSET, Raw
+from msgspec.structs import replace
+
+from ..clients import payloads
+from ..clients.failure_rule import with_rule
+from ..utils.lazy_annotations import header_of
+from ..wire import applications as wire
+from .task_defaults import declarable_options
+from .workflow_functions import ANY_INPUT, BuiltInStep, Flow, SubWorkflowStep, TaskStep
+
+if TYPE_CHECKING:
+    from .app import Scheduler
+    from .tasks import Task
+
+
+def manifest_of(app: Scheduler, release: str | None) -> wire.ManifestRequest:
+    """Raises TaskDefinitionError or PayloadInvalid for a declaration that cannot work."""
+    return wire.ManifestRequest(
+        release or None,
+        app._named_queues(),
+        {name: _task(task) for name, task in app.tasks.items()},
+        {
+            spec.id: _raw(replace(spec, options=_sorted(spec.options)).body())
+            for spec in app.schedules
+        },
+        {each.name: _raw(each.rule()) for each in app.reactions},
+        {name: Raw(each.content) for name, each in app.templates.items()},
+        {name: _workflow(flow) for name, flow in [*app._flows.items()] if flow.steps},
+    )
+
+
+def _raw(value: object) -> Raw:
+    return Raw(payloads.encode_payload(_sorted(value)))
+
+
+def _sorted(value: Any) -> Any:
+    """Replaces sets by sorted lists, because the order of a set differs between processes."""
+    if isinstance(value, set | frozenset):
+        return sorted(map(_sorted, value), key=repr)
+    if type(value) is dict:
+        return {name: _sorted(each) for name, each in value.items()}
+    return [*map(_sorted, value)] if type(value) in (list, tuple) else value
+
+
+# -- tasks -----------------------------------------------------------------------------------------
+
+
+def _task(task: Task[Any]) -> wire.DeclaredTaskRequest:
+    signature = task.signature()
+    declared = header_of(task.function).parameters
+    hints = typing.get_type_hints(task.function, include_extras=True)
+    parameters = [
+        wire.ParameterRequest(
+            name,
+            _type_digest(hints.get(name, Any)),
+            declared[name].default is not inspect.Parameter.empty,
+        )
+        for name in signature.names
+    ]
+    return wire.DeclaredTaskRequest(parameters, _raw(declarable_options(task)))
+
+
+def _type_digest(kind: Any) -> str:
+    return blake2b(repr(_shape(kind, ())).encode(), digest_size=6).hexdigest()
+
+
+def _shape(kind: Any, enclosing: tuple[type, ...]) -> object:
+    """Describes the values that a type accepts, down to the fields of nested classes."""
+    if (origin := typing.get_origin(kind)) is not None:
+        arguments = [_shape(each, enclosing) for each in typing.get_args(kind)]
+        return getattr(origin, "__name__", "").removesuffix("Type"), arguments
+    if kind is None or isinstance(kind, str | int | float | bytes | msgspec.Meta):
+        return repr(kind)
+    if not isinstance(kind, type):
+        return type(kind).__name__  # The `repr` of an arbitrary object may have its address.
+    if kind in enclosing:
+        return kind.__name__
+    if issubclass(kind, enum.Enum):
+        return [repr(each.value) for each in kind]
+    fields = [(name, _shape(hint, (*enclosing, kind))) for name, hint in _fields(kind).items()]
+    return fields or kind.__name__
+
+
+def _fields(kind: type) -> Mapping[str, Any]:
+    if (model_fields := getattr(kind, "model_fields", None)) is not None:  # pydantic
+        return {name: each.annotation for name, each in model_fields.items()}
+    is_record = issubclass(kind, msgspec.Struct | tuple | dict) or hasattr(kind, "__attrs_attrs__")
+    if not (is_record or dataclasses.is_dataclass(kind)):
+        return {}
+    try:
+        return typing.get_type_hints(kind, include_extras=True)
+    except (NameError, TypeError):
+        return {}
+
+
+# -- workflows -------------------------------------------------------------------------------------
+
+
+def _workflow(flow: Flow) -> wire.DeclaredWorkflowRequest:
+    definition = {"name": flow.name, "steps": flow._definition(UNSET, ANY_INPUT)}
+    return wire.DeclaredWorkflowRequest(
+        _raw(with_rule(flow._app._mode, definition)), [*_fixed_steps(flow, "")]
+    )
+
+
+def _fixed_steps(flow: Flow, prefix: str) -> Iterator[str]:
+    """Yields the steps whose payload, items or wait do not depend on the run."""
+    for step in flow.steps.values():
+        if isinstance(step, SubWorkflowStep):
+            yield from _fixed_steps(step.inner, f"{prefix}{step.id}.")
+        elif isinstance(step, TaskStep | BuiltInStep):
+            if step.payload is not UNSET or isinstance(step.fields.get("each"), list):
+                yield prefix + step.id
+        else:
+            event = step.fields["wait_for"].get("event", "")
+            if isinstance(event, str) and "{{" not in event:
+                yield prefix + step.id

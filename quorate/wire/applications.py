@@ -1,0 +1,202 @@
+"""Request and response types for named applications, their versions and the plan of a deploy."""
+
+from __future__ import annotations
+
+from typing import Annotated, ClassVar
+
+from msgspec import Meta, Raw
+
+from .base import Answer, Request, Time, choice
+from .parsing.job_fields import Label
+
+APPLICATION_NAME = r"^[A-Za-z0-9][A-Za-z0-9_-]{0,39}$(?!\n)"
+APPLICATION_NAME_RULE = (
+    "1 to 40 letters (a to z), digits, _ and -, beginning with a letter or digit"
+)
+MANIFEST_BYTES_MAX = 4 << 20
+DECLARATIONS_MAX = 1_000  # of each kind, in one manifest
+
+# A worker's label with its application and version, such as `shop@3f2a9c41d07e`.
+VERSION_LABEL = "quorate.version"
+# A label of an unnamed application's worker: its import path and its schedules, as a JSON array.
+SCHEDULES_LABEL = "quorate.schedules"
+
+ApplicationName = Annotated[str, Meta(pattern=APPLICATION_NAME)]
+Queues = Annotated[list[Label], Meta(max_length=1_000)]
+Kind = Annotated[str, choice("task", "schedule", "rule", "template", "workflow", "queue")]
+_EACH_KIND = Meta(max_length=DECLARATIONS_MAX)
+
+
+class ParameterRequest(Request):
+    """A parameter of a task. `type` is any text that changes when the accepted values change."""
+
+    name: Label
+    type: Annotated[str, Meta(max_length=64)] = ""
+    optional: bool = False
+
+
+class DeclaredTaskRequest(Request):
+    """A task's parameters, and its default options as in `POST /v1/tasks`."""
+
+    parameters: Annotated[list[ParameterRequest], Meta(max_length=200)] = []
+    options: Raw = Raw(b"{}")
+
+
+class DeclaredWorkflowRequest(Request):
+    """A workflow. `definition` is a body for `POST /v1/workflows`. `fixed` lists the steps whose
+    payload or wait is written in the code, and so is the same in every run."""
+
+    definition: Raw
+    fixed: Annotated[list[str], Meta(max_length=10_000)] = []
+
+
+class ManifestRequest(Request):
+    """Everything that one version of an application declares. Each schedule, rule and template is
+    the body of the `PUT` that would store it. `queues` are the queues that the code names."""
+
+    release: Label | None = None
+    queues: Queues = []
+    tasks: Annotated[dict[Label, DeclaredTaskRequest], Meta(max_length=10_000)] = {}
+    schedules: Annotated[dict[Label, Raw], _EACH_KIND] = {}
+    rules: Annotated[dict[Label, Raw], _EACH_KIND] = {}
+    templates: Annotated[dict[Label, Raw], _EACH_KIND] = {}
+    workflows: Annotated[dict[Label, DeclaredWorkflowRequest], _EACH_KIND] = {}
+
+
+class VersionRequest(Request):
+    """A version of an application."""
+
+    manifest: ManifestRequest
+    queues: Annotated[
+        Queues, Meta(description="The queues that its workers serve. Default: those of the code.")
+    ] = []
+
+
+class AnnounceRequest(VersionRequest):
+    """A version of an application, sent by a process that runs it."""
+
+    starts_worker: Annotated[
+        bool, Meta(description="A worker of this version registers right after this request.")
+    ] = False
+
+
+class PinRequest(Request):
+    """Keeps one version current, whichever workers come and go."""
+
+    version: Annotated[
+        Label | None, Meta(description="Its id or its release. Default: the current version.")
+    ] = None
+
+
+class Announced(Answer):
+    """The id of an announced version. `label` is the value of a worker's `quorate.version` label.
+    `schedules` are the ids under which the version's schedules are stored, if it is current."""
+
+    COMPONENT: ClassVar[str] = "AnnouncedAnswer"
+
+    version: str
+    label: str = ""
+    is_current: bool = False
+    schedules: list[str] = []
+    warnings: list[str] = []
+
+
+class AppVersionView(Answer):
+    """A version of an application. It is `live` if it has workers without being current.
+
+    `bound_runs` counts the workflow runs in progress that this version can continue and the
+    current one cannot. `completed` and `failed` count attempts.
+    """
+
+    id: str
+    release: str | None = None
+    state: Annotated[str, choice("current", "live", "inactive")] = "inactive"
+    workers: int = 0
+    running_jobs: int = 0
+    bound_runs: int = 0
+    completed: int = 0
+    failed: int = 0
+    failure_rate: float | None = None
+    first_seen_at: Time | None = None
+
+
+class DeployView(Answer):
+    """A moment at which a version became current."""
+
+    version: str
+    release: str | None = None
+    at: Time | None = None
+
+
+class OwnedView(Answer):
+    """A schedule, rule or template of an application. `stored_as` differs from `name` if that name
+    was taken. `stopped_at` is set if the current version no longer declares it."""
+
+    kind: Kind
+    name: str = ""
+    stored_as: str = ""
+    stopped_at: Time | None = None
+
+
+class AppView(Answer):
+    """A named application. `versions` and `deploys` are newest first. `problem` says why the
+    version that should be current is not, and `stranded` describes work that no live version can
+    run."""
+
+    name: str
+    current: str | None = None
+    pinned: str | None = None
+    workers: int = 0
+    unfinished_jobs: int = 0
+    problem: str | None = None
+    stranded: list[str] = []
+    versions: list[AppVersionView] = []
+    deploys: list[DeployView] = []
+    declarations: list[OwnedView] = []
+
+
+class PlannedChangeView(Answer):
+    """A declaration that a deploy changes. A schedule has its `next_runs` after the deploy."""
+
+    kind: Kind
+    name: str = ""
+    action: Annotated[str, choice("add", "change", "adopt", "restore", "stop", "remove")] = "change"
+    detail: str = ""
+    next_runs: list[Time] = []
+
+
+class AffectedWorkView(Answer):
+    """Stored work that a deploy would stop or fail, and the reason."""
+
+    kind: Annotated[str, choice("jobs", "run", "function", "schedule", "rule")]
+    name: str = ""
+    problem: str = ""
+    ids: list[str] = []
+
+
+class PlannedLaneView(Answer):
+    """A task and a queue in which the application has unfinished jobs. `problem` is set if the new
+    version cannot run them. `may_not_fit` is true if the task's parameters have become narrower."""
+
+    queue: str
+    task: str = ""
+    problem: str | None = None
+    may_not_fit: bool = False
+
+
+class DeployPlanView(Answer):
+    """What deploying a version would do.
+
+    Only the code can check the arguments of jobs, so a node lists the `lanes` to look at, and the
+    scheduled jobs that need no check because they will follow their schedule.
+    """
+
+    application: str
+    version: str = ""
+    release: str | None = None
+    current: str | None = None
+    changes: list[PlannedChangeView] = []
+    affected: list[AffectedWorkView] = []
+    notes: list[str] = []
+    lanes: list[PlannedLaneView] = []
+    following_job_ids: list[str] = []
