@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 def declarable_options(task: Task[Any]) -> TaskOptions:
     """Returns the options of a task that the nodes can apply. That excludes `release`, and the keys
     and costs that are functions."""
-    options = {
+    options: dict[str, Any] = {
         name: sorted(value) if isinstance(value, set | frozenset) else value
         for name, value in task.options.items()
         if name != "release"

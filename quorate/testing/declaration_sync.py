@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ..application import declaration_sync
+from ..application.task_defaults import declarable_options
 from ..errors import QuorateError
 from ..wire.parsing.job_fields import TaskOptions
-from ..worker.task_declarations import NO_OPTIONS, TASKS_AT_ONCE, declarable_options
+from ..worker.task_declarations import NO_OPTIONS, TASKS_AT_ONCE
 
 if TYPE_CHECKING:
     from ..application.app import Scheduler

@@ -25,6 +25,15 @@ from cluster.machine.alerts.table import (
     SetAlert,
     SetEscalatingAlert,
 )
+from cluster.machine.applications import resource_type as applications
+from cluster.machine.applications.tables import (
+    Outline,
+    Owned,
+    Parameter,
+    StepCode,
+    TaskCode,
+    Version,
+)
 from cluster.machine.audit import trail
 from cluster.machine.base.schedule_timing_types import (
     MissedRange,
@@ -91,6 +100,7 @@ from cluster.machine.schedules.commands import (
     ScheduledWorkflow,
     StartDatedBackfill,
     TriggerDatedSchedule,
+    UpdateRuns,
 )
 from cluster.machine.shared_value_types import JobSpec, RetrySpec, WorkerSpec
 from cluster.machine.task_declarations import Declaration, DeleteDeclaration, PutDeclaration
@@ -133,6 +143,12 @@ PLAN = TimingPlan(
 CELL = cells.Cell("c2", 1, ("https://c2:8000",), "home", 3)
 KEY = Key("k1", b"d" * 32, "admin", "ann", ("q",), True, 3, 4, "k0", b"o" * 32, 5, "red")
 MISSED = MissedRange("too_old", 1, 2, 3)
+OUTLINE = Outline(
+    ("q",),
+    {"t": TaskCode("q", (Parameter("a", "b", True),), "c")},
+    {"s": "d"},
+    {"w": {"x": StepCode("t", ("i",), (("y", "success"),), "e", "f")}},
+)
 SAMPLES: list[Command] = [
     c.SubmitJobs(
         [
@@ -416,6 +432,23 @@ SAMPLES: list[Command] = [
     TagTemplate("report", "golden", 1),
     ShareTemplate("report", ("red",)),
     DeleteTemplate("report", 2),
+    applications.StoreVersion(
+        Version("shop@1", "r", b"{}", OUTLINE, ("q",), ("k",), "ann", 1, 2, 3, 4)
+    ),
+    applications.SwitchVersion(
+        "shop",
+        1,
+        "shop@1",
+        ("q",),
+        (Owned("schedule", "s", "shop:s", 2, True),),
+        (applications.ReadRow("rule", "r", 3),),
+        (DeleteRule("r"),),
+    ),
+    applications.PinVersion("shop", "shop@1"),
+    applications.DeleteApplication("shop", 1),
+    applications.CountAttempts("shop@1", 1, 2),
+    applications.ChooseGraphs((1,), True),
+    UpdateRuns((1,)),
 ]
 # The recorded encodings: the tag, then the fields in order. Earlier releases wrote fewer fields.
 BYTES = json.loads((GOLDEN / "commands.json").read_text())

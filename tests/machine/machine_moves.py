@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
+from machine_application_moves import application
 from machine_call_moves import calling
 from machine_function_moves import function, mailbox, question
 from machine_schedule_moves import SCHEDULE_KINDS
@@ -551,6 +552,7 @@ KINDS: tuple[Maker, ...] = (
     _breaker, _outage, _outage, _cost, _checkin, _record, _started, function, function, question,
     mailbox, mailbox,
     calling, calling, template, remake, _expire, undoing, undoing, undoing, _measure,
+    application,
 )  # fmt: skip
 STEPS_MS = (0, 0, 0, 1, 7, 100, 499, 1_000, 5_500, -50, 70_000, 86_400_000)
 

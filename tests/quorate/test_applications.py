@@ -474,7 +474,7 @@ async def test_a_plan_names_the_changes_and_the_work_that_would_suffer(site: Sit
     @old.task()
     async def nap(ctx: Context) -> None:
         await ctx.run("first", lambda: 1)
-        await ctx.sleep("1h")
+        await ctx.sleep("rest", "1h")
 
     worker = await site.start(old)
     napping = await nap.submit()
@@ -493,7 +493,7 @@ async def test_a_plan_names_the_changes_and_the_work_that_would_suffer(site: Sit
     @new.task("nap")
     async def changed_nap(ctx: Context) -> None:
         assert await ctx.run("first", lambda: 2) == 2
-        await ctx.sleep("1h")
+        await ctx.sleep("rest", "1h")
 
     before = await site.client.apps.get("shop")
     plan = await plan_deploy(new, site.client)

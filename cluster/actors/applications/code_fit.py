@@ -69,12 +69,13 @@ class CodeFit:
     def version_of_worker(self, worker_id: int) -> Version | None:
         tables = self._state().tables
         worker = tables.workers.get(worker_id)
-        return worker and tables.versions.find(worker.spec.labels.get(VERSION_LABEL, ""))
+        name = "" if worker is None else worker.spec.labels.get(VERSION_LABEL, "")
+        return tables.versions.find(name)
 
     def current_version(self, application: str) -> Version | None:
         tables = self._state().tables
         row = tables.applications.find(application)
-        return row and tables.versions.find(row.current)
+        return None if row is None else tables.versions.find(row.current)
 
     # -- any job ---------------------------------------------------------------------------------
 

@@ -14,7 +14,7 @@ from cluster.machine.base.tenant_row_quotas import prefix_owner
 from cluster.machine.jobs import lifecycle
 from cluster.machine.state import State
 from cluster.machine.workers.capability_labels import VERSION_PREFIX
-from cluster.machine.workers.job_requirements import RequirementChecker
+from cluster.machine.workers.job_requirements import RequirementChecker, Wants
 from quorate.wire.applications import VERSION_LABEL
 from quorate.wire.workers import BUILT_IN_TASKS
 
@@ -96,7 +96,7 @@ def stranded_jobs(state: State, ready: ReadyQueues, application: str) -> Iterato
     workers at all, nothing is known about its next version, and nothing is stranded."""
     tables = state.tables
     row = tables.applications.find(application)
-    current = row and tables.versions.find(row.current)
+    current = None if row is None else tables.versions.find(row.current)
     if current is None or not has_workers(state, application):
         return
     footprint, outline = Footprint(state, application), current.outline
@@ -109,21 +109,21 @@ def stranded_jobs(state: State, ready: ReadyQueues, application: str) -> Iterato
             if problem := footprint.problem(outline, current.served, *lane):
                 yield Stranded(*lane, jobs, problem)
     own_labels = {VERSION_PREFIX + each.id for each in tables.versions.of(application)}
-    for withheld in withheld_lanes(ready):
-        if own_labels.isdisjoint(label for label, _ in withheld.wants.avoids):
+    for withheld, wants in withheld_lanes(ready):
+        if own_labels.isdisjoint(label for label, _ in wants.avoids):
             continue
-        is_unmet = RequirementChecker(state, *withheld.key).find(withheld.wants)[0]
+        is_unmet = RequirementChecker(state, *withheld.key).find(wants)[0]
         if is_unmet and (jobs := sum(1 for _ in ready_job_ids(withheld))):
             problem = "their schedule or workflow differs from the code of the live workers"
             yield Stranded(*withheld.key, jobs, problem)
 
 
-def withheld_lanes(ready: ReadyQueues) -> list[KeyedLane]:
-    """Return the lanes of the jobs that avoid some version."""
+def withheld_lanes(ready: ReadyQueues) -> list[tuple[KeyedLane, Wants]]:
+    """Return the lanes of the jobs that avoid some version, with their requirements."""
     return [
-        lane
+        (lane, lane.wants)
         for lane in (ready.all_placed() if ready.has_placed else ())
-        if not lane.is_empty
+        if lane.wants is not None and not lane.is_empty
         if any(label.startswith(VERSION_PREFIX) for label, _ in lane.wants.avoids)
     ]
 

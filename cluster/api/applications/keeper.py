@@ -112,22 +112,22 @@ async def _run_updates(services: Services) -> list[Command]:
 def _releases(services: Services) -> Iterator[Command]:
     """Lets jobs stop avoiding a version that can now run them, or that has no workers left."""
     tables, fit = services.raft.state.tables, services.registry.code_fit
-    for lane in withheld_lanes(services.ready):
+    for lane, avoiding in withheld_lanes(services.ready):
         versions = {
             label: fit.version_of_worker(
                 min(tables.workers.labels.values(label).get(VALUE) or (0,))
             )
-            for label, _ in lane.wants.avoids
+            for label, _ in avoiding.avoids
             if label.startswith(VERSION_PREFIX)
         }
         for job_id in islice(ready_job_ids(lane), JOBS_AT_ONCE):
             job, wants = tables.jobs.get(job_id), tables.job_keys.wants(job_id)
-            if job is None or wants != lane.wants or job_id in tables.outdated_runs.by_id:
+            if job is None or wants != avoiding or job_id in tables.outdated_runs.by_id:
                 continue
             stale = {k for k, each in versions.items() if not (each and fit.job_problem(each, job))}
             if stale:
                 wants = replace(
-                    lane.wants, avoids=tuple(p for p in lane.wants.avoids if p[0] not in stale)
+                    avoiding, avoids=tuple(p for p in avoiding.avoids if p[0] not in stale)
                 )
                 keys = KeySet(tables.job_keys.of(job_id), None if wants == Wants() else wants)
                 is_empty = not keys.keys and keys.wants is None

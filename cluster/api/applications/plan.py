@@ -55,7 +55,7 @@ async def plan_deploy(
     notes += [*switch.warnings, *shared_task_warnings(state, row.name, outline)]
     notes += _when_it_takes_effect(services, row, version, current)
     return wire.DeployPlanView(
-        name, version.id, version.release or None, current and current.id, changes,
+        name, version.id, version.release or None, None if current is None else current.id, changes,
         survey.affected, notes, survey.lanes, survey.following,
     )  # fmt: skip
 

@@ -212,7 +212,7 @@ class Switch:
         content = template_content.stored_template(request)
         digest = await template_content.run_off_loop(len(content), content_digest, content)
         source, old = DECLARED + without_tenant(self._row.name), table.find(stored_as)
-        last_declared = old and old.version(old.tags.get(source, 0))
+        last_declared = None if old is None else old.version(old.tags.get(source, 0))
         is_changed = last_declared is None or last_declared.digest != digest
         if is_changed:
             if not PRINCIPAL.get().may(DEFINE_TENANT):

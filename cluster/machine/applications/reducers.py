@@ -158,7 +158,7 @@ def stamp_of(state: State, kind: ReadKind, name: str) -> int:
 def switch_version(state: State, command: SwitchVersion, effects: Effects) -> Yielding[Result]:
     """Check everything that could refuse a change first, so that no change is refused later."""
     row = state.tables.applications.find(command.name)
-    version = row and _version_of(state, row, command.to)
+    version = None if row is None else _version_of(state, row, command.to)
     if row is None or version is None:
         return Rejected.UNKNOWN
     changes = [_with_next_occurrence(state, each) for each in command.changes]

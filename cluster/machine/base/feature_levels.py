@@ -77,5 +77,7 @@ LEVEL_DESCRIPTIONS: dict[int, str] = {
     "SubmitEach: the jobs of many requests are created and assigned in one command; "
     "cells record which cluster each cell is; "
     "finished work is kept within byte budgets",
-    LEVEL_14: "named applications and their versions",
+    LEVEL_14: "named applications and their versions; a waiting run follows its schedule; "
+    "a workflow records its rule for failures; "
+    "a durable function without clean-up is cancelled at once, as below level 13",
 }

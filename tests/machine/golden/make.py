@@ -19,6 +19,7 @@ import sys
 from pathlib import Path
 
 from command_samples import BYTES, SAMPLES
+from machine_application_moves import application
 from machine_failover import lose_and_import
 from machine_moves import KINDS, _alert, _cells, pass_time
 from machine_replicas import Script, dump, live
@@ -44,8 +45,8 @@ def script(seed: int) -> Script:
     rng = random.Random(seed)
 
     def move() -> Move:
-        # Incidents and splits need several moves in a row, so some scripts have many of them.
-        favourite = {0: _alert, 5: _cells}.get(seed % 10)
+        # Incidents, splits and deploys need several moves in a row, so some scripts have many.
+        favourite = {0: _alert, 5: _cells, 7: application}.get(seed % 10)
         is_favoured = favourite is not None and rng.random() < 0.7
         kind = KINDS.index(favourite) if is_favoured else rng.randrange(len(KINDS))
         return Move(kind, *(rng.randint(0, NUMBER_MAX) for _ in range(4)))

@@ -1,0 +1,54 @@
+"""Random commands about named applications; see `machine_moves`."""
+
+from __future__ import annotations
+
+from machine_schedule_moves import OVERLAPS, PLAIN
+from machine_values import Move, later, pick, spec_of
+from msgspec.structs import replace
+
+from cluster.machine import commands as c
+from cluster.machine.applications import resource_type as commands
+from cluster.machine.applications.tables import Outline, Owned, Version
+from cluster.machine.base.feature_levels import LEVEL_14
+from cluster.machine.event_rules import PutRule, Rule
+from cluster.machine.schedules.commands import PutOpenSchedule, UpdateRuns
+from cluster.machine.state import State
+
+
+def application(state: State, m: Move) -> c.Command | None:
+    if state.level < LEVEL_14:
+        return None
+    name = ("shop", "shop", "red.shop")[m.a % 3]
+    version = f"{name}@{m.b % 2}"
+    if state.tables.outdated_runs and m.c % 2:
+        return UpdateRuns(tuple(state.tables.outdated_runs.by_id))
+    if state.tables.versions.find(version) is None or m.c == 0:
+        row = Version(version, "r", b"{}", Outline(("default",)), (f"q{m.d % 2}",), ())
+        return commands.StoreVersion(row)
+    flow_id = pick([*state.tables.workflows.by_id], m.d)
+    others = {
+        1: UpdateRuns((flow_id,)),
+        2: commands.PinVersion(name, version * (m.d % 2)),
+        3: commands.CountAttempts(version, m.a, m.d),
+        4: commands.ChooseGraphs((flow_id,), bool(m.d % 2)),
+        5: commands.DeleteApplication(name),
+    }
+    return others.get(m.c) or _switch(state, name, version, m)
+
+
+def _switch(state: State, name: str, version: str, m: Move) -> c.Command:
+    """Takes over a schedule that other moves use too, and changes or stops it."""
+    schedule_id = ("nightly", "s1", "s2")[m.d % 3]
+    owned, old = (
+        Owned("schedule", schedule_id, schedule_id),
+        state.tables.schedules.get(schedule_id),
+    )
+    change: commands.Change = PutOpenSchedule(
+        schedule_id, spec_of(m.c), b"%d" % m.b, "", 0, later(state, m.d), old is not None,
+        plan=PLAIN, overlap=OVERLAPS[m.a % 6],
+    )  # fmt: skip
+    if old is not None and m.c == 6:
+        owned, change = replace(owned, stopped_ms=state.now_ms), c.PauseSchedule(schedule_id)
+    revision = state.tables.applications.find(name).version + (m.c == 7)
+    changes = (change, PutRule(Rule("declared", "paid:*", b"{}")))
+    return commands.SwitchVersion(name, revision, version, (), (owned,), (), changes)
