@@ -80,9 +80,9 @@ class JobCancellation:
         if self._is_between_clean_up_calls() and has_time((self, function.calls), REACH_SECONDS):
             return ()
         # A plain function gets its grace again after each call that the cancellation has awaited.
-        reason = self, "grace", function.main_task or function.calls
+        grace = self, "grace", function.main_task or function.calls
         seconds = self._grace_seconds()
-        return () if seconds and has_time(reason, seconds) else None
+        return () if seconds and has_time(grace, seconds) else None
 
     def _defers(self, call: OpenCall) -> bool:
         """Returns whether the cancellation has to wait for this call."""
