@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated, ClassVar
 
-from msgspec import Meta, Raw
+from msgspec import Meta, Raw, field
 
 from .base import Answer, Request, Time, choice
 from .parsing.job_fields import Label
@@ -39,7 +39,7 @@ class DeclaredTaskRequest(Request):
     """A task's parameters, and its default options as in `POST /v1/tasks`."""
 
     parameters: Annotated[list[ParameterRequest], Meta(max_length=200)] = []
-    options: Raw = Raw(b"{}")
+    options: Raw = field(default_factory=lambda: Raw(b"{}"))
 
 
 class DeclaredWorkflowRequest(Request):
