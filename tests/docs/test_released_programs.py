@@ -6,25 +6,20 @@ folder has no source of Quorate, and its interpreter can import only the wheel.
 
 from __future__ import annotations
 
-import os
 import shutil
-import subprocess
-import sys
-import venv
 from pathlib import Path
 
 import pytest
 
-from chaos.live.processes import ROOT, Child, LocalCluster
+from chaos.live.processes import Child, LocalCluster
 from quorate import Client
+from tests.releases import install_wheel, lay_out_release, run
 
 pytestmark = [pytest.mark.nightly, pytest.mark.real, pytest.mark.timeout(1_800)]
 
-INSTALLER_ENVIRONMENT = dict(os.environ)  # read before a fixture hides the CA certificates
 # The tests that apply to each release. The first had no daily pipeline, and its page on table loads
 # had only fragments, which the test of the snippets covers.
-RELEASES = {"d1abf51f": "not daily_pipeline and not example_of_the_manual", "cca27a22": ""}
-RELEASED_FILES = ("README.md", "docs", "examples")
+SELECTIONS = {"d1abf51f": "not daily_pipeline and not example_of_the_manual", "cca27a22": ""}
 TESTS_OF_EXAMPLES = (
     "tests/quorate/test_examples.py",
     "tests/quorate/test_framework_examples.py",
@@ -35,50 +30,22 @@ TESTS_OF_EXAMPLES = (
 )
 
 
-def run(*command: str | Path, cwd: Path) -> str:
-    environment = {**os.environ, "PYTHONPATH": ""}
-    ended = subprocess.run(
-        command, cwd=cwd, env=environment, capture_output=True, text=True, check=False
-    )
-    assert ended.returncode == 0, ended.stdout + ended.stderr
-    return ended.stdout
-
-
 @pytest.fixture(scope="module")
 def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """An interpreter with the wheel, and with the third-party packages of this environment."""
-    folder = tmp_path_factory.mktemp("wheel")
-    venv.create(folder, symlinks=True)
-    install = [sys.executable, "-m", "pip", "--python", folder, "install", "--no-deps", ROOT]
-    subprocess.run(install, env=INSTALLER_ENVIRONMENT, check=True)
-    (packages,) = folder.glob("lib/*/site-packages")
-    shared = [path for path in sys.path if path.endswith("site-packages")]
-    (packages / "shared.pth").write_text("\n".join(shared))
-    return folder / "bin" / "python"
+    return install_wheel(tmp_path_factory.mktemp("wheel"))
 
 
-@pytest.fixture(scope="module", params=RELEASES)
+@pytest.fixture(scope="module", params=SELECTIONS)
 def release(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory, python: Path
 ) -> Path:
     folder = tmp_path_factory.mktemp(request.param, numbered=False)
-    archive = ["git", "archive", "-o", f"{folder}/code.zip", request.param, *RELEASED_FILES]
-    if not shutil.which("git") or subprocess.run(archive, cwd=ROOT, check=False).returncode:
-        pytest.skip(f"needs git and a checkout that contains commit {request.param}")
-    shutil.unpack_archive(folder / "code.zip", folder)
-    for name in ("tests", "chaos", "bench"):
-        ignored = shutil.ignore_patterns("node_modules", "__pycache__")
-        shutil.copytree(ROOT / name, folder / name, ignore=ignored)
-    for name in ("pyproject.toml", "node.py"):
-        shutil.copy(ROOT / name, folder)
-    origin = run(python, "-c", "import quorate; print(quorate.__file__)", cwd=folder)
-    assert Path(origin).is_relative_to(python.parents[1])
-    return folder
+    return lay_out_release(request.param, folder, python)
 
 
 @pytest.mark.counts_work
 def test_the_python_examples_run(python: Path, release: Path) -> None:
-    options = ["-rs", "-k", RELEASES[release.name]]
+    options = ["-rs", "-k", SELECTIONS[release.name]]
     print(run(python, "-m", "pytest", *options, *TESTS_OF_EXAMPLES, cwd=release))
 
 

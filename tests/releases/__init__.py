@@ -1,0 +1,64 @@
+"""The earlier releases against which the nightly run tests this code, and today's wheel."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import venv
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+RELEASES = {"0.2.0": "cca27a22", "0.3.0": "93097543a"}
+INSTALLER_ENVIRONMENT = dict(os.environ)  # read before a fixture hides the CA certificates
+
+
+def unpack(commit: str, folder: Path, *paths: str) -> Path:
+    """Puts these files of a commit, or all of them, into `folder`. Skips the test if the checkout
+    lacks the commit."""
+    archive = folder / "code.tar"
+    folder.mkdir(parents=True, exist_ok=True)
+    command = ["git", "archive", "-o", str(archive), commit, *paths]
+    if not shutil.which("git") or subprocess.run(command, cwd=ROOT, check=False).returncode:
+        pytest.skip(f"needs git and a checkout that contains commit {commit}")
+    subprocess.run(["tar", "-xf", archive, "-C", folder], check=True)
+    archive.unlink()
+    return folder
+
+
+def install_wheel(folder: Path) -> Path:
+    """Returns an interpreter with the wheel, and with the third-party packages of this one."""
+    venv.create(folder, symlinks=True)
+    install = [sys.executable, "-m", "pip", "--python", folder, "install", "--no-deps", ROOT]
+    subprocess.run(install, env=INSTALLER_ENVIRONMENT, check=True)
+    (packages,) = folder.glob("lib/*/site-packages")
+    shared = [path for path in sys.path if path.endswith("site-packages")]
+    (packages / "shared.pth").write_text("\n".join(shared))
+    return folder / "bin" / "python"
+
+
+def run(*command: str | Path, cwd: Path, exit_codes: tuple[int, ...] = (0,)) -> str:
+    """Runs a command that cannot import this checkout, and returns its output."""
+    environment = {**os.environ, "PYTHONPATH": ""}
+    ended = subprocess.run(
+        command, cwd=cwd, env=environment, capture_output=True, text=True, check=False
+    )
+    assert ended.returncode in exit_codes, ended.stdout + ended.stderr
+    return ended.stdout
+
+
+def lay_out_release(commit: str, folder: Path, python: Path) -> Path:
+    """Fills `folder` with a release's examples and manual, and with today's tests. It gets no
+    source of Quorate, so `python` can import only its wheel there."""
+    unpack(commit, folder, "README.md", "docs", "examples")
+    for name in ("tests", "chaos", "bench"):
+        ignored = shutil.ignore_patterns("node_modules", "__pycache__")
+        shutil.copytree(ROOT / name, folder / name, ignore=ignored)
+    for name in ("pyproject.toml", "node.py"):
+        shutil.copy(ROOT / name, folder)
+    origin = run(python, "-c", "import quorate; print(quorate.__file__)", cwd=folder)
+    assert Path(origin).is_relative_to(python.parents[1])
+    return folder

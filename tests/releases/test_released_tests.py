@@ -1,0 +1,99 @@
+"""The SDK and API tests of each earlier release pass against today's wheel, if they use only public
+names. `expected_failures.toml` explains the exceptions."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from quorate.wire import compatibility
+from tests.lanes.results import read_results
+from tests.releases import RELEASES, ROOT, install_wheel, lay_out_release, run, unpack
+from tests.releases.public_tests import FOLDERS, HARNESS, Suite
+
+AREAS = {
+    "api": "tests/api/**/test_*.py",
+    "sdk": "tests/quorate/test_*.py",
+    "features": "tests/quorate/*/**/test_*.py",
+}
+REPEATS_MAX = 20
+
+
+class Expected(msgspec.Struct, forbid_unknown_fields=True):
+    """Tests that fail for one reason. A name without parameters covers all cases of its test."""
+
+    releases: list[str]
+    tests: list[str]
+    wrong_result: str = ""
+    wording: str = ""
+    row: str = ""
+
+
+EXPECTED = msgspec.toml.decode(
+    Path(__file__).with_name("expected_failures.toml").read_bytes(), type=dict[str, list[Expected]]
+)["failure"]
+
+
+def test_each_expected_failure_has_one_reason() -> None:
+    for each in EXPECTED:
+        assert each.tests and each.releases and {*each.releases} <= {*RELEASES}, each
+        assert len([*filter(None, (each.wrong_result, each.wording, each.row))]) == 1, each
+        if each.row:  # A row restores what 0.2.0 did, so it explains no failure of that release.
+            assert getattr(compatibility, each.row) in compatibility.BEHAVIOURS
+            assert "0.2.0" not in each.releases, each
+
+
+@pytest.fixture(scope="module")
+def python(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return install_wheel(tmp_path_factory.mktemp("wheel"))
+
+
+def lay_out_public_tests(commit: str, folder: Path, python: Path) -> None:
+    lay_out_release(commit, folder, python)
+    for name in FOLDERS:
+        shutil.rmtree(folder / name)
+    unpack(commit, folder, *FOLDERS)
+    for name in HARNESS:
+        shutil.copy(ROOT / name, folder / name)
+    suite = Suite(folder)
+    suite.remove_internals()
+    print("{} of {} test functions use only public names".format(*suite.count()))
+
+
+def failures_of(python: Path, folder: Path, tests: list[str]) -> dict[str, str]:
+    """Runs tests, and returns the report of each one that failed."""
+    options = ["-p", "tests.releases.plugin", "-m", "not nightly", "--hypothesis-profile=ci"]
+    options += ["--results=results.json", "--tb=native", f"--basetemp={folder}.tmp"]
+    output = run(python, "-m", "pytest", *options, "-v", *tests, cwd=folder, exit_codes=(0, 1))
+    print(output.splitlines()[-1])
+    return {each.test: each.report for each in read_results(folder / "results.json").failures}
+
+
+@pytest.mark.nightly
+@pytest.mark.real
+@pytest.mark.timeout(1_800)
+@pytest.mark.parametrize("area", AREAS)
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_public_tests_pass(python: Path, tmp_path: Path, release: str, area: str) -> None:
+    folder = tmp_path / "release"
+    lay_out_public_tests(RELEASES[release], folder, python)
+    files = sorted(file.relative_to(folder).as_posix() for file in folder.glob(AREAS[area]))
+    listed = {test for each in EXPECTED if release in each.releases for test in each.tests}
+    failed = failures_of(python, folder, files)
+    names = {test: {test, test.partition("[")[0]} for test in failed}
+    unexplained = {test: failed[test] for test in failed if listed.isdisjoint(names[test])}
+    if 0 < len(unexplained) <= REPEATS_MAX:  # The machine's load can fail a test on the real clock.
+        print("These tests failed, and are repeated:", *unexplained, sep="\n")
+        unexplained = failures_of(python, folder, [*unexplained])
+    for test, report in unexplained.items():
+        print(f"\n=== {test}\n{report}")
+    stale = {test for test in listed.difference(*names.values()) if test.split("::")[0] in files}
+    assert not unexplained, (
+        f"fix these, or explain them in expected_failures.toml: {[*unexplained]}"
+    )
+    assert not stale, (
+        f"remove these from expected_failures.toml, because they did not fail: {stale}"
+    )
