@@ -15,13 +15,15 @@ from chaos.live.production import ledger
 from chaos.live.production.deploys import Deploys
 from chaos.live.production.installation import install
 from chaos.live.production.rig import find_nginx
+from chaos.live.production.upgrade import Upgrade
 from chaos.live.production.year import Year, growth_faults
 from chaos.live.testbed import NotPossibleError
+from tests.releases import RELEASES, unpack
 
 NIGHTLY = [pytest.mark.nightly, pytest.mark.timeout(1_800)]
 
 
-async def faults_of(scenario: Deploys | Year, folder: Path) -> list[str]:
+async def faults_of(scenario: Deploys | Upgrade | Year, folder: Path) -> list[str]:
     try:
         find_nginx()
         faults = await scenario.run(folder, install(ROOT, folder / "venv"))
@@ -56,6 +58,19 @@ async def test_each_side_effect_happens_once_through_deploys(
     assert await faults_of(Deploys(inf, seconds, seed=seed), folder) == []
     seen = set(ledger.Ledger(folder / "ledger").effects().values())
     assert seen >= {"begin end", "charge ship", "charge refund"}
+
+
+@pytest.mark.counts_work
+@pytest.mark.real
+@pytest.mark.nightly
+@pytest.mark.timeout(1_800)
+@pytest.mark.parametrize("release", RELEASES)
+async def test_an_upgrade_changes_no_side_effect(folder: Path, release: str) -> None:
+    is_strict = release != "0.2.0"
+    earlier = unpack(RELEASES[release], folder / "checkout")
+    assert await faults_of(Upgrade(earlier, is_strict), folder) == []
+    seen = set(ledger.Ledger(folder / "ledger").effects().values())
+    assert seen >= {"reserve release unlock", "charge sms mail" + " refund" * is_strict}
 
 
 @pytest.mark.counts_work

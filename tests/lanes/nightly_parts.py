@@ -74,7 +74,8 @@ def all_parts() -> list[Part]:
     quarters = "tests/sim/test_quarters.py"
     scaling = "tests/sim/test_scaling.py"
     of_marked_tests = [
-        *in_shards(3, Part("rig", [rig, "-k", "not for_a_year"])),
+        *in_shards(3, Part("rig", [rig, "-k", "through_deploys"])),
+        *in_shards(2, Part("upgrade", [rig, "-k", "an_upgrade"])),
         Part("year", [rig, "-k", "for_a_year"]),
         *in_shards(2, Part("live-regions", ["tests/chaos/test_live_regions.py"])),
         *in_shards(2, Part("live-splits", ["tests/chaos/test_live_splits.py"])),

@@ -64,7 +64,8 @@ def _parser() -> argparse.ArgumentParser:
     deploys.add_argument("--seed", type=int, default=1)
     upgrade = scenarios.add_parser("upgrade", help="upgrade nodes and workers under load")
     upgrade.add_argument("earlier", type=Path, help="a checkout of the release to start with")
-    upgrade.set_defaults(scenario=lambda args: Upgrade(args.earlier))
+    upgrade.add_argument("--strict", action="store_true", help="for 0.3.0: a strict application")
+    upgrade.set_defaults(scenario=lambda args: Upgrade(args.earlier, args.strict))
     year = scenarios.add_parser("year", help="a year on small nodes; needs root privileges")
     year.set_defaults(scenario=_year)
     for flag, meaning in {

@@ -15,6 +15,12 @@ ARCHIVED = ("archive",)
 FAILED = ("",)
 
 
+def with_one_repeat(effects: str) -> tuple[str, ...]:
+    """Returns these side effects, and each way to repeat one of them."""
+    words = effects.split()
+    return (effects, *(" ".join(words[: at + 1] + words[at:]) for at in range(len(words))))
+
+
 class Ledger:
     """A file with a line `order effect` for each side effect."""
 

@@ -1,40 +1,77 @@
 """The scenario `upgrade`: each process moves from an earlier release while orders arrive.
 
-Sagas that began on the earlier release are cancelled on the new one.
+A first run places `fixed_orders` on the earlier release alone. During the upgrade, each of those
+orders must have the same side effects. Random orders add load, and their sagas, which began on the
+earlier release, are cancelled on the new one.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
+import re
+from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 
 from chaos.live.production import ledger
 from chaos.live.production.deploys import QUEUES, send_orders
+from chaos.live.production.fixed_orders import failing_jobs, fixed_orders, place
 from chaos.live.production.installation import install
 from chaos.live.production.rig import PATIENCE_S, Rig
 from quorate import Client
 
+FIXED_ORDERS = fixed_orders(240)
+STAGES = 16  # The upgrade has eight stages, and the restarts may take as long again.
+BASELINE_PAUSE_S = 0.15
+
 
 @dataclass(frozen=True)
 class Upgrade:
-    """`earlier` is a checkout. Each mixture of releases takes orders for `stage_seconds`."""
+    """`earlier` is a checkout. Each mixture of releases takes orders for `stage_seconds`. With
+    `strict`, the shop is a `Scheduler(strict=True)`, which keeps the meaning of 0.3.0."""
 
     earlier: Path
+    strict: bool = False
     stage_seconds: float = 10.0
     orders_per_second: float = 20.0
 
     async def run(self, folder: Path, programs: Path) -> list[str]:
         """Runs the scenario, prints a summary and returns the faults."""
-        rig = Rig(folder, install(self.earlier, folder / "earlier"))
-        rig.may_cancel.clear()  # Release 0.2.0 loses some refunds.
+        earlier = install(self.earlier, folder / "earlier")
+        baseline = self._rig(folder / "without-upgrade", earlier)
+        await _place_without_upgrade(baseline)
+        if baseline.faults:
+            return [f"without an upgrade, {fault}" for fault in baseline.faults]
+        return await self._upgrade(self._rig(folder, earlier), programs, baseline.ledger.effects())
+
+    def _rig(self, folder: Path, programs: Path) -> Rig:
+        folder.mkdir(exist_ok=True)
+        if self.strict:
+            (folder / "strict").touch()
+        return Rig(folder, programs)
+
+    async def _upgrade(self, rig: Rig, programs: Path, baseline: dict[str, str]) -> list[str]:
+        placed: list[str] = []
+
+        async def place_fixed_orders() -> None:
+            for order in FIXED_ORDERS:
+                placed.append(order)
+                rig.ledger.expected[order] = (baseline[order],)
+                group.create_task(place(rig, order))
+                await asyncio.sleep(STAGES * self.stage_seconds / len(FIXED_ORDERS))
+
+        rig.may_cancel.clear()  # Release 0.2.0 loses some refunds of checkouts.
         async with rig.running():
             first_level = await _feature_level(rig)
             workers = await asyncio.gather(*map(rig.start_worker, QUEUES))
             async with rig.admin() as admin:
                 old_workers = {each.worker_id for each in await admin.workers.list()}
             async with asyncio.TaskGroup() as group:
-                customers = group.create_task(send_orders(rig, group, self.orders_per_second, 1))
+                customers = [
+                    group.create_task(send_orders(rig, group, self.orders_per_second, 1)),
+                    group.create_task(place_fixed_orders()),
+                ]
                 await asyncio.sleep(self.stage_seconds)
                 rig.programs = programs
                 await self._upgrade_nodes(rig)
@@ -45,15 +82,24 @@ class Upgrade:
                 await rig.start_web("new-web")
                 rig.may_cancel.set()
                 await asyncio.sleep(self.stage_seconds)
-                customers.cancel()
+                for each in customers:
+                    each.cancel()
             async with rig.admin() as admin:
                 for order in await _released_orders(admin, old_workers):
                     print(f"a worker of the earlier release gave back {order}, which may repeat")
-                    rig.ledger.expected[order] = ledger.RELEASED
-            await rig.check()
+                    is_fixed = order in baseline
+                    repeats = (
+                        ledger.with_one_repeat(baseline[order]) if is_fixed else ledger.RELEASED
+                    )
+                    rig.ledger.expected[order] = repeats
+            await rig.check(failing_jobs(placed))
             levels = f"feature level {first_level} to {await _feature_level(rig)}"
-        refunds = [*rig.ledger.effects().values()].count(ledger.REFUNDED[0])
+        effects = rig.ledger.effects()
+        refunds = [*effects.values()].count(ledger.REFUNDED[0])
         print(f"{levels}, {len(rig.ledger.expected)} orders, {refunds} refunded charges")
+        kinds = Counter((order.split("/")[1], effects.get(order, "")) for order in placed)
+        for (kind, found), count in sorted(kinds.items()):
+            print(f"{count} times {kind}: {found}")
         return rig.faults
 
     async def _upgrade_nodes(self, rig: Rig) -> None:
@@ -69,15 +115,27 @@ class Upgrade:
             await admin.upgrade()
 
 
+async def _place_without_upgrade(rig: Rig) -> None:
+    async with rig.running():
+        await asyncio.gather(*map(rig.start_worker, QUEUES))
+        async with asyncio.TaskGroup() as group:
+            for order in FIXED_ORDERS:
+                group.create_task(place(rig, order))
+                await asyncio.sleep(BASELINE_PAUSE_S)
+        await rig.finished(PATIENCE_S)
+    missing = {*FIXED_ORDERS} - rig.ledger.effects().keys()
+    rig.faults += [f"order {order} had no side effect" for order in sorted(missing)]
+
+
 async def _released_orders(admin: Client, workers: set[str]) -> list[str]:
-    """Returns the plain orders that these workers gave back. A stopping worker of release 0.2.0
-    can give back a job that it has also started."""
+    """Returns the orders whose plain jobs these workers gave back. A stopping worker of
+    release 0.2.0 can give back a job that it has also started."""
     orders = []
     async for job in admin.jobs.iterate(limit=500):
-        if job.attempt > 1 and job.name != "checkout":
+        if job.attempt > 1 and job.name not in ("checkout", "booking"):
             events = await admin.jobs.timeline(job.job_id)
             if any(each.event == "released" and each.worker_id in workers for each in events):
-                orders.append(job.payload["id"])
+                orders += re.findall(r'"id": "((?:red|blue)\S+)"', json.dumps(job.payload))
     return orders
 
 

@@ -12,12 +12,14 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
 
-from quorate import Context, Scheduler
+from quorate import Context, EndedJob, Scheduler
 
-app = Scheduler()
 log = logging.getLogger(__name__)
 FOLDER = Path(os.environ["SHOP_FOLDER"])
 LEDGER = os.open(FOLDER / "ledger", os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+COOLING_S = 15
+
+app = Scheduler(strict=True) if (FOLDER / "strict").exists() else Scheduler()
 
 
 @dataclass
@@ -73,6 +75,42 @@ async def checkout(order: Order, ctx: Context) -> None:
         await ctx.run("charge", call_provider, "charge", order)
         await ctx.sleep("packing", order.seconds)
         await ctx.run("ship", call_provider, "ship", order)
+
+
+@app.task(name="booking")
+async def booking(order: Order, ctx: Context) -> None:
+    try:
+        await ctx.run("reserve", call_provider, "reserve", order)
+        await ctx.sleep("stay", order.seconds)
+    finally:
+        await ctx.run("release", call_provider, "release", order)
+        await ctx.sleep("cooling", COOLING_S)
+        await ctx.run("unlock", call_provider, "unlock", order)
+
+
+purchase = app.workflow("purchase")
+
+
+@purchase.task(max_retries=0)
+def charge(order: Order) -> Order:
+    call_provider("charge", order)
+    return order
+
+
+@charge.undo
+def refund(job: EndedJob) -> None:
+    call_provider("refund", Order(**job.output))
+
+
+@purchase.task(max_retries=0)
+def sms(charge: Order) -> None:
+    call_provider("sms", charge)
+    raise ConnectionError("the SMS provider is down")
+
+
+@purchase.task(after=sms.failed, max_retries=0)
+def mail(charge: Order) -> None:
+    call_provider("mail", charge)
 
 
 @app.task(name="archive")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import json
 import os
@@ -9,17 +10,20 @@ import zlib
 from collections.abc import Callable
 from typing import Any
 
-from quorate import SyncClient
+from quorate import Client, SyncClient
 
-from .tasks import FOLDER, Order, archive
+from .tasks import FOLDER, Order, archive, purchase
 
 # gunicorn imports this module before it forks. The clients must not bypass the proxy.
-CLIENTS = {
-    tenant: SyncClient(
-        key=(FOLDER / f"{tenant}.key").read_text(), follow_members=False, retry_seconds=60
-    )
+OPTIONS: dict[str, dict[str, Any]] = {
+    tenant: {
+        "key": (FOLDER / f"{tenant}.key").read_text(),
+        "follow_members": False,
+        "retry_seconds": 60,
+    }
     for tenant in ("red", "blue")
 }
+CLIENTS = {tenant: SyncClient(**options) for tenant, options in OPTIONS.items()}
 
 
 def new_order(order_id: str, size: int, seconds: float = 0.0) -> Order:
@@ -28,8 +32,16 @@ def new_order(order_id: str, size: int, seconds: float = 0.0) -> Order:
 
 
 def submit(client: SyncClient, task: str, order: str, seconds: float) -> str:
-    queue = "checkout" if task == "checkout" else "default"
+    queue = "checkout" if task in ("checkout", "booking") else "default"
     return client.submit(task, new_order(order, 200, seconds), queue=queue, max_retries=0).id
+
+
+def start_purchase(_: SyncClient, order: str) -> None:
+    async def start() -> None:
+        async with Client(**OPTIONS[order.partition("/")[0]]) as client:
+            await purchase.submit(new_order(order, 200), client=client)
+
+    asyncio.run(start())
 
 
 def cancel(client: SyncClient, job: str) -> None:
@@ -47,7 +59,12 @@ def upload(client: SyncClient, orders: list[str], size: int) -> None:
     client.submit_many(jobs)
 
 
-ACTIONS: dict[str, Callable[..., Any]] = {"submit": submit, "cancel": cancel, "upload": upload}
+ACTIONS: dict[str, Callable[..., Any]] = {
+    "submit": submit,
+    "cancel": cancel,
+    "upload": upload,
+    "purchase": start_purchase,
+}
 
 
 def application(environ: dict[str, Any], start_response: Callable[..., Any]) -> list[bytes]:
