@@ -5,7 +5,7 @@ The unit is a top-level statement of a module. A statement is internal if it
 * imports a name of Quorate that `released_names.txt` lacks, or a test helper from outside `HARNESS`
   and the release's own folders;
 * uses a private attribute, patches something by its path, or looks into a node; or
-* refers to an internal statement, which includes asking for an internal fixture.
+* refers to an internal statement, asks for an internal fixture, or names a program with either.
 
 Internal statements are blanked, so a module still imports after the internals have changed.
 """
@@ -39,7 +39,9 @@ PUBLIC = {
 }
 PUBLIC_MODULES = {name.rpartition(".")[0] for name in PUBLIC}
 # Of a node of the harness, a test may only move the clock.
-INTERNAL_ATTRIBUTE = re.compile(r".*\.(_(?!_)\w+|raft|services)|(.*\.)?node\.(?!wall$)\w+", re.S)
+INTERNAL_ATTRIBUTE = re.compile(
+    r".*\.(_(?!_)\w+|raft|services|acceptor)|(.*\.)?node\.(?!wall$)\w+", re.S
+)
 PATCHED_PATH = re.compile(r"(quorate|cluster)\..*|_(?!_)\w+")
 EVERYTHING = "*"  # All tests of a module depend on a statement that defines this name.
 
@@ -132,6 +134,11 @@ class Suite:
         match node:
             case ast.Name(id=name, ctx=ast.Load()) | ast.arg(arg=name):
                 return name in names
+            case ast.Constant(value=str(text)):  # It may name a helper that runs as a program.
+                named = (
+                    self._by_name.get(word) for word in re.findall(r"\b(?!test_)\w+_\w+", text)
+                )
+                return any(each and each.internal_lines for each in named)
             case ast.Attribute(value=ast.Name(id="self" | "cls")):
                 return False
             case ast.Attribute(value=ast.Name(id=name)) if aliases.get(name) in PUBLIC_MODULES:
