@@ -43,6 +43,7 @@ INTERNAL_ATTRIBUTE = re.compile(
     r".*\.(_(?!_)\w+|raft|services|acceptor)|(.*\.)?node\.(?!wall$)\w+", re.S
 )
 PATCHED_PATH = re.compile(r"(quorate|cluster)\..*|_(?!_)\w+")
+PROGRAM = re.compile(r"\b(?!test_|conftest)(?:\w+_\w+|\w+(?=\.py))")
 EVERYTHING = "*"  # All tests of a module depend on a statement that defines this name.
 
 
@@ -135,9 +136,7 @@ class Suite:
             case ast.Name(id=name, ctx=ast.Load()) | ast.arg(arg=name):
                 return name in names
             case ast.Constant(value=str(text)):  # It may name a helper that runs as a program.
-                named = (
-                    self._by_name.get(word) for word in re.findall(r"\b(?!test_)\w+_\w+", text)
-                )
+                named = map(self._by_name.get, PROGRAM.findall(text))
                 return any(each and each.internal_lines for each in named)
             case ast.Attribute(value=ast.Name(id="self" | "cls")):
                 return False

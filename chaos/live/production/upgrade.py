@@ -19,6 +19,7 @@ from chaos.live.production.deploys import QUEUES, send_orders
 from chaos.live.production.fixed_orders import failing_jobs, fixed_orders, place
 from chaos.live.production.installation import install
 from chaos.live.production.rig import PATIENCE_S, Rig
+from cluster.machine.base.feature_levels import LEVEL_13
 from quorate import Client
 
 FIXED_ORDERS = fixed_orders(240)
@@ -61,7 +62,7 @@ class Upgrade:
                 group.create_task(place(rig, order))
                 await asyncio.sleep(STAGES * self.stage_seconds / len(FIXED_ORDERS))
 
-        rig.may_cancel.clear()  # Release 0.2.0 loses some refunds of checkouts.
+        rig.may_cancel.clear()
         async with rig.running():
             first_level = await _feature_level(rig)
             workers = await asyncio.gather(*map(rig.start_worker, QUEUES))
@@ -79,6 +80,8 @@ class Upgrade:
                     await rig.start_worker(queue)
                     await asyncio.sleep(self.stage_seconds)
                     await rig.stop_worker(worker)
+                if first_level < LEVEL_13:
+                    _allow_lost_refunds(rig.ledger)
                 await rig.start_web("new-web")
                 rig.may_cancel.set()
                 await asyncio.sleep(self.stage_seconds)
@@ -95,8 +98,10 @@ class Upgrade:
             await rig.check(failing_jobs(placed))
             levels = f"feature level {first_level} to {await _feature_level(rig)}"
         effects = rig.ledger.effects()
-        refunds = [*effects.values()].count(ledger.REFUNDED[0])
-        print(f"{levels}, {len(rig.ledger.expected)} orders, {refunds} refunded charges")
+        refunds, lost = map([*effects.values()].count, (ledger.REFUNDED[0], "charge"))
+        print(
+            f"{levels}, {len(rig.ledger.expected)} orders, {refunds} refunds, {lost} lost refunds"
+        )
         kinds = Counter((order.split("/")[1], effects.get(order, "")) for order in placed)
         for (kind, found), count in sorted(kinds.items()):
             print(f"{count} times {kind}: {found}")
@@ -125,6 +130,14 @@ async def _place_without_upgrade(rig: Rig) -> None:
         await rig.finished(PATIENCE_S)
     missing = {*FIXED_ORDERS} - rig.ledger.effects().keys()
     rig.faults += [f"order {order} had no side effect" for order in sorted(missing)]
+
+
+def _allow_lost_refunds(checked: ledger.Ledger) -> None:
+    """A worker of release 0.2.0 does not find the clean-up of a checkout, so the checkouts that it
+    has put to sleep are cancelled without a refund. That is the same without an upgrade."""
+    for order, effects in checked.effects().items():
+        if effects == "charge" and checked.expected[order] is ledger.REFUNDED:
+            checked.expected[order] = (*ledger.REFUNDED, "charge")
 
 
 async def _released_orders(admin: Client, workers: set[str]) -> list[str]:
