@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import shutil
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import msgspec
 import pytest
@@ -58,6 +59,8 @@ def lay_out_public_tests(commit: str, folder: Path, python: Path) -> None:
     unpack(commit, folder, *FOLDERS)
     for name in HARNESS:
         shutil.copy(ROOT / name, folder / name)
+    with (folder / "tests/conftest.py").open("a") as conftest:  # Child processes read it too.
+        conftest.write('pytest_plugins.append("tests.releases.plugin")\n')
     suite = Suite(folder)
     suite.remove_internals()
     print("{} of {} test functions use only public names".format(*suite.count()))
@@ -65,9 +68,10 @@ def lay_out_public_tests(commit: str, folder: Path, python: Path) -> None:
 
 def failures_of(python: Path, folder: Path, tests: list[str]) -> dict[str, str]:
     """Runs tests, and returns the report of each one that failed."""
-    options = ["-p", "tests.releases.plugin", "-m", "not nightly", "--hypothesis-profile=ci"]
-    options += ["--results=results.json", "--tb=native", f"--basetemp={folder}.tmp"]
-    output = run(python, "-m", "pytest", *options, "-v", *tests, cwd=folder, exit_codes=(0, 1))
+    options = ["-m", "not nightly", "--hypothesis-profile=ci"]
+    with TemporaryDirectory() as short:  # Some tests fail with the long path of a nested folder.
+        options += ["--results=results.json", "--tb=native", "-v", f"--basetemp={short}/t"]
+        output = run(python, "-m", "pytest", *options, *tests, cwd=folder, exit_codes=(0, 1))
     print(output.splitlines()[-1])
     return {each.test: each.report for each in read_results(folder / "results.json").failures}
 
