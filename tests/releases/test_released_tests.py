@@ -31,6 +31,7 @@ class Expected(msgspec.Struct, forbid_unknown_fields=True):
     wrong_result: str = ""
     wording: str = ""
     row: str = ""
+    protocol: str = ""
 
 
 EXPECTED = msgspec.toml.decode(
@@ -41,7 +42,8 @@ EXPECTED = msgspec.toml.decode(
 def test_each_expected_failure_has_one_reason() -> None:
     for each in EXPECTED:
         assert each.tests and each.releases and {*each.releases} <= {*RELEASES}, each
-        assert len([*filter(None, (each.wrong_result, each.wording, each.row))]) == 1, each
+        reasons = each.wrong_result, each.wording, each.row, each.protocol
+        assert len([*filter(None, reasons)]) == 1, each
         if each.row:  # A row restores what 0.2.0 did, so it explains no failure of that release.
             assert getattr(compatibility, each.row) in compatibility.BEHAVIOURS
             assert "0.2.0" not in each.releases, each
