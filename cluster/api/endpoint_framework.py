@@ -316,7 +316,8 @@ def all_endpoints(package: str, folder: Path, *others: str) -> tuple[Endpoint, .
     submodules = (
         each for name, paths in folders.items() for each in walk_packages(paths, f"{name}.")
     )
-    modules = (import_module(each.name) for each in submodules)
+    # Packages are skipped, because their attribute `routes` may be a submodule.
+    modules = (import_module(each.name) for each in submodules if not each.ispkg)
     endpoints = [endpoint for module in modules for endpoint in vars(module).get("routes", ())]
     return tuple(sorted(endpoints, key=_matching_order))
 

@@ -240,5 +240,5 @@ def _has_rows_for(state: State, table: NamedTable[Any], names: Sequence[str]) ->
     new = [name for name in names if table.find(name) is None]
     return all(
         table.usage.has_room(state, owner, len(new), limit=table.rows_max, share=table.rows_share)
-        for owner in {*map(prefix_owner, new)}
+        for owner in dict.fromkeys(map(prefix_owner, new))
     )
