@@ -90,6 +90,7 @@ nav:
           - use/schedules.md
           - use/queues.md
           - use/applications.md
+          - use/deploys.md
           - use/testing.md
       - Long processes:
           - use/functions.md
@@ -138,6 +139,7 @@ nav:
       - Maintain:
           - run/backup.md
           - run/upgrade.md
+          - run/compatibility.md
           - run/storage.md
           - run/retention.md
       - Grow:

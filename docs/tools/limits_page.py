@@ -117,6 +117,13 @@ Parameters of a template | | wire.template_parameters.PARAMETERS_MAX
 Value of a secret | bytes | wire.parsing.stored_secret_references.SECRET_BYTES_MAX
 Tasks that a secret is bound to | | wire.parsing.stored_secret_references.BOUND_TASKS_MAX
 
+## Named applications
+Manifest of a version | bytes | wire.applications.MANIFEST_BYTES_MAX
+Schedules, rules, templates or workflows in a manifest | | wire.applications.DECLARATIONS_MAX
+Manifests of all applications | bytes | machine.applications.tables.BYTES_MAX
+Kept versions that are not in use | | machine.applications.tables.IDLE_VERSIONS_MAX
+Past workers whose version is remembered | | machine.applications.tables.WORKERS_REMEMBERED
+
 ## Requests and workers
 Body of a batch or of a worker's results | bytes | request_max_bytes
 Body of other requests, in addition to the payload | bytes | api.endpoint_framework.BODY_BYTES_MAX
@@ -131,6 +138,7 @@ Queues that an API key is restricted to | | wire.api_keys.QUEUES_MAX
 ## Objects in a cluster
 Nodes | | cluster.consensus.members.member_list.MEMBERS_MAX
 Tenants | | machine.access.tenants.TENANTS_MAX
+Named applications | | machine.applications.tables.Applications.rows_max
 Declared tasks | | machine.task_declarations.Declarations.rows_max
 Concurrency limits and rate limits on keys | | machine.limits.table.LIMITS_MAX
 Calendars | | machine.calendars.CALENDARS_MAX

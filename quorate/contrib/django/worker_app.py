@@ -18,6 +18,7 @@ from django.conf import settings
 from ...application.app import Scheduler
 from ...errors import TaskDefinitionError
 from ...extend import FrameworkScheduler, Hooks, WorkerDefaults, WorkerFlags
+from ...wire.compatibility import VERSIONED_CODE
 from ..outbox import Relay
 from . import shared_client
 from .backend import TaskBackend
@@ -71,7 +72,7 @@ class Project(FrameworkScheduler):
         connection_source = (
             backend.scheduler if backend is not None else (*self.members, Scheduler())[0]
         )
-        name = backend.settings.application if backend is not None else None
+        name = (backend.settings.application if backend is not None else None) or self._own_name()
         super().__init__(**self.connection_options(connection_source), name=name)
         self.include_workflows_of(self.members)
         self.hooks = _Hooks(self, self.members)
@@ -81,6 +82,16 @@ class Project(FrameworkScheduler):
             self._merge(member)
         for name, task in django_tasks.items():
             self._add(name, task)
+
+    def _own_name(self) -> str | None:
+        """Returns the name that the project's Schedulers give it, if the settings give none."""
+        names = {each.name for each in self.members if VERSIONED_CODE.applies_to(each._mode)}
+        if len(names) > 1:
+            raise TaskDefinitionError(
+                f"the project has the applications {', '.join(sorted(names))}: give them "
+                'one name, or set "application" in the OPTIONS of Django\'s TASKS setting'
+            )
+        return next(iter(names), None)
 
     def _backend(self) -> TaskBackend | None:
         """Returns the backend that was named, or else `default`, or else the first one."""

@@ -3,6 +3,7 @@ Django's test runner, because settings are global to a process."""
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import subprocess
@@ -106,3 +107,27 @@ def test_a_worker_starts_anew_when_the_code_changes(quorate_node: str, tmp_path:
         finally:
             worker.terminate()
         assert worker.wait(30) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("file", "old", "new"),
+    [
+        ("shop_settings.py", ': OURS,', ': {**OURS, "OPTIONS": {"application": "site"}},'),
+        ("orders/elsewhere.py", "Scheduler()", 'Scheduler(name="site")'),
+    ],
+    ids=["setting", "scheduler"],
+)  # fmt: skip
+def test_a_project_is_a_named_application(
+    quorate_node: str, tmp_path: Path, file: str, old: str, new: str
+) -> None:
+    shop = shutil.copytree(SHOP, tmp_path / "shop")
+    (shop / file).write_text((shop / file).read_text().replace(old, new))
+    planned = subprocess.check_output(
+        [sys.executable, "-m", "quorate", "apps", "plan", "quorate.django:app", "--json"],
+        env=environment(quorate_node, tmp_path, shop),
+        cwd=shop,
+    )
+    plan = json.loads(planned)
+    assert plan["application"] == "site"
+    assert {"double", "mail"} <= {change["name"] for change in plan["changes"]}
