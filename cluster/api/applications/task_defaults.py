@@ -71,11 +71,12 @@ async def default_changes(
 
 
 def _declared_now(services: Services, row: Application) -> Iterator[tuple[str, str]]:
-    """Yields the tenants and tasks for which the application may have stored defaults."""
-    if (current := services.raft.state.tables.versions.find(row.current)) is not None:
-        queues = (*row.served, *current.outline.queues)
+    """Yields the tenants and tasks for which the application may have stored defaults. Those of an
+    earlier version remain in the queues that the keys of later versions could not use."""
+    for version in services.raft.state.tables.versions.of(row.name) if row.current else ():
+        queues = (*version.served, *version.outline.queues)
         for tenant in sorted({prefix_owner(row.name), *map(prefix_owner, queues)}):
-            yield from ((tenant, task) for task in current.outline.tasks)
+            yield from ((tenant, task) for task in version.outline.tasks)
 
 
 def _merged(
@@ -86,11 +87,17 @@ def _merged(
     old: DeclaredVariants,
     own: DeclaredVariant | None,
 ) -> DeclaredVariants:
+    state, prefix, sees = services.raft.state, prefix_for_tenant(tenant), PRINCIPAL.get().sees
     others = [each for each in old if each.application != application]
+    others += [
+        replace(each, queues=unseen)
+        for each in old
+        if each.application == application
+        if (unseen := tuple(queue for queue in each.queues if not sees(prefix + queue)))
+    ]
     if own is None:
         return tuple(others)
     home = own.options.queue or DEFAULT_QUEUE
-    state, prefix = services.raft.state, prefix_for_tenant(tenant)
     homes = {each.removeprefix(prefix) for each in unnamed.home_queues(state, task, application)}
     held = unnamed.queues_of_applications(state, others)
     is_kept_home = home not in homes or home not in held
