@@ -137,6 +137,22 @@ def _fan(steps: int, items: int) -> dict[str, Any]:
     return {"name": "fan", "steps": [{"id": f"s{n}", **each} for n in range(steps)]}
 
 
+def _versions(size: int) -> list[Body | Ask | str]:
+    """Return versions of an application, each with as many declarations of one kind as may be."""
+    job, names = {"name": "t", "queue": "wide"}, [f"d{n}" for n in range(min(size // 100, 1_000))]
+    manifests: dict[str, dict[str, Any]] = {
+        "tasks": {f"d{n}": {"options": {"max_retries": 9}} for n in range(min(size // 50, IDS))},
+        "schedules": {name: {**job, "schedule": "0 0 29 2 *"} for name in names},
+        "rules": {name: {"event": name, "job": job} for name in names},
+        "templates": {name: {"job": job} for name in names},
+        "workflows": {"chain": {"definition": {"name": "chain", "steps": _chain()}}},
+    }
+    return [
+        Body(f"the most {kind}", {"manifest": {"queues": ["wide"], kind: declared}})
+        for kind, declared in manifests.items()
+    ]
+
+
 PLAIN = _gets("")
 EMPTY = _bodies(Body("nothing", b""))
 
@@ -224,6 +240,11 @@ ROWS: Rows = {
     "POST /v1/queues/{name}/purge": lambda _: [
         Ask("a full queue", "POST", "/v1/queues/default/purge")
     ],
+    "GET /v1/apps": _gets("limit=500"),
+    **dict.fromkeys(("POST /v1/apps/{name}/versions", "POST /v1/apps/{name}/plan"), _versions),
+    "PUT /v1/apps/{name}/pin": _bodies(Body("an unknown version", {"version": "x" * 128})),
+    **dict.fromkeys(("GET /v1/apps/{name}", "DELETE /v1/apps/{name}/pin",
+                    "DELETE /v1/apps/{name}"), PLAIN),
     "GET /v1/tasks": PLAIN,
     "POST /v1/tasks": _bodies(
         Body(

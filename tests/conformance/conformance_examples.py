@@ -19,6 +19,7 @@ from cluster.api.access.role_permissions import ROLES
 from cluster.api.openapi import build_document
 from cluster.api.route_table import TABLE
 from cluster.machine.alerts.table import MoveIncident
+from quorate.wire.applications import VERSION_LABEL
 
 Names = dict[str, Any]  # values for the `{placeholders}` of a path and of a body
 Subject = Callable[[Caller], Awaitable[Names]]
@@ -221,6 +222,29 @@ async def declared_task(caller: Caller) -> Names:
     return {"name": name}
 
 
+async def new_application(caller: Caller) -> Names:
+    """An application belongs to the tenant of the API key, so its name has no prefix."""
+    return {"name": caller.new_name().removeprefix(caller.prefix)}
+
+
+async def application(caller: Caller) -> Names:
+    """An application with a current version, whose worker has left."""
+    request = await prepared(ANNOUNCE, caller)
+    announced = await caller.must(request.method, request.path, request.body)
+    assert announced["is_current"], announced
+    labels = {VERSION_LABEL: announced["label"]}
+    offer = {"queues": [caller.queue], "tasks": [request.names["name"]], "labels": labels}
+    registered = await caller.must("POST", "/v1/workers", offer)
+    await caller.must("DELETE", f"/v1/workers/{registered['worker_id']}")
+    return request.names | {"version": announced["version"]}
+
+
+async def pinned_application(caller: Caller) -> Names:
+    pinned = await prepared("PUT /v1/apps/{name}/pin", caller)
+    await caller.must(pinned.method, pinned.path, pinned.body)
+    return pinned.names
+
+
 def stored(path: str) -> Subject:
     """Returns a subject that creates its resource with a PUT to `path`."""
 
@@ -282,7 +306,34 @@ FLOWS = (
     },
     {"name": "w", "steps": [{"id": "a", "workflow": [{"id": "b", **JOB}]}]},
 )
+CALL = {**JOB, "payload": {"to": "p"}}
+CALLS = {"name": "{name}", "steps": [{"id": "a", **CALL}]}
+MANIFEST = {
+    "release": "1",
+    "queues": ["{queue}"],
+    "tasks": {
+        "{name}": {
+            "parameters": [{"name": "to", "type": "str"}],
+            "options": {"queue": "{queue}", "on_failure": CALL},
+        }
+    },
+    "schedules": {"{name}": CALL | FAR},
+    "rules": {"{name}": {"event": "{name}", "job": JOB, "when": [{"op": "==", "value": "b"}]}},
+    "templates": {"{name}": {"job": CALL}},
+    "workflows": {"{name}": {"definition": CALLS, "fixed": ["a"]}},
+}
+VERSION = {"manifest": MANIFEST, "queues": ["{queue}"]}
+OTHER_VERSIONS = (
+    {"manifest": MANIFEST | {"schedules": {"{name}": {"workflow": CALLS} | FAR}}},
+    {"manifest": MANIFEST | {"schedules": {}}},
+)
+ANNOUNCE = "POST /v1/apps/{name}/versions"
 EXAMPLES: dict[str, Example] = {
+    ANNOUNCE: Example(new_application, VERSION, OTHER_VERSIONS),
+    "POST /v1/apps/{name}/plan": Example(application, OTHER_VERSIONS[0]),
+    "PUT /v1/apps/{name}/pin": Example(application, {"version": "{version}"}),
+    "DELETE /v1/apps/{name}/pin": Example(pinned_application),
+    "DELETE /v1/apps/{name}": Example(application),
     "POST /v1/jobs": Example(body=JOB, variants=({**JOB, "unique_key": "{name}", **LINKED},)),
     "POST /v1/jobs/batch": Example(body={"jobs": [JOB]}),
     "POST /v1/jobs/cancel": Example(pending_job, ALL),
@@ -354,7 +405,7 @@ EXAMPLES: dict[str, Example] = {
         {"from": "2000-01-01T00:00:00Z", "to": "2025-01-01T00:00:00Z", "per_minute": 1}
     ),
     "PUT /v1/templates/{name}": Example(
-        body={"job": JOB}, variants=({"schedule": JOB | FAR}, {"workflow": FLOW})
+        body={"job": CALL}, variants=({"schedule": CALL | FAR}, {"workflow": CALLS})
     ),
     "DELETE /v1/templates/{name}/tags/{tag}": Example(tagged_template),
     "PUT /v1/rules/{name}": Example(
@@ -405,9 +456,10 @@ def tenant_writes() -> list[str]:
 
 
 def writes_of(caller: Caller) -> list[str]:
-    """Returns the routes with which the caller can write a tenant's data. A name in the broker
-    always belongs to the tenant of the API key."""
-    return [each for each in tenant_writes() if not (caller.prefix and "/v1/broker/" in each)]
+    """Returns the routes with which the caller can write a tenant's data. An application, and a
+    name in the broker, always belong to the tenant of the API key."""
+    of_the_key = re.compile("/v1/(apps|broker)/")
+    return [each for each in tenant_writes() if not (caller.prefix and of_the_key.search(each))]
 
 
 def bodies(route: str) -> list[Any]:
@@ -528,8 +580,12 @@ def _with_text(
         elif kind == "object" and isinstance(value, dict | None):
             inner = choice.get("additionalProperties")
             inner = inner if isinstance(inner, dict) else {}
-            for pointer, changed in _with_text(inner, None, text, depth):
-                yield pointer, {**(value or {}), "field": changed}
+            if value and not {"type", "$ref", "anyOf"} & inner.keys():
+                yield from _with_text_in_json(value, text)
+                continue
+            name, given = next(iter((value or {"field": None}).items()))
+            for pointer, changed in _with_text(inner, given, text, depth):
+                yield pointer, {**(value or {}), name: changed}
         elif kind == "string":
             yield (), text
         elif kind is None:
@@ -542,5 +598,8 @@ def _with_text_in_json(value: Any, text: str) -> Iterator[tuple[Pointer, Any]]:
         for name in value:
             for pointer, changed in _with_text_in_json(value[name], text):
                 yield (name, *pointer), {**value, name: changed}
+    elif value and isinstance(value, list) and isinstance(value[0], dict):
+        for pointer, changed in _with_text_in_json(value[0], text):
+            yield (0, *pointer), [changed, *value[1:]]
     else:
         yield (), text if isinstance(value, str) else {"text": text}

@@ -42,8 +42,20 @@ TEMPLATES = [
     {"schedule": CRON},
     {"workflow": {"name": "w", "steps": [STEP]}},
 ]
+CALL = {**TASK, "payload": {"a": 1}}
+DECLARED_TASK = {"parameters": [{"name": "a"}], "options": {"on_failure": CALL}}
+DECLARED_WORKFLOW = {"definition": {"name": "w", "steps": [{**STEP, **CALL}]}, "fixed": ["b"]}
+MANIFEST = {
+    "queues": ["default"],
+    "tasks": {"t": DECLARED_TASK},
+    "schedules": {"s": {**EVERY, **CALL}},
+    "rules": {"r": {"event": "e", "job": TASK}},
+    "templates": {"p": {"job": CALL}},
+    "workflows": {"w": DECLARED_WORKFLOW},
+}
 # Valid objects by the name of their component. A field is varied in the first example that has it.
 EXAMPLES: dict[str, list[Any]] = {
+    "ManifestRequest": [MANIFEST],
     "HistoryReadRequest": [{"read": "gA=="}],
     "JobRequest": [
         TASK, {**TASK, **KEYS}, {**TASK, **COSTS}, {"command": "true"},
@@ -188,6 +200,7 @@ READ_LIKE = {
     "ScheduleRequestChanges": "ScheduleRequest",
     "UndoRequest": "CallbackRequest",
     "TemplateContent": "TemplateRequest",
+    "AnnounceRequest": "VersionRequest",
 }
 
 # What stands in a path. The first pattern that matches "METHOD /path {part}" decides.
@@ -482,6 +495,12 @@ class Things:
         declared = {"queues": ["default"], "tasks": {"declared": {"max_retries": 9}}}
         await self._ask("POST", "/v1/tasks", declared)
         return "declared"
+
+    async def app(self) -> str:
+        """An application with one version, so that the next one becomes current."""
+        await self._node.send(Request("DELETE", "/v1/apps/it", b"", self._key))
+        await self._ask("POST", "/v1/apps/it/versions", {"manifest": {**MANIFEST, "release": "0"}})
+        return "it"
 
     async def rule(self) -> str:
         return await self._put("rules", EXAMPLES["RuleRequest"][0])

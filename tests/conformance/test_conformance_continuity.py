@@ -22,6 +22,7 @@ from cluster.backup.restore import restore
 from cluster.machine.event_rules import Rules
 from cluster.machine.resource_types import RESOURCE_TYPES
 from quorate import Context, Scheduler, Worker
+from quorate.wire.applications import VERSION_LABEL
 from tests import nightly
 
 pytestmark = pytest.mark.real
@@ -90,7 +91,11 @@ async def output(caller: Caller, job_id: str) -> Any:
 async def taken_by_hand(caller: Caller, name: str, queue: str, **fields: Any) -> dict[str, Any]:
     """Starts a job on a new polling worker. Returns the job and the worker's path."""
     await submit(caller, name, queue, **fields)
-    worker = await caller.must("POST", "/v1/workers", {"queues": [queue], "tasks": [name]})
+    return await polled(caller, name, queue)
+
+
+async def polled(caller: Caller, name: str, queue: str, **offer: Any) -> dict[str, Any]:
+    worker = await caller.must("POST", "/v1/workers", {"queues": [queue], "tasks": [name], **offer})
     path = f"/v1/workers/{worker['worker_id']}"
     (job,) = (await caller.must("POST", f"{path}/poll", {"wait": 20}))["jobs"]
     return {**job, "worker": path}
@@ -272,6 +277,63 @@ async def a_rule_a_hook_and_a_template(caller: Caller) -> AsyncIterator[None]:
     await told("hook")
     await caller.must("POST", "/v1/templates/t/submit", {})
     await told("template")
+
+
+async def deploy(caller: Caller, name: str, manifest: dict[str, Any]) -> dict[str, str]:
+    """Makes a version current by pinning it. Returns the labels of its workers."""
+    announced = await caller.must("POST", f"/v1/apps/{name}/versions", {"manifest": manifest})
+    pinned = await caller.must("PUT", f"/v1/apps/{name}/pin", {"version": announced["version"]})
+    assert pinned["current"] == announced["version"], pinned
+    return {VERSION_LABEL: announced["label"]}
+
+
+@kind
+async def a_deploy_that_is_rolled_back(caller: Caller) -> AsyncIterator[None]:
+    def manifest(release: str, queue: str) -> dict[str, Any]:
+        job = {"name": "tell", "queue": QUEUE}
+        daily = {"name": "echo", "queue": queue, "payload": release, **FAR}
+        return {
+            "release": release,
+            "queues": [queue, QUEUE],
+            "tasks": {"echo": {}, "tell": {}},
+            "schedules": {"daily": daily},
+            "rules": {"paid": {"event": f"paid-{release}", "job": job}},
+            "templates": {"bill": {"job": {**job, "payload": {"of": f"bill-{release}"}}}},
+        }
+
+    labels = await deploy(caller, "shop", manifest("old", "retired"))
+    await caller.must("POST", "/v1/schedules/daily/trigger", {})
+    job = await polled(caller, "echo", "retired", labels=labels)
+    await deploy(caller, "shop", manifest("new", QUEUE))
+    yield
+    await caller.request("DELETE", job["worker"])  # The run then follows its new definition.
+    assert await output(caller, job["job_id"]) == "new"
+    assert (await caller.request("DELETE", "/v1/schedules/daily")).status == 409
+    await caller.must("PUT", "/v1/apps/shop/pin", {"version": "old"})
+    assert (await caller.must("GET", "/v1/schedules/daily"))["payload"] == "old"
+    await caller.must("POST", "/v1/events/paid-old", {})
+    await told("paid-old")
+    await caller.must("POST", "/v1/templates/bill/submit", {})
+    await told("bill-old")
+
+
+@kind
+async def a_rerun_with_a_graph_that_is_not_in_the_code(caller: Caller) -> AsyncIterator[None]:
+    step = {"id": "a", "name": "load", "queue": "loads", "payload": "declared"}
+    flow = {"name": "loading", "steps": [step]}
+    manifest = {
+        "queues": ["loads"],
+        "tasks": {"load": {}},
+        "schedules": {"loading": {"workflow": flow, **FAR}},
+        "workflows": {"loading": {"definition": flow, "fixed": ["a"]}},
+    }
+    labels = await deploy(caller, "warehouse", manifest)
+    await caller.must("POST", "/v1/schedules/loading/trigger", {})
+    (run,) = (await caller.must("GET", "/v1/workflows?name=loading"))["items"]
+    graph = [{**step, "payload": "chosen"}]
+    await caller.must("POST", f"/v1/workflows/{run['id']}/rerun", {"graph": graph})
+    yield
+    assert (await polled(caller, "load", "loads", labels=labels))["payload"] == "chosen"
 
 
 @kind

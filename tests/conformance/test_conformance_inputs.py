@@ -56,7 +56,7 @@ DOCUMENT = build_document(TABLE, "1")
 ROUTES = routes_of(DOCUMENT)
 RESOURCES = sorted({route.resource for route in ROUTES})
 # The sweep of each of these resources takes several seconds.
-LARGE = ("dlq", "jobs", "schedules", "steps", "templates", "workers", "workflows")
+LARGE = ("apps", "dlq", "jobs", "schedules", "steps", "templates", "workers", "workflows")
 
 # Routes that are not sent anything, and why.
 EXEMPT = {

@@ -6,7 +6,15 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from conformance_examples import bodies, prepared, running_job, tenant_writes, text_fields
+from conformance_examples import (
+    ANNOUNCE,
+    MANIFEST,
+    bodies,
+    prepared,
+    running_job,
+    tenant_writes,
+    text_fields,
+)
 from conformance_site import Caller, Site, require_none
 
 from cluster.api.access import principals
@@ -38,7 +46,8 @@ def _bodies_naming(route: str, queue: str) -> Iterator[Any]:
 
 
 def _work(site: Site) -> tuple[Any, ...]:
-    """Returns the job counts of the other queue, and how often each table names that queue."""
+    """Returns the job counts of the other queue, and how often each table names that queue. A
+    version only describes code, which may name queues that the workers of other keys serve."""
     state = site.node.raft.state
     queues = [
         (queue.scheduled, queue.ready, queue.retrying, queue.running)
@@ -48,7 +57,8 @@ def _work(site: Site) -> tuple[Any, ...]:
     named = {
         section: count
         for section, rows in site.sections().items()
-        if not section.startswith("audit") and (count := rows.count(OTHER.encode()))
+        if not section.startswith(("audit", "application_versions"))
+        if (count := rows.count(OTHER.encode()))
     }
     return queues, named
 
@@ -117,6 +127,29 @@ async def test_a_limited_key_runs_nothing_again_that_has_follow_ups_in_other_que
         (f"/v1/workflows/{flow_id}/rerun", {}),
     ):
         assert (await limited.request("POST", path, body)).status == 403, path
+
+
+@pytest.mark.parametrize("tenant", ["", "red"])
+@pytest.mark.parametrize("kind", ["tasks", "schedules", "rules"])
+async def test_a_version_from_a_limited_key_removes_nothing_from_other_queues(
+    site: Site, tenant: str, kind: str
+) -> None:
+    key = (await site.tenant(tenant)).key if tenant else site.admin.key
+    owner, limited = (
+        Caller(site, key, tenant, OTHER),
+        await site.caller("worker", tenant, queues=[OWN]),
+    )
+    manifest = {"queues": ["{queue}"], kind: MANIFEST[kind]}
+    first = await prepared(ANNOUNCE, owner, {"manifest": manifest})
+    assert (await first.send(owner)).json["is_current"]
+    tables = ("declarations", "schedules", "rules")
+    before = [site.sections().get(each) for each in tables]
+    assert any(before)
+    second = {"manifest": {"queues": [OWN]}, "starts_worker": True}
+    await limited.must("POST", first.path, second)
+    assert [site.sections().get(each) for each in tables] == before
+    await owner.must("POST", first.path, second | {"queues": [OTHER]})
+    assert [site.sections().get(each) for each in tables] != before
 
 
 @pytest.mark.slow

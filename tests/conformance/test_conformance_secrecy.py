@@ -44,6 +44,7 @@ PLAIN: dict[str, str] = {
         "Keys, tags and labels decide what runs where, and lists filter by them.",
     ),
     **dict.fromkeys(("note", "description", "metadata", "reason"), NOTE),
+    "type": "It is a digest of a parameter's type, by which versions of a task are compared.",
     "error_type": "Dead letters are grouped by it.",
 }  # fmt: skip
 # Places that differ from the rule for their field's name: route, then JSON pointer.

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import pytest
 from conformance_examples import (
+    ANNOUNCE,
     NOT_SENT,
     dead_job,
     document,
@@ -119,6 +120,19 @@ FILLED_BY: dict[str, list[Filling]] = {
             {"cluster.api.broker.record_routes.MEMORY_BYTES_MAX": 520 * LIMIT},
         )
     ],
+    "applications": [
+        Filling(ANNOUNCE, _small("applications.tables.Applications", "rows_max", "rows_share"))
+    ],
+    "application_versions": [
+        Filling(ANNOUNCE, _small("applications.tables.Versions", "rows_max", "rows_share")),
+        Filling(
+            ANNOUNCE,
+            {
+                f"{MACHINE}.applications.reducers.BYTES_MAX": 2_000 * LIMIT,
+                f"{MACHINE}.applications.reducers.BYTES_SHARE": 2_000 * SHARE,
+            },
+        ),
+    ],
     "undo_log": [Filling("POST /v1/jobs/cancel", {f"{MACHINE}.undo.log.ENTRIES_MAX": LIMIT})],
     "past_pools": [
         Filling(
@@ -143,6 +157,9 @@ NOT_FILLED: dict[str, str] = {
     "schedule_runs": "A full index refuses nothing; see test_api_pipeline_isolation for shares.",
     "schedule_ledgers": "A full ledger refuses nothing; see test_api_pipeline_isolation.",
     "schedule_omissions": "It has no limit of its own: a row belongs to a schedule.",
+    "outdated_runs": "It has no limit of its own: a row belongs to an active run of a schedule.",
+    "chosen_graphs": "It has no limit of its own: a row belongs to a workflow.",
+    "worker_versions": "It refuses nothing, and its limit counts for each application by itself.",
     "starts": "It has no limit of its own: a row belongs to a limit or to a breaker.",
     "workers": "It has no limit, and a row goes when its worker's lease ends.",
     "questions": "Open ones count with `functions`. An ended one is only a note for late answers.",
@@ -225,7 +242,8 @@ async def share_faults(
 async def test_a_tenant_that_fills_a_table_takes_nothing_from_another(
     site: Site, section: str, filling: Filling, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    if site.way == "no tenant" and section in ("keys", "undo_log", "broker_records"):
+    of_authors = ("keys", "undo_log", "broker_records", "applications", "application_versions")
+    if site.way == "no tenant" and section in of_authors:
         site.way = "one key"  # These rows belong to their author's tenant, so it needs one.
     require_none(await share_faults(site, section, filling, monkeypatch))
 
@@ -274,6 +292,9 @@ NOT_EMPTY: dict[str, str] = {
 async def _end_all_work(site: Site, tenant: str) -> None:
     """Ends a tenant's work as an admin of the cluster, as a refused deletion advises."""
     admin, prefix = site.admin, f"{tenant}."
+    for app in (await admin.must("GET", "/v1/apps?limit=500"))["items"]:
+        if any(each["kind"] == "schedule" for each in app["declarations"]):
+            await admin.must("DELETE", f"/v1/apps/{app['name']}")  # It protects its schedules.
     for schedule in (await admin.must("GET", "/v1/schedules?limit=500"))["items"]:
         if schedule["id"].startswith(prefix) or schedule["queue"].startswith(prefix):
             await admin.must("DELETE", f"/v1/schedules/{schedule['id']}")
