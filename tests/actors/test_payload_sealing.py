@@ -11,6 +11,7 @@ from cluster.actors.payloads.command_encryption import _SEAL_METHODS
 from cluster.actors.payloads.encryption_envelopes import TenantCipher, decrypt_envelopes
 from cluster.machine.alerts.channels import SetChannel
 from cluster.machine.alerts.table import AcknowledgeIncident, EscalateIncident, MoveIncident
+from cluster.machine.applications.resource_type import StoreVersion
 from cluster.machine.checkins import HearCheckin, PutCheckin
 from cluster.machine.commands import Command
 from cluster.machine.durable.questions import AnswerQuestion, TellQuestion
@@ -33,7 +34,7 @@ SEARCHED = {NoteJobs}  # lists find jobs by these texts
 # These call their results `value`, or their template data `content`.
 OTHERS = {AdvanceFunctions, AnswerQuestion, StoreTemplate}
 # These carry definitions of jobs, secrets and messages.
-OTHERS |= {PutRule, PutHook, PutCheckin, HearCheckin, SetChannel, PutDeclaration}
+OTHERS |= {PutRule, PutHook, PutCheckin, HearCheckin, SetChannel, PutDeclaration, StoreVersion}
 
 
 def fields(kind: Any, seen: set[type]) -> Iterator[str]:
