@@ -16,7 +16,12 @@ from cluster.api.swagger_ui import FILES, STATIC
 from cluster.consensus import PeerStatus, ReadFailure, Role
 from cluster.consensus.read_only_views import RaftHealth
 from cluster.machine.commands import PutCalendar
-from cluster.machine.feature_level_support import BASE_LEVEL, COMMAND_LEVELS, LevelSupport
+from cluster.machine.feature_level_support import (
+    BASE_LEVEL,
+    COMMAND_LEVELS,
+    LevelSupport,
+    highest_level_needed,
+)
 from cluster.machine.feature_level_support import HIGHEST_LEVEL as TOP
 from cluster.raft_state import RaftState
 
@@ -220,9 +225,11 @@ async def test_the_feature_level_is_shown_and_raised(api, node):
     assert (await api("POST", "/v1/cluster/upgrade", {"to": 0})).status == 422
 
 
-async def test_a_command_above_the_feature_level_is_a_conflict(api, node, monkeypatch):
+async def test_a_command_above_the_feature_level_is_a_conflict(api, node, monkeypatch, request):
     node.set_level(2)
     monkeypatch.setitem(COMMAND_LEVELS, PutCalendar, 3)
+    highest_level_needed.cache_clear()
+    request.addfinalizer(highest_level_needed.cache_clear)
     answer = await api("POST", "/v1/calendars", {"name": "de", "days": ["2026-12-25"]})
     assert (answer.status, answer.code) == (409, "feature_level")
     assert "quorate cluster upgrade" in answer.json["detail"]
