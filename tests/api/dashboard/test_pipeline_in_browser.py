@@ -84,7 +84,7 @@ async def test_a_pipeline_is_backfilled_repaired_and_rerun(tmp_path: Path) -> No
         await at.sees("This clears 3 steps in 1 run.")
         await at.page.locator("[name=scope]").select_option("dates")
         await at.fill({"from": broken})
-        await at.page.locator("[name=graph]").check()
+        await at.page.locator("[name=graph]").select_option("current")
         await at.sees("This clears 6 steps in 2 runs.")
         assert runs(ledger) == expected
         await at.click("Rerun 6 steps")

@@ -1,7 +1,7 @@
 // The Alerts screen: alert rules, notification channels and recent incidents.
 import { useState } from "./hooks.js";
 import { change } from "./api.js";
-import { count, duration } from "./format.js";
+import { count, duration, jobs, percent } from "./format.js";
 import { html } from "./html.js";
 import { usePoll } from "./live.js";
 import { Choice, Dialog, Given, Line, Time, link } from "./parts.js";
@@ -9,18 +9,18 @@ import { Choice, Dialog, Given, Line, Time, link } from "./parts.js";
 const SCOPES = ["schedule", "task", "queue"];
 const clockOf = (seconds) => new Date(Number(seconds) * 1000).toISOString().slice(11, 16);
 const secondsOf = (clock) => Date.parse(`1970-01-01T${clock}Z`) / 1000 || 86_400;
-const part = (limit) => `${Number((limit * 100).toPrecision(3))} %`;
 // For each kind of alert: its text in the form, its possible scopes, and its text in the list.
 const WATCHES = {
   failures: ["failed in a row", SCOPES, (limit) => `${limit} failed in a row`],
-  failure_rate: ["of all jobs failed (0.05: 5 %)", ["task", "queue", ""], (limit) => `${part(limit)} of all jobs failed`],
+  failure_rate: ["of all jobs failed (0.05: 5 %)", ["task", "queue", ""], (limit) => `${percent(limit)} of all jobs failed`],
   slowdown: ["times slower than usual", ["task"], (limit) => `${limit} times slower than usual`],
   failure_spike: ["times more failures than usual", ["task", "queue", ""], (limit) => `${limit} times more failures than usual`],
-  workers_lost: ["of the workers were lost (0.3: 30 %)", ["", "queue", "task"], (limit) => `${part(limit)} of the workers were lost`],
+  workers_lost: ["of the workers were lost (0.3: 30 %)", ["", "queue", "task"], (limit) => `${percent(limit)} of the workers were lost`],
   waiting: ["jobs wait", ["queue", ""], (limit) => `${count(limit)} jobs wait`],
   oldest: ["seconds since the oldest job was due", ["queue", ""], (limit) => `the oldest job has been due for ${duration(limit)}`],
+  stranded: ["jobs are stranded: no live version can run them", ["queue", ""], (limit) => `${jobs(limit)} that no live version can run`],
   workers: ["workers are required, and fewer are connected", ["", "queue", "task"], (limit) => `fewer than ${limit} ${limit === 1 ? "worker" : "workers"}`],
-  utilisation: ["of all slots are taken (0.9: 90 %)", [""], (limit) => `${part(limit)} of all slots are taken`],
+  utilisation: ["of all slots are taken (0.9: 90 %)", [""], (limit) => `${percent(limit)} of all slots are taken`],
   undos: ["failed workflows are not completely undone", [""], (limit) => `${limit} failed workflows are not completely undone`],
   checkins: ["check-ins are late or have failed", ["checkin", ""], (limit) => `${limit} late or failed ${limit === 1 ? "check-in" : "check-ins"}`],
   deadline: ["a date is not done by a time of day", ["schedule"], (limit) => `not done by ${clockOf(limit)}`],

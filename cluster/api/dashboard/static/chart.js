@@ -37,7 +37,29 @@ function useWidth(ref) {
 /** The fewest steps shown. A new cluster's short history is stretched to the full width. */
 const SHORTEST = 30;
 
-function Chart({ lines, unit, axis: { width, x, timeOf, ticks, at, isHovered } }) {
+const LABEL_ROWS = 4;
+const LETTER_WIDTH = 6.5;
+
+/** Draws a vertical line at each mark. Labels that would overlap are stacked, and the oldest are left to the tooltip. */
+function Marks({ marks, width }) {
+  const taken = [{ row: 0, from: 0, until: 40 }]; // The label of the vertical axis.
+  const placed = marks.toSorted((a, b) => b.ms - a.ms).map((mark) => {
+    const size = mark.text.length * LETTER_WIDTH + 8;
+    const isLeft = mark.x + size > width;
+    const from = isLeft ? mark.x - size : mark.x;
+    let row = 0;
+    while (taken.some((each) => each.row === row && each.from < from + size && from < each.until)) row += 1;
+    if (row < LABEL_ROWS) taken.push({ row, from, until: from + size });
+    return { ...mark, row, isLeft };
+  });
+  const about = (mark) => html`<title>${`Deployed ${mark.text}, ${pointTime(mark.ms)}`}</title>`;
+  return html`<g class="marks">
+    ${placed.map((mark) => html`<path d=${`M${mark.x},${HEIGHT}V8l-4,-6h8l-4,6`}>${about(mark)}</path>`)}
+    ${placed.filter((mark) => mark.row < LABEL_ROWS).map((mark) => html`<text x=${mark.x + (mark.isLeft ? -4 : 4)} y=${21 + mark.row * 13}
+      text-anchor=${mark.isLeft ? "end" : "start"}>${mark.text}${about(mark)}</text>`)}</g>`;
+}
+
+function Chart({ lines, unit, marks, axis: { width, x, timeOf, ticks, at, isHovered } }) {
   const top = steps(Math.max(1, ...lines.flatMap((line) => line.values.map((v) => v ?? 0))));
   const y = (value) => ((1 - value / top) * (HEIGHT - 8) + 8).toFixed(1);
   return html`<figure class="chart">
@@ -55,6 +77,7 @@ function Chart({ lines, unit, axis: { width, x, timeOf, ticks, at, isHovered } }
         return html`<path class=${`area ${each.kind}`} d=${area} /><path class=${`line ${each.kind}`} d=${line} />`;
       })}
       <text x="0" y=${Number(y(top)) + 13}>${top < 10 ? top : brief(top)}${unit}</text>
+      ${marks && html`<${Marks} marks=${marks} width=${width} />`}
       ${isHovered && html`<line class="hover" x1=${x(at)} x2=${x(at)} y1="8" y2=${y(0)} />`}
     </svg>
   </figure>`;
@@ -62,8 +85,8 @@ function Chart({ lines, unit, axis: { width, x, timeOf, ticks, at, isHovered } }
 
 /** Stacks charts on one time axis, with one cursor. `charts` is [{unit, lines}], and a line is {name, kind, values}. All
  * lines start at the same time and have one value for each `stepMs`. The last value of the first line is at `nowMs`,
- * and longer lines reach into the future. */
-export function Charts({ charts, stepMs, nowMs }) {
+ * and longer lines reach into the future. `marks` is [{ms, text}], the deploys that the first chart shows. */
+export function Charts({ charts, marks, stepMs, nowMs }) {
   const box = useRef(null);
   const width = useWidth(box);
   const [hovered, hover] = useState(null);
@@ -80,12 +103,15 @@ export function Charts({ charts, stepMs, nowMs }) {
     at: Math.min(hovered ?? past - cut - 1, last),
     isHovered: hovered != null,
   };
+  const shownMarks = marks.filter(({ ms }) => ms >= axis.timeOf(0))
+    .map((mark) => ({ ...mark, x: Number(axis.x(Math.min((mark.ms - axis.timeOf(0)) / stepMs, last))) }));
   const onMove = (event) => {
     const { left } = box.current.getBoundingClientRect();
     hover(Math.min(last, Math.max(0, Math.round(((event.clientX - left) / width) * last))));
   };
   return html`<div class="charts" ref=${box} onPointerMove=${onMove} onPointerLeave=${() => hover(null)}>${width > 0 && html`
-    ${charts.map((chart) => html`<${Chart} axis=${axis} unit=${chart.unit} lines=${chart.lines.map((line) => ({ ...line, values: line.values.slice(cut) }))} />`)}
+    ${charts.map((chart, at) => html`<${Chart} axis=${axis} unit=${chart.unit} marks=${at === 0 && shownMarks}
+      lines=${chart.lines.map((line) => ({ ...line, values: line.values.slice(cut) }))} />`)}
     <svg class="axis" width=${width} height=${FOOT}>${axis.ticks.map((tick) => html`<text x=${axis.x(tick)} y=${FOOT - 4}
       text-anchor="middle">${clockTime(axis.timeOf(tick))}</text>`)}</svg>`}</div>`;
 }

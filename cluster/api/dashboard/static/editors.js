@@ -1,6 +1,7 @@
 // The forms that submit a job and that create or edit a schedule.
 import { useEffect, useState } from "./hooks.js";
 import { change, readLocal } from "./api.js";
+import { useApps } from "./apps.js";
 import { pretty, zonedTime } from "./format.js";
 import { html } from "./html.js";
 import { JsonArea, Preview, Select, Suggestions, jsonOf, numberOf, optionsOf, usePostOnce, usePreview } from "./inputs.js";
@@ -146,6 +147,19 @@ function NextRuns({ data }) {
     ${!runs.length && html`<p class="soft">There are no further runs.</p>`}`;
 }
 
+/** Warns that code declares a schedule, and so will overwrite changes to it. */
+function Declared({ schedule }) {
+  const isThis = (each) => each.kind === "schedule" && each.stored_as === schedule.id;
+  const owner = useApps(0, "stale").find((app) => app.declarations.some(isThis));
+  if (owner) {
+    return html`<p class="warning">This schedule belongs to the application ${owner.name}. ${owner.declarations.find(isThis).stopped_at
+      ? "The current version no longer declares it. A version that declares it again will revert your changes."
+      : "The next deploy will revert your changes, so make them in the code too. To delete the schedule, remove it from the code."}</p>`;
+  }
+  const path = schedule.tags?.find((tag) => tag.startsWith("declared-in:"))?.replace("declared-in:", "");
+  return path && html`<p class="warning">This schedule is declared in the code of ${path}. The next worker that starts will revert your changes, so make them in the code too.</p>`;
+}
+
 function ScheduleForm({ stored, close }) {
   const [initial] = useState(() => fieldsOf(stored));
   const [fields, set] = useState(initial);
@@ -176,10 +190,9 @@ function ScheduleForm({ stored, close }) {
   const triggers = [["cron", "A cron expression"], ["interval", "A fixed interval"]];
   if (initial.trigger === "stored") triggers.push(["stored", "The stored times or triggers"]);
   const names = new Set([initial.template, ...usable.map((each) => each.name)]);
-  const declaredIn = stored.tags?.find((tag) => tag.startsWith("declared-in:"))?.replace("declared-in:", "");
   return html`<${Dialog} title=${stored.id ? `Edit schedule ${stored.id}` : "New schedule"} verb=${stored.id ? "Save changes" : "Create schedule"}
       act=${act} close=${close} labels=${LABELS} isWide>
-    ${declaredIn && html`<p class="warning">This schedule is declared in the code of ${declaredIn}. The next worker that starts will revert your changes, so make them in the code too.</p>`}
+    ${stored.id && html`<${Declared} schedule=${stored} />`}
     <div class="two"><div>
       ${!stored.id && html`<${Line} title="Id" name="id" required placeholder="nightly-report" autocomplete="off" ...${bound} />
         <${Select} title="Starts" name="starts" options=${STARTS} ...${bound} />`}

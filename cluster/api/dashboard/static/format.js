@@ -16,6 +16,7 @@ const day = new Intl.DateTimeFormat(undefined, { weekday: "short", day: "numeric
 export const count = (value) => (value == null ? "–" : whole.format(value));
 export const brief = (value) => (value < 10_000 ? whole.format(value) : short.format(value));
 export const rate = (value) => (value >= 10 || value === 0 ? brief(value) : value.toFixed(1));
+export const percent = (part) => (part == null ? "–" : `${Number((part * 100).toPrecision(3))} %`);
 export const counted = (value, noun) => `${count(value)} ${noun}${value === 1 ? "" : "s"}`;
 export const jobs = (value) => counted(value, "job");
 

@@ -57,6 +57,7 @@ function Timeline({ events }) {
     <ol class="timeline">${events.map((event) => html`<li class=${event.event}>
       <time title=${event.at || ""}>${event.at ? (event.at === begun ? pointTime(event.at) : `+${duration(Math.max(0, between(begun, event.at)))}`) : "now"}</time>
       <span>${WORDS[event.event] || event.event.replaceAll("_", " ")}${event.attempt ? ` · attempt ${event.attempt}` : ""}${event.worker_id ? ` · ${event.worker_id}` : ""}
+        ${event.app_version && html`<em>${event.app_version}</em>`}
         ${event.detail && html`<em>${event.detail}</em>`}</span></li>`)}</ol></section>`;
 }
 

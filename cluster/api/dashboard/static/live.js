@@ -14,6 +14,7 @@ export const live = {
   state: "connecting", // live, lost, limited
   isPaused: false,
   isReadOnly: false, // whether this tab's key has the role viewer
+  mayOperate: false, // whether it has the role operator or admin, or no key is required
 };
 let lastId = "";
 let samples = [];

@@ -7,6 +7,7 @@ import { html } from "./html.js";
 import { begin, pause, useLive, usePoll } from "./live.js";
 import { Dialog, Drawer, go, link, place, visit } from "./parts.js";
 import { Alerts } from "./alerts.js";
+import { Apps, useApps } from "./apps.js";
 import { CellChoice } from "./cells.js";
 import { Cluster } from "./cluster.js";
 import { Failures } from "./failures.js";
@@ -32,6 +33,7 @@ const SCREENS = {
   queues: { title: "Queues", key: "q", view: Queues, hasUndo: true },
   report: { title: "Report", key: "r", view: Report },
   alerts: { title: "Alerts", key: "a", view: Alerts },
+  apps: { title: "Applications", key: "v", view: Apps },
   cluster: { title: "Cluster", key: "c", view: Cluster },
 };
 const KEYS = [
@@ -152,6 +154,8 @@ function Page() {
   const cluster = usePoll("/v1/cluster", 5000).data;
   const access = usePoll("/v1/access", 60_000).data;
   live.isReadOnly = access?.role === "viewer";
+  live.mayOperate = Boolean(access) && !["viewer", "submitter", "worker"].includes(access.role);
+  const hasApps = useApps(30_000, "stale", 1).length > 0;
   live.hasCells = Boolean(access?.ownCell && access.key_id && !access.tenant && !access.queues.length);
   useEffect(() => {
     // Without a choice, the nodes would be those of this node's cell, and the jobs those of home.
@@ -172,6 +176,7 @@ function Page() {
     <nav aria-label="Screens">
       <a class="brand" href="#now"><img src="/dashboard/icon.svg" width="20" height="20" alt="" />Quorate</a>
       ${Object.entries(SCREENS).map(([name, { title, key, count, isBad }]) => {
+        if (name === "apps" && !hasApps && screen !== name) return null;
         const number = live.counts && count ? count(live.counts) : 0;
         return html`<a href=${link(name)} key=${name} title=${`${title} (${key})`}
           aria-current=${SCREENS[name] === known ? "page" : undefined}>${title}

@@ -1,5 +1,6 @@
 // The overview screen: current counts, throughput, and problems that need attention.
 import { useState } from "./hooks.js";
+import { deployMarks, problemsOf, useApps } from "./apps.js";
 import { Charts } from "./chart.js";
 import { write } from "./filter.js";
 import { ago, brief, count, dayTime, duration, jobs, rate } from "./format.js";
@@ -21,13 +22,15 @@ function Figure({ name, value, unit, note, href, isBad }) {
 }
 
 /** Lists the problems that need attention, the most urgent first. */
-function needs({ counts, cluster, held, oldest, alerts, limits }) {
+function needs({ counts, cluster, held, oldest, alerts, limits, apps }) {
   const firing = (alerts || []).flatMap((alert) => alert.incidents.filter((each) => each.fired_at));
   const found = firing.map((each) => ({ text: `${each.alert}${each.subject ? ` (${each.subject})` : ""}: ${each.text}, ${ago(each.fired_at)}`, href: link("alerts") }));
   for (const text of cluster?.warnings || []) found.push({ text, href: link("cluster") });
   for (const member of cluster?.members || [])
     if (!member.connected) found.push({ text: `node ${member.id} is not connected`, href: link("cluster") });
   if (counts && !counts.slots && counts.jobs.pending) found.push({ text: "no worker is registered", href: link("cluster") });
+  for (const app of apps)
+    for (const text of problemsOf(app)) found.push({ text: `application ${app.name}: ${text}`, href: link("apps") });
   for (const each of broken(limits))
     found.push({ text: `the circuit breaker of ${each.name} opened ${ago(each.since)}: probing with one job at a time`, href: link("queues") });
   for (const each of held || [])
@@ -71,7 +74,7 @@ function waitingLines(data, forecast, span) {
   return lines;
 }
 
-function History() {
+function History({ apps }) {
   const [span, set] = useState("hour");
   const { data } = usePoll(`/v1/stats/series?span=${span}`, 10_000, "local");
   // A forecast always has a hundred steps, so request little more than is drawn.
@@ -81,7 +84,7 @@ function History() {
     <header><h2>Throughput</h2><div class="choice">
       ${[["hour", "Hour"], ["days", "2 days"]].map(([name, title]) => html`<button
         aria-pressed=${span === name} onClick=${() => set(name)}>${title}</button>`)}</div></header>
-    ${data && html`<${Charts} stepMs=${data.step_seconds * 1000} nowMs=${Date.parse(data.at)} charts=${[
+    ${data && html`<${Charts} stepMs=${data.step_seconds * 1000} nowMs=${Date.parse(data.at)} marks=${deployMarks(apps)} charts=${[
       { unit: "/s", lines: [
         { name: "Completed", kind: "completed", values: perSecond(data.completed) },
         { name: "Failed", kind: "failed", values: perSecond(data.failed) },
@@ -119,6 +122,7 @@ export function Now({ live, cluster }) {
   const held = usePoll("/v1/jobs/held?limit=20", 5000).data?.items;
   const alerts = usePoll("/v1/alerts", 10_000).data?.items;
   const limits = useLimits(10_000).data?.items;
+  const apps = useApps(10_000);
   const queues = usePoll("/v1/queues?limit=500", 5000).data?.items || [];
   const oldest = queues
     .filter((queue) => queue.oldest_ready_seconds != null)
@@ -126,7 +130,7 @@ export function Now({ live, cluster }) {
     .sort((a, b) => b.seconds - a.seconds)[0];
   const isLimited = live.state === "limited";
   const own = usePoll(isLimited ? "/v1/jobs/count" : "", 3000).data;
-  const found = needs({ counts, cluster: isLimited ? null : cluster, held, oldest, alerts, limits });
+  const found = needs({ counts, cluster: isLimited ? null : cluster, held, oldest, alerts, limits, apps });
   const waits = oldest ? `oldest ${duration(oldest.seconds)}` : "no job is due";
   if (isLimited) return html`
     ${own && html`<div class="figures three">
@@ -149,6 +153,6 @@ export function Now({ live, cluster }) {
         isBad=${!counts.slots && counts.jobs.pending > 0} note=${`${count(counts.workers)} ${counts.workers === 1 ? "worker" : "workers"}`} />
     </div>
     <section class="block"><header><h2>Needs attention</h2></header><${Needs} found=${found} isNew=${!counts.slots && !counts.jobs.completed && !found.length} /></section>
-    <${History} />
+    <${History} apps=${apps} />
     <div class="two"><${Failed} /><${Next} /></div>`;
 }

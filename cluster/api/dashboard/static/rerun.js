@@ -7,7 +7,8 @@ import { Check, JsonArea, Preview, Select, jsonOf, numberOf, usePostOnce, usePre
 import { usePoll } from "./live.js";
 import { Action, Dialog, Line, Progress, Time, schedulePath, workflowPath } from "./parts.js";
 
-const LABELS = { from: "First date", to: "Last date", max_parallel: "Parallel runs", steps: "From step", output: "Output", note: "Note" };
+const LABELS = { from: "First date", to: "Last date", max_parallel: "Parallel runs", steps: "From step", graph: "Graph", output: "Output", note: "Note" };
+const GRAPHS = [["", "Default"], ["current", "Current: as deployed now"], ["original", "Original: as the run had it"]];
 const LISTED = 40;
 const ENDED_SHOWN = 1;
 
@@ -101,13 +102,13 @@ function Cleared({ data: { runs, warnings }, timezone }) {
  * are the ids to choose from, and `step`, `from` and `to` are the initial choice. */
 export function Rerun({ workflow, schedule, steps, step = "", from = "", to = from, close }) {
   const [fields, set] = useState({
-    scope: workflow ? "run" : "dates", steps: step, from, to, max_parallel: "10", downstream: true, only_failed: false, ignore_missing: false,
+    scope: workflow ? "run" : "dates", steps: step, graph: "", from, to, max_parallel: "10", downstream: true, only_failed: false, ignore_missing: false,
   });
   const isRange = fields.scope === "dates";
   const path = `${isRange ? schedulePath(schedule.id) : workflowPath(workflow.id)}/rerun`;
   const range = isRange ? rangeOf(fields) : {};
   const { downstream, only_failed, ignore_missing } = fields;
-  const body = range && { ...range, steps: fields.steps ? [fields.steps] : [], downstream, only_failed, ignore_missing, ...(fields.graph && { graph: "current" }) };
+  const body = range && { ...range, steps: fields.steps ? [fields.steps] : [], downstream, only_failed, ignore_missing, graph: fields.graph || undefined };
   const preview = usePreview(path, body && { ...body, dry_run: true });
   const total = preview.isCurrent && preview.data?.runs.reduce((sum, run) => sum + run.steps.length, 0);
   const post = usePostOnce();
@@ -118,9 +119,10 @@ export function Rerun({ workflow, schedule, steps, step = "", from = "", to = fr
     ${workflow && schedule && html`<${Select} title="Runs" name="scope" ...${bound}
       options=${[["run", `Only this run (${workflow.run_date})`], ["dates", "A range of dates"]]} />`}
     ${isRange && html`<${Dates} timezone=${schedule.timezone} ...${bound} />`}
+    <${Select} title="Graph" name="graph" options=${GRAPHS} ...${bound} />
+    ${!fields.graph && html`<p class="soft hint">The current graph for a named application, otherwise the original.</p>`}
     <${Check} name="downstream" ...${bound}>Also rerun the steps downstream<//>
     <${Check} name="only_failed" ...${bound}>Start only from steps that failed or were cancelled<//>
-    ${schedule && html`<${Check} name="graph" ...${bound}>Use the schedule's current graph<//>`}
     <${Check} name="ignore_missing" ...${bound}>Go ahead if runs or results are no longer kept<//>
     <${Preview} title="Dry run" preview=${preview} labels=${LABELS} hint=${body ? "…" : "Choose both dates."}>
       ${(data) => html`<${Cleared} data=${data} timezone=${isRange && data.runs.every((run) => run.nominal_at) ? schedule.timezone : ""} />`}<//><//>`;

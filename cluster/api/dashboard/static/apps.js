@@ -1,0 +1,82 @@
+// The Applications screen: the versions of each named application, its pin and its declarations.
+import { useState } from "./hooks.js";
+import { change, query } from "./api.js";
+import { count, counted, percent } from "./format.js";
+import { html } from "./html.js";
+import { live, usePoll } from "./live.js";
+import { Dialog, Given, Time, go, link } from "./parts.js";
+
+const STATUSES = { current: "completed", live: "running" };
+
+/** Returns the named applications, or none if this key may not read them. Only the leader knows their problems. */
+export function useApps(everyMs, level = "leader", limit = 500) {
+  const { data, error } = usePoll(`/v1/apps?limit=${limit}`, everyMs, level);
+  return (error?.status !== 403 && data?.items) || [];
+}
+
+export const problemsOf = (app) => [app.problem, ...app.stranded].filter(Boolean);
+
+/** Returns a mark for a chart at each moment when a version became current. */
+export const deployMarks = (apps) => apps.flatMap((app) => app.deploys.map((each) => (
+  { ms: Date.parse(each.at), text: `${app.name} ${each.release || each.version}` })));
+
+/** Pins a version, or removes the pin if `version` is the pinned one. */
+function Pin({ app, version, close }) {
+  const path = `/v1/apps/${encodeURIComponent(app.name)}/pin`;
+  if (version.id === app.pinned) {
+    return html`<${Dialog} title=${`Unpin ${app.name}?`} verb="Unpin" act=${() => change("DELETE", path)} close=${close}>
+      <p>The newest version that has a worker becomes current.</p><//>`;
+  }
+  return html`<${Dialog} title=${`Pin ${app.name} to ${version.release || version.id}?`} verb="Pin" close=${close}
+      act=${() => change("PUT", path, { version: version.id })}>
+    <p>${version.id === app.current ? "This version stays current" : "This version's schedules, rules and templates take effect now. The version stays current"} until
+      you unpin it. Workers of other versions still run the submitted jobs that they can.</p>
+    ${!version.workers && html`<p class="warning">This version has no workers. Its scheduled jobs may wait until one starts.</p>`}<//>`;
+}
+
+function Version({ app, version, pin }) {
+  const isPinned = version.id === app.pinned;
+  const attempts = version.completed + version.failed;
+  return html`<tr>
+    <td class="text name" title=${version.id}>${version.release || version.id}${version.release && html` <span class="soft wide">${version.id}</span>`}</td>
+    <td><span class=${`status ${STATUSES[version.state] || ""}`}>${version.state}</span>${isPinned && html` <b class="warning">pinned</b>`}</td>
+    <td class="right">${count(version.workers)}</td>
+    <td class="right wide">${count(version.running_jobs)}</td>
+    <td class="right wide">${count(version.bound_runs)}</td>
+    <td class="right" title=${`${count(version.failed)} of ${counted(attempts, "attempt")} failed`}>${percent(version.failure_rate)}</td>
+    <td class="right wide"><${Time} at=${app.deploys.find((each) => each.version === version.id)?.at} /></td>
+    <td class="right buttons">${live.mayOperate && html`<button onClick=${pin}>${isPinned ? "Unpin…" : "Pin…"}</button>`}</td></tr>`;
+}
+
+function Declarations({ items }) {
+  return html`<details class="declarations"><summary>${counted(items.length, "declaration")}</summary>
+    <table class="plain">${items.map((each) => html`<tr key=${`${each.kind} ${each.stored_as}`}>
+      <td class="soft">${each.kind}</td>
+      <td class="text">${each.kind === "schedule" ? html`<a href=${link("schedules", { schedule: each.stored_as })}>${each.name}</a>` : each.name}
+        ${each.stored_as !== each.name && html` <span class="soft">stored as ${each.stored_as}</span>`}
+        ${each.stopped_at && html` <span class="soft">· not in the current version, stopped <${Time} at=${each.stopped_at} /></span>`}</td></tr>`)}</table></details>`;
+}
+
+function App({ app }) {
+  const [chosen, choose] = useState(null); // The dialog keeps the application as it was when the dialog opened.
+  return html`<section class="block">
+    <header><h2>${app.name}</h2><span class="soft">${counted(app.workers, "worker")}, ${counted(app.unfinished_jobs, "unfinished job")}</span></header>
+    ${problemsOf(app).map((text) => html`<p class="trouble">${text}</p>`)}
+    <table class="list versions">
+      <thead><tr><th>Version</th><th>State</th><th class="right">Workers</th><th class="right wide">Running jobs</th>
+        <th class="right wide" title="Workflow runs in progress that this version can continue and the current version cannot">Bound runs</th>
+        <th class="right">Failure rate</th><th class="right wide">Last deployed</th><th /></tr></thead>
+      <tbody>${app.versions.map((version) => html`<${Version} key=${version.id} app=${app} version=${version} pin=${() => choose({ app, version })} />`)}</tbody></table>
+    ${app.declarations.length > 0 && html`<${Declarations} items=${app.declarations} />`}
+    ${chosen && html`<${Pin} ...${chosen} close=${() => choose(null)} />`}
+  </section>`;
+}
+
+export function Apps({ fields }) {
+  const poll = usePoll(`/v1/apps?${query({ limit: 50, cursor: fields.from })}`, 3000, "leader");
+  return html`<${Given} poll=${poll} empty='No application has a name yet. Name yours with Scheduler(name="shop").'>
+      ${poll.data?.items.map((app) => html`<${App} key=${app.name} app=${app} />`)}<//>
+    <div class="pages">
+      ${fields.from && html`<button onClick=${() => go({ from: "" })}>First</button>`}
+      ${poll.data?.next_cursor && html`<button onClick=${() => go({ from: poll.data.next_cursor })}>More</button>`}</div>`;
+}
