@@ -578,18 +578,24 @@ def _with_text(
             for pointer, changed in _with_text(choice.get("items", {}), first, text, depth):
                 yield (0, *pointer), [changed, *rest]
         elif kind == "object" and isinstance(value, dict | None):
-            inner = choice.get("additionalProperties")
-            inner = inner if isinstance(inner, dict) else {}
-            if value and not {"type", "$ref", "anyOf"} & inner.keys():
-                yield from _with_text_in_json(value, text)
-                continue
-            name, given = next(iter((value or {"field": None}).items()))
-            for pointer, changed in _with_text(inner, given, text, depth):
-                yield pointer, {**(value or {}), name: changed}
+            yield from _with_text_in_entry(choice.get("additionalProperties"), value, text, depth)
         elif kind == "string":
             yield (), text
         elif kind is None:
             yield from _with_text_in_json(value, text)
+
+
+def _with_text_in_entry(
+    schema: Any, value: dict[str, Any] | None, text: str, depth: int
+) -> Iterator[tuple[Pointer, Any]]:
+    """Puts `text` into an object whose keys the user chooses. `schema` is that of its values."""
+    schema = schema if isinstance(schema, dict) else {}
+    if value and not {"type", "$ref", "anyOf"} & schema.keys():
+        yield from _with_text_in_json(value, text)
+        return
+    name, given = next(iter((value or {"field": None}).items()))
+    for pointer, changed in _with_text(schema, given, text, depth):
+        yield pointer, {**(value or {}), name: changed}
 
 
 def _with_text_in_json(value: Any, text: str) -> Iterator[tuple[Pointer, Any]]:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 import pytest
 from conformance_examples import (
     ANNOUNCE,
+    MANIFEST,
     NOT_SENT,
     dead_job,
     document,
@@ -254,6 +255,22 @@ async def test_a_planted_table_without_shares_is_found(
     monkeypatch.setattr(TenantUsage, "of_tenant", lambda self, state, owner: self.total)
     (fault,) = await share_faults(site, "rules", dict(fillings())["rules"], monkeypatch)
     assert fault.startswith("another tenant was refused")
+
+
+@pytest.mark.parametrize(
+    ("kind", "section"), [("tasks", "declarations"), ("rules", "rules"), ("templates", "templates")]
+)
+async def test_a_version_that_a_full_table_cannot_take_is_refused(
+    site: Site, kind: str, section: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    caller = await site.tenant("red")
+    for limit in ("rows_max", "rows_share"):
+        monkeypatch.setattr(TABLES[section], limit, 0)
+    manifest = {"queues": ["{queue}"], kind: MANIFEST[kind]}
+    request = await prepared(ANNOUNCE, caller, {"manifest": manifest})
+    for path in (request.path.replace("/versions", "/plan"), request.path):
+        assert (await caller.request("POST", path, request.body)).status == 409, path
+    assert not site.node.raft.state.tables.applications
 
 
 async def test_the_number_of_tenants_has_a_limit_that_the_refusal_names(
