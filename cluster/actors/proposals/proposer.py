@@ -141,14 +141,16 @@ class Proposer:
         """
         return self.propose_all((command,))
 
-    def propose_all(self, commands: Sequence[Command]) -> asyncio.Future[Result]:
+    def propose_all(
+        self, commands: Sequence[Command], *, is_sealed: bool = False
+    ) -> asyncio.Future[Result]:
         """Propose several commands, and return a future for the result of the last. When it
-        resolves, the others have been applied or never will be. Raises the same errors as
-        `propose`."""
+        resolves, the others have been applied or never will be. Pass `is_sealed` if their payloads
+        are already encrypted. Raises the same errors as `propose`."""
         self._require_leader_and_capacity()
         if self._raft.feature_level < HIGHEST_LEVEL:
             self._require_level(commands)  # Check before encryption and signing wrap the commands.
-        if self.sealer.is_on:
+        if self.sealer.is_on and not is_sealed:
             commands = [*map(self.sealer.command, commands)]
         if SIGNER.get():
             commands = [*map(with_audit_identity, commands)]

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import logging
+from typing import Any
 
 from msgspec.structs import replace
 
 from cluster.actors.applications.live_versions import has_workers
 from cluster.actors.payloads.tenant_key_cache import DataKeyMissing, TenantsMixed
 from cluster.actors.services_for_api import Services
+from cluster.actors.time_slicing import TimeSlicer
 from cluster.api.access.tenant_name_prefixes import without_tenant
 from cluster.api.applications.manifest import (
     outline_of,
@@ -146,9 +148,18 @@ async def _switch(services: Services, version: Version) -> None:
 
 async def _propose_with_claims(services: Services, command: SwitchVersion) -> Result:
     """An earlier request makes the switch fail, and a later one sees the claims."""
-    claims = services.registry.deployments.claims
+    command, claims = await _sealed(services, command), services.registry.deployments.claims
     claims.update({(each.kind, each.stored_as): command.name for each in command.owned})
     try:
-        return await services.proposer.propose(command)
+        return await services.proposer.propose_all((command,), is_sealed=True)
     finally:
         claims.clear()
+
+
+async def _sealed(services: Services, command: SwitchVersion) -> SwitchVersion:
+    """Encrypts the changes in time slices, because there may be thousands."""
+    sealer, slicer, changes = services.proposer.sealer, TimeSlicer(services.clock), list[Any]()
+    for change in command.changes:
+        changes.append(sealer.command(change) if sealer.is_on else change)
+        await slicer.step()
+    return replace(command, changes=tuple(changes))

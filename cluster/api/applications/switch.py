@@ -28,7 +28,7 @@ from cluster.api.access.role_permissions import DEFINE_TENANT
 from cluster.api.access.tenant_name_prefixes import with_tenant, without_tenant
 from cluster.api.applications.manifest import Declared, acting_for, problems_of
 from cluster.api.applications.task_defaults import default_changes
-from cluster.api.errors import ProblemError
+from cluster.api.errors import ProblemError, problem_from_rejection
 from cluster.api.hooks.event_rules import changed_rule, require_own_rule
 from cluster.api.hooks.triggered_jobs import decode_triggered_job, decrypted, job_for_response
 from cluster.api.jobs.declared_task_defaults import DEFAULT_QUEUE
@@ -38,10 +38,11 @@ from cluster.api.schedules.render import field_changes, schedule_definition
 from cluster.api.templates import validation_and_filling as template_content
 from cluster.api.templates.lookup import require_name_not_shared
 from cluster.api.templates.template_routes import require_tenant_quota
-from cluster.machine.applications.reducers import stamp_of
+from cluster.machine.applications.reducers import has_room_for, stamp_of
 from cluster.machine.applications.resource_type import Change, ReadRow, SwitchVersion
 from cluster.machine.applications.tables import Application, Owned, OwnedKind, Version
 from cluster.machine.base.schedule_timing_types import TimingPlan
+from cluster.machine.command_results import Rejected
 from cluster.machine.event_rules import DeleteRule, PutRule, event_rule_table
 from cluster.machine.schedules.commands import PauseSchedule, PutSchedule, ResumeSchedule
 from cluster.machine.templates import StoreTemplate, templates
@@ -286,6 +287,8 @@ class Switch:
             len(each.content) for each in self._changes if isinstance(each, StoreTemplate)
         ):
             require_tenant_quota(templates(state), size)
+        if not has_room_for(state, self._changes):
+            raise problem_from_rejection(Rejected.FULL, about=self.command)
 
     def _new(self, kind: OwnedKind) -> Iterator[str]:
         return (each.name for each in self._read if each.kind == kind and not each.stamp)

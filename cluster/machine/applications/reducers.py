@@ -212,10 +212,10 @@ def _refusal(
     for put in (each for each in changes if isinstance(each, PutSchedule)):
         if refusal := put_refusal(state, put, tables.schedules.get(put.schedule_id)):
             return refusal
-    return None if _has_room(state, changes) else Rejected.FULL
+    return None if has_room_for(state, changes) else Rejected.FULL
 
 
-def _has_room(state: State, changes: Sequence[Change]) -> bool:
+def has_room_for(state: State, changes: Sequence[Change]) -> bool:
     tables = state.tables
     stored = [each for each in changes if isinstance(each, StoreTemplate)]
     size = sum(len(each.content) + 2 * template_limits.ROW_BYTES for each in stored)
