@@ -16,6 +16,12 @@ from snapshot_records import LENGTH, record, records
 
 from cluster.machine import commands as c
 from cluster.machine import invariants, snapshot
+from cluster.machine.applications.tables import (
+    ChosenGraph,
+    ChosenGraphs,
+    WorkerVersion,
+    WorkerVersions,
+)
 from cluster.machine.apply import apply
 from cluster.machine.audit.deleted_definitions import AuditDefinitions, Definition
 from cluster.machine.audit.trail import AuditShares, Entry
@@ -87,6 +93,8 @@ def busy() -> bytes:
     state.tables[AuditShares].keep(Entry(0, 0, "ann (red.k)", "act", ""))  # an evicted entry
     state.tables[AuditDefinitions].keep(Definition(1, b"{}"))
     state.tables[Splits].put(Split(1, "c2", ("red",), ("n:1",), stage="done", cut_ms=1))
+    state.tables[WorkerVersions].put(WorkerVersion(1, "gone@1", "1.0"))
+    state.tables[ChosenGraphs].put(ChosenGraph(max(state.tables.workflows.by_id)))
     handled = PublishEvent("handled:1", b"1", 10**12, job_ids=[1])
     book(state, encode_batch(c.Batch(state.epoch, state.now_ms, [handled], state.setbacks)))
     state.tables[DroppedTopics].add("handled:0", "", 1)
