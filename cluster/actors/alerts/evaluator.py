@@ -28,6 +28,7 @@ from cluster.actors.alerts.incident_commands import (
     transition_commands,
 )
 from cluster.actors.alerts.watched_values import AlertMeasurements, success_record_interval_ms
+from cluster.actors.applications.code_fit import CodeFit
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.errors import NotLeader, OutcomeUnknown, Overloaded
 from cluster.actors.proposals.proposer import Proposer
@@ -179,6 +180,8 @@ class AlertEvaluator(Actor):
             self._raft.state, self._ready, self._outcomes, now_ms, previous_round_ms
         )
         measures.led_since_ms = self._led_since_ms
+        if self._raft.state.tables.applications.by_name:
+            measures.code_fit = CodeFit(lambda: self._raft.state, self._proposer.sealer.data_keys)
         rankings = Rankings(measures, slicer)
         # Also evaluate the subjects of open incidents, which an edited alert may no longer cover.
         open_subjects: dict[str, dict[str, None]] = {}

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from cluster.actors.alerts.conditions_and_transitions import MetricReading
 from cluster.actors.alerts.schedule_health import failed_intervals, missed_deadline
+from cluster.actors.applications.code_fit import CodeFit
 from cluster.actors.applications.stranded_work import Stranded, stranded_jobs
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
 from cluster.actors.payloads.encryption_envelopes import MARK
@@ -54,6 +55,7 @@ class AlertMeasurements:
         self._now_ms = now_ms
         self._previous_round_ms = previous_round_ms
         self.led_since_ms = -REPORT_GRACE_MS
+        self.code_fit: CodeFit | None = None  # None without named applications.
         self.baselines: Mapping[AlertSubject, Baseline] | None = (
             None  # None while they are unknown.
         )
@@ -255,9 +257,11 @@ class AlertMeasurements:
 
     @cached_property
     def _stranded_jobs(self) -> list[Stranded]:
-        state = self._state
+        if (fit := self.code_fit) is None:
+            return []
+        state, ready = self._state, self._ready
         names = state.tables.applications.by_name
-        return [*{each: None for name in names for each in stranded_jobs(state, self._ready, name)}]
+        return [*{each: None for name in names for each in stranded_jobs(state, ready, fit, name)}]
 
     def _stranded(self, alert: Alert, subject: str) -> MetricReading:
         found = [each for each in self._stranded_jobs if subject in ("", each.queue)]

@@ -38,6 +38,7 @@ class _Index(NamedTuple):
     basis: object
     declarers: dict[tuple[str, str], list[str]]  # applications by tenant and workflow
     has_shared_tasks: bool
+    run_owners: dict[int, list[str]]  # of the submitted runs that several applications declare
 
 
 class CodeFit:
@@ -46,7 +47,7 @@ class CodeFit:
     def __init__(self, state: Callable[[], State], data_keys: DataKeys) -> None:
         self._state, self._data_keys = state, data_keys
         self._comparisons: dict[tuple[int, str], tuple[tuple[StepPlan, ...], Differences]] = {}
-        self._cached_index = _Index(None, {}, False)
+        self._cached_index = _Index(None, {}, False, {})
 
     def _index(self) -> _Index:
         tables = self._state().tables
@@ -58,7 +59,7 @@ class CodeFit:
                 for name in dict.fromkeys(name for each in outlines for name in each.graphs):
                     declarers.setdefault((prefix_owner(row.name), name), []).append(row.name)
                 homes.update({(prefix_owner(row.name), t) for each in outlines for t in each.tasks})
-            self._cached_index = _Index(basis, declarers, max(homes.values(), default=0) > 1)
+            self._cached_index = _Index(basis, declarers, max(homes.values(), default=0) > 1, {})
         return self._cached_index
 
     @property
@@ -84,12 +85,24 @@ class CodeFit:
             return self._scheduled_job_problem(version, job, job.extra.schedule_id)
         for flow, index in self.steps_of(job.id):
             return self.step_problem(version, flow, index)
-        prefix = f"{tenant}." if (tenant := prefix_owner(version.name)) else ""
-        for tag in job.spec_row.spec.tags:
+        owner = self._rule_owner(prefix_owner(version.name), job.spec_row.spec.tags)
+        return owner and self._foreign_problem(version, owner, *job.spec_row.lane)
+
+    def is_bound_to(self, application: str, job: Job) -> bool:
+        """Return whether a job belongs to a schedule, workflow or rule of the application."""
+        if job.extra is not None and job.extra.schedule_id:
+            owners = self._state().tables.applications.owners
+            return owners.get(("schedule", job.extra.schedule_id), ("",))[0] == application
+        for flow, _ in self.steps_of(job.id):
+            return application in self.owners_of(flow)
+        return self._rule_owner(prefix_owner(application), job.spec_row.spec.tags) == application
+
+    def _rule_owner(self, tenant: str, tags: Iterable[str]) -> str:
+        """Return the application whose rule has started a job with these tags, or ""."""
+        for tag in tags:
             if tag.startswith(RULE_TAG):
-                rule = "rule", prefix + tag.removeprefix(RULE_TAG)
-                owner, _ = self._state().tables.applications.owners.get(rule, ("", None))
-                return self._foreign_problem(version, owner, *job.spec_row.lane)
+                rule = "rule", (tenant and f"{tenant}.") + tag.removeprefix(RULE_TAG)
+                return self._state().tables.applications.owners.get(rule, ("", None))[0]
         return ""
 
     def unfit_steps(self, version: Version, job_ids: Iterable[int]) -> Iterator[int]:
@@ -110,18 +123,18 @@ class CodeFit:
                 yield tables.workflows.by_id[watcher.id], watcher.place
 
     def _foreign_problem(self, version: Version, owner: str, queue: str, task: str) -> str:
-        """Another application's workers get an owner's job only if the owner never runs such jobs
-        itself, as when a separate pool runs all commands."""
-        current = None if owner == version.application else self.current_version(owner)
-        if current is None:
+        """Another application's workers get an owner's job only if no version of the owner runs
+        such jobs itself, as when a separate pool runs all commands."""
+        if owner == version.application or self.current_version(owner) is None:
             return ""
         tables = self._state().tables
+        versions = tables.versions.of(owner)
         workers = (
             tables.workers[worker_id].spec
-            for each in tables.versions.of(owner)
+            for each in versions
             for worker_id in tables.workers.labels.values(VERSION_LABEL).get(each.name, ())
         )
-        is_own = task in current.outline.tasks or any(
+        is_own = any(task in each.outline.tasks for each in versions) or any(
             task in spec.tasks and (queue in spec.queues or "*" in spec.queues) for spec in workers
         )
         return f"it belongs to the application {_shown(owner)}" if is_own else ""
@@ -146,13 +159,39 @@ class CodeFit:
     # -- workflows -------------------------------------------------------------------------------
 
     def owners_of(self, flow: Workflow) -> list[str]:
-        """Return the application of a run's schedule, or else those that declare its workflow."""
+        """Return the application of a run's schedule, or else those that declare its workflow. A
+        submission does not name its application, so among several, the run belongs to those whose
+        code it resembles most."""
         owners = self._state().tables.applications.owners
         if flow.schedule_id:
             found = owners.get(("schedule", flow.schedule_id))
             return [] if found is None else [found[0]]
-        declarers = self._index().declarers
-        return declarers.get((flow.owner, flow.name)) or declarers.get(("", flow.name), [])
+        _, declarers, _, known = self._index()
+        names = declarers.get((flow.owner, flow.name)) or declarers.get(("", flow.name), [])
+        if len(names) < 2:
+            return names
+        if flow.id not in known:
+            if len(known) >= COMPARISONS_CACHED:
+                del known[next(iter(known))]
+            versions = self._state().tables.versions
+            scores = {
+                name: max((self._likeness(each, flow) for each in versions.of(name)), default=())
+                for name in names
+            }
+            known[flow.id] = [name for name in names if scores[name] == max(scores.values())]
+        return known[flow.id]
+
+    def _likeness(self, version: Version, flow: Workflow) -> tuple[bool, ...]:
+        """Return whether a version has a run's queues, its graph, and its tasks in those queues."""
+        outline, specs = version.outline, [plan.spec for plan in flow.plans if plan.has_job]
+        if (graph := outline.graphs.get(flow.name)) is None:
+            return ()
+        tasks = outline.tasks
+        return (
+            all(each.queue in outline.queues for each in specs),
+            not self.differences(version, flow, graph),
+            all(tasks[each.name].queue == each.queue for each in specs if each.name in tasks),
+        )
 
     def step_problem(self, version: Version, flow: Workflow, index: int) -> str:
         owners, plan = self.owners_of(flow), flow.plans[index]

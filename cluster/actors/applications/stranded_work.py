@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
+from cluster.actors.applications.code_fit import CodeFit
 from cluster.actors.applications.live_versions import has_workers
 from cluster.actors.dispatch.queues.keyed_lane import KeyedLane
 from cluster.actors.dispatch.queues.ready_queues import ReadyQueues
@@ -19,6 +20,7 @@ from quorate.wire.applications import VERSION_LABEL
 from quorate.wire.workers import BUILT_IN_TASKS
 
 ANY_QUEUE = "*"
+DIFFERS = "their schedule or workflow differs from the code of the live workers"
 
 Lane = tuple[str, str]  # a queue and a task
 
@@ -38,9 +40,12 @@ class Footprint:
         is_known = task in self.tasks or task in BUILT_IN_TASKS
         return is_known and (queue in self.queues or ANY_QUEUE in self.queues)
 
-    def problem(self, outline: Outline, served: Iterable[str], queue: str, task: str) -> str:
+    def problem(
+        self, outline: Outline, served: Iterable[str], queue: str, task: str, is_bound: bool = False
+    ) -> str:
         """Return why a version, whose workers serve `served`, cannot run the application's jobs of
-        a task in a queue. Return "" if it can, or if another program does."""
+        a task in a queue. Return "" if it can, or if another program does. `is_bound` is for the
+        jobs of its schedules, rules and workflows, which no other application may run."""
         queues, name = {*outline.queues, *served}, queue.removeprefix(self._prefix)
         if task not in outline.tasks and task not in BUILT_IN_TASKS:
             problem = f"the code has no task {task}"
@@ -48,15 +53,19 @@ class Footprint:
             problem = f"the code no longer uses the queue {name}"
         else:
             return ""
-        return problem if self.has(queue, task) and not self._is_run_by_others(queue, task) else ""
+        if not self.has(queue, task):
+            return ""
+        return (
+            "" if self._is_run_by_others(queue, task, is_bound and task in self.tasks) else problem
+        )
 
     @property
     def _prefix(self) -> str:
         return f"{tenant}." if (tenant := prefix_owner(self._application)) else ""
 
-    def _is_run_by_others(self, queue: str, task: str) -> bool:
+    def _is_run_by_others(self, queue: str, task: str, is_bound: bool) -> bool:
         tables = self._state.tables
-        for row in tables.applications.rows():
+        for row in () if is_bound else tables.applications.rows():
             current = tables.versions.find(row.current)
             if current is None or row.name == self._application:
                 continue
@@ -69,6 +78,7 @@ class Footprint:
             task in spec.tasks and (queue in spec.queues or ANY_QUEUE in spec.queues)
             for spec in (row.spec for row in tables.workers.values() if not row.draining)
             if application_of(spec.labels.get(VERSION_LABEL, "")) != self._application
+            if not (is_bound and VERSION_LABEL in spec.labels)
         )
 
 
@@ -91,7 +101,9 @@ def jobs_by_lane(state: State) -> Counter[Lane]:
     return counts
 
 
-def stranded_jobs(state: State, ready: ReadyQueues, application: str) -> Iterator[Stranded]:
+def stranded_jobs(
+    state: State, ready: ReadyQueues, fit: CodeFit, application: str
+) -> Iterator[Stranded]:
     """Yield the application's work that no live version can run. While the application has no
     workers at all, nothing is known about its next version, and nothing is stranded."""
     tables = state.tables
@@ -108,13 +120,19 @@ def stranded_jobs(state: State, ready: ReadyQueues, application: str) -> Iterato
                 continue
             if problem := footprint.problem(outline, current.served, *lane):
                 yield Stranded(*lane, jobs, problem)
-    own_labels = {VERSION_PREFIX + each.id for each in tables.versions.of(application)}
     for withheld, wants in withheld_lanes(ready):
-        if own_labels.isdisjoint(label for label, _ in wants.avoids):
-            continue
         is_unmet = RequirementChecker(state, *withheld.key).find(wants)[0]
-        if is_unmet and (jobs := sum(1 for _ in ready_job_ids(withheld))):
-            problem = "their schedule or workflow differs from the code of the live workers"
+        if not is_unmet or not footprint.has(*withheld.key):
+            continue
+        waiting = filter(None, map(tables.jobs.get, ready_job_ids(withheld)))
+        if not (jobs := sum(fit.is_bound_to(application, job) for job in waiting)):
+            continue
+        problem = footprint.problem(outline, current.served, *withheld.key, is_bound=True)
+        if not problem:
+            yield Stranded(*withheld.key, jobs, DIFFERS)
+        elif tables.workers.totals.offers(*withheld.key) or not footprint.problem(
+            outline, current.served, *withheld.key
+        ):  # Otherwise, they were counted above.
             yield Stranded(*withheld.key, jobs, problem)
 
 

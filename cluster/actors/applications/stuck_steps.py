@@ -34,22 +34,25 @@ def stuck_step(state: State, fit: CodeFit, flow: Workflow, index: int) -> Mismat
         return None
     if _has_fitting_worker(state, fit, flow, index):
         return None
-    spec = flow.plans[index].spec
-    for owner in fit.owners_of(flow):
-        current = fit.current_version(owner)
-        if current is None or not has_workers(state, owner):
-            continue
-        problem = fit.step_problem(current, flow, index) or Footprint(state, owner).problem(
-            current.outline, current.served, spec.queue, spec.name
-        )
-        if problem:
-            message = f"version {current.id} cannot continue this run: {problem}"
-            was_deployed = any(
-                _declares(fit, each, flow) for each in state.tables.versions.of(owner)
-            )
-            is_replaced = was_deployed or flow.created_ms <= current.created_ms
-            return Mismatch(f"{message}. {rerun_advice(flow)}", is_replaced)
-    return None
+    found = [_mismatch(state, fit, flow, index, owner) for owner in fit.owners_of(flow)]
+    return found[0] if found and all(found) else None
+
+
+def _mismatch(
+    state: State, fit: CodeFit, flow: Workflow, index: int, owner: str
+) -> Mismatch | None:
+    current, spec = fit.current_version(owner), flow.plans[index].spec
+    if current is None or not has_workers(state, owner):
+        return None
+    problem = fit.step_problem(current, flow, index) or Footprint(state, owner).problem(
+        current.outline, current.served, spec.queue, spec.name, is_bound=True
+    )
+    if not problem:
+        return None
+    message = f"version {current.id} cannot continue this run: {problem}"
+    was_deployed = any(_declares(fit, each, flow) for each in state.tables.versions.of(owner))
+    is_replaced = was_deployed or flow.created_ms <= current.created_ms
+    return Mismatch(f"{message}. {rerun_advice(flow)}", is_replaced)
 
 
 def _has_fitting_worker(state: State, fit: CodeFit, flow: Workflow, index: int) -> bool:

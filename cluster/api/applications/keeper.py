@@ -151,13 +151,13 @@ def _attempt_counts(services: Services) -> Iterator[Command]:
 
 def _missing_alerts(services: Services) -> Iterator[Command]:
     """Creates an alert for a tenant's first stranded work, so that the work opens an incident."""
-    state = services.raft.state
+    state, fit = services.raft.state, services.registry.code_fit
     watched = {
         prefix_owner(row.name) for row in state.tables.alerts.rows() if row.watch == "stranded"
     }
     for name in state.tables.applications.by_name:
         tenant = prefix_owner(name)
-        if tenant not in watched and any(stranded_jobs(state, services.ready, name)):
+        if tenant not in watched and any(stranded_jobs(state, services.ready, fit, name)):
             watched.add(tenant)
             prefix = f"{tenant}." if tenant else ""
             if state.tables.alerts.find(prefix + ALERT_NAME) is None:

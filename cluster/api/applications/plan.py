@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from cluster.actors.applications.code_fit import CodeFit
@@ -23,11 +24,12 @@ from cluster.machine.applications.tables import Application, Outline, Parameter,
 from cluster.machine.base.yielding_generators import Yielding
 from cluster.machine.event_rules import event_rule_table
 from cluster.machine.jobs.links.commands import Callback
-from cluster.machine.schedules.following_runs import has_progress, is_unstarted
+from cluster.machine.schedules.following_runs import has_no_results, has_progress, is_unstarted
 from cluster.machine.workflows.table import Workflow
 from cluster.policy.timing import Occurrence
 from quorate.wire import applications as wire
 from quorate.wire.applications import AffectedWorkView, PlannedChangeView
+from quorate.wire.schedules import ScheduleRequest
 
 NEXT_RUNS = 3
 IDS_MAX = 10_000  # of the jobs with follow-ups, for each problem
@@ -50,7 +52,7 @@ async def plan_deploy(
     await switch.build(declared)
     changes = [*_code_changes(Outline() if current is None else current.outline, outline)]
     changes += [await _with_next_runs(services, switch, each) for each in switch.described]
-    survey = _Survey(services, row, version, {*declared.schedules})
+    survey = _Survey(services, row, version, declared.schedules)
     await TimeSlicer(services.clock).run(survey.run())
     notes += [*switch.warnings, *shared_task_warnings(state, row.name, outline)]
     notes += _when_it_takes_effect(services, row, version, current)
@@ -145,15 +147,25 @@ class _Survey:
     """Looks at the application's stored work, with the rules that would apply after the deploy."""
 
     def __init__(
-        self, services: Services, row: Application, version: Version, schedules: set[str]
+        self,
+        services: Services,
+        row: Application,
+        version: Version,
+        schedules: Mapping[str, ScheduleRequest],
     ) -> None:
         self._services, self._state = services, services.raft.state
         self._row, self._version = row, version
         self._footprint = Footprint(self._state, row.name, version.outline)
         self._fit = CodeFit(lambda: self._state, services.data_keys)
-        self._problems: dict[tuple[str, str], str] = {}  # by queue and task
+        self._problems: dict[tuple[str, str, bool], str] = {}  # by the arguments of `_problem`
         stored_as = {each.name: each.stored_as for each in row.owned if each.kind == "schedule"}
-        self._kept_schedules = {stored_as.get(name) or with_tenant(name) for name in schedules}
+        # The schedules whose runs follow. A job cannot follow as a workflow, nor the reverse.
+        self._kept_schedules = {
+            stored
+            for name, request in schedules.items()
+            if (stored := stored_as.get(name) or with_tenant(name))
+            if (request.name is UNSET) == bool(self._state.tables.schedule_workflows.find(stored))
+        }
         self._narrowed = {
             name
             for earlier in self._state.tables.versions.of(row.name)
@@ -175,18 +187,19 @@ class _Survey:
     def run(self) -> Yielding[None]:
         for part in (self._lanes, self._runs, self._follow_ups, self._schedules, self._rules):
             yield from part()
+        yield from self._bound_jobs()
 
     def _note(self, kind: str, name: str, problem: str, item_id: object) -> None:
         if problem:
             self._found.setdefault((kind, name, problem), []).append(str(item_id))
 
-    def _problem(self, queue: str, task: str) -> str:
-        if (queue, task) not in self._problems:
+    def _problem(self, queue: str, task: str, is_bound: bool = False) -> str:
+        if (key := (queue, task, is_bound)) not in self._problems:
             version, problem = self._version, ""
             if PRINCIPAL.get().sees(queue):
-                problem = self._footprint.problem(version.outline, version.served, queue, task)
-            self._problems[queue, task] = problem
-        return self._problems[queue, task]
+                problem = self._footprint.problem(version.outline, version.served, *key)
+            self._problems[key] = problem
+        return self._problems[key]
 
     def _callback_problem(self, *callbacks: Callback | None) -> str:
         for each in filter(None, callbacks):
@@ -211,7 +224,9 @@ class _Survey:
         """Every application serves `default`, but a job there is for the one that declares it."""
         if not PRINCIPAL.get().sees(queue) or not self._footprint.has(queue, task):
             return False
-        if self._version.outline.tasks[task].queue == queue:
+        own = (each.outline for each in self._state.tables.versions.of(self._row.name))
+        codes = (each.tasks.get(task) for each in (self._version.outline, *own))
+        if any(each is not None and each.queue == queue for each in codes):
             return True
         others = (
             row for row in self._state.tables.applications.rows() if row.name != self._row.name
@@ -235,9 +250,7 @@ class _Survey:
             self.following += [str(step.job_id) for step in flow.steps if step.job_id]
             return ""
         is_own = self._row.name in owners or is_kept
-        is_own |= not flow.schedule_id and flow.name in version.outline.graphs and (
-            self._footprint.has(flow.plans[0].spec.queue, flow.plans[0].spec.name) or not owners
-        )  # fmt: skip
+        is_own |= not owners and not flow.schedule_id and flow.name in version.outline.graphs
         if is_own and (problem := self._fit.run_problem(version, flow)):
             return problem
         for plan, step in zip(flow.plans, flow.steps, strict=True):
@@ -245,7 +258,7 @@ class _Survey:
                 return f"step {plan.id} could not be undone: {problem}"
             if step.is_over or not plan.has_job:
                 continue
-            problem = self._problem(plan.spec.queue, plan.spec.name)
+            problem = self._problem(plan.spec.queue, plan.spec.name, is_own)
             if problem := problem or self._callback_problem(plan.on_success, plan.on_failure):
                 return f"step {plan.id} could not run: {problem}"
             if is_own and not step.job_id and plan.spec.name in self._narrowed:
@@ -276,11 +289,9 @@ class _Survey:
                     str(each) for each in follow if not self._is_custom(row.id, each)
                 ]
             elif owner == self._row.name:
-                for run_id in (each for each in runs if is_unstarted(state, each)):
-                    problem = (
-                        f"they would be cancelled with their schedule {without_tenant(row.id)}"
-                    )
-                    self._note("jobs", row.spec.name, problem, run_id)
+                for run_id in sorted(tables.runs.get(row.id, ())):
+                    kind = "jobs" if run_id in tables.jobs else "run"
+                    self._note(kind, row.spec.name, self._cancellation(row.id, run_id), run_id)
             elif not row.paused and not row.ended:
                 scheduled = tables.schedule_workflows.find(row.id)
                 specs = (
@@ -292,6 +303,33 @@ class _Survey:
                     filter(None, (self._problem(each.queue, each.name) for each in specs)), ""
                 )
                 self._note("schedule", without_tenant(row.id), problem, without_tenant(row.id))
+            yield
+
+    def _cancellation(self, schedule_id: str, run_id: int) -> str:
+        """Returns why a run that cannot follow its schedule would be cancelled, or ""."""
+        if not has_no_results(self._state, run_id):
+            return ""
+        problem = f"the schedule {without_tenant(schedule_id)} would no longer start this work"
+        if is_unstarted(self._state, run_id):
+            return f"{problem}, so it would be cancelled"
+        return f"{problem}, so it would be cancelled if its worker stopped first"
+
+    def _bound_jobs(self) -> Yielding[None]:
+        """Finds the jobs of the application's rules and schedules in the lanes that only another
+        application would serve. `_lanes` leaves those lanes out, because of their other jobs."""
+        tables, name, following = self._state.tables, self._row.name, {*self.following}
+        lanes = {
+            lane
+            for lane in jobs_by_lane(self._state)
+            if self._problem(*lane, is_bound=True) and not self._problem(*lane)
+        }
+        for entry in [*tables.jobs.entries()] if lanes else ():
+            job_ids = [*entry.ids()] if entry.spec_row.lane in lanes else []
+            for job in filter(None, map(tables.jobs.get, job_ids)):
+                is_checked = str(job.id) in following or any(self._fit.steps_of(job.id))
+                if not is_checked and self._fit.is_bound_to(name, job):
+                    queue, task = job.spec_row.lane
+                    self._note("jobs", task, self._problem(queue, task, is_bound=True), job.id)
             yield
 
     def _is_custom(self, schedule_id: str, job_id: int) -> bool:

@@ -137,6 +137,7 @@ def _view(services: Services, row: Application, lanes: Counter[tuple[str, str]])
     state = services.raft.state
     versions = [_version_view(services, row, each) for each in state.tables.versions.of(row.name)]
     footprint = Footprint(state, row.name)
+    stranded = stranded_jobs(state, services.ready, services.registry.code_fit, row.name)
     own_lanes = (lane for lane in lanes if lane[1] in footprint.tasks and footprint.has(*lane))
     return wire.AppView(
         name=without_tenant(row.name),
@@ -145,7 +146,7 @@ def _view(services: Services, row: Application, lanes: Counter[tuple[str, str]])
         workers=sum(each.workers for each in versions),
         unfinished_jobs=sum(lanes[lane] for lane in own_lanes),
         problem=services.registry.deployments.problems.get(row.name),
-        stranded=[each.text for each in stranded_jobs(state, services.ready, row.name)],
+        stranded=[each.text for each in stranded],
         versions=versions,
         deploys=[
             wire.DeployView(each.version_id, each.release or None, time_field(each.at_ms))

@@ -243,9 +243,13 @@ class Switch:
     # -- what has left the code ------------------------------------------------------------------
 
     def _stop(self, owned: Owned) -> None:
-        """Pauses a schedule, so that it keeps its history, and deletes a rule. A template stays."""
+        """Pauses a schedule, so that it keeps its history, and deletes a rule. A template stays.
+        A deleted rule keeps its owner until a later deploy finds that its jobs have ended."""
         state, kind, stored_as = self._services.raft.state, owned.kind, owned.stored_as
         if not (stamp := stamp_of(state, kind, stored_as)):
+            tag, specs = RULE_TAG + without_tenant(stored_as), state.tables.specs.values()
+            if kind == "rule" and any(tag in each.spec.tags for each in specs):
+                self._owned[kind, stored_as] = owned
             return
         if owned.stopped_ms:
             self._owned[kind, stored_as] = owned
@@ -260,7 +264,6 @@ class Switch:
             ):
                 require_queue_access(with_tenant(queue))
             self._changes.append(DeleteRule(stored_as))
-            return
         was_running = False
         if kind == "schedule":
             schedule = state.tables.schedules[stored_as]

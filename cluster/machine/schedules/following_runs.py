@@ -89,12 +89,18 @@ def has_progress(state: State, job_id: int) -> bool:
 
 
 def is_unstarted(state: State, run_id: int) -> bool:
+    return has_no_results(state, run_id) and all(
+        job.state in PENDING for job in _jobs_of(state, run_id)
+    )
+
+
+def has_no_results(state: State, run_id: int) -> bool:
+    """Return whether a run is unstarted, or would be if its workers handed its jobs back."""
     flow = state.tables.workflows.by_id.get(run_id)
     if flow is None and run_id not in state.tables.jobs:
         return False
     return (flow is None or not _has_moved_on(state, flow)) and all(
-        job.state in PENDING and not job.failures and not has_progress(state, job.id)
-        for job in _jobs_of(state, run_id)
+        not job.failures and not has_progress(state, job.id) for job in _jobs_of(state, run_id)
     )
 
 
